@@ -9,6 +9,7 @@ use bytes::Bytes;
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeId, SpiffeId};
 
+use crate::catalog::Catalog;
 use crate::lifeguard::MAX_ACCUSERS;
 use crate::rate_limit::{KeyedRateLimiter, RateLimit, TokenBucket};
 use crate::replay::ReplayWindow;
@@ -219,6 +220,7 @@ pub(crate) struct Peer {
     pub(crate) last_heard: Option<Instant>,
     /// Source and time of its last signed datagram that did not come from its address. Only for diagnosis.
     pub(crate) wrong_source: Option<(SocketAddr, Instant)>,
+    /// Hash of its records in its last packet; 0 if there was none, or if newer records have arrived since.
     pub(crate) catalog_hash: u64,
     /// Hash of its signed documents; 0 if its version has none, `None` until it has reported one.
     pub(crate) documents: Option<u64>,
@@ -257,6 +259,16 @@ pub(crate) const fn rank(identity: &MemberIdentity) -> (Generation, u16) {
 }
 
 impl Peer {
+    /// Whether its last packet shows that its records are those in the catalog.
+    pub(crate) fn has_same_records(&self, catalog: &Catalog) -> bool {
+        self.catalog_hash != 0 && self.catalog_hash == catalog.hash_of(self.identity.node_id)
+    }
+
+    /// Whether its last packet shows that its records differ from those in the catalog.
+    pub(crate) fn has_other_records(&self, catalog: &Catalog) -> bool {
+        self.catalog_hash != 0 && !self.has_same_records(catalog)
+    }
+
     fn new(proof: Proof, identity: MemberIdentity, floor: u64, now: Instant) -> Self {
         Self {
             credential: proof.credential,

@@ -14,15 +14,14 @@
 
 mod record;
 mod service_entry;
+mod store;
 pub mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use aws_lc_rs::digest;
 use bytes::Bytes;
-use prost::Message;
 #[cfg(any(test, feature = "raw"))]
 pub(crate) use record::signed_bytes;
 pub use record::{
@@ -32,6 +31,7 @@ pub use record::{
 pub use service_entry::{PortEntry, ServiceEntry};
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, NodeId};
+pub use store::{Record, Records, RecordsByOwner};
 
 use crate::SigningKey;
 
@@ -52,11 +52,18 @@ impl Catalog {
         Self { owner, generation, sequence: 0, nodes: BTreeMap::new(), previous: BTreeMap::new() }
     }
 
+    /// Begins a new generation of this node, and returns its records of the one before.
+    pub(crate) fn restart(&mut self, generation: Generation) -> Records {
+        self.generation = generation;
+        self.sequence = 0;
+        self.nodes.remove(&self.owner).map(|values| values.records).unwrap_or_default()
+    }
+
     /// Sets a record of this node and returns the encoded `SignedValue`. An unchanged record is not signed again.
     pub fn set(&mut self, key: &str, body: Bytes, signer: &SigningKey) -> Result<Bytes, RecordError> {
         let known = self.nodes.get(&self.owner).and_then(|values| values.get(key));
-        if let Some(known) = known.filter(|known| !known.value.withdrawn && known.value.body == body) {
-            return Ok(known.encoded.clone());
+        if let Some(known) = known.filter(|known| !known.is_withdrawn && known.value().body == body) {
+            return Ok(known.to_bytes());
         }
         self.sign(key, body, false, signer)
     }
@@ -64,8 +71,8 @@ impl Catalog {
     /// Withdraws a record of this node and returns the encoded `SignedValue`.
     pub fn withdraw(&mut self, key: &str, signer: &SigningKey) -> Result<Bytes, RecordError> {
         let known = self.nodes.get(&self.owner).and_then(|values| values.get(key)).ok_or(RecordError::Unknown)?;
-        if known.value.withdrawn {
-            return Ok(known.encoded.clone());
+        if known.is_withdrawn {
+            return Ok(known.to_bytes());
         }
         self.sign(key, Bytes::new(), true, signer)
     }
@@ -84,8 +91,9 @@ impl Catalog {
             signature: Bytes::new(),
         };
         value.signature = Bytes::copy_from_slice(&signer.sign(&record::signed_bytes(&value)));
-        let encoded = Bytes::from(value.encode_to_vec());
-        let record = Record::try_new(self.owner, value, encoded.clone())?;
+        let record = checked(&value)?;
+        let encoded = record.to_bytes();
+
         let values = self.nodes.entry(self.owner).or_insert_with(|| NodeValues::new(self.generation));
         values.check_room(&record)?;
         values.put(record);
@@ -109,20 +117,19 @@ impl Catalog {
             return Err(RecordError::OwnRecord);
         }
         let values = self.nodes.get(&owner);
-        if values.and_then(|values| values.get(key)).is_some_and(|known| known.encoded == *encoded) {
+        if values.and_then(|values| values.get(key)).is_some_and(|known| known.encoded() == *encoded) {
             return Ok(Change::Unchanged);
         }
-        // Copied, so that a record does not keep the whole message alive.
-        let (value, encoded) = record::open(owner, key, &Bytes::copy_from_slice(encoded), public_key)?;
+        let (value, _) = record::open(owner, key, encoded, public_key)?;
         let generation = Generation(value.generation);
         if let Some(previous) = self.previous.get_mut(&owner).filter(|values| values.generation == generation) {
             // A late withdrawal, for example.
-            return previous.merge(Record::try_new(owner, value, encoded)?);
+            return previous.merge(checked(&value)?);
         }
         if generation < since || values.is_some_and(|values| values.generation > generation) {
             return Ok(Change::Stale);
         }
-        let record = Record::try_new(owner, value, encoded)?;
+        let record = checked(&value)?;
         self.begin_generation(owner, generation);
         self.nodes.entry(owner).or_insert_with(|| NodeValues::new(generation)).merge(record)
     }
@@ -167,61 +174,56 @@ impl Catalog {
 
     /// The record that describes a node.
     pub fn node_record(&self, owner: NodeId) -> Option<&NodeRecord> {
-        let mut records =
-            [&self.nodes, &self.previous].into_iter().filter_map(|nodes| nodes.get(&owner)?.get(NODE_KEY));
-        match &records.next()?.content {
-            Content::Node(record) => Some(record),
-            _ => None,
-        }
+        let mut generations = [&self.nodes, &self.previous].into_iter().filter_map(|nodes| nodes.get(&owner));
+        generations.find(|values| values.get(NODE_KEY).is_some())?.description.as_ref()
     }
 
     /// Generation and sequence of a record.
     pub fn sequence(&self, owner: NodeId, key: &str) -> Option<(Generation, u64)> {
         let values = self.nodes.get(&owner)?;
-        values.get(key).map(|record| (values.generation, record.value.sequence))
+        values.get(key).map(|record| (values.generation, record.sequence))
     }
 
     /// A record of one node.
-    pub(crate) fn record(&self, owner: NodeId, key: &str) -> Option<&v1::SignedValue> {
-        self.nodes.get(&owner)?.get(key).map(|record| &record.value)
+    pub(crate) fn record(&self, owner: NodeId, key: &str) -> Option<v1::SignedValue> {
+        self.nodes.get(&owner)?.get(key).map(Record::value)
     }
 
     /// The service instance with this key.
-    pub fn service(&self, owner: NodeId, key: &str) -> Option<&ServiceEntry> {
-        self.nodes.get(&owner)?.get(key)?.service()
+    pub fn service(&self, owner: NodeId, key: &str) -> Option<ServiceEntry> {
+        self.nodes.get(&owner)?.get(key)?.content().into_service()
     }
 
     /// Service instances of all nodes, whether alive or not.
-    pub fn services(&self) -> impl Iterator<Item = (NodeId, &ServiceEntry)> {
-        self.nodes
-            .iter()
-            .flat_map(|(owner, values)| values.records().filter_map(Record::service).map(|entry| (*owner, entry)))
+    pub fn services(&self) -> impl Iterator<Item = (NodeId, ServiceEntry)> {
+        self.owners().flat_map(|owner| self.services_of(owner).map(move |entry| (owner, entry)))
     }
 
     /// Service instances of one node.
-    pub fn services_of(&self, owner: NodeId) -> impl Iterator<Item = &ServiceEntry> {
-        self.records_in_use(owner).filter_map(Record::service)
+    pub fn services_of(&self, owner: NodeId) -> impl Iterator<Item = ServiceEntry> {
+        self.contents_of(owner).filter_map(Content::into_service)
     }
 
-    /// The entries of one node that can announce a pod.
-    pub(crate) fn pod_entries_of(&self, owner: NodeId) -> impl Iterator<Item = &ServiceEntry> {
-        self.records_in_use(owner).filter_map(|record| match &record.content {
-            Content::Service(entry) | Content::Pod(entry) => Some(entry),
-            _ => None,
-        })
-    }
-
-    fn records_in_use(&self, owner: NodeId) -> impl Iterator<Item = &Record> {
+    /// The records that a node offers, decoded.
+    pub(crate) fn contents_of(&self, owner: NodeId) -> impl Iterator<Item = Content> {
         let current = self.nodes.get(&owner);
-        let is_replaced = move |record: &&Record| current.is_some_and(|values| values.get(&record.value.key).is_some());
+        let is_replaced = move |record: &Record| current.is_some_and(|values| values.get(record.key()).is_some());
         let previous = self.previous.get(&owner).into_iter().flat_map(NodeValues::records);
+
         let records = current.into_iter().flat_map(NodeValues::records);
-        records.chain(previous.filter(move |record| !is_replaced(record)))
+        let in_use = records.chain(previous.filter(move |record| !is_replaced(record)));
+        in_use.filter(|record| !record.is_withdrawn).map(Record::content)
     }
 
-    /// All records. Cheap to clone: bodies and signatures are shared.
-    pub fn values(&self) -> impl Iterator<Item = &v1::SignedValue> {
-        self.nodes.values().flat_map(NodeValues::records).map(|record| &record.value)
+    /// All records, decoded.
+    pub fn values(&self) -> impl Iterator<Item = v1::SignedValue> {
+        self.nodes.values().flat_map(NodeValues::records).map(Record::value)
+    }
+
+    /// The records of all other nodes.
+    pub fn records_of_others(&self) -> RecordsByOwner {
+        let others = self.nodes.iter().filter(|(owner, _)| **owner != self.owner);
+        others.map(|(owner, values)| (*owner, values.records.clone())).collect()
     }
 
     /// Number and total size in bytes of all records.
@@ -243,7 +245,7 @@ impl Catalog {
     pub(crate) fn own_spare_key(&self, key: &str) -> Option<String> {
         let is_other = |key: &str| matches!(Key::parse(key), Ok(Key::Other(_)));
         let mut own = self.nodes.get(&self.owner).filter(|_| !is_other(key))?.records();
-        own.find(|record| !record.value.withdrawn && is_other(&record.value.key)).map(|record| record.value.key.clone())
+        own.find(|record| !record.is_withdrawn && is_other(record.key())).map(|record| record.key().to_owned())
     }
 
     /// Is this node's quota of withdrawn records exhausted?
@@ -252,8 +254,8 @@ impl Catalog {
     }
 
     /// Records of one node.
-    pub fn values_of(&self, owner: NodeId) -> impl Iterator<Item = &v1::SignedValue> {
-        self.nodes.get(&owner).into_iter().flat_map(NodeValues::records).map(|record| &record.value)
+    pub fn values_of(&self, owner: NodeId) -> impl Iterator<Item = v1::SignedValue> {
+        self.nodes.get(&owner).into_iter().flat_map(NodeValues::records).map(Record::value)
     }
 }
 
@@ -268,33 +270,15 @@ pub enum Change {
     Stale,
 }
 
-/// A verified record with its decoded body.
-#[derive(Debug)]
-struct Record {
-    value: v1::SignedValue,
-    encoded: Bytes,
-    content: Content,
-    hash: u64,
-}
-
-impl Record {
-    fn try_new(owner: NodeId, value: v1::SignedValue, encoded: Bytes) -> Result<Self, RecordError> {
-        if encoded.len() > MAX_VALUE {
-            return Err(RecordError::TooLarge(encoded.len()));
-        }
-        let content = Content::read(&value)?;
-        let mut context = digest::Context::new(&digest::SHA256);
-        context.update(owner.as_bytes());
-        context.update(&encoded);
-        let mut hash = [0; 8];
-        hash.copy_from_slice(&context.finish().as_ref()[..8]);
-        Ok(Self { value, encoded, content, hash: u64::from_be_bytes(hash) })
+/// Checks the size and the body of a signed record.
+fn checked(value: &v1::SignedValue) -> Result<Record, RecordError> {
+    let record = Record::new(value);
+    if record.encoded().len() > MAX_VALUE {
+        return Err(RecordError::TooLarge(record.encoded().len()));
     }
 
-    /// The service instance that it describes.
-    const fn service(&self) -> Option<&ServiceEntry> {
-        if let Content::Service(entry) = &self.content { Some(entry) } else { None }
-    }
+    Content::read(value)?;
+    Ok(record)
 }
 
 /// Number and size of records.
@@ -308,7 +292,9 @@ struct Usage {
 #[derive(Debug)]
 struct NodeValues {
     generation: Generation,
-    records: BTreeMap<String, Record>,
+    records: Records,
+    /// The decoded node record, which every view needs.
+    description: Option<NodeRecord>,
     offered: Usage,
     withdrawn: Usage,
     /// Sum of the records' hashes: independent of the order, and updated incrementally.
@@ -316,9 +302,9 @@ struct NodeValues {
 }
 
 impl NodeValues {
-    const fn new(generation: Generation) -> Self {
+    fn new(generation: Generation) -> Self {
         let none = Usage { count: 0, bytes: 0 };
-        Self { generation, records: BTreeMap::new(), offered: none, withdrawn: none, hash: 0 }
+        Self { generation, records: Records::default(), description: None, offered: none, withdrawn: none, hash: 0 }
     }
 
     fn get(&self, key: &str) -> Option<&Record> {
@@ -326,12 +312,12 @@ impl NodeValues {
     }
 
     fn records(&self) -> impl Iterator<Item = &Record> {
-        self.records.values()
+        self.records.iter()
     }
 
     /// Number and total size in bytes.
     fn sizes(&self) -> (usize, usize) {
-        (self.records.len(), self.offered.bytes + self.withdrawn.bytes)
+        (self.records.iter().len(), self.offered.bytes + self.withdrawn.bytes)
     }
 
     /// Number of withdrawn records.
@@ -349,18 +335,18 @@ impl NodeValues {
 
     /// Checks the quota.
     fn check_room(&self, record: &Record) -> Result<(), RecordError> {
-        let withdrawn = record.value.withdrawn;
+        let withdrawn = record.is_withdrawn;
         let (usage, most, most_bytes) = if withdrawn {
             (self.withdrawn, MAX_WITHDRAWN, MAX_NODE_WITHDRAWN)
         } else {
             (self.offered, MAX_RECORDS, MAX_NODE)
         };
-        let known = self.records.get(&record.value.key).filter(|known| known.value.withdrawn == withdrawn);
+        let known = self.records.get(record.key()).filter(|known| known.is_withdrawn == withdrawn);
         if known.is_none() && usage.count >= most {
             return Err(if withdrawn { RecordError::TooManyWithdrawn } else { RecordError::TooMany });
         }
-        let replaced = known.map_or(0, |known| known.encoded.len());
-        if usage.bytes - replaced + record.encoded.len() > most_bytes {
+        let replaced = known.map_or(0, |known| known.encoded().len());
+        if usage.bytes - replaced + record.encoded().len() > most_bytes {
             return Err(RecordError::NodeFull);
         }
         Ok(())
@@ -368,28 +354,31 @@ impl NodeValues {
 
     /// Inserts a record, replacing the one with the same key.
     fn put(&mut self, record: Record) {
-        let usage = self.usage(record.value.withdrawn);
+        let usage = self.usage(record.is_withdrawn);
         usage.count += 1;
-        usage.bytes += record.encoded.len();
+        usage.bytes += record.encoded().len();
         self.hash = self.hash.wrapping_add(record.hash);
-        let previous = self.records.insert(record.value.key.clone(), record);
+        if record.key() == NODE_KEY {
+            self.description = if let Content::Node(description) = record.content() { Some(description) } else { None };
+        }
+
+        let previous = self.records.insert(record);
         self.deduct(previous.as_ref());
     }
 
     fn deduct(&mut self, record: Option<&Record>) {
         if let Some(record) = record {
-            let usage = self.usage(record.value.withdrawn);
+            let usage = self.usage(record.is_withdrawn);
             usage.count -= 1;
-            usage.bytes -= record.encoded.len();
+            usage.bytes -= record.encoded().len();
             self.hash = self.hash.wrapping_sub(record.hash);
         }
     }
 
     /// Merges a record of the current generation.
     fn merge(&mut self, record: Record) -> Result<Change, RecordError> {
-        if let Some(known) = self.records.get(&record.value.key) {
-            let order = |record: &Record| (record.value.sequence, record.encoded.clone());
-            match order(&record).cmp(&order(known)) {
+        if let Some(known) = self.records.get(record.key()) {
+            match (record.sequence, record.encoded()).cmp(&(known.sequence, known.encoded())) {
                 std::cmp::Ordering::Less => return Ok(Change::Stale),
                 std::cmp::Ordering::Equal => return Ok(Change::Unchanged),
                 std::cmp::Ordering::Greater => {}
@@ -399,19 +388,17 @@ impl NodeValues {
         // missing here, so the oldest is evicted.
         let mut evicted = Vec::new();
         while let Err(full) = self.check_room(&record) {
-            let same = |other: &&Record| {
-                other.value.key != record.value.key && other.value.withdrawn == record.value.withdrawn
-            };
-            let others = self.records.values().filter(same);
-            let oldest = others.min_by_key(|other| other.value.sequence);
-            let Some(oldest) = oldest.filter(|oldest| oldest.value.sequence < record.value.sequence) else {
+            let same = |other: &&Record| other.key() != record.key() && other.is_withdrawn == record.is_withdrawn;
+            let others = self.records.iter().filter(same);
+            let oldest = others.min_by_key(|other| other.sequence);
+            let Some(oldest) = oldest.filter(|oldest| oldest.sequence < record.sequence) else {
                 // A refused record changes nothing.
                 for record in evicted {
                     self.put(record);
                 }
                 return Err(full);
             };
-            let key = oldest.value.key.clone();
+            let key = oldest.key().to_owned();
             let removed = self.records.remove(&key);
             self.deduct(removed.as_ref());
             evicted.extend(removed);

@@ -28,6 +28,9 @@ use crate::{
     Timings, VerifiedCredential, View, Violation, notice,
 };
 
+/// A node counts as overloaded for this long after a late timer.
+const OVERLOAD_PERIOD: Duration = Duration::from_secs(10);
+
 /// Shared state, lent to each part of the engine for one call.
 pub(crate) struct Context {
     pub(crate) local: LocalNode,
@@ -37,6 +40,8 @@ pub(crate) struct Context {
     pub(crate) now: Instant,
     /// Unix seconds that the driver set last, and when.
     wall_clock: Option<(u64, Instant)>,
+    /// When a timer was last handled late.
+    pub(crate) stalled_at: Option<Instant>,
     pub(crate) rng: StdRng,
     pub(crate) admission: Admission,
     pub(crate) membership: Membership,
@@ -99,6 +104,7 @@ impl Context {
             counters: Counters::default(),
             out: Vec::new(),
             wall_clock: None,
+            stalled_at: None,
             timings,
             lifeguard,
             now,
@@ -113,6 +119,10 @@ impl Context {
 
     pub(crate) fn has_lifeguard(&self) -> bool {
         self.lifeguard == Lifeguard::On
+    }
+
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.stalled_at.is_some_and(|at| self.now < at + OVERLOAD_PERIOD)
     }
 
     pub(crate) const fn set_wall_clock(&mut self, unix: u64) {
@@ -333,8 +343,32 @@ pub enum Input {
     Withdraw { key: String },
     /// A catalog record arrived by chitchat: an encoded `mesh.v1.SignedValue`.
     Value { owner: NodeId, key: String, value: Bytes },
+    /// Result of a pull, without values if it failed.
+    Pulled { pull: Pull, values: Vec<v1::SignedValue> },
     /// This node leaves gracefully. The reason is for the logs of all members.
     Leave { reason: String },
+}
+
+/// A request for catalog records.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Pull {
+    /// The member to ask.
+    pub ask: NodeId,
+    /// Its QUIC address.
+    pub at: SocketAddr,
+    /// The node whose records are wanted.
+    pub owner: NodeId,
+    /// Their keys; empty for all.
+    pub keys: Vec<String>,
+}
+
+impl Pull {
+    /// Does nothing if `ask` is no member.
+    pub(crate) fn start(cx: &mut Context, ask: NodeId, owner: NodeId, keys: Vec<String>) {
+        if let Some(at) = cx.quic_address(ask) {
+            cx.out.push(Output::Pull(Self { ask, at, owner, keys }));
+        }
+    }
 }
 
 /// An action for the driver. `at` is the QUIC address of a node.
@@ -345,9 +379,8 @@ pub enum Output {
     Send { to: SocketAddr, bytes: Bytes },
     /// Request credentials of reported nodes. Feed the response as [`Input::Resolved`](crate::Input::Resolved).
     Resolve { ask: NodeId, at: SocketAddr, ids: Vec<NodeId> },
-    /// Pull catalog records of `owner` from another member, all of them if `keys` is empty. Feed each as
-    /// [`Input::Value`](crate::Input::Value). Failures are not reported.
-    Pull { ask: NodeId, at: SocketAddr, owner: NodeId, keys: Vec<String> },
+    /// Pull catalog records from another member. Feed the result as [`Input::Pulled`](crate::Input::Pulled).
+    Pull(Pull),
     /// Exchange join states over QUIC. `node` is the expected one, if known. Feed the peer's state as
     /// [`Input::Joined`](crate::Input::Joined). Failures are not reported: the engine dials again.
     Dial { node: Option<NodeId>, at: SocketAddr },

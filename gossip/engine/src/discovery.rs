@@ -25,6 +25,8 @@ const RETRY_DELAYS: [Duration; 7] = [
     Duration::from_secs(5),
     Duration::from_secs(10),
 ];
+/// An overloaded node waits so many times longer. Responses may be in its queue, and each dial would add to its load.
+const OVERLOAD_DELAY_FACTOR: u32 = 4;
 /// After this many announces the node is also dialed: it ignores datagrams of nodes that it does not know.
 const ANNOUNCES_BEFORE_DIAL: usize = 3;
 /// Reported nodes per member that never respond. A whole mesh may be reported at once; a node that responds is
@@ -180,7 +182,7 @@ impl DiscoveredNodes {
 
     /// Contacts the nodes that are due.
     pub(crate) fn poll(&mut self, cx: &mut Context) {
-        let (due, unreachable) = self.take_due(cx.now);
+        let (due, unreachable) = self.take_due(cx.now, if cx.is_overloaded() { OVERLOAD_DELAY_FACTOR } else { 1 });
         for action in due {
             match action {
                 ContactAction::Announce(identity) => cx.announce(identity),
@@ -280,7 +282,7 @@ impl DiscoveredNodes {
     }
 
     /// Nodes to contact now, and nodes that are given up since they never responded.
-    fn take_due(&mut self, now: Instant) -> (Vec<ContactAction>, Vec<NodeId>) {
+    fn take_due(&mut self, now: Instant, delay_factor: u32) -> (Vec<ContactAction>, Vec<NodeId>) {
         let (mut due, mut unreachable) = (Vec::new(), Vec::new());
         while let Some((at, node)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
             self.due.remove(&(at, node));
@@ -295,7 +297,7 @@ impl DiscoveredNodes {
                 ContactAction::Dial(node_entry.identity)
             });
             node_entry.attempts += 1;
-            node_entry.next = now + *delay;
+            node_entry.next = now + *delay * delay_factor;
             self.due.insert((node_entry.next, node));
         }
         for node in &unreachable {
@@ -328,7 +330,7 @@ mod tests {
         contacts.add(seed(), identity(1), None, 0, start);
         let (mut announced, mut dialed) = (0, 0);
         while let Some(at) = contacts.next() {
-            for approach in contacts.take_due(at).0 {
+            for approach in contacts.take_due(at, 1).0 {
                 match approach {
                     ContactAction::Announce(_) => announced += 1,
                     ContactAction::Dial(_) => dialed += 1,
@@ -341,15 +343,25 @@ mod tests {
     }
 
     #[test]
+    fn overloaded_node_waits_longer_between_attempts() {
+        let start = Instant::now();
+        let mut contacts = DiscoveredNodes::default();
+        contacts.add(seed(), identity(1), None, 0, start);
+
+        contacts.take_due(start, OVERLOAD_DELAY_FACTOR);
+        assert_eq!(contacts.next(), Some(start + RETRY_DELAYS[0] * 4));
+    }
+
+    #[test]
     fn higher_identity_restarts_the_attempts() {
         let start = Instant::now();
         let mut contacts = DiscoveredNodes::default();
         contacts.add(seed(), identity(2), None, 0, start);
-        assert_eq!(contacts.take_due(start).0, [ContactAction::Announce(identity(2))]);
+        assert_eq!(contacts.take_due(start, 1).0, [ContactAction::Announce(identity(2))]);
         contacts.add(seed(), identity(1), None, 0, start);
-        assert_eq!(contacts.take_due(start).0, []);
+        assert_eq!(contacts.take_due(start, 1).0, []);
         contacts.add(seed(), identity(3), None, 0, start);
-        assert_eq!(contacts.take_due(start).0, [ContactAction::Announce(identity(3))]);
+        assert_eq!(contacts.take_due(start, 1).0, [ContactAction::Announce(identity(3))]);
     }
 
     #[test]
@@ -365,7 +377,7 @@ mod tests {
             contacts.add(seed(), identity(10_000 + second), None, 0, start + Duration::from_secs(u64::from(*second)))
         });
         assert!((355..=361).contains(&tries.count()), "one in ten seconds");
-        assert!(contacts.take_due(hour).0.len() <= 1);
+        assert!(contacts.take_due(hour, 1).0.len() <= 1);
     }
 
     #[test]
@@ -414,7 +426,7 @@ mod tests {
                 contacts.add(seed(), identity(2), proof, 0, start);
             }
             for _ in 0..attempts {
-                contacts.take_due(due);
+                contacts.take_due(due, 1);
                 due = contacts.next().unwrap();
             }
             assert_eq!(Self::of(&contacts), self);
@@ -472,8 +484,8 @@ mod tests {
                     contacts.remove(node);
                     Did::Nothing
                 }
-                Self::TooEarly => Did::of(contacts.take_due(due.checked_sub(Duration::from_millis(1)).unwrap())),
-                Self::Due => Did::of(contacts.take_due(due)),
+                Self::TooEarly => Did::of(contacts.take_due(due.checked_sub(Duration::from_millis(1)).unwrap(), 1)),
+                Self::Due => Did::of(contacts.take_due(due, 1)),
             }
         }
     }

@@ -21,7 +21,8 @@ use starling_proto::{Generation, MemberIdentity, NodeId, SpiffeId};
 
 use crate::admission::Peer;
 use crate::catalog::wire::{MemberInfo, MemberLookup};
-use crate::catalog::{Catalog, NODE_KEY, RecordError};
+use crate::catalog::{Catalog, MAX_KEYS, NODE_KEY, Record, RecordError};
+use crate::catalog_load::CatalogLoad;
 use crate::certificates::Certificates;
 use crate::context::Context;
 use crate::departures::{Departures, Pruned};
@@ -36,8 +37,8 @@ use crate::replication::{DocumentSync, RecordSync};
 use crate::service_health::ServiceHealth;
 use crate::swim::SwimIdentity;
 use crate::{
-    Config, Counters, CredentialVerifier, Event, HeldKey, Input, Output, Sizes, State, StatementError, View, Violation,
-    publisher, replication,
+    Config, Counters, CredentialVerifier, Event, HeldKey, Input, Output, Pull, Sizes, State, StatementError, View,
+    Violation, publisher, replication,
 };
 
 /// Interval between checks for members to remove.
@@ -64,6 +65,7 @@ pub struct Engine {
     renewal: Renewal,
     conflict: IdentityConflict,
     records: RecordSync,
+    load: CatalogLoad,
     health: ServiceHealth,
     documents: DocumentSync,
     publisher: Publisher,
@@ -93,6 +95,7 @@ impl Engine {
             renewal: Renewal::default(),
             conflict: IdentityConflict::default(),
             records: RecordSync::default(),
+            load: CatalogLoad::default(),
             health: ServiceHealth::new(),
             documents: DocumentSync::default(),
             publisher: Publisher::new(cx.this()),
@@ -100,7 +103,7 @@ impl Engine {
             cx,
         };
         engine.register(NODE_KEY, &record.encode_to_vec().into());
-        engine.publisher.publish(&mut engine.cx, &mut engine.health, &engine.detector);
+        engine.publisher.publish(&mut engine.cx, &mut engine.health, &engine.detector, false);
         // The driver reads the first view by `view()`.
         engine.cx.out.retain(|output| !matches!(output, Output::View(_)));
         engine
@@ -108,14 +111,23 @@ impl Engine {
 
     /// Processes an input. The driver carries out the outputs. Time never goes back: an earlier `now` counts as the last.
     pub fn handle(&mut self, input: Input, now: Instant) -> Vec<Output> {
+        self.handle_all([input], now)
+    }
+
+    /// The same for inputs that arrived together. They lead to one view, so a node with a backlog does less work for each.
+    pub fn handle_all(&mut self, inputs: impl IntoIterator<Item = Input>, now: Instant) -> Vec<Output> {
         self.cx.now = self.cx.now.max(now);
         self.cx.local.keyring.expire(now);
         self.detector.catch_up(&mut self.cx);
-        self.dispatch(input);
-        self.detector.on_probe_results(&mut self.cx);
-        self.sync_states();
-        self.flush_swim();
-        self.publisher.publish(&mut self.cx, &mut self.health, &self.detector);
+
+        for input in inputs {
+            self.dispatch(input);
+            self.detector.on_probe_results(&mut self.cx);
+            self.sync_states();
+            self.flush_swim();
+        }
+
+        self.publisher.publish(&mut self.cx, &mut self.health, &self.detector, self.load.is_loading());
         publisher::persist(&mut self.cx);
         std::mem::take(&mut self.cx.out)
     }
@@ -176,6 +188,7 @@ impl Engine {
             Input::Register { key, body } => self.register(&key, &body),
             Input::Withdraw { key } => self.withdraw(&key),
             Input::Value { owner, key, value } => _ = self.on_record(owner, &key, &value),
+            Input::Pulled { pull, values } => self.on_pulled(&pull, &values),
             Input::Leave { reason } => self.leave(reason),
         }
     }
@@ -191,6 +204,7 @@ impl Engine {
             self.renewal.next(),
             self.discovered.next(),
             self.records.next(),
+            self.load.next(),
             self.documents.next(),
             self.certificates.next(),
             self.departures.next(),
@@ -206,10 +220,11 @@ impl Engine {
             self.renew();
         }
         self.discovered.poll(&mut self.cx);
-        self.records.poll(&mut self.cx, &self.discovered);
+        self.records.poll(&mut self.cx);
+        self.poll_load();
         self.documents.poll(&mut self.cx);
         self.certificates.poll(&mut self.cx);
-        self.records.end_previous_generations(&mut self.cx, Some(now));
+        self.records.end_previous_generations(&mut self.cx);
         // foca's gossip packets carry notices too, so they are sent first.
         self.flush_swim();
         self.send_broadcasts();
@@ -382,19 +397,13 @@ impl Engine {
 
     /// Signs all records again for the new generation.
     fn take_generation(&mut self, to: Generation, remembered: bool) {
-        let (this, from) = (self.cx.this(), self.cx.local.identity.generation);
+        let from = self.cx.local.identity.generation;
         if to <= from || self.cx.local.leaving {
             return;
         }
         self.take_identity(MemberIdentity { generation: to, rejoin: 0, ..self.cx.local.identity });
-        let before = std::mem::replace(&mut self.cx.catalog, Catalog::new(this, to));
-        self.records.end_previous_generations(&mut self.cx, None);
-        for value in before.values() {
-            if value.owner[..] != this.as_bytes()[..] {
-                self.merge_record(value);
-            } else if !value.withdrawn {
-                self.register(&value.key, &value.body);
-            }
+        for value in self.cx.catalog.restart(to).iter().map(Record::value).filter(|value| !value.withdrawn) {
+            self.register(&value.key, &value.body);
         }
         self.cx.emit(Event::GenerationRaised { from, to, remembered });
     }
@@ -447,6 +456,31 @@ impl Engine {
             return false;
         };
         self.on_record(owner, &record.key, &record.encode_to_vec().into())
+    }
+
+    fn on_pulled(&mut self, pull: &Pull, values: &[v1::SignedValue]) {
+        for value in values.iter().take(MAX_KEYS) {
+            self.on_record(pull.owner, &value.key, &value.encode_to_vec().into());
+        }
+        if !pull.keys.is_empty() {
+            return;
+        }
+
+        // The owner's own response is newer than its last packet.
+        if pull.ask == pull.owner
+            && !values.is_empty()
+            && let Some(peer) = self.cx.admission.get_mut(pull.owner)
+            && peer.has_other_records(&self.cx.catalog)
+        {
+            peer.catalog_hash = 0;
+        }
+
+        self.load.on_pulled(pull.owner, !values.is_empty(), self.cx.now);
+        self.poll_load();
+    }
+
+    fn poll_load(&mut self) {
+        self.load.poll(&mut self.cx, &self.discovered, &self.certificates);
     }
 
     /// Sends the packets of foca.
@@ -504,6 +538,11 @@ impl Engine {
     /// The current view.
     pub fn view(&self) -> Arc<View> {
         self.publisher.view().clone()
+    }
+
+    /// Whether timers were handled late in the last seconds, because the process is short of CPU time.
+    pub fn is_overloaded(&self) -> bool {
+        self.cx.is_overloaded()
     }
 
     /// The current identity of this node.
@@ -570,16 +609,21 @@ impl Engine {
     /// The response to a `mesh.v1.Pull`: records of one node, all of them or those with these keys.
     pub fn records_of(&self, owner: NodeId, keys: &[String]) -> Vec<v1::SignedValue> {
         let values = self.cx.catalog.values_of(owner);
-        values.filter(|value| keys.is_empty() || keys.contains(&value.key)).cloned().collect()
+        values.filter(|value| keys.is_empty() || keys.contains(&value.key)).collect()
     }
 
     /// Members that are up and whose records differ from those that this node has, by the hash in their last packets;
     /// each with its QUIC address. If a difference lasts, pull the records from the owner.
     pub fn out_of_sync_members(&self) -> Vec<(NodeId, SocketAddr)> {
-        // Each node has at least its own record: 0 means that no packet arrived yet.
-        let differs = |node, peer: &Peer| peer.catalog_hash != 0 && peer.catalog_hash != self.cx.catalog.hash_of(node);
-        let up = self.cx.admission.iter().filter(|(node, peer)| peer.state.is_up() && differs(*node, peer));
-        up.map(|(node, peer)| (node, peer.identity.address.quic())).collect()
+        let up = self.cx.admission.iter().filter(|(_, peer)| peer.state.is_up());
+        let differing = up.filter(|(_, peer)| peer.has_other_records(&self.cx.catalog));
+        differing.map(|(node, peer)| (node, peer.identity.address.quic())).collect()
+    }
+
+    /// Members that are up and whose records are complete here, by the hash in their last packets.
+    pub fn in_sync_members(&self) -> impl Iterator<Item = &MemberIdentity> {
+        let up = self.cx.admission.iter().map(|(_, peer)| peer).filter(|peer| peer.state.is_up());
+        up.filter(|peer| peer.has_same_records(&self.cx.catalog)).map(|peer| &peer.identity)
     }
 
     /// The last known instances of the members that are down.

@@ -18,6 +18,7 @@
 //! | `departures` | dials members that are down, lists them as left |
 //! | `own_identity` | refutes suspicions, detects copies of this node |
 //! | `replication` | spreads and pulls catalog records |
+//! | `catalog_load` | pulls the records that a join left out |
 //! | `service_health` | health of services, load of nodes |
 //! | `documents`, `keyring::exchange` | start exchanges of signed documents and of group keys |
 //! | `publisher` | builds views and snapshots |
@@ -25,6 +26,7 @@
 mod admission;
 mod broadcast_queue;
 pub mod catalog;
+mod catalog_load;
 mod certificates;
 mod config;
 mod context;
@@ -41,6 +43,7 @@ mod lifeguard;
 mod membership;
 mod notice;
 mod own_identity;
+mod previous_catalog;
 mod publisher;
 mod rate_limit;
 #[cfg(feature = "raw")]
@@ -59,7 +62,7 @@ mod scenarios;
 pub mod sim;
 
 pub use config::{Config, Timings};
-pub use context::{Input, Output};
+pub use context::{Input, Output, Pull};
 pub use credential::{ConnectedPeer, CredentialVerifier, KeyError, SigningKey, VerifiedCredential, verify};
 pub use engine::Engine;
 pub use event::{Counters, Event, Liveness, Refusal, Rejection, Sizes, Violation};
@@ -67,6 +70,7 @@ pub use keyring::exchange::{KeyReport, PeerKeys};
 pub use keyring::{ChangeError, HeldKey, KeyEntry, Keyring, KeyringError, KeyringStatement, StatementError};
 pub use lifeguard::{Lifeguard, MAX_HEALTH};
 pub use notice::BreakerEvent;
+pub use previous_catalog::PreviousCatalog;
 pub use seeds::{Backoff, SeedOutcome, Seeds};
 pub use starling_proto::Services;
-pub use view::{Certificate, Member, Snapshot, SnapshotMember, State, View, previous_pods, previous_services};
+pub use view::{Certificate, Member, Snapshot, SnapshotMember, State, View};

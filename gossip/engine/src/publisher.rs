@@ -5,14 +5,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use starling_proto::{Endpoint, MemberIdentity, NodeId, PodsByNode, ServiceName, SpiffeId};
+use starling_proto::{Endpoint, MemberIdentity, NodeId, Pod, PodsByNode, ServiceName, SpiffeId};
 
 use crate::admission::Peer;
-use crate::catalog::ServiceEntry;
+use crate::catalog::Content;
 use crate::context::Context;
 use crate::failure_detector::FailureDetector;
 use crate::service_health::ServiceHealth;
 use crate::{Certificate, Member, Output, Services, Snapshot, SnapshotMember, State, View};
+
+/// Debug builds compare each view with one that is built from scratch, up to this number of records.
+const MAX_CROSS_CHECKED: usize = 500;
 
 /// The last view, and the connections that keep the endpoints of down members in it.
 #[derive(Debug)]
@@ -20,12 +23,29 @@ pub(crate) struct Publisher {
     view: Arc<View>,
     /// Nodes with a live QUIC connection.
     links: BTreeSet<NodeId>,
+    /// Members whose endpoints the last view avoids.
+    flapping: BTreeSet<NodeId>,
+}
+
+/// The current endpoints and pods of some members.
+#[derive(Default)]
+struct Offers {
+    endpoints: BTreeMap<ServiceName, Vec<Endpoint>>,
+    /// Has an entry for each of the members.
+    pods: PodsByNode,
 }
 
 impl Publisher {
     pub(crate) fn new(this: NodeId) -> Self {
-        let view = View { version: 0, this, members: BTreeMap::new(), services: Arc::default(), pods: Arc::default() };
-        Self { view: Arc::new(view), links: BTreeSet::new() }
+        let view = View {
+            version: 0,
+            this,
+            members: BTreeMap::new(),
+            services: Arc::default(),
+            pods: Arc::default(),
+            is_loading: false,
+        };
+        Self { view: Arc::new(view), links: BTreeSet::new(), flapping: BTreeSet::new() }
     }
 
     pub(crate) const fn view(&self) -> &Arc<View> {
@@ -41,93 +61,137 @@ impl Publisher {
         changed
     }
 
-    /// Publishes a view if one is due and anything changed.
-    pub(crate) fn publish(&mut self, cx: &mut Context, health: &mut ServiceHealth, detector: &FailureDetector) {
+    /// Publishes a view if one is due and anything changed. `is_loading`: records or members of a join are still missing.
+    pub(crate) fn publish(
+        &mut self,
+        cx: &mut Context,
+        health: &mut ServiceHealth,
+        detector: &FailureDetector,
+        is_loading: bool,
+    ) {
         if !cx.publish.take_view(cx.now) {
             return;
         }
+
         let mut services = Arc::clone(&self.view.services);
         let mut pods = Arc::clone(&self.view.pods);
         if let Some(mut changed) = cx.publish.take_changed(cx.now) {
             health.prune(&cx.catalog);
-            if detector.flapping_count() > 0 {
-                // The health of one member's endpoints depends on the others.
-                changed.extend(cx.catalog.owners());
-            }
-            services = self.services(cx, health, detector, &changed);
-            pods = self.pods(cx, &changed);
+
+            // The health of a flapping member's endpoints depends on the others.
+            changed.append(&mut self.flapping);
+            let members = cx.admission.iter().map(|(node, _)| node);
+            self.flapping = members.filter(|node| detector.is_flapping(cx, *node)).collect();
+            changed.extend(&self.flapping);
+
+            let offers = self.offers(cx, health, &changed);
+            services = self.services(offers.endpoints, &changed);
+            pods = self.pods(offers.pods);
             cx.publish.on_services(services.values().map(|endpoints| endpoints.len()).sum(), cx.now);
         }
         debug_assert!(
-            cx.publish.has_changed() || self.services(cx, health, detector, &self.all_owners(cx)) == services,
+            cx.publish.has_changed()
+                || cx.catalog.sizes().0 > MAX_CROSS_CHECKED
+                || self.all_services(cx, health) == services,
             "endpoints of a member changed that was not marked as changed"
         );
+
         let others = cx.admission.iter().map(|(node, peer)| (node, member(cx, peer, detector.is_flapping(cx, node))));
         let mut members: BTreeMap<NodeId, Member> = others.collect();
         members.insert(cx.this(), self.own_member(cx));
+
+        // Loading ends with the view that has the last endpoints.
+        let is_loading = is_loading || (self.view.is_loading && cx.publish.has_changed());
+
         // The `Arc` is the same unless a service changed: comparing thousands of endpoints would be slow.
         if members != self.view.members
+            || is_loading != self.view.is_loading
             || !Arc::ptr_eq(&services, &self.view.services)
             || !Arc::ptr_eq(&pods, &self.view.pods)
         {
-            self.view = Arc::new(View { version: self.view.version + 1, this: cx.this(), members, services, pods });
+            let version = self.view.version + 1;
+            self.view = Arc::new(View { version, this: cx.this(), members, services, pods, is_loading });
             cx.out.push(Output::View(self.view.clone()));
         }
     }
 
-    /// Owners of all records and of all endpoints in the last view.
-    fn all_owners(&self, cx: &Context) -> BTreeSet<NodeId> {
+    /// The services, built from the records of all owners.
+    fn all_services(&self, cx: &Context, health: &ServiceHealth) -> Arc<Services> {
         let shown = self.view.services.values().flat_map(|endpoints| endpoints.iter());
-        cx.catalog.owners().chain(shown.map(|endpoint| endpoint.key.node)).collect()
+        let members = cx.admission.iter().map(|(node, _)| node).chain([cx.this()]);
+        let owners = members.chain(shown.map(|endpoint| endpoint.key.node)).collect();
+        self.services(self.offers(cx, health, &owners).endpoints, &owners)
     }
 
-    /// The services of the last view, updated for these members. The same `Arc` if nothing changed.
-    fn services(
-        &self,
-        cx: &Context,
-        health: &ServiceHealth,
-        detector: &FailureDetector,
-        changed: &BTreeSet<NodeId>,
-    ) -> Arc<Services> {
-        let mut offered: BTreeMap<ServiceName, Vec<Endpoint>> = BTreeMap::new();
-        for endpoint in changed.iter().flat_map(|owner| self.endpoints_of(cx, health, *owner)) {
-            offered.entry(endpoint.key.service.clone()).or_default().push(endpoint);
+    fn offers(&self, cx: &Context, health: &ServiceHealth, owners: &BTreeSet<NodeId>) -> Offers {
+        let mut offers = Offers::default();
+        for &owner in owners {
+            let pods = offers.pods.entry(owner).or_default();
+            let Some((spiffe, address)) = self.visible(cx, owner) else { continue };
+
+            for content in cx.catalog.contents_of(owner) {
+                let is_instance = matches!(content, Content::Service(_));
+                let (Content::Service(mut entry) | Content::Pod(mut entry)) = content else { continue };
+                if cx.admission.get(owner).is_some_and(|peer| !peer.verified.may_run(&entry.service)) {
+                    continue;
+                }
+
+                let published = self.view.services.get(&entry.service).and_then(|endpoints| endpoints.first());
+                if let Some(other) = published.or_else(|| offers.endpoints.get(&entry.service)?.first()) {
+                    entry.share_with(other);
+                }
+
+                let endpoint = entry.endpoint(owner, spiffe, address);
+                pods.extend(entry.pod(&endpoint).map(Arc::<Pod>::new));
+                if is_instance {
+                    offers.endpoints.entry(entry.service).or_default().push(health.apply(endpoint));
+                }
+            }
         }
+        offers
+    }
+
+    /// The name and QUIC address of a member whose endpoints belong in the view. Those of a down member stay while a live
+    /// connection to it exists, unless it left or its certificate expired.
+    fn visible<'c>(&self, cx: &'c Context, owner: NodeId) -> Option<(&'c SpiffeId, SocketAddr)> {
+        if owner == cx.this() {
+            return Some((&cx.local.spiffe, cx.local.identity.address.quic()));
+        }
+
+        let peer = cx.admission.get(owner)?;
+        let is_linked = self.links.contains(&owner) && !cx.has_expired(&peer.verified);
+        let is_visible = peer.state.is_up() || (peer.state == State::Down && is_linked);
+        is_visible.then(|| (&peer.verified.spiffe, peer.identity.address.quic()))
+    }
+
+    /// The services of the last view, with the endpoints that the `changed` members offer now. The same `Arc` if they are equal.
+    fn services(&self, mut offered: BTreeMap<ServiceName, Vec<Endpoint>>, changed: &BTreeSet<NodeId>) -> Arc<Services> {
         let before = &self.view.services;
         let is_of_changed = |endpoint: &Endpoint| changed.contains(&endpoint.key.node);
         for (name, _) in before.iter().filter(|(_, endpoints)| endpoints.iter().any(is_of_changed)) {
             offered.entry(name.clone()).or_default();
         }
-        offered.retain(|name, endpoints| {
-            let known = before.get(name).map_or(&[][..], |known| known);
+
+        let mut services = Arc::clone(before);
+        for (name, mut endpoints) in offered {
+            let known = before.get(&name).map_or(&[][..], |known| known);
             endpoints.extend(known.iter().filter(|endpoint| !is_of_changed(endpoint)).cloned());
-            avoid_flapping(endpoints, |endpoint| detector.is_flapping(cx, endpoint.key.node));
+            avoid_flapping(&mut endpoints, |endpoint| self.flapping.contains(&endpoint.key.node));
             endpoints.sort_by(|a, b| a.key.cmp(&b.key));
-            *endpoints != known
-        });
-        if offered.is_empty() {
-            return Arc::clone(before);
-        }
-        let mut services = Services::clone(before);
-        for (name, endpoints) in offered {
+
             if endpoints.is_empty() {
-                services.remove(&name);
-            } else {
-                services.insert(name, endpoints.into());
+                Arc::make_mut(&mut services).remove(&name);
+            } else if endpoints != known {
+                Arc::make_mut(&mut services).insert(name, endpoints.into());
             }
         }
-        Arc::new(services)
+        services
     }
 
-    /// The pods of the last view, updated for these members. The same `Arc` if nothing changed.
-    fn pods(&self, cx: &Context, changed: &BTreeSet<NodeId>) -> Arc<PodsByNode> {
+    /// The pods of the last view, with the current ones of some members. The same `Arc` if they are equal.
+    fn pods(&self, changed: PodsByNode) -> Arc<PodsByNode> {
         let mut all = Arc::clone(&self.view.pods);
-        for &owner in changed {
-            let entries = self.visible(cx, owner, cx.catalog.pod_entries_of(owner));
-            let pods: Vec<_> = entries
-                .filter_map(|(entry, spiffe, address)| entry.pod(owner, spiffe, address))
-                .map(Arc::new)
-                .collect();
+        for (owner, pods) in changed {
             if all.get(&owner).map_or(&[][..], Vec::as_slice) == pods {
                 continue;
             }
@@ -139,34 +203,6 @@ impl Publisher {
             }
         }
         all
-    }
-
-    fn endpoints_of(&self, cx: &Context, health: &ServiceHealth, owner: NodeId) -> impl Iterator<Item = Endpoint> {
-        let entries = self.visible(cx, owner, cx.catalog.services_of(owner));
-        entries.map(move |(entry, spiffe, address)| health.apply(entry.endpoint(owner, spiffe, address)))
-    }
-
-    /// The entries of a member that belong in the view, with its name and QUIC address. Those of a down member stay while
-    /// a live connection to it exists, unless it left or its certificate expired.
-    fn visible<'c>(
-        &self,
-        cx: &'c Context,
-        owner: NodeId,
-        entries: impl Iterator<Item = &'c ServiceEntry>,
-    ) -> impl Iterator<Item = (&'c ServiceEntry, &'c SpiffeId, SocketAddr)> {
-        let is_linked = |peer: &Peer| self.links.contains(&owner) && !cx.has_expired(&peer.verified);
-        let counts = |peer: &&Peer| peer.state.is_up() || (peer.state == State::Down && is_linked(peer));
-        let peer = cx.admission.get(owner).filter(counts);
-        let from = if owner == cx.this() {
-            Some((&cx.local.spiffe, cx.local.identity.address))
-        } else {
-            peer.map(|peer| (&peer.verified.spiffe, peer.identity.address))
-        };
-        entries.filter_map(move |entry| {
-            let (spiffe, address) = from?;
-            let may_run = peer.is_none_or(|peer| peer.verified.may_run(&entry.service));
-            may_run.then(|| (entry, spiffe, address.quic()))
-        })
     }
 
     fn own_member(&self, cx: &Context) -> Member {

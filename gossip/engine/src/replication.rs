@@ -3,8 +3,6 @@
 //! - A small record is broadcast in a notice.
 //! - A large one is announced by its sequence, and a node that lacks it pulls it from the sender. The announcement is
 //!   forwarded once the record has arrived, so that the next node can pull it from here.
-//! - A join state carries all records that fit. The others are pulled owner by owner, so that a join of a large mesh
-//!   causes no burst.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -19,7 +17,7 @@ use crate::certificates::Certificates;
 use crate::context::Context;
 use crate::discovery::DiscoveredNodes;
 use crate::notice::MAX_BODY;
-use crate::{Output, Violation};
+use crate::{Output, Pull, Violation};
 
 /// Records up to this size in bytes are broadcast in a notice.
 const MAX_INLINE_RECORD: usize = 600;
@@ -30,8 +28,6 @@ const PULL_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_ANNOUNCED: usize = 256;
 /// ... in all and per owner.
 const MAX_ANNOUNCED_PER_OWNER: usize = 32;
-/// Time between the pulls for two owners that a join state left out. Each may have 98 KiB of records.
-const PULL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for which the services of a node stay known after it took a new generation, unless their records arrive before.
 const PREVIOUS_GENERATION_TTL: Duration = Duration::from_secs(10);
 
@@ -40,9 +36,6 @@ const PREVIOUS_GENERATION_TTL: Duration = Duration::from_secs(10);
 pub(crate) struct RecordSync {
     /// By owner and key.
     announced: BTreeMap<(NodeId, String), AnnouncedRecord>,
-    /// Owners whose records are missing, with the member to pull from. At most as many as peers are kept.
-    pending_pulls: BTreeMap<NodeId, NodeId>,
-    next_pull: Option<Instant>,
     /// Nodes with records of the generation before in the catalog, with their end.
     previous_generations: BTreeMap<NodeId, Instant>,
 }
@@ -75,8 +68,14 @@ impl RecordSync {
             cx.counters.records_unknown += 1;
             return true;
         };
+        let was_in_sync = cx.admission.get(owner).is_some_and(|peer| peer.has_same_records(&cx.catalog));
         match cx.catalog.apply(owner, key, value, &public_key, since) {
             Ok(Change::Changed) => {
+                // The record is newer than the owner's last packet. In a large mesh, the next one takes minutes.
+                if was_in_sync && let Some(peer) = cx.admission.get_mut(owner) {
+                    peer.catalog_hash = 0;
+                }
+
                 cx.publish.endpoints(owner);
                 self.limit_previous_generation(cx, owner);
                 certificates.check_service(cx, owner, key);
@@ -113,7 +112,7 @@ impl RecordSync {
         if is_full && !self.announced.contains_key(&entry) {
             return;
         }
-        pull(cx, sender, owner, vec![entry.1.clone()]);
+        Pull::start(cx, sender, owner, vec![entry.1.clone()]);
         let (timeout, pulled_from_owner) = (cx.now + PULL_TIMEOUT, sender == owner);
         self.announced.insert(entry, AnnouncedRecord { notice: notice.clone(), version, timeout, pulled_from_owner });
     }
@@ -125,20 +124,6 @@ impl RecordSync {
         if let Some(record) = self.announced.get(&entry).filter(|record| record.version <= version) {
             cx.rebroadcast(owner, &record.notice);
             self.announced.remove(&entry);
-        }
-    }
-
-    /// The state of the peer `by` left out the records of these owners.
-    pub(crate) fn queue_pulls(&mut self, cx: &Context, by: NodeId, left_out: &[Bytes]) {
-        let most = 2 * cx.admission.limit();
-        let owners = left_out.iter().take(most).filter_map(|owner| NodeId::try_from(&owner[..]).ok());
-        for owner in owners.filter(|owner| *owner != cx.this()) {
-            if self.pending_pulls.len() < most {
-                self.pending_pulls.insert(owner, by);
-            }
-        }
-        if !self.pending_pulls.is_empty() {
-            self.next_pull.get_or_insert(cx.now + PULL_INTERVAL);
         }
     }
 
@@ -154,9 +139,10 @@ impl RecordSync {
         }
     }
 
-    /// Ends the use of records of the generation before, where the limit is at most `until`; `None` for all.
-    pub(crate) fn end_previous_generations(&mut self, cx: &mut Context, until: Option<Instant>) {
-        for (owner, _) in self.previous_generations.extract_if(.., |_, end| until.is_none_or(|until| *end <= until)) {
+    /// Ends the use of records of the generation before, where their time is over.
+    pub(crate) fn end_previous_generations(&mut self, cx: &mut Context) {
+        let now = cx.now;
+        for (owner, _) in self.previous_generations.extract_if(.., |_, end| *end <= now) {
             cx.catalog.end_previous(owner);
             cx.publish.endpoints(owner);
         }
@@ -165,41 +151,17 @@ impl RecordSync {
     /// When to call [`Self::poll`] and [`Self::end_previous_generations`].
     pub(crate) fn next(&self) -> Option<Instant> {
         let timeouts = self.announced.values().map(|record| record.timeout);
-        timeouts.chain(self.next_pull).chain(self.previous_generations.values().copied()).min()
+        timeouts.chain(self.previous_generations.values().copied()).min()
     }
 
-    pub(crate) fn poll(&mut self, cx: &mut Context, discovered: &DiscoveredNodes) {
+    pub(crate) fn poll(&mut self, cx: &mut Context) {
         // A record that the sender did not deliver in time is pulled from its owner, once.
         let now = cx.now;
         self.announced.retain(|_, record| record.timeout > now || !record.pulled_from_owner);
         for ((owner, key), record) in self.announced.iter_mut().filter(|(_, record)| record.timeout <= now) {
             (record.timeout, record.pulled_from_owner) = (now + PULL_TIMEOUT, true);
-            pull(cx, *owner, *owner, vec![key.clone()]);
+            Pull::start(cx, *owner, *owner, vec![key.clone()]);
         }
-        if self.next_pull.is_some_and(|next| next <= now) {
-            self.pull_next_owner(cx, discovered);
-        }
-    }
-
-    /// Pulls the records of the next owner that is known here and whose records are incomplete.
-    fn pull_next_owner(&mut self, cx: &mut Context, discovered: &DiscoveredNodes) {
-        while let Some((owner, ask)) = self.pending_pulls.pop_first() {
-            let is_missing = match cx.admission.get(owner) {
-                Some(peer) => peer.catalog_hash == 0 || peer.catalog_hash != cx.catalog.hash_of(owner),
-                None => discovered.get(owner).is_some(),
-            };
-            if is_missing {
-                pull(cx, ask, owner, Vec::new());
-                break;
-            }
-        }
-        self.next_pull = (!self.pending_pulls.is_empty()).then(|| cx.now + PULL_INTERVAL);
-    }
-}
-
-fn pull(cx: &mut Context, ask: NodeId, owner: NodeId, keys: Vec<String>) {
-    if let Some(at) = cx.quic_address(ask) {
-        cx.out.push(Output::Pull { ask, at, owner, keys });
     }
 }
 

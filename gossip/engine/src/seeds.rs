@@ -170,7 +170,7 @@ impl<S: Ord + Clone> Seeds<S> {
     }
 
     /// Delays hints that are not in progress until then, one after another.
-    fn postpone_hints(&mut self, until: Instant) {
+    pub fn postpone_hints(&mut self, until: Instant) {
         let mut at = until;
         for due in self.targets.values_mut().filter(|target| target.hint).filter_map(|target| target.due.as_mut()) {
             at += self.backoff.hint_spacing;

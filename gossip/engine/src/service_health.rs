@@ -79,7 +79,7 @@ impl ServiceHealth {
         let (number, port) = Port::split(instance);
         let key = Key::service(service, number).to_string();
         let known = cx.catalog.record(cx.this(), &key).filter(|value| !value.withdrawn)?;
-        let mut record = v1::ServiceRecord::decode(known.body.clone()).ok()?;
+        let mut record = v1::ServiceRecord::decode(known.body).ok()?;
         if std::mem::replace(health_in(&mut record, port)?, healthy) == healthy {
             return None;
         }
@@ -149,12 +149,14 @@ struct ReportedHealth {
 impl ReportedHealth {
     fn is_newer_than_record(&self, catalog: &Catalog, endpoint: &EndpointKey) -> bool {
         let (number, port) = Port::split(endpoint.instance);
-        let mut entries = catalog.services_of(endpoint.node).filter(|entry| entry.service == endpoint.service);
-        if port.is_some() && !entries.any(|entry| entry.has_endpoint(endpoint.instance)) {
+        let key = Key::service(&endpoint.service, number).to_string();
+        let has_port =
+            || catalog.service(endpoint.node, &key).is_some_and(|entry| entry.has_endpoint(endpoint.instance));
+        if port.is_some() && !has_port() {
             return false;
         }
 
-        let record = catalog.record(endpoint.node, &Key::service(&endpoint.service, number).to_string());
+        let record = catalog.record(endpoint.node, &key);
         record.is_some_and(|value| {
             !value.withdrawn && value.generation == self.generation.0 && value.sequence < self.sequence
         })

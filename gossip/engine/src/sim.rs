@@ -253,8 +253,9 @@ impl World {
             }
             Output::Resolve { at, ids, .. } => self.request_at(n, at, Purpose::Resolve, |_| Request::Resolve(ids)),
             Output::Ping { node, at, ping } => self.request_at(n, at, Purpose::Ping(node), |_| Request::Ping(ping)),
-            Output::Pull { at, owner, keys, .. } => {
-                self.request_at(n, at, Purpose::Pull(owner), |_| Request::Pull { owner, keys });
+            Output::Pull(pull) => {
+                let request = Request::Pull { owner: pull.owner, keys: pull.keys.clone() };
+                self.request_at(n, pull.at, Purpose::Pull(pull), |_| request);
             }
             Output::ExchangeKeys { at, .. } => {
                 self.request_at(n, at, Purpose::Keys, |engine| Request::Keys(engine.keyring_state()));
@@ -525,7 +526,7 @@ impl World {
         let Some(pending) = self.nodes[to].requests.remove(&response.request) else { return };
         self.nodes[to].connections.insert(from, self.now);
         let mut outcome = SeedOutcome::Joined;
-        match (response.message, pending.purpose) {
+        match (response.message, pending.purpose.clone()) {
             (Response::Joined(state), _) => {
                 if !self.on_joined(to, from, *state) {
                     outcome = SeedOutcome::Refused;
@@ -535,7 +536,7 @@ impl World {
             (Response::Resolved(members), _) => self.input(to, Input::Resolved { members }),
             (Response::Keys(state), _) => self.input(to, Input::Keys { from: Some(self.nodes[from].id), state }),
             (Response::Documents(held), _) => self.add_documents(to, held),
-            (Response::Pulled(values), Purpose::Pull(owner)) => self.on_records(to, owner, values),
+            (Response::Pulled(values), Purpose::Pull(pull)) => self.input(to, Input::Pulled { pull, values }),
             (Response::Pong(pong), Purpose::Ping(node)) => self.input(to, Input::Pong { node, pong: Some(pong) }),
             (Response::Pulled(_) | Response::Pong(_), _) => {}
         }
@@ -555,8 +556,10 @@ impl World {
         }
         let Some(pending) = self.nodes[n].requests.remove(&request) else { return };
         self.nodes[n].connections.remove(&pending.to);
-        if let Purpose::Ping(node) = pending.purpose {
-            self.input(n, Input::Pong { node, pong: None });
+        match pending.purpose.clone() {
+            Purpose::Ping(node) => self.input(n, Input::Pong { node, pong: None }),
+            Purpose::Pull(pull) => self.input(n, Input::Pulled { pull, values: Vec::new() }),
+            _ => {}
         }
         let is_listed = self.sees(n, pending.to).is_some();
         let outcome = if is_listed { SeedOutcome::MemberDown } else { SeedOutcome::Unreachable };

@@ -6,12 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_proto::mesh::v1;
-use starling_proto::{
-    Endpoint, Generation, NodeAddress, NodeId, Pod, PodsByNode, ServiceName, ServicePatterns, Services, SpiffeId,
-    TrustDomain,
-};
-
-use crate::catalog::Content;
+use starling_proto::{Generation, NodeAddress, NodeId, PodsByNode, ServicePatterns, Services, SpiffeId};
 
 /// Changes of members within this time are persisted together.
 const PERSIST_DELAY: Duration = Duration::from_millis(500);
@@ -38,6 +33,8 @@ pub struct View {
     pub services: Arc<Services>,
     /// The pods of the same owners. The `Arc` is reused if nothing changed.
     pub pods: Arc<PodsByNode>,
+    /// Members or records that a join has named are still missing, so more services may exist.
+    pub is_loading: bool,
 }
 
 impl View {
@@ -210,45 +207,6 @@ pub struct SnapshotMember {
     pub address: NodeAddress,
     /// The last known generation.
     pub generation: Generation,
-}
-
-/// The services that `members` offered when they were last seen. `values`: their catalog values. Unreadable ones are left
-/// out.
-#[must_use]
-pub fn previous_services(
-    members: &[SnapshotMember],
-    values: &[v1::SignedValue],
-    trust_domain: &TrustDomain,
-) -> Services {
-    let members: BTreeMap<NodeId, &SnapshotMember> = members.iter().map(|member| (member.id, member)).collect();
-    let mut services: BTreeMap<ServiceName, Vec<Endpoint>> = BTreeMap::new();
-    for value in values {
-        let Ok(Content::Service(entry)) = Content::read(value) else { continue };
-        let owner = NodeId::try_from(&value.owner[..]).ok();
-        let Some(member) = owner.and_then(|owner| members.get(&owner)) else { continue };
-        if let Ok(spiffe) = SpiffeId::try_new(trust_domain.clone(), &member.name) {
-            let endpoint = entry.endpoint(member.id, &spiffe, member.address.quic());
-            services.entry(entry.service.clone()).or_default().push(endpoint);
-        }
-    }
-    services.into_iter().map(|(name, endpoints)| (name, endpoints.into())).collect()
-}
-
-/// The same for their pods.
-#[must_use]
-pub fn previous_pods(
-    members: &[SnapshotMember],
-    values: &[v1::SignedValue],
-    trust_domain: &TrustDomain,
-) -> Vec<Arc<Pod>> {
-    let members: BTreeMap<NodeId, &SnapshotMember> = members.iter().map(|member| (member.id, member)).collect();
-    let read = |value: &v1::SignedValue| {
-        let Ok(Content::Service(entry) | Content::Pod(entry)) = Content::read(value) else { return None };
-        let member = members.get(&NodeId::try_from(&value.owner[..]).ok()?)?;
-        let spiffe = SpiffeId::try_new(trust_domain.clone(), &member.name).ok()?;
-        entry.pod(member.id, &spiffe, member.address.quic())
-    };
-    values.iter().filter_map(read).map(Arc::new).collect()
 }
 
 /// When to publish the next view and the next snapshot.

@@ -7,11 +7,11 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use prost::Message as _;
 use rand::seq::IteratorRandom;
-use starling_gossip::Engine;
 use starling_gossip::catalog::wire::ReplicaId;
-use starling_proto::NodeId;
+use starling_gossip::{Engine, Input, Pull};
+use starling_proto::mesh::v1::SignedValue;
+use starling_proto::{MemberIdentity, NodeId};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::command::{Command, MembershipError};
@@ -41,6 +41,10 @@ const MAX_PULLS: usize = 32;
 const MAX_PULLS_PER_STEP: usize = 8;
 /// Interval of comparing this node's catalog with those of others.
 const COMPARE_INTERVAL: Duration = Duration::from_millis(250);
+/// Rounds that follow a change of the catalog, because notices may have been lost. They reach 500 members.
+const ROUNDS_AFTER_CHANGE: u32 = 4;
+/// Maximum number of owners whose values are copied into chitchat in one step.
+const MAX_COPIES_PER_STEP: usize = 64;
 /// Delay before chitchat is started again after it stopped by a bug.
 const CHITCHAT_RESTART_DELAY: Duration = Duration::from_secs(1);
 
@@ -54,6 +58,10 @@ pub(crate) struct CatalogSync {
     resync: Resync,
     pulls: Arc<Semaphore>,
     compare_at: Instant,
+    /// Hash of the catalog, and when it last changed.
+    last_change: (u64, Instant),
+    /// The members whose values chitchat has, with the hash of these values.
+    copied: BTreeMap<NodeId, u64>,
     cluster: String,
     round: Duration,
     outbox: mpsc::Sender<OutboundMessage>,
@@ -80,6 +88,8 @@ impl CatalogSync {
             resync: Resync::default(),
             pulls: Arc::new(Semaphore::new(MAX_PULLS)),
             compare_at: Instant::now(),
+            last_change: (0, Instant::now()),
+            copied: BTreeMap::new(),
             cluster: config.identity.load().trust_domain().to_string(),
             round: config.timings.catalog_round,
             outbox,
@@ -92,6 +102,7 @@ impl CatalogSync {
     /// Starts chitchat, in place of a running one.
     pub(crate) async fn start(&mut self, LocalReplica(this, own): LocalReplica) -> Result<(), MembershipError> {
         self.replication = None;
+        self.copied.clear();
         let started = Replication::start(ReplicationConfig {
             this,
             own,
@@ -172,14 +183,38 @@ impl CatalogSync {
         self.early_rounds.on_member_up(at, now);
     }
 
+    /// Compares the catalog with those of the members and with chitchat, if that is due.
+    pub(crate) fn compare(&mut self, engine: &Engine, now: Instant) {
+        let Some(replication) = self.replication.as_ref().filter(|_| self.compare_at <= now) else { return };
+        self.compare_at = now + COMPARE_INTERVAL;
+
+        let catalog = engine.catalog();
+        if self.last_change.0 != catalog.hash() {
+            self.last_change = (catalog.hash(), now);
+        }
+        let has_changed = now < self.last_change.1 + self.round * ROUNDS_AFTER_CHANGE;
+        replication.set_behind(has_changed || !engine.out_of_sync_members().is_empty());
+
+        // Otherwise chitchat would fetch the whole catalog again after a join, 64 KiB in a round, ahead of any change.
+        let before = std::mem::take(&mut self.copied);
+        let mut copies = 0;
+        for member in engine.in_sync_members() {
+            let node = member.node_id;
+            let hash = catalog.hash_of(node);
+            if before.get(&node) == Some(&hash) {
+                self.copied.insert(node, hash);
+            } else if copies < MAX_COPIES_PER_STEP && replication.try_copy(&replica_id(member), catalog.values_of(node))
+            {
+                self.copied.insert(node, hash);
+                copies += 1;
+            }
+        }
+    }
+
     /// Starts early anti-entropy rounds that are due.
-    pub(crate) fn start_early_rounds(&mut self, engine: &Engine, now: Instant) {
+    pub(crate) fn start_early_rounds(&mut self, now: Instant) {
         let targets = self.early_rounds.poll(&self.member_index.load().alive, &mut rand::rng(), now);
         let Some(replication) = &self.replication else { return };
-        if self.compare_at <= now {
-            self.compare_at = now + COMPARE_INTERVAL;
-            replication.set_behind(!engine.out_of_sync_members().is_empty());
-        }
         for at in targets {
             replication.start_round(at);
         }
@@ -190,22 +225,27 @@ impl CatalogSync {
         let differing = engine.out_of_sync_members();
         for _ in 0..MAX_PULLS_PER_STEP {
             let Some((owner, at)) = self.resync.poll(&differing, now) else { return };
-            self.pull(at, owner, Vec::new());
+            self.pull(Pull { ask: owner, at, owner, keys: Vec::new() });
         }
     }
 
-    /// Requests values of `owner` from the node at a QUIC address.
-    pub(crate) fn pull(&self, at: SocketAddr, owner: NodeId, keys: Vec<String>) {
+    /// Requests values from a member, and passes the result to the engine.
+    pub(crate) fn pull(&self, pull: Pull) {
         let Ok(permit) = Arc::clone(&self.pulls).try_acquire_owned() else {
             // Anti-entropy will transfer them.
             increment(&self.counters.pulls_dropped);
             return;
         };
+
+        let counters = Arc::clone(&self.counters);
         self.peers.spawn(|peers| async move {
-            match peers.pull(at, owner, keys).await {
-                Ok(values) => peers.report(Command::Pulled { owner, values }).await,
-                Err(error) => tracing::debug!(owner = %owner.short(), %error, "values not pulled"),
+            let pulled = peers.pull(pull.at, pull.owner, pull.keys.clone()).await;
+            match &pulled {
+                Ok(_) => increment(&counters.pulls),
+                Err(error) => tracing::debug!(owner = %pull.owner.short(), %error, "values not pulled"),
             }
+
+            peers.report(Command::Input(Input::Pulled { pull, values: pulled.unwrap_or_default() }.into())).await;
             drop(permit);
         });
     }
@@ -213,17 +253,18 @@ impl CatalogSync {
 
 type ReplicationEnd = Pin<Box<dyn Future<Output = String> + Send>>;
 
-/// This node in its current generation, and its values: key, version, encoded `SignedValue`.
-pub(crate) struct LocalReplica(ReplicaId, Vec<(String, u64, Vec<u8>)>);
+/// This node in its current generation, and its values.
+pub(crate) struct LocalReplica(ReplicaId, Vec<SignedValue>);
 
 impl LocalReplica {
     pub(crate) fn of(engine: &Engine) -> Self {
         let identity = engine.identity();
-        let (node, address) = (identity.node_id, identity.address.quic());
-        let values =
-            engine.catalog().values_of(node).map(|value| (value.key.clone(), value.version, value.encode_to_vec()));
-        Self(ReplicaId { node, generation: identity.generation.0.into(), address }, values.collect())
+        Self(replica_id(identity), engine.catalog().values_of(identity.node_id).collect())
     }
+}
+
+fn replica_id(identity: &MemberIdentity) -> ReplicaId {
+    ReplicaId { node: identity.node_id, generation: identity.generation.0.into(), address: identity.address.quic() }
 }
 
 /// Schedule of anti-entropy rounds that start early, because of a change or a new member.

@@ -99,10 +99,6 @@ pub(crate) enum Command {
         seed: Seed,
         outcome: SeedOutcome,
     },
-    Pulled {
-        owner: NodeId,
-        values: Vec<v1::SignedValue>,
-    },
     /// A peer checks whether this node is alive.
     Ping {
         from: Option<NodeId>,

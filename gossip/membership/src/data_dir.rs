@@ -31,7 +31,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_gossip::Snapshot;
-use starling_proto::mesh::v1::{KeyringState, SignedValue};
+use starling_gossip::catalog::RecordsByOwner;
+use starling_proto::mesh::v1::KeyringState;
 use starling_proto::{Generation, atomic_file};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -41,6 +42,8 @@ use self::keyring_file::KeyringFile;
 use self::members_file::MembersFile;
 pub(crate) use self::missing_file::MissingFile;
 use self::records_file::RecordsFile;
+#[cfg(test)]
+pub(crate) use self::records_file::by_owner;
 use crate::counters::{Counters, increment};
 
 const LOCK: &str = "lock";
@@ -122,7 +125,7 @@ impl DataDir {
     }
 
     /// Writes the catalog values of other nodes.
-    pub(super) fn write_records(&mut self, values: &[SignedValue]) -> io::Result<()> {
+    pub(super) fn write_records(&mut self, values: &RecordsByOwner) -> io::Result<()> {
         self.records.update(values)
     }
 
@@ -150,7 +153,7 @@ pub(super) struct StoredState {
     /// Members of the last run: addresses to try. Damaged lines are skipped.
     pub(super) members: Vec<starling_gossip::SnapshotMember>,
     /// Catalog values of other nodes.
-    pub(super) records: Vec<SignedValue>,
+    pub(super) records: RecordsByOwner,
     /// Group key statements with their keys, the newest last.
     pub(super) keys: Vec<KeyringState>,
     /// Errors of damaged files, for the log.
@@ -218,7 +221,7 @@ impl DiskWriter {
     }
 
     /// Catalog values of other nodes.
-    pub(crate) fn write_records(&self, records: Vec<SignedValue>) {
+    pub(crate) fn write_records(&self, records: RecordsByOwner) {
         self.change(|pending| pending.records = Some(records));
     }
 
@@ -276,7 +279,7 @@ impl DiskWriter {
 #[derive(Debug, Default)]
 struct PendingWrites {
     snapshot: Option<Snapshot>,
-    records: Option<Vec<SignedValue>>,
+    records: Option<RecordsByOwner>,
     keys: Option<KeyringState>,
 }
 
@@ -309,7 +312,7 @@ mod crash_tests {
     use starling_proto::mesh::v1::{GroupKey, KeyringState, SignedKeyring, SignedValue};
     use starling_proto::{Generation, NodeAddress, NodeId};
 
-    use super::DataDir;
+    use super::{DataDir, by_owner};
 
     const DIRECTORY_VARIABLE: &str = "TEST_DATA_DIR";
     const WRITER_TEST: &str = "data_dir::crash_tests::write_until_killed";
@@ -357,7 +360,7 @@ mod crash_tests {
         let first = stored.generation.map_or(0, |(generation, _)| generation.0);
         for n in first + 1..first + MAX_WRITES {
             data.write_keys(&keys(n)).unwrap();
-            data.write_records(&records(n)).unwrap();
+            data.write_records(&by_owner(&records(n))).unwrap();
             let snapshot = Snapshot { generation: Generation(n), rejoin: 0, members: members(n) };
             data.write_snapshot(&snapshot).unwrap();
             println!("wrote {n}");
@@ -397,8 +400,9 @@ mod crash_tests {
                 stored.members
             );
             let values: Vec<SignedValue> = [last, last + 1].into_iter().flat_map(records).collect();
-            assert!(stored.records.iter().all(|value| values.contains(value)), "round {round}");
-            assert!(stored.records.iter().any(|value| value.key == "a"), "round {round}");
+            let stored = &stored.records[&NodeId::from_bytes([1; 16])];
+            assert!(stored.iter().all(|record| values.contains(&record.value())), "round {round}");
+            assert!(stored.get("a").is_some(), "round {round}");
         }
     }
 }

@@ -14,8 +14,10 @@ use bytes::Bytes;
 use prost::Message;
 use rand::RngExt;
 use starling_connection::Tls;
-use starling_gossip::catalog::Key;
-use starling_gossip::{BreakerEvent, ConnectedPeer, Engine, Event, Input, Output, Refusal, Snapshot, State, View};
+use starling_gossip::catalog::{Key, Record};
+use starling_gossip::{
+    BreakerEvent, ConnectedPeer, Engine, Event, Input, Output, PreviousCatalog, Refusal, Snapshot, State, View,
+};
 use starling_proto::mesh::v1::{self, KeyringState};
 use starling_proto::{Generation, NodeId, ServiceName, clock};
 use tokio::net::UdpSocket;
@@ -40,6 +42,10 @@ use crate::replication::ReceivedValue;
 const MAX_BATCH: usize = 64;
 /// Maximum number of certificates verified before other events get their turn. Each takes some 200 microseconds.
 const MAX_CERTIFICATE_CHECKS: usize = 32;
+/// After a longer iteration, other tasks of the thread get their turn, and sockets are checked.
+const MAX_BUSY_TIME: Duration = Duration::from_millis(1);
+/// Minimum time for which the catalog of the last run stays whole.
+const PREVIOUS_CATALOG_TTL: Duration = Duration::from_secs(15);
 /// Buffer size in bytes, larger than any valid packet. A longer datagram is truncated, and the engine rejects it.
 const DATAGRAM_BUFFER: usize = 2_048;
 /// Interval of closing idle connections and comparing catalogs.
@@ -68,6 +74,7 @@ pub(crate) struct Driver {
     saved_hash: u64,
     previous_members: PreviousMembers,
     forget_previous_members_at: Option<Instant>,
+    trim_previous_catalog_at: Option<Instant>,
     missing_file: MissingFile,
     query_missing_at: Instant,
     /// The last snapshot of the engine.
@@ -118,6 +125,7 @@ impl Driver {
             saved_hash: 0,
             previous_members,
             forget_previous_members_at: Some(now + PREVIOUS_MEMBERS_TTL),
+            trim_previous_catalog_at: Some(now + PREVIOUS_CATALOG_TTL),
             missing_file: MissingFile::open(&config.data_dir),
             query_missing_at: now,
             snapshot: None,
@@ -140,7 +148,8 @@ impl Driver {
         self.handle_input(Input::Tick).await;
         loop {
             let event = self.next().await;
-            self.shared.heartbeat.next_iteration(Instant::now());
+            let began = Instant::now();
+            self.shared.heartbeat.next_iteration(began);
             match event {
                 DriverEvent::Command(command) => self.handle_command(command).await,
                 DriverEvent::Datagrams => self.handle_datagrams().await,
@@ -154,6 +163,9 @@ impl Driver {
             }
             if self.handle_timers().await {
                 return self.shared.heartbeat.end();
+            }
+            if began.elapsed() > MAX_BUSY_TIME {
+                tokio::task::yield_now().await;
             }
         }
     }
@@ -174,7 +186,8 @@ impl Driver {
     /// The earliest deadline.
     fn poll_timeout(&self) -> Instant {
         let leaving = self.leaving.as_ref().map(|(until, _)| *until);
-        let due = [self.engine.poll_timeout(), self.joins.poll_timeout(), self.catalog.poll_timeout()];
+        let restore = self.is_view_unchecked.then(Instant::now);
+        let due = [self.engine.poll_timeout(), self.joins.poll_timeout(), self.catalog.poll_timeout(), restore];
         due.into_iter().chain([self.forget_previous_members_at, leaving]).flatten().fold(self.sweep_at, Instant::min)
     }
 
@@ -203,7 +216,8 @@ impl Driver {
             self.restore_values().await;
         }
         self.joins.join_seeds(now);
-        self.catalog.start_early_rounds(&self.engine, now);
+        self.catalog.compare(&self.engine, now);
+        self.catalog.start_early_rounds(now);
         if self.sweep_at <= now {
             self.sweep_at = now + SWEEP_INTERVAL;
             self.check_certificates().await;
@@ -212,6 +226,7 @@ impl Driver {
             self.shared.peers.open_tunnels();
             self.shared.peers.retry_quic_connections();
             self.write_records();
+            self.trim_previous_catalog(now);
             self.catalog.pull_outdated(&self.engine, now);
         }
         false
@@ -246,31 +261,36 @@ impl Driver {
         self.execute(outputs).await
     }
 
+    async fn handle_inputs(&mut self, inputs: Vec<Input>) {
+        let outputs = self.engine.handle_all(inputs, Instant::now());
+        self.execute(outputs).await;
+    }
+
     async fn handle_datagrams(&mut self) {
         let mut buffer = [0; DATAGRAM_BUFFER];
+        let mut inputs = Vec::new();
         for _ in 0..MAX_BATCH {
             match self.socket.try_recv_from(&mut buffer) {
                 Ok((len, from)) => {
                     increment(&self.shared.counters.datagrams_received);
                     increment_by(&self.shared.counters.bytes_received, len as u64);
-                    let bytes = Bytes::copy_from_slice(&buffer[..len]);
-                    self.handle_input(Input::Datagram { from, bytes }).await;
+                    inputs.push(Input::Datagram { from, bytes: Bytes::copy_from_slice(&buffer[..len]) });
                 }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 // An ICMP error of an earlier datagram.
                 Err(_) => {}
             }
         }
+        self.handle_inputs(inputs).await;
     }
 
     async fn handle_values(&mut self, first: ReceivedValue) {
-        let (mut next, mut handled) = (Some(first), 0);
-        while let Some(ReceivedValue { owner, key, value }) = next {
-            increment(&self.shared.counters.values);
-            self.handle_input(Input::Value { owner, key, value }).await;
-            handled += 1;
-            next = if handled < MAX_BATCH { self.catalog.try_next_value() } else { None };
-        }
+        let values = std::iter::once(first).chain(std::iter::from_fn(|| self.catalog.try_next_value())).take(MAX_BATCH);
+        let inputs: Vec<_> =
+            values.map(|ReceivedValue { owner, key, value }| Input::Value { owner, key, value }).collect();
+
+        increment_by(&self.shared.counters.values, inputs.len() as u64);
+        self.handle_inputs(inputs).await;
     }
 
     async fn handle_local_updates(&mut self) {
@@ -313,7 +333,6 @@ impl Driver {
             }
             Command::JoinFinished { at } => self.joins.on_member_finished(at),
             Command::SeedFinished { seed, outcome } => self.joins.on_seed_finished(&seed, outcome),
-            Command::Pulled { owner, values } => self.on_pulled(owner, values).await,
             Command::Ping { from, ping, reply } => drop(reply.send(self.on_ping(from, &ping).await)),
             Command::Observations { nodes, reply } => {
                 let last = nodes.iter().map(|node| self.engine.last_heard(*node)).collect();
@@ -408,14 +427,6 @@ impl Driver {
         }
     }
 
-    async fn on_pulled(&mut self, owner: NodeId, values: Vec<v1::SignedValue>) {
-        increment(&self.shared.counters.pulls);
-        for value in values {
-            let (key, value) = (value.key.clone(), value.encode_to_vec().into());
-            self.handle_input(Input::Value { owner, key, value }).await;
-        }
-    }
-
     /// Responds to a ping. The response also contains the data of the connectivity check.
     async fn on_ping(&mut self, from: Option<NodeId>, ping: &v1::Ping) -> v1::Pong {
         if let Some(from) = from.filter(|_| ping.suspected) {
@@ -445,8 +456,10 @@ impl Driver {
 
     /// Executes outputs. Returns the refusal if they refuse a join.
     async fn execute(&mut self, outputs: Vec<Output>) -> Option<Refusal> {
+        self.shared.peers.set_overloaded(self.engine.is_overloaded());
+
         let mut refused = None;
-        let raised = outputs.iter().find_map(|output| match output {
+        let raised = outputs.iter().rev().find_map(|output| match output {
             Output::Event(Event::GenerationRaised { to, .. }) => Some(*to),
             _ => None,
         });
@@ -462,7 +475,7 @@ impl Driver {
             match output {
                 Output::Send { to, bytes } => self.send(to, &bytes),
                 Output::Resolve { ask, at, ids } => self.resolve(ask, at, ids),
-                Output::Pull { at, owner, keys, .. } => self.catalog.pull(at, owner, keys),
+                Output::Pull(pull) => self.catalog.pull(pull),
                 Output::ExchangeKeys { node, at } => self.exchange_keys(node, at),
                 Output::ExchangeDocuments { node, at } => self.exchange_documents(node, at),
                 Output::Keys(keys) => self.disk_writer.write_keys(keys),
@@ -622,14 +635,25 @@ impl Driver {
         Ok(())
     }
 
-    /// Restores the values of members that have returned since the last run. The engine verifies them like received
-    /// values.
+    /// Restores the values of one member that has returned since the last run. The engine verifies them like received
+    /// values, which takes some milliseconds.
     async fn restore_values(&mut self) {
-        let view = self.shared.view.load_full();
-        for (owner, value) in self.previous_members.take_records(&view) {
-            let (key, value) = (value.key.clone(), value.encode_to_vec().into());
-            self.handle_input(Input::Value { owner, key, value }).await;
+        let Some((owner, records)) = self.previous_members.take_records(&self.engine.view()) else { return };
+        self.is_view_unchecked = true;
+
+        let input = |record: &Record| Input::Value { owner, key: record.key().to_owned(), value: record.to_bytes() };
+        self.handle_inputs(records.iter().map(input).collect()).await;
+    }
+
+    /// Frees the previous services of the members that have returned, once their current ones are known.
+    fn trim_previous_catalog(&mut self, now: Instant) {
+        let is_joined = !self.shared.member_index.load().alive.is_empty() && !self.engine.view().is_loading;
+        if self.trim_previous_catalog_at.take_if(|due| *due <= now && is_joined).is_none() {
+            return;
         }
+
+        let previous = &self.shared.previous_catalog;
+        previous.store(Arc::new(previous.load().of_owners(|owner| self.previous_members.has_records(owner))));
     }
 
     /// Writes the values of other nodes to disk if they have changed.
@@ -638,9 +662,7 @@ impl Driver {
         if std::mem::replace(&mut self.saved_hash, hash) == hash {
             return;
         }
-        let this = self.this.to_bytes();
-        let known = self.engine.catalog().values().filter(|value| value.owner != this);
-        self.disk_writer.write_records(self.previous_members.merge_records(known));
+        self.disk_writer.write_records(self.previous_members.merge_records(self.engine.catalog().records_of_others()));
     }
 }
 
@@ -657,6 +679,7 @@ enum DriverEvent {
 /// The parts that the driver shares with the handles and the tasks beside it.
 pub(crate) struct Shared {
     pub(crate) commands: Commands,
+    pub(crate) previous_catalog: ArcSwap<PreviousCatalog>,
     pub(crate) local_updates: LocalUpdates,
     pub(crate) view: Arc<ArcSwap<View>>,
     pub(crate) member_index: SharedMemberIndex,

@@ -621,6 +621,7 @@ mod tests {
                 members: members.into(),
                 services: Arc::default(),
                 pods: Arc::default(),
+                is_loading: false,
             },
         )
     }

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use prost::Message as _;
 use starling_connection::{Connection, Dialer, Limits};
 use starling_gossip::{
-    BreakerEvent, Config, CredentialVerifier, Engine, Input, KeyReport, Keyring, Lifeguard, Services, SigningKey,
-    SnapshotMember, VerifiedCredential as Verified, View, previous_pods, previous_services,
+    BreakerEvent, Config, CredentialVerifier, Engine, Input, KeyReport, Keyring, Lifeguard, PreviousCatalog,
+    SigningKey, SnapshotMember, VerifiedCredential as Verified, View,
 };
 use starling_identity::{Identity, IdentityStore};
 use starling_proto::mesh::v1::{self, GroupKey, KeyringState, SignedKeyring};
-use starling_proto::{Generation, MemberIdentity, NodeId, Pod, Seed, ServiceName, clock};
+use starling_proto::{Generation, MemberIdentity, NodeId, Seed, ServiceName, clock};
 use tokio::net::UdpSocket;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -52,7 +52,7 @@ impl Membership {
     /// Starts the driver on the current runtime, which should be single-threaded and carry no traffic. When this
     /// returns, the gossip port is bound, the generation is on disk, and seeds are being dialed.
     pub async fn start(config: MembershipConfig) -> Result<Self, MembershipError> {
-        let (data, stored) = DataDir::open(&config.data_dir)?;
+        let (data, mut stored) = DataDir::open(&config.data_dir)?;
         stored.errors.iter().for_each(|error| tracing::warn!("{error}; going on without"));
         let socket = gossip_socket(&config).await?;
         let generation = initial_generation(&stored);
@@ -78,7 +78,11 @@ impl Membership {
             documents.clone(),
             Arc::clone(&server),
         );
+        stored.records.remove(&this);
+        let previous_catalog =
+            PreviousCatalog::new(&stored.members, &stored.records, config.identity.load().trust_domain());
         let shared = Arc::new(Shared {
+            previous_catalog: ArcSwap::from_pointee(previous_catalog),
             commands,
             local_updates: LocalUpdates::default(),
             view: Arc::new(ArcSwap::new(engine.view())),
@@ -96,10 +100,6 @@ impl Membership {
         let request = move |at| peers.upgrade().is_some_and(|peers| peers.tunnels.request_dial_back(at));
         config.tls.reverse_dials().request_with(Box::new(request));
 
-        let others: Vec<_> = stored.members.iter().filter(|member| member.id != this).cloned().collect();
-        let trust_domain = config.identity.load().trust_domain().clone();
-        let previous_services = Arc::new(previous_services(&others, &stored.records, &trust_domain));
-        let previous_pods = previous_pods(&others, &stored.records, &trust_domain);
         let previous_members = PreviousMembers::new(stored.members, stored.records, this);
         let has_previous_members = previous_members.addresses().next().is_some();
         let driver = Driver::start(config, engine, socket, command_queue, Arc::clone(&shared), data, previous_members);
@@ -107,17 +107,7 @@ impl Membership {
         let tokens = TokenExchange::new(&shared, token_uses);
         let propagation = Propagation::new(&shared);
         Ok(Self {
-            inner: Arc::new(Inner {
-                id: this,
-                shared,
-                views,
-                server,
-                tokens,
-                propagation,
-                previous_services,
-                previous_pods,
-                has_previous_members,
-            }),
+            inner: Arc::new(Inner { id: this, shared, views, server, tokens, propagation, has_previous_members }),
         })
     }
 
@@ -159,14 +149,9 @@ impl Membership {
         Ok(self.shared().commands.ask(|done| Command::ForgetMissing { node, done }).await?)
     }
 
-    /// The services that other members offered before the start.
-    pub fn previous_services(&self) -> &Arc<Services> {
-        &self.inner.previous_services
-    }
-
-    /// The pods that other members served before the start.
-    pub fn previous_pods(&self) -> &[Arc<Pod>] {
-        &self.inner.previous_pods
+    /// What other members offered before the start. Members that have returned are dropped from it after some seconds.
+    pub fn previous_catalog(&self) -> Arc<PreviousCatalog> {
+        self.shared().previous_catalog.load_full()
     }
 
     /// Subscribes to new views.
@@ -391,8 +376,6 @@ struct Inner {
     server: Arc<ControlServer>,
     tokens: Arc<TokenExchange>,
     propagation: Arc<Propagation>,
-    previous_services: Arc<Services>,
-    previous_pods: Vec<Arc<Pod>>,
     has_previous_members: bool,
 }
 

@@ -29,6 +29,8 @@ const RESULT_TTL: Duration = Duration::from_mins(3);
 const LOG_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of concurrent join attempts with members. The engine requests skipped ones again.
 const MAX_JOINS: usize = 64;
+/// The same while this node is short of CPU time.
+const MAX_OVERLOADED_JOINS: usize = 8;
 
 /// Decides when to join through which seed or member.
 pub(crate) struct Joins {
@@ -62,6 +64,11 @@ impl Joins {
 
     /// Dials the seeds that are due.
     pub(crate) fn join_seeds(&mut self, now: Instant) {
+        // One state names all members. Each further one may have megabytes.
+        if self.joiner.peers.is_joining() {
+            self.seeds.postpone_hints(now);
+        }
+
         for seed in self.seeds.poll_due(now) {
             let joiner = Arc::clone(&self.joiner);
             tokio::spawn(async move {
@@ -88,7 +95,8 @@ impl Joins {
 
     /// Joins through a member, unless an attempt at this address is in progress.
     pub(crate) fn join_member(&mut self, node: Option<NodeId>, at: SocketAddr) {
-        if self.joining.len() >= MAX_JOINS {
+        let limit = if self.joiner.peers.is_overloaded() { MAX_OVERLOADED_JOINS } else { MAX_JOINS };
+        if self.joining.len() >= limit {
             increment(&self.joiner.counters.dials_dropped);
             return;
         }

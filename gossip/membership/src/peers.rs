@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -75,6 +76,9 @@ pub(crate) struct Peers {
     dial_permits: Semaphore,
     read_dial_permits: Semaphore,
     send_permits: Semaphore,
+    is_overloaded: AtomicBool,
+    /// Each join that has a connection holds a reference.
+    running_joins: Arc<()>,
     documents: Documents,
     server: Arc<ControlServer>,
     pub(crate) tunnels: Tunnels,
@@ -104,9 +108,20 @@ impl Peers {
             dial_permits: Semaphore::new(MAX_DIALS),
             read_dial_permits: Semaphore::new(MAX_READ_DIALS),
             send_permits: Semaphore::new(MAX_SENDS),
+            is_overloaded: AtomicBool::new(false),
+            running_joins: Arc::default(),
             documents,
             server,
         }
+    }
+
+    /// While this node is short of CPU time, dials get the longer timeout: a handshake that times out was wasted work.
+    pub(crate) fn set_overloaded(&self, is_overloaded: bool) {
+        self.is_overloaded.store(is_overloaded, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_overloaded(&self) -> bool {
+        self.is_overloaded.load(Ordering::Relaxed)
     }
 
     /// Returns an open connection to a QUIC address, or dials one. Concurrent calls share a dial. `is_read`: it is for an
@@ -148,7 +163,7 @@ impl Peers {
             increment(&self.counters.dials);
             let expected = self.member_index.load().expected_name_at(at).cloned();
             let failures = self.slots.lock().get(&at).map_or(0, |slot| slot.failures);
-            let is_slow_dial = failures % SLOW_DIAL_EVERY == SLOW_DIAL_EVERY - 1;
+            let is_slow_dial = self.is_overloaded() || failures % SLOW_DIAL_EVERY == SLOW_DIAL_EVERY - 1;
             let timeout = if is_slow_dial { SLOW_DIAL_TIMEOUT } else { CONNECT_TIMEOUT };
             let connecting = self.dialer.connect(at, expected.as_ref(), Alpn::Control, timeout);
             tokio::select! {
@@ -344,6 +359,11 @@ impl Peers {
         if at == self.own_address {
             return Ok(());
         }
+
+        // The state of a large mesh is built only for a peer that can be reached.
+        self.connection(at, false).await?;
+        let _running = Arc::clone(&self.running_joins);
+
         let state = self.commands.read(move |engine| join_state(engine, node)).await?;
         let (peer, response) = self.request(at, control_request::Kind::Join(state)).await?;
         match response {
@@ -356,6 +376,11 @@ impl Peers {
             }
             _ => Err(RequestError::UnexpectedResponse),
         }
+    }
+
+    /// Whether states are being exchanged with a peer that this node has dialed.
+    pub(crate) fn is_joining(&self) -> bool {
+        Arc::strong_count(&self.running_joins) > 1
     }
 
     /// Pings a member. The certificate of the connection must be its own.

@@ -1,8 +1,9 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use starling_gossip::catalog::{Records, RecordsByOwner};
 use starling_gossip::{Snapshot, SnapshotMember, State, View};
-use starling_proto::mesh::v1::{MemberState, MemberStatus, SignedValue};
+use starling_proto::mesh::v1::{MemberState, MemberStatus};
 use starling_proto::{MemberIdentity, NodeId};
 
 /// Members of the last run that were not seen since the start. Their addresses are still dialed, and they and their
@@ -10,18 +11,13 @@ use starling_proto::{MemberIdentity, NodeId};
 #[derive(Debug, Default)]
 pub(super) struct PreviousMembers {
     members: BTreeMap<NodeId, SnapshotMember>,
-    records: BTreeMap<NodeId, Vec<SignedValue>>,
+    records: RecordsByOwner,
 }
 
 impl PreviousMembers {
-    pub(super) fn new(members: Vec<SnapshotMember>, values: Vec<SignedValue>, this: NodeId) -> Self {
+    pub(super) fn new(members: Vec<SnapshotMember>, mut records: RecordsByOwner, this: NodeId) -> Self {
         let others = members.into_iter().filter(|member| member.id != this);
-        let mut records: BTreeMap<NodeId, Vec<SignedValue>> = BTreeMap::new();
-        for value in values {
-            if let Some(owner) = NodeId::try_from(&value.owner[..]).ok().filter(|owner| *owner != this) {
-                records.entry(owner).or_default().push(value);
-            }
-        }
+        records.remove(&this);
         Self { members: others.map(|member| (member.id, member)).collect(), records }
     }
 
@@ -62,25 +58,30 @@ impl PreviousMembers {
         snapshot
     }
 
-    /// Removes and returns the values of members that are up again and have not restarted. After a restart a member
-    /// registers its services again.
-    pub(super) fn take_records(&mut self, view: &View) -> Vec<(NodeId, SignedValue)> {
-        let is_up = |owner: &NodeId| view.members.get(owner).is_some_and(|member| member.state.is_up());
-        let owners: Vec<NodeId> = self.records.keys().copied().filter(is_up).collect();
-        let values = owners.into_iter().flat_map(|owner| {
-            let generation = view.members[&owner].generation;
-            let values = self.records.remove(&owner).unwrap_or_default().into_iter();
-            values.filter(move |value| value.generation == generation.0).map(move |value| (owner, value))
-        });
-        values.collect()
+    /// Removes and returns the records of one member that is up again, without those from before its restart: it registers
+    /// its services again then.
+    pub(super) fn take_records(&mut self, view: &View) -> Option<(NodeId, Records)> {
+        let member =
+            self.records.keys().find_map(|owner| view.members.get(owner).filter(|member| member.state.is_up()))?;
+        let records = self.records.remove(&member.id)?;
+
+        let current = records.iter().filter(|record| record.value().generation == member.generation.0);
+        Some((member.id, current.cloned().collect()))
     }
 
-    /// The values to write: those of the catalog, and those of members not seen yet where the catalog has none.
-    pub(super) fn merge_records<'a>(&'a self, known: impl Iterator<Item = &'a SignedValue>) -> Vec<SignedValue> {
-        let previous = self.records.values().flatten();
-        // Of two values with the same key, the later one is kept.
-        let newest: BTreeMap<_, _> = previous.chain(known).map(|value| ((&value.owner, &value.key), value)).collect();
-        newest.into_values().cloned().collect()
+    /// Whether the records of a member are still waiting for its return.
+    pub(super) fn has_records(&self, node: NodeId) -> bool {
+        self.records.contains_key(&node)
+    }
+
+    /// The records to write: those of the catalog, and those of members not seen yet where the catalog has none.
+    pub(super) fn merge_records(&self, known: RecordsByOwner) -> RecordsByOwner {
+        let mut all = self.records.clone();
+        for (owner, records) in known {
+            let merged = all.get(&owner).map(|previous| previous.iter().chain(records.iter()).cloned().collect());
+            all.insert(owner, merged.unwrap_or(records));
+        }
+        all
     }
 
     pub(super) fn clear(&mut self) {
@@ -102,10 +103,11 @@ mod tests {
     use std::time::Instant;
 
     use starling_gossip::Member;
-    use starling_proto::mesh::v1::LoadSummary;
+    use starling_proto::mesh::v1::{LoadSummary, SignedValue};
     use starling_proto::{Generation, NodeAddress};
 
     use super::*;
+    use crate::data_dir::by_owner;
 
     fn member(n: u8) -> SnapshotMember {
         let address = NodeAddress { ip: [10, 0, 0, n].into(), gossip_port: 1, quic_port: 2 };
@@ -115,7 +117,7 @@ mod tests {
     #[test]
     fn previous_members_are_kept_until_the_engine_knows_them() {
         let this = member(9).id;
-        let mut previous_members = PreviousMembers::new(vec![member(1), member(2), member(9)], vec![], this);
+        let mut previous_members = PreviousMembers::new(vec![member(1), member(2), member(9)], by_owner(&[]), this);
         assert_eq!(previous_members.addresses().count(), 2);
         let snapshot = |members| Snapshot { members, ..Snapshot::default() };
         assert_eq!(previous_members.add_to(snapshot(vec![])).members, [member(1), member(2)]);
@@ -134,7 +136,7 @@ mod tests {
             ..SignedValue::default()
         };
         let values = vec![value(1, 7, "a"), value(1, 6, "b"), value(2, 7, "a"), value(3, 7, "a"), value(9, 7, "own")];
-        let mut previous_members = PreviousMembers::new(vec![], values, member(9).id);
+        let mut previous_members = PreviousMembers::new(vec![], by_owner(&values), member(9).id);
         let member_with = |n: u8, state, generation| {
             let SnapshotMember { id, name, address, .. } = member(n);
             let spiffe = "spiffe://demo.example/node/a".parse().unwrap();
@@ -159,11 +161,20 @@ mod tests {
         };
         let members =
             [member_with(1, State::Alive, 7), member_with(2, State::Down, 7), member_with(3, State::Alive, 8)].into();
-        let view = View { version: 1, this: member(9).id, members, services: Arc::default(), pods: Arc::default() };
-        assert_eq!(previous_members.take_records(&view), [(member(1).id, value(1, 7, "a"))]);
-        assert_eq!(previous_members.take_records(&view), []);
-        assert_eq!(previous_members.merge_records([].iter()), [value(2, 7, "a")]);
-        let known = [value(1, 7, "a"), value(2, 8, "a"), value(2, 8, "b")];
-        assert_eq!(previous_members.merge_records(known.iter()), known, "what was heard since counts");
+        let view = View {
+            version: 1,
+            this: member(9).id,
+            members,
+            services: Arc::default(),
+            pods: Arc::default(),
+            is_loading: false,
+        };
+        assert_eq!(previous_members.take_records(&view), by_owner(&[value(1, 7, "a")]).pop_first());
+        assert_eq!(previous_members.take_records(&view), Some((member(3).id, Records::default())));
+        assert_eq!(previous_members.take_records(&view), None);
+
+        assert_eq!(previous_members.merge_records(by_owner(&[])), by_owner(&[value(2, 7, "a")]));
+        let known = by_owner(&[value(1, 7, "a"), value(2, 8, "a"), value(2, 8, "b")]);
+        assert_eq!(previous_members.merge_records(known.clone()), known, "what was heard since counts");
     }
 }

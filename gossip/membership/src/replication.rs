@@ -5,8 +5,9 @@
 //! passed on as [`ReceivedValue`]. The engine's catalog verifies and merges each value again. Liveness comes from SWIM, and
 //! the set of nodes from the member list.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -18,8 +19,10 @@ use chitchat::{
     FailureDetectorConfig, ListenerHandle, NodeState, Serializable, VersionedValue, spawn_chitchat,
 };
 use parking_lot::Mutex;
+use prost::Message as _;
 use starling_gossip::catalog::wire::{self, Context, MemberLookup, Replica, ReplicaId};
 use starling_gossip::catalog::{RoundLimiter, text};
+use starling_proto::mesh::v1::SignedValue;
 use starling_proto::{NodeId, SpiffeId};
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior};
@@ -40,6 +43,8 @@ pub(super) struct Replication {
     counters: Arc<Counters>,
     inbox: mpsc::Sender<InboundMessage>,
     rounds: SharedRounds,
+    /// Set while values are copied from the catalog, which need not be passed back to it.
+    is_copying: Arc<AtomicBool>,
     _listener: ListenerHandle,
 }
 
@@ -58,8 +63,10 @@ impl Replication {
         let running = handle.chitchat();
         let own = handle.chitchat_id().clone();
         let listener_counters = Arc::clone(&counters);
+        let is_copying = Arc::<AtomicBool>::default();
+        let is_copy = Arc::clone(&is_copying);
         let listener = running.lock().await.subscribe_event("", move |event| {
-            if *event.node == own {
+            if *event.node == own || is_copy.load(Ordering::Relaxed) {
                 return;
             }
             let (Ok(owner), Ok(value)) = (event.node.node_id.parse(), text::decode(event.value)) else { return };
@@ -67,9 +74,9 @@ impl Replication {
                 increment(&listener_counters.inputs_dropped);
             }
         });
-        restore(&mut *running.lock().await, values);
+        restore(&mut *running.lock().await, &this, &values);
         chitchat.set(Arc::downgrade(&running)).ok();
-        Ok((Self { handle, counters, inbox, rounds, _listener: listener }, received_values))
+        Ok((Self { handle, counters, inbox, rounds, is_copying, _listener: listener }, received_values))
     }
 
     /// Queues a message of a member for the check. Never blocks; a full queue drops it.
@@ -83,6 +90,20 @@ impl Replication {
     pub(super) async fn set(&self, key: &str, value: &[u8]) {
         let text = text::encode(value);
         self.handle.with_chitchat(|chitchat| chitchat.self_node_state().set(key, &text)).await;
+    }
+
+    /// Gives chitchat all values of a member. False if it is busy, or does not know the member yet.
+    pub(super) fn try_copy(&self, id: &ReplicaId, values: impl Iterator<Item = SignedValue>) -> bool {
+        let chitchat = self.handle.chitchat();
+        let Ok(mut chitchat) = chitchat.try_lock() else { return false };
+        if LockedChitchat(&chitchat).max_version(id).is_none() {
+            return false;
+        }
+
+        self.is_copying.store(true, Ordering::Relaxed);
+        restore(&mut chitchat, id, &values.collect::<Vec<_>>());
+        self.is_copying.store(false, Ordering::Relaxed);
+        true
     }
 
     /// Completes with the reason if chitchat stops by itself, which is a bug.
@@ -113,8 +134,8 @@ impl Drop for Replication {
 /// Parameters of [`Replication::start`].
 pub(super) struct ReplicationConfig {
     pub(super) this: ReplicaId,
-    /// This node's values: key, version, encoded `SignedValue`.
-    pub(super) own: Vec<(String, u64, Vec<u8>)>,
+    /// This node's values.
+    pub(super) own: Vec<SignedValue>,
     pub(super) cluster: String,
     pub(super) round: Duration,
     pub(super) member_index: SharedMemberIndex,
@@ -166,18 +187,26 @@ fn chitchat_config(this: &ReplicaId, cluster: String, round: Duration) -> Chitch
         // Values are never deleted: a withdrawal is a signed value.
         marked_for_deletion_grace_period: Duration::from_hours(24),
         catchup_callback: None,
-        extra_liveness_predicate: None,
+        // Chitchat copies the values of all nodes that pass into a channel, after each change. Nothing reads that channel.
+        extra_liveness_predicate: Some(Box::new(|_| false)),
     }
 }
 
-/// Restores this node's values in a new chitchat, each with the version that its signature covers.
-fn restore(chitchat: &mut Chitchat, values: Vec<(String, u64, Vec<u8>)>) {
-    let Some(highest) = values.iter().map(|(_, version, _)| *version).max() else { return };
-    let this = chitchat.self_chitchat_id().clone();
-    let values = values.into_iter().map(|(key, version, value)| {
-        (key, VersionedValue { value: text::encode(&value), version, status: DeletionStatus::Set })
+/// Replaces the values of a node by newer ones, each with the version that its signature covers.
+fn restore(chitchat: &mut Chitchat, id: &ReplicaId, values: &[SignedValue]) {
+    let versions: BTreeSet<u64> = values.iter().map(|value| value.version).collect();
+    let Some(&highest) = versions.last() else { return };
+
+    // Only a faulty owner signs a version twice. Chitchat could not send such values.
+    if versions.len() < values.len() || LockedChitchat(chitchat).max_version(id) >= Some(highest) {
+        return;
+    }
+
+    let values = values.iter().map(|value| {
+        let text = text::encode(&value.encode_to_vec());
+        (value.key.clone(), VersionedValue { value: text, version: value.version, status: DeletionStatus::Set })
     });
-    chitchat.reset_node_state_if_update(&this, values, highest, 0);
+    chitchat.reset_node_state_if_update(&chitchat_id(id), values, highest, 0);
 }
 
 /// The transport of chitchat: creates its only socket.

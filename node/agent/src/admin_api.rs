@@ -26,8 +26,8 @@ use starling_admin_server::{Inventory, MeshView, RemoteReader, Server, Source};
 use starling_gossip::{KeyReport, State as GossipState, View};
 use starling_history::{Dimension, NodeBreakdown, Span};
 use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
-use starling_proto::ServiceName;
 use starling_proto::mesh::v1;
+use starling_proto::{Endpoint, ServiceName};
 use starling_telemetry::{EdgeStats, Exporter, MetricsFormat, RECENT_SECONDS, RecentCall};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -178,8 +178,8 @@ impl Source for AdminApi {
             members: count_members(&view),
             services: ServiceTotals {
                 offered: self.state.offered_services(),
-                known: clusters.iter().count(),
-                endpoints: clusters.iter().flat_map(service_reports::entries).count(),
+                known: clusters.endpoints_by_service().len(),
+                endpoints: clusters.endpoints_by_service().flatten().flat_map(Endpoint::all_ports).count(),
             },
             shards: config.node.shards.get(),
             ways: self.state.listener_reports(),

@@ -100,7 +100,7 @@ impl Checker {
             untrusted: UntrustedNode::find(&join_attempts, &down),
             join_attempts,
             unavailable,
-            known: self.state.proxy.clusters.load().iter().count(),
+            known: self.state.proxy.clusters.load().endpoints_by_service().len(),
             offered: self.state.proxy.local_services.all().len(),
             refusing,
             non_http_services: self.state.proxy.non_http_clients.names(),
@@ -289,17 +289,15 @@ impl Checker {
     async fn unavailable(&self) -> Vec<UnavailableService> {
         let now = Instant::now();
         let clusters = self.state.proxy.clusters.load_full();
-        let mut unavailable: Vec<UnavailableService> = clusters
-            .iter()
-            .filter_map(|cluster| cluster.all_ports().find_map(|port| self.explain(port, now)))
-            .collect();
+        let mut unavailable: Vec<UnavailableService> =
+            clusters.all().filter_map(|cluster| cluster.all_ports().find_map(|port| self.explain(port, now))).collect();
 
         let mut lost: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
         for endpoint in self.state.membership.lost_endpoints().await.unwrap_or_default() {
             lost.entry(endpoint.key.service).or_default().insert(endpoint.spiffe.node().to_owned());
         }
         for (service, nodes) in lost {
-            if clusters.cluster(&service).is_none() {
+            if !clusters.has_service(&service) {
                 unavailable.push(UnavailableService {
                     service,
                     reason: format!("its nodes are down: {}", rules::list(&Vec::from_iter(nodes))),
@@ -307,7 +305,7 @@ impl Checker {
             }
         }
         for service in self.state.proxy.expected.load().iter() {
-            let known = clusters.cluster(service).is_some()
+            let known = clusters.has_service(service)
                 || self.state.proxy.is_only_routed(service)
                 || unavailable.iter().any(|known| known.service == *service);
             if !known {
@@ -328,10 +326,11 @@ impl Checker {
             .map(|one| {
                 let failures = failures(&one);
                 let id = EndpointId::from(&*one.endpoint);
+                let is_spare = one.is_outside_subset;
                 let endpoint = service_reports::endpoint(&self.state, one);
                 match failures {
                     Some(failures) => Some(format!("{id} {failures}")),
-                    None => (!endpoint.chosen).then(|| format!("{id} is {}", endpoint.state_text())),
+                    None => (!endpoint.chosen && !is_spare).then(|| format!("{id} is {}", endpoint.state_text())),
                 }
             })
             .collect();

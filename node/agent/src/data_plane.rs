@@ -113,7 +113,7 @@ fn follow_directory(mut views: watch::Receiver<Arc<View>>) -> watch::Receiver<Ar
     tokio::spawn(async move {
         while views.changed().await.is_ok() {
             let newer = Arc::clone(&views.borrow_and_update());
-            if newer.has_other_members(&view) || !Arc::ptr_eq(&newer.services, &view.services) {
+            if newer.has_other_members(&view) {
                 sender.send_replace(Arc::new(self::directory(&newer)));
             }
             view = newer;
@@ -132,10 +132,7 @@ fn directory(view: &View) -> ServiceDirectory {
             State::Down | State::Left => Liveness::Down,
         },
     };
-    ServiceDirectory {
-        nodes: view.members.iter().map(|(id, member)| (*id, node(member))).collect(),
-        services: Arc::clone(&view.services),
-    }
+    ServiceDirectory { nodes: view.members.iter().map(|(id, member)| (*id, node(member))).collect() }
 }
 
 pub(crate) fn proxy_state(
@@ -151,7 +148,10 @@ pub(crate) fn proxy_state(
         let passthrough_counts = Arc::clone(&passthrough_counts);
         move || passthrough_counts.publish()
     });
-    let clusters = Clusters::new(Instant::now()).in_zone(&config.node.zone).with_routes(config.routes.clone());
+    let clusters = Clusters::new(Instant::now())
+        .on_node(&config.node.name)
+        .in_zone(&config.node.zone)
+        .with_routes(config.routes.clone());
     let now = clock::since_epoch(SystemTime::now());
     ProxyState {
         identity: identity.clone(),
@@ -174,6 +174,7 @@ pub(crate) fn proxy_state(
         clusters: ArcSwap::from_pointee(clusters.rebuild(&membership.view().load().services, Instant::now())),
         routes: SharedRoutes::default(),
         services: watch::Sender::default(),
+        is_loading: false.into(),
         started: Instant::now(),
         vips: Arc::clone(vips),
         telemetry: Arc::clone(telemetry),

@@ -40,7 +40,8 @@ pub(crate) async fn read(state: &State) -> Result<Inventory, String> {
 
     // The instances of a member that was already down at the start may be known only from the last run.
     let has_records: BTreeSet<_> = lost.iter().map(|endpoint| endpoint.key.node).collect();
-    let previous = membership.previous_services().values().flat_map(|endpoints| endpoints.iter()).filter(|endpoint| {
+    let previous = membership.previous_catalog();
+    let previous = previous.services.values().flat_map(|endpoints| endpoints.iter()).filter(|endpoint| {
         let owner = &endpoint.key.node;
         !has_records.contains(owner) && nodes.get(owner).is_some_and(|node| !node.state.is_up())
     });

@@ -27,6 +27,7 @@ mod reports;
 mod routes;
 mod search;
 mod service_reports;
+mod services;
 mod start_gate;
 mod state;
 mod traffic_capture;
@@ -147,7 +148,7 @@ impl Node {
         let clock = Arc::<ClockOffset>::default();
         let (enrollment, cluster_keys) = enrollment_server(&config, &identity, &membership, &clock);
         let shards = Shards::start(&config, &mut bound, &proxy, &tls, (&membership, &enrollment), &stop_shards)?;
-        tokio::spawn(updates::follow_services(Arc::clone(&proxy), membership.clone(), policies.clone()));
+        tokio::spawn(services::follow_services(Arc::clone(&proxy), membership.clone(), policies.clone()));
         tokio::spawn(node_metrics::log_tcp_fallbacks(tls.udp_reachability().subscribe()));
         tokio::spawn(link_faults::follow_link_faults(
             Arc::clone(&proxy),

@@ -175,7 +175,7 @@ fn service(instances: &[starling_proto::Endpoint]) -> Option<Service> {
 
         service.endpoints.insert(endpoint.into(), state);
         if let Some(version) = endpoint.labels.get(VERSION_LABEL) {
-            service.versions.insert(endpoint.into(), version.clone());
+            service.versions.insert(endpoint.into(), version.to_owned());
         }
     }
     Some(service)

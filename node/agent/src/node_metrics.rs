@@ -153,7 +153,7 @@ pub(crate) fn describe() {
 pub(crate) fn publish_services(proxy: &ProxyState) {
     describe_services();
     let now = Instant::now();
-    for cluster in proxy.clusters.load().iter() {
+    for cluster in proxy.clusters.load().in_use() {
         let dst = cluster.service().to_string();
         let mut states = [("closed", 0), ("open", 0), ("half-open", 0)];
         for (port, entry) in service_reports::entries(cluster) {

@@ -321,6 +321,7 @@ mod tests {
             members: BTreeMap::new(),
             services: std::sync::Arc::default(),
             pods: std::sync::Arc::default(),
+            is_loading: false,
         };
         let report = keyring(&keys, &view, "demo.example");
         let lines: Vec<_> = report.keys.iter().map(|key| (key.epoch, key.state.as_str(), key.missing.len())).collect();

@@ -39,8 +39,7 @@ pub(crate) fn services(state: &State) -> Vec<ServiceReport> {
     let clusters = state.proxy.clusters.load_full();
 
     let mut targets = Targets::new();
-    for (_, entry) in clusters.iter().flat_map(entries) {
-        let endpoint: &Endpoint = entry.endpoint();
+    for endpoint in clusters.endpoints_by_service().flatten().flat_map(Endpoint::all_ports) {
         if let Some(target) = endpoint.target {
             targets.entry((endpoint.key.node, target)).or_default().push(endpoint);
         }
@@ -59,7 +58,7 @@ pub(crate) fn services(state: &State) -> Vec<ServiceReport> {
             ports,
         })
     };
-    clusters.iter().filter_map(report).collect()
+    clusters.all().filter_map(|cluster| report(&cluster)).collect()
 }
 
 pub(crate) fn pods(state: &State) -> Vec<PodReport> {
@@ -68,7 +67,7 @@ pub(crate) fn pods(state: &State) -> Vec<PodReport> {
         instance: pod.endpoint.instance.clone(),
         node: pod.endpoint.spiffe.node().to_owned(),
         ip: pod.info.ip.into(),
-        services: pod.info.services.iter().cloned().collect(),
+        services: pod.info.services.to_vec(),
     });
     reports.collect()
 }
@@ -101,7 +100,7 @@ fn ports(state: &State, service: &Arc<Cluster>, targets: &Targets<'_>) -> Vec<Po
 
         port.strict |= own.strict;
         port.endpoints += 1;
-        port.usable += usize::from(endpoint(state, explanation).chosen);
+        port.usable += usize::from(explanation.is_outside_subset || endpoint(state, explanation).chosen);
     }
     ports.into_values().collect()
 }
@@ -173,7 +172,7 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
         accusers: remote_trips,
         slow_start,
         tier: endpoint.tier,
-        labels: (*endpoint.labels).clone(),
+        labels: endpoint.labels.iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
         instance: endpoint.instance.to_string(),
         port: endpoint.port,
         port_name: endpoint.port_name.to_string(),

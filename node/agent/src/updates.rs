@@ -1,18 +1,18 @@
-//! Tasks that pass updates between the membership and the proxy: services, policies, circuit breaker trips and load.
+//! Tasks that pass updates between the membership and the proxy: policies, circuit breaker trips and load.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use starling_balancing as routing;
 use starling_documents::{DocumentName, MESH_KIND, Store, TrialDocument};
-use starling_gossip::{BreakerEvent, Services, State, View};
+use starling_gossip::BreakerEvent;
 use starling_history::{EndpointId, EventKind};
 use starling_membership::Membership;
 use starling_policy::{AuthorizationPolicy, Policies};
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, EndpointKey, Liveness, NodeId, ServiceName, clock};
+use starling_proto::{EndpointKey, ServiceName};
 use starling_proxy::{PolicyTrial, ProxyState};
 use starling_quota::{QUOTA_KIND, Quota};
 use tokio::sync::broadcast::error::RecvError;
@@ -29,83 +29,12 @@ const TRIP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 const TRIP_LOG_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum log lines in that time. A few are enough when a whole host fails.
 const MAX_LOGGED_TRIPS: usize = 20;
-/// Interval at which the services of the previous process are checked for expiry.
-const PREVIOUS_SERVICES_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum time between the return of a member and that of its services.
-const MAX_CATALOG_DELAY: Duration = Duration::from_secs(2);
-/// Maximum time between the return of the first member and that of the others. Missing members then count as left.
-const MAX_MEMBER_DELAY: Duration = Duration::from_secs(10);
 /// CPU usage at which overload starts, in thousandths.
 const OVERLOAD_THRESHOLD: u32 = 700;
 /// Smallest change of CPU usage that is published, in thousandths.
 const MIN_CPU_CHANGE: u32 = 50;
 /// Each sample has the weight 1/4, so the average follows within about four seconds.
 const CPU_SMOOTHING: u32 = 4;
-
-/// Updates clusters and DNS names from each new view, and from the routes in `documents`. Runs until the membership ends.
-pub(crate) async fn follow_services(
-    proxy: Arc<ProxyState>,
-    membership: Membership,
-    mut documents: watch::Receiver<Arc<Store>>,
-) {
-    let mut views = membership.subscribe();
-    let mut previous = PreviousServices::new(Arc::clone(membership.previous_services()));
-    drop(membership);
-    let mut has_new_routes = false;
-    loop {
-        let view = Arc::clone(&views.borrow_and_update());
-        let services = previous.merge(&view, Instant::now());
-        proxy.down_endpoints.update(&services, |node| liveness(&view, node), Instant::now());
-
-        // Most views only change the load of members.
-        if std::mem::take(&mut has_new_routes) || !Arc::ptr_eq(&services, &proxy.services.borrow()) {
-            apply_services(&proxy, services);
-        }
-
-        let up_nodes = view.members.values().filter(|member| member.state.is_up()).map(|member| member.id);
-        proxy.pods.set_listed(&view.pods, up_nodes.collect());
-        proxy.pods.refresh(&proxy.clusters, Instant::now());
-
-        let recheck = async {
-            if previous.is_empty() {
-                std::future::pending::<()>().await;
-            }
-            tokio::time::sleep(PREVIOUS_SERVICES_INTERVAL).await;
-        };
-        tokio::select! {
-            changed = views.changed() => if changed.is_err() { return },
-            Ok(()) = documents.changed() => has_new_routes = true,
-            () = recheck => {}
-        }
-    }
-}
-
-/// The liveness of a member; `None` if it has left, or if its certificate is expired or revoked.
-fn liveness(view: &View, node: NodeId) -> Option<Liveness> {
-    let member = view.members.get(&node)?;
-    let is_valid = member.certificate.as_ref()?.not_after > clock::since_epoch(SystemTime::now()).as_secs();
-
-    match member.state {
-        State::Alive | State::Suspect => Some(Liveness::Up),
-        State::Down if is_valid => Some(Liveness::Down),
-        State::Down | State::Left => None,
-    }
-}
-
-fn apply_services(proxy: &ProxyState, services: Arc<Services>) {
-    let observed = proxy.vips.observe(services.keys().chain(proxy.routes.load().names()), SystemTime::now());
-    if observed.refused > 0 {
-        tracing::warn!(
-            services = observed.refused,
-            "dns.vip_range is full: services got no address; choose a larger range"
-        );
-    }
-    proxy.vips.set_services(Arc::clone(&services), SystemTime::now());
-    let now = Instant::now();
-    proxy.on_services(&services, now);
-    proxy.clusters.rcu(|clusters| clusters.rebuild(&services, now));
-    proxy.services.send_replace(services);
-}
 
 /// Rate limit for log lines about circuit breakers.
 #[derive(Debug, Default)]
@@ -160,7 +89,8 @@ pub(crate) async fn exchange_breaker_trips(proxy: Arc<ProxyState>, membership: M
             }
             event = remote_trips.recv() => match event {
                 Ok((by, BreakerEvent { endpoint, failed, observed })) => {
-                    if let Some(cluster) = proxy.clusters.load().cluster_of(&endpoint) {
+                    let clusters = proxy.clusters.load();
+                    if clusters.is_in_use(&endpoint.service) && let Some(cluster) = clusters.cluster_of(&endpoint) {
                         let counts = routing::Trip { failed, observed };
                         let accused = cluster.on_remote_trip(&endpoint, by, counts, Instant::now());
                         tracing::debug!(%by, service = %endpoint.service, ?accused, "a breaker opened elsewhere");
@@ -298,73 +228,6 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
     used.into_iter().map(|one| one.tried).collect()
 }
 
-/// Services that other hosts offered before this node restarted. They are used until their hosts are seen again.
-#[derive(Debug)]
-struct PreviousServices {
-    services: Arc<Services>,
-    /// When each member was seen for the first time since the start.
-    seen: BTreeMap<NodeId, Instant>,
-    /// The last result, and the services of the view that it was made from.
-    last: Option<(Arc<Services>, Arc<Services>)>,
-}
-
-impl PreviousServices {
-    const fn new(services: Arc<Services>) -> Self {
-        Self { services, seen: BTreeMap::new(), last: None }
-    }
-
-    fn is_empty(&self) -> bool {
-        self.services.is_empty()
-    }
-
-    /// The services of the view, and those of members that have not returned yet.
-    fn merge(&mut self, view: &View, now: Instant) -> Arc<Services> {
-        if self.services.is_empty() {
-            return Arc::clone(&view.services);
-        }
-        for (node, member) in &view.members {
-            if *node != view.this {
-                let seen = self.seen.entry(*node).or_insert(now);
-                // A member that left or is down offers nothing.
-                if !member.state.is_up() {
-                    *seen = now.checked_sub(MAX_CATALOG_DELAY).unwrap_or(now);
-                }
-            }
-        }
-        let current = |endpoint: &Endpoint| {
-            view.services
-                .get(&endpoint.key.service)
-                .is_some_and(|known| known.iter().any(|one| one.key == endpoint.key))
-        };
-        let has_mesh = self.seen.values().min().is_some_and(|first| now >= *first + MAX_MEMBER_DELAY);
-        let is_missing = |endpoint: &&Endpoint| {
-            let seen = self.seen.get(&endpoint.key.node);
-            !has_mesh && !current(endpoint) && seen.is_none_or(|seen| now < *seen + MAX_CATALOG_DELAY)
-        };
-        let missing = |(name, endpoints): (&ServiceName, &Arc<[Endpoint]>)| {
-            let missing: Arc<[Endpoint]> = endpoints.iter().filter(is_missing).cloned().collect();
-            (!missing.is_empty()).then(|| (name.clone(), missing))
-        };
-        let missing: Services = self.services.iter().filter_map(missing).collect();
-        if let Some((result, from)) = &self.last
-            && missing == *self.services
-            && Arc::ptr_eq(from, &view.services)
-        {
-            return Arc::clone(result);
-        }
-        let mut services = Services::clone(&view.services);
-        for (name, endpoints) in &missing {
-            let known = services.get(name).map_or(&[][..], |known| known);
-            let all = known.iter().chain(endpoints.iter()).cloned().collect();
-            services.insert(name.clone(), all);
-        }
-        let services = if missing.is_empty() { Arc::clone(&view.services) } else { Arc::new(services) };
-        self.services = Arc::new(missing);
-        self.last = Some((Arc::clone(&services), Arc::clone(&view.services)));
-        services
-    }
-}
-
 /// CPU time of all cores since boot, in ticks (proc(5), `/proc/stat`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct CpuTicks {
@@ -423,6 +286,8 @@ const fn overload(busy: u32) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use starling_proto::NodeId;
+
     use super::*;
 
     #[test]

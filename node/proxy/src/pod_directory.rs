@@ -193,7 +193,7 @@ mod tests {
     fn pod(name: &str, node: &str, cluster: u64) -> Arc<Pod> {
         let spiffe = format!("spiffe://test.example/node/{node}").parse().unwrap();
         let endpoint = Endpoint { spiffe, instance: name.parse().unwrap(), ..endpoint("db", 1) };
-        Arc::new(Pod { info: PodInfo { cluster, ip: IP, services: BTreeSet::new(), is_terminating: false }, endpoint })
+        Arc::new(Pod { info: PodInfo { cluster, ip: IP, services: Box::default(), is_terminating: false }, endpoint })
     }
 
     fn directory(previous: &[Arc<Pod>]) -> PodDirectory {

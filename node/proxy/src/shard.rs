@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use metrics::gauge;
+use starling_balancing::{Clusters, Entry};
 use starling_connection::{ConnectionPool, Dialer, Incoming, Limits, Listener, PoolTarget, ShardSocket, Tls};
 use starling_host::container_bridge;
 use starling_proto::{
@@ -355,17 +356,19 @@ async fn keep_connected(context: Arc<outbound::Context>, mut directories: watch:
     let mut used: BTreeMap<ServiceName, Instant> = BTreeMap::new();
     let mut connected: BTreeSet<PoolTarget> = BTreeSet::new();
     let mut generations = BTreeMap::new();
+    let mut services = context.state.services.subscribe();
     let mut ticks = tokio::time::interval(PREWARM_INTERVAL);
     loop {
         let ticked = tokio::select! {
             _ = ticks.tick() => true,
             changed = directories.changed() => if changed.is_err() { return } else { false },
+            Ok(()) = services.changed() => false,
         };
         let directory = Arc::clone(&directories.borrow_and_update());
         let now = Instant::now();
         if ticked {
             let clusters = context.state.clusters.load();
-            let called = clusters.iter().filter(|cluster| cluster.all_ports().any(|port| port.budget().is_used(now)));
+            let called = clusters.in_use().filter(|cluster| cluster.all_ports().any(|port| port.budget().is_used(now)));
             used.extend(called.map(|cluster| (cluster.service().clone(), now)));
         }
         // Otherwise an idle connection to a node that may be down would appear alive until its idle timeout.
@@ -376,7 +379,7 @@ async fn keep_connected(context: Arc<outbound::Context>, mut directories: watch:
         dial_restarted(&context, &directory, &mut generations);
         used.retain(|_, last| now.duration_since(*last) < IN_USE_TIMEOUT);
         let expected = context.state.expected.load_full();
-        let targets = targets(&directory, expected.iter().chain(used.keys()));
+        let targets = targets(&context.state.clusters.load(), expected.iter().chain(used.keys()));
         if targets != connected {
             context.pool.set_warm_peers(&targets.iter().cloned().collect::<Vec<_>>());
             connected = targets;
@@ -413,14 +416,18 @@ fn dial_restarted(
     }
 }
 
-/// The nodes that offer these services.
-fn targets<'a>(directory: &ServiceDirectory, services: impl Iterator<Item = &'a ServiceName>) -> BTreeSet<PoolTarget> {
-    services
-        .filter_map(|service| directory.services.get(service))
-        .flat_map(|endpoints| endpoints.iter())
-        .map(|endpoint| PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address })
-        .take(MAX_WARM_PEERS)
-        .collect()
+/// The nodes that this node calls for these services.
+fn targets<'a>(clusters: &Clusters, services: impl Iterator<Item = &'a ServiceName>) -> BTreeSet<PoolTarget> {
+    let entries = services.filter_map(|service| clusters.cluster(service)).flat_map(|cluster| cluster.subset_entries());
+
+    let mut targets = BTreeSet::new();
+    for endpoint in entries.map(Entry::endpoint) {
+        targets.insert(PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address });
+        if targets.len() == MAX_WARM_PEERS {
+            break;
+        }
+    }
+    targets
 }
 
 #[cfg(test)]
@@ -439,7 +446,7 @@ mod tests {
             let status = NodeStatus { spiffe: name(), generation: Generation(generation), liveness };
             (NodeId::from_bytes([id; 16]), status)
         };
-        ServiceDirectory { nodes: nodes.iter().map(node).collect(), services: Arc::default() }
+        ServiceDirectory { nodes: nodes.iter().map(node).collect() }
     }
 
     #[test]

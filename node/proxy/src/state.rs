@@ -36,6 +36,9 @@ use crate::withdrawn::Withdrawn;
 /// service: it may be back.
 const UNKNOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Maximum time after the start in which requests wait for a service, while the catalog is still loading.
+const LOADING_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Time for which a service is remembered after a client that does not speak HTTP. It is logged once in this time.
 const NON_HTTP_TTL: Duration = Duration::from_hours(1);
 /// Maximum number of remembered services.
@@ -73,6 +76,8 @@ pub struct ProxyState {
     pub routes: SharedRoutes,
     /// The services from which `clusters` and `vips` are built.
     pub services: watch::Sender<Arc<Services>>,
+    /// The first join has named members or records that are still missing. `services` is notified when that ends.
+    pub is_loading: AtomicBool,
     /// When the node started.
     pub started: Instant,
     /// Services and instances that were withdrawn. Their host may just restart.
@@ -114,6 +119,14 @@ impl ProxyState {
 
         if let Some(former) = self.former_cluster(to, protocol) {
             return Ok(former);
+        }
+
+        if self.is_loading.load(Relaxed) {
+            let is_settled = || (known().is_ok() || !self.is_loading.load(Relaxed)).then_some(());
+            Box::pin(self.wait_until_known(is_settled, self.started + LOADING_TIMEOUT)).await;
+            if let Ok(cluster) = known() {
+                return Ok(cluster);
+            }
         }
 
         let since = self.gone.lock().since(&to.name());
@@ -160,7 +173,7 @@ impl ProxyState {
     /// Does no node offer this service, and only a route defines it?
     pub fn is_only_routed(&self, service: &ServiceName) -> bool {
         self.routes.load().service(service).is_some_and(ServiceRoutes::has_own_routes)
-            && self.clusters.load().cluster(service).is_none()
+            && !self.clusters.load().has_service(service)
     }
 
     /// Replaces routes and faults. Open requests end where they began.

@@ -120,7 +120,7 @@ async fn record_too_large_for_gossip_travels_by_chitchat() {
     a.offer_with_label("web", &label).await;
     wait_for_views(&[&b, &c], "the label", |view| {
         let web = view.services.get(&"web".parse().unwrap());
-        web.is_some_and(|endpoints| endpoints[0].labels.get("note") == Some(&label))
+        web.is_some_and(|endpoints| endpoints[0].labels.get("note") == Some(&*label))
     })
     .await;
     // A node also pulls a record when it learns of a new version, and the pull may be faster.

@@ -240,7 +240,7 @@ impl Routes {
             )
         };
         let instance = |n| Endpoint {
-            labels: Arc::new([("version".to_owned(), format!("v{n}"))].into()),
+            labels: [("version", &*format!("v{n}"))].into_iter().collect(),
             ..starling_proto::testing::endpoint("orders", n)
         };
         let (service, now): (ServiceName, _) = ("orders".parse().expect("a valid name"), Instant::now());

@@ -33,9 +33,9 @@ fn record_seeds() -> Vec<Vec<u8>> {
     for (key_text, body) in [("node", node.encode_to_vec()), ("svc/default/orders/0", service.encode_to_vec())] {
         owner.set(key_text, body.into(), &key(1)).expect("it fits");
     }
-    let values = owner.values().cloned().collect::<Vec<_>>();
+    let values = owner.values().collect::<Vec<_>>();
     let offers = catalog(1);
-    let seeds = values.iter().chain(offers.values()).map(Message::encode_to_vec);
+    let seeds = values.iter().cloned().chain(offers.values()).map(|value| value.encode_to_vec());
     // The first byte says how it is signed.
     let mut seeds: Vec<_> = seeds.flat_map(|seed| [0, 1].map(|how| [&[how], &seed[..]].concat())).collect();
 

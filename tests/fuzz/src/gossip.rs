@@ -204,7 +204,7 @@ pub(crate) fn notices() -> Vec<v1::Notice> {
         notice(v1::NoticeKind::Dismissal, &v1::Dismissal { identity: three, ..Default::default() }),
     ];
     all.extend(
-        catalog(1).values().filter(|value| value.body.len() < 10).map(|value| notice(v1::NoticeKind::Record, value)),
+        catalog(1).values().filter(|value| value.body.len() < 10).map(|value| notice(v1::NoticeKind::Record, &value)),
     );
     all
 }
@@ -249,7 +249,7 @@ fn state() -> v1::JoinState {
             credential: credential(3),
             ..Default::default()
         }],
-        records: catalog(1).values().cloned().collect(),
+        records: catalog(1).values().collect(),
         ..Default::default()
     }
 }
@@ -289,7 +289,7 @@ impl Victim {
         victim.give(Input::Joined { peer: peer(1), state: state() });
         let honest = engine(2, now);
         let mut joined = honest.join_state(None);
-        joined.records = HONEST_CATALOG.values().cloned().collect();
+        joined.records = HONEST_CATALOG.values().collect();
         victim.give(Input::Joined { peer: peer(2), state: joined });
         victim
     }

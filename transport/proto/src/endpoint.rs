@@ -1,4 +1,4 @@
-//! The mesh as the data plane sees it: endpoints, their protocols, and the directory of all services and nodes.
+//! The mesh as the data plane sees it: endpoints, their protocols, and the directory of all nodes.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -8,13 +8,22 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::v1;
-use crate::{Generation, InstanceName, NodeId, POD_SUFFIX, Port, RouteSettings, ServiceName, SpiffeId};
+use crate::{Generation, InstanceName, LabelSet, NodeId, POD_SUFFIX, Port, RouteSettings, ServiceName, SpiffeId};
 
 /// Label of a service instance whose program responds, but reports in its health check that it is unhealthy.
 pub const CHECK_FAILS_LABEL: &str = "starling.mesh/check-fails";
 
 /// The default endpoint of each instance of each service, sorted by key.
 pub type Services = BTreeMap<ServiceName, Arc<[Endpoint]>>;
+
+/// In a mesh with more instances, a node has load balancing state, virtual IPs and gauges only for the services that it uses.
+pub const LARGE_MESH_INSTANCES: usize = 5_000;
+
+/// Whether there are more than [`LARGE_MESH_INSTANCES`].
+#[must_use]
+pub fn is_large_mesh(services: &Services) -> bool {
+    services.values().map(|endpoints| endpoints.len()).sum::<usize>() > LARGE_MESH_INSTANCES
+}
 
 crate::labels! {
     /// Application protocol of a service.
@@ -146,7 +155,7 @@ pub struct Endpoint {
     /// Zone of its node; empty if unset.
     pub zone: Arc<str>,
     /// Labels set by its owner.
-    pub labels: Arc<BTreeMap<String, String>>,
+    pub labels: LabelSet,
     /// Its health check succeeds.
     pub healthy: bool,
     /// Its node refuses calls while it is unhealthy, unless they are pinned.
@@ -215,13 +224,11 @@ impl Endpoint {
     }
 }
 
-/// The read-only view of the mesh that the proxy gets.
+/// The nodes of the mesh, as the proxy sees them.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServiceDirectory {
     /// All nodes, this one included.
     pub nodes: BTreeMap<NodeId, NodeStatus>,
-    /// The endpoints of each service. The same `Arc` until one of them changes.
-    pub services: Arc<Services>,
 }
 
 impl ServiceDirectory {

@@ -1,6 +1,5 @@
 //! Instances of services: their names, and the ports that they have besides their default one.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -38,13 +37,13 @@ impl InstanceName {
         Self(if name.is_empty() { "unnamed" } else { name }.into())
     }
 
-    /// The name of an instance whose record has none: that of its pod, or else of its node.
+    /// The name of an instance whose record has none: that of its pod, or else of its node. `pod_label`: its [`POD_LABEL`].
     #[must_use]
-    pub fn default_for(node: &str, labels: &BTreeMap<String, String>) -> Self {
+    pub fn default_for(node: &str, pod_label: Option<&str>) -> Self {
         let Some(pod) = node.strip_suffix(POD_SUFFIX) else { return Self::from_lossy(node) };
 
         let own_pod = pod.rsplit_once('.').map_or(pod, |(name, _namespace)| name);
-        Self::from_lossy(labels.get(POD_LABEL).map_or(own_pod, String::as_str))
+        Self::from_lossy(pod_label.unwrap_or(own_pod))
     }
 
     /// The name.
@@ -175,13 +174,11 @@ mod tests {
 
     #[test]
     fn default_name_is_one_label() {
-        let name = |node, labels| InstanceName::default_for(node, labels).to_string();
-        let none = BTreeMap::new();
-        let pod = BTreeMap::from([(POD_LABEL.to_owned(), "db-0".to_owned())]);
+        let name = |node, pod_label| InstanceName::default_for(node, pod_label).to_string();
 
-        assert_eq!(name("DB_1.example.com", &pod), "db-1-example-com");
-        assert_eq!(name("node1.starling.pod", &pod), "db-0");
-        assert_eq!(name("web-5d.shop.pod", &none), "web-5d");
+        assert_eq!(name("DB_1.example.com", Some("db-0")), "db-1-example-com");
+        assert_eq!(name("node1.starling.pod", Some("db-0")), "db-0");
+        assert_eq!(name("web-5d.shop.pod", None), "web-5d");
         assert_eq!(
             InstanceName::from_lossy(&format!("{}-7", "a".repeat(99))).as_str(),
             format!("{}-7", "a".repeat(61))

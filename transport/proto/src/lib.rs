@@ -20,6 +20,7 @@ pub mod frame;
 pub mod header_name;
 pub mod hop_header;
 mod instance;
+mod label_set;
 mod link_effect;
 mod macros;
 pub mod mesh;
@@ -37,11 +38,12 @@ pub mod version;
 pub use account::account_label;
 pub use direct::{DirectResult, PortGuard};
 pub use endpoint::{
-    CHECK_FAILS_LABEL, Endpoint, EndpointKey, Liveness, NodeStatus, Protocol, ServiceDirectory, Services,
-    UnknownProtocol,
+    CHECK_FAILS_LABEL, Endpoint, EndpointKey, LARGE_MESH_INSTANCES, Liveness, NodeStatus, Protocol, ServiceDirectory,
+    Services, UnknownProtocol, is_large_mesh,
 };
 pub use error_code::ErrorCode;
 pub use instance::{InstanceName, InstancePin, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, MeshName, POD_LABEL, Port};
+pub use label_set::LabelSet;
 pub use link_effect::{Delay, LinkEffect};
 pub use node::{
     Generation, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError, POD_SUFFIX, Seed,

@@ -48,8 +48,8 @@ pub struct PodInfo {
     pub cluster: u64,
     /// The address that other pods call.
     pub ip: Ipv4Addr,
-    /// The services whose policies protect its undeclared ports.
-    pub services: BTreeSet<ServiceName>,
+    /// The services whose policies protect its undeclared ports, sorted.
+    pub services: Box<[ServiceName]>,
     /// It is being deleted.
     pub is_terminating: bool,
 }
@@ -59,10 +59,11 @@ impl PodInfo {
     #[must_use]
     pub fn from_record(record: &v1::PodRecord, service: &ServiceName) -> Self {
         let others = record.services.iter().filter_map(|name| ServiceName::try_new(service.namespace(), name).ok());
+        let services: BTreeSet<_> = others.take(MAX_PUBLISHED_SERVICES).chain([service.clone()]).collect();
         Self {
             cluster: record.cluster,
             ip: record.ip.into(),
-            services: others.take(MAX_PUBLISHED_SERVICES).chain([service.clone()]).collect(),
+            services: services.into_iter().collect(),
             is_terminating: record.terminating,
         }
     }

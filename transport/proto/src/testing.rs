@@ -17,7 +17,7 @@ pub fn endpoint(service: &str, n: u8) -> Endpoint {
         target: None,
         protocol: Protocol::Http,
         zone: "".into(),
-        labels: Arc::default(),
+        labels: crate::LabelSet::default(),
         healthy: true,
         strict: false,
         check: 0,

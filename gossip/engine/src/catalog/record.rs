@@ -174,6 +174,11 @@ pub struct NodeRecord {
 }
 
 impl Content {
+    /// The service instance that it describes.
+    pub(crate) fn into_service(self) -> Option<ServiceEntry> {
+        if let Self::Service(entry) = self { Some(entry) } else { None }
+    }
+
     /// Decodes the body according to the key.
     pub(crate) fn read(value: &v1::SignedValue) -> Result<Self, RecordError> {
         let key = Key::parse(&value.key)?;

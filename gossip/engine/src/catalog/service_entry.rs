@@ -1,13 +1,13 @@
 //! The record of a service instance: its validation, and the endpoints that it describes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use starling_proto::mesh::v1;
 use starling_proto::{
-    CHECK_FAILS_LABEL, Endpoint, EndpointKey, InstanceName, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, NodeId, Pod,
-    PodInfo, Port, Protocol, RouteSettings, ServiceName, SpiffeId,
+    CHECK_FAILS_LABEL, Endpoint, EndpointKey, InstanceName, LabelSet, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, NodeId,
+    POD_LABEL, Pod, PodInfo, Port, Protocol, RouteSettings, ServiceName, SpiffeId,
 };
 
 use super::record::{RecordError, body, plain};
@@ -51,7 +51,7 @@ pub struct PortEntry {
     target: Option<SocketAddr>,
     strict: bool,
     check: u32,
-    labels: Arc<BTreeMap<String, String>>,
+    labels: LabelSet,
     route: Arc<RouteSettings>,
 }
 
@@ -78,7 +78,7 @@ impl ServiceEntry {
         let name = (!record.name.is_empty()).then(|| record.name.parse()).transpose();
         let name = name.map_err(|_| body("ServiceRecord.name", "is not a DNS label"))?;
 
-        let labels = Arc::new(record.labels);
+        let labels: LabelSet = record.labels.iter().map(|(key, value)| (key.as_str(), value.as_str())).collect();
         let default_port = v1::PortRecord {
             name: record.port_name,
             port: record.port,
@@ -108,8 +108,8 @@ impl ServiceEntry {
 
     /// The default endpoint, with the further ones. `spiffe` and `address` (QUIC) are those of the node `owner`.
     pub fn endpoint(&self, owner: NodeId, spiffe: &SpiffeId, address: SocketAddr) -> Endpoint {
-        let name =
-            self.name.clone().unwrap_or_else(|| InstanceName::default_for(spiffe.node(), &self.default_port.labels));
+        let default_name = || InstanceName::default_for(spiffe.node(), self.default_port.labels.get(POD_LABEL));
+        let name = self.name.clone().unwrap_or_else(default_name);
         let endpoint = |port: &PortEntry, number| Endpoint {
             key: EndpointKey { node: owner, service: self.service.clone(), instance: number },
             spiffe: spiffe.clone(),
@@ -120,7 +120,7 @@ impl ServiceEntry {
             target: port.target,
             protocol: port.protocol,
             zone: Arc::clone(&self.zone),
-            labels: Arc::clone(&port.labels),
+            labels: port.labels.clone(),
             healthy: port.healthy,
             strict: port.strict,
             check: port.check,
@@ -135,19 +135,40 @@ impl ServiceEntry {
         Endpoint { further_ports: further.collect(), ..endpoint(&self.default_port, self.instance) }
     }
 
-    /// The pod that it announces. The parameters are those of [`Self::endpoint`].
-    pub(crate) fn pod(&self, owner: NodeId, spiffe: &SpiffeId, address: SocketAddr) -> Option<Pod> {
+    /// The pod that it announces. `default` is its [endpoint](Self::endpoint).
+    pub(crate) fn pod(&self, default: &Endpoint) -> Option<Pod> {
         let info = self.pod.as_deref()?.clone();
         let endpoint = Endpoint {
-            key: EndpointKey { node: owner, service: self.service.clone(), instance: Port::undeclared(self.instance) },
+            key: EndpointKey { instance: Port::undeclared(self.instance), ..default.key.clone() },
             port: 0,
             port_name: Arc::default(),
             protocol: Protocol::Detect,
             healthy: true,
             further_ports: Arc::default(),
-            ..self.endpoint(owner, spiffe, address)
+            ..default.clone()
         };
         Some(Pod { info, endpoint })
+    }
+
+    /// Uses the allocations of another instance of the service for all that is equal.
+    pub(crate) fn share_with(&mut self, other: &Endpoint) {
+        fn share<T: Clone + PartialEq>(own: &mut T, other: &T) {
+            if own == other {
+                own.clone_from(other);
+            }
+        }
+
+        share(&mut self.service, &other.key.service);
+        share(&mut self.zone, &other.zone);
+        for service in self.pod.iter_mut().flat_map(|pod| &mut pod.services) {
+            share(service, &other.key.service);
+        }
+
+        let ports = std::iter::once(&mut self.default_port).chain(&mut self.further_ports);
+        for (own, other) in ports.zip(other.all_ports()) {
+            share(&mut own.name, &other.port_name);
+            share(&mut own.route, &other.route);
+        }
     }
 
     /// Whether one of its endpoints has this number.
@@ -181,7 +202,7 @@ fn read_further_ports(
 
 impl PortEntry {
     /// `None` if it has a protocol of a later version.
-    fn read(record: v1::PortRecord, labels: &Arc<BTreeMap<String, String>>) -> Result<Option<Self>, RecordError> {
+    fn read(record: v1::PortRecord, labels: &LabelSet) -> Result<Option<Self>, RecordError> {
         let number = u16::try_from(record.port).ok().filter(|port| *port != 0);
         let number = number.ok_or_else(|| body("ServiceRecord.port", "is not 1 to 65535"))?;
         let route = record.route.as_ref().map_or_else(|| Ok(RouteSettings::default()), RouteSettings::try_from);
@@ -189,12 +210,11 @@ impl PortEntry {
         plain("ServiceRecord.port_name", &record.name)?;
         let Ok(protocol) = Protocol::try_from(record.protocol()) else { return Ok(None) };
 
-        let mut labels = Arc::clone(labels);
-        match (record.check_fails, labels.contains_key(CHECK_FAILS_LABEL)) {
-            (true, false) => _ = Arc::make_mut(&mut labels).insert(CHECK_FAILS_LABEL.to_owned(), "true".to_owned()),
-            (false, true) => _ = Arc::make_mut(&mut labels).remove(CHECK_FAILS_LABEL),
-            _ => {}
-        }
+        let labels = match (record.check_fails, labels.contains_key(CHECK_FAILS_LABEL)) {
+            (true, false) => labels.iter().chain([(CHECK_FAILS_LABEL, "true")]).collect(),
+            (false, true) => labels.iter().filter(|(key, _)| *key != CHECK_FAILS_LABEL).collect(),
+            _ => labels.clone(),
+        };
 
         Ok(Some(Self {
             number,

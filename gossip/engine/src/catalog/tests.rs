@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
+use prost::Message;
 
 use super::*;
 use crate::sim::key;
@@ -64,7 +65,7 @@ fn service_record_is_decoded() {
     assert_eq!(owner.give(&mut reader, ORDERS, &value), Ok(Change::Changed));
     assert_eq!(owner.give(&mut reader, ORDERS, &value), Ok(Change::Unchanged));
     let entries: Vec<_> = reader.services().collect();
-    let [(of, entry)] = entries[..] else { panic!("{entries:?}") };
+    let [(of, ref entry)] = entries[..] else { panic!("{entries:?}") };
     assert_eq!((of, entry.service.path(), entry.instance), (owner.id, "ns/shop/svc/orders", 2));
     assert_eq!(
         (entry.default_port.number, entry.weight, entry.default_port.healthy, entry.draining),
@@ -118,7 +119,7 @@ fn higher_generation_replaces_all_records() {
     old.give(&mut reader, "two", &two).unwrap();
     let three = new.set("three", "3");
     assert_eq!(new.give(&mut reader, "three", &three), Ok(Change::Changed));
-    assert_eq!(reader.values().map(|value| &*value.key).collect::<Vec<_>>(), ["three"]);
+    assert_eq!(reader.values().map(|value| value.key).collect::<Vec<_>>(), ["three"]);
     assert_eq!(old.give(&mut reader, "one", &one), Ok(Change::Stale));
     assert_eq!(reader.values().count(), 1);
 }
@@ -236,7 +237,14 @@ fn pod_without_a_declared_port_is_no_service_instance() {
     owner.give(&mut reader, ORDERS, &value).unwrap();
 
     assert_eq!(reader.services().count(), 0);
-    assert_eq!(reader.owners().flat_map(|node| reader.pod_entries_of(node)).count(), 1);
+    assert_eq!(
+        reader
+            .owners()
+            .flat_map(|node| reader.contents_of(node))
+            .filter(|content| matches!(content, Content::Pod(_)))
+            .count(),
+        1
+    );
 }
 
 #[test]
@@ -389,7 +397,7 @@ proptest! {
             owners[usize::from(*who)].give(&mut two, key, value).unwrap();
         }
         prop_assert_eq!(one.hash(), two.hash());
-        let all = |catalog: &Catalog| catalog.values().cloned().collect::<Vec<_>>();
+        let all = |catalog: &Catalog| catalog.values().collect::<Vec<_>>();
         prop_assert_eq!(all(&one), all(&two));
         for owner in &owners {
             prop_assert_eq!(one.hash_of(owner.id), owner.catalog.hash());

@@ -1,6 +1,6 @@
 //! Joins: the exchange of the full state over QUIC, and the admission of a node that has proven its identity.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -22,7 +22,11 @@ use crate::{ConnectedPeer, Event, Output, Refusal, Violation, failure_detector};
 const CONTACT_SPACING: Duration = Duration::from_millis(2);
 /// Limits of a join state, whose receiver reads up to 8 MiB. What does not fit is requested later. Records, in bytes;
 /// 500 members may have 49 MiB.
-const MAX_STATE_RECORDS: usize = if cfg!(test) { 150 << 10 } else { 5 << 20 };
+const MAX_STATE_RECORDS: usize = 160 << 10;
+/// The same for a receiver that takes its catalog for complete without those that it has to pull.
+const MAX_STATE_RECORDS_FOR_OLDER: usize = 5 << 20;
+/// Records of a state that are verified at once, in about 100 ms. Those of further owners are pulled.
+const MAX_MERGED_RECORDS: usize = 2_000;
 /// Credentials in bytes; 1 KiB each as a rule, at most 16 KiB.
 const MAX_STATE_CREDENTIALS: usize = 1 << 20;
 /// Credentials in one response to `mesh.v1.Resolve`, in bytes.
@@ -74,16 +78,22 @@ impl Engine {
         let cx = &self.cx;
         let admitted = |owner: &NodeId| cx.admission.get(*owner).is_some();
         let others = cx.catalog.owners().filter(|owner| admitted(owner) && Some(*owner) != receiver);
-        let (mut records, mut left_out, mut room) = (Vec::new(), Vec::new(), MAX_STATE_RECORDS);
+
+        let description = receiver.and_then(|node| cx.catalog.node_record(node));
+        let is_older = description.is_some_and(|record| matches!(record.protocol_version, 1..=3));
+        let mut room = if is_older { MAX_STATE_RECORDS_FOR_OLDER } else { MAX_STATE_RECORDS };
+
+        let mut records = Vec::new();
+        let mut left_out: BTreeSet<_> = self.load.missing().collect();
         for owner in receiver.filter(admitted).into_iter().chain([cx.this()]).chain(others) {
             if let Some(rest) = room.checked_sub(cx.catalog.bytes_of(owner)) {
                 room = rest;
-                records.extend(cx.catalog.values_of(owner).cloned());
+                records.extend(cx.catalog.values_of(owner));
             } else {
-                left_out.push(owner.to_bytes());
+                left_out.insert(owner);
             }
         }
-        (records, left_out)
+        (records, left_out.iter().map(NodeId::to_bytes).collect())
     }
 
     /// The response to a `mesh.v1.Resolve`. Nodes that do not fit are requested again.
@@ -162,7 +172,10 @@ impl Engine {
         exchange::on_join(&mut self.cx, node, state);
         self.merge_members(&identity, &state.members);
         self.merge_records(node, &state.records);
-        self.records.queue_pulls(&self.cx, node, &state.left_out);
+        for owner in state.left_out.iter().filter_map(|owner| NodeId::try_from(&owner[..]).ok()) {
+            self.load.pull(&self.cx, owner, node);
+        }
+        self.poll_load();
         if self.cx.local.identity != before {
             // The peer accepts a new identity only from this node itself.
             self.cx.announce(identity);
@@ -323,9 +336,14 @@ impl Engine {
                 }
             } else if is_up(member) && identity.node_id != by && identity.node_id != self.cx.this() {
                 at += CONTACT_SPACING;
+                self.load.wait_for(&self.cx, identity.node_id);
                 match self.discovered.on_reported(&mut self.cx, &self.certificates, by, identity, member, at) {
                     DiscoveryResult::Accepted => {}
-                    DiscoveryResult::NeedsCredential => unknown_nodes.push(identity.node_id),
+                    DiscoveryResult::NeedsCredential => {
+                        // Its records in this state cannot be verified yet.
+                        self.load.pull(&self.cx, identity.node_id, by);
+                        unknown_nodes.push(identity.node_id);
+                    }
                     DiscoveryResult::Refused if refused < MAX_REFUSED_MEMBERS => refused += 1,
                     DiscoveryResult::Refused => break,
                 }
@@ -338,7 +356,14 @@ impl Engine {
     fn merge_records(&mut self, from: NodeId, records: &[v1::SignedValue]) {
         let mut refused = 0;
         let mut read: BTreeMap<&[u8], usize> = BTreeMap::new();
-        for record in records {
+        for (index, record) in records.iter().enumerate() {
+            if index >= MAX_MERGED_RECORDS {
+                if let Ok(owner) = NodeId::try_from(&record.owner[..]) {
+                    self.load.pull(&self.cx, owner, from);
+                }
+                continue;
+            }
+
             let of_owner = read.entry(&record.owner).or_default();
             *of_owner += 1;
             if *of_owner > MAX_KEYS {

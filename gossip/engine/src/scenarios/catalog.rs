@@ -219,7 +219,7 @@ fn pulls_for_announced_records_are_limited_per_owner() {
         forged.packet.notices.push(notice);
         let from = world.gossip(1);
         let outputs = world.nodes[0].engine.handle(Input::Datagram { from, bytes: forged.seal() }, world.now);
-        asked += outputs.iter().filter(|output| matches!(output, crate::Output::Pull { .. })).count();
+        asked += outputs.iter().filter(|output| matches!(output, crate::Output::Pull(_))).count();
     }
     assert_eq!(asked, 32);
     world.run_for(secs(5));
@@ -340,6 +340,111 @@ fn records_left_out_of_a_join_state_are_pulled() {
     assert_eq!(state.left_out.len(), 4, "two of six shares fit into a state of the tests");
     world.dial(newcomer, 0);
     world.expect_within(secs(2), |world| whole(world, newcomer, 7));
+}
+
+/// Twelve members with 250 services each, which all know of each other.
+fn crowded_mesh() -> World {
+    let mut world = World::mesh(3, 12);
+    for n in 0..12 {
+        let records = (0..250).map(|k| service(&format!("s{n}-{k}")));
+        world.nodes[n].engine.handle_all(records.map(|(key, body)| Input::Register { key, body }), world.now);
+    }
+    for owner in 1..12 {
+        let id = world.nodes[owner].id;
+        let values = world.nodes[owner].engine.records_of(id, &[]);
+        world.on_records(0, id, values);
+    }
+    world
+}
+
+#[test]
+fn view_is_loading_until_it_has_all_services_even_if_the_seed_fails() {
+    let mut world = crowded_mesh();
+    let newcomer = world.add("newcomer");
+    let state = world.nodes[0].engine.join_state(Some(world.nodes[newcomer].id));
+    world.cut(&[0], &[newcomer]);
+
+    world.input(newcomer, Input::Joined { peer: super::peer("n0"), state });
+    assert!(world.nodes[newcomer].engine.view().is_loading);
+
+    world.expect_within(secs(20), |world| !world.nodes[newcomer].engine.view().is_loading);
+    let others =
+        world.nodes[newcomer].engine.view().services.keys().filter(|name| !name.name().starts_with("s0-")).count();
+    assert_eq!(others, 11 * 250);
+}
+
+#[test]
+fn pulls_that_fail_at_once_are_repeated_slowly() {
+    let mut world = crowded_mesh();
+    let newcomer = world.add("newcomer");
+    let state = world.nodes[0].engine.join_state(Some(world.nodes[newcomer].id));
+    let start = world.now;
+    let engine = &mut world.nodes[newcomer].engine;
+
+    let mut pulls_by_second = [0; 5];
+    let mut outputs = engine.handle(Input::Joined { peer: super::peer("n0"), state }, start);
+    for (second, pulls) in (0..).zip(&mut pulls_by_second) {
+        let now = start + secs(second);
+        outputs.extend(engine.handle(Input::Tick, now));
+
+        while let Some(output) = outputs.pop() {
+            if let crate::Output::Pull(pull) = output {
+                *pulls += 1;
+                outputs.extend(engine.handle(Input::Pulled { pull, values: Vec::new() }, now));
+            }
+        }
+    }
+
+    assert_eq!(pulls_by_second, [8; 5]);
+    assert!(engine.view().is_loading);
+}
+
+#[test]
+fn released_node_gets_all_records_with_its_join_and_a_state_is_verified_in_parts() {
+    let mut world = crowded_mesh();
+    let older = world.add("older");
+    let description = v1::NodeRecord { protocol_version: 3, ..Default::default() };
+    world.input(older, Input::Register { key: "node".to_owned(), body: description.encode_to_vec().into() });
+
+    let request = world.nodes[older].engine.join_state(None);
+    world.input(0, Input::Joined { peer: super::peer("older"), state: request });
+    let state = world.nodes[0].engine.join_state(Some(world.nodes[older].id));
+    assert!(state.left_out.is_empty() && state.records.len() > 3_000);
+
+    world.input(older, Input::Joined { peer: super::peer("n0"), state });
+    assert!(world.nodes[older].engine.catalog().sizes().0 <= 2_000);
+    world.expect_within(secs(5), |world| whole(world, older, 12));
+}
+
+#[test]
+fn overloaded_newcomer_waits_longer_before_it_dials_silent_members() {
+    let dials = |is_overloaded: bool| {
+        let mut world = World::mesh(5, 8);
+        let newcomer = world.add("newcomer");
+        let state = world.nodes[0].engine.join_state(Some(world.nodes[newcomer].id));
+        let engine = &mut world.nodes[newcomer].engine;
+        engine.handle(Input::Joined { peer: super::peer("n0"), state }, world.now);
+
+        let step = Duration::from_millis(50);
+        let start = world.now + if is_overloaded { secs(1) } else { Duration::ZERO };
+        let outputs = (0..40).flat_map(|number| engine.handle(Input::Tick, start + step * number));
+        outputs.filter(|output| matches!(output, crate::Output::Dial { .. })).count()
+    };
+    assert_eq!([dials(false), dials(true)], [7, 0]);
+}
+
+#[test]
+fn record_that_is_newer_than_the_last_packet_of_its_owner_is_no_difference() {
+    let mut world = World::mesh(5, 4);
+    world.run_for(secs(3));
+
+    let (key, body) = service("orders");
+    world.nodes[1].engine.handle(Input::Register { key, body }, world.now);
+    let owner = world.nodes[1].id;
+    let values = world.nodes[1].engine.records_of(owner, &[]);
+    world.on_records(2, owner, values);
+
+    assert_eq!(world.nodes[2].engine.out_of_sync_members(), []);
 }
 
 /// Does node `n` have the records of the first `nodes` nodes?

@@ -159,7 +159,7 @@ impl Attacker {
     fn publish(&mut self, world: &mut World, to: usize) {
         let victim = self.honest();
         let (owner, generation) = (world.nodes[victim].id, world.nodes[victim].engine.identity().generation);
-        let known = world.nodes[to].engine.catalog().values_of(owner).next().cloned();
+        let known = world.nodes[to].engine.catalog().values_of(owner).next();
         let mut forged = known.unwrap_or_default();
         forged.withdrawn = true;
         forged.body = Bytes::new();

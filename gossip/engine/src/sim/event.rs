@@ -80,7 +80,7 @@ pub(super) struct PendingRequest {
     pub(super) purpose: Purpose,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// A join with a seed.
     Seed,
@@ -90,7 +90,7 @@ pub(super) enum Purpose {
     Ping(NodeId),
     Keys,
     Documents,
-    Pull(NodeId),
+    Pull(crate::Pull),
 }
 
 pub(super) enum Request {

@@ -1,14 +1,13 @@
 //! The file with catalog values of other nodes: a log of signed values and removed keys. After a restart a value counts
 //! only if its owner is up and has not restarted.
 
-use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::mem;
+use std::io::{self, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use prost::Message;
+use starling_gossip::catalog::{Record, Records, RecordsByOwner};
 use starling_proto::mesh::v1::SignedValue;
 use starling_proto::{NodeId, atomic_file};
 
@@ -18,8 +17,8 @@ use super::file::{if_writable, log_record, read_limited, read_log};
 const MAX_FILE: u64 = 80 << 20;
 /// Minimum size of stale records that is worth a new file, in bytes.
 const MIN_STALE_BYTES: u64 = 64 << 10;
-
-type RecordId = (NodeId, String);
+/// Bytes that the log adds to a value.
+const RECORD_OVERHEAD: usize = 15;
 
 /// A record of the log. In protobuf, so that later versions can add fields.
 #[derive(Clone, PartialEq, Message)]
@@ -38,76 +37,65 @@ pub(super) struct RecordsFile {
     path: PathBuf,
     /// `None` after a failed write: the next one replaces the file.
     file: Option<File>,
-    /// Signature and record length of each value on disk. The signature shows whether a value changed.
-    written: BTreeMap<RecordId, (Bytes, u64)>,
+    /// The values on disk. They share their memory with the catalog.
+    written: RecordsByOwner,
     length: u64,
 }
 
 impl RecordsFile {
     /// Opens or creates the file. Returns its values. An incomplete last record is removed.
-    pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<SignedValue>)> {
+    pub(super) fn open(path: &Path) -> io::Result<(Self, RecordsByOwner)> {
         let bytes = read_limited(path, MAX_FILE)?;
-        let stored = read_log(&bytes);
-        let mut values: BTreeMap<RecordId, SignedValue> = BTreeMap::new();
-        for stored in stored.payloads.iter().filter_map(|payload| StoredRecord::decode(*payload).ok()) {
-            match stored.value {
-                Some(value) => drop(id_of(&value).map(|name| values.insert(name, value))),
-                None => drop(NodeId::try_from(&stored.owner[..]).ok().map(|owner| values.remove(&(owner, stored.key)))),
-            }
+        let log = read_log(&bytes);
+
+        let mut values = RecordsByOwner::new();
+        for stored in log.payloads.iter().filter_map(|payload| StoredRecord::decode(*payload).ok()) {
+            let owner = stored.value.as_ref().map_or(&stored.owner, |value| &value.owner);
+            let Ok(owner) = NodeId::try_from(&owner[..]) else { continue };
+
+            let records = values.entry(owner).or_default();
+            match &stored.value {
+                Some(value) => records.insert(Record::new(value)),
+                None => records.remove(&stored.key),
+            };
         }
-        let values: Vec<SignedValue> = values.into_values().collect();
+        values.retain(|_, records| records.iter().len() > 0);
+
         let file = if_writable(OpenOptions::new().create(true).append(true).open(path))?;
         let length = file.as_ref().map_or(Ok(bytes.len() as u64), |file| file.metadata().map(|about| about.len()))?;
-        let written = values
-            .iter()
-            .filter_map(|value| Some((id_of(value)?, signature_and_length(value, &record(value)))))
-            .collect();
-        let mut this = Self { path: path.to_owned(), file, written, length };
-        if stored.whole as u64 != length || this.is_stale() {
-            if_writable(this.rewrite(&values))?;
+        let mut this = Self { path: path.to_owned(), file, written: values.clone(), length };
+        if log.whole as u64 != length || this.is_stale() {
+            if_writable(this.rewrite())?;
         }
         Ok((this, values))
     }
 
     /// Appends changed values. Not synced: values lost in a crash are received again.
-    pub(super) fn update(&mut self, values: &[SignedValue]) -> io::Result<()> {
-        let mut lines = Vec::new();
-        let mut before = mem::take(&mut self.written);
-        for value in values {
-            let Some(name) = id_of(value) else { continue };
-            let same = before.remove(&name).filter(|(signature, _)| *signature == value.signature);
-            self.written.insert(
-                name,
-                same.unwrap_or_else(|| {
-                    let record = record(value);
-                    lines.extend(&record);
-                    signature_and_length(value, &record)
-                }),
-            );
+    pub(super) fn update(&mut self, values: &RecordsByOwner) -> io::Result<()> {
+        let before = std::mem::replace(&mut self.written, values.clone());
+        let Some(file) = self.file.take() else { return self.rewrite() };
+
+        // After an error the file may end with a part of a record, so it is replaced.
+        let mut writer = BufWriter::new(file);
+        for line in changes(&before, values) {
+            writer.write_all(&line)?;
+            self.length += line.len() as u64;
         }
-        for (owner, key) in before.into_keys() {
-            let gone = StoredRecord { value: None, owner: owner.to_bytes(), key };
-            lines.extend(log_record(&gone.encode_to_vec()).unwrap_or_default());
-        }
-        self.length += lines.len() as u64;
-        let Some(mut file) = self.file.take().filter(|_| !self.is_stale()) else { return self.rewrite(values) };
-        if !lines.is_empty() {
-            // After an error the file may end with a part of a record, so it is replaced.
-            file.write_all(&lines)?;
-        }
-        self.file = Some(file);
-        Ok(())
+        self.file = Some(writer.into_inner()?);
+
+        if self.is_stale() { self.rewrite() } else { Ok(()) }
     }
 
     /// Returns true if more than half of the file is stale.
     fn is_stale(&self) -> bool {
-        let live: u64 = self.written.values().map(|(_, length)| length).sum();
-        self.length > 2 * live + MIN_STALE_BYTES
+        let records = self.written.values().flat_map(Records::iter);
+        let live: usize = records.map(|record| record.encoded().len() + RECORD_OVERHEAD).sum();
+        self.length > 2 * live as u64 + MIN_STALE_BYTES
     }
 
-    fn rewrite(&mut self, values: &[SignedValue]) -> io::Result<()> {
+    fn rewrite(&mut self) -> io::Result<()> {
         self.file = None;
-        let bytes: Vec<u8> = values.iter().flat_map(record).collect();
+        let bytes: Vec<u8> = changes(&RecordsByOwner::new(), &self.written).flatten().collect();
         atomic_file::replace(&self.path, &bytes, atomic_file::PUBLIC)?;
         self.file = Some(OpenOptions::new().append(true).open(&self.path)?);
         self.length = bytes.len() as u64;
@@ -115,19 +103,42 @@ impl RecordsFile {
     }
 }
 
-fn id_of(value: &SignedValue) -> Option<RecordId> {
-    Some((NodeId::try_from(&value.owner[..]).ok()?, value.key.clone()))
+/// The records of the log that lead from one state to the other.
+fn changes<'a>(before: &'a RecordsByOwner, after: &'a RecordsByOwner) -> impl Iterator<Item = Vec<u8>> {
+    let set = changed_records(after, before).filter(|(_, record, old)| *old != Some(record));
+    let removed = changed_records(before, after).filter(|(.., new)| new.is_none());
+
+    set.map(|(_, value, _)| record(&value.value())).chain(removed.map(|(owner, value, _)| {
+        let gone = StoredRecord { value: None, owner: owner.to_bytes(), key: value.key().to_owned() };
+        log_record(&gone.encode_to_vec()).unwrap_or_default()
+    }))
 }
 
-/// Signature and record length. The signature is copied, because a slice would keep the whole received message in
-/// memory.
-fn signature_and_length(value: &SignedValue, record: &[u8]) -> (Bytes, u64) {
-    (Bytes::copy_from_slice(&value.signature), record.len() as u64)
+/// The records of the owners that differ in the other state, each with its counterpart there.
+fn changed_records<'a>(
+    state: &'a RecordsByOwner,
+    other: &'a RecordsByOwner,
+) -> impl Iterator<Item = (NodeId, &'a Record, Option<&'a Record>)> {
+    let changed = state.iter().filter(|(owner, records)| other.get(owner) != Some(records));
+    changed.flat_map(|(owner, records)| {
+        let others = other.get(owner);
+        records.iter().map(move |record| (*owner, record, others.and_then(|others| others.get(record.key()))))
+    })
 }
 
 fn record(value: &SignedValue) -> Vec<u8> {
     let stored = StoredRecord { value: Some(value.clone()), ..StoredRecord::default() };
     log_record(&stored.encode_to_vec()).unwrap_or_default()
+}
+
+/// Groups values by their owners.
+#[cfg(test)]
+pub(crate) fn by_owner(values: &[SignedValue]) -> RecordsByOwner {
+    let mut records = RecordsByOwner::new();
+    for value in values {
+        records.entry(NodeId::try_from(&value.owner[..]).unwrap()).or_default().insert(Record::new(value));
+    }
+    records
 }
 
 #[cfg(test)]
@@ -150,7 +161,8 @@ mod tests {
     }
 
     fn open(path: &Path) -> (RecordsFile, Vec<SignedValue>) {
-        RecordsFile::open(path).unwrap()
+        let (file, records) = RecordsFile::open(path).unwrap();
+        (file, records.values().flat_map(Records::iter).map(Record::value).collect())
     }
 
     #[test]
@@ -160,11 +172,11 @@ mod tests {
         let length = || fs::metadata(&path).unwrap().len();
         let (mut file, stored) = open(&path);
         assert_eq!(stored, []);
-        file.update(&[value(1, "a", 1), value(1, "b", 2), value(2, "a", 1)]).unwrap();
+        file.update(&by_owner(&[value(1, "a", 1), value(1, "b", 2), value(2, "a", 1)])).unwrap();
         let before = length();
-        file.update(&[value(1, "a", 1), value(1, "b", 2), value(2, "a", 1)]).unwrap();
+        file.update(&by_owner(&[value(1, "a", 1), value(1, "b", 2), value(2, "a", 1)])).unwrap();
         assert_eq!(length(), before);
-        file.update(&[value(1, "b", 3), value(2, "a", 1)]).unwrap();
+        file.update(&by_owner(&[value(1, "b", 3), value(2, "a", 1)])).unwrap();
         assert!(length() < before * 2);
         assert_eq!(open(&path).1, [value(1, "b", 3), value(2, "a", 1)]);
     }
@@ -174,9 +186,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("records");
         let mut file = open(&path).0;
-        file.update(&[value(1, "a", 1)]).unwrap();
+        file.update(&by_owner(&[value(1, "a", 1)])).unwrap();
         let first = fs::read(&path).unwrap().len();
-        file.update(&[value(1, "a", 2), value(2, "a", 1)]).unwrap();
+        file.update(&by_owner(&[value(1, "a", 2), value(2, "a", 1)])).unwrap();
         let second = first + record(&value(1, "a", 2)).len();
         let whole = fs::read(&path).unwrap();
         for cut in 0..=whole.len() {
@@ -189,7 +201,7 @@ mod tests {
                 _ => vec![value(1, "a", 2), value(2, "a", 1)],
             };
             assert_eq!(stored, expected, "cut at {cut}");
-            file.update(&[value(3, "c", 1)]).unwrap();
+            file.update(&by_owner(&[value(3, "c", 1)])).unwrap();
             assert_eq!(open(&path).1, [value(3, "c", 1)], "cut at {cut}");
         }
     }
@@ -200,7 +212,7 @@ mod tests {
         let path = dir.path().join("records");
         let mut file = open(&path).0;
         for sequence in 0..2_000 {
-            file.update(&[value(1, "a", sequence)]).unwrap();
+            file.update(&by_owner(&[value(1, "a", sequence)])).unwrap();
             assert!(fs::metadata(&path).unwrap().len() < MIN_STALE_BYTES + 1_000);
         }
         assert_eq!(open(&path).1, [value(1, "a", 1_999)]);

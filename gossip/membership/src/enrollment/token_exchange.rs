@@ -243,10 +243,9 @@ impl TokenExchange {
         let authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
         // What a removed enroller has recorded still counts.
         let enrollers: BTreeSet<_> =
-            authorities.filter_map(|authority| Some(authority.enroller.as_ref()?.gossip_key.id().to_bytes())).collect();
-        let is_theirs = move |value: &&v1::SignedValue| enrollers.contains(&value.owner);
+            authorities.filter_map(|authority| Some(authority.enroller.as_ref()?.gossip_key.id())).collect();
         let read = self.shared.commands.read(move |engine| {
-            let values = engine.catalog().values().filter(is_theirs);
+            let values = enrollers.iter().flat_map(|enroller| engine.catalog().values_of(*enroller));
             values.filter_map(|value| from_catalog(&value.key, &value.body)).collect()
         });
         // Without the driver there are no other enrollers.

@@ -155,7 +155,7 @@ impl Inventory {
 
         // With `labelmap`, a label that follows the health would start new series.
         for (key, value) in endpoint.labels.iter().filter(|(key, _)| *key != CHECK_FAILS_LABEL) {
-            group.label(&format!("label_{key}"), value);
+            group.label(&format!("label_{key}"), &value);
         }
         group
     }
@@ -163,7 +163,6 @@ impl Inventory {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
 
     use starling_proto::testing::{endpoint, with_port};
 
@@ -221,7 +220,7 @@ mod tests {
     #[test]
     fn moved_instance_is_listed_once_with_its_current_labels() {
         let old = endpoint("db", 2);
-        let labels = Arc::new(BTreeMap::from([("app.example/part-of".to_owned(), "shop".to_owned())]));
+        let labels = [("app.example/part-of", "shop")].into_iter().collect();
         let new = Endpoint { instance: old.instance.clone(), labels, ..endpoint("db", 1) };
 
         let groups = inventory(vec![old, new]).instance_targets(&InstanceFilter::default());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
-use starling_proto::{InstanceName, Protocol, ServiceName};
+use starling_proto::{InstanceName, POD_LABEL, Protocol, ServiceName};
 
 use super::state::EndpointState;
 
@@ -184,7 +184,9 @@ impl EndpointReport {
 
     /// The name of its instance, also if the agent has sent none.
     pub fn instance_name(&self) -> InstanceName {
-        self.instance.parse().unwrap_or_else(|_| InstanceName::default_for(&self.node, &self.labels))
+        self.instance
+            .parse()
+            .unwrap_or_else(|_| InstanceName::default_for(&self.node, self.labels.get(POD_LABEL).map(String::as_str)))
     }
 }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use starling_admin::{CheckReport, CheckState};
 use starling_gossip::View;
 use starling_history::EndpointId;
-use starling_proto::{Endpoint, InstanceName, MeshName, Services};
+use starling_proto::{Endpoint, InstanceName, MeshName, POD_LABEL, Services};
 
 use super::rules::list;
 
@@ -64,7 +64,7 @@ fn older_nodes(services: &Services, older: &[String]) -> Option<CheckReport> {
     }
 
     let is_needed = instances(services).any(|endpoint| {
-        let default_name = InstanceName::default_for(endpoint.spiffe.node(), &endpoint.labels);
+        let default_name = InstanceName::default_for(endpoint.spiffe.node(), endpoint.labels.get(POD_LABEL));
         endpoint.strict || !endpoint.further_ports.is_empty() || endpoint.instance != default_name
     });
 

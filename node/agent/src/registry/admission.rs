@@ -210,7 +210,7 @@ fn check_ports(instance: &Instance) -> Result<(), RefusalCause> {
 #[cfg(test)]
 mod tests {
     use starling_config::{Host, Sources};
-    use starling_proto::Protocol;
+    use starling_proto::{POD_LABEL, PodInfo, Protocol, VERSION_LABEL};
 
     use super::*;
     use crate::InstancePort;
@@ -263,6 +263,44 @@ mod tests {
         pods.push(web("new"));
         let next = update(&full, Kubernetes, pods);
         assert_eq!(next.refusals.iter().map(|refusal| refusal.instance.as_str()).collect::<Vec<_>>(), ["p0"]);
+    }
+
+    /// A pod with three named ports, whose namespace and service have names of this length.
+    fn pod(number: u8, name_length: usize) -> Instance {
+        let name = format!("{number:s>name_length$}");
+        let service = ServiceName::try_new(&"n".repeat(name_length), &name).unwrap();
+        let pod_name: String = format!("{name}-7d9f8b6c5d-x2x4z").chars().take(63).collect();
+        let ip = std::net::Ipv4Addr::new(10, 244, 0, number);
+
+        let port = |name: &str, number| InstancePort {
+            name: name.to_owned(),
+            ..InstancePort::new(number, Protocol::Http, (ip, number).into())
+        };
+        let labels = [(POD_LABEL, pod_name.as_str()), (VERSION_LABEL, "2026.12.29-4f9c2a1")];
+        Instance {
+            number: Some(MAX_INSTANCE_NUMBER - u32::from(number)),
+            labels: labels.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect(),
+            further_ports: vec![port("grpc-internal", 9090), port("http-metrics", 9091)],
+            pod: Some(PodInfo { cluster: 1, ip, services: [service.clone()].into(), is_terminating: false }),
+            ..Instance::new(service, InstanceName::from_lossy(&pod_name), port("http-public", 8080))
+        }
+    }
+
+    fn with_pods(name_length: usize) -> Admitted {
+        let set = ["node.name=worker-17.starling.pod", "node.zone=eu-central-1a", "mesh.advertise=127.0.0.1"];
+        let sources = Sources { set: set.map(str::to_owned).into(), ..Sources::default() };
+        let node = starling_config::load(&sources, &Host::detect()).unwrap().config.node;
+
+        let pods = (0..110).map(|number| pod(number, name_length)).collect();
+        Admitted::default().updated(&[(Kubernetes, pods)].into(), &BTreeMap::new(), &node)
+    }
+
+    #[test]
+    fn a_hundred_and_ten_pods_with_three_ports_fit_and_the_limit_is_named() {
+        assert_eq!(with_pods(40).refusals, []);
+
+        let refusal = with_pods(63).refusals[0].to_string();
+        assert!(refusal.ends_with(&format!("bytes; the limit is {MAX_SERVICE_BYTES}")), "{refusal}");
     }
 
     #[test]

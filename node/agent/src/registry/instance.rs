@@ -7,7 +7,9 @@ use std::path::PathBuf;
 use starling_balancing::ConcurrencyLimit;
 use starling_config::{Egress, Health, HostPort, Service, ServicePort};
 use starling_connection::edge::EdgeClient;
-use starling_proto::{InstanceName, MeshName, PodInfo, Port, Protocol, RouteSettings, SPLIT_BY_LABEL, ServiceName};
+use starling_proto::{
+    InstanceName, MeshName, POD_LABEL, PodInfo, Port, Protocol, RouteSettings, SPLIT_BY_LABEL, ServiceName,
+};
 use starling_proxy::inbound::{Application, LocalEndpoint, Readiness};
 
 /// One running program under one service name.
@@ -114,7 +116,10 @@ impl Instance {
             labels.insert(SPLIT_BY_LABEL.to_owned(), split_by.to_string());
         }
 
-        let name = service.instance.clone().unwrap_or_else(|| InstanceName::default_for(node, &labels));
+        let name = service
+            .instance
+            .clone()
+            .unwrap_or_else(|| InstanceName::default_for(node, labels.get(POD_LABEL).map(String::as_str)));
         let default_port =
             InstancePort::configured(service.port_name.clone().unwrap_or_default(), service.default_port());
         let further_ports = service.ports.iter().cloned().map(|(name, port)| InstancePort::configured(name, port));
@@ -141,7 +146,7 @@ impl Instance {
             route: egress.route.clone(),
         };
 
-        let name = InstanceName::default_for(node, &BTreeMap::new());
+        let name = InstanceName::default_for(node, None);
         Self { weight: egress.weight, tier: egress.tier, ..Self::new(egress.name.clone(), name, port) }
     }
 
@@ -150,7 +155,7 @@ impl Instance {
     }
 
     pub(super) fn has_default_name(&self, node: &str) -> bool {
-        self.name == InstanceName::default_for(node, &self.labels)
+        self.name == InstanceName::default_for(node, self.labels.get(POD_LABEL).map(String::as_str))
     }
 
     /// Its ports with their endpoint numbers, if the instance has this number.
@@ -166,7 +171,7 @@ impl Instance {
 
     /// A new endpoint for the undeclared ports of its pod.
     pub(super) fn pod_endpoint(&self, number: u32) -> Option<LocalEndpoint> {
-        let services = self.pod.as_ref()?.services.clone();
+        let services = self.pod.as_ref()?.services.iter().cloned().collect();
         let ip = self.default_port.address()?.ip();
         Some(LocalEndpoint::of_pod(self.service.clone(), self.name.clone(), number, ip, services))
     }

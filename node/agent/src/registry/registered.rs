@@ -177,7 +177,7 @@ fn read(registry: &Registry, config: &Config, name: &MeshName, keys: &Registrati
 }
 
 fn without_default_instance(config: &Config, mut name: MeshName) -> MeshName {
-    name.instance.take_if(|instance| *instance == InstanceName::default_for(&config.node.name, &BTreeMap::new()));
+    name.instance.take_if(|instance| *instance == InstanceName::default_for(&config.node.name, None));
     name
 }
 

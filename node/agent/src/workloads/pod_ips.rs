@@ -22,8 +22,8 @@ impl Workloads {
     /// Updates [`Self::pod_ips`], and waits until it has the pods of the registry. Call it regularly, because addresses expire.
     pub async fn update_pod_ips(&self, cluster: Option<u64>) {
         let proxy = &self.state.proxy;
-        let previous = self.state.membership.previous_pods();
-        proxy.pods.set_cluster(cluster, proxy.identity.load().spiffe(), previous, Instant::now());
+        let previous = self.state.membership.previous_catalog();
+        proxy.pods.set_cluster(cluster, proxy.identity.load().spiffe(), &previous.pods, Instant::now());
         proxy.pods.refresh(&proxy.clusters, Instant::now());
 
         let own = self.registry.pod_ips();

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::SystemTime;
 
 use starling_host::capture;
 use starling_host::dns::AliasLookup;
@@ -37,7 +38,7 @@ impl Workloads {
     /// it would keep a local program from binding them.
     pub async fn open_virtual_ip(&self, service: &ServiceName, ports: &[u16], reserved: &[u16]) -> Option<Ipv4Addr> {
         let vips = &self.state.proxy.vips;
-        let vip = vips.address_of(service)?;
+        let vip = vips.address_of(service).or_else(|| vips.look_up(service, SystemTime::now()))?;
 
         // The redirect is installed after the sidecar has started.
         if self.state.capture.redirects().0 || capture::redirect_works(vips.range()).await {

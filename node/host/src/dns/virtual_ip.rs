@@ -1,6 +1,7 @@
 //! Virtual IPs: the addresses of services and instances, and the file that keeps them over restarts.
 
 mod instances;
+mod on_demand;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -15,7 +16,7 @@ use arc_swap::ArcSwap;
 use ipnet::Ipv4Net;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use starling_proto::{MeshName, ServiceName, Services};
+use starling_proto::{MeshName, ServiceName, Services, is_large_mesh};
 use starling_proto::{atomic_file, clock};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -23,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::VirtualIpRange;
 
 /// Maximum number of services, which limits the file and the memory of the table (about 2 MB when full).
-const MAX_SERVICES: usize = 16_384;
+pub(super) const MAX_SERVICES: usize = 16_384;
 
 /// Time for which the name of a vanished service or instance still resolves: the mesh forgets a dead member after a day.
 const RETENTION: Duration = Duration::from_hours(24);
@@ -56,6 +57,8 @@ pub struct VirtualIpTable {
     changed: Notify,
     /// All services are known: other names do not exist.
     complete: AtomicBool,
+    /// All services get addresses, even in a large mesh.
+    is_eager: AtomicBool,
 }
 
 impl VirtualIpTable {
@@ -82,6 +85,7 @@ impl VirtualIpTable {
             writing: Mutex::new(()),
             changed: Notify::new(),
             complete: AtomicBool::new(true),
+            is_eager: AtomicBool::new(false),
         }
     }
 
@@ -167,6 +171,7 @@ impl VirtualIpTable {
     pub fn has_namespace(&self, namespace: &str, now: SystemTime) -> bool {
         let (now, vips) = (unix(now), self.vips.load());
         vips.of_service.iter().any(|(name, vip)| name.namespace() == namespace && vip.is_resolvable(now))
+            || self.services.load().keys().any(|name| name.namespace() == namespace)
     }
 
     /// Default ports of a service in ascending order; empty if nobody offers it.
@@ -197,10 +202,16 @@ impl VirtualIpTable {
     }
 
     /// Updates the set of existing services: new ones get an address, missing ones keep theirs. If the table is full,
-    /// new services replace those that have been missing longest.
+    /// new services replace those that have been missing longest. In a large mesh, the services of
+    /// [`Self::set_services`] get their addresses only when they are [looked up](Self::look_up).
     pub fn observe<'a>(&self, known: impl IntoIterator<Item = &'a ServiceName>, now: SystemTime) -> TableChanges {
         let _turn = self.writing.lock();
-        let known: BTreeSet<&ServiceName> = known.into_iter().collect();
+        let services = self.services.load();
+        let is_on_demand = !self.is_eager.load(Ordering::Relaxed) && is_large_mesh(&services);
+        let can_wait =
+            |name: &ServiceName| is_on_demand && services.contains_key(name) && self.address_of(name).is_none();
+
+        let known: BTreeSet<&ServiceName> = known.into_iter().filter(|name| !can_wait(name)).collect();
         if self.vips.load().knows_just(&known) {
             return TableChanges::default();
         }
@@ -355,7 +366,7 @@ struct Vip {
     /// Unix seconds of the last lookup or connection by a local program, to the hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     used_at: Option<u64>,
-    /// Unix seconds of the last lookup of an instance by any client, to the hour.
+    /// Unix seconds of the last lookup of an instance, or of a service in a large mesh, by any client, to the hour.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     looked_up_at: Option<u64>,
 }

@@ -14,6 +14,7 @@ use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use ipnet::IpNet;
 use starling_proto::{MeshName, ServiceName};
 
+use super::virtual_ip::MAX_SERVICES;
 use super::{VirtualIpRange, VirtualIpTable};
 
 /// TTL in seconds of addresses and of missing record types. Both are stable; this limits how long a deleted name
@@ -221,6 +222,11 @@ impl Zone {
             Entry::Top if asks(RecordType::SOA) => {
                 answer.add_answer(self.authority(&found.zone, TTL));
             }
+            Entry::NoAddressLeft => {
+                let reason =
+                    format!("this host has no address left: the limit is dns.vip_range, or {MAX_SERVICES} services");
+                return explained(request, ResponseCode::ServFail, &reason);
+            }
             Entry::None => {
                 answer.metadata.response_code = ResponseCode::NXDomain;
                 answer.add_authority(self.authority(&found.zone, NO_NAME_TTL));
@@ -273,7 +279,7 @@ impl Zone {
                 target.set_fqdn(true);
                 Entry::Transport { target, service, vip, ports }
             }
-            (_, Entry::Unknown) => Entry::Unknown,
+            (_, entry @ (Entry::Unknown | Entry::NoAddressLeft)) => entry,
             _ => Entry::None,
         }
     }
@@ -286,9 +292,12 @@ impl Zone {
             _ => return Entry::None,
         };
         let Ok(service) = service else { return Entry::None };
-        if let Some(vip) = self.vips.resolve(&service, now) {
+        if let Some(vip) = self.vips.look_up(&service, now) {
             let ports = self.vips.ports_of(&service);
             return Entry::Service { service, vip, ports };
+        }
+        if self.vips.is_offered(&service) {
+            return Entry::NoAddressLeft;
         }
         if matches!(labels, [name] if **name == AGENT_NAME) {
             return Entry::Agent;
@@ -402,6 +411,8 @@ enum Entry {
     Between,
     /// The name does not exist.
     None,
+    /// A service that cannot get a virtual IP.
+    NoAddressLeft,
     /// Unknown, because the node has not joined the mesh yet.
     Unknown,
 }

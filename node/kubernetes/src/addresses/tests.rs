@@ -183,11 +183,8 @@ fn endpoint_stays_meshed_until_its_agent_is_back_without_it() {
 fn pods_of_sidecars_and_released_agents_are_meshed() {
     let released_sidecar = Endpoint { address: (*address(1).ip(), 7947).into(), target: None, ..meshed(1) };
     let sidecar = Endpoint { target: Some((Ipv4Addr::LOCALHOST, 8080).into()), ..released_sidecar.clone() };
-    let released = |name| Endpoint {
-        target: None,
-        labels: Arc::new([(POD_LABEL.to_owned(), "pod1".to_owned())].into()),
-        ..offered_as(name, 1)
-    };
+    let released =
+        |name| Endpoint { target: None, labels: [(POD_LABEL, "pod1")].into_iter().collect(), ..offered_as(name, 1) };
 
     for (offered, expected) in [
         (sidecar, orders()),

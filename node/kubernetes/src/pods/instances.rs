@@ -41,7 +41,12 @@ pub(super) fn instance(service: ServiceName, pod: &Workload, ip: IpAddr, offer: 
 pub(super) fn pod_info(cluster: u64, pod: &Workload, sandbox_ips: &[IpAddr]) -> Option<PodInfo> {
     let ip = pod_ip(pod, sandbox_ips)?;
     let services: BTreeSet<_> = services(pod).collect();
-    (!services.is_empty()).then_some(PodInfo { cluster, ip, services, is_terminating: pod.is_terminating })
+    (!services.is_empty()).then(|| PodInfo {
+        cluster,
+        ip,
+        services: services.into_iter().collect(),
+        is_terminating: pod.is_terminating,
+    })
 }
 
 /// The IPv4 address that other pods know.

@@ -1,6 +1,5 @@
 //! The name of an endpoint within its service. The history uses names, because the numbers of instances are reused.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use starling_proto::{Endpoint, InstanceName, Port};
@@ -29,12 +28,12 @@ impl EndpointId {
 
     /// The default port of the instance that is named after its node. Older nodes report all their endpoints as this one.
     pub fn of_node(node: &str) -> Self {
-        Self { node: node.to_owned(), instance: InstanceName::default_for(node, &BTreeMap::new()), port: String::new() }
+        Self { node: node.to_owned(), instance: InstanceName::default_for(node, None), port: String::new() }
     }
 
     /// The name of the instance, unless it is named after its node.
     pub fn own_name(&self) -> Option<&InstanceName> {
-        (self.instance != InstanceName::default_for(&self.node, &BTreeMap::new())).then_some(&self.instance)
+        (self.instance != InstanceName::default_for(&self.node, None)).then_some(&self.instance)
     }
 }
 

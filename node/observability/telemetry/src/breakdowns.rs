@@ -154,7 +154,7 @@ impl Sum {
         let instance = self.endpoint.as_deref().map(|endpoint| EndpointId::from(endpoint).to_string());
         let version = self.endpoint.as_ref().and_then(|endpoint| endpoint.labels.get(VERSION_LABEL));
         tables.add(route, Dimension::Instance, instance.as_deref().unwrap_or(NONE), &self.counts);
-        tables.add(route, Dimension::Version, version.map_or(NONE, String::as_str), &self.counts);
+        tables.add(route, Dimension::Version, version.unwrap_or(NONE), &self.counts);
     }
 }
 

@@ -24,8 +24,8 @@ use crate::sliding_window::{Counts, nanos};
 use crate::sync::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::{AtomicBool, AtomicU64};
 use crate::{
-    CircuitBreakerPolicy, ClientThrottle, Deadline, Entry, Explanation, Pick, PickError, PickOptions, Reachability,
-    RemoteTripOutcome, RetryBudget, RoutePolicy, Session, StatsSnapshot, Timeline, Trip,
+    CircuitBreakerPolicy, ClientThrottle, Deadline, Entry, Explanation, KeyHash, Pick, PickError, PickOptions,
+    Reachability, RemoteTripOutcome, RetryBudget, RoutePolicy, Session, StatsSnapshot, Timeline, Trip,
 };
 
 /// Maximum share of a service's endpoints that circuit breakers may eject, in percent. Above it the service itself is
@@ -36,6 +36,8 @@ pub const MAX_EJECTION_PERCENT: usize = 50;
 const MIN_ATTEMPT_LATENCIES: u32 = 3;
 
 const SECOND: u64 = 1_000_000_000;
+/// The retry budget counts the requests of this time.
+const BUDGET_SECONDS: u64 = 10;
 /// Interval at which the summary is refreshed, in nanoseconds, and its increase for each endpoint.
 const SUMMARY_INTERVAL: u64 = 50_000_000;
 const SUMMARY_INTERVAL_PER_ENDPOINT: u64 = 250_000;
@@ -51,6 +53,18 @@ const BUSY_LATENCY_FACTOR: f64 = 2.0;
 const MAX_WAIT_RATIO: f64 = 4.0;
 /// Maximum number of endpoints searched for spare capacity.
 const MAX_SCANNED: usize = 64;
+
+/// What all clusters know of this node.
+#[derive(Debug, Clone)]
+pub(crate) struct Caller {
+    pub(crate) timeline: Timeline,
+    /// Empty if unknown.
+    pub(crate) zone: Arc<str>,
+    /// Hash of its name.
+    pub(crate) key: KeyHash,
+    /// A circuit breaker opened since [`Clusters::take_trips`](crate::Clusters::take_trips).
+    pub(crate) tripped: Arc<AtomicBool>,
+}
 
 /// The endpoints of one port of a service, and what this node knows of them. Immutable: a change makes a new one.
 ///
@@ -73,6 +87,8 @@ pub struct Cluster {
     pub(crate) service_stats: Arc<ServiceStats>,
     /// Zone of this node; empty if unknown.
     pub(crate) zone: Arc<str>,
+    /// Ranks the nodes of the service for this node.
+    caller: KeyHash,
     /// Route settings of this node's configuration.
     local_route: RouteSettings,
     /// Route settings that the service's owners publish.
@@ -104,11 +120,11 @@ impl Cluster {
         service: ServiceName,
         source: Arc<[Endpoint]>,
         local_route: Option<&RouteSettings>,
-        zone: Arc<str>,
         previous: Option<&Self>,
-        (timeline, now): (Timeline, u64),
-        tripped: &Arc<AtomicBool>,
+        caller: &Caller,
+        now: u64,
     ) -> Self {
+        let timeline = caller.timeline;
         let (local_route, owner_route) = (
             local_route.cloned().unwrap_or_default(),
             owner_route(&source, previous.map(|cluster| &cluster.owner_route)),
@@ -116,7 +132,7 @@ impl Cluster {
         let policy = RoutePolicy::from(&local_route.or(&owner_route));
         let peers = match previous {
             Some(cluster) => Arc::clone(&cluster.baseline),
-            None => Arc::new(ServiceBaseline::new(Arc::clone(tripped))),
+            None => Arc::new(ServiceBaseline::new(Arc::clone(&caller.tripped))),
         };
         peers.set_policy(CircuitBreakerPolicy::from_route(policy.breaker));
         let known: BTreeMap<&EndpointKey, &Entry> =
@@ -139,7 +155,7 @@ impl Cluster {
         for entry in &mut entries {
             entry.update_readiness(ignores_checks);
         }
-        let places = PriorityLevels::sort(&mut entries, &zone);
+        let places = PriorityLevels::sort(&mut entries, &caller.zone, caller.key);
         let ready = entries.partition_point(Entry::is_ready);
         let history = match previous {
             Some(cluster) => Arc::clone(&cluster.service_stats),
@@ -158,7 +174,8 @@ impl Cluster {
             baseline: peers,
             summary: pulse,
             service_stats: history,
-            zone,
+            zone: Arc::clone(&caller.zone),
+            caller: caller.key,
             local_route,
             owner_route,
             policy,
@@ -202,11 +219,6 @@ impl Cluster {
             }
         }
         best
-    }
-
-    /// Does it have the same endpoints?
-    pub(crate) fn has_source(&self, source: &Arc<[Endpoint]>) -> bool {
-        Arc::ptr_eq(&self.source, source) || *self.source == **source
     }
 
     /// Name of the service.
@@ -285,9 +297,9 @@ impl Cluster {
     /// Refreshes the summary if that is due. Returns `now` on the timeline.
     #[inline]
     pub(crate) fn refresh_summary(&self, now: Instant) -> u64 {
-        let now = self.timeline.nanos(now);
-        self.summary.refresh_if_due(self, now);
-        now
+        let nanos = self.timeline.nanos(now);
+        self.summary.refresh_if_due(self, nanos, now);
+        nanos
     }
 
     /// Fraction of its full share that an endpoint gets, relative to the oldest endpoint: below 1 during slow start.
@@ -439,6 +451,12 @@ impl Cluster {
         &self.entries
     }
 
+    /// All endpoints, except those of a large service that this node does not call at present.
+    pub fn subset_entries(&self) -> impl Iterator<Item = &Entry> {
+        let entries = self.entries.iter().enumerate();
+        entries.filter(|(at, _)| !self.priority_levels.is_outside_subset(*at)).map(|(_, entry)| entry)
+    }
+
     /// Statistics of an endpoint at `now`.
     #[must_use]
     pub fn snapshot(&self, entry: &Entry, now: Instant) -> StatsSnapshot {
@@ -497,7 +515,7 @@ pub(crate) struct ClusterSummary {
 
 impl ClusterSummary {
     /// Refreshes if due, or if a circuit breaker opened or closed.
-    pub(crate) fn refresh_if_due(&self, cluster: &Cluster, now: u64) {
+    pub(crate) fn refresh_if_due(&self, cluster: &Cluster, now: u64, instant: Instant) {
         let version = cluster.baseline.breaker_version() + 1;
         let due = self.due.load(Relaxed);
         if now < due && self.version.load(Relaxed) == version {
@@ -506,6 +524,9 @@ impl ClusterSummary {
         let next = now + SUMMARY_INTERVAL + SUMMARY_INTERVAL_PER_ENDPOINT * cluster.len() as u64;
         let mine = self.due.compare_exchange(due, next, Relaxed, Relaxed).is_ok();
         if mine || self.version.load(Relaxed) != version {
+            cluster
+                .priority_levels
+                .resize_subsets(&cluster.entries, cluster.budget().requests(instant) / BUDGET_SECONDS);
             self.refresh(cluster, now);
             self.version.store(version, Relaxed);
         }

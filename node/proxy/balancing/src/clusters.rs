@@ -1,55 +1,106 @@
+//! The clusters of all services. In a large mesh, a cluster exists only while this node uses its service.
+
+mod address_index;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicU8;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use starling_proto::{Endpoint, EndpointKey, IndexMap, Port, Protocol, RouteSettings, ServiceName, Services};
+use starling_proto::{Endpoint, EndpointKey, IndexMap, Port, RouteSettings, ServiceName, Services, is_large_mesh};
 
-use crate::sync::{AtomicBool, Ordering::SeqCst};
-use crate::{Cluster, Entry, Timeline, Trip};
+use self::address_index::AddressIndex;
+use crate::cluster::Caller;
+use crate::sync::Ordering::SeqCst;
+use crate::{Cluster, Entry, KeyHash, Timeline, Trip};
 
-/// Clusters of all services: an immutable snapshot, replaced as a whole when the services change.
+/// A service counts as unused after this many sweeps without a call: an hour.
+const MAX_IDLE_SWEEPS: u8 = 7;
+
+/// Clusters of all services: a snapshot, replaced as a whole when the services change.
 #[derive(Debug, Clone)]
 pub struct Clusters {
-    timeline: Timeline,
-    /// Zone of this node; empty if unknown.
-    zone: Arc<str>,
+    caller: Caller,
     /// Route settings of this node's configuration.
     local_routes: Arc<BTreeMap<ServiceName, RouteSettings>>,
     /// Sorted by name.
-    by_service: IndexMap<ServiceName, Arc<Cluster>>,
+    by_service: IndexMap<ServiceName, Slot>,
+    /// Clusters are built when they are first used.
+    is_on_demand: bool,
+    /// When the services were set, on the timeline.
+    updated_at: u64,
     /// Services with routes or faults.
     routed: Arc<BTreeSet<ServiceName>>,
-    /// A circuit breaker opened since [`Self::take_trips`].
-    tripped: Arc<AtomicBool>,
     /// Built when a call first needs it.
     by_address: Arc<OnceLock<AddressIndex>>,
     /// The endpoints for the undeclared ports of pods. Only pinned calls use them.
     pods: Option<Arc<Self>>,
 }
 
-type AddressIndex = IndexMap<SocketAddr, Vec<Arc<Endpoint>>>;
+/// A service in one snapshot. Snapshots share only clusters that exist, so each builds the others with its own routes.
+#[derive(Debug)]
+struct Slot {
+    endpoints: Arc<[Endpoint]>,
+    cluster: OnceLock<Arc<Cluster>>,
+    idle_sweeps: AtomicU8,
+}
+
+impl Slot {
+    fn is_in_use(&self) -> bool {
+        let entries = || self.cluster.get().into_iter().flat_map(Cluster::all_ports).flat_map(|port| port.entries());
+        self.idle_sweeps.load(Relaxed) < MAX_IDLE_SWEEPS || entries().any(|entry| entry.stats().in_flight() > 0)
+    }
+}
+
+impl Clone for Slot {
+    fn clone(&self) -> Self {
+        let idle_sweeps = AtomicU8::new(self.idle_sweeps.load(Relaxed));
+        Self { endpoints: Arc::clone(&self.endpoints), cluster: self.cluster.clone(), idle_sweeps }
+    }
+}
 
 impl Clusters {
+    /// Interval at which to call [`Self::swept`].
+    pub const SWEEP_INTERVAL: Duration = Duration::from_mins(10);
+
     /// No services; `now` is the origin of the timeline.
     #[must_use]
     pub fn new(now: Instant) -> Self {
-        Self {
+        Self::of(Caller {
             timeline: Timeline::starting(now),
             zone: "".into(),
+            key: KeyHash(0),
+            tripped: Arc::default(),
+        })
+    }
+
+    fn of(caller: Caller) -> Self {
+        Self {
+            caller,
             local_routes: Arc::default(),
             by_service: IndexMap::default(),
+            is_on_demand: false,
+            updated_at: 0,
             routed: Arc::default(),
-            tripped: Arc::default(),
             by_address: Arc::default(),
             pods: None,
         }
     }
 
+    /// Sets the name of this node, which selects its subset of each large service.
+    #[must_use]
+    pub fn on_node(mut self, name: &str) -> Self {
+        self.caller.key = KeyHash::of(name.as_bytes());
+        self
+    }
+
     /// Sets the zone of this node, whose endpoints are preferred. Empty: zones are ignored.
     #[must_use]
-    pub fn in_zone(self, zone: &str) -> Self {
-        Self { zone: zone.into(), ..self }
+    pub fn in_zone(mut self, zone: &str) -> Self {
+        self.caller.zone = zone.into();
+        self
     }
 
     /// Sets the route settings of this node's configuration, which take precedence over those of the services' owners.
@@ -61,10 +112,11 @@ impl Clusters {
     /// Sets the services with routes or faults. Their present clusters are [marked](Cluster::is_routed) at once.
     #[must_use]
     pub fn with_routed(&self, routed: Arc<BTreeSet<ServiceName>>) -> Self {
-        for (service, cluster) in &self.by_service {
-            cluster.set_routed(routed.contains(service));
+        let next = Self { routed, ..self.clone() };
+        for cluster in next.in_use() {
+            cluster.set_routed(next.routed.contains(cluster.service()));
         }
-        Self { routed, ..self.clone() }
+        next
     }
 
     /// Builds the clusters of these services. Statistics of endpoints that stay (by key) and retry budgets are kept,
@@ -88,61 +140,83 @@ impl Clusters {
     fn rebuild_with(
         &self,
         local_routes: Arc<BTreeMap<ServiceName, RouteSettings>>,
-        services: &BTreeMap<ServiceName, Arc<[Endpoint]>>,
+        services: &Services,
         now: Instant,
     ) -> Self {
-        let same_routes = Arc::ptr_eq(&local_routes, &self.local_routes);
-        let same_route =
-            |service: &ServiceName| same_routes || local_routes.get(service) == self.local_routes.get(service);
-        let now = self.timeline.nanos(now);
-        // Both maps are sorted by name, so one pass finds all previous clusters.
-        let mut before = self.by_service.iter().peekable();
-        let cluster = |(service, source): (&ServiceName, &Arc<[Endpoint]>)| {
-            while before.next_if(|(name, _)| *name < service).is_some() {}
-            let cluster = match before.next_if(|(name, _)| *name == service) {
-                Some((_, same)) if same.has_source(source) && same_route(service) => same.clone(),
-                previous => {
-                    let previous = previous.map(|(_, cluster)| &**cluster);
-                    let local_routes = local_routes.get(service);
-                    let build = |endpoints: Arc<[Endpoint]>, previous: Option<&Cluster>| {
-                        let cluster = Cluster::new(
-                            service.clone(),
-                            endpoints,
-                            local_routes,
-                            Arc::clone(&self.zone),
-                            previous,
-                            (self.timeline, now),
-                            &self.tripped,
-                        );
-                        cluster.entries.iter().for_each(|entry| entry.stats().on_discovered(now));
-                        cluster
-                    };
-
-                    let cluster = build(source.clone(), previous).with_further_ports(previous, build);
-                    cluster.set_routed(self.routed.contains(service));
-                    Arc::new(cluster)
-                }
-            };
-            (service.clone(), cluster)
-        };
-        let by_service = services.iter().map(cluster).collect();
-        let (zone, tripped) = (Arc::clone(&self.zone), Arc::clone(&self.tripped));
-        Self {
-            timeline: self.timeline,
-            zone,
+        let mut next = Self {
             local_routes,
-            by_service,
+            is_on_demand: is_large_mesh(services),
+            updated_at: self.caller.timeline.nanos(now),
             routed: Arc::clone(&self.routed),
-            tripped,
-            by_address: Arc::default(),
             pods: self.pods.clone(),
+            ..Self::of(self.caller.clone())
+        };
+
+        // Both maps are sorted by name, so one pass finds all previous slots.
+        let mut before = self.by_service.iter().peekable();
+        let slot = |(service, endpoints): (&ServiceName, &Arc<[Endpoint]>)| {
+            while before.next_if(|(name, _)| *name < service).is_some() {}
+            let previous = before.next_if(|(name, _)| *name == service).map(|(_, slot)| slot);
+
+            let has_same_route = next.local_route(service) == self.local_route(service);
+            let unchanged = previous.filter(|slot| {
+                has_same_route && (Arc::ptr_eq(&slot.endpoints, endpoints) || slot.endpoints == *endpoints)
+            });
+            let cluster = if next.is_on_demand && !previous.is_some_and(Slot::is_in_use) {
+                OnceLock::new()
+            } else if let Some(same) = unchanged.and_then(|slot| slot.cluster.get()) {
+                Arc::clone(same).into()
+            } else {
+                next.build(service, endpoints, previous.and_then(|slot| slot.cluster.get())).into()
+            };
+
+            let idle_sweeps = previous.map_or(MAX_IDLE_SWEEPS, |slot| slot.idle_sweeps.load(Relaxed)).into();
+            (service.clone(), Slot { endpoints: Arc::clone(endpoints), cluster, idle_sweeps })
+        };
+        next.by_service = services.iter().map(slot).collect();
+        next
+    }
+
+    #[cold]
+    fn build(
+        &self,
+        service: &ServiceName,
+        endpoints: &Arc<[Endpoint]>,
+        previous: Option<&Arc<Cluster>>,
+    ) -> Arc<Cluster> {
+        let build_port = |endpoints: Arc<[Endpoint]>, previous: Option<&Cluster>| {
+            let local_route = self.local_route(service);
+            let cluster =
+                Cluster::new(service.clone(), endpoints, local_route, previous, &self.caller, self.updated_at);
+            cluster.entries.iter().for_each(|entry| entry.stats().on_discovered(self.updated_at));
+            cluster
+        };
+
+        let previous = previous.map(Arc::as_ref);
+        let cluster = build_port(Arc::clone(endpoints), previous).with_further_ports(previous, build_port);
+        cluster.set_routed(self.routed.contains(service));
+        Arc::new(cluster)
+    }
+
+    /// Ages the services. In a large mesh, drops the clusters of those that were not used for an hour.
+    #[must_use]
+    pub fn swept(&self) -> Self {
+        let mut next = Self { pods: self.pods.as_ref().map(|pods| Arc::new(pods.swept())), ..self.clone() };
+        for slot in next.by_service.values_mut() {
+            let idle_sweeps = slot.idle_sweeps.get_mut();
+            *idle_sweeps = MAX_IDLE_SWEEPS.min(*idle_sweeps + 1);
+
+            if self.is_on_demand && !slot.is_in_use() {
+                slot.cluster.take();
+            }
         }
+        next
     }
 
     /// Replaces the endpoints for the undeclared ports of pods.
     #[must_use]
     pub fn with_pods(&self, pods: &Services, now: Instant) -> Self {
-        let empty = Self { timeline: self.timeline, ..Self::new(now) };
+        let empty = Self::of(Caller { timeline: self.caller.timeline, ..Self::new(now).caller });
         let pods = self.pods.as_deref().unwrap_or(&empty).rebuild(pods, now);
         Self { pods: Some(Arc::new(pods)), ..self.clone() }
     }
@@ -155,39 +229,40 @@ impl Clusters {
 
     /// The TCP endpoints at an address of a member or a pod, sorted by service.
     #[must_use]
-    pub fn at_address(&self, address: SocketAddr) -> &[Arc<Endpoint>] {
-        self.by_address.get_or_init(|| self.index_addresses()).get(&address).map_or(&[], Vec::as_slice)
-    }
-
-    fn index_addresses(&self) -> AddressIndex {
-        let endpoints = self.iter().flat_map(Cluster::all_ports).flat_map(|port| port.entries()).map(Entry::endpoint);
-
-        let mut index = AddressIndex::default();
-        for endpoint in endpoints.filter(|endpoint| endpoint.protocol != Protocol::Udp) {
-            let of_member = SocketAddr::new(endpoint.address.ip(), endpoint.port);
-            for address in endpoint.pod_address().into_iter().chain([of_member]) {
-                index.entry(address).or_default().push(Arc::clone(endpoint));
-            }
-        }
-        index
+    pub fn at_address(&self, address: SocketAddr) -> Vec<&Endpoint> {
+        let index =
+            self.by_address.get_or_init(|| AddressIndex::new(self.by_service.values().map(|slot| &*slot.endpoints)));
+        index.find(address, |service| &self.by_service[service].endpoints)
     }
 
     /// Circuit breakers that opened since the last call, to report to other nodes. Cheap if none did.
     pub fn take_trips(&self) -> impl Iterator<Item = (&EndpointKey, Trip)> {
-        let tripped = self.tripped.swap(false, SeqCst);
-        self.by_service
-            .values()
-            .filter(move |_| tripped)
-            .flat_map(Cluster::all_ports)
-            .flat_map(|cluster| cluster.take_trips())
+        let tripped = self.caller.tripped.swap(false, SeqCst);
+        self.in_use().take_while(move |_| tripped).flat_map(Cluster::all_ports).flat_map(|cluster| cluster.take_trips())
     }
 
     /// The cluster of the default ports of a service; `None` if nobody offers it
-    /// ([`NoSuchService`](starling_proto::ErrorCode::NoSuchService)).
+    /// ([`NoSuchService`](starling_proto::ErrorCode::NoSuchService)). The service counts as used from now on.
     #[inline]
     #[must_use]
     pub fn cluster(&self, service: &ServiceName) -> Option<&Arc<Cluster>> {
-        self.by_service.get(service)
+        let slot = self.by_service.get(service)?;
+        if slot.idle_sweeps.load(Relaxed) != 0 {
+            slot.idle_sweeps.store(0, Relaxed);
+        }
+        Some(slot.cluster.get_or_init(|| self.build(service, &slot.endpoints, None)))
+    }
+
+    /// Whether a node offers the service.
+    #[must_use]
+    pub fn has_service(&self, service: &ServiceName) -> bool {
+        self.by_service.contains_key(service)
+    }
+
+    /// Whether the service has a cluster at present.
+    #[must_use]
+    pub fn is_in_use(&self, service: &ServiceName) -> bool {
+        self.by_service.get(service).is_some_and(|slot| slot.cluster.get().is_some())
     }
 
     /// The current endpoints of the port, version or instance that an earlier cluster had.
@@ -223,14 +298,28 @@ impl Clusters {
         self.local_routes.get(service)
     }
 
-    /// All clusters, sorted by name.
-    pub fn iter(&self) -> impl Iterator<Item = &Arc<Cluster>> {
-        self.by_service.values()
+    /// The clusters that exist at present, sorted by name.
+    pub fn in_use(&self) -> impl Iterator<Item = &Arc<Cluster>> {
+        self.by_service.values().filter_map(|slot| slot.cluster.get())
+    }
+
+    /// A cluster for each service, sorted by name. For reports: those of unused services are built, and not kept.
+    pub fn all(&self) -> impl Iterator<Item = Arc<Cluster>> {
+        self.by_service.iter().map(|(service, slot)| {
+            slot.cluster.get().cloned().unwrap_or_else(|| self.build(service, &slot.endpoints, None))
+        })
+    }
+
+    /// The default endpoints of each service.
+    pub fn endpoints_by_service(&self) -> impl ExactSizeIterator<Item = &[Endpoint]> {
+        self.by_service.values().map(|slot| &*slot.endpoints)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use starling_proto::LARGE_MESH_INSTANCES;
+
     use super::*;
     use crate::testing::{endpoint, epoch, rng, service, tell};
     use crate::{Outcome, Pick};
@@ -241,6 +330,56 @@ mod tests {
 
     fn pick(clusters: &Clusters, now: Instant) -> Pick {
         clusters.cluster(&service("orders")).unwrap().pick(&[], |_| false, &mut rng(1), now).unwrap()
+    }
+
+    /// `orders`, and enough other services for a large mesh.
+    fn large_mesh(orders: Vec<Endpoint>) -> Services {
+        let other = |number| format!("other{number}");
+        let others = (0..LARGE_MESH_INSTANCES).map(|n| (service(&other(n)), vec![endpoint(&other(n), 1)].into()));
+        others.chain(services(orders)).collect()
+    }
+
+    #[test]
+    fn large_mesh_has_clusters_only_for_services_that_were_used_within_an_hour() {
+        let now = epoch();
+        let small = Clusters::new(now).rebuild(&services(vec![endpoint("orders", 1)]), now);
+        assert_eq!(small.swept().in_use().count(), 1);
+
+        let mut clusters = small.rebuild(&large_mesh(vec![endpoint("orders", 1)]), now);
+        assert_eq!([clusters.all().count(), clusters.in_use().count()], [LARGE_MESH_INSTANCES + 1, 0]);
+
+        let open = pick(&clusters, now);
+        clusters = clusters.rebuild(&large_mesh(vec![endpoint("orders", 1), endpoint("orders", 2)]), now);
+        assert_eq!(clusters.in_use().map(|cluster| cluster.len()).collect::<Vec<_>>(), [2]);
+
+        clusters.cluster(&service("other1")).unwrap();
+        for _ in 1..MAX_IDLE_SWEEPS {
+            clusters = clusters.swept();
+        }
+        assert_eq!(clusters.in_use().count(), 2);
+        assert_eq!(clusters.swept().in_use().count(), 1, "a request is still open");
+
+        drop(open);
+        assert_eq!(clusters.swept().in_use().count(), 0);
+    }
+
+    #[test]
+    fn cluster_that_is_built_after_a_route_is_routed() {
+        let now = epoch();
+        let before = Clusters::new(now).rebuild(&large_mesh(vec![endpoint("orders", 1)]), now);
+        let after = before.with_routed(Arc::new([service("orders")].into()));
+
+        before.cluster(&service("orders")).unwrap();
+        assert!(after.cluster(&service("orders")).unwrap().is_routed());
+    }
+
+    #[test]
+    fn endpoint_of_an_unused_service_is_found_by_its_address() {
+        let orders = endpoint("orders", 9);
+        let clusters = Clusters::new(epoch()).rebuild(&large_mesh(vec![orders.clone()]), epoch());
+
+        assert_eq!(clusters.at_address((orders.address.ip(), orders.port).into()), [&orders]);
+        assert!(clusters.at_address((orders.address.ip(), orders.port + 1).into()).is_empty());
     }
 
     #[test]

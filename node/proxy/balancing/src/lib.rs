@@ -19,6 +19,7 @@
 //! State that worker threads share ([`EndpointStats`], [`RetryBudget`], [`ConcurrencyLimiter`], [`ClientThrottle`])
 //! consists of atomics. [`Clusters`] is immutable and replaced as a whole when the services change.
 
+mod aperture;
 mod circuit_breaker;
 mod client_throttle;
 mod cluster;
@@ -47,6 +48,7 @@ mod sync;
 #[cfg(test)]
 mod testing;
 
+pub use aperture::MIN_SUBSET_NODES;
 pub use circuit_breaker::{
     CircuitBreakerPolicy, CircuitBreakerState, MAX_REMOTE_TRIPS, MIN_REQUESTS_FOR_OUTLIER,
     MIN_REQUESTS_FOR_SUCCESS_RATE, OUTLIER_MARGIN_PERCENT, REMOTE_TRIP_TTL, RemoteTripOutcome, Trip,

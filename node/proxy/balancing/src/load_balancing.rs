@@ -138,7 +138,7 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
 
     /// The best of a random sample by load reports; `None` if none can be used.
     fn pick_least_loaded(&self, place: &PriorityLevel, rng: &mut impl Rng) -> Option<Chosen<'a>> {
-        let entries = &self.cluster.entries[place.range.clone()];
+        let entries = &self.cluster.entries[place.subset()];
         let hot_above = self.cluster.summary.hot_threshold();
         let all = if self.cluster.priority_levels.remote_level(place).is_none() { MAX_FULL_SCAN } else { SAMPLE_SIZE };
         let no_reports = hot_above.is_infinite() && (SAMPLE_SIZE..=all).contains(&entries.len());
@@ -222,7 +222,7 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
 
     /// An endpoint of another zone that is much faster than the best local one.
     fn faster_remote(&self, home: &PriorityLevel, best: &EndpointLoad, rng: &mut impl Rng) -> Option<Chosen<'a>> {
-        let entries = &self.cluster.entries[self.cluster.priority_levels.remote_level(home)?.range.clone()];
+        let entries = &self.cluster.entries[self.cluster.priority_levels.remote_level(home)?.subset()];
         let entry = entries.get(random_below(rng.next_u32(), entries.len()))?;
         match self.admission(entry) {
             Admission::Probe => return Some((entry, true)),
@@ -236,7 +236,7 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
 
     /// The one of two random endpoints with the lower (in flight + 1) x latency; `None` if either cannot be used.
     fn pick_least_request(&self, place: &PriorityLevel, rng: &mut impl Rng) -> Option<Chosen<'a>> {
-        let entries = &self.cluster.entries[place.range.clone()];
+        let entries = &self.cluster.entries[place.subset()];
         let random = rng.next_u64();
         let (first, second) = match entries {
             [] => return None,
@@ -288,6 +288,7 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
         Preference {
             rank: self.rank(entry, reachability),
             tier: if entry.is_ready() { entry.endpoint().tier } else { u8::MAX },
+            is_outside_subset: self.cluster.priority_levels.is_outside_subset(index),
             reachability,
             level: self.cluster.priority_levels.index_of(index),
         }
@@ -350,6 +351,7 @@ type Chosen<'c> = (&'c Entry, bool);
 struct Preference {
     rank: Rank,
     tier: u8,
+    is_outside_subset: bool,
     reachability: Reachability,
     level: usize,
 }
@@ -441,6 +443,8 @@ pub struct Explanation {
     pub in_local_zone: bool,
     /// Fraction of all requests that its priority level gets: 0 to 1.
     pub traffic_share: f64,
+    /// It would get requests, but this node calls only a subset of a large service.
+    pub is_outside_subset: bool,
     /// Does it get requests now?
     pub chosen: bool,
     /// One short sentence.
@@ -464,7 +468,13 @@ pub(crate) fn explain(cluster: &Cluster, now: u64) -> Vec<Explanation> {
     let explain = |(at, entry): (usize, &Entry)| {
         let stats = entry.stats();
         let place = cluster.priority_levels.shares().find(|(place, _)| place.range.contains(&at));
-        let (chosen, why) = reason(cluster, entry, place, now);
+        let (can_serve, mut why) = reason(cluster, entry, place, now);
+        let is_outside_subset = can_serve && cluster.priority_levels.is_outside_subset(at);
+        if is_outside_subset {
+            "outside this node's subset of the service: used when its load grows, or the subset fails"
+                .clone_into(&mut why);
+        }
+
         let told = stats.reported_load().last(now).map(|report| LastLoadReport {
             in_flight: report.in_flight,
             latency: Duration::from_micros(report.latency_us.into()),
@@ -479,7 +489,8 @@ pub(crate) fn explain(cluster: &Cluster, now: u64) -> Vec<Explanation> {
             slow_start: cluster.slow_start_factor(entry, now),
             in_local_zone: cluster.zone.is_empty() || entry.endpoint().zone == cluster.zone,
             traffic_share: place.map_or(0.0, |(_, share)| share),
-            chosen,
+            is_outside_subset,
+            chosen: can_serve && !is_outside_subset,
             reason: why,
         }
     };

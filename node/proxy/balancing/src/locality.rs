@@ -1,9 +1,10 @@
 use std::cmp::Reverse;
 use std::ops::Range;
 
-use crate::Entry;
+use crate::aperture::Aperture;
 use crate::sync::AtomicU32;
 use crate::sync::Ordering::Relaxed;
+use crate::{Entry, KeyHash};
 
 /// Fraction of its weight that must be able to serve for a priority level to count as complete (Envoy's
 /// overprovisioning factor 1.4).
@@ -45,6 +46,7 @@ pub(crate) struct PriorityLevel {
     pub(crate) is_local: bool,
     /// Indexes of its entries.
     pub(crate) range: Range<usize>,
+    aperture: Aperture,
     /// Weight of all its endpoints, including those that are not ready.
     weight: f64,
     /// Weight of the whole tier, including endpoints that are not ready.
@@ -52,6 +54,12 @@ pub(crate) struct PriorityLevel {
 }
 
 impl PriorityLevel {
+    /// Indexes of the entries that get its requests while they can serve.
+    #[inline]
+    pub(crate) fn subset(&self) -> Range<usize> {
+        self.range.start..self.range.start + self.aperture.len().min(self.range.len())
+    }
+
     /// Fraction of the tier's requests that stay in the local zone, given the serving weight in it and outside.
     fn local_share(&self, near: f64, far: f64, entries: &[Entry], now: u64) -> f64 {
         if far <= 0.0 {
@@ -67,22 +75,26 @@ impl PriorityLevel {
 
 impl PriorityLevels {
     /// Sorts entries by priority level, ready ones first. An empty `zone` ignores zones.
-    pub(crate) fn sort(entries: &mut [Entry], zone: &str) -> Self {
+    pub(crate) fn sort(entries: &mut [Entry], zone: &str, caller: KeyHash) -> Self {
         let is_home = |entry: &Entry| zone.is_empty() || *entry.endpoint().zone == *zone;
         let level = |entry: &Entry| (entry.endpoint().tier, Reverse(is_home(entry)));
         entries.sort_by_key(|entry| (!entry.is_ready(), level(entry)));
         let ready = entries.partition_point(Entry::is_ready);
         let mut all = Vec::new();
         let mut start = 0;
-        for run in entries[..ready].chunk_by(|a, b| level(a) == level(b)) {
-            let tier = run[0].endpoint().tier;
+        while start < ready {
+            let (tier, Reverse(is_local)) = level(&entries[start]);
+            let range =
+                start..start + entries[start..ready].partition_point(|entry| level(entry) == (tier, Reverse(is_local)));
+            start = range.end;
+
             let of_tier = || entries.iter().filter(|entry| entry.endpoint().tier == tier);
             let tier_weight = of_tier().map(weight).sum();
-            let weight = of_tier().filter(|entry| is_home(entry) == is_home(&run[0])).map(weight).sum();
-            let range = start..start + run.len();
-            start = range.end;
-            all.push(PriorityLevel { tier, is_local: is_home(&run[0]), range, weight, tier_weight });
+            let weight = of_tier().filter(|entry| is_home(entry) == is_local).map(weight).sum();
+            let aperture = Aperture::new(&mut entries[range.clone()], caller);
+            all.push(PriorityLevel { tier, is_local, range, aperture, weight, tier_weight });
         }
+
         // The first level gets everything until the first refresh.
         let cuts = all.iter().map(|_| AtomicU32::new(u32::MAX)).collect();
         Self { levels: all.into(), thresholds: cuts }
@@ -95,9 +107,9 @@ impl PriorityLevels {
         self.levels.get(at)
     }
 
-    /// Entries of the first level.
+    /// Entries in the subset of the first level.
     pub(crate) fn first(&self) -> Range<usize> {
-        self.levels.first().map_or(0..0, |level| level.range.clone())
+        self.levels.first().map_or(0..0, PriorityLevel::subset)
     }
 
     /// The level of the same tier outside the local zone.
@@ -109,6 +121,18 @@ impl PriorityLevels {
     /// Index of an entry's level; entries that are not ready come last.
     pub(crate) fn index_of(&self, entry: usize) -> usize {
         self.levels.iter().position(|level| entry < level.range.end).unwrap_or(self.levels.len())
+    }
+
+    /// Whether an entry is ready, but not in the subset of its level.
+    pub(crate) fn is_outside_subset(&self, entry: usize) -> bool {
+        self.levels.get(self.index_of(entry)).is_some_and(|level| entry >= level.subset().end)
+    }
+
+    /// Adapts the subsets to the load of this node.
+    pub(crate) fn resize_subsets(&self, entries: &[Entry], requests_per_second: u64) {
+        for level in &self.levels {
+            level.aperture.resize(&entries[level.range.clone()], requests_per_second);
+        }
     }
 
     /// Share of requests of each level, 0 to 1.

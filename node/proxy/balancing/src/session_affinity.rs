@@ -59,7 +59,7 @@ impl KeyHash {
     }
 
     /// Continues with a name, and mixes the result as in `MurmurHash3`.
-    fn with(self, name: impl Iterator<Item = u8>) -> u64 {
+    pub(crate) fn with(self, name: impl Iterator<Item = u8>) -> u64 {
         let mut hash = fnv(self.0, name);
         hash = (hash ^ (hash >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
         hash = (hash ^ (hash >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53);

@@ -26,7 +26,7 @@ pub(super) fn endpoint_at(
     }
 
     let clusters = state.clusters.load();
-    let matching: Vec<&Endpoint> = clusters.at_address(address).iter().map(AsRef::as_ref).collect();
+    let matching = clusters.at_address(address);
     let first = matching.first()?;
     if !matching.iter().all(|other| other.key.service == first.key.service || other.shares_target_with(first)) {
         return None;
@@ -49,7 +49,7 @@ fn port_of_pod(state: &ProxyState, known: KnownPod, port: u16, source: Option<&S
 
     let clusters = state.clusters.load();
     let drained;
-    let mut declared: Vec<&Endpoint> = clusters.at_address(target).iter().map(AsRef::as_ref).collect();
+    let mut declared = clusters.at_address(target);
     if declared.is_empty() && !known.pod.info.is_terminating {
         drained = state.gone.lock().drained_at(target, Instant::now());
         declared.extend(&drained);

@@ -118,7 +118,7 @@ impl Vips {
 }
 
 impl Vip {
-    fn last_use(&self) -> u64 {
+    pub(super) fn last_use(&self) -> u64 {
         self.looked_up_at.max(self.used_at).unwrap_or(0)
     }
 }

@@ -47,7 +47,6 @@ impl Cluster {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::time::Duration;
 
     use starling_proto::Endpoint;
@@ -61,9 +60,8 @@ mod tests {
 
     /// An endpoint whose program responds to its check.
     fn checked(n: u8, healthy: bool) -> Endpoint {
-        let label = (starling_proto::CHECK_FAILS_LABEL.to_owned(), "true".to_owned());
-        let labels = if healthy { BTreeMap::new() } else { [label].into() };
-        Endpoint { healthy, check: 1, labels: labels.into(), ..endpoint("orders", n) }
+        let label = (!healthy).then_some((starling_proto::CHECK_FAILS_LABEL, "true"));
+        Endpoint { healthy, check: 1, labels: label.into_iter().collect(), ..endpoint("orders", n) }
     }
 
     fn strict(n: u8, healthy: bool) -> Endpoint {

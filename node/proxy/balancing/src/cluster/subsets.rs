@@ -171,7 +171,7 @@ impl Cluster {
     }
 
     fn subset(&self, scope: Scope, mut entries: Box<[Entry]>) -> Self {
-        let priority_levels = PriorityLevels::sort(&mut entries, &self.zone);
+        let priority_levels = PriorityLevels::sort(&mut entries, &self.zone, self.caller);
         Self {
             service: self.service.clone(),
             source: entries.iter().map(|entry| Endpoint::clone(entry.endpoint())).collect(),
@@ -182,6 +182,7 @@ impl Cluster {
             summary: ClusterSummary::default(),
             service_stats: Arc::clone(&self.service_stats),
             zone: Arc::clone(&self.zone),
+            caller: self.caller,
             local_route: self.local_route.clone(),
             owner_route: self.owner_route.clone(),
             policy: self.policy,

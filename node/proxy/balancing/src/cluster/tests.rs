@@ -286,8 +286,8 @@ fn used_after(phases: &[(u64, u8)], responds: bool) -> usize {
     let (mut now, mut clusters) = (epoch(), Clusters::new(epoch()));
     for (seconds, failing) in phases {
         let with = |n: u8| {
-            let label = (n <= *failing && responds).then(|| (CHECK_FAILS_LABEL.to_owned(), "true".to_owned()));
-            Endpoint { healthy: n > *failing, labels: Arc::new(label.into_iter().collect()), ..endpoint("orders", n) }
+            let label = (n <= *failing && responds).then_some((CHECK_FAILS_LABEL, "true"));
+            Endpoint { healthy: n > *failing, labels: label.into_iter().collect(), ..endpoint("orders", n) }
         };
         clusters = clusters.rebuild(&BTreeMap::from([(service("orders"), (1..=5).map(with).collect())]), now);
         now += Duration::from_secs(*seconds);

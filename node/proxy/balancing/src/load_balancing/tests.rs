@@ -268,7 +268,7 @@ fn fastest_endpoint_that_is_not_hot_is_chosen() {
     // An endpoint above the hot quantile gets nothing, however fast it is.
     let cluster = cluster(8, now);
     (1..=8).for_each(|n| report(&cluster, n, if n == 1 { 90 } else { 3 }, if n == 1 { 1 } else { 9 }, now));
-    cluster.summary.refresh_if_due(&cluster, cluster.timeline.nanos(now));
+    cluster.refresh_summary(now);
     let hot = cluster.summary.hot_threshold();
     assert!((3.0..=90.0).contains(&hot));
 }

@@ -23,7 +23,7 @@ impl Mesh {
 
     fn set(&mut self, versions: &[&str]) {
         let instance = |version: &&str| Endpoint {
-            labels: Arc::new([("version".to_owned(), (*version).to_owned())].into()),
+            labels: [("version", *version)].into_iter().collect(),
             ..endpoint("orders", version.as_bytes()[1])
         };
         let services = [(service("orders"), versions.iter().map(instance).collect())].into();

@@ -1,0 +1,178 @@
+//! Completes the catalog after a join.
+//!
+//! A join state carries few records, because verifying those of a large mesh takes seconds. The others are pulled owner by
+//! owner, from the peer of the join or else from the owner, and gossip goes on in between.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use starling_proto::NodeId;
+
+use crate::admission::Peer;
+use crate::certificates::Certificates;
+use crate::context::Context;
+use crate::discovery::DiscoveredNodes;
+use crate::{Pull, State};
+
+/// Concurrent pulls. Each may have 98 KiB of records.
+const MAX_PULLS: usize = 8;
+/// A pull without a result counts as failed after this time.
+const PULL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A failed pull keeps its place for this time. Failures often come at once, and would otherwise add to their cause.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The missing owners are left to anti-entropy after this time without progress.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The nodes that a join has named, until each is a member with its records, or is given up.
+#[derive(Debug, Default)]
+pub(crate) struct CatalogLoad {
+    owners: BTreeMap<NodeId, Owner>,
+    /// When the pulls of an owner last came to an end.
+    progress_at: Option<Instant>,
+    poll_at: Option<Instant>,
+}
+
+#[derive(Debug)]
+struct Owner {
+    /// The member that has its records.
+    source: NodeId,
+    stage: Stage,
+    attempts: u32,
+    named_at: Instant,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    /// Its records are not pulled: they came with the state, or the peer lacks them too.
+    Waiting,
+    Queued,
+    Pulling {
+        until: Instant,
+    },
+    Pulled,
+}
+
+impl CatalogLoad {
+    pub(crate) fn is_loading(&self) -> bool {
+        !self.owners.is_empty()
+    }
+
+    /// Owners whose records are still to be pulled.
+    pub(crate) fn missing(&self) -> impl Iterator<Item = NodeId> {
+        self.owners.iter().filter(|(_, owner)| owner.stage != Stage::Waiting).map(|(node, _)| *node)
+    }
+
+    /// Pulls the records of an owner from the member `source`, unless they are complete.
+    pub(crate) fn pull(&mut self, cx: &Context, owner: NodeId, source: NodeId) {
+        if let Some(known) = self.add(cx, owner)
+            && known.stage == Stage::Waiting
+        {
+            known.source = source;
+            known.stage = Stage::Queued;
+        }
+    }
+
+    /// Waits until a node is a member and has records.
+    pub(crate) fn wait_for(&mut self, cx: &Context, owner: NodeId) {
+        self.add(cx, owner);
+    }
+
+    fn add(&mut self, cx: &Context, node: NodeId) -> Option<&mut Owner> {
+        if node == cx.this() || self.owners.len() >= 2 * cx.admission.limit() {
+            return None;
+        }
+
+        let owner = Owner { source: node, stage: Stage::Waiting, attempts: 0, named_at: cx.now };
+        Some(self.owners.entry(node).or_insert(owner))
+    }
+
+    /// A pull of all records of an owner has ended. `has_records`: it did not fail.
+    pub(crate) fn on_pulled(&mut self, node: NodeId, has_records: bool, now: Instant) {
+        if let Some(owner) = self.owners.get_mut(&node).filter(|owner| owner.is_pulling()) {
+            owner.stage = if has_records { Stage::Pulled } else { Stage::Pulling { until: now + RETRY_DELAY } };
+        }
+    }
+
+    /// When to call [`Self::poll`] at the latest.
+    pub(crate) const fn next(&self) -> Option<Instant> {
+        self.poll_at
+    }
+
+    /// Removes the owners that are done, and starts pulls.
+    pub(crate) fn poll(&mut self, cx: &mut Context, discovered: &DiscoveredNodes, certificates: &Certificates) {
+        if self.owners.is_empty() {
+            return;
+        }
+
+        self.owners.retain(|&node, owner| {
+            if matches!(owner.stage, Stage::Pulling { until } if until <= cx.now) {
+                owner.stage = Stage::Queued;
+            }
+
+            let waiting_since = self.progress_at.map_or(owner.named_at, |at| at.max(owner.named_at));
+            let is_overdue = cx.now >= waiting_since + WAIT_TIMEOUT;
+            let Some(peer) = cx.admission.get(node) else {
+                return discovered.get(node).is_some() || (certificates.asked_about(node).is_some() && !is_overdue);
+            };
+
+            let is_incomplete = owner.is_incomplete(cx, peer);
+            if !is_incomplete && owner.attempts > 0 {
+                self.progress_at = Some(cx.now);
+            }
+            is_incomplete && !is_overdue
+        });
+        self.start_pulls(cx, discovered);
+
+        self.poll_at = self.is_loading().then(|| cx.now + POLL_INTERVAL);
+        if !self.is_loading() {
+            cx.publish.members(cx.now);
+        }
+    }
+
+    fn start_pulls(&mut self, cx: &mut Context, discovered: &DiscoveredNodes) {
+        let running = self.owners.values().filter(|owner| owner.is_pulling()).count();
+        for _ in running..MAX_PULLS {
+            // Records cannot be verified without the credential of their owner.
+            let is_known = |node| cx.admission.get(node).is_some() || discovered.get(node).is_some();
+            let queued =
+                self.owners.iter_mut().filter(|(node, owner)| owner.stage == Stage::Queued && is_known(**node));
+            let Some((&node, owner)) = queued.min_by_key(|(_, owner)| owner.attempts) else { return };
+
+            Pull::start(cx, owner.member_to_ask(cx, node), node, Vec::new());
+            owner.stage = Stage::Pulling { until: cx.now + PULL_TIMEOUT };
+            owner.attempts += 1;
+        }
+    }
+}
+
+impl Owner {
+    const fn is_pulling(&self) -> bool {
+        matches!(self.stage, Stage::Pulling { .. })
+    }
+
+    /// The source and the owner take turns. The source comes first, because a connection to it exists.
+    fn member_to_ask(&self, cx: &Context, node: NodeId) -> NodeId {
+        let is_alive = |member| cx.admission.get(member).is_some_and(|peer| peer.state == State::Alive);
+        let is_turn_of_source = self.attempts.is_multiple_of(2) && is_alive(self.source);
+        if is_turn_of_source || !is_alive(node) { self.source } else { node }
+    }
+
+    /// Whether records of this member are still expected. Queues another pull if the last one left some missing.
+    fn is_incomplete(&mut self, cx: &Context, peer: &Peer) -> bool {
+        if peer.has_same_records(&cx.catalog) {
+            return false;
+        }
+
+        let is_up = peer.state.is_up();
+        match self.stage {
+            Stage::Waiting => is_up && cx.catalog.hash_of(peer.identity.node_id) == 0,
+            Stage::Queued => is_up || self.attempts == 0,
+            Stage::Pulling { .. } => true,
+            Stage::Pulled => {
+                self.stage = Stage::Queued;
+                is_up && peer.has_other_records(&cx.catalog)
+            }
+        }
+    }
+}
