@@ -78,6 +78,14 @@ instructions *ARGS:
 scale STARLING *ARGS:
     tests/bench/scale.py {{STARLING}} {{ARGS}}
 
+# Measure one agent among 498 simulated members with 110 pods each
+large-mesh *ARGS:
+    {{testbed}} large-mesh {{ARGS}}
+
+# Run 100 agents through everyday commands, a rolling restart and a partition (root)
+fleet *ARGS:
+    {{testbed}} fleet {{ARGS}}
+
 # Measure convergence and failover on five hosts (root)
 reach *ARGS:
     {{testbed}} reach {{ARGS}}

@@ -8,6 +8,7 @@
 //! - [`OpenLoop`], [`offer`]: load at a fixed rate, and with Poisson arrivals
 //! - [`backend`]: servers with a known capacity and injectable faults
 //! - [`carrier`]: two hosts between which UDP is blocked
+//! - [`bare_engine`]: a member without an agent
 //! - [`binary`]: the programs under test
 //!
 //! Each other public module is the subcommand of `starling-testbed` with the same name.
@@ -20,8 +21,11 @@ pub mod binary;
 pub mod carrier;
 pub mod changes;
 pub mod churn;
+mod engine;
 pub mod first_byte;
+pub mod fleet;
 pub mod goodput;
+pub mod large_mesh;
 mod load;
 mod mesh;
 pub mod offer;
@@ -36,6 +40,7 @@ pub mod storm;
 pub mod upgrade;
 mod usage;
 
+pub use engine::bare_engine;
 pub use load::{Failure, OpenLoop, Report, RunningLoad};
 pub use mesh::{MeshOfHosts, MeshPlan};
 pub use starling_launcher::{Host, HostsError, Net, NodeConfig, Output, Partition, Process, Program, wait_until};

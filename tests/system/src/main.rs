@@ -13,7 +13,9 @@ use starling_testbed::backend::{self, BackendOptions};
 use starling_testbed::changes::{self, ChangesOptions};
 use starling_testbed::churn::{self, ChurnOptions};
 use starling_testbed::first_byte::{self, FirstByteOptions};
+use starling_testbed::fleet::{self, FleetOptions};
 use starling_testbed::goodput::{self, GoodputOptions};
+use starling_testbed::large_mesh::{self, LargeMeshOptions};
 use starling_testbed::offer::{OfferOptions, offer};
 use starling_testbed::prequal::{self, PrequalOptions};
 use starling_testbed::quotas::{self, QuotasOptions};
@@ -67,6 +69,11 @@ enum Verb {
         #[arg(long)]
         json: bool,
     },
+    /// Start many agents at once, and run everyday commands, a rolling restart and a partition. Exits with 1 if a step fails.
+    Fleet(FleetOptions),
+    /// Measure an agent among simulated members with many pods. Exits with 1 if a service gets NXDOMAIN, a member is declared
+    /// down or a request fails.
+    LargeMesh(LargeMeshOptions),
     /// Send GET requests at a fixed rate, as an open loop. Exits with 1 if any failed.
     Load(Load),
     /// Compare goodput with other proxies while backends fail, and print a Markdown table. Exits with 1 if a limit is exceeded.
@@ -156,6 +163,9 @@ fn main() -> ExitCode {
             let report = first_byte::measure(&plan);
             print_report(&report, json, report.passed(), "a check failed")
         }
+        Verb::Fleet(options) => fleet::run(&options),
+        Verb::LargeMesh(options) => large_mesh::measure(&options)
+            .and_then(|report| print_report(&report, options.json, report.passed(), "a check failed")),
         Verb::Goodput(options) => goodput::run(&options),
         Verb::Storm(options) => storm::run(&options),
         Verb::Roll(options) => roll::run(&options),

@@ -3,45 +3,25 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use starling_connection::{Alpn, Connection, Dialer, Limits, Tls};
-use starling_gossip::{
-    Config, ConnectedPeer, CredentialVerifier, Engine, Input, Keyring, Lifeguard, Output, SigningKey, Timings,
-    VerifiedCredential, raw,
-};
-use starling_identity::{Identity, Trust};
+use starling_gossip::{ConnectedPeer, Engine, Input, Keyring, Output, SigningKey, Timings, raw};
+use starling_identity::Identity;
 use starling_proto::mesh::v1::{self, control_request, control_response};
-use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId};
+use starling_proto::{Generation, MemberIdentity, NodeId, clock};
+use starling_testbed::bare_engine;
 use tokio::net::UdpSocket;
 
-use crate::{GOSSIP_PORT, QUIC_PORT};
+use crate::GOSSIP_PORT;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_RESPONSE_BYTES: usize = 8 << 20;
 /// Received datagrams that are kept for replays.
 const MAX_CAPTURED: usize = 500;
-
-struct Roots(Trust);
-
-impl CredentialVerifier for Roots {
-    fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, String> {
-        let checked = self.0.verify_credential(credential, SystemTime::now()).map_err(|error| error.to_string())?;
-        Ok(VerifiedCredential {
-            spiffe: checked.spiffe,
-            gossip_key: checked.gossip_key,
-            node_id: checked.node_id,
-            issued_at: checked.issued_at,
-            not_after: u64::MAX,
-            services: checked.services,
-            issuer: "root".into(),
-            fingerprint: [0; 32],
-        })
-    }
-}
 
 pub(crate) struct Member {
     pub(crate) engine: Engine,
@@ -63,29 +43,13 @@ pub(crate) struct Member {
 impl Member {
     pub(crate) async fn start(directory: &Path, ip: IpAddr) -> anyhow::Result<Self> {
         let identity = Identity::load(directory)?;
-        let key = || SigningKey::from_seed(**identity.gossip_seed());
-        let keyring = || Keyring::try_new(identity.group_keys());
-        let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs();
-        let address = NodeAddress { ip, gossip_port: GOSSIP_PORT, quic_port: QUIC_PORT };
         // Higher than the generation of the agent that ran here before.
-        let generation = Generation(u32::try_from(now)? + 60);
-        let config = Config {
-            identity: MemberIdentity { node_id: identity.node_id(), address, generation, rejoin: 0, cell: 0 },
-            spiffe: identity.spiffe().clone(),
-            credential: identity.credential(),
-            signing_key: key()?,
-            keyring: keyring()?,
-            member_limit: Config::MEMBER_LIMIT,
-            zone: String::new(),
-            version: "hostile".to_owned(),
-            shards: 1,
-            timings: Timings::default(),
-            lifeguard: Lifeguard::On,
-        };
+        let generation = Generation(u32::try_from(clock::now_secs())? + 60);
+
         Ok(Self {
-            engine: Engine::new(config, Box::new(Roots(identity.trust().clone())), rand::random(), Instant::now()),
-            key: key()?,
-            keyring: keyring()?,
+            engine: bare_engine(&identity, ip, generation, Timings::default())?,
+            key: SigningKey::from_seed(**identity.gossip_seed())?,
+            keyring: Keyring::try_new(identity.group_keys())?,
             rng: StdRng::seed_from_u64(7),
             captured: VecDeque::new(),
             joined: BTreeSet::new(),

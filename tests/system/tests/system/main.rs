@@ -18,6 +18,7 @@ mod hostile_member;
 mod hosts;
 mod identity;
 mod instance_names;
+mod large_mesh;
 mod mesh;
 mod names;
 mod nat;

@@ -1,0 +1,299 @@
+//! Runs as many real agents as a machine carries: a start of all at once, everyday commands, a rolling restart and a partition.
+
+use std::fmt;
+use std::fs;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use anyhow::ensure;
+use serde::Serialize;
+use serde_json::Value;
+
+use crate::{Host, MeshOfHosts, MeshPlan, OpenLoop, Process, Program, print_table, usage};
+
+const STEP_TIMEOUT: Duration = Duration::from_mins(10);
+/// Each check asks all agents, which takes CPU time from them.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+const BACKEND: &str = "127.0.0.1:8080";
+const LISTENER: &str = "127.0.0.1:9001";
+const REQUESTS_PER_SECOND: u32 = 20;
+const POLICY: &str =
+    "{ apiVersion: starling/v1, kind: AuthorizationPolicy, metadata: { name: NAME }, spec: { services: [NAME] } }";
+
+/// Options of `starling-testbed fleet`.
+#[derive(Debug, Clone, clap::Args)]
+pub struct FleetOptions {
+    /// Number of agents. The first one calls a service that all others offer.
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u8).range(6..=200))]
+    pub nodes: u8,
+    /// Processes that compete for the CPU until the mesh has formed.
+    #[arg(long, default_value_t = 0)]
+    pub busy: u8,
+    /// The last part to run.
+    #[arg(long, value_enum, default_value_t = Part::Partition)]
+    pub until: Part,
+    /// Print JSON.
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// The parts of a run, in their order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum Part {
+    /// All agents start at once.
+    Start,
+    /// Everyday commands, after an idle period.
+    Commands,
+    /// A rolling restart.
+    Restart,
+    /// A third of the agents is cut off.
+    Partition,
+}
+
+#[derive(Debug, Serialize)]
+struct StepReport {
+    step: String,
+    seconds: f64,
+    passed: bool,
+    result: String,
+}
+
+const TABLE_HEADER: &str = "| step | s | result |\n| --- | ---: | --- |";
+
+impl fmt::Display for StepReport {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let verdict = if self.passed { "" } else { "FAILED: " };
+        write!(f, "| {} | {:.1} | {verdict}{} |", self.step, self.seconds, self.result)
+    }
+}
+
+impl StepReport {
+    /// `run` returns whether the step passed, and its result.
+    fn of(step: &str, run: impl FnOnce() -> (bool, String)) -> Self {
+        let began = Instant::now();
+        let (passed, result) = run();
+        Self { step: step.to_owned(), seconds: began.elapsed().as_secs_f64(), passed, result }
+    }
+}
+
+/// Runs all steps and prints a table.
+pub fn run(options: &FleetOptions) -> anyhow::Result<()> {
+    let nodes = usize::from(options.nodes);
+    let mesh = MeshPlan::new("fleet", nodes).prepare(|number, node| {
+        node.set("node.shards", 1);
+        if number == 0 {
+            node.listener(LISTENER, "web");
+        } else {
+            node.service("web", BACKEND).protocol("http");
+        }
+    });
+    let _backends: Vec<_> = (1..nodes).map(|number| mesh.host(number).web_server(BACKEND, "web")).collect();
+    let mut fleet = Fleet { mesh, nodes };
+
+    let mut steps = vec![fleet.start_all(options.busy)];
+    let last = if steps[0].passed { options.until } else { Part::Start };
+    if last >= Part::Commands {
+        steps.push(fleet.idle());
+        steps.extend(fleet.commands()?);
+    }
+    if last >= Part::Restart {
+        steps.push(fleet.restart_in_turn());
+    }
+    if last >= Part::Partition {
+        steps.extend(fleet.partition());
+    }
+
+    print_table(TABLE_HEADER, &steps, options.json)?;
+    ensure!(steps.iter().all(|step| step.passed), "a step failed");
+    Ok(())
+}
+
+struct Fleet {
+    mesh: MeshOfHosts,
+    nodes: usize,
+}
+
+impl Fleet {
+    fn start_all(&mut self, busy: u8) -> StepReport {
+        let seconds = STEP_TIMEOUT.as_secs().to_string();
+        let spin = || self.mesh.host(0).spawn(Program::new("timeout").args([&seconds, "sha256sum", "/dev/zero"]));
+        let mut competitors: Vec<Process> = (0..busy).map(|_| spin()).collect();
+
+        let report = StepReport::of("all start at once", || {
+            (0..self.nodes).for_each(|number| self.mesh.start_agent(number));
+            let has_formed = self.wait_until_whole();
+            (has_formed, format!("{:.2} s of CPU for each agent; {}", self.cpu_seconds(), self.verdicts()))
+        });
+        competitors.iter_mut().for_each(Process::terminate);
+        report
+    }
+
+    fn idle(&mut self) -> StepReport {
+        const PERIOD: Duration = Duration::from_secs(20);
+
+        // Anti-entropy goes on for some rounds after the last change.
+        thread::sleep(PERIOD);
+        StepReport::of("idle", || {
+            let before = self.cpu_seconds();
+            thread::sleep(PERIOD);
+
+            let share = (self.cpu_seconds() - before) / PERIOD.as_secs_f64() * 100.0;
+            let resident = self.mean(|pid| usage::memory(pid, "VmRSS") as f64) / 1e6;
+            (true, format!("{share:.2} % of a core and {resident:.0} MB for each agent"))
+        })
+    }
+
+    fn commands(&self) -> anyhow::Result<Vec<StepReport>> {
+        let directory = self.mesh.host(0).directory();
+        for name in ["first", "second"] {
+            fs::write(directory.join(name), POLICY.replace("NAME", name))?;
+        }
+
+        let last = format!("node-{}", self.nodes - 1);
+        let reads = [
+            "status",
+            "members",
+            "services",
+            "endpoints web",
+            "why web",
+            "check",
+            "stat --mesh",
+            "edges",
+            "events",
+            "logs web",
+            "plan -f ./first",
+        ];
+        let signed = [
+            "apply -f ./first",
+            "apply -f ./second --for 5m",
+            "confirm --force",
+            "delete AuthorizationPolicy first",
+            "keyring rotate",
+            &format!("revoke {last}"),
+            &format!("unrevoke {last}"),
+        ];
+
+        let ca = self.mesh.ca();
+        let run = |command: &str, more: &[&str]| {
+            let command_line = command.replace("./", &format!("{}/", directory.display()));
+            let arguments: Vec<_> = command_line.split(' ').chain(more.iter().copied()).collect();
+            StepReport::of(&format!("`{command}`"), || {
+                let output = self.mesh.starling(0, &arguments);
+                let problem = format!("{} {}", output.stderr, output.stdout).replace('\n', " ");
+                if output.status.success() { (true, "exit 0".to_owned()) } else { (false, problem) }
+            })
+        };
+
+        let mut steps: Vec<_> = reads.iter().map(|command| run(command, &[])).collect();
+        steps.extend(signed.iter().map(|command| run(command, &["--dir", &ca])));
+        steps.push(StepReport::of("the revoked node returns", || (self.wait_until_whole(), String::new())));
+        Ok(steps)
+    }
+
+    fn restart_in_turn(&mut self) -> StepReport {
+        StepReport::of("rolling restart", || {
+            let load = Load::start(self.mesh.host(0));
+            let all_returned = (1..self.nodes).all(|number| {
+                self.mesh.agent(number).terminate();
+                self.mesh.agent(number).wait(STEP_TIMEOUT);
+                self.mesh.start_agent(number);
+                holds_in_time(|| self.is_whole_at(number) && self.is_whole_at(0))
+            });
+
+            let is_whole = all_returned && self.wait_until_whole();
+            let (sent, failed) = load.stop();
+            (is_whole && failed == 0, format!("{failed} of {sent} requests failed"))
+        })
+    }
+
+    fn partition(&self) -> [StepReport; 2] {
+        let all: Vec<_> = (0..self.nodes).collect();
+        let (majority, minority) = all.split_at(self.nodes * 2 / 3);
+
+        let load = Load::start(self.mesh.host(0));
+        let partition = self.mesh.net().partition(majority, minority);
+        let cut = StepReport::of("a third is cut off, until the caller lists it as down", || {
+            let is_seen = holds_in_time(|| self.status(0)["members"]["down"] == minority.len());
+            (is_seen, format!("{} are down", self.status(0)["members"]["down"]))
+        });
+
+        drop(partition);
+        let healed = StepReport::of("the partition heals", || {
+            let is_whole = self.wait_until_whole();
+            let (sent, failed) = load.stop();
+            (is_whole && failed == 0, format!("{failed} of {sent} requests failed since the cut"))
+        });
+        [cut, healed]
+    }
+
+    fn status(&self, number: usize) -> Value {
+        serde_json::from_str(&self.mesh.node(number).get("/v1/status").unwrap_or_default()).unwrap_or_default()
+    }
+
+    /// Whether a node lists all members as alive, and knows all endpoints.
+    fn is_whole_at(&self, number: usize) -> bool {
+        let status = self.status(number);
+        status["members"]["alive"] == self.nodes && status["services"]["endpoints"] == self.nodes - 1
+    }
+
+    fn wait_until_whole(&self) -> bool {
+        holds_in_time(|| (0..self.nodes).all(|number| self.is_whole_at(number)))
+    }
+
+    /// How often agents have declared a member down since their start.
+    fn verdicts(&mut self) -> String {
+        let count: usize =
+            (0..self.nodes).map(|number| self.mesh.agent(number).log().matches("member down").count()).sum();
+        format!("members were declared down {count} times")
+    }
+
+    fn cpu_seconds(&mut self) -> f64 {
+        self.mean(usage::cpu_seconds)
+    }
+
+    fn mean(&mut self, of_process: impl Fn(u32) -> f64) -> f64 {
+        (0..self.nodes).map(|number| of_process(self.mesh.agent(number).pid())).sum::<f64>() / self.nodes as f64
+    }
+}
+
+fn holds_in_time(condition: impl Fn() -> bool) -> bool {
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    while !condition() {
+        if Instant::now() >= deadline {
+            return false;
+        }
+        thread::sleep(CHECK_INTERVAL);
+    }
+    true
+}
+
+/// Requests to the listener of a host, until it is stopped.
+struct Load {
+    is_stopped: Arc<AtomicBool>,
+    thread: JoinHandle<(u64, u64)>,
+}
+
+impl Load {
+    fn start(host: &Host) -> Self {
+        let is_stopped = Arc::<AtomicBool>::default();
+        let stop = Arc::clone(&is_stopped);
+
+        let send = move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+            let load = OpenLoop::new(&format!("http://{LISTENER}/"), REQUESTS_PER_SECOND, Duration::from_secs(2));
+
+            let reports = std::iter::from_fn(|| (!stop.load(Relaxed)).then(|| runtime.block_on(load.run())));
+            reports.fold((0, 0), |(sent, failed), report| (sent + report.sent, failed + report.failed))
+        };
+        Self { is_stopped, thread: host.in_network(|| thread::spawn(send)) }
+    }
+
+    /// Returns the number of requests, and of those that failed.
+    fn stop(self) -> (u64, u64) {
+        self.is_stopped.store(true, Relaxed);
+        self.thread.join().expect("the load ends")
+    }
+}

@@ -1,0 +1,217 @@
+//! Simulated members on loopback, each with a certificate, a gossip engine and its own sockets.
+//!
+//! They know only the real agents, and send them as many packets as the members of a whole mesh would. Each responds to pulls
+//! with the records of all, and to every request with status 200. The first responds to joins as a released node does, with
+//! megabytes of records. They ignore chitchat.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use prost::Message;
+use starling_connection::{Connection, Incoming, Limits, Listener, RecvHalf, SendHalf, Tls};
+use starling_gossip::catalog::Key;
+use starling_gossip::{ConnectedPeer, Engine, Input, Output, Timings};
+use starling_identity::{Identity, PeerIdentity};
+use starling_launcher::{GOSSIP_PORT, QUIC_PORT};
+use starling_proto::mesh::v1::{self, control_request, control_response};
+use starling_proto::{Generation, NodeId, ServiceName, clock};
+use tokio::net::UdpSocket;
+
+use crate::bare_engine;
+
+const MAX_MESSAGE: usize = 8 << 20;
+/// Bytes of records in the join state of a released node.
+const MAX_STATE_RECORDS: usize = 5 << 20;
+/// Timers are checked this often.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// What one member is and offers.
+pub(super) struct PeerPlan {
+    pub(super) identity: Identity,
+    pub(super) ip: Ipv4Addr,
+    pub(super) records: Vec<v1::ServiceRecord>,
+}
+
+/// All simulated members.
+pub(super) struct Peers {
+    members: BTreeMap<NodeId, Peer>,
+    first: NodeId,
+    /// The members that have accepted a connection for requests.
+    connected: Mutex<BTreeSet<NodeId>>,
+}
+
+struct Peer {
+    engine: Mutex<Engine>,
+    socket: UdpSocket,
+}
+
+impl Peers {
+    /// Runs the members on the current runtime.
+    pub(super) async fn start(plans: Vec<PeerPlan>) -> anyhow::Result<Arc<Self>> {
+        let timings = timings(plans.len().try_into()?);
+        let generation = Generation(clock::now_secs().try_into()?);
+
+        let first = plans[0].identity.node_id();
+        let mut members = BTreeMap::new();
+        let mut listeners = Vec::new();
+        for PeerPlan { identity, ip, records } in plans {
+            let mut engine = bare_engine(&identity, ip.into(), generation, timings.clone())?;
+            engine.handle_all(records.iter().map(registration).collect::<anyhow::Result<Vec<_>>>()?, Instant::now());
+
+            let socket = UdpSocket::bind((ip, GOSSIP_PORT)).await?;
+            members.insert(identity.node_id(), Peer { engine: engine.into(), socket });
+
+            let listener = Listener::bind((ip, QUIC_PORT).into(), &Tls::try_new(&identity)?, &Limits::default())?;
+            listeners.push((identity.node_id(), listener));
+        }
+
+        let peers = Arc::new(Self { members, first, connected: Mutex::default() });
+        for (node, listener) in listeners {
+            tokio::spawn(Arc::clone(&peers).gossip(node));
+            tokio::spawn(Arc::clone(&peers).accept(node, listener));
+        }
+        Ok(peers)
+    }
+
+    /// The number of members that agents have connected to for requests.
+    pub(super) fn connected(&self) -> usize {
+        self.connected.lock().len()
+    }
+
+    async fn gossip(self: Arc<Self>, node: NodeId) {
+        let peer = &self.members[&node];
+        let mut ticks = tokio::time::interval(TICK_INTERVAL);
+        let mut buffer = vec![0; 2_048];
+        loop {
+            tokio::select! {
+                Ok((len, from)) = peer.socket.recv_from(&mut buffer) => {
+                    peer.handle(Input::Datagram { from, bytes: Bytes::copy_from_slice(&buffer[..len]) });
+                }
+                _ = ticks.tick() => {}
+            }
+
+            if peer.engine.lock().poll_timeout().is_some_and(|due| due <= Instant::now()) {
+                peer.handle(Input::Tick);
+            }
+        }
+    }
+
+    async fn accept(self: Arc<Self>, node: NodeId, mut listener: Listener) {
+        while let Some(incoming) = listener.accept().await {
+            match incoming {
+                Incoming::Control(connection) => drop(tokio::spawn(Arc::clone(&self).serve_control(node, connection))),
+                Incoming::Data(connection) => {
+                    self.connected.lock().insert(node);
+                    tokio::spawn(serve_requests(connection));
+                }
+                Incoming::Enroll(_) => {}
+            }
+        }
+    }
+
+    async fn serve_control(self: Arc<Self>, node: NodeId, connection: Connection) {
+        loop {
+            tokio::select! {
+                Some((mut send, mut recv)) = connection.accept() => {
+                    let Ok(request) = recv.recv_head::<v1::ControlRequest>(MAX_MESSAGE).await else { continue };
+                    let kind = Some(self.respond(node, connection.peer(), request));
+                    if send.send_head(&v1::ControlResponse { kind }).await.is_ok() {
+                        let _ = send.finish();
+                    }
+                }
+                Some(mut recv) = connection.accept_uni() => drop(recv.recv_head::<v1::ControlPush>(MAX_MESSAGE).await),
+                else => return,
+            }
+        }
+    }
+
+    fn respond(&self, node: NodeId, from: &PeerIdentity, request: v1::ControlRequest) -> control_response::Kind {
+        let this = &self.members[&node];
+        match request.kind {
+            Some(control_request::Kind::Join(state)) => {
+                let peer = ConnectedPeer { spiffe: from.spiffe.clone(), key: from.key, fingerprint: [0; 32] };
+                let state = v1::JoinState { members: Vec::new(), records: Vec::new(), left_out: Vec::new(), ..state };
+                this.handle(Input::Joined { peer, state });
+                control_response::Kind::Join(self.join_state(node, from.key))
+            }
+            Some(control_request::Kind::Pull(pull)) => {
+                let owner = NodeId::try_from(&pull.owner[..]).ok().and_then(|id| self.members.get_key_value(&id));
+                let values = owner.map(|(id, peer)| peer.engine.lock().records_of(*id, &pull.keys));
+                control_response::Kind::Pulled(v1::Pulled { values: values.unwrap_or_default() })
+            }
+            Some(control_request::Kind::Ping(_)) => control_response::Kind::Pong(this.engine.lock().pong(from.key)),
+            _ => {
+                let code = "unknown-request".to_owned();
+                control_response::Kind::Error(v1::ControlError { code, detail: "this member is simulated".to_owned() })
+            }
+        }
+    }
+
+    /// The state that a member would have if it knew all others.
+    fn join_state(&self, node: NodeId, receiver: Option<NodeId>) -> v1::JoinState {
+        let mut state = self.members[&node].engine.lock().join_state(receiver);
+        let mut room = if node == self.first { MAX_STATE_RECORDS } else { 0 };
+
+        for (id, peer) in self.members.iter().filter(|(id, _)| **id != node) {
+            let engine = peer.engine.lock();
+            state.members.extend(engine.resolve(&[*id]).members);
+
+            if let Some(rest) = room.checked_sub(engine.catalog().sizes().1) {
+                room = rest;
+                state.records.extend(engine.records_of(*id, &[]));
+            } else {
+                state.left_out.push(id.to_bytes());
+            }
+        }
+        v1::JoinState { clock: clock::now_millis(), ..state }
+    }
+}
+
+impl Peer {
+    fn handle(&self, input: Input) {
+        for output in self.engine.lock().handle(input, Instant::now()) {
+            if let Output::Send { to, bytes } = output {
+                self.send(to, &bytes);
+            }
+        }
+    }
+
+    fn send(&self, to: SocketAddr, bytes: &[u8]) {
+        // Gossip tolerates loss.
+        let _ = self.socket.try_send_to(bytes, to);
+    }
+}
+
+fn registration(record: &v1::ServiceRecord) -> anyhow::Result<Input> {
+    let key = Key::service(&ServiceName::from_path(&record.service)?, record.instance).to_string();
+    Ok(Input::Register { key, body: record.encode_to_vec().into() })
+}
+
+/// A member would spread its packets over all others.
+fn timings(members: u32) -> Timings {
+    let usual = Timings::default();
+    Timings {
+        probe_period: usual.probe_period * members,
+        gossip_period: usual.gossip_period * members * members,
+        announce_period: usual.announce_period * members,
+        transmissions: 1,
+        ..usual
+    }
+}
+
+async fn serve_requests(connection: Connection) {
+    while let Some((send, recv)) = connection.accept().await {
+        tokio::spawn(respond_with_ok(send, recv));
+    }
+}
+
+async fn respond_with_ok(mut send: SendHalf, mut recv: RecvHalf) -> anyhow::Result<()> {
+    recv.recv_head::<v1::StreamHeader>(MAX_MESSAGE).await?;
+    send.send_head(&v1::ResponseHead { status: 200, no_body: true, has_content_length: true, ..Default::default() })
+        .await?;
+    Ok(send.finish()?)
+}
