@@ -205,7 +205,7 @@ async fn fault_of_requests_and_partition_end_by_themselves_on_both_sides() {
 
     // The first call to fail may have begun before the partition, and is no evidence for it.
     let ended = while_calling(partition, async || reaches_far(&a).await).await.json();
-    assert!(ended["program_hits"].as_u64() > Some(0) && hits(&b) > 0, "{ended}");
+    assert!(ended["inconclusive"] == false && hits(&b) > 0, "{ended}");
 
     wait_for("requests", async { while !reaches_far(&a).await {} }).await;
     assert!(!a.starling("check").await.stdout.contains("faults are injected"));
