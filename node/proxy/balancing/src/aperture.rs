@@ -34,7 +34,7 @@ impl Aperture {
         self.0.load(Relaxed) as usize
     }
 
-    /// Opens it to one node for each request a second. Nodes whose circuit breakers are open do not count.
+    /// Opens it to one node for each request a second. Nodes whose endpoints all fail do not count.
     pub(crate) fn resize(&self, entries: &[Entry], requests_per_second: u64) {
         if entries.len() <= MIN_SUBSET_NODES {
             return;
@@ -47,13 +47,19 @@ impl Aperture {
         let mut len = 0;
         for of_node in entries.chunk_by(|a, b| a.endpoint().key.node == b.endpoint().key.node) {
             len += of_node.len();
-            missing -= usize::from(of_node.iter().any(|entry| entry.stats().breaker().is_closed()));
+            missing -= usize::from(of_node.iter().any(is_working));
             if missing == 0 {
                 break;
             }
         }
         self.0.store(u32::try_from(len).unwrap_or(u32::MAX), Relaxed);
     }
+}
+
+/// The last request counts, because a light caller sends an endpoint too few to open its circuit breaker.
+fn is_working(entry: &Entry) -> bool {
+    let breaker = entry.stats().breaker();
+    breaker.is_closed() && breaker.consecutive_failures() == 0
 }
 
 #[cfg(test)]
@@ -155,6 +161,22 @@ mod tests {
         let _open: Vec<_> =
             (0..101).map(|second| cluster.pick(&[], |_| false, &mut rng, at(second)).unwrap()).collect();
         assert_eq!(subset(&cluster).len(), 100 * NODES_PER_REQUEST_IN_FLIGHT);
+    }
+
+    #[test]
+    fn light_caller_finds_the_working_nodes_outside_a_failing_subset() {
+        let start = epoch();
+        let cluster = seen_by(0, &endpoints(0..MIN_SUBSET_NODES + 8), start);
+        let failing = subset(&cluster);
+        let mut rng = rng(1);
+
+        for number in 0..40 {
+            let now = start + Duration::from_millis(50) * number;
+            let pick = cluster.pick(&[], |_| false, &mut rng, now).unwrap();
+            let outcome = if failing.contains(&pick.endpoint().spiffe) { Outcome::Failure } else { Outcome::Success };
+            pick.finish(outcome, now);
+        }
+        assert_eq!(subset(&cluster).len(), MIN_SUBSET_NODES + 8);
     }
 
     #[test]
