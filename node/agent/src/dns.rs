@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpListener
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use starling_admin::ListenerReport;
@@ -249,15 +248,12 @@ fn write_resolv_conf(path: &Path, server: IpAddr) -> std::io::Result<()> {
     std::fs::write(path, others.fold(format!("nameserver {server}\n"), |text, line| text + line + "\n"))
 }
 
-/// Until the node has joined and loaded the catalog, an unknown name may still be a service.
+/// Until the node has joined, an unknown name may still be a service.
 async fn mark_complete(state: Arc<State>) {
     state.ready().await;
     if state.has_other_seeds() {
         tokio::time::sleep(CATALOG_SYNC_TIME).await;
     }
-
-    let mut services = state.proxy.services.subscribe();
-    let _ = services.wait_for(|_| !state.proxy.is_loading.load(Ordering::Relaxed)).await;
     state.proxy.vips.set_complete(true);
 }
 

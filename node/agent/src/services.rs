@@ -45,6 +45,7 @@ pub(crate) async fn follow_services(
 
         has_loaded |= view.members.len() > 1 && !view.is_loading;
         let is_loading = view.is_loading && !has_loaded;
+        proxy.vips.set_loading(is_loading);
         if proxy.is_loading.swap(is_loading, Relaxed) != is_loading {
             proxy.services.send_modify(|_| {});
         }

@@ -57,6 +57,7 @@ pub struct VirtualIpTable {
     changed: Notify,
     /// All services are known: other names do not exist.
     complete: AtomicBool,
+    is_loading: AtomicBool,
     /// All services get addresses, even in a large mesh.
     is_eager: AtomicBool,
 }
@@ -85,6 +86,7 @@ impl VirtualIpTable {
             writing: Mutex::new(()),
             changed: Notify::new(),
             complete: AtomicBool::new(true),
+            is_loading: AtomicBool::new(false),
             is_eager: AtomicBool::new(false),
         }
     }
@@ -94,9 +96,14 @@ impl VirtualIpTable {
         self.complete.store(complete, Ordering::Relaxed);
     }
 
+    /// Sets whether the first join is loading services. With a slow seed, that begins after [`Self::set_complete`].
+    pub fn set_loading(&self, is_loading: bool) {
+        self.is_loading.store(is_loading, Ordering::Relaxed);
+    }
+
     /// Are all services of the mesh known?
     pub fn is_complete(&self) -> bool {
-        self.complete.load(Ordering::Relaxed)
+        self.complete.load(Ordering::Relaxed) && !self.is_loading.load(Ordering::Relaxed)
     }
 
     /// Records that a local program uses the address of this name.

@@ -16,6 +16,7 @@ use starling_proto::{MeshName, ServiceName};
 
 use super::virtual_ip::MAX_SERVICES;
 use super::{VirtualIpRange, VirtualIpTable};
+use crate::capture::MAX_LISTENERS;
 
 /// TTL in seconds of addresses and of missing record types. Both are stable; this limits how long a deleted name
 /// survives in caches.
@@ -158,8 +159,10 @@ impl Zone {
     /// A response without an address, for a service whose virtual IP does not lead into the mesh.
     pub fn without_address(bytes: &[u8]) -> Option<Vec<u8>> {
         let request = Message::from_vec(bytes).ok()?;
-        let reason = "a port of this service is taken on this host: see `starling check`";
-        explained(&request, ResponseCode::NoError, reason).to_vec().ok()
+        let reason = format!(
+            "a port of this service is taken on this host, or all {MAX_LISTENERS} sockets for services are in use: see `starling check`"
+        );
+        explained(&request, ResponseCode::NoError, &reason).to_vec().ok()
     }
 
     /// A response for a name outside the mesh that nobody resolved.
@@ -726,6 +729,9 @@ mod tests {
         assert_eq!(code_of(&zone, "orders.mesh.", RecordType::A), ResponseCode::NoError);
         zone.vips.set_complete(true);
         assert_eq!(code_of(&zone, "new.mesh.", RecordType::A), ResponseCode::NXDomain);
+
+        zone.vips.set_loading(true);
+        assert_eq!(code_of(&zone, "new.mesh.", RecordType::A), ResponseCode::ServFail, "a seed has responded late");
     }
 
     #[test]
