@@ -235,7 +235,7 @@ impl Source for AdminApi {
 
     fn endpoints(&self, service: &ServiceName) -> Option<Vec<EndpointReport>> {
         let clusters = self.state.proxy.clusters.load();
-        Some(service_reports::instances(&self.state, clusters.cluster(service)?))
+        Some(service_reports::instances(&self.state, &clusters.peek(service)?))
     }
 
     async fn inventory(&self) -> Result<Inventory, String> {
@@ -245,10 +245,10 @@ impl Source for AdminApi {
     fn why(&self, service: &ServiceName) -> Option<WhyReport> {
         let now = Instant::now();
         let clusters = self.state.proxy.clusters.load();
-        let cluster = clusters.cluster(service)?;
+        let cluster = clusters.peek(service)?;
         Some(WhyReport {
             service: service.clone(),
-            settings: reports::route_settings(cluster, &self.state.proxy.defaults.load()),
+            settings: reports::route_settings(&cluster, &self.state.proxy.defaults.load()),
             requests: cluster.budget().requests(now),
             retries_left: cluster.budget().remaining(now),
             panics: cluster.is_in_panic_mode(),

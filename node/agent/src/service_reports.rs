@@ -23,11 +23,23 @@ pub(crate) fn entries(service: &Arc<Cluster>) -> impl Iterator<Item = (&Arc<Clus
 }
 
 /// Explains each endpoint of a service once, the default ones first.
-fn explanations(service: &Arc<Cluster>) -> impl Iterator<Item = Explanation> {
+fn explanations(state: &State, service: &Arc<Cluster>) -> impl Iterator<Item = Explanation> {
     let now = Instant::now();
     service.all_ports().flat_map(move |port| {
-        port.explain(now).into_iter().filter(move |explanation| belongs_to(port, &explanation.endpoint))
+        let mut all = port.explain(now);
+        if !all.iter().any(|one| one.chosen && !is_silent(state, &one.endpoint)) {
+            for one in all.iter_mut().filter(|one| one.is_outside_subset) {
+                one.chosen = true;
+                "no endpoint in this node's subset of the service can serve".clone_into(&mut one.reason);
+            }
+        }
+
+        all.into_iter().filter(move |explanation| belongs_to(port, &explanation.endpoint))
     })
+}
+
+fn is_silent(state: &State, endpoint: &Endpoint) -> bool {
+    state.pools.iter().any(|pool| pool.is_silent(&endpoint.spiffe))
 }
 
 /// The cluster of a further port also has the default endpoints with that port number.
@@ -74,7 +86,7 @@ pub(crate) fn pods(state: &State) -> Vec<PodReport> {
 
 fn ports(state: &State, service: &Arc<Cluster>, targets: &Targets<'_>) -> Vec<PortReport> {
     let mut ports = BTreeMap::new();
-    for explanation in explanations(service) {
+    for explanation in explanations(state, service) {
         let own = &explanation.endpoint;
         let key = (!own.is_default_port(), own.port, own.protocol.as_str());
         let port = ports.entry(key).or_insert_with(|| PortReport {
@@ -123,7 +135,7 @@ fn siblings(own: &Endpoint, targets: &Targets<'_>) -> Vec<SiblingReport> {
 /// The default endpoint of each instance, with its further ports.
 pub(crate) fn instances(state: &State, service: &Arc<Cluster>) -> Vec<EndpointReport> {
     let mut instances: BTreeMap<_, EndpointReport> = BTreeMap::new();
-    for explanation in explanations(service) {
+    for explanation in explanations(state, service) {
         let key = &explanation.endpoint.key;
         let instance = (key.node, Port::split(key.instance).0);
 
@@ -142,7 +154,7 @@ pub(crate) fn instances(state: &State, service: &Arc<Cluster>) -> Vec<EndpointRe
 
 pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointReport {
     let Explanation { endpoint, stats, last_report, remote_trips, slow_start, chosen, reason: why, .. } = explanation;
-    let is_silent = state.pools.iter().any(|pool| pool.is_silent(&endpoint.spiffe));
+    let is_silent = is_silent(state, &endpoint);
     let (state, chosen, why) = match stats.breaker {
         _ if !endpoint.healthy => (EndpointState::Unhealthy, chosen, why),
         _ if endpoint.draining => (EndpointState::Draining, chosen, why),

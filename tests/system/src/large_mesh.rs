@@ -158,6 +158,10 @@ pub fn measure(options: &LargeMeshOptions) -> anyhow::Result<LargeMeshReport> {
     let mut failed_requests = 0;
     steps.push(agent.step("requests", |_| failed_requests = send_requests(&listeners, options)));
     let connected_nodes = peers.connected();
+
+    // A report does not count as a use.
+    let unused = catalog.services.last().expect("each node has a pod");
+    anyhow::ensure!(agent.node.command(&["why", unused]).output()?.status.success(), "starling why {unused} failed");
     let services_with_gauges = agent.node.get("/metrics")?.matches("\nstarling_endpoints{").count();
 
     let program = free_address(config.ip())?;

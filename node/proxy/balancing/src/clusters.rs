@@ -303,11 +303,16 @@ impl Clusters {
         self.by_service.values().filter_map(|slot| slot.cluster.get())
     }
 
-    /// A cluster for each service, sorted by name. For reports: those of unused services are built, and not kept.
+    /// The cluster of a service, for a report. The service does not count as used, and a new cluster is not kept.
+    #[must_use]
+    pub fn peek(&self, service: &ServiceName) -> Option<Arc<Cluster>> {
+        let slot = self.by_service.get(service)?;
+        Some(slot.cluster.get().cloned().unwrap_or_else(|| self.build(service, &slot.endpoints, None)))
+    }
+
+    /// [`Self::peek`] for each service, sorted by name.
     pub fn all(&self) -> impl Iterator<Item = Arc<Cluster>> {
-        self.by_service.iter().map(|(service, slot)| {
-            slot.cluster.get().cloned().unwrap_or_else(|| self.build(service, &slot.endpoints, None))
-        })
+        self.by_service.keys().filter_map(|service| self.peek(service))
     }
 
     /// The default endpoints of each service.
