@@ -239,7 +239,7 @@ impl Telemetry {
         edge.on_retries(record.attempts.saturating_sub(1).into());
         self.requests.write(edge, record, result, details);
         if record.direction == Direction::Inbound {
-            self.recent_calls.record(record, std::ptr::from_ref(edge).addr());
+            self.recent_calls.record(record, Arc::as_ptr(edge).addr());
         }
         if let Some(spans) = &self.otlp.spans
             && record.trace.is_some_and(|hop| hop.context.is_sampled())
@@ -585,6 +585,17 @@ mod tests {
         call("a");
         let edge = report(&telemetry, 3_602);
         assert_eq!((&*edge.id.pair.destination, edge.window.requests, telemetry.edges.all().len()), ("a", 1, 1));
+    }
+
+    #[test]
+    fn same_request_of_two_callers_is_recorded_for_both() {
+        let telemetry = telemetry(None);
+        for caller in ["web", "cart"] {
+            let src = Some(caller.parse().unwrap());
+            telemetry.on_request(&RequestRecord { direction: Direction::Inbound, src, ..record() });
+        }
+
+        assert_eq!(telemetry.recent_calls(record().at).0.len(), 2);
     }
 
     #[test]
