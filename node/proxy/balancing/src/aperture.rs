@@ -9,7 +9,7 @@ use crate::sync::Ordering::Relaxed;
 use crate::{Entry, KeyHash};
 
 /// Minimum number of nodes in a subset. With 500 callers of 500 nodes, their shares have a standard deviation of 12 %.
-pub const MIN_SUBSET_NODES: usize = 64;
+const MIN_SUBSET_NODES: usize = 64;
 /// Nodes for each request in flight, so that most requests find an idle one.
 const NODES_PER_REQUEST_IN_FLIGHT: usize = 2;
 

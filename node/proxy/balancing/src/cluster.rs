@@ -20,7 +20,7 @@ use crate::load_balancing::{LoadBalancer, explain};
 use crate::locality::PriorityLevels;
 use crate::route_policy::owner_route;
 use crate::service_stats::{ServiceBaseline, ServiceStats};
-use crate::sliding_window::{Counts, nanos};
+use crate::sliding_window::{self, Counts, nanos};
 use crate::sync::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::{AtomicBool, AtomicU64};
 use crate::{
@@ -36,8 +36,6 @@ pub const MAX_EJECTION_PERCENT: usize = 50;
 const MIN_ATTEMPT_LATENCIES: u32 = 3;
 
 const SECOND: u64 = 1_000_000_000;
-/// The retry budget counts the requests of this time.
-const BUDGET_SECONDS: u64 = 10;
 /// Interval at which the summary is refreshed, in nanoseconds, and its increase for each endpoint.
 const SUMMARY_INTERVAL: u64 = 50_000_000;
 const SUMMARY_INTERVAL_PER_ENDPOINT: u64 = 250_000;
@@ -524,9 +522,8 @@ impl ClusterSummary {
         let next = now + SUMMARY_INTERVAL + SUMMARY_INTERVAL_PER_ENDPOINT * cluster.len() as u64;
         let mine = self.due.compare_exchange(due, next, Relaxed, Relaxed).is_ok();
         if mine || self.version.load(Relaxed) != version {
-            cluster
-                .priority_levels
-                .resize_subsets(&cluster.entries, cluster.budget().requests(instant) / BUDGET_SECONDS);
+            let requests_per_second = cluster.budget().requests(instant) / sliding_window::SECONDS;
+            cluster.priority_levels.resize_subsets(&cluster.entries, requests_per_second);
             self.refresh(cluster, now);
             self.version.store(version, Relaxed);
         }

@@ -48,7 +48,6 @@ mod sync;
 #[cfg(test)]
 mod testing;
 
-pub use aperture::MIN_SUBSET_NODES;
 pub use circuit_breaker::{
     CircuitBreakerPolicy, CircuitBreakerState, MAX_REMOTE_TRIPS, MIN_REQUESTS_FOR_OUTLIER,
     MIN_REQUESTS_FOR_SUCCESS_RATE, OUTLIER_MARGIN_PERCENT, REMOTE_TRIP_TTL, RemoteTripOutcome, Trip,
