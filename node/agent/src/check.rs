@@ -1,5 +1,6 @@
 //! `starling check`: collects facts about the node and the mesh. [`rules`] turns them into results.
 
+mod balancing;
 mod connectivity;
 mod direct;
 mod instances;
@@ -128,6 +129,7 @@ impl Checker {
         reports.extend(protection::check(&self.state.proxy, &view));
         reports.extend(direct::check(&self.state.direct_calls.load(), &policies, jiff::Timestamp::now()));
         reports.extend(instances::check(&view));
+        reports.extend(balancing::check(&self.state));
         reports.extend(self.policy_bypasses());
         reports.extend(self.unblocked_ports());
         reports.extend(self.unpublished_services());

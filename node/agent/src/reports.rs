@@ -44,13 +44,13 @@ pub(crate) fn route_settings(cluster: &Cluster, defaults: &Defaults) -> Vec<Sett
         value,
         from: from.to_owned(),
     };
-    let time = |name: &str, value: Option<Duration>, default: Duration, has: fn(&RouteSettings) -> bool| {
+    let time = |name: &str, value: Option<Duration>, default: Option<Duration>, has: fn(&RouteSettings) -> bool| {
         let from = if value.is_some() { origin(has) } else { "defaults" };
-        setting(name, duration(value.unwrap_or(default)), from)
+        setting(name, value.or(default).map_or_else(|| "unset".to_owned(), duration), from)
     };
     let RoutePolicy { retry, retry_percent, hedge, balance, breaker, slow_start, priority, .. } = policy;
     let mut settings = vec![
-        time("timeout", policy.timeout, defaults.timeout, |route| route.timeout.is_some()),
+        time("timeout", policy.timeout, Some(defaults.timeout), |route| route.timeout.is_some()),
         time("try_timeout", policy.try_timeout, defaults.try_timeout, |route| route.try_timeout.is_some()),
         setting("retries", retry.retries.to_string(), origin(|route| route.retries.is_some())),
         setting("retry_on", status_codes(&retry.on), origin(|route| route.retry_on.is_some())),

@@ -23,7 +23,7 @@ pub(crate) fn entries(service: &Arc<Cluster>) -> impl Iterator<Item = (&Arc<Clus
 }
 
 /// Explains each endpoint of a service once, the default ones first.
-fn explanations(state: &State, service: &Arc<Cluster>) -> impl Iterator<Item = Explanation> {
+pub(crate) fn explanations(state: &State, service: &Arc<Cluster>) -> impl Iterator<Item = Explanation> {
     let now = Instant::now();
     service.all_ports().flat_map(move |port| {
         let all = port.explain(|endpoint| is_silent(state, endpoint), now);

@@ -292,7 +292,7 @@ keys! {
         // Long polls, event streams and gRPC subscriptions would fail with a default timeout. Linkerd, Istio and Traefik have none, either.
         timeout: Duration = schema::timeout().default("off");
         /// A safe request without a response after this time is sent to another endpoint as well. See [Timeouts](#timeouts).
-        try_timeout: Duration = schema::timeout().default("2s");
+        try_timeout: Option<Duration> = schema::timeout().optional("only if its host falls silent");
         /// Maximum time to connect to another node: two round trips, three over TCP. Raise it for round trips of 250 ms and more.
         connect_timeout: Duration = schema::duration().default("1s");
         /// Maximum time that requests and active connections may delay the shutdown of the agent. See [Shutdown](#shutdown).

@@ -118,8 +118,13 @@ mod tests {
         let config = Files::new(text).load().unwrap().config;
         let (defaults, limits) = (&config.defaults, &config.limits);
         let route = &config.routes[&"events".parse().unwrap()];
-        let all =
-            [defaults.timeout, defaults.try_timeout, limits.body_timeout, limits.send_timeout, limits.idle_timeout];
+        let all = [
+            defaults.timeout,
+            defaults.try_timeout.unwrap(),
+            limits.body_timeout,
+            limits.send_timeout,
+            limits.idle_timeout,
+        ];
         assert_eq!(all, [RouteSettings::NO_TIMEOUT; 5]);
         assert_eq!([route.timeout, route.try_timeout], [Some(RouteSettings::NO_TIMEOUT); 2]);
     }
@@ -348,7 +353,7 @@ failures = 3
         assert_eq!(config.log.level, LevelFilter::DEBUG);
         assert_eq!((config.telemetry.share, config.telemetry.memory, config.telemetry.disk), (false, 8 << 20, 0));
         assert!((config.telemetry.sampling - 1.0).abs() < f64::EPSILON);
-        assert_eq!(config.defaults.try_timeout, Duration::from_millis(250));
+        assert_eq!(config.defaults.try_timeout, Some(Duration::from_millis(250)));
         assert_eq!(config.defaults.drain_timeout, Duration::from_mins(1));
         assert_eq!(config.defaults.source_address, "127.0.0.6".parse().ok());
         assert_eq!((config.limits.header_bytes, config.limits.streams), (8192, 100));

@@ -37,7 +37,7 @@ keys! {
     RouteSettings {
         /// Maximum time from the request to the headers of its response. `"off"`: unlimited.
         timeout: Option<Duration> = schema::timeout().optional("`defaults.timeout` of the calling node");
-        /// A safe request without a response after this time is sent to another endpoint as well. `"off"`: never.
+        /// A safe request without a response after this time is sent to another endpoint as well. `"off"`: not even if its host falls silent.
         try_timeout: Option<Duration> = schema::timeout().optional("`defaults.try_timeout` of the calling node");
         /// Maximum number of retries of a failed request. See [Retries](#retries).
         retries: Option<u32> = schema::integer(0..=RouteSettings::MAX_RETRIES as usize).optional(code(MAX_ATTEMPTS - 1));
@@ -51,12 +51,12 @@ keys! {
             .optional(code(RoutePolicy::default().retry_percent)).key("retry_budget");
         /// Send a duplicate of a slow request to a second endpoint and use the first response. See [Hedged requests](#hedged-requests).
         hedge: Option<bool> = schema::boolean().optional(code(RoutePolicy::default().hedge));
-        /// Load balancing by the load that endpoints report with each response, or by the requests and latencies that the calling node
-        /// measures itself. TCP connections always use `least-request`.
+        /// Load balancing by the requests in flight of all callers, by the requests and peak latencies of the calling node, or in
+        /// rotation. See [Load balancing](../internals/load-balancing.md).
         balance: Option<Balance> = schema::choice(
-            &[("load", Balance::Load), ("least-request", Balance::LeastRequest)],
+            &[("load", Balance::Load), ("least-request", Balance::LeastRequest), ("round-robin", Balance::RoundRobin)],
             "is not a load balancing method",
-            "write \"load\" or \"least-request\"",
+            "write \"load\", \"least-request\" or \"round-robin\"",
         ).optional(code("\"load\""));
         /// Time in which a new endpoint reaches its full share of the requests.
         slow_start: Option<Duration> = Type::new("duration up to `1h`, or `\"off\"`", read_slow_start)
@@ -265,8 +265,8 @@ mod tests {
          such as [503, \"unavailable\"]",
         ),
         (
-            "route = { balance = 'round-robin' }",
-            "service[0].route.balance: 'round-robin' is not a load balancing method\n  hint: write \"load\" or \"least-request\"",
+            "route = { balance = 'random' }",
+            "service[0].route.balance: 'random' is not a load balancing method\n  hint: write \"load\", \"least-request\" or \"round-robin\"",
         ),
         (
             "route = { breaker = 'on' }",

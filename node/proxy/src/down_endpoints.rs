@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -14,6 +16,8 @@ use crate::destination::Destination;
 pub struct DownEndpoints {
     grace: Duration,
     state: Mutex<State>,
+    /// Spares requests the lock while all nodes are up.
+    has_any: AtomicBool,
 }
 
 #[derive(Debug, Default)]
@@ -32,11 +36,15 @@ impl DownEndpoints {
     /// Remembers each endpoint for `grace`.
     #[must_use]
     pub fn new(grace: Duration) -> Self {
-        Self { grace, state: Mutex::default() }
+        Self { grace, state: Mutex::default(), has_any: AtomicBool::new(false) }
     }
 
     pub(crate) const fn grace(&self) -> Duration {
         self.grace
+    }
+
+    pub(crate) fn has_any(&self) -> bool {
+        self.has_any.load(Relaxed)
     }
 
     /// Takes the services of a view, before the proxy uses them. `liveness` is `None` for a node that will not return.
@@ -51,6 +59,7 @@ impl DownEndpoints {
             });
             !endpoints.is_empty()
         });
+        self.has_any.store(!state.down.is_empty(), Relaxed);
 
         if Arc::ptr_eq(&before, services) {
             return;
@@ -65,12 +74,13 @@ impl DownEndpoints {
                 if liveness(endpoint.key.node) == Some(Liveness::Down) && !is_listed(services, endpoint) {
                     let down = DownEndpoint { endpoint: endpoint.clone(), until: now + self.grace };
                     state.down.entry(service.clone()).or_default().push(down);
+                    self.has_any.store(true, Relaxed);
                 }
             }
         }
     }
 
-    /// An endpoint that a TCP connection to `to` could use if its node returned.
+    /// An endpoint that a call to `to` could use if its node returned.
     pub(crate) fn find(
         &self,
         to: &Destination,

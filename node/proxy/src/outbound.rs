@@ -67,7 +67,7 @@ pub(crate) struct Context {
     slow_readers: SlowReaders,
     /// One permit for each copy of a request that is on its way to a mirror.
     mirrors: Arc<Semaphore>,
-    /// One permit for each new connection that waits out an outage, so that slots remain for other services.
+    /// One permit for each new connection or request that waits out an outage, so that slots remain for other services.
     outage_waits: Semaphore,
     rng: Mutex<SmallRng>,
 }

@@ -246,7 +246,7 @@ async fn get_reaches_the_third_instance_if_the_first_hangs_and_the_second_fails(
     let mesh = TestMesh::new();
     let _orders =
         ["orders-1", "orders-2", "orders-3"].map(|name| mesh.node(name).offers("orders", backend.address).start());
-    let web = mesh.node("web-1").with_listener("orders").spawn();
+    let web = mesh.node("web-1").with_listener("orders").with("[defaults]\ntry_timeout = \"2s\"\n").spawn();
     web.wait_for_endpoints("orders", 3).await;
 
     assert_eq!(call(web.listener("orders"), get("/")).await.status, 204);

@@ -88,14 +88,12 @@ async fn check_outage(carrier: &'static str) {
     let mut upgraded = send_bytes(web.listener("chat"), format!("GET / HTTP/1.1\r\nHost: chat\r\n{UPGRADE}")).await;
     expect_head(&mut upgraded, 101).await;
     let request = tokio::spawn(call(web.listener("chat"), post("/", "order")));
-    let _unanswered = wait_for("the request", posts.recv()).await;
+    let mut unanswered = wait_for("the request", posts.recv()).await.unwrap();
 
     cut(&mesh, &web).await;
     eventually("the partition begins", || web.metric("starling_fault_hits_total", &[]) > 0).await;
     let outage = async {
         let mut early = connect(&web).await;
-        assert_eq!(wait_for("the request fails", request).await.unwrap().error().1, "connection-lost");
-
         wait_until_down(&web).await;
         let mut late = connect(&web).await;
         // Lets time pass: each probe of the silent connections is a hit.
@@ -110,15 +108,18 @@ async fn check_outage(carrier: &'static str) {
 
     echo(&mut idle, 10).await;
     echo(&mut upgraded, 10).await;
+
+    unanswered.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+    assert_eq!(request.await.unwrap().status, 204);
 }
 
 #[tokio::test]
-async fn connections_outlast_an_outage_that_fails_requests_over_quic() {
+async fn connections_and_requests_outlast_an_outage_over_quic() {
     check_outage("auto").await;
 }
 
 #[tokio::test]
-async fn connections_outlast_an_outage_that_fails_requests_over_tcp() {
+async fn connections_and_requests_outlast_an_outage_over_tcp() {
     check_outage("tcp").await;
 }
 

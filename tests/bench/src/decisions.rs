@@ -10,8 +10,8 @@ use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde_json::json;
 use starling_balancing::{
-    Cluster, Clusters, ConcurrencyLimit, ConcurrencyLimiter, Deadline, DownstreamRetryRate, LoadMeter, MAX_TRY_TIMEOUT,
-    Outcome, Timeline,
+    Cluster, Clusters, ConcurrencyLimit, ConcurrencyLimiter, Deadline, DownstreamRetryRate, LoadMeter, Outcome,
+    Timeline,
 };
 use starling_documents::DocumentName;
 use starling_policy::{AuthorizationPolicy, Caller, Policies, Request, ServicePolicy};
@@ -92,7 +92,7 @@ impl Resilience {
         let deadline = Deadline::default_from(now);
         assert!(!deadline.cannot_finish(cluster.latency_min(now), now), "there is time");
         let mut pick = cluster.pick(&[], |_| false, &mut self.rng, now).expect("an endpoint");
-        let until = cluster.attempt_deadline(deadline, MAX_TRY_TIMEOUT, now);
+        let until = cluster.attempt_deadline(deadline, None, now);
         let answered = now + Duration::from_micros(400);
         cluster.on_response(Duration::from_micros(400), answered);
         let told = v1::Load { in_flight: 2, latency_us: 300, limit: 0, epoch: 1, ..v1::Load::default() };

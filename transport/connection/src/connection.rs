@@ -27,6 +27,8 @@ use crate::{Alpn, CloseReason, LinkFaults, RecvHalf, SendHalf, TransportProtocol
 const MAX_STREAM_RESETS: usize = 4096;
 /// Interval of the probes of [`Connection::responds_within`].
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which [`Connection::suspended`] checks a silent connection.
+const SUSPENSION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A connection to a peer with a valid certificate. Cheap to clone. It closes when the last clone and the last half of
 /// its streams are dropped.
@@ -52,6 +54,7 @@ impl Connection {
             monitor: monitor.map(OnceLock::from).unwrap_or_default(),
             watched: AtomicBool::new(false),
             outstanding: AtomicUsize::new(0),
+            streams: AtomicUsize::new(0),
             silent: AtomicBool::new(false),
             became_silent: Notify::new(),
             outage: Mutex::default(),
@@ -254,20 +257,42 @@ impl Connection {
         }
     }
 
-    /// Fails the requests of a silent connection. It is closed unless it has [tunnels](RecvHalf::mark_as_tunnel), which
-    /// continue if it recovers within [`Limits::outage_grace`](crate::Limits::outage_grace).
+    /// Gives up on a silent connection. It is closed unless it has streams, which continue if it recovers within
+    /// [`Limits::outage_grace`](crate::Limits::outage_grace).
     pub(crate) fn suspend(&self) {
         self.0.outage.lock().suspend();
         self.0.expire_outage();
     }
 
-    /// Whether its requests have failed, and only tunnels still wait for the peer.
+    /// Whether it is unlikely to recover soon, so that streams should move elsewhere if they can.
     pub fn is_suspended(&self) -> bool {
         self.0.outage.lock().is_suspended()
     }
 
-    pub(crate) fn outage(&self) -> &Mutex<OutageState> {
-        &self.0.outage
+    /// Waits until the connection is [suspended](Self::is_suspended).
+    pub async fn suspended(&self) {
+        self.silent().await;
+        while !self.is_suspended() {
+            tokio::time::sleep(SUSPENSION_CHECK_INTERVAL).await;
+            self.silent().await;
+        }
+    }
+
+    pub(crate) fn silent_for(&self) -> Duration {
+        self.0.outage.lock().silent_for(Instant::now())
+    }
+
+    pub(crate) fn on_stream_opened(&self) {
+        self.0.streams.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn on_stream_closed(&self) {
+        self.0.streams.fetch_sub(1, Ordering::Relaxed);
+    }
+
+    /// Whether programs have requests, tunnels or flows on it.
+    pub(crate) fn carries_traffic(&self) -> bool {
+        self.0.carries_traffic()
     }
 
     /// Probes the peer until it acknowledges something. False if it does not in time, or if the connection is closed.
@@ -346,6 +371,8 @@ pub(crate) struct ConnectionInner {
     monitor: OnceLock<Arc<SilenceMonitorHandle>>,
     watched: AtomicBool,
     outstanding: AtomicUsize,
+    /// Streams whose receiving half exists.
+    streams: AtomicUsize,
     silent: AtomicBool,
     became_silent: Notify,
     outage: Mutex<OutageState>,
@@ -384,6 +411,10 @@ impl ConnectionInner {
         self.raw.probe()
     }
 
+    fn carries_traffic(&self) -> bool {
+        !matches!(self.alpn, Alpn::Control | Alpn::Enroll) && self.streams.load(Ordering::Relaxed) > 0
+    }
+
     /// Applies the time limits of a silent connection.
     pub(crate) fn expire_outage(&self) {
         let now = Instant::now();
@@ -394,7 +425,7 @@ impl ConnectionInner {
             outage.suspend();
         }
 
-        if outage.is_over(grace, now) {
+        if outage.is_suspended() && (!self.carries_traffic() || outage.silent_for(now) >= grace) {
             drop(outage);
             self.close(ErrorCode::ConnectionSilent, "nothing passes on this path");
         }

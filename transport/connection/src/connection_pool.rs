@@ -126,11 +126,11 @@ impl ConnectionPool {
         }
     }
 
-    /// Dials this peer immediately, because it runs in a new process, and ends the tunnels from and to the previous one.
+    /// Dials this peer immediately, because it runs in a new process, and ends the streams from and to the previous one.
     /// Call it on the worker thread's runtime.
     pub fn on_restarted(&self, spiffe: &SpiffeId) {
         for connection in self.0.shared.dialer.tls().open_connections().of_peer(spiffe) {
-            if connection.outage().lock().has_tunnels() {
+            if connection.carries_traffic() {
                 tokio::spawn(close_unless_responsive(connection, RESTART_PROBE_TIMEOUT));
             }
         }
@@ -395,8 +395,7 @@ impl Driver {
                 self.closings.remove(&number).iter().for_each(AbortHandle::abort);
                 link.suspend();
 
-                let silent_for = link.outage().lock().silent_for(Instant::now());
-                if link.protocol() == TransportProtocol::Quic && silent_for < MAX_FALLBACK_DELAY {
+                if link.protocol() == TransportProtocol::Quic && link.silent_for() < MAX_FALLBACK_DELAY {
                     tokio::spawn(close_unless_responsive(link, SILENT_CLOSE_DELAY));
                 }
             }
@@ -485,7 +484,7 @@ impl PooledConnection for Connection {
     }
 }
 
-/// Closes a connection with its tunnels, if probes confirm that it leads nowhere.
+/// Closes a connection with its streams, if probes confirm that it leads nowhere.
 async fn close_unless_responsive(connection: Connection, timeout: Duration) {
     if !connection.responds_within(timeout).await {
         connection.close(ErrorCode::ConnectionSilent, "nothing passes on this path");

@@ -133,7 +133,7 @@ pub enum CloseReason {
     /// Idle timeout.
     #[error("nothing was heard for the idle timeout")]
     TimedOut,
-    /// The peer is down or unreachable. The connection stays open for its tunnels only.
+    /// The peer is down or unreachable. The connection stays open for the streams that cannot move.
     #[error("the peer is unreachable")]
     Suspended,
     /// The peer does not know the connection, because it restarted.

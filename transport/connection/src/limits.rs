@@ -37,7 +37,7 @@ pub struct Limits {
     /// Maximum number of connections of one peer, with all listeners and dialers of this node. A peer opens two for each of
     /// its worker threads, and up to 256 for large transfers.
     pub connections_each: usize,
-    /// Time for which [tunnels](crate::RecvHalf::mark_as_tunnel) wait for a peer that is unreachable.
+    /// Time for which streams wait for a peer that is unreachable.
     pub outage_grace: Duration,
     /// Keep-alive interval of idle dialed connections.
     pub keep_alive: Duration,
@@ -64,7 +64,7 @@ impl Default for Limits {
     }
 }
 
-/// Minimum idle timeout. Requests never wait longer than this on a silent connection.
+/// Minimum idle timeout. A connection that is silent for this long is suspended.
 pub(crate) const MIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of concurrent streams of each kind on a control connection.
 const CONTROL_STREAMS: u32 = 64;

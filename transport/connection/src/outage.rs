@@ -1,33 +1,17 @@
-//! The streams of a connection during an outage: requests fail, so that they can go elsewhere, while tunnels wait.
+//! A connection during an outage. Its streams wait for the peer, as they would on a direct TCP connection. Suspension tells
+//! their owners to move those that can go elsewhere.
 //!
 //! ```text
-//! working -- no packets --> silent -- peer is down --> suspended -- no tunnels, or grace period over --> closed
+//! working -- no packets --> silent -- peer is down --> suspended -- no streams, or grace period over --> closed
 //!    ^------- packets -------/----------------------------/
 //! ```
 
-use std::task::Waker;
 use std::time::{Duration, Instant};
-
-use slab::Slab;
-
-/// How a stream takes part in an outage.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum StreamRole {
-    /// A request that has not waited for data yet.
-    Request,
-    /// A request with the key of its waker.
-    Waiting(usize),
-    /// A request that has failed because the connection was suspended.
-    Abandoned,
-    Tunnel,
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct OutageState {
     silent_since: Option<Instant>,
     is_suspended: bool,
-    tunnels: usize,
-    requests: Slab<Waker>,
 }
 
 impl OutageState {
@@ -40,61 +24,12 @@ impl OutageState {
         self.silent_since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
-    /// Fails the requests, if the connection is silent.
-    pub(crate) fn suspend(&mut self) {
-        if self.silent_since.is_some() && !self.is_suspended {
-            self.is_suspended = true;
-            for (_, request) in &self.requests {
-                request.wake_by_ref();
-            }
-        }
+    /// Has no effect unless the connection is silent.
+    pub(crate) const fn suspend(&mut self) {
+        self.is_suspended = self.silent_since.is_some();
     }
 
     pub(crate) const fn is_suspended(&self) -> bool {
         self.is_suspended
-    }
-
-    pub(crate) const fn has_tunnels(&self) -> bool {
-        self.tunnels > 0
-    }
-
-    /// Whether the connection is to be closed.
-    pub(crate) fn is_over(&self, grace: Duration, now: Instant) -> bool {
-        self.is_suspended && (!self.has_tunnels() || self.silent_for(now) >= grace)
-    }
-
-    /// A stream waits for data. Returns its new role.
-    pub(crate) fn on_pending(&mut self, role: StreamRole, waker: &Waker) -> StreamRole {
-        match role {
-            StreamRole::Tunnel | StreamRole::Abandoned => role,
-            _ if self.is_suspended => {
-                self.remove(role);
-                StreamRole::Abandoned
-            }
-            StreamRole::Request => StreamRole::Waiting(self.requests.insert(waker.clone())),
-            StreamRole::Waiting(key) => {
-                self.requests[key].clone_from(waker);
-                role
-            }
-        }
-    }
-
-    /// A stream becomes a tunnel. Returns its new role.
-    pub(crate) fn on_tunnel(&mut self, role: StreamRole) -> StreamRole {
-        if role == StreamRole::Abandoned {
-            return role;
-        }
-
-        self.remove(role);
-        self.tunnels += 1;
-        StreamRole::Tunnel
-    }
-
-    pub(crate) fn remove(&mut self, role: StreamRole) {
-        match role {
-            StreamRole::Waiting(key) => drop(self.requests.remove(key)),
-            StreamRole::Tunnel => self.tunnels -= 1,
-            StreamRole::Request | StreamRole::Abandoned => {}
-        }
     }
 }

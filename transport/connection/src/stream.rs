@@ -19,9 +19,8 @@ use starling_proto::mesh::v1;
 
 pub(crate) use self::decoder::Decoder;
 pub use self::decoder::{Frame, MalformedStream};
-use crate::outage::StreamRole;
 use crate::raw_connection::{RecvStream, SendStream};
-use crate::{CloseReason, Connection, DatagramRecv, DatagramSend, StreamError};
+use crate::{Connection, DatagramRecv, DatagramSend, StreamError};
 
 /// Room for dozens of header messages. The buffer is reused once the peers have acknowledged everything in it.
 const ENCODE_BUFFER_LEN: usize = 16 * 1024;
@@ -256,20 +255,21 @@ pub struct RecvHalf {
     stream: RecvStream,
     decoder: Decoder,
     connection: Connection,
-    role: StreamRole,
+    is_tunnel: bool,
     /// Read to the end, reset, or stopped.
     closed: bool,
 }
 
 impl RecvHalf {
     pub(crate) fn new(stream: RecvStream, connection: Connection) -> Self {
-        Self { stream, decoder: Decoder::new(), connection, role: StreamRole::Request, closed: false }
+        connection.on_stream_opened();
+        Self { stream, decoder: Decoder::new(), connection, is_tunnel: false, closed: false }
     }
 
-    /// Declares that the stream cannot move to another peer. When the peer becomes unreachable, it waits for
-    /// [`Limits::outage_grace`](crate::Limits::outage_grace) instead of failing.
-    pub fn mark_as_tunnel(&mut self) {
-        self.role = self.connection.outage().lock().on_tunnel(self.role);
+    /// Declares that the stream carries a connection. Unlike a request, it is not [abandoned](SendHalf::is_abandoned) if it
+    /// is closed during an outage.
+    pub const fn mark_as_tunnel(&mut self) {
+        self.is_tunnel = true;
     }
 
     /// Receives a header message of at most `limit` bytes. Its `Bytes` fields share the buffer of the packet.
@@ -346,34 +346,15 @@ impl RecvHalf {
         if !self.closed {
             self.closed = true;
             // The request may still arrive after the outage, see `SendHalf::is_abandoned`.
-            let is_abandoned =
-                code == ErrorCode::Cancelled && self.role != StreamRole::Tunnel && self.connection.is_silent();
+            let is_abandoned = code == ErrorCode::Cancelled && !self.is_tunnel && self.connection.is_silent();
             let code = if is_abandoned { ErrorCode::ConnectionLost } else { code };
             self.stream.stop(code.number());
         }
     }
 
-    /// Reads from the stream. A request fails instead of waiting on a suspended connection.
-    fn poll_chunk(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>> {
-        if self.role != StreamRole::Abandoned {
-            let polled = self.stream.poll_read(cx);
-            if polled.is_ready() || self.role == StreamRole::Tunnel {
-                return polled;
-            }
-
-            self.role = self.connection.outage().lock().on_pending(self.role, cx.waker());
-            if self.role != StreamRole::Abandoned {
-                return Poll::Pending;
-            }
-        }
-
-        self.stop(ErrorCode::ConnectionLost);
-        Poll::Ready(Err(CloseReason::Suspended.into()))
-    }
-
     /// Reads the next chunk for the decoder; false at the end of the stream.
     fn poll_more(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, StreamError>> {
-        Poll::Ready(match ready!(self.poll_chunk(cx)) {
+        Poll::Ready(match ready!(self.stream.poll_read(cx)) {
             Ok(Some(chunk)) => {
                 self.decoder.handle_chunk(chunk);
                 Ok(true)
@@ -402,10 +383,7 @@ impl Drop for RecvHalf {
             let _ = self.poll_more(&mut Context::from_waker(Waker::noop()));
         }
         self.stop(ErrorCode::Cancelled);
-
-        if self.role != StreamRole::Request {
-            self.connection.outage().lock().remove(self.role);
-        }
+        self.connection.on_stream_closed();
     }
 }
 

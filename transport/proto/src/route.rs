@@ -60,6 +60,8 @@ pub enum Balance {
     Load,
     /// By this node's requests in flight and latency.
     LeastRequest,
+    /// In rotation, by weight.
+    RoundRobin,
 }
 
 /// Circuit breaker settings.
@@ -176,6 +178,7 @@ impl Balance {
         match self {
             Self::Load => "load",
             Self::LeastRequest => "least-request",
+            Self::RoundRobin => "round-robin",
         }
     }
 }
@@ -301,6 +304,7 @@ impl From<&RouteSettings> for v1::Route {
             balance: route.balance.map(|balance| match balance {
                 Balance::Load => v1::Balance::Load.into(),
                 Balance::LeastRequest => v1::Balance::LeastRequest.into(),
+                Balance::RoundRobin => v1::Balance::RoundRobin.into(),
             }),
             breaker: route.breaker.map(|breaker| match breaker {
                 Breaker::Off => v1::Breaker { off: true, ..Default::default() },
@@ -351,6 +355,7 @@ impl TryFrom<&v1::Route> for RouteSettings {
             balance: route.balance.and_then(|_| match route.balance() {
                 v1::Balance::Load => Some(Balance::Load),
                 v1::Balance::LeastRequest => Some(Balance::LeastRequest),
+                v1::Balance::RoundRobin => Some(Balance::RoundRobin),
                 v1::Balance::Unspecified => None,
             }),
             breaker: route.breaker.as_ref().map(breaker).transpose()?,
@@ -464,7 +469,7 @@ mod tests {
     fn some_route() -> impl Strategy<Value = RouteSettings> {
         let retry_on = (prop::collection::vec(400u32..600, 0..5), prop::collection::vec(1u32..17, 0..5))
             .prop_map(|(http, grpc)| RetryOn::try_new(http, grpc).unwrap());
-        let balance = prop_oneof![Just(Balance::Load), Just(Balance::LeastRequest)];
+        let balance = prop_oneof![Just(Balance::Load), Just(Balance::LeastRequest), Just(Balance::RoundRobin)];
         (
             (some_time(1), some_time(1), prop::option::of(0u32..=2), prop::option::of(retry_on), any::<Option<bool>>()),
             (prop::option::of(0u32..=100), any::<Option<bool>>(), prop::option::of(balance)),

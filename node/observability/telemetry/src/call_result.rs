@@ -70,7 +70,7 @@ pub(crate) fn status(record: &RequestRecord) -> u16 {
             error.status()
         }
         (None | Some(0), _) => record.status,
-        (Some(status), _) if Outcome::from_grpc_status(status) == Outcome::Success => 400,
+        (Some(status), _) if Outcome::from_grpc_status(status).is_served() => 400,
         (Some(_), _) => 500,
     }
 }

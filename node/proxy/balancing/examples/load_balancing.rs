@@ -19,7 +19,7 @@ use starling_proto::mesh::v1;
 use starling_proto::testing::endpoint;
 use starling_proto::{Balance, RouteSettings};
 
-use sim::{Chooser, Discipline, Scenario, Spread, alike, cluster_in, epoch, play, service, small};
+use sim::{Chooser, Discipline, Scenario, Spread, alike, cluster_in, epoch, play, service, small, with_exports};
 
 fn main() -> ExitCode {
     match std::env::args().nth(1).as_deref() {
@@ -34,8 +34,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-const HEAD: &str =
-    "scenario                                  | round robin |    random | P2C, EWMA |      load | gain | knows all";
+const HEAD: &str = "scenario                                  | round robin |    random | leastconn | P2C, EWMA |      load | gain | knows all";
 
 fn tables() {
     let usual = Scenario { seconds: 20.0, ..Scenario::default() };
@@ -54,6 +53,7 @@ fn tables() {
         for load in [0.05, 0.5, 0.95] {
             row(&format!("load {load}, {callers} callers"), &Scenario { load, ..with(callers) });
         }
+        row(&format!("3 single workers, exports, {callers} callers"), &with_exports(3, 1, callers));
         let cores = vec![2; 10];
         let slow = Scenario { cores, load: 0.8, slowed: 3, slowed_to: 0.1, slowed_for: 1_000.0, ..with(callers) };
         row(&format!("3 of 10 slow by 10x, {callers} callers"), &slow);
@@ -77,10 +77,19 @@ fn hedges() {
 }
 
 fn row(name: &str, scenario: &Scenario) {
-    let choosers = [Chooser::RoundRobin, Chooser::Random, Chooser::LeastRequest, Chooser::Load, Chooser::Oracle];
-    let [turns, random, peak_ewma, load, best] = choosers.map(|chooser| play(scenario, chooser).p99);
+    let choosers = [
+        Chooser::RoundRobin,
+        Chooser::Random,
+        Chooser::LeastConnections,
+        Chooser::LeastRequest,
+        Chooser::Load,
+        Chooser::Oracle,
+    ];
+    let [turns, random, least, peak_ewma, load, best] = choosers.map(|chooser| play(scenario, chooser).p99);
     let gain = (load / peak_ewma - 1.0) * 100.0;
-    println!("{name:41} | {turns:11.0} | {random:9.0} | {peak_ewma:9.0} | {load:9.0} | {gain:+3.0}% | {best:9.0}");
+    println!(
+        "{name:41} | {turns:11.0} | {random:9.0} | {least:9.0} | {peak_ewma:9.0} | {load:9.0} | {gain:+3.0}% | {best:9.0}"
+    );
 }
 
 /// Nanoseconds for one choice and its response; run with --release on an idle host. `CHOICES` sets the number (default:

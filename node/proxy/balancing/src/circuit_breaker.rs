@@ -10,7 +10,7 @@ use crate::Timeline;
 use crate::service_stats::ServiceBaseline;
 use crate::sliding_window::{Counts, SlidingWindow, nanos};
 use crate::sync::Ordering::SeqCst;
-use crate::sync::{AtomicBool, AtomicU32, AtomicU64, Mutex};
+use crate::sync::{AtomicU32, AtomicU64, Mutex};
 
 const SECOND: u64 = 1_000_000_000;
 
@@ -34,6 +34,11 @@ const MIN_EXCESS_FAILURES: f64 = 3.0;
 /// A streak of failures opens a circuit breaker if its probability by chance is lower than this.
 const MAX_STREAK_PROBABILITY: f64 = 1e-7;
 
+/// Maximum time for which a half-open circuit breaker waits for a request that can be retried, in nanoseconds.
+const MAX_REPEATABLE_PROBE_WAIT: u64 = 5 * SECOND;
+/// Maximum time for which a probe keeps the next one from starting, in nanoseconds.
+const MAX_PROBE_LEASE: u64 = 60 * SECOND;
+
 /// Maximum number of other nodes whose trips are remembered for one endpoint. More than two change nothing.
 pub const MAX_REMOTE_TRIPS: usize = 4;
 /// Time for which a remote trip lowers the failure threshold.
@@ -51,14 +56,13 @@ pub const REMOTE_TRIP_TTL: Duration = Duration::from_secs(30);
 /// - [`evaluate`] decides whether failures are too many.
 /// - An open circuit breaker gets no requests, unless over half of the service's endpoints are not closed or nothing
 ///   else is left. A success closes it all the same; further failures do not extend the open time.
-/// - A half-open one admits one probe request at a time ([`Self::try_probe`]).
+/// - A half-open one admits one probe request at a time ([`Self::try_probe`]). It prefers requests that can be
+///   retried ([`Self::takes_any_probe`]).
 /// - Requests that began before it opened are ignored: of twenty requests that fail together the first five open it,
 ///   and the rest do not extend the open time.
 #[derive(Debug)]
-#[repr(C)]
 pub(crate) struct CircuitBreaker {
-    /// 0: closed. Otherwise open until then and half-open afterwards. First field, because load balancing reads only
-    /// this one.
+    /// 0: closed. Otherwise open until then and half-open afterwards.
     open_until: AtomicU64,
     /// Time it last opened; 0: never.
     opened_at: AtomicU64,
@@ -69,10 +73,17 @@ pub(crate) struct CircuitBreaker {
     consecutive_failures: AtomicU32,
     /// Times it opened without having been closed for the maximum open time in between; doubles the open time.
     trips: AtomicU32,
-    probe_in_flight: AtomicBool,
+    /// No further probe starts before this time, unless the current one ends.
+    probe_until: AtomicU64,
     /// Requests that ended while it was closed; marked: failed.
     window: SlidingWindow,
     remote: RemoteTrips,
+}
+
+/// The right to test a half-open circuit breaker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Probe {
+    until: u64,
 }
 
 /// State of a circuit breaker.
@@ -104,7 +115,7 @@ impl CircuitBreaker {
             closed_at: AtomicU64::default(),
             consecutive_failures: AtomicU32::default(),
             trips: AtomicU32::default(),
-            probe_in_flight: AtomicBool::default(),
+            probe_until: AtomicU64::default(),
             window: SlidingWindow::new(timeline),
             remote: RemoteTrips::default(),
         }
@@ -122,14 +133,21 @@ impl CircuitBreaker {
     /// Is it half-open without a probe in flight?
     pub(crate) fn can_probe(&self, now: u64) -> bool {
         let until = self.open_until.load(SeqCst);
-        until != 0 && until <= now && !self.probe_in_flight.load(SeqCst)
+        until != 0 && until <= now && self.probe_until.load(SeqCst) <= now
+    }
+
+    /// Has it been half-open for as long as it was open? A gRPC service may never get a request that can be retried.
+    pub(crate) fn takes_any_probe(&self, now: u64) -> bool {
+        let until = self.open_until.load(SeqCst);
+        let open_time = until.saturating_sub(self.opened_at.load(SeqCst));
+        now >= until + open_time.min(MAX_REPEATABLE_PROBE_WAIT)
     }
 
     pub(crate) fn state(&self, now: u64) -> CircuitBreakerState {
         match self.open_until.load(SeqCst) {
             0 => CircuitBreakerState::Closed,
             until if until > now => CircuitBreakerState::Open(Duration::from_nanos(until - now)),
-            _ => CircuitBreakerState::HalfOpen(self.probe_in_flight.load(SeqCst)),
+            _ => CircuitBreakerState::HalfOpen(self.probe_until.load(SeqCst) > now),
         }
     }
 
@@ -151,23 +169,31 @@ impl CircuitBreaker {
         self.remote.count(now)
     }
 
-    /// Starts the probe of a half-open circuit breaker. True for one caller at a time, who must call
-    /// [`Self::end_probe`].
-    pub(crate) fn try_probe(&self, now: u64) -> bool {
+    /// Starts the probe of a half-open circuit breaker, for one caller at a time, who must call [`Self::end_probe`].
+    ///
+    /// The probe may be a long poll, so it holds the slot only for as long as the endpoint has been ejected. The intervals
+    /// between the probes of an endpoint that hangs therefore double.
+    pub(crate) fn try_probe(&self, now: u64) -> Option<Probe> {
         let until = self.open_until.load(SeqCst);
-        if until == 0 || until > now || self.probe_in_flight.swap(true, SeqCst) {
-            return false;
+        if until == 0 || until > now {
+            return None;
         }
+
+        let lease = now.saturating_sub(self.ejected_at.load(SeqCst)).clamp(SECOND, MAX_PROBE_LEASE);
+        let probe = Probe { until: now + lease };
+        self.probe_until.fetch_update(SeqCst, SeqCst, |taken| (taken <= now).then_some(probe.until)).ok()?;
+
         // Its state may have changed between the two reads: then this is no probe.
-        let is_trial = self.open_until.load(SeqCst) == until;
-        if !is_trial {
-            self.end_probe();
+        if self.open_until.load(SeqCst) != until {
+            self.end_probe(probe);
+            return None;
         }
-        is_trial
+        Some(probe)
     }
 
-    pub(crate) fn end_probe(&self) {
-        self.probe_in_flight.store(false, SeqCst);
+    /// Frees the slot, unless a later probe has taken it.
+    pub(crate) fn end_probe(&self, probe: Probe) {
+        let _ = self.probe_until.compare_exchange(probe.until, 0, SeqCst, SeqCst);
     }
 
     /// Another node's circuit breaker for this endpoint opened: for a while fewer failures open this one.
@@ -558,15 +584,28 @@ mod tests {
     /// Half-open, with the probe in flight.
     fn on_trial() -> CircuitBreaker {
         let breaker = open();
-        assert!(breaker.try_probe(11 * S));
+        assert_eq!(breaker.try_probe(11 * S + S / 2), Some(PROBE));
         breaker
+    }
+
+    const PROBE: Probe = Probe { until: 13 * S };
+
+    #[test]
+    fn slow_probe_releases_its_slot_and_can_still_close_the_breaker() {
+        let breaker = open();
+        let probes: Vec<_> = (11..200).filter_map(|at| Some((at, breaker.try_probe(at * S)?))).collect();
+        assert_eq!(probes.iter().map(|(at, _)| *at).collect::<Vec<_>>(), [11, 12, 14, 18, 26, 42, 74, 134, 194]);
+
+        breaker.end_probe(probes[0].1);
+        assert!(!breaker.can_probe(200 * S), "the slot belongs to the last probe");
+        assert!(breaker.on_success(11 * S, 200 * S));
     }
 
     /// Open for the second time, from 12 s to 14 s.
     fn open_again() -> CircuitBreaker {
         let breaker = on_trial();
         assert_eq!(breaker.on_failure(11 * S, 12 * S, &peers(), 0), Some(Trip { failed: 1, observed: 1 }));
-        breaker.end_probe();
+        breaker.end_probe(PROBE);
         breaker
     }
 
@@ -644,7 +683,7 @@ mod tests {
                 Success => _ = breaker.on_success(began * S, ended * S),
                 Failure => _ = breaker.on_failure(began * S, ended * S, &peers(), 0),
                 Claim => _ = breaker.try_probe(ended * S),
-                Free => breaker.end_probe(),
+                Free => breaker.end_probe(PROBE),
                 Accusation => {
                     let counts = Trip { failed: 5, observed: 5 };
                     assert_eq!(
@@ -753,25 +792,23 @@ mod tests {
                     Step::Pause(millis) => now += millis * 1_000_000,
                     Step::Claim => {
                         let claimed = breaker.try_probe(now);
-                        prop_assert_eq!(claimed, before == CircuitBreakerState::HalfOpen(false));
-                        if claimed {
-                            under_way.push(now);
-                        }
+                        prop_assert_eq!(claimed.is_some(), before == CircuitBreakerState::HalfOpen(false));
+                        under_way.extend(claimed.map(|probe| (now, probe)));
                     }
                     Step::End(which, how) if which < under_way.len() => {
-                        let started = under_way.remove(which);
+                        let (started, probe) = under_way.remove(which);
                         match how {
                             0 => _ = breaker.on_success(started, now),
                             1 => _ = breaker.on_failure(started, now, &peers, 0),
                             _ => {}
                         }
-                        breaker.end_probe();
+                        breaker.end_probe(probe);
                     }
                     Step::End(..) => {}
                     Step::Other(true) => _ = breaker.on_success(now, now),
                     Step::Other(false) => _ = breaker.on_failure(now, now, &peers, 0),
                 }
-                prop_assert!(under_way.len() <= 1);
+                prop_assert!(under_way.iter().filter(|(_, probe)| probe.until > now).count() <= 1);
             }
         }
 

@@ -16,6 +16,7 @@ pub use self::healthy_count::MIN_HEALTHY_PERCENT;
 pub use self::subsets::PinError;
 use self::subsets::{Scope, Subsets};
 use crate::endpoint_stats::stall_timeout;
+use crate::load_balancing::cost::TypicalLoad;
 use crate::load_balancing::{LoadBalancer, explain};
 use crate::locality::PriorityLevels;
 use crate::route_policy::owner_route;
@@ -39,9 +40,6 @@ const SECOND: u64 = 1_000_000_000;
 /// Interval at which the summary is refreshed, in nanoseconds, and its increase for each endpoint.
 const SUMMARY_INTERVAL: u64 = 50_000_000;
 const SUMMARY_INTERVAL_PER_ENDPOINT: u64 = 250_000;
-/// An endpoint is hot if its requests in flight exceed this quantile of all known ones (Prequal, NSDI'24, section 4:
-/// `Q_RIF`, there 0.84; measured in docs/decisions/0022).
-const HOT_QUANTILE: f64 = 0.9;
 /// Endpoints sampled for a quantile.
 const MAX_SAMPLE: usize = 64;
 
@@ -66,8 +64,7 @@ pub(crate) struct Caller {
 
 /// The endpoints of one port of a service, and what this node knows of them. Immutable: a change makes a new one.
 ///
-/// The layout serves the request path: ready endpoints come first, sorted by tier and local zone, and each entry points
-/// to one cache line of statistics.
+/// The layout serves the request path: ready endpoints come first, sorted by tier and local zone.
 #[derive(Debug)]
 pub struct Cluster {
     service: ServiceName,
@@ -246,20 +243,21 @@ impl Cluster {
 
     /// Chooses the endpoint for one attempt, by the load-balancing policy of the service (`balance`):
     ///
-    /// - `Load`: of six random endpoints, the best by their load reports (hot-cold rule of Prequal, NSDI'24): the
-    ///   fastest of those that are not hot, else the one with the fewest requests in flight. With fewer than two
-    ///   reports or only two endpoints, as `LeastRequest`.
+    /// - `Load`: the one with the fewest requests in flight, including those of other callers. The requests of a slow or
+    ///   unresponsive endpoint count more.
+    /// - `RoundRobin`: each in turn, by weight.
     /// - `LeastRequest`: of two random endpoints, the one with the lower (in flight + 1) x latency (power of two
     ///   choices over peak EWMA).
     ///
     /// `reachability` describes the connection to an endpoint's node; `true` stands for an unreachable one. It
-    /// is called up to seven times, or once more for each endpoint, so it must be cheap.
+    /// is called up to twice for each endpoint, so it must be cheap.
     ///
     /// Endpoints that are draining, unhealthy or whose circuit breaker is not closed are skipped unless nothing better
     /// is left. If the circuit breakers of over half are not closed, circuit breakers are ignored (panic mode). A
     /// half-open endpoint gets one request at a time.
     ///
-    /// No allocation. The usual case reads up to seven endpoints; all are read only if none of those can be used.
+    /// No allocation. The usual case reads up to twenty endpoints; all are read for `RoundRobin`, or if
+    /// none of those can be used.
     ///
     /// # Errors
     /// If the service has no [candidate](Self::candidates), or all were excluded.
@@ -277,21 +275,33 @@ impl Cluster {
     /// sessions move when endpoints come or go. `None` if the endpoint of the session cannot be used.
     ///
     /// A session waits for its own endpoint until that has failed. Any replacement must be reachable.
-    pub fn pick_for_session(
+    pub fn pick_for_session<'a>(
         &self,
         session: &Session,
-        exclude: &[EndpointKey],
+        options: impl Into<PickOptions<'a>>,
         is_unreachable: impl Fn(&Endpoint) -> bool,
         now: Instant,
     ) -> Option<Pick> {
         let now = self.refresh_summary(now);
         let panic = self.summary.is_in_panic_mode();
         let ready = &self.entries[..self.ready];
-        let pick = |entry: &Entry| Pick::new(entry.clone(), self.timeline, now, 0, false);
+        let options = options.into();
+        let exclude = options.exclude;
+        let pick = |entry: &Entry, probe| Pick::new(entry.clone(), self.timeline, now, 0, probe);
 
         let own = session.choose(ready.iter())?;
-        if own.stats().breaker().is_closed() && !exclude.contains(&own.endpoint().key) {
-            return Some(pick(own));
+        if !exclude.contains(&own.endpoint().key) {
+            if own.stats().breaker().is_closed() {
+                return Some(pick(own, None));
+            }
+
+            // If all requests belong to sessions, nothing else would close its circuit breaker.
+            if options.can_probe(own, now)
+                && !is_unreachable(own.endpoint())
+                && let Some(probe) = own.stats().breaker().try_probe(now)
+            {
+                return Some(pick(own, Some(probe)));
+            }
         }
 
         let usable = ready.iter().filter(|entry| {
@@ -300,7 +310,7 @@ impl Cluster {
                 && !exclude.contains(&endpoint.key)
                 && !is_unreachable(endpoint)
         });
-        session.choose(usable).map(pick)
+        session.choose(usable).map(|entry| pick(entry, None))
     }
 
     /// Explains for each endpoint, in order of preference, why it gets requests or not. For users: it allocates.
@@ -308,7 +318,7 @@ impl Cluster {
     /// `is_silent` decides only whether endpoints outside the subset have to serve.
     #[must_use]
     pub fn explain(&self, is_silent: impl Fn(&Endpoint) -> bool, now: Instant) -> Vec<Explanation> {
-        let mut all = explain(self, self.refresh_summary(now));
+        let mut all = explain(self, self.budget().requests(now), self.refresh_summary(now));
 
         if !all.iter().any(|one| one.chosen && !is_silent(&one.endpoint)) {
             for one in all.iter_mut().filter(|one| one.is_outside_subset) {
@@ -370,10 +380,14 @@ impl Cluster {
     }
 
     /// Takes a hedged request out of the hedge budget and the retry budget. False if one of them is exhausted, or if
-    /// the endpoint is busy: the duplicate would only make its queue longer. `waited`: time since the first attempt.
+    /// the endpoint or the service is busy: the duplicate would only make queues longer. `waited`: time since the first
+    /// attempt.
     #[must_use]
     pub fn try_hedge(&self, endpoint: &Entry, waited: Duration, now: Instant) -> bool {
-        let (low, latency) = (self.baseline.baseline_latency() as f64, endpoint.load(self.timeline.nanos(now)).latency);
+        let low = self.baseline.baseline_latency() as f64;
+        let nanos = self.timeline.nanos(now);
+        let typical = reported_latency(&self.entries[self.priority_levels.first()], nanos);
+        let latency = endpoint.expected_latency(nanos).max(typical as f64);
         let is_busy =
             low > 0.0 && latency > low * BUSY_LATENCY_FACTOR && latency * MAX_WAIT_RATIO > waited.as_nanos() as f64;
         // Checked first: an exhausted retry budget must not use up the hedge budget.
@@ -406,15 +420,15 @@ impl Cluster {
     }
 
     /// Deadline of one attempt, after which another endpoint is tried: half of the remaining time, at most the route's
-    /// try timeout or `most`. Without a configured try timeout it is at least `MIN_ATTEMPT_LATENCIES` times the
-    /// median latency: under overload another attempt would only queue again.
+    /// try timeout or the node's `default`; `None` if neither is set. The default is at least `MIN_ATTEMPT_LATENCIES` times
+    /// the median latency: under overload another attempt would only queue again.
     #[must_use]
-    pub fn attempt_deadline(&self, deadline: Deadline, most: Duration, now: Instant) -> Option<Instant> {
+    pub fn attempt_deadline(&self, deadline: Deadline, default: Option<Duration>, now: Instant) -> Option<Instant> {
         if let Some(said) = self.policy.try_timeout {
             return deadline.attempt_deadline(said, now);
         }
 
-        let mut until = deadline.attempt_deadline(most, now)?;
+        let mut until = deadline.attempt_deadline(default?, now)?;
         let median = Duration::from_nanos(self.baseline.median_latency());
         if now + median * MIN_ATTEMPT_LATENCIES > until {
             // If most endpoints hang, the median is the time that earlier attempts waited there, and grows with each.
@@ -531,8 +545,8 @@ pub(crate) struct ClusterSummary {
     due: AtomicU64,
     /// Circuit breaker version it is based on, plus one.
     version: AtomicU64,
-    /// Bits of an `f64`: more requests in flight, scaled by weight, are hot.
-    hot_threshold: AtomicU64,
+    /// Bits of the fields of a [`TypicalLoad`].
+    typical_load: [AtomicU64; 3],
     is_in_panic_mode: AtomicBool,
     /// Bits of an `f64`: slow start fraction of the oldest endpoint; 0 if no endpoint is in slow start.
     max_slow_start_factor: AtomicU64,
@@ -556,8 +570,10 @@ impl ClusterSummary {
         }
     }
 
-    pub(crate) fn hot_threshold(&self) -> f64 {
-        f64::from_bits(self.hot_threshold.load(Relaxed))
+    pub(crate) fn typical_load(&self) -> TypicalLoad {
+        let [in_flight, of_others, best_latency] =
+            self.typical_load.each_ref().map(|bits| f64::from_bits(bits.load(Relaxed)));
+        TypicalLoad { in_flight, of_others, best_latency }
     }
 
     /// Are the circuit breakers of over half the endpoints not closed?
@@ -575,7 +591,12 @@ impl ClusterSummary {
     #[inline(never)]
     fn refresh(&self, cluster: &Cluster, now: u64) {
         let ready = &cluster.entries[..cluster.ready];
-        self.hot_threshold.store(hot_above(ready, now).to_bits(), Relaxed);
+        let TypicalLoad { in_flight, of_others, best_latency } =
+            TypicalLoad::of(&ready[cluster.priority_levels.first()], now);
+        for (bits, value) in self.typical_load.iter().zip([in_flight, of_others, best_latency]) {
+            bits.store(value.to_bits(), Relaxed);
+        }
+
         let panics = cluster.is_in_panic_mode();
         self.is_in_panic_mode.store(panics, Relaxed);
         let share = |entry: &Entry| entry.stats().slow_start_factor(cluster.policy().slow_start, now);
@@ -612,12 +633,6 @@ impl ClusterSummary {
     }
 }
 
-/// By recent load reports; infinite without any.
-fn hot_above(ready: &[Entry], now: u64) -> f64 {
-    let in_flight = |entry: &Entry| Some(entry.load(now)).filter(|load| load.fresh).map(|load| load.in_flight);
-    quantile(ready, HOT_QUANTILE, now, in_flight).unwrap_or(f64::INFINITY)
-}
-
 /// Median latency in nanoseconds; 0: unknown.
 fn median_latency(ready: &[Entry], now: u64) -> u64 {
     let middle = quantile(ready, 0.5, now, |entry| entry.stats().latency().at(now));
@@ -627,15 +642,15 @@ fn median_latency(ready: &[Entry], now: u64) -> u64 {
 }
 
 /// Median of the reported latencies in nanoseconds; 0: no recent reports.
-fn reported_latency(entries: &[Entry], now: u64) -> u64 {
-    let reported = |entry: &Entry| Some(entry.load(now)).filter(|load| load.fresh).map(|load| load.latency);
+pub(crate) fn reported_latency(entries: &[Entry], now: u64) -> u64 {
+    let reported = |entry: &Entry| entry.reported_latency(now);
     // Below 2^63 ns.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
     quantile(entries, 0.5, now, reported).map_or(0, |nanos| nanos as u64)
 }
 
 /// Quantile over up to 64 entries, a different sample each time.
-fn quantile(entries: &[Entry], share: f64, now: u64, read: impl Fn(&Entry) -> Option<f64>) -> Option<f64> {
+pub(crate) fn quantile(entries: &[Entry], share: f64, now: u64, read: impl Fn(&Entry) -> Option<f64>) -> Option<f64> {
     let mut known = [0.0; MAX_SAMPLE];
     let mut n = 0;
     let stride = entries.len().div_ceil(MAX_SAMPLE).max(1);

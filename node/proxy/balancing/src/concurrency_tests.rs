@@ -269,15 +269,13 @@ fn one_probe_at_a_time() {
         let both = Arc::new((shared, under_way));
         let probed = shards(3, &both, |at, (shared, under_way)| {
             let ((breaker, peers), now) = (&**shared, 3 * SECOND_NANOS);
-            if !breaker.try_probe(now) {
-                return false;
-            }
+            let Some(probe) = breaker.try_probe(now) else { return false };
             assert_eq!(under_way.fetch_add(1, SeqCst), 0, "two probes at once");
             under_way.fetch_sub(1, SeqCst);
             if at == 0 {
                 assert!(breaker.on_failure(now, now, peers, 0).is_some());
             }
-            breaker.end_probe();
+            breaker.end_probe(probe);
             true
         });
         let shared = &both.0;
@@ -311,13 +309,11 @@ fn stale_results_do_not_reopen_a_closed_breaker() {
         (0..5).for_each(|_| _ = shared.0.on_failure(SECOND_NANOS, 2 * SECOND_NANOS, &shared.1, 0));
         // One thread closes it, the others report requests that began before it opened.
         let closed = shards(3, &shared, |at, (breaker, peers)| match at {
-            0 => {
-                breaker.try_probe(4 * SECOND_NANOS) && {
-                    let closed = breaker.on_success(4 * SECOND_NANOS, 4 * SECOND_NANOS);
-                    breaker.end_probe();
-                    closed
-                }
-            }
+            0 => breaker.try_probe(4 * SECOND_NANOS).is_some_and(|probe| {
+                let closed = breaker.on_success(4 * SECOND_NANOS, 4 * SECOND_NANOS);
+                breaker.end_probe(probe);
+                closed
+            }),
             1 => breaker.on_failure(SECOND_NANOS, 4 * SECOND_NANOS, peers, 0).is_some(),
             _ => breaker.on_success(SECOND_NANOS, 4 * SECOND_NANOS),
         });

@@ -6,8 +6,6 @@ use starling_proto::RouteSettings;
 
 /// Assumed timeout of a request without a deadline: for TCP connects and the concurrency limit.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(15);
-/// Maximum time one attempt may take until the response begins, before another endpoint is tried.
-pub const MAX_TRY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Below this, an attempt gets all the remaining time: a shorter one would blame endpoints for the caller's deadline.
 const MIN_TRY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum time to connect to a node: one round trip and one lost packet (QUIC retransmits its first packet after a
@@ -121,8 +119,8 @@ impl Deadline {
         self.at.map_or(0, |at| millis(at).max(1))
     }
 
-    /// When to try another endpoint if this attempt has no response: after half of the remaining time, at most `most`
-    /// (usually [`MAX_TRY_TIMEOUT`]). `None` if half is too short to split, or if `most` is [`RouteSettings::NO_TIMEOUT`].
+    /// When to try another endpoint if this attempt has no response: after half of the remaining time, at most `most`.
+    /// `None` if half is too short to split, or if `most` is [`RouteSettings::NO_TIMEOUT`].
     ///
     /// At that time [`RetryState::on_failure`](crate::RetryState::on_failure) decides on
     /// [`TryTimeout`](starling_proto::ErrorCode::TryTimeout). Without a retry the attempt continues until the deadline.
@@ -220,6 +218,8 @@ mod tests {
         Duration::from_millis(millis)
     }
 
+    const TRY_TIMEOUT: Duration = Duration::from_secs(2);
+
     #[test]
     fn attempt_gets_half_of_the_remaining_time_up_to_the_maximum() {
         let now = epoch();
@@ -233,7 +233,7 @@ mod tests {
         ] {
             let deadline = Deadline::declared(ms(left), now);
             assert_eq!(
-                deadline.attempt_deadline(MAX_TRY_TIMEOUT, now),
+                deadline.attempt_deadline(TRY_TIMEOUT, now),
                 try_for.map(|millis| now + ms(millis)),
                 "{left} ms left"
             );
@@ -300,7 +300,7 @@ mod tests {
             (None, false, Duration::MAX)
         );
         assert!(!unlimited.cannot_finish(Some(Duration::from_hours(1)), years));
-        assert_eq!(unlimited.attempt_deadline(MAX_TRY_TIMEOUT, now), Some(now + MAX_TRY_TIMEOUT));
+        assert_eq!(unlimited.attempt_deadline(TRY_TIMEOUT, now), Some(now + TRY_TIMEOUT));
         assert_eq!(unlimited.attempt_deadline(RouteSettings::NO_TIMEOUT, now), None);
         assert_eq!(unlimited.connect_timeout(false, now), CONNECT_TIMEOUT);
         let second = Deadline::undeclared(ms(1_000), now);
@@ -329,7 +329,7 @@ mod tests {
                 prop_assert!(next.at() <= deadline.at());
                 // The next hop's deadline is no later either, up to one millisecond.
                 prop_assert!(Deadline::from_hop(next.to_hop_millis(now), now).at() <= next.at().max(Some(now + ms(1))));
-                prop_assert!(next.attempt_deadline(MAX_TRY_TIMEOUT, now).is_none_or(|until| Some(until) <= next.at()));
+                prop_assert!(next.attempt_deadline(TRY_TIMEOUT, now).is_none_or(|until| Some(until) <= next.at()));
                 prop_assert!(Some(now + next.connect_timeout(false, now)) <= next.at().max(Some(now)));
                 deadline = next;
             }

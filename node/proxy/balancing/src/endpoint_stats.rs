@@ -11,7 +11,7 @@ use crate::service_stats::ServiceBaseline;
 use crate::sliding_window::nanos;
 use crate::sync::Ordering::Relaxed;
 use crate::sync::{AtomicU32, AtomicU64};
-use crate::{MAX_TRY_TIMEOUT, Outcome, Timeline};
+use crate::{Outcome, Timeline};
 
 /// An attempt without a response counts as a failure of the endpoint if it waited this many times the median latency,
 const HANG_LATENCY_FACTOR: u64 = 10;
@@ -36,22 +36,30 @@ const TICK_SHIFT: u32 = 16;
 const STALL_LATENCY_FACTOR: u64 = 2;
 /// and not before this time, to tolerate scheduling delays.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(5);
+/// Time after which a stall is taken for a request that is slow by nature.
+const MAX_STALL: Duration = Duration::from_secs(2);
 /// After this time without waiting requests, earlier ones are ignored.
 const MAX_STALL_IDLE: Duration = Duration::from_secs(10);
+
+/// Each response raises the latency floor by at most a quarter, plus this many nanoseconds.
+const MAX_FLOOR_STEP: u64 = 100_000;
 
 /// Fraction of its share that a new endpoint gets at once.
 const SLOW_START_FRACTION: f64 = 0.1;
 
-/// Statistics of one endpoint, shared by worker threads; atomics only. The fields that load balancing reads fit one
-/// cache line.
+/// Statistics of one endpoint, shared by worker threads; atomics only.
 ///
 /// Times are nanoseconds on the node's [`Timeline`].
 #[derive(Debug)]
-#[repr(C, align(64))]
+#[repr(align(64))]
 pub struct EndpointStats {
     reported_load: ReportedLoad,
     latency: PeakEwma,
+    /// A latency that many responses in a row have reached, in nanoseconds. Unlike reports, it includes the network.
+    latency_floor: AtomicU64,
     in_flight: AtomicU32,
+    /// Position of its last request in the rotation of its service.
+    turn: AtomicU64,
     stall: StallTimer,
     breaker: CircuitBreaker,
     /// Identifies the process of the endpoint; 0: unknown.
@@ -61,6 +69,7 @@ pub struct EndpointStats {
     /// Time of its discovery or last restart; [`NOT_SEEN`]: not discovered yet.
     first_seen: AtomicU64,
     picks: AtomicU64,
+    picked_at: AtomicU64,
     /// A trip of its circuit breaker that other nodes do not know of: `| failed: 32 bits | observed: 32 bits |`; 0:
     /// none.
     unreported_trip: AtomicU64,
@@ -92,13 +101,16 @@ impl EndpointStats {
         Self {
             reported_load: ReportedLoad::default(),
             latency: PeakEwma::default(),
+            latency_floor: AtomicU64::default(),
             in_flight: AtomicU32::default(),
+            turn: AtomicU64::default(),
             stall: StallTimer::default(),
             breaker: CircuitBreaker::new(timeline),
             epoch: AtomicU32::default(),
             limit: AtomicU32::default(),
             first_seen: AtomicU64::new(NOT_SEEN),
             picks: AtomicU64::default(),
+            picked_at: AtomicU64::default(),
             unreported_trip: AtomicU64::default(),
             baseline: peers,
         }
@@ -125,9 +137,35 @@ impl EndpointStats {
         &self.latency
     }
 
-    /// Median latency of the service's endpoints in nanoseconds; 0: unknown.
-    pub(crate) fn median_latency(&self) -> u64 {
-        self.baseline.median_latency()
+    pub(crate) fn latency_floor(&self) -> u64 {
+        self.latency_floor.load(Relaxed)
+    }
+
+    pub(crate) fn turn(&self) -> u64 {
+        self.turn.load(Relaxed)
+    }
+
+    pub(crate) fn set_turn(&self, turn: u64) {
+        self.turn.store(turn, Relaxed);
+    }
+
+    /// Time since this node last chose it, or discovered it.
+    pub(crate) fn unused_for(&self, now: u64) -> Duration {
+        Duration::from_nanos(now.saturating_sub(self.picked_at.load(Relaxed).max(self.first_seen.load(Relaxed))))
+    }
+
+    /// It has not just failed, and no response is overdue.
+    pub(crate) fn works(&self, now: u64) -> bool {
+        !self.latency.is_penalty(now) && self.is_responsive(now)
+    }
+
+    /// Requests that were sent since its last response, if a response is overdue.
+    pub(crate) fn overdue_requests(&self, now: u64) -> u32 {
+        if self.is_responsive(now) {
+            return 0;
+        }
+
+        self.reported_load.waiting_count().min(self.reported_load.sent_since.load(Relaxed))
     }
 
     /// Cost of one more request in nanoseconds.
@@ -139,11 +177,11 @@ impl EndpointStats {
     }
 
     /// Have requests been outstanding for clearly longer than responses take, with no response to any? That detects a
-    /// hang long before a timeout. It ends once an attempt would have timed out, so that requests that take long by
+    /// hang long before a timeout. It ends after [`MAX_STALL`], so that requests that take long by
     /// nature do not keep others away.
     pub(crate) fn is_stalled(&self, now: u64) -> bool {
         let Some(lasts) = self.stalled_for(now) else { return false };
-        self.reported_load.has_waiting() && lasts < self.baseline.stall_timeout().saturating_add(nanos(MAX_TRY_TIMEOUT))
+        self.reported_load.has_waiting() && lasts < self.baseline.stall_timeout().saturating_add(nanos(MAX_STALL))
     }
 
     /// Has it responded since its oldest waiting request began, or is that younger than the stall timeout? True without
@@ -178,6 +216,7 @@ impl EndpointStats {
         let alone = self.reported_load.on_begin();
         self.stall.on_begin(alone, now);
         self.picks.fetch_add(1, Relaxed);
+        self.picked_at.store(now, Relaxed);
     }
 
     pub(crate) fn end(&self) {
@@ -220,8 +259,12 @@ impl EndpointStats {
     /// The response to a request of `started` has begun.
     #[inline]
     pub(crate) fn on_response_start(&self, started: u64, now: u64) {
+        let latency = now.saturating_sub(started);
         self.stall.on_response();
-        self.latency.on_response(now.saturating_sub(started), now);
+        self.latency.on_response(latency, now);
+
+        let floor = self.latency_floor();
+        self.latency_floor.store(latency.min(floor + floor / 4 + MAX_FLOOR_STEP), Relaxed);
     }
 
     /// Records the result of a request from `started` to `now`. `answered`: the response had begun before, so the time
@@ -237,9 +280,13 @@ impl EndpointStats {
     ) -> Option<Trip> {
         let sample = if answered { 0 } else { now.saturating_sub(started) };
         match outcome {
-            Outcome::Success => {
+            Outcome::Success | Outcome::ClientError => {
                 if !answered {
                     self.on_response_start(started, now);
+                }
+                // Quick rejections must not make the other endpoints look slow.
+                if outcome == Outcome::ClientError {
+                    self.latency_floor.store(0, Relaxed);
                 }
                 if self.breaker.on_success(started, now) {
                     self.baseline.on_breaker_change();
@@ -319,7 +366,6 @@ impl EndpointStats {
 /// Plain atomics: of two concurrent reports one wins, and for nanoseconds its values may be paired with the time of the
 /// other.
 #[derive(Debug, Default)]
-#[repr(C)]
 pub(crate) struct ReportedLoad {
     /// Time of the report on the timeline; 0: none.
     reported_at: AtomicU64,
@@ -461,8 +507,6 @@ fn slow_start_fraction(first_seen: u64, over: Duration, now: u64) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use std::mem::offset_of;
-
     use super::*;
     use crate::CircuitBreakerPolicy;
     use crate::testing::epoch;
@@ -551,13 +595,6 @@ mod tests {
     }
 
     #[test]
-    fn load_balancing_reads_one_cache_line() {
-        // Only the first field of the circuit breaker is read.
-        let read = offset_of!(EndpointStats, breaker) + size_of::<u64>();
-        assert_eq!((read, align_of::<EndpointStats>()), (64, 64));
-    }
-
-    #[test]
     fn latency_and_failures_after_each_outcome() {
         // (outcome, response begun before, ms) -> (latency in ms, consecutive failures), starting from 4 failures and
         // 20 ms
@@ -593,7 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoint_is_stalled_until_an_attempt_times_out() {
+    fn endpoint_is_stalled_for_two_seconds_at_most() {
         let stats = stats();
         stats.baseline.set_stall_timeout(S / 50);
         let silent = |millis| stats.is_stalled(S + S / 1_000 * millis);

@@ -1,21 +1,15 @@
-//! An endpoint of a cluster, its load as load balancing sees it, and the requests that make up this load.
+//! An endpoint of a cluster, and the requests in flight there.
 
-use std::cmp::Ordering;
 use std::sync::Arc;
 use std::time::Instant;
 
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, ErrorCode, Priority};
 
-use crate::endpoint_stats::LOAD_REPORT_TTL;
+use crate::circuit_breaker::Probe;
 use crate::load_shedding::limit_for_priority;
-use crate::peak_ewma::REPROBE_FACTOR;
 use crate::service_stats::ServiceBaseline;
-use crate::sliding_window::nanos;
 use crate::{EndpointStats, Outcome, Timeline, Trip};
-
-/// An endpoint without recent reports is avoided if its last latency was this many times the median.
-const SLOW_LATENCY_FACTOR: f64 = 4.0;
 
 /// One endpoint and its statistics.
 #[derive(Debug, Clone)]
@@ -82,42 +76,18 @@ impl Entry {
         self.cost_factor
     }
 
-    /// Load from the last report if it is recent, else from this node's own measurements.
-    pub(crate) fn load(&self, now: u64) -> EndpointLoad {
-        let stats = self.stats();
-        let own = stats.in_flight();
-        let (failing, silent) = (stats.latency().is_penalty(now), stats.is_stalled(now));
-        if let Some(report) = stats.reported_load().fresh(now).filter(|report| report.latency_us > 0) {
-            let in_flight = f64::from(report.in_flight.max(own));
-            // Latency grows in proportion to the requests in flight.
-            let grown = (in_flight + 1.0) / (f64::from(report.reported_in_flight) + 1.0);
-            let latency = f64::from(report.latency_us) * 1e3 * grown;
-            return EndpointLoad {
-                in_flight: in_flight * self.cost_factor(),
-                latency,
-                fresh: true,
-                stalled: silent,
-                suspect: failing,
-            };
-        }
-        let latency = stats.latency().at(now);
-        let unproven = latency.is_none() && own > 0;
-        let latency = latency.unwrap_or(0.0);
-        // It has nothing in flight because no request chose it.
-        let was_slow = latency > stats.median_latency() as f64 * SLOW_LATENCY_FACTOR;
-        let in_flight = f64::from(own) * self.cost_factor();
-        EndpointLoad { in_flight, latency, fresh: false, stalled: silent, suspect: failing || unproven || was_slow }
+    /// Latency of one more request in nanoseconds, if the endpoint has reported one recently.
+    pub(crate) fn reported_latency(&self, now: u64) -> Option<f64> {
+        let report = self.stats.reported_load().fresh(now).filter(|report| report.latency_us > 0)?;
+
+        // Latency grows in proportion to the requests in flight.
+        let in_flight = f64::from(report.in_flight.max(self.stats.in_flight()));
+        Some(report.latency_ns() as f64 * (in_flight + 1.0) / (f64::from(report.reported_in_flight) + 1.0))
     }
 
-    /// Has it been idle for [`REPROBE_FACTOR`] times its last latency, without a failure? Longer for lower weights.
-    pub(crate) fn is_long_idle(&self, now: u64) -> bool {
-        let stats = self.stats();
-        stats.in_flight() == 0
-            && !stats.latency().is_penalty(now)
-            && stats.reported_load().last(now).is_some_and(|last| {
-                let again_after = nanos(LOAD_REPORT_TTL).max(last.latency_ns() * REPROBE_FACTOR);
-                last.age as f64 > again_after as f64 * self.cost_factor()
-            })
+    /// The reported latency, or else the one that this node has measured; 0 if neither is known.
+    pub(crate) fn expected_latency(&self, now: u64) -> f64 {
+        self.reported_latency(now).or_else(|| self.stats.latency().at(now)).unwrap_or(0.0)
     }
 
     /// Without a recent report, this node's own requests are counted. A report above the limit includes responses whose
@@ -137,60 +107,6 @@ impl Entry {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct EndpointLoad {
-    /// Requests in flight, scaled by weight.
-    pub(crate) in_flight: f64,
-    /// Expected latency of one more request, in nanoseconds; 0 if unknown.
-    pub(crate) latency: f64,
-    /// Based on a recent load report.
-    pub(crate) fresh: bool,
-    /// Requests have been outstanding for longer than responses take, without any response.
-    pub(crate) stalled: bool,
-    /// A request has just failed, the first request is still unanswered, or the last known latency was far above the
-    /// median.
-    pub(crate) suspect: bool,
-}
-
-impl EndpointLoad {
-    fn rank(&self, hot_above: f64) -> LoadRank {
-        if self.suspect {
-            LoadRank::Suspect
-        } else if self.stalled || self.in_flight > hot_above {
-            LoadRank::Hot
-        } else if self.fresh || self.latency <= 0.0 {
-            LoadRank::Cold
-        } else {
-            LoadRank::Stale
-        }
-    }
-
-    /// Is this endpoint the better choice for one more request?
-    pub(crate) fn is_better_than(&self, other: &Self, hot_above: f64) -> bool {
-        let (this, that) = (self.rank(hot_above), other.rank(hot_above));
-        // Latencies are noisy: of two equally fast endpoints the less busy one wins.
-        let cost = |load: &Self| load.latency * (load.in_flight + 1.0).sqrt();
-        match this.cmp(&that) {
-            Ordering::Equal if this < LoadRank::Hot => cost(self) < cost(other),
-            Ordering::Equal => self.in_flight < other.in_flight,
-            different => different == Ordering::Less,
-        }
-    }
-}
-
-/// Order of preference. [`LoadRank::Hot`] endpoints are compared by requests in flight, all others by latency.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum LoadRank {
-    /// A recent report shows that it is not hot, or nothing is known of it.
-    Cold,
-    /// The last report is too old: few requests in flight from this node do not show that it is idle.
-    Stale,
-    /// More requests in flight than most endpoints, or stalled. After a pause of this host all endpoints look stalled;
-    /// comparing by requests in flight keeps the first one that responds from getting the whole backlog.
-    Hot,
-    Suspect,
-}
-
 /// The endpoint chosen for one attempt. The request counts as in flight there until this is dropped.
 ///
 /// Call [`Pick::on_outcome`] first, also for a cancelled attempt ([`Cancelled`](ErrorCode::Cancelled)): otherwise
@@ -206,7 +122,7 @@ pub struct Pick {
     /// No response yet.
     is_waiting: bool,
     /// This request probes a half-open circuit breaker.
-    probe: bool,
+    probe: Option<Probe>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -240,8 +156,7 @@ impl PickError {
 }
 
 impl Pick {
-    /// `trial`: the request has started the probe of a half-open circuit breaker.
-    pub(crate) fn new(entry: Entry, timeline: Timeline, started: u64, jitter: u16, probe: bool) -> Self {
+    pub(crate) fn new(entry: Entry, timeline: Timeline, started: u64, jitter: u16, probe: Option<Probe>) -> Self {
         entry.stats().begin(started);
         Self { entry, timeline, started, jitter, response: ResponseState::None, is_waiting: true, probe }
     }
@@ -249,7 +164,7 @@ impl Pick {
     /// Does this request probe a half-open circuit breaker?
     #[must_use]
     pub const fn is_probe(&self) -> bool {
-        self.probe
+        self.probe.is_some()
     }
 
     /// The chosen endpoint with its statistics.
@@ -281,8 +196,8 @@ impl Pick {
     pub fn on_outcome(&mut self, outcome: Outcome, now: Instant) -> Option<Trip> {
         let now = self.timeline.nanos(now);
         let answered = self.response != ResponseState::None;
-        let trip = self.entry.stats().on_outcome(outcome, answered, self.probe, self.started, now, self.jitter);
-        if answered || outcome == Outcome::Success {
+        let trip = self.entry.stats().on_outcome(outcome, answered, self.is_probe(), self.started, now, self.jitter);
+        if answered || outcome.is_served() {
             self.response = ResponseState::Judged;
         }
         if outcome == Outcome::Neutral {
@@ -299,7 +214,7 @@ impl Pick {
     /// Response headers arrived, but only the trailers will tell the result (gRPC): records the latency alone. For a
     /// probe it counts as a success, so that the circuit breaker does not wait for the trailers.
     pub fn on_response_start(&mut self, now: Instant) {
-        if self.probe {
+        if self.is_probe() {
             self.on_outcome(Outcome::Success, now);
             return;
         }
@@ -346,8 +261,8 @@ impl Pick {
     }
 
     fn free(&mut self) {
-        if std::mem::take(&mut self.probe) {
-            self.entry.stats().breaker().end_probe();
+        if let Some(probe) = self.probe.take() {
+            self.entry.stats().breaker().end_probe(probe);
         }
     }
 }

@@ -7,6 +7,9 @@ use crate::Timeline;
 const SAMPLE_WEIGHTS: f64 = 64.0;
 /// Time constant of the average, in nanoseconds.
 const DECAY_NANOS: f64 = 1e9;
+/// Maximum part by which one response raises the average. A single slow response says more about its request than about
+/// the instance.
+const MAX_RISE: f64 = 0.25;
 /// Spread of the load (sum of squared deviations) needed to estimate how latency grows with it. Below that, latency is
 /// assumed proportional to the requests in flight.
 const MIN_SPREAD: f64 = 4.0;
@@ -86,6 +89,14 @@ impl LatencySums {
     fn add(&mut self, in_flight: u32, latency: f64, now: u64) {
         let age = now.saturating_sub(self.at) as f64;
         let keeps = (1.0 - 1.0 / SAMPLE_WEIGHTS) * (-age / DECAY_NANOS).exp();
+
+        let latency = if self.answers > 0.0 {
+            let expected = f64::from(self.line().at(in_flight));
+            latency.min(expected * (1.0 + MAX_RISE * (self.answers * keeps + 1.0)))
+        } else {
+            latency
+        };
+
         let in_flight = f64::from(in_flight.max(1));
         let add = |sum: &mut f64, value: f64| *sum = *sum * keeps + value;
         add(&mut self.answers, 1.0);
@@ -206,10 +217,21 @@ mod tests {
     #[test]
     fn old_samples_are_replaced_by_new_ones() {
         let (meter, start) = meter(1);
-        (0..100).for_each(|_| meter.on_response(1, 10 * MS, start));
-        assert_tells(&meter, 10 * MS);
-        meter.on_response(1, 50 * MS, start + 10_000 * MS);
+        (0..100).for_each(|_| meter.on_response(1, 50 * MS, start));
         assert_tells(&meter, 50 * MS);
+        meter.on_response(1, 10 * MS, start + 20_000 * MS);
+        assert_tells(&meter, 10 * MS);
+    }
+
+    #[test]
+    fn latency_rises_only_across_many_requests_however_rare_they_are() {
+        let (meter, start) = meter(1);
+        meter.on_response(1, 20 * MS, start);
+        meter.on_response(1, 8_000 * MS, start + 10_000 * MS);
+        assert_tells(&meter, 25 * MS);
+
+        (2..12).for_each(|n| meter.on_response(1, 200 * MS, start + n * 10_000 * MS));
+        assert_tells(&meter, 200 * MS);
     }
 
     #[test]

@@ -5,6 +5,8 @@ use starling_proto::ErrorCode;
 pub enum Outcome {
     /// It responded: the latency counts, and consecutive failures are reset.
     Success,
+    /// It rejected the request, as with 404. That is no failure, but says nothing about its speed.
+    ClientError,
     /// It failed: counts as a penalty latency and towards ejection.
     Failure,
     /// No response within the caller's timeout. The wait may raise the latency estimate; it counts as a failure only if
@@ -21,10 +23,17 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Whether the program has responded without a failure of its own.
+    #[must_use]
+    pub const fn is_served(self) -> bool {
+        matches!(self, Self::Success | Self::ClientError)
+    }
+
     /// By HTTP status: 5xx is a failure, except 501 and 505, which concern the request.
     #[must_use]
     pub const fn from_http_status(status: u16) -> Self {
         match status {
+            400..=499 => Self::ClientError,
             501 | 505 => Self::Neutral,
             500..=599 => Self::Failure,
             _ => Self::Success,
@@ -40,6 +49,7 @@ impl Outcome {
     /// By gRPC status.
     #[must_use]
     pub const fn from_grpc_status(status: u16) -> Self {
+        const OK: u16 = 0;
         const UNKNOWN: u16 = 2;
         const DEADLINE_EXCEEDED: u16 = 4;
         const INTERNAL: u16 = 13;
@@ -48,7 +58,8 @@ impl Outcome {
         match status {
             UNKNOWN | INTERNAL | UNAVAILABLE | DATA_LOSS => Self::Failure,
             DEADLINE_EXCEEDED => Self::TimedOut,
-            _ => Self::Success,
+            OK => Self::Success,
+            _ => Self::ClientError,
         }
     }
 
@@ -94,8 +105,8 @@ mod tests {
             (0, Outcome::Success),
             (200, Outcome::Success),
             (304, Outcome::Success),
-            (404, Outcome::Success),
-            (429, Outcome::Success),
+            (404, Outcome::ClientError),
+            (429, Outcome::ClientError),
             (500, Outcome::Failure),
             (501, Outcome::Neutral),
             (503, Outcome::Failure),
@@ -113,11 +124,11 @@ mod tests {
             (0, Outcome::Success),
             (2, Outcome::Failure),
             (4, Outcome::TimedOut),
-            (5, Outcome::Success),
-            (7, Outcome::Success),
-            (12, Outcome::Success),
+            (5, Outcome::ClientError),
+            (7, Outcome::ClientError),
+            (12, Outcome::ClientError),
             (14, Outcome::Failure),
-            (99, Outcome::Success),
+            (99, Outcome::ClientError),
         ] {
             assert_eq!(Outcome::from_grpc_status(status), outcome, "{status}");
         }

@@ -35,7 +35,6 @@ const LATENCY_DECAY_NANOS: f64 = 10e9;
 /// Three atomics without a lock: of two concurrent samples one may be lost, and a value may be paired with the time of
 /// the other, microseconds off.
 #[derive(Debug, Default)]
-#[repr(C)]
 pub(crate) struct PeakEwma {
     /// Nanoseconds.
     estimate: AtomicU64,
@@ -60,6 +59,11 @@ impl PeakEwma {
             None if in_flight == 0 => 0.0,
             None => UNPROVEN_COST_NANOS * queue,
         }
+    }
+
+    /// Time since the last sample, in nanoseconds.
+    pub(crate) fn age(&self, now: u64) -> u64 {
+        now.saturating_sub(self.updated_at.load(Relaxed))
     }
 
     /// Is the estimate the penalty of a recent failure?

@@ -25,6 +25,10 @@ pub struct RetryPolicy {
     pub on: RetryOn,
     /// The route declares all requests repeatable.
     pub repeatable: bool,
+    /// A response with `Retry-After` goes to the client, unless the user has listed the responses to retry.
+    pub honors_retry_after: bool,
+    /// The user has set the retry budget, so it also covers the requests of a lost endpoint.
+    pub has_strict_budget: bool,
 }
 
 /// Why an attempt failed.
@@ -53,6 +57,25 @@ impl FailureCause {
     /// Did it fail in transport, or find no application?
     const fn is_transport_failure(self) -> bool {
         self.is_unprocessed() || matches!(self, Self::Error(ErrorCode::ConnectionLost | ErrorCode::ConnectionSilent))
+    }
+
+    /// Is the endpoint gone? All its requests fail at once then, and moving them multiplies no program's load.
+    const fn is_lost_endpoint(self) -> bool {
+        use ErrorCode::{
+            ConnectFailed, ConnectTimeout, ConnectionLost, ConnectionSilent, Draining, NotServedHere, UpstreamConnect,
+        };
+        matches!(
+            self,
+            Self::Error(
+                ConnectFailed
+                    | ConnectTimeout
+                    | ConnectionLost
+                    | ConnectionSilent
+                    | Draining
+                    | NotServedHere
+                    | UpstreamConnect
+            )
+        )
     }
 
     /// May the endpoint still process the request?
@@ -141,7 +164,13 @@ pub enum NoRetryReason {
 impl Default for RetryPolicy {
     /// Two retries, of idempotent requests.
     fn default() -> Self {
-        Self { retries: MAX_ATTEMPTS - 1, on: crate::route_policy::retry_on(), repeatable: false }
+        Self {
+            retries: MAX_ATTEMPTS - 1,
+            on: crate::route_policy::retry_on(),
+            repeatable: false,
+            honors_retry_after: true,
+            has_strict_budget: false,
+        }
     }
 }
 
@@ -215,7 +244,8 @@ impl RetryPolicy {
         } else {
             budget.withdraw(now)
         };
-        if !granted {
+        let is_exempt = attempt.cause.is_lost_endpoint() && attempt.has_alternative && !self.has_strict_budget;
+        if !granted && !is_exempt {
             return RetryDecision::GiveUp(NoRetryReason::BudgetExhausted);
         }
         RetryDecision::Retry { after, elsewhere: attempt.has_alternative }
@@ -424,7 +454,8 @@ mod tests {
     fn only_retries_that_are_sent_are_charged() {
         let now = epoch();
         let budget = RetryBudget::new(Timeline::starting(now), crate::DEFAULT_RETRY_PERCENT);
-        let judge = |attempt| RetryPolicy::default().decide(&attempt, &budget, &mut rng(1), now);
+        let policy = RetryPolicy { has_strict_budget: true, ..RetryPolicy::default() };
+        let judge = |attempt| policy.decide(&attempt, &budget, &mut rng(1), now);
         for left in (0..10).rev() {
             _ = judge(RetryContext { idempotent: false, ..TRY });
             _ = judge(RetryContext { remaining: Duration::ZERO, ..TRY });

@@ -76,11 +76,11 @@ impl RetryState {
         endpoint: &EndpointKey,
         cluster: &Cluster,
         deadline: Deadline,
-        most: Duration,
+        default: Option<Duration>,
         now: Instant,
     ) -> Option<Instant> {
         let may_follow = || self.has_alternative(endpoint, cluster) && cluster.budget().remaining(now) > 0;
-        cluster.attempt_deadline(deadline, most, now).filter(|_| may_follow())
+        cluster.attempt_deadline(deadline, default, now).filter(|_| may_follow())
     }
 
     /// Decides what follows a failed attempt. On [`RetryDecision::Retry`] the retry is counted, and the next
@@ -209,6 +209,20 @@ mod tests {
     }
 
     #[test]
+    fn requests_of_a_lost_host_move_beyond_the_budget_unless_the_user_has_set_it() {
+        for (has_strict_budget, error, expected) in [
+            (false, ErrorCode::ConnectionLost, 100),
+            (true, ErrorCode::ConnectionLost, 10),
+            (false, ErrorCode::Overloaded, 10),
+        ] {
+            let cluster = cluster(2, epoch());
+            let policy = RetryPolicy { has_strict_budget, ..RetryPolicy::default() };
+            let retries: u32 = (0..100).map(|_| fail(&cluster, policy, [error]).0.attempt_number()).sum();
+            assert_eq!(retries, expected, "{error}");
+        }
+    }
+
+    #[test]
     fn giving_up_leaves_the_state_unchanged() {
         let cluster = cluster(1, epoch());
         let (tries, [(verdict, _)]) = fail(&cluster, RetryPolicy::default(), [ErrorCode::TryTimeout]);
@@ -248,7 +262,7 @@ mod tests {
                 &key,
                 cluster,
                 Deadline::default_from(now),
-                Duration::from_secs(2),
+                Some(Duration::from_secs(2)),
                 now,
             )
         };

@@ -43,6 +43,8 @@ impl From<&RouteSettings> for RoutePolicy {
                 retries: route.retries.unwrap_or(usual.retries),
                 on: route.retry_on.unwrap_or(usual.on),
                 repeatable: route.repeatable.unwrap_or(usual.repeatable),
+                honors_retry_after: route.retry_on.is_none(),
+                has_strict_budget: route.retry_percent.is_some(),
             },
             retry_percent,
             hedge: route.hedge.unwrap_or(false),

@@ -64,7 +64,7 @@ pub(crate) fn entry(cluster: &Cluster, n: usize) -> &Entry {
 
 /// A request to node `n` that begins at `now`.
 pub(crate) fn pick(cluster: &Cluster, n: usize, now: Instant) -> Pick {
-    Pick::new(entry(cluster, n).clone(), cluster.timeline, cluster.timeline.nanos(now), 0, false)
+    Pick::new(entry(cluster, n).clone(), cluster.timeline, cluster.timeline.nanos(now), 0, None)
 }
 
 /// Records the outcome of a request to node `n` that begins and ends at `now`.

@@ -1,40 +1,42 @@
-//! The attempts to send one request. Another one starts after a failure, or beside a running one that takes long.
+//! The attempts to send one request. Another one starts after a failure, or beside a running one whose host
+//! falls silent. Slowness starts one only with `try_timeout` or `hedge`.
 //!
 //! The first good response is used. A running attempt is never cancelled for the sake of another one, so a slow request
 //! ends as it would without the mesh. Only requests that may run twice have parallel attempts (Dean and Barroso, "The
 //! Tail at Scale", CACM 2013).
 
-use std::future::{Future, poll_fn};
+use std::future::{Future, pending, poll_fn};
 use std::ops::ControlFlow;
 use std::pin::{Pin, pin};
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
+use http::header::RETRY_AFTER;
 use parking_lot::Mutex;
 use starling_balancing::{
     Availability, Cluster, Deadline, Entry, FailedAttempt, FailureCause, Outcome, Pick, RetryDecision, RetryPolicy,
     RetryState, Session,
 };
-use starling_connection::{Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
+use starling_connection::{CloseReason, Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
 use starling_http::bulk_prediction::BulkPrediction;
 use starling_http::{Failure, headers};
 use starling_proto::error_code::Processed;
 use starling_proto::hop_header::EncodeHeader;
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, EndpointKey, ErrorCode, frame};
+use starling_proto::{Endpoint, EndpointKey, ErrorCode, RouteSettings, frame};
 use starling_telemetry::RequestObserver;
 
 use crate::outbound::charges::Charges;
-use crate::outbound::failover::{Failover, HANG_CHECK_INTERVAL, ignores_health_checks};
+use crate::outbound::failover::{Failover, HANG_CHECK_INTERVAL, ignores_health_checks, try_timeout};
 use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendBodyError, send_body};
 use crate::outbound::request_head::RequestHeadBuilder;
 use crate::outbound::response::InterimResponses;
 use crate::outbound::select::ReconnectWait;
-use crate::outbound::{Context, select, switchover};
+use crate::outbound::{Context, Destination, outage, select, switchover};
 
 /// Maximum interval between checks whether another attempt may start beside the running ones.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -42,6 +44,8 @@ const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum wait for capacity before one attempt. Half of the remaining time is a further limit.
 const MAX_CAPACITY_WAIT: Duration = Duration::from_secs(1);
+/// Time that a suspended connection gets to recover after another one has reached its node.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 type AttemptResult = Result<AttemptResponse, AttemptError>;
 
@@ -116,7 +120,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         let mut failed: Option<AttemptResponse> = None;
         loop {
             let attempt = self.begin()?;
-            running.start(self.latest.clone(), || request.attempt(attempt));
+            running.start(attempt.number, self.latest.clone(), || request.attempt(attempt));
             let mut next_check = self.first_check();
             let mut hang_check = self.next_hang_check();
             let result = loop {
@@ -124,7 +128,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
                 let wake_at = if is_hang_check_next { hang_check } else { next_check };
                 let event = tokio::select! {
                     biased;
-                    event = running.next(&request.is_silent) => event,
+                    event = running.next(&request.silent_attempts) => event,
                     () = select::sleep_until(wake_at) => Event::IsSlow,
                 };
                 match event {
@@ -151,10 +155,17 @@ impl<'r, 'c> Attempts<'r, 'c> {
                         }
                         hang_check = self.next_hang_check();
                     }
-                    Event::IsSlow | Event::IsSilent => {
+                    Event::IsSilent => {
+                        if let Some(attempt) = self.begin_beside(&running, Duplicate::Silence) {
+                            running.start(attempt.number, self.latest.clone(), || request.attempt(attempt));
+                        }
+                    }
+                    Event::IsSlow => {
                         next_check = self.next_check();
-                        if let Some(attempt) = self.begin_beside(&running, matches!(event, Event::IsSilent)) {
-                            running.start(self.latest.clone(), || request.attempt(attempt));
+                        let is_overdue = self.slow_at.is_some_and(|slow_at| Instant::now() >= slow_at);
+                        let reason = if is_overdue { Duplicate::TryTimeout } else { Duplicate::Hedge };
+                        if let Some(attempt) = self.begin_beside(&running, reason) {
+                            running.start(attempt.number, self.latest.clone(), || request.attempt(attempt));
                         } else if let Some(response) = failed.take() {
                             break Ok(response);
                         }
@@ -162,6 +173,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
                 }
             };
             drop(running.0.drain(..));
+            request.silent_attempts.store(0, Relaxed);
             if let ControlFlow::Break(result) = self.prepare_retry(result).await {
                 return result;
             }
@@ -169,7 +181,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
     }
 
     /// Chooses the endpoint of an attempt while no other is running.
-    fn begin(&mut self) -> Result<Attempt, Failure> {
+    fn begin(&mut self) -> Result<Attempt<'r>, Failure> {
         if self.request.time_limits.deadline().is_expired(Instant::now()) {
             return Err(Failure::new(ErrorCode::Deadline, "the deadline has passed"));
         }
@@ -179,7 +191,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         Ok(self.attempt(pick, false))
     }
 
-    fn attempt(&mut self, mut pick: Pick, is_hedge: bool) -> Attempt {
+    fn attempt(&mut self, mut pick: Pick, is_hedge: bool) -> Attempt<'r> {
         if self.request.size.is_large_upload() {
             pick.exempt_from_stall_detection();
         }
@@ -188,7 +200,9 @@ impl<'r, 'c> Attempts<'r, 'c> {
         }
         let number = self.retry_state.attempt_number();
         let has_alternative = (self.may_follow(number) || self.failover.is_some()) && self.session.is_none();
-        Attempt { cluster: Arc::clone(&self.cluster), pick, number, is_hedge, has_alternative }
+        let may_move = self.is_repeatable && (number < self.retry_state.policy().retries || self.failover.is_some());
+        let cluster = Arc::clone(&self.cluster);
+        Attempt { cluster, pick, number, is_hedge, has_alternative, may_move, failover: self.failover }
     }
 
     /// Whether another endpoint could get the request after the attempt with this number.
@@ -223,7 +237,12 @@ impl<'r, 'c> Attempts<'r, 'c> {
 
     /// When to check whether the request should leave a hanging backend, which may still process it.
     fn next_hang_check(&self) -> Option<Instant> {
-        (self.may_run_twice && self.failover.is_some()).then(|| Instant::now() + HANG_CHECK_INTERVAL)
+        let may_leave = self.may_run_twice && self.failover.is_some() && !self.is_try_timeout_off();
+        may_leave.then(|| Instant::now() + HANG_CHECK_INTERVAL)
+    }
+
+    fn is_try_timeout_off(&self) -> bool {
+        try_timeout(self.request.context, &self.cluster) == Some(RouteSettings::NO_TIMEOUT)
     }
 
     fn is_probe(&self) -> bool {
@@ -235,38 +254,49 @@ impl<'r, 'c> Attempts<'r, 'c> {
     }
 
     /// Chooses another endpoint for an attempt beside the running ones. `None`: none is needed, or the budgets do not
-    /// allow it. `is_silent`: the connection of the running attempt fell silent.
+    /// allow it.
     fn begin_beside(
         &mut self,
         running: &Running<impl Future<Output = AttemptResult>>,
-        is_silent: bool,
-    ) -> Option<Attempt> {
-        let (request, now) = (self.request, Instant::now());
+        reason: Duplicate,
+    ) -> Option<Attempt<'r>> {
+        let request = self.request;
+        let now = Instant::now();
         let latest = self.latest.as_ref()?;
-        let deadline = request.time_limits.deadline();
+
+        let is_wanted = match reason {
+            Duplicate::Silence => !self.is_try_timeout_off(),
+            Duplicate::TryTimeout => !running.entries().any(|entry| self.is_long_running(entry, now)),
+            Duplicate::Hedge => self.cluster.policy().hedge,
+        };
         let is_possible = self.may_follow(self.retry_state.attempt_number())
             && request.body.as_ref().is_none_or(ReplayBody::is_copied)
-            && !deadline.cannot_finish(self.cluster.latency_min(now), now);
-        let is_slow = self.slow_at.is_some_and(|slow_at| now >= slow_at);
-        if !is_possible || (is_slow && !is_silent && running.entries().any(|entry| self.is_long_running(entry, now))) {
+            && !request.time_limits.deadline().cannot_finish(self.cluster.latency_min(now), now);
+        if !is_wanted || !is_possible {
             return None;
         }
+
+        let is_no_better = |entry: &&Entry| match reason {
+            Duplicate::Silence => request.context.pool.is_unreachable(&entry.endpoint().spiffe, now),
+            Duplicate::TryTimeout | Duplicate::Hedge => !self.cluster.is_responsive(entry, now),
+        };
         let mut excluded = self.retry_state.excluded().to_vec();
         excluded.push(latest.endpoint().key.clone());
-        let is_stalled = |entry: &&Entry| !self.cluster.is_responsive(entry, now);
-        excluded.extend(self.cluster.entries().iter().filter(is_stalled).map(|entry| entry.endpoint().key.clone()));
-        let pick = select::pick(request.context, &self.cluster, None, &excluded, false).ok()?;
-        // The budget is charged last, so that nothing is charged if there is no endpoint.
-        let is_granted = if is_silent {
-            self.cluster.budget().withdraw_for_transport_failure(now)
-        } else if is_slow {
-            self.cluster.budget().withdraw(now)
-        } else {
-            self.cluster.try_hedge(pick.entry(), self.started.elapsed(), now)
-        };
-        if !is_granted {
+        excluded.extend(self.cluster.entries().iter().filter(is_no_better).map(|entry| entry.endpoint().key.clone()));
+        if self.cluster.candidates().all(|entry| excluded.contains(&entry.endpoint().key)) {
             return None;
         }
+
+        let pick = || select::pick(request.context, &self.cluster, None, &excluded, false).ok();
+        let pick = match reason {
+            Duplicate::Silence if self.cluster.budget().withdraw_for_transport_failure(now) => pick()?,
+            Duplicate::TryTimeout if self.cluster.budget().withdraw(now) => pick()?,
+            Duplicate::Hedge => {
+                pick().filter(|pick| self.cluster.try_hedge(pick.entry(), self.started.elapsed(), now))?
+            }
+            Duplicate::Silence | Duplicate::TryTimeout => return None,
+        };
+
         let latest = latest.endpoint().key.clone();
         self.retry_state.on_parallel_attempt(latest);
         self.record_retry();
@@ -304,6 +334,14 @@ impl<'r, 'c> Attempts<'r, 'c> {
             Err(failure) => failure,
         };
         let AttemptError { endpoint, failure } = failure;
+        if outage::is_caused_by_network(failure.code) && !may_fail_over {
+            match Box::pin(self.wait_out_outage(failure.code)).await {
+                Ok(true) => return ControlFlow::Continue(()),
+                Ok(false) => {}
+                Err(_) => return ControlFlow::Break(Err(failure.into())),
+            }
+        }
+
         let is_cancelled = failure.code == ErrorCode::TryTimeout && self.request.retries_timeouts;
         let cause = if is_cancelled { FailureCause::Cancelled } else { failure.code.into() };
         match self.on_failure(&endpoint, cause) {
@@ -320,6 +358,27 @@ impl<'r, 'c> Attempts<'r, 'c> {
             }
         }
         ControlFlow::Continue(())
+    }
+
+    /// Waits while all endpoints are unreachable, and then takes the current ones. Returns whether there was an outage: the
+    /// attempts that failed in it do not count.
+    async fn wait_out_outage(&mut self, error: ErrorCode) -> Result<bool, Failure> {
+        let OutboundRequest { context, to, time_limits, body, .. } = self.request;
+        let is_unsent = error.processed() == Processed::No && body.as_ref().is_none_or(ReplayBody::is_replayable);
+
+        let awaited = || {
+            let endpoint = outage::awaited_endpoint(context, to, self.cluster.version())?;
+            Some((endpoint, time_limits.deadline().at()))
+        };
+        let has_waited = is_unsent && outage::wait_while(context, self.started, awaited).await?;
+
+        if let Some(current) = context.state.clusters.load().successor(&self.cluster, Instant::now()) {
+            self.cluster = Arc::clone(current);
+        }
+        if has_waited {
+            self.retry_state = RetryState::new(*self.retry_state.policy());
+        }
+        Ok(has_waited)
     }
 
     /// A failover is not charged to the retry budget: the program had no work, or the request is one of few probes.
@@ -407,29 +466,42 @@ enum Event {
     Ended(AttemptResult),
     /// The running attempts take long.
     IsSlow,
-    /// The connection of an attempt fell silent.
+    /// The connections of all running attempts are silent.
     IsSilent,
+}
+
+/// The reason for an attempt beside the running ones.
+#[derive(Clone, Copy)]
+enum Duplicate {
+    Silence,
+    TryTimeout,
+    Hedge,
+}
+
+const fn attempt_bit(number: u32) -> u32 {
+    1_u32.rotate_left(number)
 }
 
 /// Attempts that run at the same time.
 struct Running<F>(Vec<RunningAttempt<F>>);
 
 struct RunningAttempt<F> {
+    number: u32,
     /// Only kept for requests that may have parallel attempts.
     entry: Option<Entry>,
     result: Pin<Box<F>>,
 }
 
 impl<F: Future<Output = AttemptResult>> Running<F> {
-    fn start(&mut self, entry: Option<Entry>, attempt: impl FnOnce() -> F) {
-        self.0.push(RunningAttempt { entry, result: crate::pin_in_place(attempt) });
+    fn start(&mut self, number: u32, entry: Option<Entry>, attempt: impl FnOnce() -> F) {
+        self.0.push(RunningAttempt { number, entry, result: crate::pin_in_place(attempt) });
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {
         self.0.iter().filter_map(|attempt| attempt.entry.as_ref())
     }
 
-    async fn next(&mut self, is_silent: &AtomicBool) -> Event {
+    async fn next(&mut self, silent_attempts: &AtomicU32) -> Event {
         poll_fn(|cx| {
             for at in 0..self.0.len() {
                 if let Poll::Ready(result) = self.0[at].result.as_mut().poll(cx) {
@@ -437,8 +509,10 @@ impl<F: Future<Output = AttemptResult>> Running<F> {
                     return Poll::Ready(Event::Ended(result));
                 }
             }
-            if is_silent.load(Relaxed) {
-                is_silent.store(false, Relaxed);
+
+            let silent = silent_attempts.load(Relaxed);
+            if self.0.iter().all(|attempt| silent & attempt_bit(attempt.number) != 0) {
+                silent_attempts.store(0, Relaxed);
                 return Poll::Ready(Event::IsSilent);
             }
             Poll::Pending
@@ -450,6 +524,7 @@ impl<F: Future<Output = AttemptResult>> Running<F> {
 /// A request that can be sent to several endpoints.
 pub(super) struct OutboundRequest<'c> {
     pub(super) context: &'c Context,
+    pub(super) to: &'c Destination,
     pub(super) head: RequestHeadBuilder<'c>,
     /// `None`: the request has no body.
     pub(super) body: Option<ReplayBody<RequestBody>>,
@@ -461,8 +536,8 @@ pub(super) struct OutboundRequest<'c> {
     pub(super) size: BulkPrediction,
     /// An attempt has received a response, so the others are cancelled.
     pub(super) has_response: AtomicBool,
-    /// The connection of a running attempt fell silent.
-    pub(super) is_silent: AtomicBool,
+    /// Bit N is set when attempt N finds its connection silent.
+    pub(super) silent_attempts: AtomicU32,
     pub(super) charges: &'c Charges,
 }
 
@@ -497,7 +572,7 @@ impl TimeLimits {
 }
 
 /// One attempt, before it starts.
-struct Attempt {
+struct Attempt<'f> {
     cluster: Arc<Cluster>,
     pick: Pick,
     /// 0 is the first.
@@ -506,6 +581,9 @@ struct Attempt {
     is_hedge: bool,
     /// Another endpoint can be tried if this one cannot be reached.
     has_alternative: bool,
+    /// The request may be sent again if the node is lost.
+    may_move: bool,
+    failover: Option<Failover<'f>>,
 }
 
 /// The head of a response, with both directions of its stream.
@@ -523,8 +601,8 @@ impl OutboundRequest<'_> {
     }
 
     /// Sends the request to an endpoint, and waits for the response head.
-    async fn attempt(&self, attempt: Attempt) -> Result<AttemptResponse, AttemptError> {
-        let Attempt { cluster, pick, number, is_hedge, has_alternative } = attempt;
+    async fn attempt(&self, attempt: Attempt<'_>) -> Result<AttemptResponse, AttemptError> {
+        let Attempt { cluster, pick, number, is_hedge, has_alternative, may_move, failover } = attempt;
         let (context, endpoint) = (self.context, Arc::clone(pick.endpoint()));
         let pending = PendingAttempt::new(pick, &cluster, self.time_limits.deadline(), &self.has_response);
         let connect_timeout = || self.time_limits.deadline().connect_timeout(has_alternative, Instant::now());
@@ -545,8 +623,16 @@ impl OutboundRequest<'_> {
         let opened = select::open(context, &mut connection, &endpoint, connect_timeout).await;
         let outstanding = connection.begin_call();
         let was_sent = opened.is_ok();
+        let lost = async {
+            connection.silent().await;
+            Box::pin(self.leave_lost_node(&connection, number, &cluster, failover)).await;
+        };
         let result = match opened {
-            Ok(stream) => self.exchange(&connection, stream, number, endpoint.key.instance).await,
+            Ok(stream) => tokio::select! {
+                biased;
+                result = self.exchange(stream, number, endpoint.key.instance) => result,
+                () = lost, if may_move => Err(StreamError::from(CloseReason::Suspended).into()),
+            },
             Err(failure) => Err(failure),
         };
         let failure = match result {
@@ -575,9 +661,45 @@ impl OutboundRequest<'_> {
         Err(error(failure))
     }
 
-    async fn exchange(
+    /// Reports the silence of an attempt's connection. Returns once that is suspended, and the request can go elsewhere.
+    async fn leave_lost_node(
         &self,
         connection: &Connection,
+        number: u32,
+        cluster: &Cluster,
+        failover: Option<Failover<'_>>,
+    ) {
+        let is_reachable = |on_same_node: bool| {
+            let is_wanted = |endpoint: &Endpoint| (endpoint.spiffe == connection.peer().spiffe) == on_same_node;
+            outage::is_reachable(self.context, self.to, cluster.version(), is_wanted)
+        };
+
+        while self.body.as_ref().is_none_or(ReplayBody::is_replayable) {
+            connection.silent().await;
+            self.silent_attempts.fetch_or(attempt_bit(number), Relaxed);
+
+            if connection.is_suspended() {
+                // A pinned call has a failover only if another pod of its headless Service is ready.
+                let may_fail_over =
+                    failover.is_some_and(|failover| self.to.pin.is_some() || (failover.has_other_backend)());
+                if may_fail_over || is_reachable(false) {
+                    return;
+                }
+
+                // If the whole node is back, the request must not run there a second time.
+                if is_reachable(true) && !connection.responds_within(RECOVERY_TIMEOUT).await {
+                    return;
+                }
+            }
+
+            tokio::time::sleep(outage::CHECK_INTERVAL).await;
+        }
+
+        pending::<()>().await;
+    }
+
+    async fn exchange(
+        &self,
         (mut send, mut recv): (SendHalf, RecvHalf),
         number: u32,
         instance: u32,
@@ -602,7 +724,7 @@ impl OutboundRequest<'_> {
         } else {
             (None, self.send_head(head, send)?)
         };
-        match self.wait_for_head(connection, &mut recv, body_transfer).await {
+        match self.wait_for_head(&mut recv, body_transfer).await {
             Ok((head, remaining_body)) => Ok(ResponseStart { head, recv, send, remaining_body }),
             Err(error) => {
                 recv.stop(ErrorCode::Cancelled);
@@ -641,7 +763,6 @@ impl OutboundRequest<'_> {
     /// returned with it.
     async fn wait_for_head(
         &self,
-        connection: &Connection,
         recv: &mut RecvHalf,
         mut body_transfer: Option<BodyTransfer>,
     ) -> Result<(v1::ResponseHead, Option<BodyTransfer>), Failure> {
@@ -658,8 +779,6 @@ impl OutboundRequest<'_> {
                 }
             }
         });
-        let mut silent = pin!(connection.silent());
-        let mut watch_silence = true;
         let mut attempt_end = None;
         loop {
             let deadline = self.time_limits.deadline();
@@ -680,10 +799,6 @@ impl OutboundRequest<'_> {
                     }
                     // If the stream failed, reading the response returns the reason.
                     self.on_sent();
-                }
-                () = &mut silent, if watch_silence => {
-                    self.is_silent.store(true, Relaxed);
-                    watch_silence = false;
                 }
                 () = select::sleep_until(until), if !is_uploading => {
                     return Err(if until == deadline.at() {
@@ -722,8 +837,13 @@ impl AttemptResponse {
     fn is_failure(&self, policy: &RetryPolicy, is_probe: bool) -> bool {
         let status = u16::try_from(self.head.status).unwrap_or_default();
         let grpc_status = headers::grpc_status(&self.head.headers);
-        policy.is_failure(status, grpc_status)
+        let is_postponed = || policy.honors_retry_after && !self.pick.is_probe() && self.asks_to_wait();
+        (policy.is_failure(status, grpc_status) && !is_postponed())
             || (is_probe && Outcome::from_response(status, grpc_status) == Outcome::Failure)
+    }
+
+    fn asks_to_wait(&self) -> bool {
+        self.head.headers.iter().any(|field| field.name == RETRY_AFTER.as_str().as_bytes() && field.value != "0")
     }
 
     /// Cancels the response, since another endpoint is to replace it.

@@ -18,7 +18,7 @@ use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::HopBody;
 use starling_http::{Failure, headers};
-use starling_proto::{ErrorCode, Priority, RouteSettings, ServiceName};
+use starling_proto::{Endpoint, ErrorCode, Priority, RouteSettings, ServiceName};
 use starling_routes::baggage;
 use starling_telemetry::{BodyKind, Hop, InheritedContext, RequestObserver};
 
@@ -143,6 +143,22 @@ impl<'c> Call<'c> {
         self.options(cluster, settings, parts).ok()?.deadline.at()
     }
 
+    /// Like [`Self::deadline`], for an endpoint whose node is down, and which is therefore in no cluster.
+    pub(super) fn deadline_at(
+        &self,
+        endpoint: &Endpoint,
+        settings: Option<&RouteSettings>,
+        parts: &Parts,
+    ) -> Option<Instant> {
+        let clusters = self.context.state.clusters.load();
+        let local = [&self.to.service, &endpoint.key.service].map(|service| clusters.local_route(service));
+        let mut routes = local.into_iter().chain([settings, Some(&*endpoint.route)]).flatten();
+        let policy = RoutePolicy { timeout: routes.find_map(|route| route.timeout), ..RoutePolicy::default() };
+
+        let options = RequestOptions::new(parts, &policy, self.context, self.started).ok()?;
+        options.inherit(self.inherited.as_ref(), self.started).deadline.at()
+    }
+
     /// The settings come from, in this order: the headers, `[[route]]` of this node, the rule, the service.
     fn options(
         &self,
@@ -221,6 +237,7 @@ impl<'c> Call<'c> {
         let size = context.state.bulk_predictor.predict(&to.service, parts, body.is_some(), head.is_upgrade());
         let request = OutboundRequest {
             context,
+            to,
             head,
             body,
             time_limits: TimeLimits::new(timeout, deadline, inherited_deadline, attempt_timeout),
@@ -229,7 +246,7 @@ impl<'c> Call<'c> {
             observer: Mutex::new(observer),
             size,
             has_response: AtomicBool::new(false),
-            is_silent: AtomicBool::new(false),
+            silent_attempts: AtomicU32::new(0),
             charges: &self.charges,
         };
         let mut attempts = Attempts::new(&request, cluster, retry_state, session, failover, started);

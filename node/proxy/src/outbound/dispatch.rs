@@ -121,6 +121,12 @@ async fn send(
 ) -> ProxyResponse {
     let (mut parts, body) = request.into_parts();
     let (call, mut observer) = Call::begin(context, caller, to, &mut parts, interim_responses);
+    if context.state.down_endpoints.has_any()
+        && let Err(failure) = Box::pin(routed::wait_out_outage(&call, &parts)).await
+    {
+        return call.fail(observer, &failure);
+    }
+
     let clusters = context.state.clusters.load();
     let port = Port::tcp(to.port);
     let cluster = match clusters.cluster(&to.service) {

@@ -23,7 +23,8 @@ impl Failover<'_> {
     /// Whether to give up the attempts that wait at the endpoints `waiting` of `backend`.
     ///
     /// Slowness is no reason: backends are not interchangeable, and a standby would answer each long poll. The backend
-    /// must be one that gets no new requests either.
+    /// must be one that gets no new requests either. Impatient clients can open its circuit breaker, so that counts only
+    /// with a `try_timeout`.
     pub(super) fn leaves<'e>(
         self,
         context: &Context,
@@ -32,12 +33,13 @@ impl Failover<'_> {
     ) -> bool {
         let now = Instant::now();
         let is_unreachable = |endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now);
+        let has_try_timeout = try_timeout(context, backend).is_some();
         let hangs = |entry: &Entry| {
             // A slow probe must be able to succeed, or the circuit breaker would never close.
             let is_ejected = !self.is_probe && backend.snapshot(entry, now).breaker != CircuitBreakerState::Closed;
             ignores_health_checks(context, entry.endpoint())
                 || is_unreachable(entry.endpoint())
-                || (is_ejected && !backend.is_responsive(entry, now))
+                || (has_try_timeout && is_ejected && !backend.is_responsive(entry, now))
         };
         if !waiting.all(hangs) {
             return false;
@@ -49,6 +51,11 @@ impl Failover<'_> {
             current.is_some_and(|current| current.availability(is_unreachable, now) == Availability::Usable);
         !can_serve && (self.has_other_backend)()
     }
+}
+
+/// The `try_timeout` that a user has set for calls to this cluster. It may be "off".
+pub(super) fn try_timeout(context: &Context, cluster: &Cluster) -> Option<Duration> {
+    cluster.policy().try_timeout.or_else(|| context.state.defaults.load().try_timeout)
 }
 
 /// Whether the program has stopped responding to health checks, by the current view of the mesh. A draining program may

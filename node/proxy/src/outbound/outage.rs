@@ -1,18 +1,50 @@
-//! A new TCP connection waits while all endpoints that could serve it are unreachable.
+//! A new request or TCP connection waits while all endpoints that could serve it are unreachable.
 
 use std::time::{Duration, Instant};
 
 use starling_balancing::{Cluster, Entry};
 use starling_connection::{Connection, PoolTarget};
 use starling_http::Failure;
-use starling_proto::{Endpoint, ErrorCode, Protocol};
+use starling_proto::version::version_name;
+use starling_proto::{Endpoint, ErrorCode, Protocol, VERSION_LABEL};
 
 use crate::outbound::{Context, Destination};
 
-/// Interval at which a waiting connection looks for a reachable endpoint.
+/// Interval at which a waiting call looks for a reachable endpoint.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The waits of one connection. Together they take at most `mesh.outage_grace`, or the timeout of the route.
+/// Waits while `awaited` returns an unreachable endpoint, with the deadline that the call has there. Returns whether it has
+/// waited.
+///
+/// # Errors
+/// At the deadline, `mesh.outage_grace` after `started`, or if too many calls wait already.
+pub(super) async fn wait_while(
+    context: &Context,
+    started: Instant,
+    mut awaited: impl FnMut() -> Option<(Endpoint, Option<Instant>)>,
+) -> Result<bool, Failure> {
+    let grace = context.state.down_endpoints.grace();
+    if grace.is_zero() {
+        return Ok(false);
+    }
+
+    let end_of_grace = started + grace;
+    let mut permit = None;
+    while let Some((endpoint, deadline)) = awaited() {
+        let now = Instant::now();
+        let until = deadline.map_or(end_of_grace, |deadline| deadline.min(end_of_grace));
+        permit = permit.or_else(|| context.outage_waits.try_acquire().ok());
+        if now >= until || permit.is_none() || context.state.drain.is_started() {
+            return Err(Failure::new(ErrorCode::ConnectTimeout, format!("{} is unreachable", endpoint.address)));
+        }
+
+        tokio::time::sleep(CHECK_INTERVAL.min(until - now)).await;
+    }
+
+    Ok(permit.is_some())
+}
+
+/// The waits of one TCP connection. Together they take at most `mesh.outage_grace`, or the timeout of the route.
 #[derive(Debug)]
 pub(super) struct OutageWait {
     started: Instant,
@@ -63,33 +95,35 @@ impl OutageWait {
             return Ok(());
         }
 
-        let mut permit = None;
-        while let Some(endpoint) = awaited_endpoint(context, to) {
-            permit = permit.or_else(|| context.outage_waits.try_acquire().ok());
-            let is_over = self.started.elapsed() >= self.grace.min(route_timeout(context, &endpoint));
-            if is_over || permit.is_none() || context.state.drain.is_started() {
-                return Err(Failure::new(ErrorCode::ConnectTimeout, format!("{} is unreachable", endpoint.address)));
-            }
-
+        let started = self.started;
+        let awaited = || {
+            let endpoint = awaited_endpoint(context, to, None)?;
+            let deadline = started.checked_add(route_timeout(context, &endpoint));
             self.was_interrupted = true;
-            tokio::time::sleep(CHECK_INTERVAL).await;
-        }
-
+            Some((endpoint, deadline))
+        };
+        wait_while(context, started, awaited).await?;
         Ok(())
     }
 }
 
-/// Whether a connection to `to` could be opened now.
-pub(super) fn is_reachable(context: &Context, to: &Destination) -> bool {
-    let cluster = to.cluster(&context.state.clusters.load(), Protocol::Tcp);
-    cluster.is_ok_and(|cluster| candidates(&cluster, to).any(|endpoint| try_connect(context, endpoint)))
+/// Whether a call to `to`, or to one of its versions, could be sent now to an endpoint that `is_wanted` accepts.
+pub(super) fn is_reachable(
+    context: &Context,
+    to: &Destination,
+    version: Option<&str>,
+    is_wanted: impl Fn(&Endpoint) -> bool,
+) -> bool {
+    to.cluster(&context.state.clusters.load(), Protocol::Tcp).is_ok_and(|cluster| {
+        candidates(&cluster, to, version).any(|endpoint| is_wanted(endpoint) && try_connect(context, endpoint))
+    })
 }
 
-/// One of the endpoints that could serve `to`, if all of them are cut off.
-fn awaited_endpoint(context: &Context, to: &Destination) -> Option<Endpoint> {
+/// One of the endpoints that could serve `to`, or one of its versions, if all of them are cut off.
+pub(super) fn awaited_endpoint(context: &Context, to: &Destination, version: Option<&str>) -> Option<Endpoint> {
     if let Ok(cluster) = to.cluster(&context.state.clusters.load(), Protocol::Tcp) {
         let mut awaited = None;
-        for endpoint in candidates(&cluster, to) {
+        for endpoint in candidates(&cluster, to, version) {
             if !context.pool.is_cut_off(&endpoint.spiffe) || try_connect(context, endpoint) {
                 return None;
             }
@@ -101,15 +135,24 @@ fn awaited_endpoint(context: &Context, to: &Destination) -> Option<Endpoint> {
         }
     }
 
-    context.state.down_endpoints.find(to, |endpoint| can_serve(endpoint, to), Instant::now())
+    context.state.down_endpoints.find(to, |endpoint| can_serve(endpoint, to, version), Instant::now())
 }
 
-fn candidates<'c>(cluster: &'c Cluster, to: &Destination) -> impl Iterator<Item = &'c Endpoint> {
-    cluster.candidates().map(Entry::endpoint).map(|endpoint| &**endpoint).filter(|endpoint| can_serve(endpoint, to))
+pub(super) const fn is_caused_by_network(code: ErrorCode) -> bool {
+    use ErrorCode::{ConnectFailed, ConnectTimeout, ConnectionLost, ConnectionSilent};
+    matches!(code, ConnectFailed | ConnectTimeout | ConnectionLost | ConnectionSilent)
 }
 
-fn can_serve(endpoint: &Endpoint, to: &Destination) -> bool {
-    to.pin.is_some() || endpoint.healthy || (!endpoint.strict && endpoint.responds())
+fn candidates<'c>(cluster: &'c Cluster, to: &Destination, version: Option<&str>) -> impl Iterator<Item = &'c Endpoint> {
+    let endpoints = cluster.candidates().map(Entry::endpoint).map(|endpoint| &**endpoint);
+    endpoints.filter(move |endpoint| can_serve(endpoint, to, version))
+}
+
+fn can_serve(endpoint: &Endpoint, to: &Destination, version: Option<&str>) -> bool {
+    let has_version = version.is_none_or(|version| {
+        endpoint.labels.get(VERSION_LABEL).is_some_and(|label| label == version || version_name(label) == version)
+    });
+    has_version && (to.pin.is_some() || endpoint.healthy || (!endpoint.strict && endpoint.responds()))
 }
 
 /// Whether the endpoint's node is connected. If not, it is dialed.

@@ -2,6 +2,7 @@
 
 mod fault;
 mod mirror;
+mod outage;
 mod own_response;
 mod parent_policy;
 mod user_key;
@@ -24,6 +25,7 @@ use starling_routes::{
 };
 use starling_telemetry::RequestObserver;
 
+pub(super) use self::outage::wait_out_outage;
 use self::own_response::OwnResponse;
 pub(super) use self::parent_policy::deny;
 use self::user_key::UserKey;
@@ -64,17 +66,8 @@ pub(super) fn decide<'r>(
 ) -> Decision<'r> {
     table.count_for_trials(&call.to.service);
     let routes = table.service(&call.to.service);
-    let select = |routes: &'r ServiceRoutes| {
-        with_request(call, parts, |request| {
-            let Some(cluster) = parent else { return routes.select_unoffered(request, call.to.port) };
-            match cluster.further_port() {
-                Some(port) => routes.select_at(request, port.number),
-                None => routes.select(request, |port| cluster.has_port(port)),
-            }
-        })
-    };
     let faults = routes.map_or(&[][..], |routes| routes.faults());
-    let selection = routes.filter(|_| call.to.pin.is_none()).map_or(Selection::Service, select);
+    let selection = select(call, routes, parent, parts);
 
     if let Selection::Rule(route, index) = selection
         && let Some(denial) = parent_policy::denial(call, &route.rules[index], clusters, parts)
@@ -90,6 +83,24 @@ pub(super) fn decide<'r>(
         }
         selection => Decision::SlowPath(SlowPath { call, table, selection, faults }),
     }
+}
+
+#[inline]
+fn select<'r>(
+    call: &Call<'_>,
+    routes: Option<&'r ServiceRoutes>,
+    parent: Option<&Arc<Cluster>>,
+    parts: &Parts,
+) -> Selection<'r> {
+    let (Some(routes), None) = (routes, &call.to.pin) else { return Selection::Service };
+
+    with_request(call, parts, |request| {
+        let Some(cluster) = parent else { return routes.select_unoffered(request, call.to.port) };
+        match cluster.further_port() {
+            Some(port) => routes.select_at(request, port.number),
+            None => routes.select(request, |port| cluster.has_port(port)),
+        }
+    })
 }
 
 impl SlowPath<'_> {
@@ -336,6 +347,8 @@ impl<'r> RoutedRequest<'r> {
                 return Err(Failure::new(ErrorCode::Denied, detail));
             }
         };
+
+        wait_out_outage(self.call, parts).await?;
         if let Some(choice) = state.wait_until_known(|| self.choose(parts, failed).ok(), until).await {
             return Ok(choice);
         }

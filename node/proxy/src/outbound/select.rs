@@ -28,7 +28,7 @@ const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_millis(50);
 /// Chooses an endpoint. Those whose connection is silent, or whose node was unreachable just now, are avoided while there are
 /// others. A session waits for its endpoint instead, since the others do not know it.
 ///
-/// `may_probe`: the request can be retried if it fails, so it may test an endpoint that failed before.
+/// `may_probe`: the request can be retried if it fails, so it is preferred to test an endpoint that failed before.
 pub(super) fn pick(
     context: &Context,
     cluster: &Cluster,
@@ -37,8 +37,9 @@ pub(super) fn pick(
     may_probe: bool,
 ) -> Result<Pick, Failure> {
     let now = Instant::now();
+    let options = PickOptions { exclude, may_probe };
     let is_unreachable = |endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now);
-    if let Some(pick) = session.and_then(|session| cluster.pick_for_session(session, exclude, is_unreachable, now)) {
+    if let Some(pick) = session.and_then(|session| cluster.pick_for_session(session, options, is_unreachable, now)) {
         return Ok(pick);
     }
 
@@ -51,7 +52,7 @@ pub(super) fn pick(
             Reachability::Connecting
         }
     };
-    let picked = cluster.pick(PickOptions { exclude, may_probe }, reachability, &mut context.rng(), now);
+    let picked = cluster.pick(options, reachability, &mut context.rng(), now);
     picked.map_err(|error| Failure::new(error.code(), error.to_string()))
 }
 

@@ -32,6 +32,9 @@ use crate::outbound::{Caller, Context, Destination, select, session, switchover}
 
 /// Maximum time that an application has to close a connection that was discarded unused.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time for a program to accept a connection, unless the route has a timeout. With Linux's defaults, a direct client
+/// waits 127 s for a place in the accept queue.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(130);
 
 /// An open stream, or its failure, which is still to be recorded.
 pub(super) type Opened = Result<Tunnel, (RequestObserver, Failure)>;
@@ -183,17 +186,22 @@ impl Opener {
         let connect_timeout = || deadline.connect_timeout(has_alternative, Instant::now());
         let mut connection = select::connect(context, connect_timeout, endpoint).await?;
         observer.on_attempt(endpoint);
-        let try_timeout = context.state.defaults.load().try_timeout;
-        let until = retry_state.attempt_deadline(&endpoint.key, cluster, *deadline, try_timeout, Instant::now());
+
+        let defaults = context.state.defaults.load_full();
+        let now = Instant::now();
+        let has_timeout = cluster.policy().timeout.unwrap_or(defaults.timeout) < RouteSettings::NO_TIMEOUT;
+        let last_moment = if has_timeout { deadline.at() } else { Some(now + ACCEPT_TIMEOUT) };
+        let until = retry_state.attempt_deadline(&endpoint.key, cluster, *deadline, defaults.try_timeout, now);
         let stream = select::open(context, &mut connection, endpoint, connect_timeout).await?;
 
         let leave = async {
-            match session {
-                Some(_) => pending().await,
-                None => outage_wait.leave(context, to, &connection).await,
+            // Other endpoints do not know the session.
+            if session.is_some() {
+                connection.suspended().await;
             }
+            outage_wait.leave(context, to, &connection).await;
         };
-        let stream = open_stream(&head, &connection, stream, endpoint, until.or(deadline.at()), leave).await?;
+        let stream = open_stream(&head, &connection, stream, endpoint, until.or(last_moment), leave).await?;
         Ok((stream, handover(context, &connection, endpoint, head)))
     }
 
@@ -212,7 +220,7 @@ impl Opener {
         // A speculative connection is charged at its first bytes.
         self.is_charged |= !self.is_speculative && may_be_charged(failure.code);
 
-        if is_caused_by_network(failure.code) {
+        if outage::is_caused_by_network(failure.code) || failure.code == ErrorCode::TryTimeout {
             // Attempts that failed in an outage do not count.
             if Box::pin(self.outage_wait.wait(context, &self.to)).await? {
                 *cluster = context.state.cluster(&self.to, self.protocol).await?;
@@ -252,7 +260,7 @@ impl Opener {
         Ok(())
     }
 
-    /// Returns when the requests of `connection` have failed, if the stream can start again elsewhere.
+    /// Returns when `connection` is suspended, if the stream can start again elsewhere.
     async fn replay_due(&self, connection: Connection, counts: &ByteCounts) {
         let can_replay = || {
             counts.received.load(Ordering::Relaxed) == 0
@@ -262,7 +270,7 @@ impl Opener {
         };
 
         while can_replay() {
-            if connection.is_suspended() && outage::is_reachable(&self.context, &self.to) {
+            if connection.is_suspended() && outage::is_reachable(&self.context, &self.to, None, |_| true) {
                 return;
             }
 
@@ -295,7 +303,7 @@ impl Opener {
     }
 }
 
-/// Opening a connection is always limited in time, even if requests are not. The default limit excludes waits in an outage.
+/// The retries of a connection are always limited in time, even if requests are not. The default limit excludes waits in an outage.
 fn opening_deadline(context: &Context, cluster: &Cluster, started: Instant) -> Deadline {
     let timeout = cluster.policy().timeout.unwrap_or(context.state.defaults.load().timeout);
     if timeout == RouteSettings::NO_TIMEOUT {
@@ -303,11 +311,6 @@ fn opening_deadline(context: &Context, cluster: &Cluster, started: Instant) -> D
     } else {
         Deadline::undeclared(timeout, started)
     }
-}
-
-const fn is_caused_by_network(code: ErrorCode) -> bool {
-    use ErrorCode::{ConnectFailed, ConnectTimeout, ConnectionLost, ConnectionSilent, TryTimeout};
-    matches!(code, ConnectFailed | ConnectTimeout | ConnectionLost | ConnectionSilent | TryTimeout)
 }
 
 /// Returns when an open stream should not wait for its unreachable node, because another endpoint can take over.

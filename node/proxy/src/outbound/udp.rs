@@ -13,6 +13,7 @@ use crate::relay::{datagrams, record_end};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use starling_connection::Activity;
+use starling_connection::CloseReason;
 use starling_host::container_bridge;
 use starling_proto::{Protocol, Rejected, ServiceName};
 use starling_telemetry::{ByteCounts, DroppedDatagram};
@@ -200,10 +201,15 @@ async fn relay_flow(context: &Context, socket: ClientSocket<'_>, tunnel: Tunnel,
     let counts = Arc::<ByteCounts>::default();
     observer.on_switched(&counts);
     let ends = (FlowQueue(queue), socket);
-    record_end(
-        &mut observer,
-        datagrams::relay(context.state.flow_settings(), &counts, ends, (send, recv), &drain_hold).await,
-    );
+    let connection = recv.connection().clone();
+
+    let relayed = tokio::select! {
+        biased;
+        relayed = datagrams::relay(context.state.flow_settings(), &counts, ends, (send, recv), &drain_hold) => relayed,
+        // The next datagram opens a flow to another endpoint.
+        () = connection.suspended() => Err(CloseReason::Suspended.into()),
+    };
+    record_end(&mut observer, relayed);
 }
 
 /// Datagrams from one local socket.

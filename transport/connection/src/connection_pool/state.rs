@@ -312,7 +312,7 @@ pub(crate) enum Output<L> {
     DialQuic { number: u64, spiffe: SpiffeId, address: SocketAddr },
     /// Release a connection: its streams may finish.
     Retire { number: u64 },
-    /// Release a silent connection, and fail its requests.
+    /// Release a silent connection, and suspend it.
     Suspend { number: u64, link: L },
 }
 

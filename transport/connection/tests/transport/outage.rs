@@ -16,7 +16,8 @@ use crate::relay::Relay;
 use crate::tcp_relay::TcpRelay;
 
 over_each_carrier!(
-    request_fails_while_a_tunnel_on_its_connection_survives,
+    request_is_abandoned_while_a_tunnel_on_its_connection_survives,
+    request_outlasts_a_suspension,
     tunnel_ends_after_the_grace_period,
     suspended_connection_closes_with_its_last_tunnel,
     tunnel_ends_when_the_peer_has_restarted,
@@ -82,18 +83,15 @@ impl Link {
     }
 }
 
-async fn request_fails_while_a_tunnel_on_its_connection_survives(mode: TransportMode) {
+async fn request_is_abandoned_while_a_tunnel_on_its_connection_survives(mode: TransportMode) {
     let link = Link::new(mode, LONG_GRACE).await;
     let (mut near, mut far) = link.tunnel().await;
 
     link.cut();
-    let (mut request, mut response) = link.send().await;
+    let (mut request, response) = link.send().await;
     request.finish().unwrap();
-    let reading = tokio::spawn(async move { [response.read_raw(1).await, response.read_raw(1).await] });
     link.declare_down().await;
-    for read in soon("the failure", reading).await.unwrap() {
-        assert_eq!(read, Err(CloseReason::Suspended.into()));
-    }
+    drop(response);
 
     link.udp.heal();
     link.tcp.heal();
@@ -104,6 +102,21 @@ async fn request_fails_while_a_tunnel_on_its_connection_survives(mode: Transport
     let late = soon("the late request", link.far.accept()).await.unwrap();
     until("the peer knows that the request has failed", || late.0.is_abandoned()).await;
     assert!(!far.0.is_abandoned());
+}
+
+async fn request_outlasts_a_suspension(mode: TransportMode) {
+    let link = Link::new(mode, LONG_GRACE).await;
+    let (_request, mut response) = link.send().await;
+    let mut far = soon("the request", link.far.accept()).await.unwrap();
+    let reading = tokio::spawn(async move { response.read_raw(1).await });
+
+    link.cut();
+    link.declare_down().await;
+    link.udp.heal();
+    link.tcp.heal();
+
+    far.0.write_raw(Bytes::from_static(b"!")).await.unwrap();
+    assert_eq!(soon("the response", reading).await.unwrap().unwrap().unwrap(), "!");
 }
 
 async fn tunnel_ends_after_the_grace_period(mode: TransportMode) {

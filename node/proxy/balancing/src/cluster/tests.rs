@@ -65,7 +65,7 @@ fn half_open_endpoint_gets_one_request_at_a_time() {
 }
 
 #[test]
-fn request_that_cannot_be_retried_is_no_probe() {
+fn request_that_cannot_be_retried_is_no_early_probe() {
     let start = epoch();
     let cluster = cluster(2, start);
     open(&cluster, 1, start);
@@ -80,6 +80,34 @@ fn request_that_cannot_be_retried_is_no_probe() {
     assert_eq!((node(pick.endpoint()), pick.is_probe()), (1, true), "nothing else is left");
 }
 
+#[test]
+fn any_request_is_a_probe_after_another_open_period() {
+    let start = epoch();
+    let cluster = cluster(3, start);
+    open(&cluster, 1, start);
+
+    let now = start + 2_100 * MS;
+    let pick = cluster.pick(PickOptions { exclude: &[], may_probe: false }, |_| false, &mut rng(5), now).unwrap();
+    pick.finish(Outcome::Success, now);
+    assert_eq!(state(&cluster, 1, now), CircuitBreakerState::Closed);
+}
+
+#[test]
+fn explanation_names_a_healthy_endpoint_without_requests() {
+    let start = epoch();
+    let cluster = cluster(2, start);
+    let _hanging = crate::testing::pick(&cluster, 1, start);
+
+    let now = start + 12_100 * MS;
+    assert!(cluster.explain(|_| false, now).iter().all(|one| !one.is_passed_over), "the service is idle");
+
+    (0..10).for_each(|_| cluster.budget().on_request(now));
+    assert_eq!(chosen(&cluster, 10, now), [0, 10]);
+    let reasons: Vec<_> =
+        cluster.explain(|_| false, now).into_iter().filter(|one| one.is_passed_over).map(|one| one.reason).collect();
+    assert_eq!(reasons, ["no request for 12 s: busy or hanging, with 1 unanswered: others come first"]);
+}
+
 /// Simulates a thousand requests a second to `n` endpoints that fail at the given rates.
 fn play(n: u8, seconds: u64, seed: u64, fails: impl Fn(usize) -> f64) -> (Arc<Cluster>, usize, Instant) {
     let (start, mut rng) = (epoch(), rng(seed));
@@ -89,7 +117,8 @@ fn play(n: u8, seconds: u64, seed: u64, fails: impl Fn(usize) -> f64) -> (Arc<Cl
         let pick = cluster.pick(&[], |_| false, &mut rng, now).unwrap();
         let failed = rng.random::<f64>() < fails(node(pick.endpoint()));
         let outcome = if failed { Outcome::Failure } else { Outcome::Success };
-        trips += usize::from(pick.finish(outcome, now + 5 * MS).is_some());
+        // The first requests may open a circuit breaker by chance, since nothing is known of the other endpoints.
+        trips += usize::from(pick.finish(outcome, now + 5 * MS).is_some() && now > start + 100 * MS);
     }
     (cluster, trips, now)
 }
@@ -186,8 +215,8 @@ fn explanation_names_the_reason_for_each_endpoint() {
     for (n, chosen, why) in [
         (1, false, "one request will show"),
         (2, false, "failed 5 times in a row: left out for 1.0"),
-        (3, true, "1 in flight, 9.0ms a request"),
-        (4, true, "39 in flight, 90.0ms a request"),
+        (3, true, "1 in flight: those with the fewest take turns"),
+        (4, true, "39 in flight, and 9 times slower"),
         (5, true, "2 in flight"),
         (6, false, "drains"),
         (7, false, "can't serve"),
@@ -274,7 +303,7 @@ fn response_without_a_result_is_no_success() {
     (0..100).for_each(|_| assert_eq!(tell(&cluster, 1, Outcome::Success, now), None));
     let entry = cluster.entries().iter().find(|entry| node(entry.endpoint()) == 1).unwrap();
     let trips = (0..5).filter_map(|_| {
-        let mut pick = Pick::new(entry.clone(), cluster.timeline, cluster.timeline.nanos(now), 0, false);
+        let mut pick = Pick::new(entry.clone(), cluster.timeline, cluster.timeline.nanos(now), 0, None);
         pick.on_response_start(now);
         pick.finish(Outcome::Failure, now)
     });
@@ -365,14 +394,14 @@ fn slow_endpoints_delay_the_next_attempt_but_hanging_ones_do_not() {
         cluster.baseline.set_stall_timeout(SECOND / 100);
 
         let pick = |index: usize| {
-            Pick::new(cluster.entries[index].clone(), cluster.timeline, cluster.timeline.nanos(start), 0, false)
+            Pick::new(cluster.entries[index].clone(), cluster.timeline, cluster.timeline.nanos(start), 0, None)
         };
         pick(0).finish(Outcome::Success, start + Duration::from_millis(5));
         pick(1).finish(outcome, now);
         pick(2).finish(outcome, now);
         cluster.refresh_summary(now);
 
-        let next_attempt = cluster.attempt_deadline(Deadline::default_from(now), try_timeout, now);
+        let next_attempt = cluster.attempt_deadline(Deadline::default_from(now), Some(try_timeout), now);
         let delay = next_attempt.unwrap() - now;
         assert!(delay.abs_diff(Duration::from_secs(expected_seconds)) < MS, "{outcome:?}: {delay:?}");
     }

@@ -1,5 +1,6 @@
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
@@ -39,6 +40,55 @@ fn answer(cluster: &Cluster, n: usize, latency: Duration, now: Instant) {
     pick(cluster, n, now).finish(Outcome::Success, now + latency);
 }
 
+fn balanced_by(balance: Balance, weights: &[u32], now: Instant) -> Arc<Cluster> {
+    let route = RouteSettings { balance: Some(balance), ..RouteSettings::default() };
+    let endpoints = (1..).zip(weights).map(|(n, weight)| Endpoint { weight: *weight, ..endpoint("orders", n) });
+    cluster_in(&Clusters::new(now).with_routes([(service("orders"), route)].into()), endpoints.collect(), now)
+}
+
+#[test]
+fn idle_endpoints_take_turns_by_weight() {
+    let now = epoch();
+    for balance in [Balance::Load, Balance::RoundRobin] {
+        let counts = chosen(&balanced_by(balance, &[400, 100, 100], now), 600, now);
+        assert_eq!(counts, [400, 100, 100], "{balance:?}");
+    }
+}
+
+#[test]
+fn round_robin_ignores_load_but_not_circuit_breakers() {
+    let now = epoch();
+    let cluster = balanced_by(Balance::RoundRobin, &[100; 30], now);
+    let _busy: Vec<_> = (0..9).map(|_| pick(&cluster, 1, now)).collect();
+    assert_eq!(chosen(&cluster, 60, now), [2; 30]);
+
+    eject(&cluster, 2, now);
+    assert_eq!(chosen(&cluster, 29, now)[..3], [1, 0, 1]);
+}
+
+#[test]
+fn one_slow_response_costs_an_endpoint_no_share() {
+    let start = epoch();
+    let cluster = cluster(2, start);
+    answer(&cluster, 1, 5_000 * MS, start);
+    answer(&cluster, 2, 20 * MS, start + 4_980 * MS);
+    assert_eq!(chosen(&cluster, 100, start + 5_000 * MS), [50, 50]);
+}
+
+#[test]
+fn distant_endpoint_yields_to_a_near_one_unless_that_only_rejects() {
+    for (outcome, expected) in [(Outcome::Success, [10, 0]), (Outcome::ClientError, [5, 5])] {
+        let start = epoch();
+        let cluster = cluster(2, start);
+        for _ in 0..30 {
+            pick(&cluster, 1, start).finish(outcome, start + MS);
+            answer(&cluster, 2, 80 * MS, start);
+        }
+
+        assert_eq!(chosen(&cluster, 10, start + 80 * MS), expected, "{outcome:?}");
+    }
+}
+
 #[test]
 fn equal_endpoints_share_the_load_evenly() {
     let now = epoch();
@@ -50,9 +100,9 @@ fn equal_endpoints_share_the_load_evenly() {
 }
 
 #[test]
-fn faster_and_less_busy_of_two_is_chosen() {
+fn least_request_chooses_the_faster_and_less_busy_of_two() {
     let now = epoch();
-    let cluster = cluster(2, now);
+    let cluster = balanced_by(Balance::LeastRequest, &[100, 100], now);
     answer(&cluster, 1, MS, now);
     answer(&cluster, 2, 3 * MS, now);
     let now = now + 3 * MS;
@@ -72,14 +122,13 @@ fn endpoint_that_failed_once_is_probed_after_a_second() {
     tell(&cluster, 4, Outcome::Failure, failed);
     assert_eq!(chosen_with(&cluster, &[], |_| false, 100, failed + PENALTY_DURATION.mul_f64(0.9))[3], 0);
     let after = chosen_with(&cluster, &[], |_| false, 100, failed + PENALTY_DURATION);
-    assert!(after[3] > 30, "each time that it is drawn: {after:?}");
+    assert_eq!(after, [25; 4]);
 }
 
 #[test]
-fn double_weight_gets_double_load() {
+fn least_request_divides_the_cost_by_the_weight() {
     let now = epoch();
-    let heavy = Endpoint { weight: 400, ..endpoint("orders", 1) };
-    let cluster = cluster_of(vec![heavy, endpoint("orders", 2)], now);
+    let cluster = balanced_by(Balance::LeastRequest, &[400, 100], now);
     answer(&cluster, 1, 3 * MS, now);
     answer(&cluster, 2, MS, now);
     assert_eq!(chosen_with(&cluster, &[], |_| false, 100, now + 3 * MS), [100, 0]);
@@ -205,7 +254,7 @@ proptest! {
         let avoided = Cell::new(0);
         let avoid = |endpoint: &Endpoint| { avoided.set(avoided.get() + 1); silent.contains(&node(endpoint)) };
         let result = cluster.pick(&exclude, avoid, &mut rng(seed), now);
-        prop_assert!(avoided.get() <= usize::from(n) + 7);
+        prop_assert!(avoided.get() <= usize::from(n) * 2);
         let Ok(pick) = result else {
             prop_assert_eq!(exclude.len(), usize::from(n));
             return Ok(());
@@ -251,26 +300,20 @@ fn report(cluster: &Cluster, n: usize, in_flight: u32, latency_ms: u32, now: Ins
 }
 
 #[test]
-fn fastest_endpoint_that_is_not_hot_is_chosen() {
+fn reported_requests_count_more_at_a_slow_endpoint() {
     let now = epoch();
     // With four endpoints all are compared. (in flight, latency in ms) of each -> chosen endpoint
     for (loads, best) in [
         ([(3, 9), (3, 4), (3, 8), (3, 7)], 2),
-        ([(3, 9), (3, 8), (3, 7), (90, 1)], 4),
+        ([(3, 9), (3, 8), (3, 7), (90, 1)], 3),
         ([(3, 9), (2, 9), (3, 9), (4, 9)], 2),
-        ([(0, 90), (9, 9), (9, 10), (9, 11)], 2),
+        ([(1, 90), (9, 9), (9, 11), (9, 12)], 2),
     ] {
         let cluster = cluster(4, now);
         (1..).zip(loads).for_each(|(n, (in_flight, latency))| report(&cluster, n, in_flight, latency, now));
         let counts = chosen(&cluster, 1, now);
         assert_eq!(counts[best - 1], 1, "{loads:?}: {counts:?}");
     }
-    // An endpoint above the hot quantile gets nothing, however fast it is.
-    let cluster = cluster(8, now);
-    (1..=8).for_each(|n| report(&cluster, n, if n == 1 { 90 } else { 3 }, if n == 1 { 1 } else { 9 }, now));
-    cluster.refresh_summary(now);
-    let hot = cluster.summary.hot_threshold();
-    assert!((3.0..=90.0).contains(&hot));
 }
 
 #[test]
@@ -323,7 +366,6 @@ fn stalled_endpoint_is_skipped() {
         let picks = std::iter::repeat_with(|| cluster.pick(&[], |_| false, &mut rng, start + 40 * MS).unwrap());
         let _owed = picks.take(99).find(|pick| node(pick.endpoint()) == 1).unwrap();
         (2..=5).for_each(|n| answer(n, start + 100 * MS, 30 * MS));
-        // Few enough to leave the other endpoints below the hot threshold.
         let counts = chosen(cluster, 4, start + 140 * MS);
         assert_eq!(counts[0], 0, "{balance:?}: {counts:?}");
         report(cluster, 1, 3, 1, start + 150 * MS);

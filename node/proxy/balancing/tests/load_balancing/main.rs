@@ -3,7 +3,7 @@
 #[allow(dead_code, reason = "shared with the example")]
 mod sim;
 
-use sim::{Chooser, Scenario, alike, play, short, small};
+use sim::{Chooser, Scenario, alike, play, short, small, with_exports};
 
 #[test]
 fn load_reports_halve_the_p99() {
@@ -41,13 +41,20 @@ fn recovered_backend_is_used_again_soon() {
 }
 
 #[test]
-fn few_endpoints_or_no_reports_fall_back_to_least_request() {
+fn few_endpoints_or_no_reports_are_no_worse_than_least_connections() {
     let few = Scenario { cores: vec![2, 4, 4], slowed: 0, ..short(20) };
     let silent = Scenario { tells: false, load: 0.7, ..short(20) };
-    for (scenario, bound) in [(few, 1.0), (silent, 1.2)] {
-        let [peak_ewma, load] = [Chooser::LeastRequest, Chooser::Load].map(|chooser| play(&scenario, chooser));
-        assert!(load.p99 <= peak_ewma.p99 * bound, "{load:?}, not {peak_ewma:?}");
+    for scenario in [few, silent] {
+        let [control, load] = [Chooser::LeastConnections, Chooser::Load].map(|chooser| play(&scenario, chooser));
+        assert!(load.p99 <= control.p99, "{load:?}, not {control:?}");
     }
+}
+
+#[test]
+fn cheap_requests_do_not_queue_behind_an_export() {
+    let scenario = with_exports(3, 1, 1);
+    let [control, load] = [Chooser::LeastConnections, Chooser::Load].map(|chooser| play(&scenario, chooser));
+    assert!(load.p99 < control.p99 * 1.5, "{load:?}, not {control:?}");
 }
 
 #[test]

@@ -19,6 +19,8 @@ pub(crate) enum Chooser {
     LeastRequest,
     Random,
     RoundRobin,
+    /// HAProxy's `leastconn` on each caller.
+    LeastConnections,
     /// Knows all at all times.
     Oracle,
 }
@@ -31,6 +33,8 @@ pub(crate) enum Spread {
     None,
     /// One of twenty is ten times as long.
     Mixed,
+    /// One of two hundred is two hundred times as long.
+    Exports,
     /// Log-normal, with a standard deviation of 0.6 of the logarithm: the 99th percentile is 3.4 times the mean.
     LogNormal,
 }
@@ -43,6 +47,7 @@ impl Spread {
             Self::Exponential => -(1.0 - lot).ln(),
             Self::None => 1.0,
             Self::Mixed => (if lot < 0.05 { 10.0 } else { 1.0 }) / 1.45,
+            Self::Exports => (if lot < 0.005 { 200.0 } else { 1.0 }) / 1.995,
             Self::LogNormal => {
                 let normal = (-2.0 * (1.0 - lot).ln()).sqrt() * (std::f64::consts::TAU * rng.random::<f64>()).cos();
                 (0.6 * normal - 0.18).exp()
@@ -289,6 +294,8 @@ struct Run {
     events: BinaryHeap<Reverse<(Ordered, u64, Event)>>,
     events_made: u64,
     turns: Vec<usize>,
+    /// By caller and backend.
+    in_flight: Vec<Vec<usize>>,
     start: Instant,
     rng: SmallRng,
     /// The same for all who choose.
@@ -323,6 +330,7 @@ impl Run {
             events: BinaryHeap::new(),
             events_made: 0,
             turns: vec![0; scenario.callers],
+            in_flight: vec![vec![0; scenario.cores.len()]; scenario.callers],
             start,
             rng: SmallRng::seed_from_u64(scenario.seed),
             weather: SmallRng::seed_from_u64(scenario.seed + 1_000),
@@ -393,6 +401,7 @@ impl Run {
                 self.plan(backend);
             }
             Event::Answered { id, load: (in_flight, latency_us) } => {
+                self.in_flight[self.requests[id].caller][self.requests[id].backend] -= 1;
                 if self.requests[id].is_given_up {
                     self.free.push(id);
                     return;
@@ -441,6 +450,11 @@ impl Run {
                 self.turns[caller] += 1;
                 ((self.turns[caller] + caller * 7) % n, None)
             }
+            Chooser::LeastConnections => {
+                let in_rotation = (1..=n).map(|offset| (self.turns[caller] + offset) % n);
+                self.turns[caller] = in_rotation.min_by_key(|backend| self.in_flight[caller][*backend]).unwrap();
+                (self.turns[caller], None)
+            }
             Chooser::Load | Chooser::LeastRequest => {
                 let pick = self.clusters[caller].pick(&[], |_| false, &mut self.rng, now).unwrap();
                 (node(pick.endpoint()), Some(pick))
@@ -452,6 +466,7 @@ impl Run {
 
     /// Sends a request now.
     fn send(&mut self, caller: usize, backend: usize, pick: Option<Pick>, at: f64) -> usize {
+        self.in_flight[caller][backend] += 1;
         let work = self.scenario.work * self.scenario.spread.draw(&mut self.rng);
         let request = Request {
             caller,
@@ -593,6 +608,13 @@ pub(crate) fn alike(n: usize, callers: usize, hedge: bool) -> Scenario {
     let (cores, load) = (vec![2; n], 6.0 / n as f64);
     let queue = Scenario { cores, discipline: Discipline::Queue, slowed: 0, load, work: 0.02, ..short(callers) };
     Scenario { spread: Spread::LogNormal, seconds: 42.0, hedge, ..queue }
+}
+
+/// A few equal backends with a request every 200 ms each, and rare exports that block a worker for seconds.
+pub(crate) fn with_exports(backends: usize, workers: usize, callers: usize) -> Scenario {
+    let load = 0.2;
+    let queue = Scenario { cores: vec![workers; backends], discipline: Discipline::Queue, slowed: 0, ..short(callers) };
+    Scenario { spread: Spread::Exports, load, work: 0.2 * load * workers as f64, seconds: 2_000.0, ..queue }
 }
 
 /// Some point in time.

@@ -56,7 +56,11 @@ pub(super) fn send(call: &Call<'_>, backend: &Backend, parts: &Parts, body: Opti
         };
         let outcome =
             tokio::time::timeout(MIRROR_TIMEOUT, exchange(&context, &caller, &to, cluster, parts, body)).await;
-        counts.add(if outcome == Ok(Some(Outcome::Success)) { RouteResult::Success } else { RouteResult::Failure });
+        counts.add(if outcome.is_ok_and(|outcome| outcome.is_some_and(Outcome::is_served)) {
+            RouteResult::Success
+        } else {
+            RouteResult::Failure
+        });
     }));
 }
 
