@@ -12,7 +12,7 @@ permissions:
 jobs:
   extended:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 140
     steps:
       - uses: actions/checkout@v4
         with:

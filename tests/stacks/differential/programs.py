@@ -1,0 +1,64 @@
+"""Starts the programs of a trial on their hosts."""
+
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+from hosts import Host
+from waiting import until
+
+from .plan import BACKEND_PORTS, HAPROXY_PORT, SERVICE, Plan, Route, Server
+
+
+def start_module(host: Host, module: str) -> None:
+    host.start(module, "env", f"PYTHONPATH={Path(__file__).parents[1]}", sys.executable, "-B", "-m", f"{__package__}.{module}", host.logs)
+
+
+def wait_for_ports(host: Host, ports: Iterable[int]) -> None:
+    def listening() -> bool:
+        sockets = host.run("ss", "--listening", "--tcp", "--numeric")
+        return all(f":{port} " in sockets for port in ports)
+
+    until(f"the ports of {host.name} are open", listening)
+
+
+def start_backend(host: Host) -> None:
+    start_module(host, "backend")
+    wait_for_ports(host, BACKEND_PORTS.values())
+
+
+def start_agent(host: Host) -> None:
+    # An agent that waits 200 ms for a CPU is a silent host, and the mesh would be right to repeat its GETs.
+    host.start("agent", "nice", "--adjustment=-10", "starling", "agent")
+
+
+def declare_service(host: Host, server: Server, settings: str) -> None:
+    host.write("/etc/starling/conf.d/service.toml", f"""
+        [[service]]
+        name = "{SERVICE}"
+        address = "127.0.0.1:{BACKEND_PORTS[Route.STARLING]}"
+        port = 80
+        protocol = "{"grpc" if server is Server.GRPC else "http"}"
+        {settings}
+    """)
+
+
+def start_haproxy(host: Host, plan: Plan) -> None:
+    protocol = "proto h2" if plan.server is Server.GRPC else ""
+    servers = "".join(f"server {address} {address}:{BACKEND_PORTS[Route.HAPROXY]} {protocol}\n" for address in plan.instance_addresses)
+    host.write("/run/haproxy.cfg", f"""
+        global
+            maxconn 2000
+            nbthread 1
+        listen {SERVICE}
+            mode http
+            bind 127.0.0.1:{HAPROXY_PORT} {protocol}
+            balance leastconn
+            option redispatch
+            timeout connect 5s
+            timeout client 5m
+            timeout server 5m
+            {servers}""")
+
+    host.start("haproxy", "haproxy", "-f", "/run/haproxy.cfg")
+    wait_for_ports(host, [HAPROXY_PORT])
