@@ -10,6 +10,7 @@
 //! | `records` | catalog values with the signatures of their owners | appended; compacted when half of it is stale |
 //! | `documents` | signed documents, one a line | replaced and synced before a change is in effect |
 //! | `awaiting-documents` | nothing; a new node has not received the documents yet | removed when they are in effect |
+//! | `received-documents` | fingerprint of the mesh whose documents have arrived | replaced when a member confirms them after a start |
 //! | `certificates` | certificates of members, and when they were seen first | replaced after each new one |
 //! | `trials` | when changes on trial arrived, and which are over | replaced and synced before a trial is in effect |
 //! | `tokens` | join tokens that were used here, if the node is an enroller | replaced and synced before a certificate is issued |

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_documents::Store;
+use starling_proto::atomic_file;
 use tokio::sync::watch;
 
 use crate::state::State;
@@ -13,7 +14,9 @@ use crate::state::State;
 /// Maximum time after the start in which requests wait for the current policies.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Exists until the first documents have arrived. A node may store members before that, and then restart.
-const MARKER: &str = "awaiting-documents";
+const AWAITING_FILE: &str = "awaiting-documents";
+/// Exists once the documents have arrived. Holds the fingerprint of their mesh, if that had one.
+const RECEIVED_FILE: &str = "received-documents";
 
 /// Holds requests until the policies are current, because those on disk may be outdated. The first node of a mesh
 /// serves its own programs at once, but a request from another node proves that it has peers. `in_effect`: the
@@ -21,13 +24,14 @@ const MARKER: &str = "awaiting-documents";
 pub(crate) fn open_when_current(state: &State, mut in_effect: watch::Receiver<Arc<Store>>) {
     let gate = Arc::clone(&state.proxy.start_gate);
     let documents = state.membership.documents().clone();
-    let marker = state.config.load().node.data_dir.join(MARKER);
+    let data_dir = state.config.load().node.data_dir.clone();
 
-    if is_new_in_existing_mesh(state, &marker) {
+    if joins_existing_mesh(state) && !has_received_documents(state, &data_dir) {
         gate.lock();
         // If the directory is read-only, the next start finds no members either.
-        let _ = fs::write(&marker, "");
+        let _ = fs::write(data_dir.join(AWAITING_FILE), "");
     } else if !state.has_other_seeds() && !state.membership.has_previous_members() {
+        // There is no address at which to ask for newer policies.
         gate.open_for_own();
     }
 
@@ -41,16 +45,42 @@ pub(crate) fn open_when_current(state: &State, mut in_effect: watch::Receiver<Ar
 
         // An error means that the node is stopping.
         let _ = in_effect.wait_for(|store| Arc::ptr_eq(store, &documents.load())).await;
-        let _ = fs::remove_file(marker);
         gate.open();
+
+        documents.confirmed().await;
+        tokio::task::spawn_blocking(move || record_arrival(&data_dir, &documents.load()));
     });
 }
 
 /// A certificate from another node proves that the mesh ran before. Any other node may be the first one to start.
-fn is_new_in_existing_mesh(state: &State, marker: &Path) -> bool {
+fn joins_existing_mesh(state: &State) -> bool {
     let membership = &state.membership;
     let was_enrolled =
         state.proxy.identity.load().is_from_enroller() && !membership.documents().is_enroller(membership.id());
 
-    was_enrolled && state.has_other_seeds() && (!membership.has_previous_members() || marker.exists())
+    was_enrolled && state.has_other_seeds()
+}
+
+fn has_received_documents(state: &State, data_dir: &Path) -> bool {
+    let membership = &state.membership;
+    if let Ok(fingerprint) = fs::read_to_string(data_dir.join(RECEIVED_FILE)) {
+        // The host may have kept its directory, and joined another mesh.
+        let store = membership.documents().load();
+        return fingerprint.is_empty() || fingerprint.parse().is_ok_and(|hash| store.has_fingerprint(hash));
+    }
+
+    // Released versions do not record the arrival. They forget a member that leaves, but keep its certificate.
+    let identity = state.proxy.identity.load();
+    let has_met_members = membership.has_previous_members()
+        || state.certificate_history.all().iter().any(|certificate| certificate.name != identity.spiffe().node());
+    has_met_members && !data_dir.join(AWAITING_FILE).exists()
+}
+
+fn record_arrival(data_dir: &Path, store: &Store) {
+    let fingerprint = store.first_fingerprint().map(|hash| hash.to_string()).unwrap_or_default();
+
+    match atomic_file::replace(&data_dir.join(RECEIVED_FILE), fingerprint.as_bytes(), atomic_file::PUBLIC) {
+        Ok(()) => drop(fs::remove_file(data_dir.join(AWAITING_FILE))),
+        Err(error) => tracing::warn!(%error, "the arrival of the policies cannot be recorded in node.data_dir"),
+    }
 }

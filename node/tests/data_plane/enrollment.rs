@@ -1,6 +1,8 @@
 //! Enrollment of hosts without a certificate at a real enroller, and certificates that exceed the rights of an enroller.
 
+use std::fs;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -13,13 +15,13 @@ use starling_documents::{Document, PublicKey, Revocation, Signer as _, Store};
 use starling_identity::ca::{self, Administrator, EnrollerRequest};
 use starling_identity::enrollment::{Binding, EnrollmentKeys, sign};
 use starling_identity::{CertificateRequest, Enroller, Identity, JoinToken, NewIdentity, SigningKey, TokenRequest};
-use starling_membership::{EnrollClient, EnrollError, JoinRequest, PodJoinRequest};
+use starling_membership::{EnrollClient, EnrollError, JoinRequest, PodJoinRequest, known_addresses};
 use starling_proto::mesh::v1::{self, enroll_request, enroll_response, enrollment_content};
 use starling_proto::{Seed, TransportMode, frame};
 
 use crate::backend::Backend;
 use crate::client::{call, get};
-use crate::nodes::{TestMesh, TestNode, eventually, wait_for};
+use crate::nodes::{NodeSetup, TestMesh, TestNode, eventually, wait_for};
 use crate::peers::header;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -219,7 +221,7 @@ async fn restarted_enroller_learns_all_token_uses() {
         let one = v1::TokenUse { token, gossip_key, expires, pod: true, ..v1::TokenUse::default() };
         BASE64_STANDARD.encode(one.encode_to_vec()) + "\n"
     };
-    std::fs::write(setups[0].dir.join("data/tokens"), (0..EARLIER).map(pod).collect::<String>()).unwrap();
+    fs::write(setups[0].dir.join("data/tokens"), (0..EARLIER).map(pod).collect::<String>()).unwrap();
 
     let (a, token) = (TestMesh::restart(&setups[0]), token(&mesh, &store, 1));
     assert_eq!(join(&a, &store, &token, "web-1").await, Ok(()));
@@ -275,8 +277,8 @@ async fn pod_does_not_use_a_removed_enroller() {
     // This node knows of the removal; the removed enroller does not.
     let (setup, _) = mesh.node("seed-2").write();
     let file = setup.dir.join("starling.toml");
-    let config = std::fs::read_to_string(&file).unwrap();
-    std::fs::write(&file, config.replace(&seed.quic().to_string(), &format!("{}:7947", setup.ip))).unwrap();
+    let config = fs::read_to_string(&file).unwrap();
+    fs::write(&file, config.replace(&seed.quic().to_string(), &format!("{}:7947", setup.ip))).unwrap();
     let newer = TestMesh::restart(&setup);
     let (seeds, dir) = ([&seed, &newer].map(|node| Seed::Addr(node.quic())), mesh.path("web-1"));
     let client = EnrollClient::new(setup.ip, TransportMode::Both).unwrap();
@@ -342,20 +344,64 @@ async fn service_outside_the_rights_of_the_enroller_is_refused() {
     }
 }
 
-#[tokio::test]
-async fn enrolled_host_serves_nothing_until_it_has_the_policies() {
-    let backend = Backend::fixed("served").await;
+/// An enroller, and a host that has joined with a token but has never run. The host offers and calls `web`.
+async fn enroller_and_new_host(backend: &Backend) -> (TestMesh, TestNode, NodeSetup) {
     let (mesh, seed, store) = enroller(backend.address);
     let (setup, _) = mesh.node("web-1").offers("web", backend.address).with_listener("web").write();
 
     let dir = setup.dir.join("identity");
-    std::fs::remove_dir_all(&dir).unwrap();
+    fs::remove_dir_all(&dir).unwrap();
     let token = token(&mesh, &store, 1);
     let client = EnrollClient::new(setup.ip, TransportMode::Both).unwrap();
     client.join(&JoinRequest { token: &token, name: "web-1", dir: &dir, replace_revoked_key: false }).await.unwrap();
 
+    (mesh, seed, setup)
+}
+
+#[tokio::test]
+async fn last_host_serves_after_a_restart_only_if_it_has_received_the_policies() {
+    async fn status_after(change: impl FnOnce(&Path)) -> u16 {
+        let backend = Backend::fixed("served").await;
+        let (_mesh, seed, setup) = enroller_and_new_host(&backend).await;
+        let data = setup.dir.join("data");
+        let has_seen_seed = || fs::read_to_string(data.join("certificates")).is_ok_and(|text| text.lines().count() > 1);
+
+        let web = TestMesh::restart(&setup);
+        eventually("the policies arrive", || has_seen_seed() && !data.join("awaiting-documents").exists()).await;
+        seed.stop().await.unwrap();
+        eventually("the seed is forgotten", || known_addresses(&data).is_empty()).await;
+        web.stop().await.unwrap();
+
+        change(&data);
+        let web = TestMesh::restart(&setup);
+        web.wait_for_endpoints("web", 1).await;
+        call(web.listener("web"), get("/")).await.status.as_u16()
+    }
+
+    let as_released = |data: &Path| drop(fs::remove_file(data.join("received-documents")));
+    let (recorded, released, still_waiting, other_mesh) = tokio::join!(
+        status_after(|data| fs::remove_file(data.join("certificates")).unwrap()),
+        status_after(as_released),
+        status_after(|data| {
+            as_released(data);
+            fs::write(data.join("awaiting-documents"), "").unwrap();
+        }),
+        status_after(|data| fs::write(data.join("received-documents"), "ab".repeat(32)).unwrap()),
+    );
+
+    assert_eq!((recorded, released), (200, 200));
+    assert!(still_waiting >= 500 && other_mesh >= 500, "{still_waiting} {other_mesh}");
+}
+
+#[tokio::test]
+async fn enrolled_host_serves_nothing_until_it_has_the_policies() {
+    let backend = Backend::fixed("served").await;
+    let (_mesh, seed, setup) = enroller_and_new_host(&backend).await;
+
     let seed_setup = seed.setup().clone();
     seed.stop().await.unwrap();
+    // An earlier run proves nothing.
+    TestMesh::restart(&setup).stop().await.unwrap();
     let web = TestMesh::restart(&setup);
     web.wait_for_endpoints("web", 1).await;
 
