@@ -105,7 +105,12 @@ fn create_hosts(mesh: &Mesh) -> anyhow::Result<([Host; 3], SocketAddr)> {
         let mut instances = Vec::new();
         for (service, next) in calls {
             let (address, listener) = (free_address(ip)?, free_address(ip)?);
-            config.service(service, &address.to_string()).protocol("http").port(80).set("source_address", "127.0.0.6");
+            config
+                .service(service, &address.to_string())
+                .protocol("http")
+                .port(80)
+                .set("source_address", "127.0.0.6")
+                .set("traceparent", "start");
             if let Some(next) = next {
                 config.listener(&listener.to_string(), next);
             }

@@ -582,6 +582,7 @@ mod tests {
             changes: Vec::new(),
             authorization: Default::default(),
             all_ports: true,
+            traceparent: None,
             other: Default::default(),
         };
         let member = |seed: u8, generation: u64, certificate| {

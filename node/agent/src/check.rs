@@ -126,6 +126,7 @@ impl Checker {
         reports.extend(tokens::check(&token_uses, |id| view.members.get(&id).is_some_and(|one| one.state.is_up())));
         reports.extend(crate::routes::check(&self.state.proxy.routes.load(), &self.state.config.load().routes));
         reports.extend(crate::quotas::check(self.state.proxy.local_services.quotas()));
+        reports.extend(crate::traceparent::check(&self.state.proxy, &store));
         reports.extend(protection::check(&self.state.proxy, &view));
         reports.extend(direct::check(&self.state.direct_calls.load(), &policies, jiff::Timestamp::now()));
         reports.extend(instances::check(&view));

@@ -13,7 +13,7 @@ use starling_host::dns::VirtualIpTable;
 use starling_host::fd_limit;
 use starling_identity::IdentityStore;
 use starling_membership::{EnrollmentServer, Membership};
-use starling_proto::{Liveness, NodeStatus, ServiceDirectory, ServiceName, clock};
+use starling_proto::{Liveness, NodeStatus, ServiceDirectory, ServiceName, TraceparentMode, clock};
 use starling_proxy::inbound::{Http1Pools, LocalServices};
 use starling_proxy::outbound::{Attestor, PassthroughCounts};
 use starling_proxy::shard::{
@@ -163,6 +163,7 @@ pub(crate) fn proxy_state(
         limits: ArcSwap::from_pointee(config.limits.clone()),
         local_services: LocalServices::new(crate::quotas::open(&config.node.data_dir, membership.id())),
         start_gate: Arc::default(),
+        traceparent: ArcSwap::from_pointee(TraceparentMode::Off),
         down_endpoints: DownEndpoints::new(config.mesh.outage_grace),
         http1_pools: Http1Pools::default(),
         pods: PodDirectory::default(),

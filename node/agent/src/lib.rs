@@ -31,6 +31,7 @@ mod service_reports;
 mod services;
 mod start_gate;
 mod state;
+mod traceparent;
 mod traffic_capture;
 mod updates;
 mod vips;

@@ -370,7 +370,7 @@ pub(crate) fn ingresses(loaded: &Loaded) -> Result<Vec<Ingress>, ConfigError> {
             let hint = "write files in PEM: the chain with the leaf first, and its key";
             tls_problem(&loaded.key(&format!("ingress[{index}].address")), ("address", "tls"), &error, hint)
         })?;
-        Ok(Ingress { tls, target, trusted_proxies: configured.trusted.clone() })
+        Ok(Ingress { tls, target, trusted_proxies: configured.trusted.clone(), traceparent: configured.traceparent })
     };
     loaded.config.ingresses.iter().enumerate().map(read).collect()
 }

@@ -19,7 +19,7 @@ use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::watch;
 
 use crate::recorder::Recorder;
-use crate::{quotas, routes};
+use crate::{quotas, routes, traceparent};
 
 /// Interval of publishing this node's load.
 const LOAD_INTERVAL: Duration = Duration::from_secs(1);
@@ -224,6 +224,7 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
     // In this order, so that no request takes a new route without the policies of its parent.
     proxy.local_services.set_policies(after, policy_trials, &table);
     routes::apply(proxy, table, trials, store, &used);
+    traceparent::apply(proxy, store);
 
     used.into_iter().map(|one| one.tried).collect()
 }

@@ -1,9 +1,10 @@
-//! `starling policy`: tests authorization policies, and sets their default and their reach.
+//! `starling policy`: tests authorization policies, and sets their default, their reach and the trace header.
 
 use clap::{Subcommand, ValueEnum};
 use serde_json::json;
 use starling_documents::{Authorization, DefaultAction, MeshDocument};
 use starling_policy::Policies;
+use starling_proto::TraceparentMode;
 
 use crate::admin::OwnerArguments;
 use crate::args::Global;
@@ -35,6 +36,13 @@ pub(super) enum Verb {
     Ports {
         /// New meshes enforce; meshes from earlier versions audit
         mode: PortsMode,
+        #[command(flatten)]
+        owner: OwnerArguments,
+    },
+    /// Set the traceparent header that programs get if a request has none
+    Traceparent {
+        /// off: none, as in new meshes; start: a valid one; private: one with version ff, as in meshes from earlier versions
+        mode: TraceparentMode,
         #[command(flatten)]
         owner: OwnerArguments,
     },
@@ -72,6 +80,7 @@ pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Test(arguments) => test(global, &arguments).await,
         Verb::Ports { mode, owner } => set_ports(global, &owner, mode).await,
+        Verb::Traceparent { mode, owner } => set_traceparent(global, &owner, mode).await,
         Verb::Default { action, owner, trial, force } => {
             set_default(global, &owner, action.into(), (&trial, force)).await
         }
@@ -133,4 +142,22 @@ async fn set_ports(global: &Global, owner: &OwnerArguments, mode: PortsMode) -> 
 
     let name = format!("{mode:?}");
     published.report(global, &name, "ports", json!({ "ports": name }), vec![("ports", name.clone())])
+}
+
+/// `starling policy traceparent`.
+async fn set_traceparent(global: &Global, owner: &OwnerArguments, mode: TraceparentMode) -> Result<(), Failure> {
+    let name = mode.as_str();
+    let change = owner.change(global, |spec| {
+        spec.traceparent = Some(name.to_owned());
+        Ok(())
+    });
+    let published = owner.out.publish_change(global, &change.await?).await?;
+
+    published.report(
+        global,
+        name,
+        "traceparent",
+        json!({ "traceparent": name }),
+        vec![("traceparent", name.to_owned())],
+    )
 }

@@ -176,6 +176,7 @@ protocol = "tcp"
 port = 80
 labels = { version = "v1" }
 split_by = "caller"
+traceparent = "start"
 user = "web"
 cgroup = "/system.slice/web.service/"
 log = "journal:web.service"
@@ -222,6 +223,7 @@ flow_timeout = "1m"
 [[ingress]]
 address = "127.0.0.1:7"
 trusted = ["10.0.0.0/8", "127.0.0.1"]
+traceparent = "off"
 source = "web"
 [[ingress.tls]]
 cert = "shop.pem"
@@ -333,6 +335,7 @@ failures = 3
                 port: 80,
                 labels: BTreeMap::from([("version".to_owned(), "v1".to_owned())]),
                 split_by: Some("caller".parse().unwrap()),
+                traceparent: Some("start".parse().unwrap()),
                 user: Some(User::Name("web".to_owned())),
                 log: starling_logs::Source::of_cgroup("/system.slice/web.service".as_ref()),
                 log_pattern: "(?<message>.*)".parse().ok(),

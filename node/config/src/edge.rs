@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use ipnet::IpNet;
 use starling_balancing::ConcurrencyLimit;
 use starling_balancing::ingress::{HostPattern, IngressRule, PathPrefix, RouteError};
-use starling_proto::{Protocol, ServiceName};
+use starling_proto::{Protocol, ServiceName, TraceparentMode};
 
 use super::raw::{Raw, Value};
 use super::read::{Invalid, Read, invalid};
 use super::schema::{Type, keys};
-use super::service::{limit_type, weight_type};
+use super::service::{limit_type, traceparent_type, weight_type};
 use super::suggest::did_you_mean;
 use super::{read, schema};
 
@@ -47,6 +47,8 @@ keys! {
         });
         /// Proxies in front of this ingress, whose [forwarding headers](headers-and-errors.md#forwarding-headers) are kept.
         trusted: Vec<IpNet> = Type::new("list of IP addresses and networks", networks).or_empty();
+        /// Header that programs get if a request has no trace context, unless their service sets this key. See [Trace context](../guides/prometheus-and-otlp.md#trace-context).
+        traceparent: Option<TraceparentMode> = traceparent_type().optional("that of the mesh");
         /// Calling service of the requests. The certificate must name it.
         source: Option<ServiceName> = schema::service().optional("that of the node");
     }

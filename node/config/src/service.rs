@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use nix::unistd;
 use starling_balancing::ConcurrencyLimit;
 use starling_logs::{LogProblem, Pattern, Source as LogSource};
-use starling_proto::{InstanceName, Protocol, RouteSettings, ServiceName, SplitBy, SplitByError};
+use starling_proto::{InstanceName, Protocol, RouteSettings, ServiceName, SplitBy, SplitByError, TraceparentMode};
 
 use super::health::Health;
 use super::ports::{self, ServicePort};
@@ -49,6 +49,8 @@ keys! {
         /// Session affinity: keep the requests of a user at one endpoint, by the cookie, header or caller that this names, such as
         /// `"cookie:session"`. See [Session affinity](#session-affinity).
         split_by: Option<SplitBy> = Type::new("list of keys", read_split_by).optional("none");
+        /// Header that the program gets if a request has no trace context. See [Trace context](../guides/prometheus-and-otlp.md#trace-context).
+        traceparent: Option<TraceparentMode> = traceparent_type().optional("that of the ingress or mesh");
         /// User that the program runs as, by name or number. See [Calling service](#calling-service).
         user: Option<User> = Type::new("string or integer", read_user).optional("none");
         /// Control group (version 2) of the program, such as `/system.slice/web.service`, including all groups below it.
@@ -111,6 +113,13 @@ impl User {
 
 pub(crate) fn protocol_type() -> Type<Protocol> {
     Type::new(schema::listed(Protocol::ALL.iter().map(|protocol| protocol.as_str())), read::protocol)
+}
+
+pub(crate) fn traceparent_type() -> Type<TraceparentMode> {
+    Type::new(schema::listed(TraceparentMode::ALL.iter().map(|mode| mode.as_str())), |raw| {
+        let text = text(raw)?;
+        text.parse::<TraceparentMode>().map_err(|error| invalid(format!("'{text}' is not a mode"), error.to_string()))
+    })
 }
 
 pub(crate) fn weight_type() -> Type<u32> {

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use starling_proto::serde_error;
+use starling_proto::{TRACEPARENT_LABEL, TraceparentMode, serde_error};
 
 pub(crate) use self::default_ports::DefaultPorts;
 pub(crate) use self::offers::{NamespaceServices, Offer, OfferedPort, Offers};
@@ -179,6 +179,10 @@ impl Pod {
 
     pub(crate) fn version(&self) -> Option<&str> {
         self.metadata.label("version").or_else(|| self.metadata.label("app.kubernetes.io/version"))
+    }
+
+    pub(crate) fn traceparent(&self) -> Option<TraceparentMode> {
+        self.metadata.annotation(TRACEPARENT_LABEL)?.parse().ok()
     }
 
     fn ports(&self) -> impl Iterator<Item = &ContainerPort> {

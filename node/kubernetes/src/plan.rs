@@ -49,6 +49,7 @@ pub(crate) struct Workload {
     pub(crate) is_ready: bool,
     pub(crate) is_terminating: bool,
     pub(crate) version: Option<String>,
+    pub(crate) traceparent: Option<String>,
     pub(crate) offers: Vec<Offer>,
     /// The services whose policies protect all its ports; empty unless the mesh serves all of them.
     pub(crate) names: Vec<String>,
@@ -158,6 +159,7 @@ impl Workload {
             is_ready: pod.is_ready(),
             is_terminating: metadata.deletion_timestamp.is_some(),
             version: pod.version().map(str::to_owned),
+            traceparent: pod.traceparent().map(|mode| mode.to_string()),
             open_ports: pod.open_ports(),
             subdomains: in_namespace(sources.services, &metadata.namespace)
                 .filter(|service| service.spec.cluster_ip == "None")

@@ -8,7 +8,7 @@ use http::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue};
 use starling_balancing::ingress::{self, IngressRule, NoRoute};
 use starling_connection::edge::EdgeServer;
 use starling_http::headers;
-use starling_proto::{Rejected, header_name};
+use starling_proto::{Rejected, TraceparentMode, header_name};
 
 use crate::outbound::{Destination, ListenerKind, ListenerRoute, LiveListener};
 
@@ -21,6 +21,8 @@ pub struct Ingress {
     pub target: IngressTarget,
     /// Networks of proxies whose `X-Forwarded-*` headers are accepted.
     pub trusted_proxies: Vec<ipnet::IpNet>,
+    /// Overrides the setting of the mesh.
+    pub traceparent: Option<TraceparentMode>,
 }
 
 /// Destination of requests or connections.
@@ -165,7 +167,12 @@ mod tests {
 
     fn connection(trusted: &[&str]) -> IngressConnection {
         let trusted = trusted.iter().map(|net| net.parse().unwrap()).collect();
-        let ingress = Ingress { tls: None, target: IngressTarget::Routes(Vec::new()), trusted_proxies: trusted };
+        let ingress = Ingress {
+            tls: None,
+            target: IngressTarget::Routes(Vec::new()),
+            trusted_proxies: trusted,
+            traceparent: None,
+        };
         IngressConnection { peer: Some([10, 0, 0, 9].into()), ..IngressConnection::from(ingress) }
     }
 

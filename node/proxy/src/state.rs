@@ -18,7 +18,7 @@ use starling_http::Failure;
 use starling_http::bulk_prediction::BulkPredictor;
 use starling_identity::IdentityStore;
 use starling_proto::mesh::v1;
-use starling_proto::{Port, Protocol, ServiceName, Services};
+use starling_proto::{Port, Protocol, ServiceName, Services, TraceparentMode};
 use starling_routes::{RouteTable, ServiceRoutes, baggage};
 use starling_telemetry::{ContextPropagation, Telemetry};
 use tokio::sync::{Notify, watch};
@@ -66,6 +66,8 @@ pub struct ProxyState {
     pub http1_pools: Http1Pools,
     /// Closed until the authorization policies are current.
     pub start_gate: Arc<StartGate>,
+    /// The mesh's setting, which a service or an ingress can override.
+    pub traceparent: ArcSwap<TraceparentMode>,
     /// Deadlines and priorities that requests inherit from the request they are made for.
     pub context_propagation: Arc<ContextPropagation>,
     /// Destinations of explicit listeners. Their nodes are dialed before the first request.

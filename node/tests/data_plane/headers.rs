@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use crate::backend::{Backend, full, read_head};
 use crate::client::{exchange, get, post, send_bytes, try_exchange, with_headers};
 use crate::http2::{connect, h2_backend, read, request};
-use crate::nodes::{TestMesh, TestNode, pair, wait_for};
+use crate::nodes::{TestMesh, TestNode, pair, pair_with, wait_for};
 
 #[tokio::test]
 async fn source_header_has_the_verified_caller_and_cannot_be_forged() {
@@ -57,7 +57,7 @@ async fn hop_by_hop_headers_are_removed_in_both_directions() {
 #[tokio::test]
 async fn trace_context_is_forwarded_or_created() {
     let backend = Backend::fixed("ok").await;
-    let (_mesh, _orders, web) = pair(backend.address).await;
+    let (_mesh, _orders, web) = pair_with(backend.address, "traceparent = 'start'\n", "").await;
     let (trace, span) = ("0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331");
     let given = format!("00-{trace}-{span}-01");
     let headers = [("traceparent", given.as_str()), ("tracestate", "a=1,b=2"), ("baggage", "user=7"), ("b3", "0")];

@@ -192,7 +192,8 @@ async fn call_chain_keeps_its_version_through_programs_that_forward_only_tracepa
                 links.push((slot, next));
             }
         }
-        let ingress = "[[ingress]]\naddress = \"<ip>:8080\"\n[[ingress.route]]\nservice = \"front\"\n";
+        let ingress =
+            "[[ingress]]\naddress = \"<ip>:8080\"\ntraceparent = \"start\"\n[[ingress.route]]\nservice = \"front\"\n";
         let node = node.with(ingress).start();
         for (slot, next) in links {
             *slot.lock() = Some(node.listener(next));

@@ -210,6 +210,7 @@ async fn deadline_propagates_through_a_program_by_its_trace_context() {
     let middle = mesh
         .node("front-1")
         .offers("front", front(&ORDERS).await.address)
+        .with("traceparent = 'start'\n")
         .with_listener("orders")
         .with(LONG_TIMEOUTS)
         .start();

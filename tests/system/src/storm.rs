@@ -121,7 +121,10 @@ fn chain(forward: bool) -> (MeshOfHosts, Vec<Vec<Backend>>) {
     let mesh = MeshPlan::new("storm", 1 + TIERS * INSTANCES).start(|number, node| {
         let next = tier(number).map_or(0, |tier| tier + 1);
         if let Some(tier) = tier(number) {
-            node.service(&format!("tier-{}", tier + 1), "127.0.0.1:9000").protocol("http").port(80);
+            node.service(&format!("tier-{}", tier + 1), "127.0.0.1:9000")
+                .protocol("http")
+                .port(80)
+                .set("traceparent", "start");
         }
         if next < TIERS {
             node.listener(&PROXY_ADDRESS.to_string(), &format!("tier-{}", next + 1));

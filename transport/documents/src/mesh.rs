@@ -19,6 +19,8 @@ const MAX_CHANGES: usize = 200;
 const DEFAULT: &str = "default";
 /// The part with [`MeshSpec::all_ports`].
 const ALL_PORTS: &str = "allPorts";
+/// The part with [`MeshSpec::traceparent`].
+const TRACEPARENT: &str = "traceparent";
 /// Admin route with the calls of the last hour.
 pub const CALLS_PATH: &str = "/v1/calls";
 /// Admin route with the certificates of members, also of former ones.
@@ -49,6 +51,10 @@ pub struct MeshSpec {
     /// It is no part of [`Authorization`], whose unknown fields released versions drop when they sign.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub all_ports: bool,
+    /// A [`TraceparentMode`](starling_proto::TraceparentMode), as text so that the modes of later versions are kept.
+    /// `None`: the mesh is older than this setting, and its owner has not chosen.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub traceparent: Option<String>,
     /// Changes of its parts, the latest last: of two versions signed at the same time, the one that has changed a part counts.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<Change>,
@@ -117,6 +123,9 @@ impl MeshSpec {
         if self.all_ports != before.all_ports {
             parts.push(ALL_PORTS.to_owned());
         }
+        if self.traceparent != before.traceparent {
+            parts.push(TRACEPARENT.to_owned());
+        }
         parts.extend(self.authorities.iter().filter(|one| !before.authorities.contains(one)).map(Authority::part));
         for (one, other) in [(&*self, before), (before, &*self)] {
             let differing = one.administrators.iter().filter(|right| !other.has_right(right));
@@ -171,6 +180,12 @@ impl MeshSpec {
             (true, false) => {}
             (false, true) => self.all_ports = other.all_ports,
             _ => self.all_ports |= other.all_ports,
+        }
+        match (own.has_changed(TRACEPARENT, other), other.has_changed(TRACEPARENT, &own)) {
+            (true, false) => {}
+            (false, true) => self.traceparent.clone_from(&other.traceparent),
+            // All nodes must choose the same mode. `off` sorts first.
+            _ => self.traceparent = own.traceparent.iter().chain(&other.traceparent).min().cloned(),
         }
         for (field, value) in &other.other {
             self.other.entry(field.clone()).or_insert_with(|| value.clone());

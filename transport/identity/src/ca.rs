@@ -14,7 +14,10 @@ use std::time::{Duration, SystemTime};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::Ed25519KeyPair;
 use rcgen::string::Ia5String;
-use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, KeyPair, KeyUsagePurpose, SanType};
+use rcgen::{
+    BasicConstraints, CertificateParams, CustomExtension, DistinguishedName, DnType, IsCa, KeyPair, KeyUsagePurpose,
+    SanType,
+};
 use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use starling_proto::{SpiffeIdError, TrustDomain};
 use time::OffsetDateTime;
@@ -28,6 +31,7 @@ pub use self::mesh::{
     MeshChange, RecoveryKey, RemoveRequest, change_mesh, open_store, read_documents, recover, remove, rotate,
     write_documents,
 };
+use crate::certificate::TRACEPARENT_OFF_OID;
 use crate::group_key;
 
 /// File names in the directory of an authority, and (except the first and `ADMIN_KEY`) in that of an identity.
@@ -106,6 +110,8 @@ pub enum CaError {
 /// # Errors
 /// If `dir` already contains an authority, or a file cannot be written.
 pub fn init(dir: &Path, trust_domain: &TrustDomain) -> Result<(), CaError> {
+    const DER_NULL: [u8; 2] = [5, 0];
+
     files::directory(dir)?;
     for file in [name::CA_KEY, name::CA_CERTIFICATE, name::GROUP_KEYS, name::ADMIN_KEY] {
         if dir.join(file).exists() {
@@ -114,7 +120,10 @@ pub fn init(dir: &Path, trust_domain: &TrustDomain) -> Result<(), CaError> {
         }
     }
     let key = new_key()?;
-    let certificate = root_params(trust_domain, "Starling mesh", 1)?.self_signed(&key)?;
+    let mut params = root_params(trust_domain, "Starling mesh", 1)?;
+    params.custom_extensions.push(CustomExtension::from_oid_content(TRACEPARENT_OFF_OID, DER_NULL.into()));
+    let certificate = params.self_signed(&key)?;
+
     let admin = new_key()?;
     // The key first: a concurrent `ca init` fails here before it changes anything.
     files::create(&dir.join(name::CA_KEY), &key.serialize_pem(), Secret::Yes)?;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use starling_documents::Hash;
-use starling_proto::{NodeId, ServiceName, ServicePattern, ServicePatterns, SpiffeId, TrustDomain};
+use starling_proto::{NodeId, ServiceName, ServicePattern, ServicePatterns, SpiffeId, TraceparentMode, TrustDomain};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::{GeneralName, ParsedExtension};
 use x509_parser::prelude::FromDer;
@@ -22,6 +22,8 @@ pub const SERVICES_OID: &[u64] = &[2, 25, 2_179_726_146_485_910_188];
 pub const GOSSIP_KEY_OID: &[u64] = &[2, 25, 1_402_738_460_172_905_331];
 /// The extension that names a pod's service account: `SEQUENCE OF UTF8String` with issuer, namespace and name.
 pub(crate) const SERVICE_ACCOUNT_OID: &[u64] = &[2, 25, 3_871_406_259_718_340_527];
+/// The extension of a root whose mesh began with `traceparent` off: `NULL`. A mesh may have no `Mesh` document to say so.
+pub(crate) const TRACEPARENT_OFF_OID: &[u64] = &[2, 25, 2_946_113_580_427_761_903];
 /// Maximum number of services in a certificate.
 pub const MAX_SERVICES: usize = 256;
 
@@ -186,6 +188,12 @@ fn gossip_key(certificate: &X509Certificate<'_>) -> Result<Option<NodeId>, Refus
         Some(_) => Err(bad()),
         None => Ok(None),
     }
+}
+
+/// The mode with which the mesh of this root (DER) began; `None` if the root is older than the setting.
+pub(crate) fn initial_traceparent(root: &[u8]) -> Option<TraceparentMode> {
+    let (_, certificate) = X509Certificate::from_der(root).ok()?;
+    only_extension(&certificate, TRACEPARENT_OFF_OID).ok()?.map(|_| TraceparentMode::Off)
 }
 
 /// Encodes the value of [`GOSSIP_KEY_OID`] (DER).

@@ -7,12 +7,12 @@ use std::time::{Duration, SystemTime};
 use rustls::crypto::WebPkiSupportedAlgorithms;
 use rustls_pki_types::{CertificateDer, TrustAnchor, UnixTime};
 use starling_documents::{Authority, Hash, MeshSpec, Revocation, Revocations, Store};
-use starling_proto::{NodeId, ServicePatterns, TrustDomain};
+use starling_proto::{NodeId, ServicePatterns, TraceparentMode, TrustDomain};
 use starling_proto::{clock, duration};
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::ca::BACKDATE;
-use crate::certificate::{PeerIdentity, Refusal, RefusedCertificate, read_leaf};
+use crate::certificate::{PeerIdentity, Refusal, RefusedCertificate, initial_traceparent, read_leaf};
 use crate::credential::{self, CredentialError, VerifiedCredential};
 
 /// The authorities of one mesh and their limits, and revoked keys. Cheap to clone.
@@ -60,23 +60,37 @@ impl Trust {
         revocations: Revocations,
     ) -> Result<Self, TrustError> {
         let (mut anchors, mut issuers) = (Vec::new(), Vec::new());
+        let mut traceparent = None;
         for (index, (certificate, issuer)) in authorities.enumerate() {
             let der = CertificateDer::from(certificate);
             let anchor = webpki::anchor_from_trusted_cert(&der)
                 .map_err(|error| TrustError::Unusable(index + 1, format!("{error:?}")))?;
             anchors.push(anchor.to_owned());
             issuers.push(issuer);
+            traceparent = traceparent.or_else(|| initial_traceparent(certificate));
         }
         if anchors.is_empty() {
             return Err(TrustError::Empty);
         }
         let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms;
-        Ok(Self(Arc::new(Bundle { domain, anchors, issuers, revocations, algorithms })))
+        Ok(Self(Arc::new(Bundle {
+            domain,
+            anchors,
+            issuers,
+            revocations,
+            algorithms,
+            initial_traceparent: traceparent,
+        })))
     }
 
     /// Trust domain.
     pub fn domain(&self) -> &TrustDomain {
         &self.0.domain
+    }
+
+    /// The mode that applies while there is no `Mesh` document; `None` if the mesh is older than the setting.
+    pub fn initial_traceparent(&self) -> Option<TraceparentMode> {
+        self.0.initial_traceparent
     }
 
     /// Accepted signature algorithms.
@@ -146,6 +160,7 @@ impl PartialEq for Trust {
 #[derive(Debug)]
 struct Bundle {
     domain: TrustDomain,
+    initial_traceparent: Option<TraceparentMode>,
     anchors: Vec<TrustAnchor<'static>>,
     /// In the order of `anchors`.
     issuers: Vec<Issuer>,

@@ -33,6 +33,7 @@ pub mod serde_error;
 mod service;
 pub mod testing;
 pub mod text_file;
+mod traceparent;
 pub mod version;
 
 pub use account::account_label;
@@ -56,6 +57,7 @@ pub use route::{
     SplitByError, SplitKey, VERSION_LABEL, label_value,
 };
 pub use service::{DNS_SUFFIX, ServiceName, ServiceNameError, ServicePattern, ServicePatterns};
+pub use traceparent::{TRACEPARENT_LABEL, TraceparentMode, UnknownTraceparentMode};
 
 /// A hash map for the lookups of requests. It iterates in the order of insertion, so a simulation can be replayed.
 pub type IndexMap<K, V> = indexmap::IndexMap<K, V, foldhash::fast::RandomState>;

@@ -1,9 +1,9 @@
 //! Reads what the labels of a container ask for.
 
 use starling_containers::{Container, LABEL_PREFIX};
-use starling_proto::{MAX_VERSION_LENGTH, Protocol, ServiceName};
+use starling_proto::{MAX_VERSION_LENGTH, Protocol, ServiceName, TraceparentMode};
 
-const KEYS: [&str; 6] = ["enable", "service", "port", "protocol", "health", "version"];
+const KEYS: [&str; 7] = ["enable", "service", "port", "protocol", "health", "version", "traceparent"];
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
@@ -18,6 +18,7 @@ pub(super) struct Labels {
     /// As for `starling register --health`.
     pub(super) health: Option<String>,
     pub(super) version: Option<String>,
+    pub(super) traceparent: Option<TraceparentMode>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,7 +78,10 @@ impl Labels {
             return Err(invalid("version", format!("write 1 to {MAX_VERSION_LENGTH} bytes")));
         }
 
-        Ok(Some(Self { service, ports, health: label("health").map(str::to_owned), version }))
+        let traceparent = label("traceparent").map(str::parse::<TraceparentMode>).transpose();
+        let traceparent = traceparent.map_err(|error| invalid("traceparent", error.to_string()))?;
+
+        Ok(Some(Self { service, ports, health: label("health").map(str::to_owned), version, traceparent }))
     }
 }
 
@@ -164,6 +168,7 @@ mod tests {
             ("starling.port", "80/smtp"),
             ("starling.protocol", "https"),
             ("starling.service", "Orders"),
+            ("starling.traceparent", "on"),
             ("starling.version", ""),
             ("starling.version", &"1".repeat(64)),
         ] {

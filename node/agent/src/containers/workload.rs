@@ -8,7 +8,9 @@ use starling_config::{Config, Health, probe_keys, read_service};
 use starling_containers::{Container, Lifecycle, Network, WantedCapture};
 use starling_host::capture::{PodRules, Redirects};
 use starling_host::loopback::source_address;
-use starling_proto::{InstanceName, MeshName, PortGuard, Protocol, ServiceName, VERSION_LABEL, label_value};
+use starling_proto::{
+    InstanceName, MeshName, PortGuard, Protocol, ServiceName, TRACEPARENT_LABEL, VERSION_LABEL, label_value,
+};
 use starling_proxy::inbound::Readiness;
 use starling_proxy::{ClusterPort, Upstream};
 
@@ -142,6 +144,7 @@ fn instance(
 
     let mut endpoint_labels = BTreeMap::from([(CONTAINER_LABEL.to_owned(), label_value(&container.name))]);
     endpoint_labels.extend(labels.version.clone().map(|version| (VERSION_LABEL.to_owned(), version)));
+    endpoint_labels.extend(labels.traceparent.map(|mode| (TRACEPARENT_LABEL.to_owned(), mode.to_string())));
 
     // Compose gives its containers the same names on all hosts.
     let name = InstanceName::from_lossy(&format!("{}-{}", container.name, config.node.name));

@@ -9,6 +9,7 @@ use starling_config::{Egress, Health, HostPort, Service, ServicePort};
 use starling_connection::edge::EdgeClient;
 use starling_proto::{
     InstanceName, MeshName, POD_LABEL, PodInfo, Port, Protocol, RouteSettings, SPLIT_BY_LABEL, ServiceName,
+    TRACEPARENT_LABEL,
 };
 use starling_proxy::inbound::{Application, LocalEndpoint, Readiness};
 
@@ -115,6 +116,9 @@ impl Instance {
         if let Some(split_by) = &service.split_by {
             labels.insert(SPLIT_BY_LABEL.to_owned(), split_by.to_string());
         }
+        if let Some(mode) = service.traceparent {
+            labels.insert(TRACEPARENT_LABEL.to_owned(), mode.to_string());
+        }
 
         let name = service
             .instance
@@ -199,6 +203,7 @@ impl Instance {
         endpoint.port_name = port.name.as_str().into();
         endpoint.readiness = self.readiness;
         endpoint.labels.clone_from(&self.labels);
+        endpoint.traceparent = self.labels.get(TRACEPARENT_LABEL).and_then(|mode| mode.parse().ok());
         endpoint.health.clone_from(&port.health);
         endpoint.with_limit(port.limit)
     }

@@ -6,9 +6,10 @@ use clap::{ArgGroup, Args};
 use serde_json::json;
 use starling_admin::{ClientError, LogKind, LogLine, LogsQuery, MAX_FOUND, MeshFound, MeshSearch, RequestsQuery};
 use starling_history::{Span, SpanKind, Trace, TraceRow, TraceSummary};
-use starling_proto::ServiceName;
+use starling_proto::{ServiceName, TraceparentMode};
 
 use crate::args::{Global, service};
+use crate::documents::sign::{agent_documents, store_of};
 use crate::failure::{Exit, Failure};
 use crate::observe::logs::log_line;
 use crate::observe::mesh::since;
@@ -21,6 +22,8 @@ const MAX_TRACE_ITEMS: usize = 1_000;
 const BAR_WIDTH: usize = 40;
 /// Maximum indentation of a waterfall, in levels.
 const MAX_INDENT: usize = 12;
+const START_HINT: &str = "hint: further calls appear only if the program receives and forwards traceparent; \
+                          `starling policy traceparent start` adds that header to requests without one";
 
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("what").required(true).multiple(false)))]
@@ -118,9 +121,23 @@ pub(crate) async fn trace(global: &Global, arguments: TraceArguments) -> Result<
         Format::Name => Ok(write_stdout(&format!("{id}\n"))?),
         Format::Table | Format::Wide => {
             write_stdout(&(waterfall(&trace) + if lines.is_empty() { "" } else { "\n" }))?;
-            print_stream(global.output, &lines, log_line)
+            print_stream(global.output, &lines, log_line)?;
+
+            let is_single_call = trace.rows.iter().filter(|row| row.kind == "hop").count() <= 1;
+            if is_single_call && !starts_traces(global).await {
+                eprintln!("{START_HINT}");
+            }
+            Ok(())
         }
     }
+}
+
+/// Whether the mesh is known to start traces.
+async fn starts_traces(global: &Global) -> bool {
+    let Ok(Some(report)) = agent_documents(global).await else { return false };
+    let Ok(store) = store_of(&report) else { return false };
+
+    store.mesh().is_some_and(|mesh| mesh.spec.traceparent.as_deref() == Some(TraceparentMode::Start.as_str()))
 }
 
 /// `=` is time in a program, `-` a call as its client saw it, `x` a failure.

@@ -5,7 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use starling_agent::{Instance, InstancePort, Readiness};
 use starling_proto::{
-    InstanceName, POD_LABEL, PodInfo, PortGuard, Protocol, SPLIT_BY_LABEL, ServiceName, VERSION_LABEL, label_value,
+    InstanceName, POD_LABEL, PodInfo, PortGuard, Protocol, SPLIT_BY_LABEL, ServiceName, TRACEPARENT_LABEL,
+    VERSION_LABEL, label_value,
 };
 
 use crate::objects::{Offer, OfferedPort};
@@ -73,6 +74,7 @@ fn labels(pod: &Workload, offer: &Offer) -> BTreeMap<String, String> {
     let labels = [
         (POD_LABEL, Some(pod.name.as_str())),
         (VERSION_LABEL, pod.version.as_deref()),
+        (TRACEPARENT_LABEL, pod.traceparent.as_deref()),
         (SPLIT_BY_LABEL, offer.has_affinity.then_some("caller")),
     ];
     labels.into_iter().filter_map(|(key, value)| Some((key.to_owned(), label_value(value?)))).collect()

@@ -59,6 +59,9 @@ pub(super) fn service_config(pod: &Pod, offer: &Offer) -> String {
     if offer.has_affinity {
         lines.push("split_by = \"caller\"".to_owned());
     }
+    if let Some(mode) = pod.traceparent() {
+        lines.push(format!("traceparent = \"{mode}\""));
+    }
     if let Some(version) = pod.version().filter(|version| !version.is_empty()) {
         lines.push(format!("labels = {{ version = {} }}", quoted(version)));
     }

@@ -2,13 +2,13 @@
 //! header `b3` and in the headers `x-b3-*`.
 //!
 //! Programs must keep the traces that they have without the mesh. So they receive the client's `traceparent` unchanged. If the
-//! client sent none, they receive a *private* context: tracing libraries ignore it, but a program that copies the header to its
-//! own requests still joins them to the trace of the mesh.
+//! client sent none, the context is *private* to the nodes, and a [`TraceparentMode`] decides what programs receive.
 
 use std::fmt;
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use rand::Rng;
+use starling_proto::TraceparentMode;
 use starling_proto::mesh::v1::Header;
 
 /// Header of W3C Trace Context, level 1.
@@ -52,7 +52,7 @@ pub struct TraceContext {
     trace_id: TraceId,
     span_id: SpanId,
     sampled: bool,
-    /// The client sent no valid `traceparent`, so the tracing libraries of programs must not continue this trace.
+    /// The client sent no valid `traceparent`.
     is_private: bool,
 }
 
@@ -63,6 +63,16 @@ const PRIVATE_SAMPLED: &[u8; 2] = b"01";
 const PRIVATE_UNSAMPLED: &[u8; 2] = b"81";
 /// Flag of a private context in the binary format. Released nodes ignore it.
 const PRIVATE_FLAG: u8 = 0x80;
+/// Bits of the binary format with the mode of an ingress; 0: none. Released nodes ignore them.
+const MODE_MASK: u8 = 0x60;
+
+const fn mode_bits(mode: TraceparentMode) -> u8 {
+    match mode {
+        TraceparentMode::Off => 0x20,
+        TraceparentMode::Start => 0x40,
+        TraceparentMode::Private => 0x60,
+    }
+}
 
 /// Trace context of a request on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -169,6 +179,21 @@ impl TraceContext {
         bytes
     }
 
+    /// The binary format, with the mode of the ingress that has received the request.
+    #[must_use]
+    pub fn to_bytes_with(self, ingress_mode: Option<TraceparentMode>) -> [u8; Self::SHORT] {
+        let mut bytes = self.to_bytes();
+        bytes[24] |= ingress_mode.map_or(0, mode_bits);
+        bytes
+    }
+
+    /// The mode that was passed to [`Self::to_bytes_with`].
+    #[must_use]
+    pub fn ingress_mode(bytes: &[u8]) -> Option<TraceparentMode> {
+        let bits = bytes.get(24)? & MODE_MASK;
+        TraceparentMode::ALL.iter().copied().find(|mode| mode_bits(*mode) == bits)
+    }
+
     /// Decodes the binary format.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
@@ -235,14 +260,18 @@ impl TraceContext {
     /// A released node does not forward the client's header, and has no private contexts. A host outside of the mesh may refuse
     /// an invalid header. Both cases get this span as the parent.
     #[must_use]
-    pub fn traceparent_for(self, sent: &[Header], is_external: bool) -> [u8; Self::LEN] {
-        if self.is_private && !is_external {
-            return self.private_text();
+    pub fn traceparent_for(self, sent: &[Header], mode: TraceparentMode, is_external: bool) -> Option<[u8; Self::LEN]> {
+        if self.is_private {
+            return match mode {
+                TraceparentMode::Off => None,
+                TraceparentMode::Private if !is_external => Some(self.private_text()),
+                TraceparentMode::Start | TraceparentMode::Private => Some(self.text()),
+            };
         }
 
         let of_client = sent.iter().find(|header| header.name == TRACEPARENT.as_str());
         let valid = of_client.and_then(|header| header.value.first_chunk()).filter(|text| Self::parse(*text).is_ok());
-        valid.copied().unwrap_or_else(|| self.text())
+        Some(valid.copied().unwrap_or_else(|| self.text()))
     }
 
     fn private_text(self) -> [u8; Self::LEN] {
@@ -600,10 +629,11 @@ mod tests {
     fn span_of_the_node_is_the_parent_for_released_callers_and_external_hosts() {
         let of_released = TraceContext::parse(SAMPLED).unwrap().child(&mut rng());
         let forged = [Header { name: "traceparent".into(), value: "\r\n".repeat(30).into() }];
-        assert_eq!(of_released.traceparent_for(&[], false), of_released.text());
-        assert_eq!(of_released.traceparent_for(&forged, false), of_released.text());
+        assert_eq!(of_released.traceparent_for(&[], TraceparentMode::Off, false), Some(of_released.text()));
+        assert_eq!(of_released.traceparent_for(&forged, TraceparentMode::Off, false), Some(of_released.text()));
 
         let private = TraceContext::start(never(), &mut rng());
-        assert_eq!(private.traceparent_for(&[], true), private.text());
+        assert_eq!(private.traceparent_for(&[], TraceparentMode::Private, true), Some(private.text()));
+        assert_eq!(private.traceparent_for(&[], TraceparentMode::Off, true), None);
     }
 }

@@ -121,13 +121,13 @@ fn is_repeatable(inbound: &InboundRequest) -> bool {
 
 fn encode_head(inbound: &InboundRequest, observer: &mut RequestObserver) -> Result<Bytes, Failure> {
     let head = &inbound.head;
-    let context = observer.trace_from_node(&head.trace, &mut *inbound.context.rng()).context;
+    let traceparent = inbound.begin_span(observer);
     let is_local = inbound.endpoint.application.is_local();
     let encoded = RequestEncoder {
         head,
         source: inbound.permit.source().filter(|_| is_local),
         authority: inbound.endpoint.application.authority(),
-        traceparent: &context.traceparent_for(&head.headers, !is_local),
+        traceparent: traceparent.as_ref().map_or(&[], |text| text),
     }
     .encode();
     // The client is at fault, not this instance.

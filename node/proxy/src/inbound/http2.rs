@@ -373,7 +373,7 @@ fn request(
     if head.no_body && head.has_content_length && head.content_length != 0 {
         return Err(invalid("it declares the length of a body, but has none"));
     }
-    let context = observer.trace_from_node(&head.trace, &mut *inbound.context.rng()).context;
+    let traceparent = inbound.begin_span(observer);
     let mut headers = headers::from_wire(head.headers.clone(), 6).map_err(|error| invalid(&error.to_string()))?;
     let host = headers.remove(header::HOST);
     headers::remove(&mut headers, |name| headers::is_source_header(name.as_ref()));
@@ -398,11 +398,12 @@ fn request(
             headers.remove(name);
         }
     }
-    let traceparent = context.traceparent_for(&head.headers, !application.is_local());
-    let mut traceparent = HeaderValue::from_bytes(&traceparent).map_err(|_| invalid("the trace"))?;
-    // The value is unique: it must not replace reusable entries in the compression table of HPACK.
-    traceparent.set_sensitive(true);
-    headers.insert("traceparent", traceparent);
+    if let Some(traceparent) = traceparent {
+        let mut traceparent = HeaderValue::from_bytes(&traceparent).map_err(|_| invalid("the trace"))?;
+        // The value is unique: it must not replace reusable entries in the compression table of HPACK.
+        traceparent.set_sensitive(true);
+        headers.insert("traceparent", traceparent);
+    }
     // The bytes of a tunnel would exceed the declared length.
     if head.has_content_length && !allows_switch {
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from(head.content_length));

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use starling_balancing::{ConcurrencyLimit, ConcurrencyLimiter, DownstreamRetryRate, LoadMeter, Timeline};
 use starling_config::Health;
 use starling_proto::mesh::v1;
-use starling_proto::{InstanceName, Protocol, ServiceName, SpiffeId};
+use starling_proto::{InstanceName, Protocol, ServiceName, SpiffeId, TraceparentMode};
 use starling_quota::{Quotas, ServiceQuota};
 use starling_telemetry::EndpointTraffic;
 
@@ -40,6 +40,8 @@ pub struct LocalEndpoint {
     pub port_name: Arc<str>,
     /// Labels for endpoint selection.
     pub labels: BTreeMap<String, String>,
+    /// Overrides the setting of the mesh and of an ingress.
+    pub traceparent: Option<TraceparentMode>,
     /// Active health check; `None`: the health follows from the requests.
     pub health: Option<Health>,
     /// Limits concurrent requests.
@@ -129,6 +131,7 @@ impl LocalEndpoint {
             port,
             port_name: Arc::default(),
             labels: BTreeMap::new(),
+            traceparent: None,
             health: None,
             limiter: limiter(ConcurrencyLimit::Off),
             traffic: OnceLock::new(),

@@ -14,7 +14,7 @@ use starling_identity::PeerIdentity;
 use starling_policy::authorize::Permit;
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Priority, Protocol};
-use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, ServedRequest};
+use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, ServedRequest, TraceContext};
 
 use crate::inbound::application::Application;
 use crate::inbound::authorization::ParentCall;
@@ -58,6 +58,15 @@ impl InboundRequest {
     /// The application to connect to.
     pub(super) fn application(&self) -> &Application {
         self.application_for_caller.as_deref().unwrap_or(&self.endpoint.application)
+    }
+
+    /// Begins the span of this node, and returns the `traceparent` for the application.
+    pub(super) fn begin_span(&self, observer: &mut RequestObserver) -> Option<[u8; TraceContext::LEN]> {
+        let span = observer.trace_from_node(&self.head.trace, &mut *self.context.rng()).context;
+
+        let overridden = self.endpoint.traceparent.or_else(|| TraceContext::ingress_mode(&self.head.trace));
+        let mode = overridden.unwrap_or_else(|| **self.context.state.traceparent.load());
+        span.traceparent_for(&self.head.headers, mode, !self.endpoint.application.is_local())
     }
 
     /// Starts recording metrics, access log and trace.

@@ -11,7 +11,7 @@ use http::uri::PathAndQuery;
 use starling_connection::Activity;
 use starling_host::netns::Netns;
 use starling_http::error_response::ErrorFormat;
-use starling_proto::{CallerAddress, Protocol, ServiceName};
+use starling_proto::{CallerAddress, Protocol, ServiceName, TraceparentMode};
 use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, Telemetry};
 use tokio::net::TcpStream;
 
@@ -25,6 +25,8 @@ pub(crate) struct Caller {
     pub(crate) source: Option<ServiceName>,
     /// A client of an ingress without `source`. It only borrows the identity of the node's service, so records do not name that.
     pub(crate) is_anonymous: bool,
+    /// The setting of the ingress that has accepted its connection.
+    pub(crate) traceparent: Option<TraceparentMode>,
     /// `None` if the connection was closed before its address was read.
     pub(crate) peer: Option<SocketAddr>,
     /// Network namespace in which the connection was accepted; `None`: the node's own.
@@ -50,6 +52,7 @@ impl Caller {
         Self {
             source,
             is_anonymous: listener.is_ingress() && listener.source.is_none(),
+            traceparent: None,
             peer: stream.peer_addr().ok().map(canonical),
             netns: listener.netns.clone(),
             address: listener.netns.as_ref().and_then(|netns| context.state.pod_networks.caller_address(netns)),

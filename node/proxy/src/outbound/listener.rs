@@ -221,6 +221,7 @@ async fn tunnel_protocol(context: &Context, to: &Destination, configured: Option
 /// Serves a connection of a client outside the mesh, after its TLS handshake if the ingress has TLS.
 async fn serve_ingress(context: Arc<Context>, stream: TcpStream, connection: IngressConnection, caller: Caller) {
     let ingress = Arc::clone(connection.ingress());
+    let caller = Caller { traceparent: ingress.traceparent, ..caller };
     let route = ListenerRoute::Ingress(connection);
     let service = match &ingress.target {
         IngressTarget::Service(to) => Some((to, context.state.protocol(to).await.unwrap_or(Protocol::Detect))),

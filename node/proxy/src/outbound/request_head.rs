@@ -85,7 +85,7 @@ impl<'r> RequestHeadBuilder<'r> {
             forwarded: ForwardedHeaders::new(&parts.headers),
             target: target(parts),
             authority: authority(context, to, parts),
-            trace: hop.context.to_bytes(),
+            trace: hop.context.to_bytes_with(caller.traceparent),
             is_trace_private: hop.context.is_private(),
             options,
         }

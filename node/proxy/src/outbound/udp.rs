@@ -179,6 +179,7 @@ async fn serve_flow(
     let caller = Caller {
         source,
         is_anonymous: false,
+        traceparent: None,
         peer: Some(socket.peer),
         netns: None,
         address: None,

@@ -30,6 +30,7 @@ fn spec(term: u64, owner: u8, recovery: u8, administrators: &[(u8, Role, &str)])
         changes: Vec::new(),
         authorization: Authorization::default(),
         all_ports: false,
+        traceparent: None,
         other: Map::new(),
     }
 }
@@ -397,6 +398,18 @@ fn removed_administrator_does_not_keep_a_right_that_was_given_elsewhere_at_the_s
             spec.administrators.iter().filter(|one| is_alice(one)).map(|one| &one.namespaces[0]).collect();
         assert_eq!(left, ["bank"]);
     }
+}
+
+#[test]
+fn change_of_traceparent_survives_a_concurrent_change() {
+    let first = MeshSpec { traceparent: Some("private".to_owned()), ..spec(1, OWNER, RECOVERY, &[]) };
+    let set = |mode: &'static str| move |spec: &mut MeshSpec| spec.traceparent = Some(mode.to_owned());
+    let deny = |spec: &mut MeshSpec| spec.authorization.default = DefaultAction::Deny;
+
+    assert_eq!(combined(&first, set("start"), deny).traceparent.unwrap(), "start");
+    assert_eq!(combined(&first, deny, set("start")).traceparent.unwrap(), "start");
+    assert_eq!(combined(&first, set("start"), set("off")).traceparent.unwrap(), "off");
+    assert_eq!(combined(&first, set("off"), set("start")).traceparent.unwrap(), "off");
 }
 
 #[test]

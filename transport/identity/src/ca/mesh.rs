@@ -17,6 +17,7 @@ use starling_proto::TrustDomain;
 use zeroize::Zeroizing;
 
 use super::{Administrator, CaError, Secret, files, init, name, new_key, root_params};
+use crate::certificate::initial_traceparent;
 use crate::trust::unix_time;
 use crate::{SigningKey, group_key, pem};
 
@@ -184,15 +185,19 @@ pub fn change_mesh(
 
 fn first_spec(administrator: &Administrator) -> Result<(MeshSpec, Option<RecoveryKey>), CaError> {
     let recovery = RecoveryKey::generate();
+    let authorities = roots(administrator.dir())?;
+    let traceparent = authorities.iter().find_map(|root| initial_traceparent(&root.certificate));
+
     let spec = MeshSpec {
         term: 1,
         owner: Signer::public_key(administrator),
         recovery: recovery.public_key(),
-        authorities: roots(administrator.dir())?,
+        authorities,
         administrators: Vec::new(),
         changes: Vec::new(),
         authorization: Authorization::default(),
         all_ports: true,
+        traceparent: traceparent.map(|mode| mode.to_string()),
         other: Map::new(),
     };
     Ok((spec, Some(recovery)))

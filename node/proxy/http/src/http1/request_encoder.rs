@@ -15,7 +15,7 @@ pub struct RequestEncoder<'a> {
     pub source: Option<&'a ServiceName>,
     /// Value of `Host` for an external host, in place of the one that the client sent.
     pub authority: Option<&'a Bytes>,
-    /// Value of `traceparent`.
+    /// Value of `traceparent`; empty: none.
     pub traceparent: &'a [u8],
 }
 
@@ -100,7 +100,9 @@ impl RequestEncoder<'_> {
         if let Some(source) = self.source {
             put_header(&mut buffer, headers::STARLING_SOURCE.as_str().as_bytes(), source.path().as_bytes());
         }
-        put_header(&mut buffer, b"traceparent", self.traceparent);
+        if !self.traceparent.is_empty() {
+            put_header(&mut buffer, b"traceparent", self.traceparent);
+        }
         if head.has_content_length {
             put_header(&mut buffer, b"content-length", itoa::Buffer::new().format(head.content_length).as_bytes());
         } else if !head.no_body {
