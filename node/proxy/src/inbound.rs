@@ -154,6 +154,8 @@ async fn serve_stream(
             };
             let versions = context.state.routes.versions_of(&head, &endpoint.service);
             let served = context.state.context_propagation.serve(&endpoint.service, &head, versions, started);
+            // Only the calling node enforces an inherited deadline, because only it knows whether that still applies.
+            head.deadline_ms = head.own_deadline_ms.unwrap_or(head.deadline_ms);
             let inbound = InboundRequest {
                 context: Arc::clone(context),
                 peer,

@@ -29,6 +29,7 @@ mod hedging;
 mod hostile_applications;
 mod hostile_clients;
 mod http2;
+mod inherited_deadlines;
 mod instances;
 mod invalid_requests;
 mod outages;

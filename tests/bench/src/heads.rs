@@ -122,6 +122,7 @@ impl Heads {
             upgrade: b"",
             takes_interim: true,
             time_runs: false,
+            own_deadline_ms: None,
             tells_taken: false,
             client_connection: 0,
             mirrored: false,

@@ -47,6 +47,7 @@ pub struct RequestHeaderFields<'a, F> {
     /// Names and values.
     pub headers: F,
     pub deadline_ms: u32,
+    pub own_deadline_ms: Option<u32>,
     pub attempt: u32,
     pub depth: u32,
     pub priority: u32,
@@ -102,6 +103,9 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeade
             number(buffer, 34, cluster);
         }
         number(buffer, 35, self.charged.into());
+        if let Some(own) = self.own_deadline_ms {
+            prost::encoding::uint32::encode(36, &own, buffer);
+        }
         put_acknowledged(buffer, REQUEST_ACK_TAG, compression);
     }
 }
@@ -252,6 +256,7 @@ impl DecodeHeader for v1::StreamHeader {
                 33 => head.caller_ip = parts.number(part)?,
                 34 => head.caller_cluster = parts.long(part)?,
                 35 => head.charged = parts.long(part)? != 0,
+                36 => head.own_deadline_ms = Some(parts.number(part)?),
                 REQUEST_ACK_TAG => compression.encoder.on_acknowledged(parts.fixed(part)?),
                 _ => {}
             }
@@ -499,7 +504,7 @@ mod tests {
         fn request()(
             (source, destination) in ("[a-z/]{0,20}", "[a-z/]{0,200}"),
             (destination_port, instance, deadline_ms, attempt) in any::<(u16, u32, u32, u32)>(),
-            (depth, priority) in any::<(u32, u32)>(),
+            (depth, priority, own_deadline_ms) in any::<(u32, u32, Option<u32>)>(),
             (method, target, authority, trace) in (some_bytes(), some_bytes(), some_bytes(), some_bytes()),
             fields in some_fields(),
             (no_body, takes_interim, time_runs, tells_taken) in any::<(bool, bool, bool, bool)>(),
@@ -518,6 +523,7 @@ mod tests {
                 authority: authority.into(),
                 headers: headers(&fields),
                 deadline_ms,
+                own_deadline_ms,
                 attempt,
                 depth,
                 priority,
@@ -558,6 +564,7 @@ mod tests {
             authority: &message.authority,
             headers: message.headers.iter().map(|line| (&line.name[..], &line.value[..])),
             deadline_ms: message.deadline_ms,
+            own_deadline_ms: message.own_deadline_ms,
             attempt: message.attempt,
             depth: message.depth,
             priority: message.priority,

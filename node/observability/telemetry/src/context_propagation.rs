@@ -14,6 +14,7 @@ use foldhash::fast::RandomState;
 use parking_lot::{Mutex, MutexGuard};
 use starling_proto::mesh::v1;
 use starling_proto::{Priority, ServiceName};
+use tokio::sync::SetOnce;
 
 use crate::{TraceContext, TraceId};
 
@@ -34,6 +35,8 @@ type Key = (TraceId, ServiceName);
 #[derive(Debug)]
 struct ActiveRequests {
     requests: u32,
+    /// Shared with the running requests that have inherited a deadline.
+    end: Option<Arc<SetOnce<ParentEnd>>>,
     inherited_context: InheritedContext,
 }
 
@@ -41,13 +44,55 @@ struct ActiveRequests {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InheritedContext {
     /// When the client stops waiting; `None` if that is unknown or the response has begun.
-    pub until: Option<Instant>,
+    pub deadline: Option<InheritedDeadline>,
     /// Its importance under load.
     pub priority: Priority,
     /// Number of hops from the first client.
     pub depth: u32,
     /// Members of `baggage` that keep the version of a release along the call chain.
     pub versions: Option<Arc<[u8]>>,
+}
+
+/// The deadline of a parent request. It is lifted when the parent is answered in time, so that background calls continue.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InheritedDeadline {
+    until: Instant,
+    /// The parent has inherited it too, so its calling node may have lifted it. Otherwise that node cancels the parent.
+    is_provisional: bool,
+    end: Arc<SetOnce<ParentEnd>>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ParentEnd {
+    Answered(Instant),
+    /// It was cancelled, or has failed without a response.
+    Unanswered,
+}
+
+impl InheritedDeadline {
+    /// The deadline to pass on to the next node; `None` once it is known to be lifted.
+    #[must_use]
+    pub fn announced(&self) -> Option<Instant> {
+        match self.end.get() {
+            Some(ParentEnd::Answered(at)) if self.is_provisional || *at < self.until => None,
+            _ => Some(self.until),
+        }
+    }
+
+    /// The deadline to enforce. It changes only when [`Self::parent_ended`] completes.
+    #[must_use]
+    pub fn enforced(&self) -> Option<Instant> {
+        if self.is_provisional && !self.end.initialized() { None } else { self.announced() }
+    }
+
+    /// Waits until the parent is answered or given up.
+    pub async fn parent_ended(&self) {
+        self.end.wait().await;
+    }
+
+    fn join(self, other: &Self) -> Self {
+        Self { until: self.until.max(other.until), is_provisional: self.is_provisional || other.is_provisional, ..self }
+    }
 }
 
 /// Registers a request as being processed, until it is dropped.
@@ -69,17 +114,24 @@ impl ContextPropagation {
         let trace = TraceContext::from_bytes(&head.trace)?.trace_id();
         // If a service calls itself, its next request may belong to this one or to the one before.
         let is_self_call = head.source == service.path();
+        // Without a declared timeout, the time of a request with a body starts only when the body has arrived.
+        let has_deadline = head.deadline_ms > 0 && (head.no_body || head.time_runs) && !is_self_call;
         let inherited_context = InheritedContext {
-            // Without a declared timeout, the time of a request with a body starts only when the body has arrived.
-            until: (head.deadline_ms > 0 && (head.no_body || head.time_runs) && !is_self_call)
-                .then(|| now + Duration::from_millis(head.deadline_ms.into())),
+            deadline: has_deadline.then(|| InheritedDeadline {
+                until: now + Duration::from_millis(head.deadline_ms.into()),
+                is_provisional: head.own_deadline_ms.is_some(),
+                end: Arc::default(),
+            }),
             priority: if is_self_call { Priority::Normal } else { Priority::from_number(head.priority) },
             depth: head.depth.saturating_add(1),
             versions,
         };
         let key = (trace, service.clone());
         match self.partition(trace).entry(key.clone()) {
-            Entry::Vacant(entry) => drop(entry.insert(ActiveRequests { requests: 1, inherited_context })),
+            Entry::Vacant(entry) => {
+                let end = inherited_context.deadline.as_ref().map(|deadline| Arc::clone(&deadline.end));
+                entry.insert(ActiveRequests { requests: 1, end, inherited_context });
+            }
             Entry::Occupied(mut entry) => {
                 entry.get_mut().requests += 1;
                 entry.get_mut().inherited_context.join(inherited_context);
@@ -102,11 +154,20 @@ impl ContextPropagation {
     }
 }
 
+impl ActiveRequests {
+    fn notify_children(&self, how: ParentEnd) {
+        if let Some(end) = &self.end {
+            // An error means that there was a response before.
+            let _ = end.set(how);
+        }
+    }
+}
+
 impl InheritedContext {
     /// With two requests of one trace it is unknown which one a third belongs to: the more lenient values apply, and
     /// the versions of the first.
     fn join(&mut self, other: Self) {
-        self.until = self.until.zip(other.until).map(|(one, other)| one.max(other));
+        self.deadline = self.deadline.take().zip(other.deadline).map(|(one, other)| one.join(&other));
         self.priority = self.priority.max(other.priority);
         self.depth = self.depth.max(other.depth);
         self.versions = self.versions.take().or(other.versions);
@@ -115,9 +176,10 @@ impl InheritedContext {
 
 impl ServedRequest {
     /// The response has begun: it may take longer than the deadline.
-    pub fn on_response(&self) {
+    pub fn on_response(&self, now: Instant) {
         if let Some(active) = self.context_propagation.partition(self.key.0).get_mut(&self.key) {
-            active.inherited_context.until = None;
+            active.inherited_context.deadline = None;
+            active.notify_children(ParentEnd::Answered(now));
         }
     }
 }
@@ -128,6 +190,7 @@ impl Drop for ServedRequest {
         if let Some(active) = partition.get_mut(&self.key) {
             active.requests -= 1;
             if active.requests == 0 {
+                active.notify_children(ParentEnd::Unanswered);
                 partition.remove(&self.key);
             }
         }
@@ -161,6 +224,36 @@ mod tests {
         "orders".parse().unwrap()
     }
 
+    fn running_until(until: Instant) -> InheritedDeadline {
+        InheritedDeadline { until, is_provisional: false, end: Arc::default() }
+    }
+
+    #[test]
+    fn running_child_keeps_its_deadline_unless_the_parent_is_answered_in_time() {
+        let now = Instant::now();
+        let until = now + Duration::from_millis(500);
+
+        for (own_deadline_ms, answered, before, after) in [
+            (None, Some(now), Some(until), None),
+            (None, Some(until), Some(until), Some(until)),
+            (None, None, Some(until), Some(until)),
+            (Some(0), Some(until), None, None),
+            (Some(0), None, None, Some(until)),
+        ] {
+            let propagation = Arc::<ContextPropagation>::default();
+            let head = v1::StreamHeader { own_deadline_ms, ..head(1, 500, Priority::Low, 0) };
+            let served = propagation.serve(&orders(), &head, None, now).unwrap();
+            let deadline = propagation.inherited(trace(1), &orders()).unwrap().deadline.unwrap();
+            assert_eq!((deadline.announced(), deadline.enforced()), (Some(until), before));
+
+            if let Some(at) = answered {
+                served.on_response(at);
+            }
+            drop(served);
+            assert_eq!((deadline.announced(), deadline.enforced()), (after, after));
+        }
+    }
+
     #[test]
     fn other_service_of_the_trace_inherits_nothing() {
         let context_propagation = Arc::<ContextPropagation>::default();
@@ -174,7 +267,8 @@ mod tests {
         let context_propagation = Arc::<ContextPropagation>::default();
         let self_call = v1::StreamHeader { source: orders().path().to_owned(), ..head(1, 500, Priority::Low, 2) };
         let _served = context_propagation.serve(&orders(), &self_call, None, Instant::now()).unwrap();
-        let inherited_context = InheritedContext { until: None, priority: Priority::Normal, depth: 3, versions: None };
+        let inherited_context =
+            InheritedContext { deadline: None, priority: Priority::Normal, depth: 3, versions: None };
         assert_eq!(context_propagation.inherited(trace(1), &orders()), Some(inherited_context.clone()));
     }
 
@@ -183,12 +277,12 @@ mod tests {
         let (context_propagation, now) = (Arc::<ContextPropagation>::default(), Instant::now());
         let served = context_propagation.serve(&orders(), &head(1, 500, Priority::Low, 2), None, now).unwrap();
         let inherited_context = InheritedContext {
-            until: Some(now + Duration::from_millis(500)),
+            deadline: Some(running_until(now + Duration::from_millis(500))),
             priority: Priority::Low,
             depth: 3,
             versions: None,
         };
-        let without_deadline = InheritedContext { until: None, ..inherited_context.clone() };
+        let without_deadline = InheritedContext { deadline: None, ..inherited_context.clone() };
         let inherited = |n| context_propagation.inherited(trace(n), &orders());
         assert_eq!((inherited(1), inherited(2)), (Some(inherited_context.clone()), None));
         let upload = v1::StreamHeader { no_body: false, ..head(3, 500, Priority::Low, 2) };
@@ -197,7 +291,7 @@ mod tests {
         let declared = v1::StreamHeader { no_body: false, time_runs: true, ..head(4, 500, Priority::Low, 2) };
         let _declared = context_propagation.serve(&orders(), &declared, None, now).unwrap();
         assert_eq!(inherited(4), Some(inherited_context.clone()));
-        served.on_response();
+        served.on_response(now);
         assert_eq!(inherited(1), Some(without_deadline.clone()));
         drop(served);
         assert_eq!(inherited(1), None);
@@ -209,7 +303,7 @@ mod tests {
         let first = context_propagation.serve(&orders(), &head(1, 500, Priority::Low, 0), None, now).unwrap();
         let second = context_propagation.serve(&orders(), &head(1, 900, Priority::High, 4), None, now).unwrap();
         let inherited_context = InheritedContext {
-            until: Some(now + Duration::from_millis(900)),
+            deadline: Some(running_until(now + Duration::from_millis(900))),
             priority: Priority::High,
             depth: 5,
             versions: None,
@@ -217,7 +311,7 @@ mod tests {
         let inherited = || context_propagation.inherited(trace(1), &orders());
         assert_eq!(inherited(), Some(inherited_context.clone()));
         let third = context_propagation.serve(&orders(), &head(1, 0, Priority::Low, 0), None, now).unwrap();
-        assert_eq!(inherited().unwrap().until, None, "one request has no deadline");
+        assert_eq!(inherited().unwrap().deadline, None, "one request has no deadline");
         drop((first, second));
         assert!(inherited().is_some());
         drop(third);

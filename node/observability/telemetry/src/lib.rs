@@ -38,7 +38,7 @@ pub use access_log::{AccessLog, AccessLogCounts};
 use arc_swap::ArcSwapOption;
 use breakdowns::BreakdownRecorder;
 pub use call_result::CallResult;
-pub use context_propagation::{ContextPropagation, InheritedContext, ServedRequest};
+pub use context_propagation::{ContextPropagation, InheritedContext, InheritedDeadline, ServedRequest};
 pub use counters::{
     AuthorizationCounts, AuthorizationResult, ByteCounts, BytesRead, DatagramTransport, DecidedBy, DroppedDatagram,
 };

@@ -70,6 +70,12 @@ impl Deadline {
         Self { at: self.at.into_iter().chain(other.at).min(), response_end: whole_by }
     }
 
+    /// The same deadline, but the response must begin by `limit`.
+    #[must_use]
+    pub fn limited_to(self, limit: Option<Instant>) -> Self {
+        self.earliest(Self { at: limit, response_end: None })
+    }
+
     /// The time for a timer; `None`: no deadline.
     #[must_use]
     pub const fn at(self) -> Option<Instant> {

@@ -128,7 +128,7 @@ impl InboundRequest {
             in_flight.on_response(now - self.started, now);
         }
         if let Some(served) = &self.served {
-            served.on_response();
+            served.on_response(now);
         }
     }
 

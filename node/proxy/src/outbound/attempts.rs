@@ -28,12 +28,12 @@ use starling_proto::error_code::Processed;
 use starling_proto::hop_header::EncodeHeader;
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode, RouteSettings, frame};
-use starling_telemetry::RequestObserver;
+use starling_telemetry::{InheritedDeadline, RequestObserver};
 
 use crate::outbound::charges::Charges;
 use crate::outbound::failover::{Failover, HANG_CHECK_INTERVAL, ignores_health_checks, try_timeout};
 use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendBodyError, send_body};
-use crate::outbound::request_head::RequestHeadBuilder;
+use crate::outbound::request_head::{RemainingMillis, RequestHeadBuilder};
 use crate::outbound::response::InterimResponses;
 use crate::outbound::select::ReconnectWait;
 use crate::outbound::{Context, Destination, outage, select, switchover};
@@ -547,7 +547,7 @@ pub(super) struct TimeLimits {
     timeout: Duration,
     deadline: Deadline,
     /// Deadline of the parent request, for which this one is made.
-    inherited: Option<Deadline>,
+    inherited: Option<InheritedDeadline>,
     /// Time for the response head of each attempt: `backendRequest` of a rule.
     attempt_timeout: Option<Duration>,
     /// When the body was sent in full. An undeclared timeout starts then.
@@ -558,16 +558,32 @@ impl TimeLimits {
     pub(super) const fn new(
         timeout: Duration,
         deadline: Deadline,
-        inherited: Option<Deadline>,
+        inherited: Option<InheritedDeadline>,
         attempt_timeout: Option<Duration>,
     ) -> Self {
         Self { timeout, deadline, inherited, attempt_timeout, sent_at: OnceLock::new() }
     }
 
+    /// The current deadline. It changes when the body is sent, and when the parent request ends.
     pub(super) fn deadline(&self) -> Deadline {
-        let Some(sent_at) = self.sent_at.get() else { return self.deadline };
-        let deadline = self.deadline.for_response(self.timeout, *sent_at);
-        self.inherited.map_or(deadline, |inherited| deadline.earliest(inherited))
+        self.own_deadline().limited_to(self.inherited.as_ref().and_then(InheritedDeadline::enforced))
+    }
+
+    fn own_deadline(&self) -> Deadline {
+        self.sent_at.get().map_or(self.deadline, |sent_at| self.deadline.for_response(self.timeout, *sent_at))
+    }
+
+    /// Waits until the deadline has passed, and follows its change at the end of the parent request.
+    async fn expired(&self) {
+        if let Some(inherited) = &self.inherited {
+            tokio::select! {
+                biased;
+                () = inherited.parent_ended() => {}
+                () = select::sleep_until(self.deadline().at()) => return,
+            }
+        }
+
+        select::sleep_until(self.deadline().at()).await;
     }
 }
 
@@ -735,10 +751,14 @@ impl OutboundRequest<'_> {
 
     /// Remaining time in milliseconds for the remote node, and whether it elapses while the body is still being sent.
     /// An undeclared timeout starts at the end of the body; the deadline of a parent request is running already.
-    fn remaining_time(&self) -> (u32, bool) {
-        let deadline = self.time_limits.deadline();
-        let is_inherited = self.time_limits.inherited.is_some_and(|inherited| inherited.at() <= deadline.at());
-        (deadline.to_hop_millis(Instant::now()), self.is_fully_sent() || deadline.is_declared() || is_inherited)
+    fn remaining_time(&self) -> (RemainingMillis, bool) {
+        let now = Instant::now();
+        let own = self.time_limits.own_deadline();
+        let earliest = own.limited_to(self.time_limits.inherited.as_ref().and_then(InheritedDeadline::announced));
+        let inherited = (earliest != own).then(|| earliest.to_hop_millis(now));
+
+        let time_runs = self.is_fully_sent() || own.is_declared() || inherited.is_some();
+        (RemainingMillis { own: own.to_hop_millis(now), inherited }, time_runs)
     }
 
     /// Sends the head with the available part of the body. Returns the transfer of the rest, if there is any.
@@ -782,10 +802,8 @@ impl OutboundRequest<'_> {
         let mut attempt_end = None;
         loop {
             let deadline = self.time_limits.deadline();
-            let mut until = deadline.at();
             if let Some(timeout) = self.time_limits.attempt_timeout.filter(|_| self.is_fully_sent()) {
-                let end = *attempt_end.get_or_insert_with(|| Instant::now() + timeout);
-                until = Some(until.map_or(end, |until| until.min(end)));
+                attempt_end.get_or_insert_with(|| Instant::now() + timeout);
             }
             // Without a declared deadline, an upload may take any time.
             let is_uploading = body_transfer.is_some() && !deadline.is_declared() && !self.is_fully_sent();
@@ -800,12 +818,11 @@ impl OutboundRequest<'_> {
                     // If the stream failed, reading the response returns the reason.
                     self.on_sent();
                 }
-                () = select::sleep_until(until), if !is_uploading => {
-                    return Err(if until == deadline.at() {
-                        Failure::new(ErrorCode::Deadline, "no response before the deadline")
-                    } else {
-                        Failure::new(ErrorCode::TryTimeout, "no response within backendRequest of the route")
-                    });
+                () = self.time_limits.expired(), if !is_uploading => {
+                    return Err(Failure::new(ErrorCode::Deadline, "no response before the deadline"));
+                }
+                () = select::sleep_until(attempt_end) => {
+                    return Err(Failure::new(ErrorCode::TryTimeout, "no response within backendRequest of the route"));
                 }
             }
         }

@@ -20,7 +20,7 @@ use starling_http::hop_body::HopBody;
 use starling_http::{Failure, headers};
 use starling_proto::{Endpoint, ErrorCode, Priority, RouteSettings, ServiceName};
 use starling_routes::baggage;
-use starling_telemetry::{BodyKind, Hop, InheritedContext, RequestObserver};
+use starling_telemetry::{BodyKind, Hop, InheritedContext, InheritedDeadline, RequestObserver};
 
 use crate::outbound::attempts::{AttemptResponse, Attempts, NoResponse, OutboundRequest, TimeLimits};
 use crate::outbound::charges::Charges;
@@ -140,7 +140,7 @@ impl<'c> Call<'c> {
         settings: Option<&RouteSettings>,
         parts: &Parts,
     ) -> Option<Instant> {
-        self.options(cluster, settings, parts).ok()?.deadline.at()
+        self.options(cluster, settings, parts).ok()?.earliest_deadline()
     }
 
     /// Like [`Self::deadline`], for an endpoint whose node is down, and which is therefore in no cluster.
@@ -156,7 +156,7 @@ impl<'c> Call<'c> {
         let policy = RoutePolicy { timeout: routes.find_map(|route| route.timeout), ..RoutePolicy::default() };
 
         let options = RequestOptions::new(parts, &policy, self.context, self.started).ok()?;
-        options.inherit(self.inherited.as_ref(), self.started).deadline.at()
+        options.inherit(self.inherited.as_ref()).earliest_deadline()
     }
 
     /// The settings come from, in this order: the headers, `[[route]]` of this node, the rule, the service.
@@ -182,7 +182,7 @@ impl<'c> Call<'c> {
         {
             options.timeout = options.timeout.saturating_sub(Duration::from_millis(delayed.into()));
         }
-        Ok(options.inherit(self.inherited.as_ref(), self.started))
+        Ok(options.inherit(self.inherited.as_ref()))
     }
 
     /// Whether a route has chosen another service or port than the client.
@@ -280,7 +280,7 @@ fn throttled(service: &ServiceName) -> Failure {
 struct RequestOptions {
     timeout: Duration,
     deadline: Deadline,
-    inherited_deadline: Option<Deadline>,
+    inherited_deadline: Option<InheritedDeadline>,
     attempt_timeout: Option<Duration>,
     retry_state: RetryState,
     /// `None`: the client declares none.
@@ -349,16 +349,18 @@ impl RequestOptions {
         })
     }
 
+    fn earliest_deadline(&self) -> Option<Instant> {
+        self.deadline.limited_to(self.inherited_deadline.as_ref().and_then(InheritedDeadline::enforced)).at()
+    }
+
     /// Applies the deadline and the priority of the parent request. A priority declared by the client takes precedence.
-    fn inherit(self, inherited: Option<&InheritedContext>, now: Instant) -> Self {
-        let Some(&InheritedContext { until, priority: inherited_priority, .. }) = inherited else { return self };
-        let inherited_deadline = until.map(|until| Deadline::undeclared(until.saturating_duration_since(now), now));
-        let deadline = inherited_deadline.map_or(self.deadline, |inherited| self.deadline.earliest(inherited));
+    fn inherit(self, inherited: Option<&InheritedContext>) -> Self {
+        let Some(inherited) = inherited else { return self };
+
         // A parent of normal priority does not change the priority of the service.
-        let inherited_priority = Some(inherited_priority).filter(|priority| *priority != Priority::Normal);
+        let inherited_priority = Some(inherited.priority).filter(|priority| *priority != Priority::Normal);
         Self {
-            deadline,
-            inherited_deadline,
+            inherited_deadline: inherited.deadline.clone(),
             priority: self.declared_priority.or(inherited_priority).unwrap_or(self.priority),
             ..self
         }

@@ -52,6 +52,15 @@ pub(super) struct HeadOptions {
     pub(super) is_mirrored: bool,
 }
 
+/// The time that a request has left, in milliseconds.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RemainingMillis {
+    /// 0: no limit.
+    pub(super) own: u32,
+    /// The time of the parent request, if that is shorter.
+    pub(super) inherited: Option<u32>,
+}
+
 /// The target that the client sent, if a route has rewritten it.
 #[derive(Debug, Clone)]
 pub(super) struct OriginalTarget(pub(super) Vec<u8>);
@@ -151,7 +160,7 @@ impl<'r> RequestHeadBuilder<'r> {
         &self,
         attempt: u32,
         instance: u32,
-        deadline_ms: u32,
+        remaining: RemainingMillis,
         time_runs: bool,
         charged: bool,
     ) -> RequestHeaderFields<'_, impl Iterator<Item = (&[u8], &[u8])>> {
@@ -165,7 +174,8 @@ impl<'r> RequestHeadBuilder<'r> {
             target: &self.target,
             authority: &self.authority,
             headers: self.header_lines(),
-            deadline_ms,
+            deadline_ms: remaining.inherited.unwrap_or(remaining.own),
+            own_deadline_ms: remaining.inherited.and(Some(remaining.own)),
             attempt,
             depth: self.options.depth,
             priority: self.options.priority.number(),

@@ -18,14 +18,15 @@ use crate::outbound::call::Call;
 pub(super) async fn inject(
     call: &Call<'_>,
     fault: &Arc<Fault>,
-    deadline: impl FnOnce() -> Option<Instant>,
+    deadline: impl Fn() -> Option<Instant>,
 ) -> ControlFlow<OwnResponse> {
     let Some(delay) = fault.hit(call.caller.source.as_ref(), &mut *call.context.rng()) else { return Continue(()) };
     let name = &fault.name;
-    let deadline = deadline();
     let until = (fault.action != FaultAction::Hang).then(|| Instant::now() + delay);
 
     while until.is_none_or(|until| Instant::now() < until) {
+        // An inherited deadline may be lifted during the delay.
+        let deadline = deadline();
         if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
             let detail = format!("{name} held the request until its deadline");
             return Break(OwnResponse::Error(Failure::new(ErrorCode::Deadline, detail)));
