@@ -55,6 +55,29 @@ async fn hop_by_hop_headers_are_removed_in_both_directions() {
 }
 
 #[tokio::test]
+async fn reason_phrase_is_kept_unless_it_is_missing_or_too_long() {
+    let backend = Backend::raw(|mut stream| async move {
+        let head = read_head(&mut stream).await;
+        let status = head.lines().find_map(|line| line.strip_prefix("x-status: ")).unwrap_or_default();
+        let response = format!("HTTP/1.1 {status}\r\nconnection: close\r\ncontent-length: 0\r\n\r\n");
+        let _ = stream.write_all(response.as_bytes()).await;
+    })
+    .await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
+
+    for (sent, received) in [
+        ("400 Customer unknown", "400 Customer unknown"),
+        ("499 Kunde\tgelöscht", "499 Kunde\tgelöscht"),
+        ("200", "200 OK"),
+        (&format!("404 {}", "a".repeat(1025)), "404 Not Found"),
+    ] {
+        let request = format!("GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\nx-status: {sent}\r\n\r\n");
+        let response = try_exchange(web.listener("orders"), request.as_bytes()).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {received}\r\n")), "{response}");
+    }
+}
+
+#[tokio::test]
 async fn trace_context_is_forwarded_or_created() {
     let backend = Backend::fixed("ok").await;
     let (_mesh, _orders, web) = pair_with(backend.address, "traceparent = 'start'\n", "").await;

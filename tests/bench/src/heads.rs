@@ -141,7 +141,14 @@ impl Heads {
     pub fn answer(&mut self) -> Bytes {
         let load = v1::Load { in_flight: 3, latency_us: 900, limit: 0, epoch: 7, ..v1::Load::default() };
         let headers = self.fields[..4].iter().copied();
-        let head = ResponseHeaderFields { status: 200, headers, no_body: false, content_length: Some(128), load };
+        let head = ResponseHeaderFields {
+            status: 200,
+            reason: Bytes::new(),
+            headers,
+            no_body: false,
+            content_length: Some(128),
+            load,
+        };
         head.encode_to(&mut self.buffer, &mut self.there);
         self.buffer.split().freeze()
     }

@@ -131,8 +131,15 @@ fn send_repeatedly(fields: &[v1::Header]) -> [Bytes; 3] {
 fn send(fields: &[v1::Header], sender: &mut HeaderCompression, receiver: &mut HeaderCompression) -> Bytes {
     let mut buffer = BytesMut::new();
     let load = v1::Load::default();
-    ResponseHeaderFields { status: 200, headers: lines(fields), no_body: false, content_length: Some(4), load }
-        .encode_to(&mut buffer, sender);
+    ResponseHeaderFields {
+        status: 200,
+        reason: Bytes::new(),
+        headers: lines(fields),
+        no_body: false,
+        content_length: Some(4),
+        load,
+    }
+    .encode_to(&mut buffer, sender);
 
     let encoded = buffer.freeze();
     let received = v1::ResponseHead::read(encoded.clone(), MAX_HEAD, receiver).expect("a valid head");

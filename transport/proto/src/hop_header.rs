@@ -115,6 +115,7 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeade
 #[allow(missing_docs)]
 pub struct ResponseHeaderFields<F> {
     pub status: u16,
+    pub reason: Bytes,
     /// Names and values.
     pub headers: F,
     pub no_body: bool,
@@ -130,6 +131,7 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for ResponseHead
         number(buffer, 6, self.content_length.unwrap_or(0));
         number(buffer, 7, self.content_length.is_some().into());
         prost::encoding::message::encode(8, &self.load, buffer);
+        bytes(buffer, 13, &self.reason);
         put_acknowledged(buffer, RESPONSE_ACK_TAG, compression);
     }
 }
@@ -282,6 +284,7 @@ impl DecodeHeader for v1::ResponseHead {
                 10 => head.taken = parts.long(part)? != 0,
                 11 => head.denied = parts.long(part)? != 0,
                 12 => head.over_quota = parts.long(part)? != 0,
+                13 => head.reason = parts.bytes(part)?,
                 RESPONSE_ACK_TAG => compression.encoder.on_acknowledged(parts.fixed(part)?),
                 _ => {}
             }
@@ -602,7 +605,7 @@ mod tests {
                     1 => late.push((request, written)),
                     _ => prop_assert_eq!(v1::StreamHeader::read(written, MAX_HEAD, &mut there).unwrap(), request),
                 }
-                let answer = ResponseHeaderFields { status: 200, headers: borrowed(&fields), no_body: false, content_length: None, load };
+                let answer = ResponseHeaderFields { status: 200, reason: Bytes::new(), headers: borrowed(&fields), no_body: false, content_length: None, load };
                 let read = v1::ResponseHead::read(encoded(answer, &mut there), MAX_HEAD, &mut here).unwrap();
                 prop_assert_eq!((read.headers, read.load), (headers(&fields), Some(load)));
             }
@@ -665,6 +668,7 @@ mod tests {
             let load = v1::Load::default();
             let answer = ResponseHeaderFields {
                 status: 200,
+                reason: Bytes::new(),
                 headers: std::iter::empty(),
                 no_body: true,
                 content_length: None,

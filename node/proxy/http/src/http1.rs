@@ -8,11 +8,13 @@ use bytes::{BufMut, Bytes, BytesMut};
 use http::uri::{InvalidUri, PathAndQuery};
 
 pub use payload::{Payload, Piece};
+pub use reason_phrase::ReasonPhrase;
 pub use request_encoder::{InvalidRequest, RequestEncoder};
 pub use request_head::{Head, HeadScan};
 pub use response_head::{InvalidResponse, ResponseHead};
 
 mod payload;
+mod reason_phrase;
 mod request_encoder;
 mod request_head;
 mod response_head;

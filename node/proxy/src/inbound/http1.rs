@@ -8,7 +8,7 @@ use futures_util::future::OptionFuture;
 use http::StatusCode;
 use starling_balancing::{ConcurrencyPermit, Outcome, is_idempotent};
 use starling_connection::{Frame, RecvHalf, SendHalf, StreamError};
-use starling_http::http1::{InvalidResponse, Piece, RequestEncoder, ResponseHead};
+use starling_http::http1::{InvalidResponse, Piece, ReasonPhrase, RequestEncoder, ResponseHead};
 use starling_http::{Failure, headers};
 use starling_proto::ErrorCode;
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
@@ -188,6 +188,7 @@ fn hop_head<'h>(
 ) -> HopHead<impl Iterator<Item = (&'h [u8], &'h [u8])>> {
     HopHead {
         status: head.status.as_u16(),
+        reason: head.custom_reason().map(ReasonPhrase::into_bytes).unwrap_or_default(),
         headers: head.lines().chain(inbound.rate_limit_headers.beside(|| head.lines())),
         no_body,
         content_length: head.content_length,

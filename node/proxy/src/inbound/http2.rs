@@ -232,6 +232,7 @@ async fn forward_response(
     let lines = || forwarded.lines(|name| *name == header::CONTENT_LENGTH);
     let head = HopHead {
         status: parts.status.as_u16(),
+        reason: Bytes::new(),
         headers: lines().chain(inbound.rate_limit_headers.beside(lines)),
         no_body,
         content_length,

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
 use http::request::Parts;
-use http::{HeaderName, HeaderValue, Response, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
 use starling_balancing::{
@@ -17,6 +17,7 @@ use starling_balancing::{
 use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::HopBody;
+use starling_http::http1::ReasonPhrase;
 use starling_http::{Failure, headers};
 use starling_proto::{Endpoint, ErrorCode, Priority, RouteSettings, ServiceName};
 use starling_routes::baggage;
@@ -431,8 +432,7 @@ fn into_proxy_response(
     }
     if let Some(mut send) = send {
         if status == StatusCode::SWITCHING_PROTOCOLS {
-            let mut response = Response::new(());
-            (*response.status_mut(), *response.headers_mut()) = (status, headers);
+            let response = new_response(status, head.reason, headers, ());
             let drain_hold = context.state.drain.hold();
             let primary = PrimaryWatch::new(context, to, pick.endpoint());
             let tunnel = Tunnel {
@@ -469,7 +469,16 @@ fn into_proxy_response(
         Some(whole_by) => ResponseBody::Timed(body, Box::pin(tokio::time::sleep_until(whole_by.into()))),
         None => ResponseBody::Hop(body),
     };
+    ProxyResponse::Complete(new_response(status, head.reason, headers, body))
+}
+
+fn new_response<B>(status: StatusCode, reason: Bytes, headers: HeaderMap, body: B) -> Response<B> {
     let mut response = Response::new(body);
-    (*response.status_mut(), *response.headers_mut()) = (status, headers);
-    ProxyResponse::Complete(response)
+    *response.status_mut() = status;
+    *response.headers_mut() = headers;
+
+    if let Some(reason) = ReasonPhrase::new(reason) {
+        response.extensions_mut().insert(reason);
+    }
+    response
 }

@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 
 use crate::headers::{self, MAX_RESPONSE_HEADERS};
-use crate::http1::{InvalidFraming, Payload, range_in};
+use crate::http1::{InvalidFraming, Payload, ReasonPhrase, range_in};
 
 /// A response that is not valid HTTP/1.1 or exceeds a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -65,6 +65,19 @@ impl ResponseHead {
     /// End-to-end headers with lower-case names, without `Content-Length`. Status 426 keeps its `Upgrade`.
     pub fn lines(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         self.fields.iter().map(|field| (&self.block[field.name.clone()], &self.block[field.value.clone()]))
+    }
+
+    /// The reason phrase, unless it is the usual one of the status.
+    pub fn custom_reason(&self) -> Option<ReasonPhrase> {
+        // httparse does not return a phrase with bytes outside ASCII.
+        let line = self.block.trim_ascii_start().split(|byte| *byte == b'\n').next()?;
+        let from_status = line.get("HTTP/1.1".len()..)?.trim_ascii_start();
+        let reason = from_status.get("200".len()..)?.trim_ascii();
+
+        if self.status.canonical_reason().is_some_and(|usual| usual.as_bytes() == reason) {
+            return None;
+        }
+        ReasonPhrase::new(self.block.slice_ref(reason))
     }
 
     /// Parses the next head, final or interim (1xx), and removes it from `read`. Returns `None` if it is incomplete.

@@ -17,7 +17,7 @@ use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimePrinter;
 use starling_connection::drain::DrainHold;
 use starling_http::hop_body::HopBodyError;
-use starling_http::http1::put_header;
+use starling_http::http1::{ReasonPhrase, put_header};
 use starling_http::{Stream, WriteQueue};
 use tokio::time::Instant;
 
@@ -100,7 +100,7 @@ impl<'s> Writer<'s> {
     }
 
     pub(super) async fn send_interim(&mut self, interim: &InterimResponse) -> io::Result<()> {
-        let mut head = status_line(interim.status);
+        let mut head = status_line(interim.status, None);
         write_headers(&mut head, &interim.headers);
         head.put_slice(CRLF);
         self.queue.push(head.freeze());
@@ -109,7 +109,7 @@ impl<'s> Writer<'s> {
 
     /// Sends a response that switches to `protocol` or, after CONNECT, to any protocol. No HTTP/1 follows it.
     pub(super) async fn send_switch(&mut self, parts: &Parts, protocol: &[u8]) -> io::Result<()> {
-        let mut head = status_line(parts.status);
+        let mut head = status_line(parts.status, parts.extensions.get());
         write_headers(&mut head, &parts.headers);
         if parts.status == StatusCode::SWITCHING_PROTOCOLS {
             put_header(&mut head, b"connection", b"upgrade");
@@ -284,7 +284,7 @@ fn encode_head(
     response_options: ResponseOptions,
     keeps_alive: bool,
 ) -> BytesMut {
-    let mut head = status_line(parts.status);
+    let mut head = status_line(parts.status, parts.extensions.get());
     match framing {
         BodyFraming::Length => {
             let length = body.size_hint().exact().filter(|_| !parts.headers.contains_key(header::CONTENT_LENGTH));
@@ -318,12 +318,14 @@ fn encode_head(
     head
 }
 
-fn status_line(status: StatusCode) -> BytesMut {
+fn status_line(status: StatusCode, reason: Option<&ReasonPhrase>) -> BytesMut {
+    let usual = status.canonical_reason().unwrap_or_default();
+
     let mut head = BytesMut::with_capacity(512);
     head.put_slice(b"HTTP/1.1 ");
     head.put_slice(status.as_str().as_bytes());
     head.put_u8(b' ');
-    head.put_slice(status.canonical_reason().unwrap_or_default().as_bytes());
+    head.put_slice(reason.map_or(usual.as_bytes(), ReasonPhrase::as_bytes));
     head.put_slice(CRLF);
     head
 }
