@@ -156,6 +156,18 @@ mod tests {
     }
 
     #[test]
+    fn only_a_valid_traceparent_annotation_is_configured() {
+        for (mode, expected) in [("start", Some("traceparent = \"start\"")), ("on", None)] {
+            let metadata = json!({"annotations": {"starling.mesh/traceparent": mode}});
+            let spec = json!({"containers": [{"ports": [{"containerPort": 80}]}]});
+            let pod: Pod = from_manifest(&json!({"metadata": metadata, "spec": spec})).unwrap();
+
+            let config = service_config(&pod, &pod.annotated_offer().unwrap());
+            assert_eq!(config.lines().find(|line| line.starts_with("traceparent")), expected);
+        }
+    }
+
+    #[test]
     fn annotation_chooses_the_source_address() {
         for (annotations, address) in [(json!({}), "127.0.0.6"), (json!({SOURCE_ADDRESS: "127.0.0.1"}), "127.0.0.1")] {
             let spec = json!({"containers": [{"ports": [{"containerPort": 6379}]}]});

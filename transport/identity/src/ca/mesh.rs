@@ -356,3 +356,22 @@ fn keep_old_roots(dir: &Path, old: &MeshSpec) -> Result<(), CaError> {
 fn merge_all(store: &mut Store, documents: Vec<Document>, now: u64) -> Result<(), CaError> {
     store.merge(documents, now).refused.pop().map_or(Ok(()), |(_, error)| Err(CaError::Mesh(error.to_string())))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_document_turns_traceparent_off_only_for_a_new_root() {
+        let dir = tempfile::tempdir().unwrap();
+        let domain = "demo.example".parse().unwrap();
+        init(dir.path(), &domain).unwrap();
+
+        let owner = Administrator::open(dir.path()).unwrap();
+        assert_eq!(first_spec(&owner).unwrap().0.traceparent.as_deref(), Some("off"));
+
+        let released = root_params(&domain, "Starling mesh", 1).unwrap().self_signed(&new_key().unwrap()).unwrap();
+        std::fs::write(dir.path().join(name::CA_CERTIFICATE), released.pem()).unwrap();
+        assert_eq!(first_spec(&owner).unwrap().0.traceparent, None);
+    }
+}
