@@ -99,6 +99,7 @@ async fn existing_mesh_keeps_its_traceparent_and_check_asks_for_a_choice() {
         Ok(())
     });
     as_released.unwrap();
+    drop(owner);
     mesh.signed(&orders, "policy ports enforce").await.succeeds();
 
     wait_for("the private header", async { while mode_at(listener).await != "private" {} }).await;
