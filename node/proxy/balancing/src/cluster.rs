@@ -46,7 +46,7 @@ const MAX_SAMPLE: usize = 64;
 /// An endpoint whose latency is this many times that at low load is busy.
 const BUSY_LATENCY_FACTOR: f64 = 2.0;
 /// A request that has waited this many times the latency of a busy endpoint is sent there, too.
-const MAX_WAIT_RATIO: f64 = 4.0;
+const MAX_WAIT_RATIO: f64 = 8.0;
 /// Maximum number of endpoints searched for spare capacity.
 const MAX_SCANNED: usize = 64;
 
