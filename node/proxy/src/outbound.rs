@@ -9,6 +9,7 @@ mod cluster_ip;
 mod destination;
 mod detect;
 mod dispatch;
+mod exchange;
 mod failover;
 mod headless;
 mod http1;
@@ -29,6 +30,7 @@ mod socks5;
 mod switchover;
 mod tcp;
 mod tcp_delay;
+mod time_limits;
 pub(crate) mod udp;
 
 use std::net::IpAddr;

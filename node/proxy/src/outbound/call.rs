@@ -23,14 +23,16 @@ use starling_proto::{Endpoint, ErrorCode, Priority, RouteSettings, ServiceName};
 use starling_routes::baggage;
 use starling_telemetry::{BodyKind, Hop, InheritedContext, InheritedDeadline, RequestObserver};
 
-use crate::outbound::attempts::{AttemptResponse, Attempts, NoResponse, OutboundRequest, TimeLimits};
+use crate::outbound::attempts::{Attempts, NoResponse};
 use crate::outbound::charges::Charges;
+use crate::outbound::exchange::{AttemptResponse, OutboundRequest};
 use crate::outbound::failover::Failover;
 use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::request_body::{ReplayBody, RequestBody};
 use crate::outbound::request_head::{HeadOptions, RequestHeadBuilder};
 use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody, ResponseGuard};
 use crate::outbound::tcp::Tunnel;
+use crate::outbound::time_limits::TimeLimits;
 use crate::outbound::{Caller, Context, Destination, request_head, response, session};
 
 /// The properties of a request that do not depend on where it is sent.
