@@ -69,7 +69,7 @@ keys! {
             "is not a carrier",
             "write \"auto\" (QUIC, and TCP where UDP is blocked), \"quic\" or \"tcp\"",
         ).default("auto").key("carrier").restart();
-        /// Time for which TCP connections wait for an unreachable node, at most `10m`. Set it on both nodes.
+        /// Time for which requests and TCP connections wait for an unreachable node, at most `10m`. Set it on both nodes.
         outage_grace: Duration = Type::new("duration or `\"off\"`", read_outage_grace).default("30s").restart();
         /// Set by `starling chaos up`, whose network applies the faults of links in place of the agent. Leave it off on real hosts.
         virtual_network: bool = schema::boolean().default(false).restart();
