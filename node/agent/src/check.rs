@@ -283,8 +283,10 @@ impl Checker {
 
             let resolver = Arc::clone(&resolver);
             connects.spawn(async move {
-                let connected = instance.application.connect(&resolver).await;
-                connected.is_err().then(|| format!("{} at {}", instance.service, instance.application))
+                let accepting = instance.application.accepts_connection(&resolver);
+                let result = tokio::time::timeout(instance.application.connect_timeout(), accepting).await;
+                let is_refusing = !matches!(result, Ok(Ok(())));
+                is_refusing.then(|| format!("{} at {}", instance.service, instance.application))
             });
         }
         let mut refusing: Vec<String> = connects.join_all().await.into_iter().flatten().collect();

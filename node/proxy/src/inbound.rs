@@ -171,7 +171,7 @@ async fn serve_stream(
                 rate_limit_headers: quota::RateLimitHeaders::default(),
             };
             if inbound.head.protocol() == v1::Protocol::Http2 {
-                inbound.detect_http2().await;
+                inbound.detect_http2(&send).await;
             }
             match inbound.upstream_protocol() {
                 Protocol::Tcp => Box::pin(tcp::serve(&inbound, send, recv)).await,
@@ -315,7 +315,8 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
     inbound.endpoint.on_http_request();
 
     let is_http2 = matches!(protocol, Protocol::Http2 | Protocol::Grpc);
-    let is_fallback = is_http2 && !inbound.head.upgrade.is_empty() && Box::pin(http2::cannot_upgrade(inbound)).await;
+    let is_fallback =
+        is_http2 && !inbound.head.upgrade.is_empty() && Box::pin(http2::cannot_upgrade(inbound, &send)).await;
     let result = if is_http2 && !is_fallback {
         Box::pin(http2::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer)).await
     } else {

@@ -14,7 +14,7 @@ use tokio::sync::{Notify, mpsc};
 
 use crate::backend::{Backend, read_head};
 use crate::bodies::channel_body;
-use crate::client::{exchange, expect, expect_head, read_rest, send, send_bytes};
+use crate::client::{exchange, expect, expect_head, post, read_rest, send, send_bytes};
 use crate::http2::{connect, h2_backend, read, request};
 use crate::nodes::{LONG_TIMEOUTS, SHORT_TIMEOUTS, pair, pair_with, pair_with_protocol, wait_for};
 
@@ -387,4 +387,22 @@ async fn request_is_cancelled_when_a_half_closed_client_disconnects() {
     wait_for("the request at the service", RECEIVED.notified()).await;
     drop(stream);
     wait_for("the close at the service", closed.recv()).await.unwrap();
+}
+
+#[tokio::test]
+async fn long_request_may_report_its_progress_many_times() {
+    let backend = Backend::raw(|mut stream| async move {
+        read_head(&mut stream).await;
+
+        let mut reports = tokio::time::interval(Duration::from_millis(20));
+        for _ in 0..110 {
+            reports.tick().await;
+            let _ = stream.write_all(b"HTTP/1.1 102 Processing\r\n\r\n").await;
+        }
+        let _ = stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await;
+    })
+    .await;
+
+    let (_mesh, _orders, web) = pair(backend.address).await;
+    assert_eq!(web.call(post("/", "")).await.status, 204);
 }

@@ -11,6 +11,7 @@ mod scratch;
 #[path = "../support/wait.rs"]
 mod wait;
 
+mod accept_queue;
 mod authorization;
 mod bodies;
 mod concurrency_limit;

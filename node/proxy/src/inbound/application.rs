@@ -1,6 +1,7 @@
 //! The application that serves requests for a service: a process on or near this host, or, for an egress, a host
 //! outside the mesh.
 
+use std::future::pending;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,6 +9,7 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use starling_connection::edge::EdgeClient;
 use starling_host::dns::HostResolver;
 use starling_host::netns::Netns;
@@ -17,11 +19,18 @@ use starling_http::http1::{InvalidFraming, InvalidResponse};
 use starling_http::{Failure, Stream};
 use starling_proto::ErrorCode;
 use tokio::net::{TcpStream, UdpSocket};
+use tokio::sync::Notify;
 
 /// Timeouts of the attempts to connect to a local application: 4 attempts within 1 s. An application whose accept queue
 /// is full drops the SYN (Python's `http.server` has a queue of 5), and the kernel would retry only after 1 s.
 const LOCAL_CONNECT_TIMEOUTS: [Duration; 4] =
     [Duration::from_millis(50), Duration::from_millis(100), Duration::from_millis(200), Duration::from_millis(650)];
+/// Maximum wait for a busy application to accept a connection. Linux gives up a direct connection after this time.
+pub(super) const MAX_ACCEPT_WAIT: Duration = Duration::from_secs(127);
+/// Time without a connection after which the host of the application is probed.
+const HOST_PROBE_DELAY: Duration = Duration::from_millis(350);
+/// The discard port (RFC 863). A host that exists refuses a connection there, however busy its applications are.
+const HOST_PROBE_PORT: u16 = 9;
 /// Maximum age at which a connection to an external host takes a new request. The name may resolve to other addresses
 /// by then.
 const MAX_CONNECTION_AGE: Duration = Duration::from_secs(20);
@@ -42,6 +51,8 @@ pub struct Application {
     /// Value of `Host` for an external host.
     authority: Option<Bytes>,
     caller: Option<CallingPod>,
+    /// Notified of each connection that it accepts.
+    accepted: Arc<Notify>,
 }
 
 /// The pod whose address an application in another pod sees.
@@ -76,7 +87,15 @@ impl Application {
 
     fn new(location: Location, tls: Option<EdgeClient>, authority: Option<Bytes>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        Self { id: NEXT.fetch_add(1, Ordering::Relaxed), location, source: None, tls, authority, caller: None }
+        Self {
+            id: NEXT.fetch_add(1, Ordering::Relaxed),
+            location,
+            source: None,
+            tls,
+            authority,
+            caller: None,
+            accepted: Arc::default(),
+        }
     }
 
     /// Connects from this address; `None` leaves the choice to the kernel.
@@ -152,17 +171,35 @@ impl Application {
         Ok(socket)
     }
 
-    /// Opens a connection.
+    /// Time after which connecting to a dead address fails.
+    pub fn connect_timeout(&self) -> Duration {
+        if self.is_local() { LOCAL_CONNECT_TIMEOUTS.iter().sum() } else { EXTERNAL_CONNECT_TIMEOUT }
+    }
+
+    /// Waits until the application accepts a connection. Those of requests count, because they compete for its accept queue.
     ///
     /// # Errors
-    /// If the application accepts no connection in time.
+    /// Those of [`Self::connect`].
+    pub async fn accepts_connection(&self, resolver: &Resolver) -> Result<(), LocalError> {
+        tokio::select! {
+            connected = self.connect(resolver) => connected.map(drop),
+            () = self.accepted.notified() => Ok(()),
+        }
+    }
+
+    /// Opens a connection. Waits for up to two minutes while the accept queue of a local application is full.
+    ///
+    /// # Errors
+    /// If the application refuses the connection or accepts none in time, or if its address is dead.
     pub async fn connect(&self, resolver: &Resolver) -> Result<Stream, LocalError> {
         let connect_error = |source| LocalError::Connect { application: self.to_string(), source };
-        if let (Location::Address(address), None) = (&self.location, &self.tls) {
-            let timeouts =
-                if self.is_local() { LOCAL_CONNECT_TIMEOUTS.as_slice() } else { &[EXTERNAL_CONNECT_TIMEOUT] };
-            return Ok(self.dial(*address, timeouts).await.map_err(connect_error)?.into());
+        if let Location::Address(address) = self.location
+            && self.is_local()
+        {
+            let connecting = self.dial_while_alive(address, || self.host_responds(address.ip()));
+            return Ok(connecting.await.map_err(connect_error)?.into());
         }
+
         let connecting = async {
             let addresses = match &self.location {
                 Location::Address(address) => vec![*address],
@@ -177,6 +214,47 @@ impl Application {
         };
         let connected = tokio::time::timeout(EXTERNAL_CONNECT_TIMEOUT, connecting).await;
         connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(connect_error)
+    }
+
+    /// A full accept queue and a dead address both drop the SYN. So attempts continue only while the application accepts
+    /// other connections, or its host responds.
+    async fn dial_while_alive<F: Future<Output = bool>>(
+        &self,
+        address: SocketAddr,
+        host_responds: impl Fn() -> F,
+    ) -> io::Result<TcpStream> {
+        let started = tokio::time::Instant::now();
+
+        loop {
+            let accepted_another = self.accepted.notified();
+            let mut is_host_alive = false;
+            let probing = async {
+                tokio::time::sleep(HOST_PROBE_DELAY).await;
+                is_host_alive = host_responds().await;
+                pending().await
+            };
+
+            let result = tokio::select! {
+                biased;
+                never = probing => never,
+                result = self.dial(address, &LOCAL_CONNECT_TIMEOUTS) => result,
+            };
+
+            let is_busy = result.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::TimedOut)
+                && (is_host_alive || accepted_another.now_or_never().is_some());
+            if !is_busy || started.elapsed() >= MAX_ACCEPT_WAIT {
+                return result.inspect(|_| self.accepted.notify_waiters());
+            }
+        }
+    }
+
+    async fn host_responds(&self, ip: IpAddr) -> bool {
+        if ip.to_canonical().is_loopback() {
+            return true;
+        }
+
+        let connected = dial::connect_from(self.source, SocketAddr::new(ip, HOST_PROBE_PORT)).await;
+        connected.err().is_none_or(|error| error.kind() == io::ErrorKind::ConnectionRefused)
     }
 
     /// Tries to connect once for each timeout, until the host accepts or refuses.
@@ -302,34 +380,66 @@ impl ExchangeError {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::net::Ipv4Addr;
+pub(super) mod tests {
+    use std::pin::pin;
 
-    use tokio::net::TcpSocket;
+    use tokio::net::{TcpListener, TcpSocket};
+    use tokio::time::timeout;
 
     use super::*;
 
-    #[tokio::test(start_paused = true)]
-    async fn connect_is_retried_soon_after_a_full_accept_queue() {
+    /// An application whose accept queue is full. Needs a paused clock.
+    pub(in crate::inbound) async fn busy_application() -> (Application, TcpListener) {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let listener = socket.listen(1).unwrap();
         let address = listener.local_addr().unwrap();
+
         // The paused clock advances only while nothing else happens: a connection that was not accepted by then never
         // is.
         let application = Application::local(address);
-        let mut queue = Vec::new();
-        while let Ok(stream) = application.dial(address, &[Duration::from_millis(1)]).await {
-            queue.push(stream);
+        while application.dial(address, &[Duration::from_millis(1)]).await.is_ok() {}
+        (application, listener)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connect_waits_while_the_accept_queue_is_full() {
+        let (application, listener) = busy_application().await;
+        let resolver = Resolver::default();
+        let mut connecting = pin!(application.connect(&resolver));
+        assert!(timeout(Duration::from_mins(1), &mut connecting).await.is_err());
+
+        listener.accept().await.unwrap();
+        connecting.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_for_the_accept_queue_is_limited() {
+        let (application, _listener) = busy_application().await;
+        assert!(timeout(2 * MAX_ACCEPT_WAIT, application.connect(&Resolver::default())).await.unwrap().is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silent_host_is_given_up_once_it_accepts_no_other_connections() {
+        let (application, listener) = busy_application().await;
+        let mut connecting = pin!(application.dial_while_alive(listener.local_addr().unwrap(), pending));
+        for _ in 0..10 {
+            assert!(timeout(Duration::from_millis(450), &mut connecting).await.is_err());
+            application.accepted.notify_waiters();
         }
 
-        let make_room = async {
-            for _ in &queue {
-                listener.accept().await.unwrap();
-            }
-        };
+        assert!(timeout(Duration::from_secs(2), connecting).await.unwrap().is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn check_passes_if_a_request_takes_the_free_slot_of_the_accept_queue() {
+        let (application, listener) = busy_application().await;
         let resolver = Resolver::default();
-        let (connected, ()) = tokio::join!(application.connect(&resolver), make_room);
-        connected.unwrap();
+        let mut checking = pin!(application.accepts_connection(&resolver));
+        assert!(timeout(Duration::from_millis(10), &mut checking).await.is_err());
+
+        listener.accept().await.unwrap();
+        application.connect(&resolver).await.unwrap();
+        checking.await.unwrap();
     }
 }

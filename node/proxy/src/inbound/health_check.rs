@@ -154,7 +154,7 @@ async fn probe(
 }
 
 async fn check_tcp(application: &Application, resolver: &Resolver) -> Result<(), HealthCheckError> {
-    application.connect(resolver).await.map(drop).map_err(|error| HealthCheckError::Failed(error.to_string()))
+    application.accepts_connection(resolver).await.map_err(|error| HealthCheckError::Failed(error.to_string()))
 }
 
 /// Timeout for the ICMP message that reports a closed UDP port. On this host it arrives at once.

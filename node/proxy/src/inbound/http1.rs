@@ -19,7 +19,7 @@ use crate::inbound::application::{ExchangeError, LocalError};
 use crate::inbound::http1_client::{ConnectionUser, Exchange, RequestWriter, ResponseExpectation};
 use crate::inbound::local_endpoint::InFlight;
 use crate::inbound::request::{
-    ExchangeFailure, ExchangeResult, InboundRequest, MAX_INTERIM_RESPONSES, before_response, send_failure,
+    ExchangeFailure, ExchangeResult, InboundRequest, before_response, max_interim_responses, send_failure,
     too_many_interim_responses,
 };
 use crate::inbound::request_body::{BodyReadNotice, HTTP1_READ_THRESHOLD, receive_body};
@@ -52,9 +52,10 @@ pub(super) async fn exchange(
         0 => ConnectionUser::Anybody,
         number => ConnectionUser::Client(number),
     };
-    let result = send_request(inbound, user, writer, expected).await;
-    inbound.endpoint.on_connect_result(!matches!(result, Err(LocalError::Connect { .. })));
-    let mut exchange = result.map_err(|error| ExchangeFailure::BeforeResponse(error.into()))?;
+    let mut exchange = match inbound.connected(send, pin!(send_request(inbound, user, writer, expected))).await {
+        Ok(exchange) => exchange,
+        Err(failure) => return Err(before_response(limit_permit, failure)),
+    };
     let head = match await_response(inbound, &mut exchange, notice, send).await {
         Ok(head) => head,
         Err(failure) => return Err(before_response(limit_permit, failure)),
@@ -167,7 +168,7 @@ async fn await_response(
             return Ok(head);
         }
         interim_responses += 1;
-        if interim_responses > MAX_INTERIM_RESPONSES {
+        if interim_responses > max_interim_responses(inbound.started.elapsed()) {
             return Err(too_many_interim_responses(inbound));
         }
         if inbound.head.takes_interim {

@@ -27,11 +27,10 @@ use starling_proto::mesh::v1;
 use starling_telemetry::{BodyKind, RequestObserver};
 
 use self::body_writer::{BodyWriter, Upload, has_refused_trailers};
-use crate::inbound::application::LocalError;
 use crate::inbound::http2_sharing::{MAX_SHARED_FIELD_BYTES, Sharing};
 use crate::inbound::local_endpoint::InFlight;
 use crate::inbound::request::{
-    ExchangeFailure, ExchangeResult, InboundRequest, MAX_INTERIM_RESPONSES, before_response, send_failure,
+    ExchangeFailure, ExchangeResult, InboundRequest, before_response, max_interim_responses, send_failure,
     too_many_interim_responses,
 };
 use crate::inbound::request_body::{BodyReadNotice, HTTP2_READ_THRESHOLD, receive_body};
@@ -54,9 +53,11 @@ pub(super) async fn exchange(
     let request = request(inbound, allows_switch, observer).map_err(ExchangeFailure::BeforeResponse)?;
     let application = inbound.application();
     let sharing = Sharing::of(&request);
-    let lease = inbound.context.http2_pool.lease(application, &inbound.context.resolver, sharing).await;
-    inbound.endpoint.on_connect_result(!matches!(lease, Err(LocalError::Connect { .. })));
-    let mut lease = lease.map_err(|error| ExchangeFailure::BeforeResponse(error.into()))?;
+    let leasing = inbound.context.http2_pool.lease(application, &inbound.context.resolver, sharing);
+    let mut lease = match inbound.connected(send, pin!(leasing)).await {
+        Ok(lease) => lease,
+        Err(failure) => return Err(before_response(limit_permit, failure)),
+    };
     let failure_before_send = |error: h2::Error| ExchangeFailure::BeforeResponse(failure_before_send(inbound, &error));
     let mut sender = lease.sender.clone().ready().await.map_err(failure_before_send)?;
     if allows_switch && !sender.is_extended_connect_protocol_enabled() {
@@ -109,10 +110,15 @@ pub(super) async fn exchange(
 }
 
 /// Whether an upgrade must use HTTP/1.1, because the application lacks extended CONNECT (RFC 8441). Most HTTP/2 servers speak both.
-pub(super) async fn cannot_upgrade(inbound: &InboundRequest) -> bool {
+pub(super) async fn cannot_upgrade(inbound: &InboundRequest, send: &SendHalf) -> bool {
     let InboundRequest { context, head, .. } = inbound;
-    let lease = context.http2_pool.lease(inbound.application(), &context.resolver, Sharing::Shared);
-    head.no_body && lease.await.is_ok_and(|lease| !lease.sender.is_extended_connect_protocol_enabled())
+    if !head.no_body {
+        return false;
+    }
+
+    let leasing = context.http2_pool.lease(inbound.application(), &context.resolver, Sharing::Shared);
+    let result = inbound.unless_cancelled(send, pin!(leasing)).await;
+    matches!(result, Ok(Ok(lease)) if !lease.sender.is_extended_connect_protocol_enabled())
 }
 
 /// An application that speaks only HTTP/2 is not failing, so such an upgrade must not count against its circuit breaker.
@@ -166,7 +172,7 @@ async fn await_response(
             HeadEvent::Interim(interim) => {
                 interim_responses += 1;
                 awaits_continue &= interim.status() != StatusCode::CONTINUE;
-                if interim_responses > MAX_INTERIM_RESPONSES {
+                if interim_responses > max_interim_responses(inbound.started.elapsed()) {
                     return Err(too_many_interim_responses(inbound));
                 }
                 if inbound.head.takes_interim {

@@ -14,8 +14,9 @@ use parking_lot::Mutex;
 use starling_http::http2::{FrameFilter, Peer};
 use starling_http::{Rewind, Stream, headers};
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::time::timeout;
 
-use crate::inbound::application::{Application, LocalError, Resolver};
+use crate::inbound::application::{Application, LocalError, MAX_ACCEPT_WAIT, Resolver};
 use crate::inbound::http2_sharing::Sharing;
 
 /// Number of concurrent requests above which another connection is opened. Sharing a connection costs less CPU time,
@@ -26,9 +27,7 @@ const MAX_SHARED_STREAMS: usize = 32;
 const MAX_CONNECTIONS: usize = 16;
 /// The same for requests that should have a connection to themselves.
 const MAX_EXCLUSIVE_CONNECTIONS: usize = 256;
-/// Time within which the application must accept a connection and send its settings: for the first connection, and for
-/// each further one.
-const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time within which the application must accept a further connection and send its settings. The request then uses an open one.
 const FURTHER_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time during which no further connection is opened after an attempt failed. Some applications serve only as many
 /// connections as they have threads.
@@ -114,29 +113,36 @@ impl Http2Pool {
         if let Some(last_failure) = last_failure.as_ref().filter(|last_failure| last_failure.at >= started) {
             return Err(failed(io::Error::new(last_failure.kind, last_failure.reason.clone())));
         }
-        let is_first = self.0.lock().get(&key).is_none_or(|all| all.open.is_empty());
-        let timeout = if is_first { FIRST_CONNECT_TIMEOUT } else { FURTHER_CONNECT_TIMEOUT };
-        let opened = tokio::time::timeout(timeout, Connection::open(application, resolver)).await;
-        match opened.unwrap_or_else(|_| Err(failed(io::ErrorKind::TimedOut.into()))) {
-            Ok(connection) => {
-                let lease = connection.lease();
-                self.0.lock().entry(key).or_default().open.push(connection);
-                Ok(lease)
+
+        let has_connection = self.0.lock().get(&key).is_some_and(|all| !all.open.is_empty());
+        if has_connection {
+            if let Ok(Ok(connection)) = timeout(FURTHER_CONNECT_TIMEOUT, Connection::open(application, resolver)).await
+            {
+                return Ok(self.add(key, connection));
             }
-            Err(error) => {
-                self.0.lock().entry(key).or_default().no_connect_before = Some(Instant::now() + CONNECT_BACKOFF);
-                self.take(key).map_err(|_| {
-                    if let LocalError::Connect { source, .. } = &error {
-                        *last_failure = Some(ConnectFailure {
-                            at: Instant::now(),
-                            kind: source.kind(),
-                            reason: source.to_string(),
-                        });
-                    }
-                    error
-                })
+
+            self.0.lock().entry(key).or_default().no_connect_before = Some(Instant::now() + CONNECT_BACKOFF);
+            if let Ok(lease) = self.take(key) {
+                return Ok(lease);
             }
         }
+
+        // A connection gets no settings while it is in the accept queue.
+        let max_wait = if application.is_local() { MAX_ACCEPT_WAIT } else { application.connect_timeout() };
+        let opened = timeout(max_wait, Connection::open(application, resolver)).await;
+        let opened = opened.unwrap_or_else(|_| Err(failed(io::ErrorKind::TimedOut.into())));
+
+        if let Err(LocalError::Connect { source, .. }) = &opened {
+            *last_failure =
+                Some(ConnectFailure { at: Instant::now(), kind: source.kind(), reason: source.to_string() });
+        }
+        Ok(self.add(key, opened?))
+    }
+
+    fn add(&self, key: PoolKey, connection: Connection) -> Lease {
+        let lease = connection.lease();
+        self.0.lock().entry(key).or_default().open.push(connection);
+        lease
     }
 
     /// Chooses the first connection with capacity, so that connections which are not needed become idle. If no more can
@@ -178,7 +184,8 @@ impl Http2Pool {
                 is_kept
             });
         }
-        connections.retain(|_, all| !all.open.is_empty());
+        // Requests that wait for a first connection hold its lock.
+        connections.retain(|_, all| !all.open.is_empty() || Arc::strong_count(&all.opening) > 1);
     }
 }
 
@@ -310,6 +317,7 @@ where
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::inbound::application::tests::busy_application;
     use crate::inbound::http2_client::MAX_SHARED_STREAMS;
 
     /// A connection that was last used at `last_used`, to an application that sends no response.
@@ -340,5 +348,24 @@ mod tests {
         assert!(!connection.has_capacity(MAX_SHARED_STREAMS, late), "a request body is stalled");
         drop(stalled);
         assert!(connection.has_capacity(MAX_SHARED_STREAMS, late));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn first_connection_waits_for_a_busy_application() {
+        let (application, listener) = busy_application().await;
+        let pool = Http2Pool::default();
+        let resolver = Resolver::default();
+        let mut leasing = Box::pin(pool.lease(&application, &resolver, Sharing::Shared));
+        assert!(timeout(Duration::from_secs(30), &mut leasing).await.is_err());
+
+        tokio::time::resume();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                if let Ok(mut connection) = h2::server::handshake(stream).await {
+                    connection.accept().await;
+                }
+            }
+        });
+        leasing.await.unwrap();
     }
 }

@@ -1,7 +1,8 @@
 //! An admitted request from another node, and the end of its response: failures, and waiting until it was received.
 
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::{HeaderMap, Method};
@@ -16,7 +17,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Priority, Protocol};
 use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, ServedRequest, TraceContext};
 
-use crate::inbound::application::Application;
+use crate::inbound::application::{Application, LocalError};
 use crate::inbound::authorization::ParentCall;
 use crate::inbound::context::Context;
 use crate::inbound::http1_client::Exchange;
@@ -29,8 +30,8 @@ use crate::inbound::quota::RateLimitHeaders;
 /// client can leave so much in the buffers of the stream for a long time, and a node that ends must not cut it off.
 const MAX_UNCONFIRMED_BYTES: u64 = 64 * 1024;
 
-/// Maximum number of interim responses (1xx) to one request. Applications that report progress with them send few.
-pub(super) const MAX_INTERIM_RESPONSES: usize = 100;
+/// Maximum number of interim responses (1xx) to one request, for each second that it lasts.
+const MAX_INTERIM_RATE: u64 = 100;
 
 /// A request from another node. Its head was read, and its caller authorized.
 pub(crate) struct InboundRequest {
@@ -112,6 +113,37 @@ impl InboundRequest {
         admitted.map_err(|shed| Failure::overloaded(shed.to_string(), shed.retry_after))
     }
 
+    /// Waits for a connection to the application, and reports the result to its passive health check.
+    pub(super) async fn connected<T>(
+        &self,
+        send: &SendHalf,
+        connecting: Pin<&mut impl Future<Output = Result<T, LocalError>>>,
+    ) -> Result<T, Failure> {
+        let result = self.unless_cancelled(send, connecting).await?;
+        self.endpoint.on_connect_result(!matches!(result, Err(LocalError::Connect { .. })));
+        Ok(result?)
+    }
+
+    /// Ends the wait for a busy application when the caller has left.
+    pub(super) async fn unless_cancelled<T>(
+        &self,
+        send: &SendHalf,
+        connecting: Pin<&mut impl Future<Output = T>>,
+    ) -> Result<T, Failure> {
+        let cancelled = async {
+            // A dead address must be detected even if all callers leave sooner.
+            let earliest = self.started + 2 * self.application().connect_timeout();
+            tokio::time::sleep_until(earliest.into()).await;
+            send.stopped().await
+        };
+
+        tokio::select! {
+            biased;
+            result = connecting => Ok(result),
+            _ = cancelled => Err(Failure::new(ErrorCode::Cancelled, "the caller went away")),
+        }
+    }
+
     /// Load report for the client: load of the endpoint, and retries further down the call chain.
     pub(crate) fn load(&self) -> v1::Load {
         let state = &self.context.state;
@@ -152,12 +184,13 @@ impl InboundRequest {
 
     /// Detects whether an application with protocol `detect` supports HTTP/2. The client's version does not show that:
     /// a client that negotiated HTTP/2 in a TLS handshake speaks both versions.
-    pub(super) async fn detect_http2(&self) {
+    pub(super) async fn detect_http2(&self, send: &SendHalf) {
         let detects = self.endpoint.protocol == Protocol::Detect && self.upstream_protocol() == Protocol::Http2;
         if detects && !self.is_grpc() {
-            let result =
-                self.context.http2_pool.lease(self.application(), &self.context.resolver, Sharing::Shared).await;
-            if result.is_err_and(|error| error.is_http2_unsupported()) {
+            let leasing = self.context.http2_pool.lease(self.application(), &self.context.resolver, Sharing::Shared);
+            if let Ok(Err(error)) = self.unless_cancelled(send, pin!(leasing)).await
+                && error.is_http2_unsupported()
+            {
                 self.endpoint.set_http1_only(true);
             }
         }
@@ -236,10 +269,16 @@ pub(super) fn send_failure(error: StreamError) -> Failure {
     }
 }
 
-/// The limit protects against an endless sequence.
+/// Ends a flood, but not the progress reports of a long request.
+pub(super) const fn max_interim_responses(elapsed: Duration) -> u64 {
+    MAX_INTERIM_RATE * (elapsed.as_secs() + 1)
+}
+
 pub(super) fn too_many_interim_responses(inbound: &InboundRequest) -> Failure {
-    let detail =
-        format!("{} sent over {MAX_INTERIM_RESPONSES} interim responses to one request", inbound.endpoint.application);
+    let detail = format!(
+        "{} sent over {MAX_INTERIM_RATE} interim responses a second to one request",
+        inbound.endpoint.application
+    );
     Failure::new(ErrorCode::UpstreamProtocol, detail)
 }
 

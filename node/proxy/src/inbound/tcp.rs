@@ -1,5 +1,6 @@
 //! TCP connections from other nodes to a local application.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -152,9 +153,7 @@ async fn admit_late(inbound: &InboundRequest) -> Result<(RequestObserver, Option
 
 /// Connects to the application, and tells the caller.
 async fn connect(inbound: &InboundRequest, send: &mut SendHalf) -> Result<Stream, Failure> {
-    let connected = inbound.application().connect(&inbound.context.resolver).await;
-    inbound.endpoint.on_connect_result(connected.is_ok());
-    let local = connected?;
+    let local = inbound.connected(send, pin!(inbound.application().connect(&inbound.context.resolver))).await?;
 
     accept(inbound, send).await?;
     Ok(local)
