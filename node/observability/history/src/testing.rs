@@ -47,6 +47,8 @@ pub struct Simulation {
     pub(crate) refusing: BTreeSet<String>,
     /// Reason of all failing health checks.
     pub(crate) check_failure: &'static str,
+    /// Concurrency limit of all instances; 0: none.
+    pub(crate) limit: u32,
     /// Reports name no instances or ports.
     pub(crate) is_released: bool,
     /// By the node that reports them.
@@ -79,6 +81,7 @@ impl Simulation {
             silent: BTreeSet::new(),
             refusing: BTreeSet::new(),
             check_failure: "",
+            limit: 24,
             is_released: false,
             ejections: BTreeMap::new(),
             overdue: BTreeMap::new(),
@@ -181,7 +184,7 @@ impl Simulation {
                     service: name.clone(),
                     name: if self.is_released { String::new() } else { id.instance.to_string() },
                     port: id.port.clone(),
-                    limit: 24,
+                    limit: self.limit,
                     check_failure: self.check_failure.to_owned(),
                     ..Instance::default()
                 }));

@@ -8,7 +8,7 @@ use super::Diagnosis;
 use super::dependencies::{Harm, SUFFICIENT_DELAY};
 use super::endpoints::ServiceHealth;
 use super::problem::{Cause, Evidence, Finding, Symptom};
-use super::symptoms::{main_error, tcp_delay};
+use super::symptoms::{ONSET_SECONDS, main_error, tcp_delay};
 use super::text::hosts;
 use crate::mesh::Call;
 use crate::node_history::MIN_SLOWDOWN;
@@ -18,6 +18,9 @@ use crate::{Counts, EndpointId};
 const OVERLOAD_DELAY: u64 = 120;
 /// An endpoint without bad requests is fine if it would have had this many at the rate of the worst one.
 const MIN_EXPECTED: f64 = 5.0;
+/// Open requests of one program from which they may be a queue.
+const MIN_QUEUE_LENGTH: u64 = 10;
+const LIMIT_HINT: &str = "requests pile up, so add instances or set service.limit";
 const UNKNOWN_CAUSE: &str = "the cause is unknown";
 
 impl Diagnosis<'_> {
@@ -29,7 +32,27 @@ impl Diagnosis<'_> {
             Symptom::Slowness => self.cause_of_waiting(health, since).or_else(|| self.place_of_slowness(health, since)),
             Symptom::SlowTcp => self.cause_of_slow_tcp(health, since),
         };
-        known.unwrap_or_else(|| Finding::in_traces(Cause::Unknown, since, UNKNOWN_CAUSE, health.name))
+        let mut cause = known.unwrap_or_else(|| Finding::in_traces(Cause::Unknown, since, UNKNOWN_CAUSE, health.name));
+
+        if matches!(cause.kind, Cause::ProgramSlow | Cause::ProgramHangs | Cause::Unknown)
+            && self.needs_limit(health, since)
+        {
+            cause.text = format!("{}; {LIMIT_HINT}", cause.text);
+        }
+        cause
+    }
+
+    /// Whether a program without a limit has a queue that outlasts its callers. Unlike a hang, that begins with slow responses.
+    fn needs_limit(&self, health: &ServiceHealth<'_>, since: u64) -> bool {
+        let mut programs = health.service.endpoints.keys().filter_map(|id| self.mesh.program(health.name, id));
+        let has_queue = programs.any(|program| {
+            let traffic = &program.traffic;
+            let was_slow = traffic.slow.is_some_and(|run| run.last + ONSET_SECONDS >= since);
+            let is_mostly_late = traffic.recent.cancelled > traffic.recent.requests / 2;
+            program.instance.limit == 0 && traffic.open >= MIN_QUEUE_LENGTH && was_slow && is_mostly_late
+        });
+
+        has_queue && !self.has_unaffected_endpoint(health, |counts| counts.cancelled)
     }
 
     /// A program may hang, fail or be slow only because of a service that it calls.

@@ -85,6 +85,27 @@ fn overload_names_the_host_and_its_limit() {
 }
 
 #[test]
+fn limit_is_suggested_for_a_growing_queue_but_not_for_a_hang() {
+    for (limit, slow_seconds, is_suggested) in [(0, 3, true), (24, 3, false), (0, 0, false)] {
+        let mut mesh = shop();
+        mesh.limit = limit;
+        mesh.run(slow_seconds, |mesh| mesh.call("b", "orders", "d", "db", &requests(20, 1_500)));
+
+        for seconds in [10, 120] {
+            mesh.run(seconds, |mesh| {
+                let cancelled = Counts { cancelled: 40, ..requests(40, 3_000) };
+                mesh.sent("b", "orders", "db", Counts { abandoned: 40, ..cancelled.clone() });
+                mesh.received("d", "orders", "db", cancelled);
+                mesh.route("d", "orders", "db", true).1 = 120;
+            });
+
+            let cause = mesh.merged().problems.remove(0).cause;
+            assert_eq!(cause.ends_with("set service.limit"), is_suggested, "{seconds} s: {cause}");
+        }
+    }
+}
+
+#[test]
 fn program_that_hangs_is_named_although_no_request_ends() {
     let fault = |mesh: &mut Simulation| {
         mesh.route("b", "orders", "db", false).1 = 7;
