@@ -67,6 +67,7 @@ use reload::Reloader;
 pub use reload::{ConfigSource, ReadConfig};
 pub use starling_admin::CheckReport;
 use starling_admin_server::MeshView;
+pub use starling_balancing::ConcurrencyLimit;
 use starling_config::{Config, ConfigError, Loaded};
 use starling_connection::Tls;
 use starling_connection::drain::{self, DrainSignal};

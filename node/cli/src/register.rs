@@ -51,12 +51,15 @@ pub(super) struct Arguments {
     /// Name of that port, for SRV records and Prometheus
     #[arg(long, value_name = "NAME")]
     port_name: Option<String>,
-    /// Further port, such as metrics,address=127.0.0.1:9187; other keys: protocol, port, health; repeatable
+    /// Further port, such as metrics,address=127.0.0.1:9187; other keys: protocol, port, health, limit; repeatable
     #[arg(long = "named-port", value_name = "NAME,KEY=VALUE", value_parser = named_port)]
     named_ports: Vec<(String, Value)>,
     /// Label of the endpoint, such as version=v2; repeatable
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
+    /// Concurrency limit: adaptive, a queue time such as 2s, or a number of requests [default: off]
+    #[arg(long)]
+    limit: Option<String>,
     /// Health check: a path for GET such as /healthz, or tcp, or grpc
     #[arg(long, value_name = "PATH")]
     health: Option<String>,
@@ -82,6 +85,10 @@ fn label(text: &str) -> Result<(String, String), &'static str> {
     pair.map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or("write KEY=VALUE, such as version=v2")
 }
 
+fn number_or_text(text: &str) -> Value {
+    text.parse::<u32>().map_or_else(|_| text.into(), Value::from)
+}
+
 fn named_port(text: &str) -> Result<(String, Value), String> {
     const HINT: &str = "write a name and its keys, such as metrics,address=127.0.0.1:9187,protocol=http";
     let (name, pairs) = text.split_once(',').ok_or(HINT)?;
@@ -91,7 +98,7 @@ fn named_port(text: &str) -> Result<(String, Value), String> {
         let (key, text) = pair.trim().split_once('=').ok_or(HINT)?;
         let value = match key {
             "health" => probe_keys(text),
-            _ => text.parse::<u32>().map_or_else(|_| text.into(), Value::from),
+            _ => number_or_text(text),
         };
         if keys.insert(key.to_owned(), value).is_some() {
             return Err(format!("'{key}' is given twice"));
@@ -121,6 +128,7 @@ impl Arguments {
 
     fn into_change(self) -> Result<ServiceChange, Failure> {
         let health = self.health_check();
+        let limit = self.limit.as_deref().map(number_or_text);
         let Self { name, address, source_address, protocol, port, port_name, named_ports, labels, .. } = self;
 
         let mut ports = BTreeMap::new();
@@ -131,7 +139,8 @@ impl Arguments {
         }
 
         let labels = labels.into_iter().collect();
-        let registration = Registration { address, source_address, protocol, port, labels, health, port_name, ports };
+        let registration =
+            Registration { address, source_address, protocol, port, labels, health, port_name, ports, limit };
         Ok(ServiceChange::Register(name.into(), registration.into()))
     }
 }

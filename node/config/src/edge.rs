@@ -137,7 +137,6 @@ keys! {
         /// Failover priority among nodes that offer the same service.
         tier: u8 = schema::integer(0..=255).default(0);
         /// Maximum number of concurrent requests of this node to the service.
-        // Not adaptive: other nodes also send requests there, so response times say little about the queue of this node.
         limit: ConcurrencyLimit = limit_type().default("off");
         /// Timeouts, retries and load balancing for this service.
         route: starling_proto::RouteSettings = schema::table().map(Option::unwrap_or_default);

@@ -31,7 +31,7 @@ keys! {
         /// Active health check, with the keys of [`[service.health]`](#servicehealth).
         health: Option<Health> = schema::table();
         /// Maximum number of concurrent requests to this port.
-        limit: ConcurrencyLimit = limit_type().default("adaptive");
+        limit: ConcurrencyLimit = limit_type().default("off");
         /// Timeouts, retries and load balancing, with the keys of [`[service.route]`](#serviceroute).
         route: RouteSettings = schema::table().map(Option::unwrap_or_default);
     }
@@ -139,6 +139,15 @@ mod tests {
             let loaded = Files::new(&format!("{text}{section}source_address = '127.0.0.6'")).load().unwrap();
             assert_eq!(loaded.config.services[0].ports[0].1.source_address, "127.0.0.6".parse().ok());
             assert!(loaded.warnings.is_empty());
+        }
+    }
+
+    #[test]
+    fn limit_is_off_unless_it_is_written() {
+        for (key, expected) in [("", "off"), ("limit = 'adaptive'", "adaptive"), ("limit = '1m'", "60s")] {
+            let text = format!("{DB}{key}\n[service.ports.a]\naddress = '127.0.0.1:81'\n{key}");
+            let config = Files::new(&text).load().unwrap().config;
+            assert!(config.services[0].all_ports().all(|port| Ok(port.limit) == expected.parse()), "{key}");
         }
     }
 }

@@ -233,7 +233,7 @@ mod tests {
         ("tier = 256", "service[0].tier: 256 is out of range\n  hint: write a number from 0 to 255"),
         (
             "limit = 'some'",
-            "service[0].limit: is not a limit\n  hint: write \"adaptive\", \"off\", or the maximum number of concurrent requests",
+            "service[0].limit: is not a limit\n  hint: write \"off\", \"adaptive\", a queue time from \"1ms\" to \"1h\", or the maximum number of concurrent requests",
         ),
         (
             "health = '/healthz'",

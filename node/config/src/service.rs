@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Component, Path, PathBuf};
 
 use nix::unistd;
-use starling_balancing::ConcurrencyLimit;
+use starling_balancing::{ConcurrencyLimit, InvalidLimit};
 use starling_logs::{LogProblem, Pattern, Source as LogSource};
 use starling_proto::{InstanceName, Protocol, RouteSettings, ServiceName, SplitBy, SplitByError, TraceparentMode};
 
@@ -21,7 +21,7 @@ use super::{read, schema, suggest};
 const MAX_LABELS: usize = 16;
 const MAX_LABEL_BYTES: usize = 200;
 /// Maximum of `service.limit`.
-const MAX_LIMIT: usize = 1_000_000;
+const MAX_LIMIT: usize = ConcurrencyLimit::MAX_FIXED as usize;
 
 keys! {
     /// `[[service]]`: an instance of a service that this node offers.
@@ -67,7 +67,7 @@ keys! {
         /// Failover priority. Endpoints of tier 1 get requests only if too few endpoints of tier 0 are healthy.
         tier: u8 = schema::integer(0..=255).default(0);
         /// Maximum number of concurrent requests to the program. See [Concurrency limit](#concurrency-limit).
-        limit: ConcurrencyLimit = limit_type().default("adaptive");
+        limit: ConcurrencyLimit = limit_type().default("off");
         /// Timeouts, retries and load balancing for this service: [`[service.route]`](#serviceroute).
         route: RouteSettings = schema::table().map(Option::unwrap_or_default);
     }
@@ -127,7 +127,7 @@ pub(crate) fn weight_type() -> Type<u32> {
 }
 
 pub(crate) fn limit_type() -> Type<ConcurrencyLimit> {
-    Type::new(format!("`\"adaptive\"`, `\"off\"` or 1 to {MAX_LIMIT}"), read_limit)
+    Type::new(format!("`\"off\"`, `\"adaptive\"`, duration or 1 to {MAX_LIMIT}"), read_limit)
 }
 
 /// An address that a client can connect to.
@@ -143,7 +143,7 @@ pub(crate) fn read_local_address(raw: &Raw) -> Read<SocketAddr> {
 
 fn read_limit(raw: &Raw) -> Read<ConcurrencyLimit> {
     read::or_off(raw, ConcurrencyLimit::Off, "is not a limit", |raw| match &raw.value {
-        Value::Text(text) if text == "adaptive" => Ok(ConcurrencyLimit::default()),
+        Value::Text(text) if let Ok(limit @ ConcurrencyLimit::Adaptive { .. }) = text.parse() => Ok(limit),
         Value::Integer(_) => {
             let limit = read::integer(raw, &(1..=MAX_LIMIT))?;
             Ok(ConcurrencyLimit::Fixed(u32::try_from(limit).unwrap_or(u32::MAX)))
@@ -152,9 +152,7 @@ fn read_limit(raw: &Raw) -> Read<ConcurrencyLimit> {
             let meant = suggest::count(text).unwrap_or_default();
             Err(invalid("is not a limit", format!("did you mean {meant}, without quotes?")))
         }
-        _ => {
-            Err(invalid("is not a limit", "write \"adaptive\", \"off\", or the maximum number of concurrent requests"))
-        }
+        _ => Err(invalid("is not a limit", InvalidLimit.to_string())),
     })
 }
 

@@ -27,6 +27,8 @@ const PORT: &str = "starling.mesh/port";
 const PROTOCOL: &str = "starling.mesh/protocol";
 /// Annotation of a pod: ports that stay open for direct connections although a policy protects their service.
 const OPEN_PORTS: &str = "starling.mesh/open-ports";
+/// Annotation of a pod or a Service: the concurrency limit of each port. That of a pod comes first.
+const LIMIT: &str = "starling.mesh/limit";
 /// Annotation or label of a Service whose pods are outside the mesh.
 const EXPORT: &str = "starling.mesh/export";
 /// Annotation of a Service: the name or number of its default port.

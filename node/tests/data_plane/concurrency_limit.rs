@@ -103,3 +103,19 @@ async fn idle_connections_do_not_count_against_the_request_limit() {
     .await;
     assert_eq!(wait_for("a response", web.call(get("/"))).await.status, 200);
 }
+
+#[tokio::test]
+async fn registered_instance_has_a_limit_only_on_request() {
+    let up = Backend::fixed("up").await;
+    let (_mesh, orders, _web) = pair_with(up.address, "", "").await;
+    let register = format!("register orders --instance blue --address {}", up.address);
+    let limit = || orders.metric("starling_concurrency_limit", &["service=\"orders\""]);
+
+    orders.starling(&format!("{register} --limit 7")).await.succeeds();
+    eventually("the limit applies", || limit() == 7).await;
+
+    orders.starling(&register).await.succeeds();
+    eventually("the limit is off", || limit() == 0).await;
+
+    orders.starling(&format!("{register} --limit 2s")).await.succeeds();
+}

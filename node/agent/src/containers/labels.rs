@@ -1,9 +1,10 @@
 //! Reads what the labels of a container ask for.
 
+use starling_balancing::ConcurrencyLimit;
 use starling_containers::{Container, LABEL_PREFIX};
 use starling_proto::{MAX_VERSION_LENGTH, Protocol, ServiceName, TraceparentMode};
 
-const KEYS: [&str; 7] = ["enable", "service", "port", "protocol", "health", "version", "traceparent"];
+const KEYS: [&str; 8] = ["enable", "service", "port", "protocol", "health", "version", "traceparent", "limit"];
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
@@ -19,6 +20,8 @@ pub(super) struct Labels {
     pub(super) health: Option<String>,
     pub(super) version: Option<String>,
     pub(super) traceparent: Option<TraceparentMode>,
+    /// Applies to each port.
+    pub(super) limit: ConcurrencyLimit,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,7 +84,10 @@ impl Labels {
         let traceparent = label("traceparent").map(str::parse::<TraceparentMode>).transpose();
         let traceparent = traceparent.map_err(|error| invalid("traceparent", error.to_string()))?;
 
-        Ok(Some(Self { service, ports, health: label("health").map(str::to_owned), version, traceparent }))
+        let limit = label("limit").map_or(Ok(ConcurrencyLimit::Off), str::parse);
+        let limit = limit.map_err(|error| invalid("limit", error.to_string()))?;
+
+        Ok(Some(Self { service, ports, health: label("health").map(str::to_owned), version, traceparent, limit }))
     }
 }
 
@@ -169,11 +175,22 @@ mod tests {
             ("starling.protocol", "https"),
             ("starling.service", "Orders"),
             ("starling.traceparent", "on"),
+            ("starling.limit", "0"),
             ("starling.version", ""),
             ("starling.version", &"1".repeat(64)),
         ] {
             let error = read(&[(key, value)]).unwrap_err();
             assert!(error.starts_with(&format!("{key}: ")), "{key}={value}: {error}");
         }
+    }
+
+    #[test]
+    fn limit_is_off_without_its_label() {
+        let labels = [("starling.enable".to_owned(), "true".to_owned())].into();
+        let mut container = Container { name: "shop".to_owned(), labels, ..Container::default() };
+        assert_eq!(Labels::of(&container).unwrap().unwrap().limit, ConcurrencyLimit::Off);
+
+        container.labels.insert("starling.limit".to_owned(), "adaptive".to_owned());
+        assert_eq!(Labels::of(&container).unwrap().unwrap().limit, ConcurrencyLimit::ADAPTIVE);
     }
 }

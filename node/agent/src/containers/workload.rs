@@ -134,7 +134,10 @@ fn instance(
 ) -> Result<Option<Instance>, String> {
     let Some((default, further)) = labels.ports.split_first() else { return Ok(None) };
     let ip = reachable_address(container, in_use).ok_or("this host has no address in any of its networks")?;
-    let port = |mapping: &PortMapping| InstancePort::new(mapping.port, mapping.protocol, (ip, mapping.target).into());
+    let port = |mapping: &PortMapping| InstancePort {
+        limit: labels.limit,
+        ..InstancePort::new(mapping.port, mapping.protocol, (ip, mapping.target).into())
+    };
 
     let mut default_port = port(default);
     if let Some(check) = &labels.health {

@@ -1,9 +1,10 @@
 //! The services that a pod offers: each Service that selects it, with all its ports, and the aliases `NAME-PORTNAME`.
 
 use serde::{Deserialize, Serialize};
+use starling_agent::ConcurrencyLimit;
 use starling_proto::{MAX_FURTHER_PORTS, Protocol, ServiceName};
 
-use super::{DefaultPorts, PORT, PROTOCOL, Pod, Port, SERVICE, Service, ServicePort};
+use super::{DefaultPorts, LIMIT, PORT, PROTOCOL, Pod, Port, SERVICE, Service, ServicePort};
 
 /// Ports of protocols in which the server speaks first, or that are not HTTP: SMTP, `MySQL`, `PostgreSQL`, Redis, Memcached.
 const OPAQUE_PORTS: [u16; 6] = [25, 587, 3306, 5432, 6379, 11211];
@@ -25,6 +26,9 @@ pub(crate) struct Offer {
     /// It is `NAME-PORTNAME`.
     #[serde(default)]
     pub(crate) is_alias: bool,
+    /// Text of a valid concurrency limit.
+    #[serde(default)]
+    pub(crate) limit: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -48,6 +52,7 @@ impl Offer {
             ignores_readiness: false,
             has_affinity: false,
             is_alias: false,
+            limit: None,
         }
     }
 }
@@ -61,6 +66,19 @@ pub(crate) struct Offers {
 }
 
 impl Offers {
+    /// Adds an offer with its annotated limit. An invalid limit is ignored, so that it takes no running pod out of service.
+    pub(crate) fn push(&mut self, mut offer: Offer, pod: Option<&Pod>, service: Option<&Service>) {
+        let of_pod = pod.and_then(|pod| pod.metadata.annotation(LIMIT));
+        if let Some(text) = of_pod.or_else(|| service?.metadata.annotation(LIMIT)) {
+            match text.parse::<ConcurrencyLimit>() {
+                Ok(_) => offer.limit = Some(text.to_owned()),
+                Err(hint) => self.warnings.push(format!("{LIMIT} of {}: '{text}' is ignored; {hint}", offer.name)),
+            }
+        }
+
+        self.services.push(offer);
+    }
+
     fn warn(&mut self, service: &Service, text: &str) {
         self.warnings.push(format!("Service {}: {text}", service.metadata.name));
     }
@@ -81,7 +99,7 @@ impl<'s> NamespaceServices<'s> {
     pub(crate) fn offers_of(&self, pod: &Pod) -> Result<Offers, String> {
         let mut offers = Offers::default();
         if pod.names_its_service() {
-            offers.services.push(pod.annotated_offer()?);
+            offers.push(pod.annotated_offer()?, Some(pod), None);
             return Ok(offers);
         }
 
@@ -147,7 +165,8 @@ impl<'s> NamespaceServices<'s> {
 
         match default.at(pod) {
             Some(port) => {
-                offers.services.push(Offer { further_ports, ..service.offer(service.metadata.name.clone(), port) });
+                let offer = Offer { further_ports, ..service.offer(service.metadata.name.clone(), port) };
+                offers.push(offer, pod, Some(service));
             }
             None if further_ports.is_empty() => {}
             // No other port may stand in: it would get the calls to the default port.
@@ -172,7 +191,7 @@ impl<'s> NamespaceServices<'s> {
         }
 
         let Some(owner) = self.owner_of(&name).filter(|owner| owner.metadata.name != service.metadata.name) else {
-            offers.services.push(Offer { is_alias: true, ..service.offer(name, port) });
+            offers.push(Offer { is_alias: true, ..service.offer(name, port) }, pod, Some(service));
             return;
         };
 
@@ -411,5 +430,19 @@ mod tests {
     fn pod_cannot_offer_a_service_of_another_namespace() {
         let refused = offers_of(&pod(&json!({SERVICE: "payments.bank"})), &[]).unwrap_err();
         assert!(refused.contains("not a service of the pod's namespace"), "{refused}");
+    }
+
+    #[test]
+    fn limit_of_a_pod_overrides_that_of_its_service() {
+        let mut services = [service("orders", Some("orders"), &json!([{"port": 80}]))];
+        assert_eq!(offered_by(&services).services[0].limit, None);
+
+        services[0].metadata.annotations.insert(LIMIT.to_owned(), "2s".to_owned());
+        assert_eq!(offered_by(&services).services[0].limit.as_deref(), Some("2s"));
+
+        let with_limit = |text: &str| offers_of(&pod(&json!({LIMIT: text})), &services).unwrap();
+        assert_eq!(with_limit("8").services[0].limit.as_deref(), Some("8"));
+        assert_eq!(with_limit("many").services[0].limit, None);
+        assert!(with_limit("many").warnings[0].starts_with(LIMIT));
     }
 }

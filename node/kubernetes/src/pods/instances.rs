@@ -22,6 +22,7 @@ pub(super) fn instance(service: ServiceName, pod: &Workload, ip: IpAddr, offer: 
     };
     let port = |port: &OfferedPort| InstancePort {
         name: port.port_name.clone(),
+        limit: offer.limit.as_ref().and_then(|text| text.parse().ok()).unwrap_or_default(),
         ..InstancePort::new(port.port, port.protocol, (ip, port.target).into())
     };
 
@@ -215,5 +216,14 @@ mod tests {
         assert_eq!(shut(&db(), "db"), BTreeSet::from([5432, 8080]));
         assert_eq!(shut(&db(), "db-sql"), BTreeSet::from([5432]));
         assert_eq!(shut(&Workload { open_ports: vec![5432], ..db() }, "db"), BTreeSet::from([8080]));
+    }
+
+    #[test]
+    fn ports_have_a_limit_only_if_it_is_annotated() {
+        let mut pod = db();
+        assert_eq!(Ok(first_instance(&pod).default_port.limit), "off".parse());
+
+        pod.offers[0].limit = Some("2s".to_owned());
+        assert_eq!(Ok(first_instance(&pod).further_ports[0].limit), "2s".parse());
     }
 }

@@ -19,8 +19,11 @@ const SOURCE_ADDRESS: &str = "starling.mesh/source-address";
 pub(super) fn offers(pod: &Pod, services: Vec<&Service>) -> Result<Offers, String> {
     let account = pod.account();
     let mut offers = NamespaceServices::new(services, &DefaultPorts::default()).offers_of(pod)?;
-    if offers.services.is_empty() && account != "default" {
-        offers.services.extend(pod.annotated_offer());
+    if offers.services.is_empty()
+        && account != "default"
+        && let Ok(offer) = pod.annotated_offer()
+    {
+        offers.push(offer, Some(pod), None);
     }
 
     let is_annotated = pod.metadata.annotation(SERVICE).is_some();
@@ -87,6 +90,9 @@ fn port_config(pod: &Pod, offer: &Offer, port: &OfferedPort) -> Vec<String> {
         format!("protocol = \"{}\"", port.protocol),
         format!("source_address = {}", quoted(pod.metadata.annotation(SOURCE_ADDRESS).unwrap_or("127.0.0.6"))),
     ];
+    if let Some(limit) = &offer.limit {
+        lines.push(format!("limit = {}", limit.parse::<u32>().map_or_else(|_| quoted(limit), Value::from)));
+    }
     if port.protocol != Protocol::Udp {
         lines.push(format!("health = {{ {} }}", health_check(pod, offer, port)));
     }
@@ -175,6 +181,18 @@ mod tests {
 
             let config = service_config(&pod, &pod.annotated_offer().unwrap());
             assert!(config.contains(&format!("source_address = \"{address}\"")), "{config}");
+        }
+    }
+
+    #[test]
+    fn annotation_sets_the_limit() {
+        for (limit, line) in [("8", "limit = 8\n"), ("2s", "limit = \"2s\"\n")] {
+            let metadata = json!({"annotations": {"starling.mesh/limit": limit}});
+            let spec = json!({"serviceAccountName": "web", "containers": [{"ports": [{"containerPort": 80}]}]});
+            let pod: Pod = from_manifest(&json!({"metadata": metadata, "spec": spec})).unwrap();
+
+            let config = service_config(&pod, &offers(&pod, Vec::new()).unwrap().services[0]);
+            assert!(config.contains(line), "{config}");
         }
     }
 }

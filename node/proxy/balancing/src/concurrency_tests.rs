@@ -105,7 +105,7 @@ fn published_limit_is_complete() {
     // Learning the latency and detecting a queue take many steps.
     in_orders(300, || {
         let start = epoch();
-        let limiter = Arc::new(ConcurrencyLimiter::new(ConcurrencyLimit::default(), Timeline::starting(start)));
+        let limiter = Arc::new(ConcurrencyLimiter::new(ConcurrencyLimit::ADAPTIVE, Timeline::starting(start)));
         let begin = |now| limiter.try_begin(Priority::High, S, now).unwrap();
         for at in 0..60 {
             let now = start + at * S / 50;

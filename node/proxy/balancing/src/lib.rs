@@ -64,7 +64,7 @@ pub use entry::{Entry, Pick, PickError};
 pub use health_check::{CheckOutcome, HealthAction, HealthCheckPolicy, HealthChecker};
 pub use load_balancing::{Explanation, LastLoadReport, PickOptions, Reachability};
 pub use load_meter::LoadMeter;
-pub use load_shedding::{ConcurrencyLimit, ConcurrencyLimiter, ConcurrencyPermit, LoadShed};
+pub use load_shedding::{ConcurrencyLimit, ConcurrencyLimiter, ConcurrencyPermit, InvalidLimit, LoadShed};
 pub use outcome::Outcome;
 pub use peak_ewma::{LATENCY_DECAY, MAX_PENALTY, MIN_PENALTY, PENALTY_DURATION};
 pub use retry_budget::{DEFAULT_RETRY_PERCENT, DownstreamRetryRate, MIN_RETRIES_PER_SECOND, RetryBudget};

@@ -1,15 +1,16 @@
 //! Load shedding on the server's node: the concurrency limit of a local instance, by priority and deadline.
 
+use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use queue::{FinishedRequest, QueueStats};
-use starling_proto::Priority;
+use starling_proto::{Priority, duration};
 
+use crate::Timeline;
 use crate::sliding_window::nanos;
 use crate::sync::Ordering::Relaxed;
 use crate::sync::{AtomicU32, AtomicU64};
-use crate::{DEFAULT_DEADLINE, Timeline};
 
 mod queue;
 
@@ -18,36 +19,51 @@ const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Maximum `retry-after`.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(30);
 
-/// Fixed-point value of 100 %.
-const SCALE: u32 = 1 << 16;
-/// Moving average size.
-const AVERAGE_SIZE: u32 = 16;
-/// Share of long requests whose callers leave from which on they are taken to have a timeout.
-const MIN_LEFT_SHARE: u32 = SCALE / 4;
-/// Cancelled requests that were shorter show no timeout: a user may have closed a page.
-const MIN_CALLER_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Share from which on long polls are common.
-const MIN_LONG_POLL_SHARE: u32 = SCALE / 4;
+/// Shorter deadlines count as this.
+const MIN_QUEUE_TIME: Duration = Duration::from_millis(1);
+/// Longer deadlines count as this, which keeps sums small.
+const MAX_QUEUE_TIME: Duration = Duration::from_hours(1);
 
 /// Concurrency limit of one local instance.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ConcurrencyLimit {
-    /// As many requests as it can serve in time, measured; never more than `max`.
+    /// As many requests as it can serve in time, measured.
     Adaptive {
-        /// Upper bound; `u32::MAX`: none.
-        max: u32,
+        /// Time within which requests without a deadline should get their response; `None`: they are never shed.
+        queue_time: Option<Duration>,
     },
     /// This many requests.
     Fixed(u32),
     /// No limit.
+    #[default]
     Off,
 }
 
-impl Default for ConcurrencyLimit {
-    /// Adaptive, without an upper bound.
-    fn default() -> Self {
-        Self::Adaptive { max: u32::MAX }
+/// A text is not a [`ConcurrencyLimit`]. The message is a hint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error(r#"write "off", "adaptive", a queue time from "1ms" to "1h", or the maximum number of concurrent requests"#)]
+pub struct InvalidLimit;
+
+impl ConcurrencyLimit {
+    /// Adaptive, for requests with a deadline.
+    pub const ADAPTIVE: Self = Self::Adaptive { queue_time: None };
+    /// Maximum of a fixed limit.
+    pub const MAX_FIXED: u32 = 1_000_000;
+}
+
+impl FromStr for ConcurrencyLimit {
+    type Err = InvalidLimit;
+
+    fn from_str(text: &str) -> Result<Self, InvalidLimit> {
+        match (text, text.parse()) {
+            ("off", _) => Ok(Self::Off),
+            ("adaptive", _) => Ok(Self::ADAPTIVE),
+            (_, Ok(limit @ 1..=Self::MAX_FIXED)) => Ok(Self::Fixed(limit)),
+            _ => duration::parse(text)
+                .filter(|time| (MIN_QUEUE_TIME..=MAX_QUEUE_TIME).contains(time))
+                .map(|time| Self::Adaptive { queue_time: Some(time) })
+                .ok_or(InvalidLimit),
+        }
     }
 }
 
@@ -65,17 +81,17 @@ impl Default for ConcurrencyLimit {
 /// - Lower priorities get a smaller part of the limit (`limit_for_priority`).
 /// - Requests whose latency does not grow with the number in flight do not wait for each other: the work itself takes
 ///   longer, as when a dependency is slow.
-/// - Without a deadline that of the callers is learnt from those that leave, and [`DEFAULT_DEADLINE`] is assumed until then,
-///   unless many such requests take longer than that.
+/// - A request without a deadline has the configured queue time. Without that, it is neither shed nor measured.
 #[derive(Debug)]
 pub struct ConcurrencyLimiter {
     policy: ConcurrencyLimit,
     timeline: Timeline,
-    in_flight: AtomicU32,
+    /// Requests in flight to which the limit applies.
+    limited: AtomicU32,
+    /// The other requests in flight. They may last for hours, so they must not fill the limit.
+    exempt: AtomicU32,
     shed_count: AtomicU64,
     queue: QueueStats,
-    long_polls: LongPollShare,
-    caller_timeout: CallerTimeout,
 }
 
 /// An admitted request. It is in flight until its response begins, or until this is dropped.
@@ -84,8 +100,8 @@ pub struct ConcurrencyLimiter {
 pub struct ConcurrencyPermit {
     limiter: Arc<ConcurrencyLimiter>,
     began: u64,
-    timeout: u64,
-    has_deadline: bool,
+    /// In nanoseconds; `None` if it is exempt from the limit.
+    timeout: Option<u64>,
     /// Requests in flight when it arrived, itself included.
     position: u32,
 }
@@ -109,15 +125,14 @@ impl ConcurrencyLimiter {
         Self {
             policy,
             timeline,
-            in_flight: AtomicU32::new(0),
+            limited: AtomicU32::new(0),
+            exempt: AtomicU32::new(0),
             shed_count: AtomicU64::new(0),
             queue: QueueStats::starting(1),
-            long_polls: LongPollShare::new(),
-            caller_timeout: CallerTimeout::new(),
         }
     }
 
-    /// Admits or sheds a request. `patience` is the remaining time of its deadline, [`Duration::MAX`] without one.
+    /// Admits or sheds a request. `timeout` is the remaining time of its deadline, [`Duration::MAX`] without one.
     ///
     /// # Errors
     /// If it is shed. It does not count as in flight then.
@@ -128,29 +143,30 @@ impl ConcurrencyLimiter {
         timeout: Duration,
         now: Instant,
     ) -> Result<ConcurrencyPermit, LoadShed> {
-        let now = self.timeline.nanos(now);
-        let has_deadline = timeout < Duration::MAX;
-        // A timeout above a minute makes no difference to queueing; the bound also keeps sums small.
-        let timeout = if has_deadline {
-            nanos(timeout.clamp(Duration::from_millis(1), Duration::from_mins(1)))
-        } else {
-            self.caller_timeout.get()
+        let timeout = match self.policy {
+            ConcurrencyLimit::Off => None,
+            ConcurrencyLimit::Adaptive { queue_time } if timeout == Duration::MAX => queue_time,
+            _ => Some(timeout),
         };
+        let Some(timeout) = timeout else {
+            self.exempt.fetch_add(1, Relaxed);
+            return Ok(ConcurrencyPermit { limiter: Arc::clone(self), began: 0, timeout: None, position: 0 });
+        };
+
+        let now = self.timeline.nanos(now);
+        let timeout = nanos(timeout.clamp(MIN_QUEUE_TIME, MAX_QUEUE_TIME));
+
         // Counted first and taken back: concurrent requests for the last slot may both be shed, but are never both
         // admitted.
-        let position = self.in_flight.fetch_add(1, Relaxed).saturating_add(1);
-        let limit = if has_deadline || !self.long_polls.is_common() {
-            self.limit_for(priority, timeout, position, now)
-        } else {
-            self.configured_limit(priority)
-        };
+        let position = self.limited.fetch_add(1, Relaxed).saturating_add(1);
+        let limit = self.limit_for(priority, timeout, position, now);
         if position > limit {
-            self.in_flight.fetch_sub(1, Relaxed);
+            self.limited.fetch_sub(1, Relaxed);
             self.shed_count.fetch_add(1, Relaxed);
             self.queue.on_shed();
             return Err(LoadShed { retry_after: self.retry_after(position, limit), in_flight: position - 1, limit });
         }
-        Ok(ConcurrencyPermit { limiter: Arc::clone(self), began: now, timeout, has_deadline, position })
+        Ok(ConcurrencyPermit { limiter: Arc::clone(self), began: now, timeout: Some(timeout), position })
     }
 
     /// Admits or sheds a connection or a UDP flow, which is in flight until it ends. Only a fixed limit applies: its
@@ -160,20 +176,20 @@ impl ConcurrencyLimiter {
     /// If it is shed.
     pub fn try_open(self: &Arc<Self>, now: Instant) -> Result<Option<ConcurrencyPermit>, LoadShed> {
         let is_fixed = matches!(self.policy, ConcurrencyLimit::Fixed(_));
-        is_fixed.then(|| self.try_begin(Priority::High, DEFAULT_DEADLINE, now)).transpose()
+        is_fixed.then(|| self.try_begin(Priority::High, Duration::MAX, now)).transpose()
     }
 
     /// Admitted requests without a response yet.
     #[must_use]
     pub fn in_flight(&self) -> u32 {
-        self.in_flight.load(Relaxed)
+        self.limited.load(Relaxed).saturating_add(self.exempt.load(Relaxed))
     }
 
     /// Current limit for typical requests of the highest priority; 0: none. Reported to callers (`Load.limit`).
     #[must_use]
     pub fn limit(&self) -> u32 {
         let limit = match self.policy {
-            ConcurrencyLimit::Adaptive { max } => self.queue.typical_limit().min(max),
+            ConcurrencyLimit::Adaptive { .. } => self.queue.typical_limit(),
             ConcurrencyLimit::Fixed(limit) => limit,
             ConcurrencyLimit::Off => return 0,
         };
@@ -193,39 +209,19 @@ impl ConcurrencyLimiter {
     }
 
     fn limit_for(&self, priority: Priority, timeout: u64, position: u32, now: u64) -> u32 {
-        let limit = match self.policy {
-            ConcurrencyLimit::Adaptive { max } => {
-                self.queue.on_arrival(position, now);
-                let limit = limit_for_priority(priority, self.queue.limit(timeout).min(max));
-                if position <= limit || self.queue.has_queue(timeout) {
-                    return limit;
-                }
-                max
-            }
-            ConcurrencyLimit::Fixed(limit) => limit,
-            ConcurrencyLimit::Off => return u32::MAX,
-        };
-        limit_for_priority(priority, limit)
-    }
-
-    /// The configured limit, without measurements.
-    fn configured_limit(&self, priority: Priority) -> u32 {
-        match self.policy {
-            ConcurrencyLimit::Adaptive { max: limit } | ConcurrencyLimit::Fixed(limit) => {
-                limit_for_priority(priority, limit)
-            }
-            ConcurrencyLimit::Off => u32::MAX,
+        if let ConcurrencyLimit::Fixed(limit) = self.policy {
+            return limit_for_priority(priority, limit);
         }
+
+        self.queue.on_arrival(position, now);
+        let limit = limit_for_priority(priority, self.queue.limit(timeout));
+        if position <= limit || self.queue.has_queue(timeout) { limit } else { u32::MAX }
     }
 
     /// Time until the excess requests are served.
     fn retry_after(&self, position: u32, limit: u32) -> Duration {
         let excess = Duration::from_secs_f64(f64::from(position - limit) / self.queue.rate().max(1.0));
         excess.clamp(MIN_RETRY_AFTER, MAX_RETRY_AFTER)
-    }
-
-    fn on_end(&self) {
-        self.in_flight.fetch_sub(1, Relaxed);
     }
 }
 
@@ -241,18 +237,12 @@ impl ConcurrencyPermit {
     }
 
     fn record(&self, answered: bool, now: Instant) {
-        if matches!(self.limiter.policy, ConcurrencyLimit::Adaptive { .. }) {
+        if matches!(self.limiter.policy, ConcurrencyLimit::Adaptive { .. })
+            && let Some(timeout) = self.timeout
+        {
             let now = self.limiter.timeline.nanos(now);
             let waited = now.saturating_sub(self.began);
-            if !self.has_deadline {
-                let is_long = waited >= nanos(DEFAULT_DEADLINE);
-                self.limiter.long_polls.on_end(is_long);
-                if is_long {
-                    return;
-                }
-                self.limiter.caller_timeout.on_end(answered, waited);
-            }
-            let finished = FinishedRequest { answered, waited, timeout: self.timeout, position: self.position };
+            let finished = FinishedRequest { answered, waited, timeout, position: self.position };
             self.limiter.queue.on_end(&finished, now);
         }
     }
@@ -260,7 +250,8 @@ impl ConcurrencyPermit {
 
 impl Drop for ConcurrencyPermit {
     fn drop(&mut self) {
-        self.limiter.on_end();
+        let in_flight = if self.timeout.is_some() { &self.limiter.limited } else { &self.limiter.exempt };
+        in_flight.fetch_sub(1, Relaxed);
     }
 }
 
@@ -281,67 +272,6 @@ pub(crate) fn limit_for_priority(priority: Priority, limit: u32) -> u32 {
     #[allow(clippy::cast_possible_truncation)]
     let part = (u64::from(limit) * u64::from(limit_percent(priority))).div_ceil(100) as u32;
     part
-}
-
-/// Timeout of callers that declare no deadline, learnt from those that leave without a response.
-///
-/// Under overload most programs still process the requests of callers that have left. If the queue may take longer than
-/// callers wait, nothing is served in time, and that lasts after the load has fallen (Huang et al., "Metastable Failures in
-/// the Wild", OSDI '22).
-#[derive(Debug)]
-struct CallerTimeout {
-    /// Share of the long requests whose callers left.
-    left: AtomicU32,
-    /// Mean time after which callers left, in nanoseconds.
-    after: AtomicU64,
-}
-
-impl CallerTimeout {
-    const fn new() -> Self {
-        Self { left: AtomicU32::new(0), after: AtomicU64::new(0) }
-    }
-
-    /// In nanoseconds; [`DEFAULT_DEADLINE`] if callers wait for as long as it takes.
-    fn get(&self) -> u64 {
-        if self.left.load(Relaxed) >= MIN_LEFT_SHARE { self.after.load(Relaxed) } else { nanos(DEFAULT_DEADLINE) }
-    }
-
-    /// A request without a declared deadline ended after `waited` nanoseconds. Of two concurrent updates one may be lost.
-    fn on_end(&self, is_answered: bool, waited: u64) {
-        let (left, after) = (self.left.load(Relaxed), self.after.load(Relaxed));
-        if !is_answered && waited >= nanos(MIN_CALLER_TIMEOUT) {
-            self.left.store(left - left / AVERAGE_SIZE + SCALE / AVERAGE_SIZE, Relaxed);
-            let mean = if after == 0 { waited } else { after - after / 16 + waited / 16 };
-            self.after.store(mean, Relaxed);
-        } else if left > 0 && is_answered && waited > after {
-            // This caller has waited for longer. One that got its response sooner shows nothing.
-            self.left.store(left - left.div_ceil(AVERAGE_SIZE), Relaxed);
-        }
-    }
-}
-
-/// Share of the requests without a deadline that take longer than [`DEFAULT_DEADLINE`](crate::DEFAULT_DEADLINE): long
-/// polls, event streams and subscriptions. Their duration does not indicate a queue.
-#[derive(Debug)]
-struct LongPollShare(AtomicU32);
-
-impl LongPollShare {
-    fn new() -> Self {
-        Self(AtomicU32::new(0))
-    }
-
-    /// Of two concurrent updates one may be lost.
-    fn on_end(&self, is_long: bool) {
-        let before = self.0.load(Relaxed);
-        let after = before - before.div_ceil(AVERAGE_SIZE) + if is_long { SCALE / AVERAGE_SIZE } else { 0 };
-        if after != before {
-            self.0.store(after, Relaxed);
-        }
-    }
-
-    fn is_common(&self) -> bool {
-        self.0.load(Relaxed) >= MIN_LONG_POLL_SHARE
-    }
 }
 
 #[cfg(test)]
@@ -365,35 +295,19 @@ mod tests {
         }
     }
 
-    const SECOND_NANOS: u64 = 1_000_000_000;
-
     #[test]
-    fn timeout_is_that_of_callers_that_leave_until_others_wait_longer() {
-        let timeout = CallerTimeout::new();
-        let default = nanos(DEFAULT_DEADLINE);
-        (0..100).for_each(|_| timeout.on_end(false, SECOND_NANOS / 10));
-        (0..3).for_each(|_| timeout.on_end(false, 2 * SECOND_NANOS));
-        assert_eq!(timeout.get(), default, "a few may leave for another reason");
-        (0..9).for_each(|_| timeout.on_end(false, 2 * SECOND_NANOS));
-        assert!(timeout.get().abs_diff(2 * SECOND_NANOS) < SECOND_NANOS / 10, "{}", timeout.get());
-        (0..1_000).for_each(|_| timeout.on_end(true, SECOND_NANOS));
-        assert_ne!(timeout.get(), default, "responses in time show nothing");
-        (0..100).for_each(|_| timeout.on_end(true, 3 * SECOND_NANOS));
-        assert_eq!(timeout.get(), default);
+    fn limit_is_a_word_a_number_or_a_queue_time() {
+        assert_eq!("off".parse(), Ok(ConcurrencyLimit::Off));
+        assert_eq!("adaptive".parse(), Ok(ConcurrencyLimit::ADAPTIVE));
+        assert_eq!("8".parse(), Ok(ConcurrencyLimit::Fixed(8)));
+        assert_eq!("1s".parse(), Ok(WITHIN_A_SECOND));
+
+        for text in ["", "on", "0", "-1", "1000001", "0s", "2h"] {
+            assert_eq!(text.parse::<ConcurrencyLimit>(), Err(InvalidLimit), "{text}");
+        }
     }
 
-    #[test]
-    fn long_polls_are_common_from_one_in_four() {
-        let waits = LongPollShare::new();
-        let after = |long: usize, short: usize| {
-            (0..long).for_each(|_| waits.on_end(true));
-            (0..short).for_each(|_| waits.on_end(false));
-            waits.is_common()
-        };
-        assert_eq!([after(1, 0), after(4, 0), after(0, 100), after(1, 9)], [false, true, false, false]);
-        assert!(after(10_000, 0) && waits.0.load(Relaxed) <= SCALE);
-    }
-
+    const WITHIN_A_SECOND: ConcurrencyLimit = ConcurrencyLimit::Adaptive { queue_time: Some(SECOND) };
     const SECOND: Duration = Duration::from_secs(1);
 
     fn limiter(policy: ConcurrencyLimit, start: Instant) -> Arc<ConcurrencyLimiter> {
@@ -404,14 +318,15 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    /// An adaptive limiter of an instance that serves a hundred requests a second and gets two hundred, after this many
+    /// The limiter of an instance that serves a hundred requests a second and gets two hundred, after this many
     /// seconds. The returned permits are still in flight.
     fn overloaded(
+        policy: ConcurrencyLimit,
         start: Instant,
         seconds: u64,
         timeout: Duration,
     ) -> (Arc<ConcurrencyLimiter>, VecDeque<ConcurrencyPermit>) {
-        let limiter = limiter(ConcurrencyLimit::default(), start);
+        let limiter = limiter(policy, start);
         let mut waiting = VecDeque::new();
         for at in (0..seconds * 1_000).step_by(5) {
             let now = start + ms(at);
@@ -435,9 +350,7 @@ mod tests {
             (ConcurrencyLimit::Fixed(10), Priority::Background, 5, 10),
             (ConcurrencyLimit::Fixed(1), Priority::Background, 1, 1),
             (ConcurrencyLimit::Fixed(0), Priority::High, 0, 0),
-            (ConcurrencyLimit::Adaptive { max: 20 }, Priority::High, 20, 20),
-            (ConcurrencyLimit::Adaptive { max: 20 }, Priority::Normal, 18, 20),
-            (ConcurrencyLimit::default(), Priority::Background, 5_000, 0),
+            (ConcurrencyLimit::ADAPTIVE, Priority::Background, 5_000, 0),
             (ConcurrencyLimit::Off, Priority::Background, 5_000, 0),
         ] {
             let limiter = limiter(policy, now);
@@ -478,7 +391,7 @@ mod tests {
     #[test]
     fn limit_under_overload_is_a_third_of_the_deadline() {
         let start = epoch();
-        let (limiter, waiting) = overloaded(start, 30, SECOND);
+        let (limiter, waiting) = overloaded(ConcurrencyLimit::ADAPTIVE, start, 30, SECOND);
         assert!((25..=40).contains(&limiter.limit()), "{}", limiter.limit());
         assert_eq!(limiter.in_flight() as usize, waiting.len());
         let now = start + 30 * SECOND;
@@ -493,7 +406,7 @@ mod tests {
     #[test]
     fn limit_ends_when_the_instance_is_idle() {
         let start = epoch();
-        let (limiter, waiting) = overloaded(start, 10, SECOND);
+        let (limiter, waiting) = overloaded(ConcurrencyLimit::ADAPTIVE, start, 10, SECOND);
         assert!(limiter.limit() > 0);
         drop(waiting);
         let later = start + 11 * SECOND;
@@ -504,7 +417,7 @@ mod tests {
     #[test]
     fn hanging_instance_gets_few_requests() {
         let start = epoch();
-        let limiter = limiter(ConcurrencyLimit::default(), start);
+        let limiter = limiter(ConcurrencyLimit::ADAPTIVE, start);
         for at in 0..200 {
             limiter
                 .try_begin(Priority::High, SECOND, start + ms(at * 10))
@@ -526,7 +439,7 @@ mod tests {
     #[test]
     fn occasional_long_polls_are_no_queue() {
         let start = epoch();
-        let limiter = limiter(ConcurrencyLimit::default(), start);
+        let limiter = limiter(ConcurrencyLimit::ADAPTIVE, start);
         let begin = |patience, at: u32| limiter.try_begin(Priority::Background, patience, start + SECOND * at);
         for round in 0..20 {
             let from = round * 40;
@@ -549,10 +462,9 @@ mod tests {
         #[test]
         fn a_lower_priority_never_gets_in_where_a_higher_one_is_shed(
             steps in prop::collection::vec((0u64..200, 0usize..40, 0usize..40, 0u8..4), 1..120),
-            max in prop_oneof![Just(u32::MAX), 1u32..100],
         ) {
             let mut now = epoch();
-            let limiter = limiter(ConcurrencyLimit::Adaptive { max }, now);
+            let limiter = limiter(ConcurrencyLimit::ADAPTIVE, now);
             let mut held = Vec::new();
             for (pause, begin, end, how) in steps {
                 now += ms(pause);
@@ -565,7 +477,6 @@ mod tests {
                     }
                 }
                 prop_assert_eq!(limiter.in_flight() as usize, held.len());
-                prop_assert!(limiter.in_flight() <= max);
                 // Each for itself, at the same number in flight.
                 let lets = Priority::ALL.map(|priority| limiter.try_begin(priority, SECOND, now).is_ok());
                 prop_assert!(lets.is_sorted(), "{:?}", lets);
@@ -576,7 +487,7 @@ mod tests {
     #[test]
     fn long_polls_without_a_deadline_are_never_shed() {
         let start = epoch();
-        let limiter = limiter(ConcurrencyLimit::default(), start);
+        let limiter = limiter(ConcurrencyLimit::ADAPTIVE, start);
         let mut polls = VecDeque::new();
         for at in (0..200_000).step_by(20) {
             let now = start + ms(at);
@@ -591,8 +502,38 @@ mod tests {
     }
 
     #[test]
-    fn overload_without_deadlines_is_shed() {
-        let (limiter, waiting) = overloaded(epoch(), 120, Duration::MAX);
-        assert!(limiter.shed_count() > 0 && waiting.len() < 1_500, "{} wait", waiting.len());
+    fn nothing_is_shed_by_default() {
+        let (limiter, waiting) = overloaded(ConcurrencyLimit::default(), epoch(), 30, SECOND);
+        assert_eq!((limiter.shed_count(), limiter.in_flight() as usize), (0, waiting.len()));
+    }
+
+    #[test]
+    fn requests_without_a_deadline_are_shed_only_with_a_queue_time() {
+        let (limiter, _) = overloaded(ConcurrencyLimit::ADAPTIVE, epoch(), 120, Duration::MAX);
+        assert_eq!(limiter.shed_count(), 0);
+
+        let (limiter, waiting) = overloaded(WITHIN_A_SECOND, epoch(), 120, Duration::MAX);
+        assert!(limiter.shed_count() > 0 && waiting.len() < 100, "{} wait", waiting.len());
+    }
+
+    #[test]
+    fn requests_without_a_deadline_do_not_fill_the_limit() {
+        let start = epoch();
+        let (limiter, mut waiting) = overloaded(ConcurrencyLimit::ADAPTIVE, start, 30, SECOND);
+        let begin = |timeout| limiter.try_begin(Priority::High, timeout, start + 30 * SECOND);
+
+        let _polls: Vec<_> = (0..100).map(|_| begin(Duration::MAX).unwrap()).collect();
+        waiting.truncate(10);
+        assert!(begin(SECOND).is_ok());
+    }
+
+    #[test]
+    fn requests_that_never_end_do_not_keep_the_limit_full() {
+        let start = epoch();
+        let (limiter, _hanging) = overloaded(WITHIN_A_SECOND, start, 30, Duration::MAX);
+        let begin = |second| limiter.try_begin(Priority::Normal, Duration::MAX, start + SECOND * second);
+
+        assert!(begin(30).is_err());
+        assert!(begin(40).is_ok());
     }
 }

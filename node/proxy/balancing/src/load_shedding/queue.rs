@@ -33,12 +33,17 @@ const MIN_QUEUED_REQUESTS: f64 = 20.0;
 /// Responses from which the latency without a queue is learnt; no queue is detected before.
 const MIN_BASE_SAMPLES: f64 = 50.0;
 
+/// Consecutive responses at the latency from before the queue that show that the instance has recovered.
+const RECOVERY_RESPONSES: u32 = 5;
+
 /// Fraction of its deadline that a request may wait when a queue begins: a burst passes by itself.
 const INITIAL_WAIT_FRACTION: f64 = 0.9;
 /// The same once the queue has lasted: throughput stays the same, and responses come sooner.
 const FINAL_WAIT_FRACTION: f64 = 0.3;
 /// Time constant of the change between the two, in deadlines.
 const WAIT_FRACTION_DECAY: f64 = 4.0;
+/// Fraction of the deadline below which the mean latency leaves room for more requests.
+const HARMLESS_FRACTION: f64 = 0.7;
 /// Fraction of the deadline below which no response counts as slow.
 const SLOW_FRACTION: f64 = 0.25;
 /// Fraction of the deadline above which every response counts as slow.
@@ -90,6 +95,8 @@ pub(super) struct QueueStats {
     slow_responses: SlowResponses,
     timeouts_ms: AtomicU64,
     shed: AtomicU32,
+    /// Consecutive responses towards [`RECOVERY_RESPONSES`].
+    prompt_responses: AtomicU32,
     estimate: Published,
     has_queue: [AtomicU32; TIMEOUT_BUCKETS],
 }
@@ -144,6 +151,7 @@ impl QueueStats {
             slow_responses: SlowResponses::default(),
             timeouts_ms: AtomicU64::new(0),
             shed: AtomicU32::new(0),
+            prompt_responses: AtomicU32::new(0),
             estimate,
             has_queue: std::array::from_fn(|_| AtomicU32::new(0)),
         }
@@ -182,6 +190,12 @@ impl QueueStats {
             if idle >= MIN_WINDOW {
                 self.change(Estimate::on_idle);
             }
+        } else if self.estimate.limits() {
+            // Requests that never end would fill the limit, and no window would close to raise it.
+            let silence = now.saturating_sub(self.last_end.load(Relaxed));
+            if silence > LIMITED_WINDOW && silence > 2 * self.estimate.load().timeout_nanos() {
+                self.change(Estimate::on_idle);
+            }
         }
     }
 
@@ -197,6 +211,16 @@ impl QueueStats {
             // A quick cancellation says nothing about the instance.
             return;
         }
+
+        if estimate.limits() {
+            if !end.answered || !estimate.suggests_recovery(end.waited) {
+                self.prompt_responses.store(0, Relaxed);
+            } else if self.prompt_responses.fetch_add(1, Relaxed) + 1 >= RECOVERY_RESPONSES {
+                // The current window still describes the pause.
+                self.change(|estimate| estimate.on_recovery(self.take(now).at));
+            }
+        }
+
         let has_queue = &self.has_queue[timeout_bucket(end.timeout)];
         let before = has_queue.load(Relaxed);
         // A concurrent update may be lost.
@@ -335,7 +359,7 @@ struct Estimate {
     timeout: f64,
     /// Start of the queue.
     queue_since: f64,
-    /// Factor by which the limit has grown since the queue ended; 1 while there is one.
+    /// Factor by which the limit exceeds the measured throughput; 1 while a queue endangers deadlines.
     release: f64,
     /// Responses per second, with or without a queue.
     throughput: f64,
@@ -345,6 +369,12 @@ struct Estimate {
     latency: f64,
     /// and both at an earlier time, to see whether fewer requests in flight are faster.
     reference: (f64, f64),
+    /// Responses per second before the queue; 0: unknown.
+    calm_rate: f64,
+    /// Their mean latency.
+    calm_latency: f64,
+    /// Time of a return to `calm_rate` that has not proved right yet; 0: none.
+    recovered_at: f64,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -405,19 +435,22 @@ impl Default for Estimate {
             base: 0.0,
             base_samples: 0.0,
             queued_requests: 0.0,
-            timeout: crate::DEFAULT_DEADLINE.as_secs_f64(),
+            timeout: 15.0,
             queue_since: 0.0,
             release: 1.0,
             throughput: 0.0,
             position: 0.0,
             latency: 0.0,
             reference: (0.0, 0.0),
+            calm_rate: 0.0,
+            calm_latency: 0.0,
+            recovered_at: 0.0,
         }
     }
 }
 
 impl Estimate {
-    const WORDS: usize = 14;
+    const WORDS: usize = 17;
     /// Index of `seconds`: the last word, so that a reader that sees a limit sees all of its values.
     const SECONDS_AT: usize = Self::WORDS - 1;
 
@@ -436,6 +469,9 @@ impl Estimate {
             self.latency,
             self.reference.0,
             self.reference.1,
+            self.calm_rate,
+            self.calm_latency,
+            self.recovered_at,
             self.seconds,
         ]
     }
@@ -454,6 +490,9 @@ impl Estimate {
             position: words[9],
             latency: words[10],
             reference: (words[11], words[12]),
+            calm_rate: words[13],
+            calm_latency: words[14],
+            recovered_at: words[15],
             seconds: words[Self::SECONDS_AT],
         }
     }
@@ -512,6 +551,23 @@ impl Estimate {
         self.wait_fraction = INITIAL_WAIT_FRACTION;
     }
 
+    /// Is a response as fast as before the queue, although the limit assumes a lower throughput than then?
+    fn suggests_recovery(&self, latency: u64) -> bool {
+        self.recovered_at == 0.0
+            && self.rate() * self.release < self.calm_rate
+            && seconds(latency) <= self.calm_latency * SLOW_FACTOR
+    }
+
+    /// Returns to the throughput from before a pause. That must prove right before it is repeated, because an
+    /// instance that has lost workers looks the same.
+    fn on_recovery(&mut self, at: f64) {
+        self.responses = self.responses.max(self.calm_rate * self.seconds);
+        self.release = 1.0;
+        self.wait_fraction = INITIAL_WAIT_FRACTION;
+        self.queue_since = at;
+        self.recovered_at = at;
+    }
+
     fn on_window(&mut self, sample: &WindowSample) {
         if sample.responses > 0 {
             self.timeout = sample.timeout;
@@ -545,6 +601,26 @@ impl Estimate {
                 self.compare(sample);
             }
         }
+
+        if sample.shed == 0 && sample.slow < sample.finished.div_ceil(10) {
+            self.on_calm(sample);
+        } else if f64::from(sample.shed.saturating_sub(MIN_REQUESTS)) > 2.0 * self.calm_rate * sample.length {
+            // The load has risen, so this is no pause.
+            self.calm_rate = 0.0;
+        }
+    }
+
+    /// Nothing was shed, and hardly any response was slow.
+    fn on_calm(&mut self, sample: &WindowSample) {
+        if sample.at > self.recovered_at + 2.0 * self.timeout {
+            self.recovered_at = 0.0;
+        }
+
+        if !self.limits() {
+            let weight = if self.calm_rate > 0.0 { self.weight(sample) } else { 1.0 };
+            self.calm_latency += (sample.latency - self.calm_latency) * weight;
+            self.calm_rate = self.throughput;
+        }
     }
 
     fn on_queue(&mut self, sample: &WindowSample) {
@@ -565,6 +641,15 @@ impl Estimate {
             (self.position, self.latency, self.reference) =
                 (sample.position, sample.latency, (sample.position, sample.latency));
         }
+
+        // Slow responses that are all in time may show only the demand, not the capacity. So the limit leaves room above it.
+        let has_room = sample.shed == 0 || sample.latency < self.timeout * HARMLESS_FRACTION;
+        if has_room && sample.responses == sample.finished && self.wait_fraction >= INITIAL_WAIT_FRACTION {
+            self.queue_since = sample.at;
+            self.release = (self.max_wait(self.timeout) / sample.latency).clamp(1.0, MAX_RELEASE_STEP);
+            return;
+        }
+
         let stood = (sample.at - self.queue_since) / (self.timeout * WAIT_FRACTION_DECAY);
         self.wait_fraction = FINAL_WAIT_FRACTION + (INITIAL_WAIT_FRACTION - FINAL_WAIT_FRACTION) * (-stood).exp();
     }

@@ -19,7 +19,7 @@ pub struct Starling(Arc<ConcurrencyLimiter>);
 
 impl Starling {
     pub fn new(start: Instant) -> Self {
-        Self(Arc::new(ConcurrencyLimiter::new(ConcurrencyLimit::default(), Timeline::starting(start))))
+        Self(Arc::new(ConcurrencyLimiter::new(ConcurrencyLimit::ADAPTIVE, Timeline::starting(start))))
     }
 }
 

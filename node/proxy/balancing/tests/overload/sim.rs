@@ -83,6 +83,8 @@ pub struct Phase {
 pub struct Scenario {
     pub phases: Vec<Phase>,
     pub bursts: Option<Bursts>,
+    /// Requests arrive at equal intervals instead of at random.
+    pub is_even: bool,
     pub deadline: f64,
     pub seconds: f64,
     /// What is counted begins here.
@@ -95,7 +97,7 @@ impl Scenario {
     pub fn steady(workers: usize, work: Work, load: f64, seconds: f64) -> Self {
         let rate = workers as f64 / work.mean() * load;
         let phases = vec![Phase { from: 0.0, rate, workers, work }];
-        Self { phases, bursts: None, deadline: 1.0, seconds, counted_from: 0.0, seed: 1 }
+        Self { phases, bursts: None, is_even: false, deadline: 1.0, seconds, counted_from: 0.0, seed: 1 }
     }
 
     fn phase(&self, at: f64) -> &Phase {
@@ -218,7 +220,7 @@ impl<'s, C: Control> Sim<'s, C> {
     fn next_arrival(&mut self, now: f64) {
         let rate = self.scenario.phase(now).rate;
         if rate > 0.0 {
-            let pause = exponential(&mut self.rng) / rate;
+            let pause = if self.scenario.is_even { 1.0 } else { exponential(&mut self.rng) } / rate;
             self.at(now + pause, Event::Arrival);
         }
     }
