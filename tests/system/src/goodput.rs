@@ -36,7 +36,7 @@ const DEADLINE: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, clap::Args)]
 pub struct GoodputOptions {
     /// Proxies to compare.
-    #[arg(long, value_enum, value_delimiter = ',', default_value = "starling,haproxy,envoy")]
+    #[arg(long, value_enum, value_delimiter = ',', default_value = "starling,tuned,haproxy,envoy")]
     pub peers: Vec<Peer>,
     /// Faults to inject; default: all.
     #[arg(long, value_enum, value_delimiter = ',')]
@@ -87,7 +87,7 @@ impl GoodputOptions {
             settings: self.settings.clone(),
             keep: self.keep.clone(),
         };
-        let is_installed = |peer: &Peer| *peer == Peer::Starling || self.programs.find(*peer).is_some();
+        let is_installed = |peer: &Peer| peer.is_starling() || self.programs.find(*peer).is_some();
         let (present, absent) = self.peers.iter().partition::<Vec<Peer>, _>(|peer| is_installed(peer));
         let faults = if self.faults.is_empty() { Fault::value_variants() } else { &self.faults };
         let mut table = Table { cells: Vec::new(), absent };
@@ -138,15 +138,14 @@ impl Plan {
         self.rate / UTILIZATION
     }
 
-    fn config(&self) -> TestbedConfig {
+    fn config(&self, peer: Peer) -> TestbedConfig {
         let each = self.capacity() / BACKENDS as f64;
         let capacity = Capacity { workers: WORKERS, mean: Duration::from_secs_f64(WORKERS as f64 / each) };
         TestbedConfig {
             capacities: vec![capacity; BACKENDS],
-            deadline: DEADLINE,
             seed: self.seed,
             access_log: self.keep.is_some(),
-            settings: self.settings.clone(),
+            settings: if peer == Peer::Tuned { self.settings.clone().tuned(DEADLINE) } else { self.settings.clone() },
         }
     }
 }
@@ -154,7 +153,7 @@ impl Plan {
 /// Measures one fault with one proxy, on new hosts. Panics if the proxy does not reach all backends.
 #[track_caller]
 pub fn measure(peer: Peer, programs: &Programs, fault: Fault, plan: &Plan) -> Figures {
-    let mut testbed = Testbed::start(peer, programs, &plan.config());
+    let mut testbed = Testbed::start(peer, programs, &plan.config(peer));
     let machine = Machine::now();
     let (started, begin) = (Instant::now(), SystemTime::now() + START_DELAY);
     let [before, lasts, after] = plan.times;
@@ -339,14 +338,17 @@ pub struct Row {
 }
 
 impl Table {
-    /// The limits that Starling exceeds, by fault.
+    /// The limits that Starling exceeds, by fault. The other proxies are tuned, so the defaults count only in a run without
+    /// [`Peer::Tuned`], or if they mismatch responses.
     pub fn missed(&self) -> Vec<(Fault, Vec<String>)> {
-        let ours = self.cells.iter().filter(|row| row.peer == Peer::Starling);
+        let judged = if self.cells.iter().any(|row| row.peer == Peer::Tuned) { Peer::Tuned } else { Peer::Starling };
+        let ours =
+            self.cells.iter().filter(|row| row.peer == judged || (row.peer.is_starling() && row.figures.foreign > 0));
         ours.map(|row| (row.fault, self.check(row))).filter(|(_, violations)| !violations.is_empty()).collect()
     }
 
     fn check(&self, ours: &Row) -> Vec<String> {
-        let others = self.cells.iter().filter(|row| row.fault == ours.fault && row.peer != Peer::Starling);
+        let others = self.cells.iter().filter(|row| row.fault == ours.fault && !row.peer.is_starling());
         let others: Vec<&Figures> = others.map(|row| &row.figures).collect();
         violations(ours.fault, &ours.figures, &others)
     }
@@ -363,8 +365,8 @@ impl fmt::Display for Table {
         for row in &self.cells {
             let Row { fault, peer, figures } = row;
             let mut verdict = match peer {
-                Peer::Starling if self.check(row).is_empty() => "ok".to_owned(),
-                Peer::Starling => self.check(row).join(", "),
+                Peer::Starling | Peer::Tuned if self.check(row).is_empty() => "ok".to_owned(),
+                Peer::Starling | Peer::Tuned => self.check(row).join(", "),
                 Peer::Haproxy | Peer::Envoy => String::new(),
             };
             if *fault == Fault::Overload {

@@ -123,11 +123,11 @@ pub fn medians(rounds: &[Round]) -> Vec<(String, f64)> {
 fn measure(balance: &str, settings: &Settings, rate: f64, lasts: Duration, seed: u64) -> Figures {
     let capacities = capacities(rate);
     let capacity = rate / UTILIZATION;
-    let mut settings = settings.clone();
+    let mut settings = settings.clone().with_deadline(DEADLINE);
     if balance != "default" {
         settings.route.push(("balance".to_owned(), balance.into()));
     }
-    let config = TestbedConfig { capacities, deadline: DEADLINE, seed, access_log: false, settings };
+    let config = TestbedConfig { capacities, seed, access_log: false, settings };
     let mut testbed = Testbed::start(Peer::Starling, &Programs::default(), &config);
     let start = Instant::now();
     let phase = LoadPhase { lasts: WARM_UP + lasts, rate };

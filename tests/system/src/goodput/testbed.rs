@@ -23,7 +23,6 @@ const ENVOY: &str = include_str!("../../peers/envoy.yaml");
 #[derive(Debug, Clone)]
 pub(crate) struct TestbedConfig {
     pub(crate) capacities: Vec<Capacity>,
-    pub(crate) deadline: Duration,
     /// Seed of the service times.
     pub(crate) seed: u64,
     /// Enables the access log of the client's agent.
@@ -59,12 +58,12 @@ impl Testbed {
     pub(crate) fn start(peer: Peer, programs: &Programs, config: &TestbedConfig) -> Self {
         let count = config.capacities.len();
         let hosts = match peer {
-            Peer::Starling => Hosts::Mesh(mesh(config)),
+            Peer::Starling | Peer::Tuned => Hosts::Mesh(mesh(config)),
             Peer::Haproxy | Peer::Envoy => Hosts::Plain(Net::new("goodput", count + 1)),
         };
         let backend = |number: usize| {
             let host = hosts.host(number + 1);
-            let ip = if peer == Peer::Starling { Ipv4Addr::LOCALHOST } else { host.address() };
+            let ip = if peer.is_starling() { Ipv4Addr::LOCALHOST } else { host.address() };
             let (listen, seed) = (format!("{ip}:{BACKEND_PORT}"), config.seed + number as u64);
             Backend::start_on(host, &listen, config.capacities[number], seed, &[])
         };
@@ -138,7 +137,7 @@ impl Testbed {
 
 /// Host 0 is the client; all others offer `orders`.
 fn mesh(config: &TestbedConfig) -> MeshOfHosts {
-    let TestbedConfig { settings, deadline, access_log, .. } = config;
+    let TestbedConfig { settings, access_log, .. } = config;
     MeshPlan::new("goodput", config.capacities.len() + 1).start(|number, node| {
         if number > 0 {
             let service = node.service("orders", &format!("127.0.0.1:{BACKEND_PORT}"));
@@ -149,12 +148,12 @@ fn mesh(config: &TestbedConfig) -> MeshOfHosts {
             return;
         }
         node.listener(&PROXY_ADDRESS.to_string(), "orders");
-        // The other proxies have the same timeout. Everything else is default.
-        node.set("defaults.timeout", format!("{}ms", deadline.as_millis()));
         if *access_log {
             node.set("log.access", "access.log");
         }
-        node.set("route", vec![settings.route_of("orders")]);
+        if !settings.route.is_empty() {
+            node.set("route", vec![settings.route_of("orders")]);
+        }
     })
 }
 
@@ -170,13 +169,33 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The client's `[[route]]`. By default it retries the same statuses as the other proxies (`tests/system/peers`).
+    /// Adds the timeout and the retried statuses of the other proxies (`tests/system/peers`), unless they are set.
+    pub(crate) fn with_deadline(mut self, deadline: Duration) -> Self {
+        set_default(&mut self.route, "timeout", format!("{}ms", deadline.as_millis()));
+        set_default(&mut self.route, "retry_on", vec![500, 502, 503, 504]);
+        self
+    }
+
+    /// Adds the settings of [`Peer::Tuned`], unless they are set.
+    pub(crate) fn tuned(mut self, deadline: Duration) -> Self {
+        set_default(&mut self.route, "try_timeout", "300ms");
+        set_default(&mut self.route, "hedge", true);
+        set_default(&mut self.service, "limit", 10);
+        set_default(&mut self.service, "health", Table::from_iter([("http".to_owned(), Value::from("/health"))]));
+        self.with_deadline(deadline)
+    }
+
+    /// The client's `[[route]]`.
     fn route_of(&self, service: &str) -> Table {
-        let mut route = Table::new();
-        route.insert("retry_on".to_owned(), [500, 502, 503, 504].map(Value::Integer).to_vec().into());
-        route.extend(self.route.iter().cloned());
+        let mut route: Table = self.route.iter().cloned().collect();
         route.insert("service".to_owned(), service.into());
         route
+    }
+}
+
+fn set_default(settings: &mut Vec<(String, Value)>, key: &str, value: impl Into<Value>) {
+    if settings.iter().all(|(given, _)| given != key) {
+        settings.push((key.to_owned(), value.into()));
     }
 }
 
@@ -190,12 +209,20 @@ fn setting(text: &str) -> Result<(String, Value), String> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, clap::ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Peer {
-    /// An agent on every host, with mutual TLS between them.
+    /// An agent on every host, with mutual TLS between them and default settings.
     Starling,
+    /// Starling with timeouts, retries of status 500, hedged requests, a concurrency limit and health checks.
+    Tuned,
     /// `HAProxy` on the client host, with plain HTTP to the backends.
     Haproxy,
     /// Envoy on the client host, with plain HTTP to the backends.
     Envoy,
+}
+
+impl Peer {
+    pub(crate) const fn is_starling(self) -> bool {
+        matches!(self, Self::Starling | Self::Tuned)
+    }
 }
 
 /// Paths of the other proxies.
@@ -213,6 +240,7 @@ impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Starling => "Starling",
+            Self::Tuned => "Starling-tuned",
             Self::Haproxy => "HAProxy",
             Self::Envoy => "Envoy",
         })
@@ -223,7 +251,7 @@ impl Programs {
     /// Path of a proxy; `None` for Starling, or if it is not installed.
     pub fn find(&self, peer: Peer) -> Option<PathBuf> {
         let (given, name) = match peer {
-            Peer::Starling => return None,
+            Peer::Starling | Peer::Tuned => return None,
             Peer::Haproxy => (&self.haproxy, "haproxy"),
             Peer::Envoy => (&self.envoy, "envoy"),
         };
@@ -247,7 +275,7 @@ pub(super) fn configure(
     backends: &[SocketAddr],
 ) -> std::io::Result<Program> {
     let (name, text, arguments) = match peer {
-        Peer::Starling => ("starling.toml", String::new(), &["agent", "-c"][..]),
+        Peer::Starling | Peer::Tuned => ("starling.toml", String::new(), &["agent", "-c"][..]),
         Peer::Haproxy => ("haproxy.cfg", haproxy(listen, backends), &["-db", "-f"][..]),
         Peer::Envoy => {
             ("envoy.yaml", envoy(listen, backends), &["--disable-hot-restart", "--log-level", "error", "-c"][..])
@@ -419,11 +447,14 @@ mod tests {
     }
 
     #[test]
-    fn route_retries_5xx_unless_overridden() {
+    fn only_tuned_route_retries_5xx_unless_overridden() {
         let mut settings = Settings::default();
-        assert_eq!(settings.route_of("orders")["retry_on"].as_array().map(Vec::len), Some(4));
+        assert_eq!(settings.route_of("orders").len(), 1);
+
+        let deadline = Duration::from_secs(1);
+        assert_eq!(settings.clone().tuned(deadline).route_of("orders")["retry_on"].as_array().map(Vec::len), Some(4));
         settings.route.push(setting("retry_on = [503]").expect("a setting"));
-        let route = settings.route_of("orders");
+        let route = settings.tuned(deadline).route_of("orders");
         assert_eq!((&route["service"], route["retry_on"].as_array().map(Vec::len)), (&"orders".into(), Some(1)));
     }
 

@@ -7,15 +7,15 @@ use starling_testbed::goodput::{self, Fault, Figures, Peer, Plan, Programs, Sett
 use starling_testbed::roll::{self, Part, RollOptions};
 use starling_testbed::storm;
 
-fn short_run(fault: Fault) -> Figures {
+fn short_run(peer: Peer, fault: Fault) -> Figures {
     let times = [1, 2, 1].map(Duration::from_secs);
     let plan = Plan { rate: 60.0, times, seed: 1, settings: Settings::default(), keep: None };
-    goodput::measure(Peer::Starling, &Programs::default(), fault, &plan)
+    goodput::measure(peer, &Programs::default(), fault, &plan)
 }
 
 #[test]
 fn all_requests_are_accounted_for_while_backends_crash() {
-    let figures = short_run(Fault::Crash);
+    let figures = short_run(Peer::Starling, Fault::Crash);
     assert!(figures.offered > 100 && figures.good > 0, "{figures:?}");
     assert_eq!(figures.good + figures.late + figures.errors(), figures.offered, "{figures:?}");
     assert_eq!(figures.foreign, 0, "{figures:?}");
@@ -24,7 +24,7 @@ fn all_requests_are_accounted_for_while_backends_crash() {
 
 #[test]
 fn backend_counters_survive_a_rolling_restart() {
-    let figures = short_run(Fault::Roll);
+    let figures = short_run(Peer::Tuned, Fault::Roll);
     assert!(figures.reached >= figures.good && figures.good > 0, "{figures:?}");
 }
 
