@@ -46,7 +46,7 @@ pub use http1_client::Http1Pools;
 pub use local_endpoint::{LocalEndpoint, Readiness, Tunnels};
 pub use local_services::{EndpointChange, LocalServices};
 
-/// Time within which a peer must send the head of a stream that it opened.
+/// Time within which a peer must send the head of a stream that it opened, apart from an outage.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves all streams of a connection, until it closes.
@@ -108,7 +108,7 @@ async fn serve_stream(
 ) {
     let started = Instant::now();
     let reading = recv.recv_head::<v1::StreamHeader>(frame::MAX_HEAD);
-    let mut head = match tokio::time::timeout(HEAD_TIMEOUT, reading).await {
+    let mut head = match tokio::time::timeout(HEAD_TIMEOUT + context.state.down_endpoints.grace(), reading).await {
         Ok(Ok(head)) => head,
         Ok(Err(error)) => return reject_without_head(context, send, recv, error.code()),
         Err(_) => return reject_without_head(context, send, recv, ErrorCode::HopProtocol),

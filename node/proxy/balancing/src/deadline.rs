@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use starling_proto::RouteSettings;
 
-/// Assumed timeout of a request without a deadline: for TCP connects and the concurrency limit.
+/// Time for the retries of a TCP connection whose route has no timeout.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(15);
 /// Below this, an attempt gets all the remaining time: a shorter one would blame endpoints for the caller's deadline.
 const MIN_TRY_TIMEOUT: Duration = Duration::from_millis(250);
