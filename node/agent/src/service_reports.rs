@@ -35,6 +35,12 @@ pub(crate) fn is_silent(state: &State, endpoint: &Endpoint) -> bool {
     state.pools.iter().any(|pool| pool.is_silent(&endpoint.spiffe))
 }
 
+/// Gossip marks the endpoints of a flapping member as unhealthy, whatever their programs do.
+pub(crate) fn is_flapping(state: &State, endpoint: &Endpoint) -> bool {
+    let view = state.membership.view().load();
+    !endpoint.healthy && !endpoint.strict && view.members.get(&endpoint.key.node).is_some_and(|member| member.flapping)
+}
+
 /// The cluster of a further port also has the default endpoints with that port number.
 const fn belongs_to(port: &Cluster, endpoint: &Endpoint) -> bool {
     port.further_port().is_none() || !endpoint.is_default_port()
@@ -149,6 +155,9 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
     let Explanation { endpoint, stats, last_report, remote_trips, slow_start, chosen, reason: why, .. } = explanation;
     let is_silent = is_silent(state, &endpoint);
     let (state, chosen, why) = match stats.breaker {
+        _ if is_flapping(state, &endpoint) => {
+            (EndpointState::Unhealthy, chosen, "its node keeps failing: avoided until it is steady for 30 s".to_owned())
+        }
         _ if !endpoint.healthy => (EndpointState::Unhealthy, chosen, why),
         _ if endpoint.draining => (EndpointState::Draining, chosen, why),
         CircuitBreakerState::Open(_) => (EndpointState::Ejected, chosen, why),

@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use futures_util::future::join_all;
 use http::Method;
-use starling_admin::EndpointState;
+use starling_admin::{EndpointReport, EndpointState};
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
 
-use crate::backend::{Backend, holding_backend, read_head};
+use crate::backend::{Backend, closed_port, holding_backend, read_head};
 use crate::client::{expect, expect_head, get, post, send_bytes, with_headers};
 use crate::nodes::{Process, TestMesh, TestNode, eventually};
 use crate::tcp::LONG_GRACE;
@@ -114,6 +114,25 @@ async fn new_requests_wait_for_the_only_host_as_long_as_their_clients() {
 #[tokio::test]
 async fn new_requests_wait_for_the_only_backend_of_their_route() {
     check_new_requests(true).await;
+}
+
+#[tokio::test]
+async fn request_waits_for_the_working_backend_of_a_split() {
+    let (mesh, web, mut orders) = only_instance(&Backend::fixed("v1").await, LONG_GRACE).await;
+    let broken = mesh.node("orders-2").offers("orders", closed_port().await);
+    let _broken = broken.with("labels = { version = \"v2\" }\nhealth = { tcp = true, interval = \"200ms\" }\n").start();
+    let is_unhealthy = |endpoint: &EndpointReport| endpoint.state == EndpointState::Unhealthy;
+    eventually("v2 fails", || web.endpoints("orders").iter().any(is_unhealthy)).await;
+    mesh.signed(&web, "split orders v1=10 v2=90 --force").await.succeeds();
+
+    orders.agent.stop();
+    eventually("orders-1 is down", || web.endpoints("orders").len() == 1).await;
+    let patient = tokio::spawn(web.call(post("/", "")));
+    let hurried = web.call(with_headers(post("/", ""), &[("starling-timeout", "1s")])).await;
+    assert_eq!(hurried.error(), (504, "connect-timeout"));
+
+    orders.agent.cont();
+    assert_eq!(patient.await.unwrap().body, "v1");
 }
 
 #[tokio::test]

@@ -21,11 +21,14 @@ pub(super) fn check(state: &State) -> Vec<CheckReport> {
     for explanation in called.flat_map(|service| service_reports::explanations(state, service)) {
         let Explanation { endpoint, stats, is_passed_over, is_outside_subset, chosen, .. } = &explanation;
         let is_ejected = matches!(stats.breaker, CircuitBreakerState::Open(_)) && !chosen;
-        if !endpoint.healthy || endpoint.draining || *is_outside_subset || !(is_ejected || *is_passed_over) {
+        let is_flapping = service_reports::is_flapping(state, endpoint);
+        let is_left_out = is_flapping || *is_passed_over || (is_ejected && endpoint.healthy);
+        if !is_left_out || endpoint.draining || *is_outside_subset {
             continue;
         }
 
-        let seems_broken = stats.breaker != CircuitBreakerState::Closed || service_reports::is_silent(state, endpoint);
+        let seems_broken =
+            is_flapping || stats.breaker != CircuitBreakerState::Closed || service_reports::is_silent(state, endpoint);
         let name = format!("{} on {}", endpoint.key.service, EndpointId::from(&**endpoint));
         let names = if seems_broken { &mut broken } else { &mut spare };
         names.push(format!("{name} ({})", service_reports::endpoint(state, explanation).why));

@@ -36,6 +36,8 @@ const MAX_STREAK_PROBABILITY: f64 = 1e-7;
 
 /// Maximum time for which a half-open circuit breaker waits for a request that can be retried, in nanoseconds.
 const MAX_REPEATABLE_PROBE_WAIT: u64 = 5 * SECOND;
+/// Time in which the sessions of an endpoint may close its circuit breaker again, in nanoseconds.
+const SESSION_GRACE: u64 = 2 * SECOND;
 /// Maximum time for which a probe keeps the next one from starting, in nanoseconds.
 const MAX_PROBE_LEASE: u64 = 60 * SECOND;
 
@@ -134,6 +136,13 @@ impl CircuitBreaker {
     pub(crate) fn can_probe(&self, now: u64) -> bool {
         let until = self.open_until.load(SeqCst);
         until != 0 && until <= now && self.probe_until.load(SeqCst) <= now
+    }
+
+    /// Is the reason for which it opened still unconfirmed? A few abandoned long polls must not cost all users their sessions.
+    pub(crate) fn keeps_sessions(&self, now: u64) -> bool {
+        let ejected_at = self.ejected_at.load(SeqCst);
+        let has_reopened = self.opened_at.load(SeqCst) != ejected_at;
+        !has_reopened && (!self.is_open(now) || now < ejected_at + SESSION_GRACE)
     }
 
     /// Has it been half-open for as long as it was open? A gRPC service may never get a request that can be retried.

@@ -291,14 +291,15 @@ impl Cluster {
 
         let own = session.choose(ready.iter())?;
         if !exclude.contains(&own.endpoint().key) {
-            if own.stats().breaker().is_closed() {
+            let breaker = own.stats().breaker();
+            if breaker.is_closed() || (breaker.keeps_sessions(now) && !is_unreachable(own.endpoint())) {
                 return Some(pick(own, None));
             }
 
             // If all requests belong to sessions, nothing else would close its circuit breaker.
             if options.can_probe(own, now)
                 && !is_unreachable(own.endpoint())
-                && let Some(probe) = own.stats().breaker().try_probe(now)
+                && let Some(probe) = breaker.try_probe(now)
             {
                 return Some(pick(own, Some(probe)));
             }

@@ -23,7 +23,7 @@ const SAMPLE_SIZE: usize = 6;
 const MAX_FULL_SCAN: usize = 20;
 /// An endpoint that has just failed, or that slow start holds back, costs this many times a typical one. It still gets the
 /// requests that would queue at the others.
-const RELUCTANCE_FACTOR: f64 = 2.0;
+const RELUCTANCE_FACTOR: f64 = 1.25;
 /// Distance between two turns of an endpoint with the default weight.
 const TURN_LENGTH: f64 = 65_536.0;
 /// A request may leave the local zone if its endpoints are this many times slower than the baseline latency,

@@ -106,6 +106,26 @@ mod tests {
     }
 
     #[test]
+    fn session_moves_after_a_second_trip_and_returns_with_a_probe() {
+        let start = epoch();
+        let cluster = cluster(3, start);
+        let session = keys().next().unwrap();
+        let send = |seconds, outcome| {
+            let now = start + std::time::Duration::from_secs(seconds);
+            let pick = cluster.pick_for_session(&session, &[], |_| false, now).unwrap();
+            let place = node(pick.endpoint());
+            pick.finish(outcome, now);
+            place
+        };
+
+        let own = send(0, Outcome::Success);
+        assert!((0..10).all(|_| send(0, Outcome::Failure) == own));
+        assert_eq!(send(2, Outcome::Failure), own);
+        assert_ne!(send(3, Outcome::Success), own);
+        assert_eq!([5, 5].map(|at| send(at, Outcome::Success)), [own; 2]);
+    }
+
+    #[test]
     fn session_waits_for_its_endpoint_but_moves_only_to_a_reachable_one() {
         let now = epoch();
         let cluster = cluster(9, now);

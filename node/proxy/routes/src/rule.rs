@@ -297,6 +297,8 @@ pub struct Choice {
     pub is_probe: bool,
     /// The rule has another backend that could take the request if this one fails.
     pub may_fail_over: bool,
+    /// The backend is not known to work, but the rule allows no better one.
+    pub is_last_resort: bool,
 }
 
 /// Why a rule has no backend for a request.
@@ -397,7 +399,7 @@ impl Rule {
     }
 
     /// Chooses the backend for a request. If none can serve, the first choice that has instances gets it, as a service does
-    /// whose endpoints all fail.
+    /// whose endpoints all fail. Healthy instances come first.
     pub fn choose(&self, options: &ChoiceOptions<'_>, rng: &mut impl Rng) -> Result<Choice, ChoiceError> {
         let (mut left, standby) = self.common_candidates.unwrap_or_else(|| candidates(&self.backends, options.caller));
         let Some(first) = self.draw(left, options, rng) else {
@@ -407,7 +409,7 @@ impl Rule {
         let serving = |index: usize| {
             let (cluster, is_probe) =
                 self.backends[index].serving(options).filter(|_| options.failed != Some(index))?;
-            Some(Choice { index, cluster, is_probe, may_fail_over })
+            Some(Choice { index, cluster, is_probe, may_fail_over, is_last_resort: false })
         };
         let is_pinned =
             |index: &usize| Some(self.backends[*index].version(options.parent).as_bytes()) == options.version;
@@ -439,17 +441,27 @@ impl Rule {
         options: &ChoiceOptions<'_>,
     ) -> Result<Choice, ChoiceError> {
         let mut error = ChoiceError::NoBackend;
+        let mut unhealthy = None;
         for index in indexes {
             let backend = &self.backends[index];
             if let Some(cluster) = backend.cluster(options.parent_cluster, options.clusters, options.now) {
-                return Ok(Choice { index, cluster: Arc::clone(cluster), is_probe: false, may_fail_over: false });
-            }
-            if error == ChoiceError::NoBackend {
+                let choice = Choice {
+                    index,
+                    cluster: Arc::clone(cluster),
+                    is_probe: false,
+                    may_fail_over: false,
+                    is_last_resort: true,
+                };
+                if cluster.entries().iter().any(|entry| entry.endpoint().healthy) {
+                    return Ok(choice);
+                }
+                unhealthy.get_or_insert(choice);
+            } else if error == ChoiceError::NoBackend {
                 let since = backend.outage.lock().map_or(options.now, |outage| outage.since);
                 error = ChoiceError::NoInstance(index, since + MISSING_TIMEOUT);
             }
         }
-        Err(error)
+        unhealthy.ok_or(error)
     }
 
     /// One of these backends by weight. With a key, by weighted rendezvous hashing: all nodes agree, and a change of one

@@ -21,7 +21,7 @@ use starling_http::Failure;
 use starling_proto::error_code::Processed;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode, RouteSettings};
 
-use crate::outbound::exchange::{Attempt, AttemptError, AttemptResponse, OutboundRequest, attempt_bit};
+use crate::outbound::exchange::{Attempt, AttemptError, AttemptResponse, OnLoss, OutboundRequest, attempt_bit};
 use crate::outbound::failover::{Failover, HANG_CHECK_INTERVAL, ignores_health_checks, try_timeout};
 use crate::outbound::request_body::ReplayBody;
 use crate::outbound::select::ReconnectWait;
@@ -65,7 +65,7 @@ pub(super) struct Attempts<'r, 'c> {
     /// From this time on, the running attempts take so long that another one starts. `None`: never.
     slow_at: Option<Instant>,
     reconnect_wait: ReconnectWait,
-    failover: Option<Failover<'r>>,
+    failover: Option<Failover>,
 }
 
 impl<'r, 'c> Attempts<'r, 'c> {
@@ -74,7 +74,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         cluster: Arc<Cluster>,
         retry_state: RetryState,
         session: Option<Session>,
-        failover: Option<Failover<'r>>,
+        failover: Option<Failover>,
         started: Instant,
     ) -> Self {
         let (policy, method) = (retry_state.policy(), request.head.method());
@@ -136,8 +136,8 @@ impl<'r, 'c> Attempts<'r, 'c> {
                     }
                     Event::IsSlow if is_hang_check_next => {
                         let leaves =
-                            |failover: Failover<'_>| failover.leaves(request.context, &self.cluster, running.entries());
-                        if self.may_resend() && self.failover.is_some_and(leaves) {
+                            |failover: Failover| failover.leaves(request.context, &self.cluster, running.entries());
+                        if self.may_resend() && self.failover.is_some_and(leaves) && (request.has_other_backend)() {
                             return Err(NoResponse::FailOver);
                         }
                         hang_check = self.next_hang_check();
@@ -168,7 +168,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
     }
 
     /// Chooses the endpoint of an attempt while no other is running.
-    fn begin(&mut self) -> Result<Attempt<'r>, Failure> {
+    fn begin(&mut self) -> Result<Attempt, Failure> {
         if self.request.time_limits.deadline().is_expired(Instant::now()) {
             return Err(Failure::new(ErrorCode::Deadline, "the deadline has passed"));
         }
@@ -178,7 +178,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         Ok(self.attempt(pick, false))
     }
 
-    fn attempt(&mut self, mut pick: Pick, is_hedge: bool) -> Attempt<'r> {
+    fn attempt(&mut self, mut pick: Pick, is_hedge: bool) -> Attempt {
         if self.request.size.is_large_upload() {
             pick.exempt_from_stall_detection();
         }
@@ -187,9 +187,13 @@ impl<'r, 'c> Attempts<'r, 'c> {
         }
         let number = self.retry_state.attempt_number();
         let has_alternative = (self.may_follow(number) || self.failover.is_some()) && self.session.is_none();
-        let may_move = self.is_repeatable && (number < self.retry_state.policy().retries || self.failover.is_some());
-        let cluster = Arc::clone(&self.cluster);
-        Attempt { cluster, pick, number, is_hedge, has_alternative, may_move, failover: self.failover }
+        let on_loss = match self.failover {
+            _ if !self.is_repeatable || !self.may_resend() => OnLoss::Wait,
+            None if number >= self.retry_state.policy().retries => OnLoss::Wait,
+            Some(_) if self.request.to.pin.is_some() => OnLoss::Move,
+            _ => OnLoss::MoveIfPossible,
+        };
+        Attempt { cluster: Arc::clone(&self.cluster), pick, number, is_hedge, has_alternative, on_loss }
     }
 
     /// Whether another endpoint could get the request after the attempt with this number.
@@ -246,7 +250,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         &mut self,
         running: &Running<impl Future<Output = AttemptResult>>,
         reason: Duplicate,
-    ) -> Option<Attempt<'r>> {
+    ) -> Option<Attempt> {
         let request = self.request;
         let now = Instant::now();
         let latest = self.latest.as_ref()?;
@@ -322,10 +326,10 @@ impl<'r, 'c> Attempts<'r, 'c> {
         };
         let AttemptError { endpoint, failure } = failure;
         if outage::is_caused_by_network(failure.code) && !may_fail_over {
-            match Box::pin(self.wait_out_outage(failure.code)).await {
+            match Box::pin(self.wait_out_outage(&failure)).await {
                 Ok(true) => return ControlFlow::Continue(()),
                 Ok(false) => {}
-                Err(_) => return ControlFlow::Break(Err(failure.into())),
+                Err(end) => return ControlFlow::Break(Err(end)),
             }
         }
 
@@ -349,15 +353,23 @@ impl<'r, 'c> Attempts<'r, 'c> {
 
     /// Waits while all endpoints are unreachable, and then takes the current ones. Returns whether there was an outage: the
     /// attempts that failed in it do not count.
-    async fn wait_out_outage(&mut self, error: ErrorCode) -> Result<bool, Failure> {
-        let OutboundRequest { context, to, time_limits, body, .. } = self.request;
-        let is_unsent = error.processed() == Processed::No && body.as_ref().is_none_or(ReplayBody::is_replayable);
+    async fn wait_out_outage(&mut self, failure: &Failure) -> Result<bool, NoResponse> {
+        let OutboundRequest { context, to, has_other_backend, time_limits, body, .. } = self.request;
+        let is_unsent =
+            failure.code.processed() == Processed::No && body.as_ref().is_none_or(ReplayBody::is_replayable);
 
+        // Another backend may return first. Each such move follows a wait, so the grace period ends them.
+        let mut is_waiting = false;
+        let mut fails_over = false;
         let awaited = || {
             let endpoint = outage::awaited_endpoint(context, to, self.cluster.version())?;
-            Some((endpoint, time_limits.deadline().at()))
+            fails_over = std::mem::replace(&mut is_waiting, true) && has_other_backend();
+            (!fails_over).then(|| (endpoint, time_limits.deadline().at()))
         };
         let has_waited = is_unsent && outage::wait_while(context, self.started, awaited).await?;
+        if fails_over {
+            return Err(NoResponse::FailOver);
+        }
 
         if let Some(current) = context.state.clusters.load().successor(&self.cluster, Instant::now()) {
             self.cluster = Arc::clone(current);

@@ -58,7 +58,9 @@ pub(super) struct Target<'t> {
     pub(super) cluster: Arc<Cluster>,
     /// Timeouts and retries of the rule that has chosen them.
     pub(super) settings: Option<&'t RouteSettings>,
-    pub(super) failover: Option<Failover<'t>>,
+    pub(super) failover: Option<Failover>,
+    /// Whether another backend of that rule can serve now.
+    pub(super) has_other_backend: &'t (dyn Fn() -> bool + Sync),
     /// A copy for a mirror adds nothing to the retry budget, and counts in no quota.
     pub(super) is_mirrored: bool,
 }
@@ -66,7 +68,7 @@ pub(super) struct Target<'t> {
 impl<'t> Target<'t> {
     /// All instances of a service.
     pub(super) const fn service(to: &'t Destination, cluster: Arc<Cluster>) -> Self {
-        Self { to, cluster, settings: None, failover: None, is_mirrored: false }
+        Self { to, cluster, settings: None, failover: None, has_other_backend: &|| false, is_mirrored: false }
     }
 }
 
@@ -79,7 +81,7 @@ pub(super) enum Forwarded {
 }
 
 impl Forwarded {
-    /// The response of a target without [`Failover`].
+    /// The response of a target without [`Failover`] and other backends.
     pub(super) fn into_response(self) -> ProxyResponse {
         match self {
             Self::Response(response) => response,
@@ -197,7 +199,7 @@ impl<'c> Call<'c> {
     /// Sends the request to endpoints of the target until it has a response.
     pub(super) async fn forward(
         &self,
-        Target { to, cluster, settings, failover, is_mirrored }: Target<'_>,
+        Target { to, cluster, settings, failover, has_other_backend, is_mirrored }: Target<'_>,
         parts: &Parts,
         body: Option<ReplayBody<RequestBody>>,
         observer: RequestObserver,
@@ -241,6 +243,7 @@ impl<'c> Call<'c> {
         let request = OutboundRequest {
             context,
             to,
+            has_other_backend,
             head,
             body,
             time_limits: TimeLimits::new(timeout, deadline, inherited_deadline, attempt_timeout),

@@ -20,7 +20,6 @@ use starling_proto::{Endpoint, EndpointKey, ErrorCode, frame};
 use starling_telemetry::{InheritedDeadline, RequestObserver};
 
 use crate::outbound::charges::Charges;
-use crate::outbound::failover::Failover;
 use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendBodyError, send_body};
 use crate::outbound::request_head::{RemainingMillis, RequestHeadBuilder};
 use crate::outbound::response::InterimResponses;
@@ -34,6 +33,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct OutboundRequest<'c> {
     pub(super) context: &'c Context,
     pub(super) to: &'c Destination,
+    pub(super) has_other_backend: &'c (dyn Fn() -> bool + Sync),
     pub(super) head: RequestHeadBuilder<'c>,
     /// `None`: the request has no body.
     pub(super) body: Option<ReplayBody<RequestBody>>,
@@ -56,7 +56,7 @@ pub(super) const fn attempt_bit(number: u32) -> u32 {
 }
 
 /// One attempt, before it starts.
-pub(super) struct Attempt<'f> {
+pub(super) struct Attempt {
     pub(super) cluster: Arc<Cluster>,
     pub(super) pick: Pick,
     /// 0 is the first.
@@ -65,9 +65,18 @@ pub(super) struct Attempt<'f> {
     pub(super) is_hedge: bool,
     /// Another endpoint can be tried if this one cannot be reached.
     pub(super) has_alternative: bool,
-    /// The request may be sent again if the node is lost.
-    pub(super) may_move: bool,
-    pub(super) failover: Option<Failover<'f>>,
+    pub(super) on_loss: OnLoss,
+}
+
+/// What an attempt does when its connection is suspended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum OnLoss {
+    /// The request must not be sent again.
+    Wait,
+    /// It ends once another endpoint or backend is reachable.
+    MoveIfPossible,
+    /// Another pod of its headless Service is ready.
+    Move,
 }
 
 /// The head of a response, with both directions of its stream.
@@ -85,8 +94,8 @@ impl OutboundRequest<'_> {
     }
 
     /// Sends the request to an endpoint, and waits for the response head.
-    pub(super) async fn attempt(&self, attempt: Attempt<'_>) -> Result<AttemptResponse, AttemptError> {
-        let Attempt { cluster, pick, number, is_hedge, has_alternative, may_move, failover } = attempt;
+    pub(super) async fn attempt(&self, attempt: Attempt) -> Result<AttemptResponse, AttemptError> {
+        let Attempt { cluster, pick, number, is_hedge, has_alternative, on_loss } = attempt;
         let (context, endpoint) = (self.context, Arc::clone(pick.endpoint()));
         let pending = PendingAttempt::new(pick, &cluster, self.time_limits.deadline(), &self.has_response);
         let connect_timeout = || self.time_limits.deadline().connect_timeout(has_alternative, Instant::now());
@@ -109,13 +118,13 @@ impl OutboundRequest<'_> {
         let was_sent = opened.is_ok();
         let lost = async {
             connection.silent().await;
-            Box::pin(self.leave_lost_node(&connection, number, &cluster, failover)).await;
+            Box::pin(self.leave_lost_node(&connection, number, &cluster, on_loss)).await;
         };
         let result = match opened {
             Ok(stream) => tokio::select! {
                 biased;
                 result = self.exchange(stream, number, endpoint.key.instance) => result,
-                () = lost, if may_move => Err(StreamError::from(CloseReason::Suspended).into()),
+                () = lost, if on_loss != OnLoss::Wait => Err(StreamError::from(CloseReason::Suspended).into()),
             },
             Err(failure) => Err(failure),
         };
@@ -146,13 +155,7 @@ impl OutboundRequest<'_> {
     }
 
     /// Reports the silence of an attempt's connection. Returns once that is suspended, and the request can go elsewhere.
-    async fn leave_lost_node(
-        &self,
-        connection: &Connection,
-        number: u32,
-        cluster: &Cluster,
-        failover: Option<Failover<'_>>,
-    ) {
+    async fn leave_lost_node(&self, connection: &Connection, number: u32, cluster: &Cluster, on_loss: OnLoss) {
         let is_reachable = |on_same_node: bool| {
             let is_wanted = |endpoint: &Endpoint| (endpoint.spiffe == connection.peer().spiffe) == on_same_node;
             outage::is_reachable(self.context, self.to, cluster.version(), is_wanted)
@@ -163,10 +166,7 @@ impl OutboundRequest<'_> {
             self.silent_attempts.fetch_or(attempt_bit(number), Relaxed);
 
             if connection.is_suspended() {
-                // A pinned call has a failover only if another pod of its headless Service is ready.
-                let may_fail_over =
-                    failover.is_some_and(|failover| self.to.pin.is_some() || (failover.has_other_backend)());
-                if may_fail_over || is_reachable(false) {
+                if on_loss == OnLoss::Move || is_reachable(false) || (self.has_other_backend)() {
                     return;
                 }
 

@@ -12,15 +12,13 @@ pub(super) const HANG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Lets a request go to another backend if its program was not reached, hangs, or its node was lost.
 #[derive(Clone, Copy)]
-pub(super) struct Failover<'f> {
+pub(super) struct Failover {
     /// The request tests a backend that has failed before, so it leaves after any failure.
     pub(super) is_probe: bool,
-    /// Whether another backend can serve now.
-    pub(super) has_other_backend: &'f (dyn Fn() -> bool + Sync),
 }
 
-impl Failover<'_> {
-    /// Whether to give up the attempts that wait at the endpoints `waiting` of `backend`.
+impl Failover {
+    /// Whether to give up the attempts that wait at the endpoints `waiting` of `backend`, if another backend can serve.
     ///
     /// Slowness is no reason: backends are not interchangeable, and a standby would answer each long poll. The backend
     /// must be one that gets no new requests either. Impatient clients can open its circuit breaker, so that counts only
@@ -49,7 +47,7 @@ impl Failover<'_> {
         let current = clusters.successor(backend, now);
         let can_serve =
             current.is_some_and(|current| current.availability(is_unreachable, now) == Availability::Usable);
-        !can_serve && (self.has_other_backend)()
+        !can_serve
     }
 }
 

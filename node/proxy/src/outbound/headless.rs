@@ -70,8 +70,8 @@ impl<'c> HeadlessCall<'c> {
             tried.push(current.address);
             let next = if tried.len() < MAX_PODS { self.other_pod(&tried) } else { None };
 
-            // A pod that hangs has accepted the connection, so the client would have stayed with it.
-            let failover = next.is_some().then_some(Failover { is_probe: false, has_other_backend: &|| false });
+            // It does not leave a pod that hangs: that has accepted the connection, so the client would have stayed.
+            let failover = next.is_some().then_some(Failover { is_probe: false });
             let target = Target { failover, ..Target::service(&current.to, current.cluster) };
             match (self.call.forward(target, parts, body.clone(), observer).await, next) {
                 (Forwarded::FailOver(returned), Some(next)) => {

@@ -114,9 +114,18 @@ pub(super) fn is_reachable(
     version: Option<&str>,
     is_wanted: impl Fn(&Endpoint) -> bool,
 ) -> bool {
-    to.cluster(&context.state.clusters.load(), Protocol::Tcp).is_ok_and(|cluster| {
-        candidates(&cluster, to, version).any(|endpoint| is_wanted(endpoint) && try_connect(context, endpoint))
-    })
+    has_candidate(context, to, version, |endpoint| is_wanted(endpoint) && try_connect(context, endpoint))
+}
+
+/// Like [`is_reachable`], whatever the state of the connections.
+pub(super) fn has_candidate(
+    context: &Context,
+    to: &Destination,
+    version: Option<&str>,
+    is_wanted: impl Fn(&Endpoint) -> bool,
+) -> bool {
+    let cluster = to.cluster(&context.state.clusters.load(), Protocol::Tcp);
+    cluster.is_ok_and(|cluster| candidates(&cluster, to, version).any(is_wanted))
 }
 
 /// One of the endpoints that could serve `to`, or one of its versions, if all of them are cut off.

@@ -266,9 +266,10 @@ impl<'r> RoutedRequest<'r> {
     fn has_other_backend(&self, parts: &Parts, index: usize) -> bool {
         let now = Instant::now();
         let is_unreachable = |endpoint: &Endpoint| self.call.context.pool.is_unreachable(&endpoint.spiffe, now);
-        self.choose(parts, Some(index)).is_ok_and(|other| {
-            other.index != index && other.cluster.availability(is_unreachable, now) == Availability::Usable
-        })
+        self.rule.has_failover
+            && self.choose(parts, Some(index)).is_ok_and(|other| {
+                other.index != index && other.cluster.availability(is_unreachable, now) == Availability::Usable
+            })
     }
 
     fn choose_among(
@@ -328,14 +329,24 @@ impl<'r> RoutedRequest<'r> {
         Some(backend.version(&self.call.to.service).as_bytes())
     }
 
-    /// Waits for a backend whose last instance may just restart, or returns the error for the client.
+    /// Waits for a backend whose nodes are unreachable, or whose last instance may just restart. Otherwise returns the last
+    /// resort, or the error for the client.
     async fn wait_for_backend(
         &self,
-        error: ChoiceError,
+        mut chosen: Result<Choice, ChoiceError>,
         parts: &Parts,
         failed: Option<usize>,
     ) -> Result<Choice, Failure> {
-        let (state, name) = (&self.call.context.state, &self.route.name);
+        if wait_out_outage(self.call, parts).await? {
+            chosen = self.choose(parts, None);
+        }
+        let error = match chosen {
+            Ok(choice) => return Ok(choice),
+            Err(error) => error,
+        };
+
+        let state = &self.call.context.state;
+        let name = &self.route.name;
         let (backend, until) = match error {
             ChoiceError::NoInstance(index, until) => (&self.rule.backends[index], until),
             ChoiceError::NoBackend => {
@@ -347,8 +358,6 @@ impl<'r> RoutedRequest<'r> {
                 return Err(Failure::new(ErrorCode::Denied, detail));
             }
         };
-
-        wait_out_outage(self.call, parts).await?;
         if let Some(choice) = state.wait_until_known(|| self.choose(parts, failed).ok(), until).await {
             return Ok(choice);
         }
@@ -373,8 +382,8 @@ impl<'r> RoutedRequest<'r> {
 
         loop {
             let choice = match chosen {
-                Ok(choice) => choice,
-                Err(error) => match Box::pin(self.wait_for_backend(error, parts, failed)).await {
+                Ok(choice) if !choice.is_last_resort => choice,
+                _ => match Box::pin(self.wait_for_backend(chosen, parts, failed)).await {
                     Ok(choice) => choice,
                     Err(failure) => {
                         observer
@@ -383,7 +392,7 @@ impl<'r> RoutedRequest<'r> {
                     }
                 },
             };
-            let Choice { index, cluster, is_probe, may_fail_over } = choice;
+            let Choice { index, cluster, is_probe, may_fail_over, .. } = choice;
             let backend = &rule.backends[index];
             if let Some(failed) = failed.filter(|failed| *failed != index) {
                 rule.backends[failed].counts.add(RouteResult::Failover);
@@ -406,9 +415,16 @@ impl<'r> RoutedRequest<'r> {
                 body = replayable(unread, &mut observer);
             }
             let has_other_backend = || self.has_other_backend(parts, index);
-            let failover = may_fail_over.then_some(Failover { is_probe, has_other_backend: &has_other_backend });
+            let failover = may_fail_over.then_some(Failover { is_probe });
             let settings = (rule.has_settings || to.service != call.to.service).then_some(&rule.settings);
-            let target = Target { to: &to, cluster, settings, failover, is_mirrored: false };
+            let target = Target {
+                to: &to,
+                cluster,
+                settings,
+                failover,
+                has_other_backend: &has_other_backend,
+                is_mirrored: false,
+            };
             match call.forward(target, changed.as_deref().unwrap_or(parts), body.clone(), observer).await {
                 Forwarded::Response(mut response) => {
                     if let Some(new_key) = self.new_key

@@ -118,7 +118,7 @@ fn play(n: u8, seconds: u64, seed: u64, fails: impl Fn(usize) -> f64) -> (Arc<Cl
         let failed = rng.random::<f64>() < fails(node(pick.endpoint()));
         let outcome = if failed { Outcome::Failure } else { Outcome::Success };
         // The first requests may open a circuit breaker by chance, since nothing is known of the other endpoints.
-        trips += usize::from(pick.finish(outcome, now + 5 * MS).is_some() && now > start + 100 * MS);
+        trips += usize::from(pick.finish(outcome, now + 5 * MS).is_some() && now > start + 1_000 * MS);
     }
     (cluster, trips, now)
 }

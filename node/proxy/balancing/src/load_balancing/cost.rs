@@ -12,10 +12,14 @@ use crate::{Entry, LOAD_REPORT_TTL};
 
 /// A request counts this many times more while its endpoint responds to none: the endpoint may hang, or have no free worker.
 const OVERDUE_PENALTY: f64 = 2.0;
+/// In a burst, all endpoints have many overdue requests, and chance decides which one responds first.
+const MAX_PENALIZED_OVERDUE: u32 = 3;
 /// Endpoints are compared with this quantile of their speeds: in a small service, with the fastest.
 const BEST_SPEED_QUANTILE: f64 = 0.9;
 /// Differences in latency that do not count, in nanoseconds.
 const LATENCY_TOLERANCE: f64 = 1e6;
+/// Limits the harm of a latency that belongs to past requests.
+const MAX_SLOWNESS: f64 = 10.0;
 /// Idle endpoints take turns up to this slowness.
 pub(crate) const MAX_IDLE_SLOWNESS: f64 = 2.0;
 /// Maximum time for which an endpoint counts as slow without a new response.
@@ -57,6 +61,8 @@ pub(crate) struct EndpointLoad {
     pub(crate) overdue: u32,
     /// Its latency relative to the best; at least 1.
     pub(crate) slowness: f64,
+    /// Requests that were in flight when that was measured. It says nothing about a burst since then.
+    measured_at: f64,
 }
 
 impl EndpointLoad {
@@ -68,14 +74,17 @@ impl EndpointLoad {
         Self {
             in_flight: f64::from(entry.stats().in_flight()) + of_others,
             overdue: entry.stats().overdue_requests(now),
-            slowness: (latency / (typical.best_latency + LATENCY_TOLERANCE)).max(1.0),
+            slowness: (latency / (typical.best_latency + LATENCY_TOLERANCE)).clamp(1.0, MAX_SLOWNESS),
+            measured_at: entry.stats().reported_load().last(now).map_or(0.0, |report| report.reported_in_flight.into())
+                + 1.0,
         }
     }
 
     /// Cost of one more request. It is 1 at an idle endpoint of any weight, so that idle endpoints take turns.
     pub(crate) fn cost(&self, cost_factor: f64) -> f64 {
-        let queue = self.in_flight + f64::from(self.overdue) * OVERDUE_PENALTY;
-        queue * cost_factor * self.slowness + (self.slowness / MAX_IDLE_SLOWNESS).max(1.0)
+        let for_overdue = f64::from(self.overdue.min(MAX_PENALIZED_OVERDUE)) * OVERDUE_PENALTY;
+        let for_slowness = self.in_flight.min(self.measured_at) * (self.slowness - 1.0);
+        (self.in_flight + for_overdue + for_slowness) * cost_factor + (self.slowness / MAX_IDLE_SLOWNESS).max(1.0)
     }
 }
 

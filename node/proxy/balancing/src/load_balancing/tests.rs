@@ -76,6 +76,17 @@ fn one_slow_response_costs_an_endpoint_no_share() {
 }
 
 #[test]
+fn burst_is_spread_although_one_endpoint_has_had_cheaper_requests() {
+    let now = epoch();
+    let cluster = cluster(4, now);
+    (1..=4).for_each(|n| report(&cluster, n, 0, if n == 1 { 20 } else { 1_000 }, now));
+
+    let mut rng = rng(1);
+    let _burst: Vec<_> = (0..200).map(|_| cluster.pick(&[], |_| false, &mut rng, now).unwrap()).collect();
+    assert!(entry(&cluster, 1).stats().in_flight() < 65);
+}
+
+#[test]
 fn distant_endpoint_yields_to_a_near_one_unless_that_only_rejects() {
     for (outcome, expected) in [(Outcome::Success, [10, 0]), (Outcome::ClientError, [5, 5])] {
         let start = epoch();

@@ -88,7 +88,7 @@ fn local_zone_serves_up_to_its_capacity() {
 fn hedging_lowers_the_p99_only_with_spare_capacity() {
     for (n, callers, bound) in [(10, 1, 0.95), (10, 20, 0.98), (7, 1, 1.05), (7, 20, 1.05)] {
         let p99 = |hedge| {
-            let each = (1..=4).map(|seed| play(&Scenario { seed, ..alike(n, callers, hedge) }, Chooser::Load));
+            let each = (1..=10).map(|seed| play(&Scenario { seed, ..alike(n, callers, hedge) }, Chooser::Load));
             each.inspect(|figures| assert!(figures.hedged < 0.1, "{figures:?}")).map(|figures| figures.p99).sum::<f64>()
         };
         let (without, with) = (p99(false), p99(true));

@@ -1,20 +1,18 @@
-//! A request waits while the nodes of all its backends are down.
-
-use std::time::Instant;
+//! A request waits while all backends that could serve it are unreachable.
 
 use http::request::Parts;
 use starling_http::Failure;
 use starling_proto::Endpoint;
-use starling_routes::{Backend, Rule, Selection};
+use starling_routes::{Rule, Selection};
 
 use crate::outbound::call::Call;
 use crate::outbound::headless::HeadlessCall;
 use crate::outbound::{Destination, outage};
 
-/// Returns at once if the request has a backend to try, or none that may return.
-pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts) -> Result<(), Failure> {
+/// Returns at once if the request has a backend to try, or none that may return. Returns whether it has waited.
+pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts) -> Result<bool, Failure> {
     if HeadlessCall::new(call, parts).is_some_and(|headless| headless.any_cluster().is_some()) {
-        return Ok(());
+        return Ok(false);
     }
 
     let state = &call.context.state;
@@ -34,23 +32,26 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts)
         let deadline = call.deadline_at(&endpoint, settings, parts);
         Some((endpoint, deadline))
     };
-    outage::wait_while(call.context, call.started, awaited).await.map(drop)
+    outage::wait_while(call.context, call.started, awaited).await
 }
 
-/// An endpoint of a backend that may return, unless a backend has instances.
+/// An endpoint of a backend that may return, unless another backend could serve.
 fn awaited_backend(call: &Call<'_>, rule: &Rule) -> Option<Endpoint> {
-    let clusters = call.context.state.clusters.load();
-    let is_used = |backend: &&Backend| backend.weight > 0 && backend.is_for(call.caller.source.as_ref());
-    let backends = || rule.backends.iter().filter(is_used);
-    if backends().any(|backend| backend.cluster(call.to.pool(&clusters), &clusters, Instant::now()).is_some()) {
-        return None;
+    let mut awaited = None;
+
+    for backend in rule.backends.iter().filter(|one| one.weight > 0 && one.is_for(call.caller.source.as_ref())) {
+        // Its name stands for a service, or for a version of the called one.
+        let service = Destination::new(backend.service.clone(), backend.port.unwrap_or(0));
+        let as_version = backend.version_label(&call.to.service).map(|version| (call.to, Some(version)));
+
+        for (to, version) in [(&service, None)].into_iter().chain(as_version) {
+            match outage::awaited_endpoint(call.context, to, version) {
+                Some(endpoint) => awaited = Some(endpoint),
+                None if outage::has_candidate(call.context, to, version, |_| true) => return None,
+                None => {}
+            }
+        }
     }
 
-    backends().find_map(|backend| {
-        let service = Destination::new(backend.service.clone(), backend.port.unwrap_or(0));
-        outage::awaited_endpoint(call.context, &service, None).or_else(|| {
-            let version = backend.version_label(&call.to.service)?;
-            outage::awaited_endpoint(call.context, call.to, Some(version))
-        })
-    })
+    awaited
 }
