@@ -148,6 +148,24 @@ async fn requests_fail_after_the_grace_period() {
 }
 
 #[tokio::test]
+async fn put_that_a_paused_host_may_complete_runs_nowhere_else() {
+    let (backend, _release, runs) = holding_backend().await;
+    let (mesh, web, mut orders) = only_instance(&backend, "[mesh]\noutage_grace = \"5s\"\n").await;
+    let mut put = post("/", "");
+    *put.method_mut() = Method::PUT;
+    let put = tokio::spawn(web.call(put));
+    eventually("the request runs", || runs.load(Relaxed) == 1).await;
+
+    let other = Backend::fixed("ok").await;
+    let _other = mesh.node("orders-2").offers("orders", other.address).start();
+    web.wait_for_endpoints("orders", 2).await;
+    orders.agent.stop();
+
+    assert_eq!(put.await.unwrap().error(), (502, "connection-lost"));
+    assert!(other.requests().is_empty());
+}
+
+#[tokio::test]
 async fn all_gets_of_a_crashed_host_move_to_an_instance_that_started_later() {
     const BEYOND_THE_RETRY_BUDGET: usize = 40;
 

@@ -55,7 +55,9 @@ pub(super) struct Attempts<'r, 'c> {
     retry_state: RetryState,
     /// The request may be processed again after a failure: it is idempotent, or declared repeatable.
     is_repeatable: bool,
-    /// The request may be processed on two endpoints at the same time: its method is safe, or it is declared repeatable.
+    /// Its method is safe, or it is declared repeatable.
+    is_safe: bool,
+    /// The request may have parallel attempts.
     may_run_twice: bool,
     started: Instant,
     /// Binds the request to an endpoint.
@@ -77,11 +79,15 @@ impl<'r, 'c> Attempts<'r, 'c> {
         failover: Option<Failover>,
         started: Instant,
     ) -> Self {
-        let (policy, method) = (retry_state.policy(), request.head.method());
+        let policy = retry_state.policy();
+        let method = request.head.method();
+        let is_safe = policy.may_run_twice(method);
+
         Self {
             is_repeatable: policy.is_repeatable_method(method),
+            is_safe,
             // Other endpoints do not know the session.
-            may_run_twice: policy.may_run_twice(method) && !request.head.is_upgrade() && session.is_none(),
+            may_run_twice: is_safe && !request.head.is_upgrade() && session.is_none(),
             session,
             request,
             cluster,
@@ -188,7 +194,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         let number = self.retry_state.attempt_number();
         let has_alternative = (self.may_follow(number) || self.failover.is_some()) && self.session.is_none();
         let on_loss = match self.failover {
-            _ if !self.is_repeatable || !self.may_resend() => OnLoss::Wait,
+            _ if !self.is_safe || !self.may_resend() => OnLoss::Wait,
             None if number >= self.retry_state.policy().retries => OnLoss::Wait,
             Some(_) if self.request.to.pin.is_some() => OnLoss::Move,
             _ => OnLoss::MoveIfPossible,
@@ -306,6 +312,11 @@ impl<'r, 'c> Attempts<'r, 'c> {
     /// Waits before the next attempt, after the last one has failed. Breaks with the result for the client if there is
     /// no next one.
     async fn prepare_retry(&mut self, result: AttemptResult) -> ControlFlow<Result<AttemptResponse, NoResponse>> {
+        // A PUT that a paused host completes after its retry would overwrite later writes.
+        if result.as_ref().is_err_and(|error| error.may_resume) {
+            self.is_repeatable = self.is_safe;
+        }
+
         let may_fail_over = self.may_fail_over(&result);
         if may_fail_over && (self.is_probe() || !self.has_untried_endpoint(&result)) {
             if let Ok(response) = result {
@@ -324,7 +335,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             },
             Err(failure) => failure,
         };
-        let AttemptError { endpoint, failure } = failure;
+        let AttemptError { endpoint, failure, .. } = failure;
         if outage::is_caused_by_network(failure.code) && !may_fail_over {
             match Box::pin(self.wait_out_outage(&failure)).await {
                 Ok(true) => return ControlFlow::Continue(()),

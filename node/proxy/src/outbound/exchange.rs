@@ -101,7 +101,7 @@ impl OutboundRequest<'_> {
         let connect_timeout = || self.time_limits.deadline().connect_timeout(has_alternative, Instant::now());
         let error = |failure: Failure| {
             self.observer.lock().on_attempt_failed(&endpoint, failure.code);
-            AttemptError { endpoint: endpoint.key.clone(), failure }
+            AttemptError { endpoint: endpoint.key.clone(), failure, may_resume: false }
         };
         let primary = match select::connect(context, connect_timeout, &endpoint).await {
             Ok(primary) => primary,
@@ -151,7 +151,7 @@ impl OutboundRequest<'_> {
             context.state.telemetry.on_hedge_rejected();
         }
         pending.fail(&failure);
-        Err(error(failure))
+        Err(AttemptError { may_resume: was_sent && connection.is_suspended(), ..error(failure) })
     }
 
     /// Reports the silence of an attempt's connection. Returns once that is suspended, and the request can go elsewhere.
@@ -301,6 +301,8 @@ impl OutboundRequest<'_> {
 pub(super) struct AttemptError {
     pub(super) endpoint: EndpointKey,
     pub(super) failure: Failure,
+    /// Its node was unreachable, and may still process the request.
+    pub(super) may_resume: bool,
 }
 
 /// The response head of an attempt, and the streams for the rest.

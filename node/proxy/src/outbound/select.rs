@@ -202,7 +202,8 @@ impl ReconnectWait {
             let longest = Instant::now() + RECONNECT_TIMEOUT;
             deadline.map_or(longest, |deadline| deadline.min(longest))
         });
-        tokio::time::sleep(MIN_ATTEMPT_INTERVAL * 2_u32.saturating_pow(self.count)).await;
+        let next_attempt = Instant::now() + MIN_ATTEMPT_INTERVAL * 2_u32.saturating_pow(self.count);
+        sleep_until(Some(next_attempt.min(until))).await;
         self.count += 1;
         while Instant::now() < until {
             if let Some(cluster) = reachable(context, cluster) {
@@ -224,7 +225,8 @@ fn is_caused_by_restart(context: &Context, endpoint: &EndpointKey, error: ErrorC
         ErrorCode::ConnectFailed | ErrorCode::ConnectTimeout => {
             context.state.started.elapsed() < START_PERIOD || context.pool.is_restarting(&running.spiffe)
         }
-        ErrorCode::ConnectionLost => context.pool.is_restarting(&running.spiffe),
+        // After a reboot, the agent may be up before the program.
+        ErrorCode::ConnectionLost | ErrorCode::UpstreamConnect => context.pool.is_restarting(&running.spiffe),
         _ => false,
     }
 }

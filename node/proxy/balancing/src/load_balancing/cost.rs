@@ -14,6 +14,8 @@ use crate::{Entry, LOAD_REPORT_TTL};
 const OVERDUE_PENALTY: f64 = 2.0;
 /// In a burst, all endpoints have many overdue requests, and chance decides which one responds first.
 const MAX_PENALIZED_OVERDUE: u32 = 3;
+/// Interval at which an endpoint with several overdue requests may get another one: they may all be long polls.
+const HANG_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Endpoints are compared with this quantile of their speeds: in a small service, with the fastest.
 const BEST_SPEED_QUANTILE: f64 = 0.9;
 /// Differences in latency that do not count, in nanoseconds.
@@ -63,6 +65,8 @@ pub(crate) struct EndpointLoad {
     pub(crate) slowness: f64,
     /// Requests that were in flight when that was measured. It says nothing about a burst since then.
     measured_at: f64,
+    /// Lower bound for the weighted requests in flight.
+    min_queue: f64,
 }
 
 impl EndpointLoad {
@@ -71,9 +75,14 @@ impl EndpointLoad {
         let of_others = requests_of_others(entry, now).unwrap_or_else(|| typical.of_others / entry.cost_factor());
         let latency = lasting_latency(entry, LOAD_REPORT_TTL, now).unwrap_or(0.0);
 
+        // An endpoint that hangs must not be preferred because its peers hold many streams.
+        let overdue = entry.stats().overdue_requests(now);
+        let may_hang = overdue > 1 && entry.stats().unused_for(now) < HANG_RECHECK_INTERVAL;
+
         Self {
+            min_queue: if may_hang { typical.in_flight } else { 0.0 },
             in_flight: f64::from(entry.stats().in_flight()) + of_others,
-            overdue: entry.stats().overdue_requests(now),
+            overdue,
             slowness: (latency / (typical.best_latency + LATENCY_TOLERANCE)).clamp(1.0, MAX_SLOWNESS),
             measured_at: entry.stats().reported_load().last(now).map_or(0.0, |report| report.reported_in_flight.into())
                 + 1.0,
@@ -84,7 +93,8 @@ impl EndpointLoad {
     pub(crate) fn cost(&self, cost_factor: f64) -> f64 {
         let for_overdue = f64::from(self.overdue.min(MAX_PENALIZED_OVERDUE)) * OVERDUE_PENALTY;
         let for_slowness = self.in_flight.min(self.measured_at) * (self.slowness - 1.0);
-        (self.in_flight + for_overdue + for_slowness) * cost_factor + (self.slowness / MAX_IDLE_SLOWNESS).max(1.0)
+        let queue = (self.in_flight * cost_factor).max(self.min_queue);
+        queue + (for_overdue + for_slowness) * cost_factor + (self.slowness / MAX_IDLE_SLOWNESS).max(1.0)
     }
 }
 

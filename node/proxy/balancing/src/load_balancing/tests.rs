@@ -87,6 +87,27 @@ fn burst_is_spread_although_one_endpoint_has_had_cheaper_requests() {
 }
 
 #[test]
+fn hanging_endpoint_is_avoided_although_its_peer_holds_many_long_polls() {
+    let start = epoch();
+    let cluster = cluster(2, start);
+    let mut rng = rng(1);
+    let mut unanswered: Vec<_> = (0..30).map(|_| pick(&cluster, 1, start)).collect();
+
+    for number in 1..=40 {
+        let now = start + 500 * MS * number;
+        let request = cluster.pick(&[], |_| false, &mut rng, now).unwrap();
+        if node(request.endpoint()) == 1 {
+            request.finish(Outcome::Success, now + MS);
+        } else {
+            unanswered.push(request);
+        }
+    }
+
+    let lost = entry(&cluster, 2).stats().in_flight();
+    assert!((4..=7).contains(&lost), "it is avoided, but tried again: {lost} of 40");
+}
+
+#[test]
 fn distant_endpoint_yields_to_a_near_one_unless_that_only_rejects() {
     for (outcome, expected) in [(Outcome::Success, [10, 0]), (Outcome::ClientError, [5, 5])] {
         let start = epoch();

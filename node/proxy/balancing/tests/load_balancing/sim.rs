@@ -19,7 +19,7 @@ pub(crate) enum Chooser {
     LeastRequest,
     Random,
     RoundRobin,
-    /// HAProxy's `leastconn` on each caller.
+    /// The backend with the fewest requests of this caller, in rotation (`leastconn`).
     LeastConnections,
     /// Knows all at all times.
     Oracle,
