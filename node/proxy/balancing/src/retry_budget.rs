@@ -386,9 +386,10 @@ mod tests {
     }
 
     proptest! {
+        /// With fewer requests, the minimum of one retry a second may exceed a small percentage.
         #[test]
         fn chain_of_budgets_never_exceeds_the_percentage(
-            share in 0u32..=100, below in 0u32..300, requests in 500u64..5_000,
+            share in 0u32..=100, below in 0u32..300, requests in 1_500u64..5_000,
         ) {
             let (budget, at) = budget();
             budget.set_percent(share);
