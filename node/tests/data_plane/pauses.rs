@@ -7,11 +7,12 @@ use futures_util::future::join_all;
 use http::Method;
 use starling_admin::{EndpointReport, EndpointState};
 use tokio::io::AsyncWriteExt;
+use tokio::net::TcpSocket;
 use tokio::sync::Notify;
 
 use crate::backend::{Backend, closed_port, holding_backend, read_head};
 use crate::client::{expect, expect_head, get, post, send_bytes, with_headers};
-use crate::nodes::{Process, TestMesh, TestNode, eventually};
+use crate::nodes::{Process, TestMesh, TestNode, eventually, wait_for};
 use crate::tcp::LONG_GRACE;
 
 /// A calling node, and a process with the only instance of `orders`.
@@ -133,6 +134,33 @@ async fn request_waits_for_the_working_backend_of_a_split() {
 
     orders.agent.cont();
     assert_eq!(patient.await.unwrap().body, "v1");
+}
+
+#[tokio::test]
+async fn request_waits_for_the_program_of_a_rebooted_host() {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let mesh = TestMesh::new();
+    let web = mesh.node("web-1").with_listener("orders").with(LONG_GRACE).start();
+    let mut orders = mesh.node("orders-1").offers("orders", socket.local_addr().unwrap()).spawn();
+    web.wait_for_endpoints("orders", 1).await;
+
+    orders.kill();
+    wait_until_down(&web).await;
+    let request = tokio::spawn(web.call(post("/", "")));
+    let rebooted = TestMesh::restart(&orders.setup);
+    eventually("all retries are refused", || rebooted.metric("starling_requests_total", &["inbound"]) >= 3).await;
+
+    let listener = socket.listen(8).unwrap();
+    loop {
+        let (mut stream, _) = wait_for("the request", listener.accept()).await.unwrap();
+        // A health check sends nothing.
+        if !read_head(&mut stream).await.is_empty() {
+            stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+            break;
+        }
+    }
+    assert_eq!(request.await.unwrap().status, 204);
 }
 
 #[tokio::test]
