@@ -35,6 +35,7 @@ services:
     hosts: [a-1, b-1, c-1]
     run: ./program catalog.py
     address: 127.0.0.1:8081
+    config: { route: { try_timeout: 2s } } # All its reads are short, so a slow one may run twice.
     calls: { db.shop: 9005 }
     env: { LISTEN: "127.0.0.1:8081", DATABASE_URL: "postgresql://shop@127.0.0.1:9005/postgres" }
   - name: front.shop

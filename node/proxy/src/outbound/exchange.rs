@@ -96,7 +96,8 @@ impl OutboundRequest<'_> {
     /// Sends the request to an endpoint, and waits for the response head.
     pub(super) async fn attempt(&self, attempt: Attempt) -> Result<AttemptResponse, AttemptError> {
         let Attempt { cluster, pick, number, is_hedge, has_alternative, on_loss } = attempt;
-        let (context, endpoint) = (self.context, Arc::clone(pick.endpoint()));
+        let context = self.context;
+        let endpoint = Arc::clone(pick.endpoint());
         let pending = PendingAttempt::new(pick, &cluster, self.time_limits.deadline(), &self.has_response);
         let connect_timeout = || self.time_limits.deadline().connect_timeout(has_alternative, Instant::now());
         let error = |failure: Failure| {
@@ -415,7 +416,8 @@ mod tests {
         let services = Services::from([(orders.clone(), [1, 2].map(|n| endpoint("orders", n)).into())]);
         let clusters = Clusters::new(now).rebuild(&Arc::new(services), now);
         let cluster = clusters.cluster(&orders).unwrap();
-        let (has_response, other_request) = (AtomicBool::new(false), AtomicBool::new(false));
+        let has_response = AtomicBool::new(false);
+        let other_request = AtomicBool::new(false);
         let deadline = Deadline::default_from(now);
         let pick = || cluster.pick(&[], |_| false, &mut rand::rng(), now).unwrap();
         let attempt = |has_response| PendingAttempt::new(pick(), cluster, deadline, has_response);

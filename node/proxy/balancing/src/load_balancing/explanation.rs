@@ -99,7 +99,8 @@ pub(crate) fn explain(cluster: &Cluster, requests: u64, now: u64) -> Vec<Explana
 }
 
 fn reason(cluster: &Cluster, entry: &Entry, place: Option<(&PriorityLevel, f64)>, now: u64) -> (bool, String) {
-    let (endpoint, panic) = (entry.endpoint(), cluster.is_in_panic_mode());
+    let endpoint = entry.endpoint();
+    let panic = cluster.is_in_panic_mode();
     if endpoint.strict && !endpoint.healthy {
         return (false, "it does not pass its strict health check".to_owned());
     }
