@@ -387,7 +387,10 @@ impl Cluster {
     pub fn try_hedge(&self, endpoint: &Entry, waited: Duration, now: Instant) -> bool {
         let low = self.baseline.baseline_latency() as f64;
         let nanos = self.timeline.nanos(now);
-        let typical = reported_latency(&self.entries[self.priority_levels.first()], nanos);
+
+        // Of two endpoints, the median is the one with the slow request.
+        let entries = &self.entries[self.priority_levels.first()];
+        let typical = if entries.len() > 2 { reported_latency(entries, nanos) } else { 0 };
         let latency = endpoint.expected_latency(nanos).max(typical as f64);
         let is_busy =
             low > 0.0 && latency > low * BUSY_LATENCY_FACTOR && latency * MAX_WAIT_RATIO > waited.as_nanos() as f64;

@@ -268,6 +268,23 @@ fn busy_endpoint_gets_no_hedged_requests() {
 }
 
 #[test]
+fn slow_request_does_not_make_a_service_of_two_endpoints_busy() {
+    let now = epoch();
+    let cluster = cluster(2, now);
+    let report = |entry: &Entry, latency_us| {
+        let load = v1::Load { in_flight: 1, latency_us, ..v1::Load::default() };
+        entry.stats().on_load(&load, cluster.timeline.nanos(now));
+    };
+    cluster.entries().iter().for_each(|entry| report(entry, 10_000));
+    cluster.refresh_summary(now);
+
+    let [first, second] = [1, 2].map(|n| crate::testing::entry(&cluster, n));
+    report(first, 12_000);
+    let _slow = crate::testing::pick(&cluster, 1, now);
+    assert!(cluster.try_hedge(second, 30 * MS, now));
+}
+
+#[test]
 fn fast_first_response_does_not_make_all_endpoints_busy() {
     let (mut now, mut rng) = (epoch(), rng(5));
     let routes = [(service("orders"), RouteSettings { hedge: Some(true), ..RouteSettings::default() })];
