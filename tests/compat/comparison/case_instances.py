@@ -81,9 +81,9 @@ def freezes(program: Program, peer: Peer) -> None:
         peer.send(response())
 
 
-@case(plain, freezes, settings='health = { http = "/", interval = "500ms" }', haproxy="option httpchk GET /")
+@case(plain, freezes, settings='health = { http = "/", interval = "500ms" }\nroute = { try_timeout = "2s" }', haproxy="option httpchk GET /")
 def frozen_instance(client: Client) -> Found:
-    """One of two instances stops responding while requests arrive"""
+    """One of two instances stops responding while requests arrive, with a try_timeout"""
     for _ in range(20):
         client.status()
     client.program.counts["frozen"] = 1
