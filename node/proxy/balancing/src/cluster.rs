@@ -16,8 +16,9 @@ pub use self::healthy_count::MIN_HEALTHY_PERCENT;
 pub use self::subsets::PinError;
 use self::subsets::{Scope, Subsets};
 use crate::endpoint_stats::stall_timeout;
+use crate::entry::quantile;
+use crate::load_balancing::LoadBalancer;
 use crate::load_balancing::cost::TypicalLoad;
-use crate::load_balancing::{LoadBalancer, explain};
 use crate::locality::PriorityLevels;
 use crate::route_policy::owner_route;
 use crate::service_stats::{ServiceBaseline, ServiceStats};
@@ -25,8 +26,8 @@ use crate::sliding_window::{self, Counts, nanos};
 use crate::sync::Ordering::{Acquire, Relaxed, Release};
 use crate::sync::{AtomicBool, AtomicU64};
 use crate::{
-    CircuitBreakerPolicy, ClientThrottle, Deadline, Entry, Explanation, KeyHash, Pick, PickError, PickOptions,
-    Reachability, RemoteTripOutcome, RetryBudget, RoutePolicy, Session, StatsSnapshot, Timeline, Trip,
+    CircuitBreakerPolicy, ClientThrottle, Deadline, Entry, KeyHash, Pick, PickError, PickOptions, Reachability,
+    RemoteTripOutcome, RetryBudget, RoutePolicy, Session, StatsSnapshot, Timeline, Trip,
 };
 
 /// Maximum share of a service's endpoints that circuit breakers may eject, in percent. Above it the service itself is
@@ -40,8 +41,6 @@ const SECOND: u64 = 1_000_000_000;
 /// Interval at which the summary is refreshed, in nanoseconds, and its increase for each endpoint.
 const SUMMARY_INTERVAL: u64 = 50_000_000;
 const SUMMARY_INTERVAL_PER_ENDPOINT: u64 = 250_000;
-/// Endpoints sampled for a quantile.
-const MAX_SAMPLE: usize = 64;
 
 /// An endpoint whose latency is this many times that at low load is busy.
 const BUSY_LATENCY_FACTOR: f64 = 2.0;
@@ -312,22 +311,6 @@ impl Cluster {
                 && !is_unreachable(endpoint)
         });
         session.choose(usable).map(|entry| pick(entry, None))
-    }
-
-    /// Explains for each endpoint, in order of preference, why it gets requests or not. For users: it allocates.
-    ///
-    /// `is_silent` decides only whether endpoints outside the subset have to serve.
-    #[must_use]
-    pub fn explain(&self, is_silent: impl Fn(&Endpoint) -> bool, now: Instant) -> Vec<Explanation> {
-        let mut all = explain(self, self.budget().requests(now), self.refresh_summary(now));
-
-        if !all.iter().any(|one| one.chosen && !is_silent(&one.endpoint)) {
-            for one in all.iter_mut().filter(|one| one.is_outside_subset) {
-                one.chosen = true;
-                "no endpoint in this node's subset of the service can serve".clone_into(&mut one.reason);
-            }
-        }
-        all
     }
 
     /// Refreshes the summary if that is due. Returns `now` on the timeline.
@@ -651,25 +634,6 @@ pub(crate) fn reported_latency(entries: &[Entry], now: u64) -> u64 {
     // Below 2^63 ns.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
     quantile(entries, 0.5, now, reported).map_or(0, |nanos| nanos as u64)
-}
-
-/// Quantile over up to 64 entries, a different sample each time.
-pub(crate) fn quantile(entries: &[Entry], share: f64, now: u64, read: impl Fn(&Entry) -> Option<f64>) -> Option<f64> {
-    let mut known = [0.0; MAX_SAMPLE];
-    let mut n = 0;
-    let stride = entries.len().div_ceil(MAX_SAMPLE).max(1);
-    // The nanoseconds of the current time are random enough.
-    #[allow(clippy::cast_possible_truncation)]
-    let first = (now % stride as u64) as usize;
-    for value in entries.iter().skip(first).step_by(stride).filter_map(read).take(MAX_SAMPLE) {
-        known[n] = value;
-        n += 1;
-    }
-    let known = &mut known[..n];
-    // Below 64.
-    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-    let at = (n.checked_sub(1)? as f64 * share).ceil() as usize;
-    Some(*known.select_nth_unstable_by(at, f64::total_cmp).1)
 }
 
 #[cfg(test)]

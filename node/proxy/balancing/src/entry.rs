@@ -11,6 +11,9 @@ use crate::load_shedding::limit_for_priority;
 use crate::service_stats::ServiceBaseline;
 use crate::{EndpointStats, Outcome, Timeline, Trip};
 
+/// Endpoints sampled for a quantile.
+const MAX_SAMPLE: usize = 64;
+
 /// One endpoint and its statistics.
 #[derive(Debug, Clone)]
 pub struct Entry {
@@ -273,4 +276,23 @@ impl Drop for Pick {
         self.exempt_from_stall_detection();
         self.entry.stats().end();
     }
+}
+
+/// Quantile over up to 64 entries, a different sample each time.
+pub(crate) fn quantile(entries: &[Entry], share: f64, now: u64, read: impl Fn(&Entry) -> Option<f64>) -> Option<f64> {
+    let mut known = [0.0; MAX_SAMPLE];
+    let mut n = 0;
+    let stride = entries.len().div_ceil(MAX_SAMPLE).max(1);
+    // The nanoseconds of the current time are random enough.
+    #[allow(clippy::cast_possible_truncation)]
+    let first = (now % stride as u64) as usize;
+    for value in entries.iter().skip(first).step_by(stride).filter_map(read).take(MAX_SAMPLE) {
+        known[n] = value;
+        n += 1;
+    }
+    let known = &mut known[..n];
+    // Below 64.
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
+    let at = (n.checked_sub(1)? as f64 * share).ceil() as usize;
+    Some(*known.select_nth_unstable_by(at, f64::total_cmp).1)
 }

@@ -9,7 +9,6 @@ use rand::Rng;
 use starling_proto::{Balance, Endpoint, EndpointKey};
 
 use self::cost::{EndpointLoad, TypicalLoad};
-pub(crate) use self::explanation::explain;
 pub use self::explanation::{Explanation, LastLoadReport};
 use crate::circuit_breaker::Probe;
 use crate::cluster::reported_latency;

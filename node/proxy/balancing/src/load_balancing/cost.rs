@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use crate::cluster::quantile;
+use crate::entry::quantile;
 use crate::peak_ewma::REPROBE_FACTOR;
 use crate::sliding_window::nanos;
 use crate::{Entry, LOAD_REPORT_TTL};

@@ -1,7 +1,7 @@
 //! Tells users why an endpoint gets requests or not.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use starling_proto::{Balance, Endpoint};
 
@@ -54,8 +54,26 @@ pub struct LastLoadReport {
     pub age: Duration,
 }
 
+impl Cluster {
+    /// Explains for each endpoint, in order of preference, why it gets requests or not. For users: it allocates.
+    ///
+    /// `is_silent` decides only whether endpoints outside the subset have to serve.
+    #[must_use]
+    pub fn explain(&self, is_silent: impl Fn(&Endpoint) -> bool, now: Instant) -> Vec<Explanation> {
+        let mut all = explain(self, self.budget().requests(now), self.refresh_summary(now));
+
+        if !all.iter().any(|one| one.chosen && !is_silent(&one.endpoint)) {
+            for one in all.iter_mut().filter(|one| one.is_outside_subset) {
+                one.chosen = true;
+                "no endpoint in this node's subset of the service can serve".clone_into(&mut one.reason);
+            }
+        }
+        all
+    }
+}
+
 /// `requests`: the number that this node has sent to the cluster in the last ten seconds.
-pub(crate) fn explain(cluster: &Cluster, requests: u64, now: u64) -> Vec<Explanation> {
+fn explain(cluster: &Cluster, requests: u64, now: u64) -> Vec<Explanation> {
     let is_busy = requests >= MIN_MISSED_REQUESTS * cluster.len() as u64;
 
     let explain = |(at, entry): (usize, &Entry)| {
