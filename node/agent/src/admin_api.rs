@@ -147,8 +147,8 @@ impl AdminApi {
             }
             node_metrics::publish_connections(&self.state.tls);
             node_metrics::publish_services(&self.state.proxy);
-            routes::publish_metrics(&self.state.proxy.routes.load());
-            quotas::publish_metrics(self.state.proxy.local_services.quotas());
+            routes::publish_metrics(&self.state.discovery.routes.load());
+            quotas::publish_metrics(self.state.proxy.inbound.services.quotas());
             certificates::publish_expiry(&certificates::in_use(&self.state, &self.identity));
             node_metrics::publish_documents(&self.state);
             self.state.recorder.publish_metrics();
@@ -160,7 +160,7 @@ impl AdminApi {
 impl Source for AdminApi {
     fn status(&self) -> StatusReport {
         let (view, config) = (self.state.membership.view().load_full(), self.state.config.load());
-        let clusters = self.state.proxy.clusters.load();
+        let clusters = self.state.discovery.clusters.load();
         let this = view.members.get(&view.this);
         StatusReport {
             node: NodeReport {
@@ -235,11 +235,11 @@ impl Source for AdminApi {
 
     async fn wait_while_loading(&self, service: &ServiceName) {
         let proxy = &self.state.proxy;
-        proxy.wait_while_loading(|| proxy.clusters.load().has_service(service)).await;
+        proxy.discovery.wait_while_loading(|| proxy.discovery.clusters.load().has_service(service)).await;
     }
 
     fn endpoints(&self, service: &ServiceName) -> Option<Vec<EndpointReport>> {
-        let clusters = self.state.proxy.clusters.load();
+        let clusters = self.state.discovery.clusters.load();
         Some(service_reports::instances(&self.state, &clusters.peek(service)?))
     }
 
@@ -249,11 +249,11 @@ impl Source for AdminApi {
 
     fn why(&self, service: &ServiceName) -> Option<WhyReport> {
         let now = Instant::now();
-        let clusters = self.state.proxy.clusters.load();
+        let clusters = self.state.discovery.clusters.load();
         let cluster = clusters.peek(service)?;
         Some(WhyReport {
             service: service.clone(),
-            settings: reports::route_settings(&cluster, &self.state.proxy.defaults.load()),
+            settings: reports::route_settings(&cluster, &self.state.proxy.settings.load().defaults),
             requests: cluster.budget().requests(now),
             retries_left: cluster.budget().remaining(now),
             panics: cluster.is_in_panic_mode(),
@@ -427,7 +427,7 @@ impl Source for AdminApi {
             return Err(RefusedDocument { document: format!("line {line}"), reason: error.to_string() });
         }
         let signed = parsed.iter().map(|document| document.signed().clone()).collect();
-        let mut policies = self.state.proxy.local_services.policy_changes();
+        let mut policies = self.state.proxy.inbound.services.policy_changes();
         policies.mark_unchanged();
         let merged = documents.merge(signed).await;
         if merged.changed {

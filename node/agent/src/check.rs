@@ -102,8 +102,8 @@ impl Checker {
             untrusted: UntrustedNode::find(&join_attempts, &down),
             join_attempts,
             unavailable,
-            known: self.state.proxy.clusters.load().endpoints_by_service().len(),
-            offered: self.state.proxy.local_services.all().len(),
+            known: self.state.discovery.clusters.load().endpoints_by_service().len(),
+            offered: self.state.proxy.inbound.services.all().len(),
             refusing,
             non_http_services: self.state.proxy.non_http_clients.names(),
             fd_limit: fd_limit::reached_limit(),
@@ -120,12 +120,12 @@ impl Checker {
         let mut token_uses = reports::tokens(self.state.membership.known_token_uses().await);
         // Duplicate uses of an expired token were already reported.
         token_uses.retain(|one| one.expires > jiff::Timestamp::now());
-        let (policies, lost) = (self.state.proxy.local_services.policies(), self.state.membership.documents().lost());
+        let (policies, lost) = (self.state.proxy.inbound.services.policies(), self.state.membership.documents().lost());
         let is_relevant = |name: &_| self.state.is_relevant(&store, name);
         reports.extend(rules::documents((&store, &lost), is_relevant, &policies));
         reports.extend(tokens::check(&token_uses, |id| view.members.get(&id).is_some_and(|one| one.state.is_up())));
-        reports.extend(crate::routes::check(&self.state.proxy.routes.load(), &self.state.config.load().routes));
-        reports.extend(crate::quotas::check(self.state.proxy.local_services.quotas()));
+        reports.extend(crate::routes::check(&self.state.discovery.routes.load(), &self.state.config.load().routes));
+        reports.extend(crate::quotas::check(self.state.proxy.inbound.services.quotas()));
         reports.extend(crate::traceparent::check(&self.state.proxy, &store));
         reports.extend(protection::check(&self.state.proxy, &view));
         reports.extend(direct::check(&self.state.direct_calls.load(), &policies, jiff::Timestamp::now()));
@@ -142,7 +142,7 @@ impl Checker {
     /// Programs that other hosts can reach directly, which bypasses their policies. Not a warning: an external firewall
     /// may block the ports.
     fn policy_bypasses(&self) -> Option<CheckReport> {
-        let (config, policies) = (self.state.config.load(), self.state.proxy.local_services.policies());
+        let (config, policies) = (self.state.config.load(), self.state.proxy.inbound.services.policies());
         let has_policy = |service: &&starling_config::Service| policies.for_service(&service.name).is_some();
         let mut services = config.services.iter().filter(has_policy).peekable();
         services.peek()?;
@@ -273,7 +273,7 @@ impl Checker {
     async fn refusing_services(&self) -> Vec<String> {
         let mut connects = JoinSet::new();
         let resolver = Arc::<Resolver>::default();
-        let instances = self.state.proxy.local_services.all().into_iter();
+        let instances = self.state.proxy.inbound.services.all().into_iter();
         for instance in instances.filter(|instance| instance.readiness == Readiness::Ready) {
             // Its health check knows already, and databases count connections without a login as errors.
             let responds = instance.health_state() == HealthState::Healthy || instance.fails_but_responds();
@@ -312,7 +312,7 @@ impl Checker {
     /// Services with a port whose endpoints are all unusable, or whose nodes are all down.
     async fn unavailable(&self) -> Vec<UnavailableService> {
         let now = Instant::now();
-        let clusters = self.state.proxy.clusters.load_full();
+        let clusters = self.state.discovery.clusters.load_full();
         let mut unavailable: Vec<UnavailableService> =
             clusters.all().filter_map(|cluster| cluster.all_ports().find_map(|port| self.explain(port, now))).collect();
 
@@ -328,9 +328,9 @@ impl Checker {
                 });
             }
         }
-        for service in self.state.proxy.expected.load().iter() {
+        for service in &self.state.proxy.settings.load().expected {
             let known = clusters.has_service(service)
-                || self.state.proxy.is_only_routed(service)
+                || self.state.discovery.is_only_routed(service)
                 || unavailable.iter().any(|known| known.service == *service);
             if !known {
                 let reason = "no node offers it, though a listener or an ingress leads to it".to_owned();

@@ -327,7 +327,7 @@ impl Containers {
             inventory: self.is_current.then_some(&self.inventory),
             captured: self.captured.values().filter(|captured| captured.serving.is_some()).count(),
             problems: problems.filter_map(|(key, problem)| Some((name(key)?, problem.as_str()))).collect(),
-            range: node.state.proxy.vips.range(),
+            range: node.state.discovery.vips.range(),
         });
         if reports == self.reports {
             return;

@@ -1,28 +1,18 @@
-//! Starts the data plane: the state of the proxy, and the shard threads that serve requests.
+//! Starts the data plane: the shard threads that serve requests.
 
 use std::sync::Arc;
 use std::thread::JoinHandle;
-use std::time::{Instant, SystemTime};
 
-use arc_swap::ArcSwap;
-use starling_balancing::Clusters;
 use starling_config::Config;
-use starling_connection::{ConnectionPool, Incoming, Limits, Tls, drain};
+use starling_connection::{ConnectionPool, Incoming, Limits, Tls};
 use starling_gossip::{Member, State, View};
-use starling_host::dns::VirtualIpTable;
 use starling_host::fd_limit;
-use starling_identity::IdentityStore;
 use starling_membership::{EnrollmentServer, Membership};
-use starling_proto::{Liveness, NodeStatus, ServiceDirectory, ServiceName, TraceparentMode, clock};
-use starling_proxy::inbound::{Http1Pools, LocalServices};
-use starling_proxy::outbound::{Attestor, PassthroughCounts};
+use starling_proto::{Liveness, NodeStatus, ServiceDirectory};
+use starling_proxy::ProxyState;
 use starling_proxy::shard::{
     self, BoundListener, MembershipEvents, ShardConfig, ShardError, UdpSocketConfig, VipConnection,
 };
-use starling_proxy::{
-    ClusterIps, DownEndpoints, DownstreamRetries, NonHttpClients, PodDirectory, PodNetworks, ProxyState, SharedRoutes,
-};
-use starling_telemetry::Telemetry;
 use tokio::sync::mpsc::{self, Sender};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -53,7 +43,8 @@ impl Shards {
         bound: &mut BoundSockets,
         proxy: &Arc<ProxyState>,
         tls: &Tls,
-        (membership, enrollment): (&Membership, &Arc<EnrollmentServer>),
+        membership: &Membership,
+        enrollment: &Arc<EnrollmentServer>,
         stop: &CancellationToken,
     ) -> Result<Self, ShardError> {
         let mut started = Self::default();
@@ -133,67 +124,4 @@ fn directory(view: &View) -> ServiceDirectory {
         },
     };
     ServiceDirectory { nodes: view.members.iter().map(|(id, member)| (*id, node(member))).collect() }
-}
-
-pub(crate) fn proxy_state(
-    config: &Config,
-    identity: &IdentityStore,
-    membership: &Membership,
-    vips: &Arc<VirtualIpTable>,
-    telemetry: &Arc<Telemetry>,
-    drain: drain::DrainWatch,
-) -> ProxyState {
-    let passthrough_counts = Arc::new(PassthroughCounts::default());
-    telemetry.on_render({
-        let passthrough_counts = Arc::clone(&passthrough_counts);
-        move || passthrough_counts.publish()
-    });
-    let clusters = Clusters::new(Instant::now())
-        .on_node(&config.node.name)
-        .in_zone(&config.node.zone)
-        .with_routes(config.routes.clone());
-    let now = clock::since_epoch(SystemTime::now());
-    ProxyState {
-        identity: identity.clone(),
-        attestor: ArcSwap::from_pointee(Attestor::new(config, &identity.load())),
-        unknown: ArcSwap::from_pointee(config.capture.unknown),
-        passthrough_counts,
-        suffix: config.dns.suffix.clone(),
-        defaults: ArcSwap::from_pointee(config.defaults.clone()),
-        limits: ArcSwap::from_pointee(config.limits.clone()),
-        local_services: LocalServices::new(crate::quotas::open(&config.node.data_dir, membership.id())),
-        start_gate: Arc::default(),
-        traceparent: ArcSwap::from_pointee(TraceparentMode::Off),
-        down_endpoints: DownEndpoints::new(config.mesh.outage_grace),
-        http1_pools: Http1Pools::default(),
-        pods: PodDirectory::default(),
-        pod_networks: PodNetworks::default(),
-        cluster_ips: ClusterIps::default(),
-        gone: parking_lot::Mutex::default(),
-        context_propagation: Arc::default(),
-        expected: ArcSwap::from_pointee(expected_services(config)),
-        clusters: ArcSwap::from_pointee(clusters.rebuild(&membership.view().load().services, Instant::now())),
-        routes: SharedRoutes::default(),
-        services: watch::Sender::default(),
-        is_loading: false.into(),
-        started: Instant::now(),
-        vips: Arc::clone(vips),
-        telemetry: Arc::clone(telemetry),
-        drain,
-        downstream_retries: DownstreamRetries::default(),
-        handovers: Arc::default(),
-        bulk_predictor: Arc::default(),
-        non_http_clients: NonHttpClients::default(),
-        // Only needs to differ between starts.
-        epoch: u32::try_from(now.as_secs() & u64::from(u32::MAX)).unwrap_or(0),
-    }
-}
-
-/// The services that listeners and ingresses lead to.
-pub(crate) fn expected_services(config: &Config) -> Vec<ServiceName> {
-    let of_listeners = config.listeners.iter().map(|listener| listener.service.clone());
-    let of_ingresses = config.ingresses.iter();
-    let of_ingresses =
-        of_ingresses.flat_map(|ingress| ingress.routes.iter().map(|route| &route.service).chain(&ingress.service));
-    of_listeners.chain(of_ingresses.cloned()).collect()
 }

@@ -180,10 +180,10 @@ impl DnsServers {
         status.set_install_command(self.install);
         let guard = Arc::new(RebindingGuard::new(&self.private_domains, leads_into_mesh(state)));
         for namespace in self.namespaces {
-            tokio::spawn(namespace.serve(Arc::clone(proxy), udp.clone()));
+            tokio::spawn(namespace.serve(Arc::clone(&state.discovery), udp.clone()));
         }
         if self.is_off {
-            proxy.vips.assign_without_lookups();
+            proxy.discovery.vips.assign_without_lookups();
         }
         if self.programs == Programs::Host {
             let vips = Vips::new(proxy, status, &self.on_demand, tcp, udp, self.is_off, self.inherited);
@@ -249,12 +249,12 @@ async fn mark_complete(state: Arc<State>) {
     if state.has_other_seeds() {
         tokio::time::sleep(CATALOG_SYNC_TIME).await;
     }
-    state.proxy.vips.set_complete(true);
+    state.discovery.vips.set_complete(true);
 }
 
 /// Tests whether a local address leads into the mesh: a virtual IP, or the address of a `[[listener]]`.
 fn leads_into_mesh(state: &Arc<State>) -> LeadsIntoMesh {
-    let (range, state) = (state.proxy.vips.range(), Arc::downgrade(state));
+    let (range, state) = (state.discovery.vips.range(), Arc::downgrade(state));
     Box::new(move |address| {
         let is_listener = |listener: &Listener| {
             let ip = listener.address.ip();

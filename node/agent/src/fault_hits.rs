@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use starling_proto::atomic_file;
-use starling_proxy::ProxyState;
+use starling_proxy::Discovery;
 use starling_routes::Fault;
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
@@ -25,25 +25,25 @@ struct Counts {
 
 /// The file with the hits of the faults that end by themselves.
 pub(crate) struct FaultHits {
-    proxy: Arc<ProxyState>,
+    discovery: Arc<Discovery>,
     path: PathBuf,
     saved: BTreeMap<String, Counts>,
 }
 
 impl FaultHits {
     /// Adds the saved hits to the faults in effect. A damaged file counts as empty.
-    pub(crate) fn restore(proxy: Arc<ProxyState>, data_dir: &Path) -> Self {
+    pub(crate) fn restore(discovery: Arc<Discovery>, data_dir: &Path) -> Self {
         let path = data_dir.join(FILE);
         let saved: BTreeMap<String, Counts> =
             std::fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
 
-        for (fault, _) in proxy.routes.load().faults() {
+        for (fault, _) in discovery.routes.load().faults() {
             if let Some(counts) = id(fault).and_then(|id| saved.get(&id)) {
                 fault.hits.fetch_add(counts.hits, Relaxed);
                 fault.link_calls.fetch_add(counts.link_calls, Relaxed);
             }
         }
-        Self { proxy, path, saved }
+        Self { discovery, path, saved }
     }
 
     /// Saves changes until `stop`, and once after it.
@@ -57,7 +57,7 @@ impl FaultHits {
     async fn save(&mut self) {
         let counts = |fault: &Fault| Counts { hits: fault.hits(), link_calls: fault.link_calls.load(Relaxed) };
         let current: BTreeMap<_, _> =
-            self.proxy.routes.load().faults().filter_map(|(fault, _)| Some((id(fault)?, counts(fault)))).collect();
+            self.discovery.routes.load().faults().filter_map(|(fault, _)| Some((id(fault)?, counts(fault)))).collect();
         if current == self.saved {
             return;
         }

@@ -32,7 +32,7 @@ pub(crate) async fn watch(
     let (sender, mut transitions) = mpsc::unbounded_channel::<Transition>();
     let publishing = async {
         while let Some(transition) = transitions.recv().await {
-            let offered = proxy.local_services.all();
+            let offered = proxy.inbound.services.all();
             if let Some(endpoint) = offered.iter().find(|endpoint| Arc::ptr_eq(&endpoint.status, &transition.status)) {
                 publish(endpoint, &transition, &registry, &recorder).await;
             }
@@ -48,11 +48,11 @@ pub(crate) async fn watch(
 
 async fn run_monitors(proxy: &Arc<ProxyState>, transitions: mpsc::UnboundedSender<Transition>) {
     let resolver = Arc::<Resolver>::default();
-    let mut changes = proxy.local_services.subscribe();
+    let mut changes = proxy.inbound.services.subscribe();
     let mut monitors = JoinSet::new();
 
     loop {
-        for endpoint in proxy.local_services.all() {
+        for endpoint in proxy.inbound.services.all() {
             if endpoint.readiness != Readiness::NotReady
                 && let Some(check) = endpoint.status.start_check()
             {

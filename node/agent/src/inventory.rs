@@ -23,7 +23,7 @@ pub(crate) async fn read(state: &State) -> Result<Inventory, String> {
     // In this order, so that a member that returns after a restart, or goes down meanwhile, is in one of the lists.
     let membership = &state.membership;
     let missing = membership.missing_members().await.map_err(|error| error.to_string())?;
-    let services = Arc::clone(&state.proxy.services.borrow());
+    let services = state.discovery.services();
     let lost = membership.lost_endpoints().await.map_err(|error| error.to_string())?;
     let view = membership.view().load_full();
 

@@ -76,12 +76,13 @@ use starling_identity::{Identity, IdentityFiles, IdentityStore};
 use starling_membership::{
     EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig, MembershipError,
 };
-use starling_proxy::ProxyState;
+use starling_proxy::inbound::LocalServices;
 pub use starling_proxy::inbound::Readiness;
 use starling_proxy::shard::ShardError;
 pub use starling_proxy::{ClusterPort, PodNetwork, PodNetworkTable, Upstream};
+use starling_proxy::{Discovery, ProxyState};
 use starling_telemetry::{Exporter, Telemetry, TelemetryError};
-use state::{ClockOffset, OwnAddress, State};
+use state::{ClockOffset, Monitors, OwnAddress, State};
 use tokio_util::sync::CancellationToken;
 use traffic_capture::Redirects;
 use watchdog::Watchdog;
@@ -137,15 +138,27 @@ impl Node {
         // Close unused inherited sockets.
         drop(std::mem::take(&mut bound.inherited_fds));
         let mut containers = if programs == Programs::Host { Some(Containers::connect().await) } else { None };
+
         // Join last, so that peers never see a failed start.
         let membership = Box::pin(Membership::start(membership_config(&config, &identity, &tls))).await;
         let membership = membership.map_err(|error| membership_error(loaded, error))?;
         // After the membership has locked the data directory.
         let recorder = Recorder::open(&config, &telemetry, history_clock).await;
+
         let (drain, watch) = drain::channel();
         let instances = registry::configured::instances(&config, listeners::egresses(loaded)?);
-        let proxy = data_plane::proxy_state(&config, &identity, &membership, &vips, &telemetry, watch);
+        let discovery = Arc::new(Discovery::new(&config, &membership.view().load().services, Arc::clone(&vips)));
+        let local_services = LocalServices::new(quotas::open(&config.node.data_dir, membership.id()));
+        let proxy = ProxyState::new(
+            &config,
+            identity.clone(),
+            Arc::clone(&discovery),
+            local_services,
+            Arc::clone(&telemetry),
+            watch,
+        );
         let proxy = Arc::new(proxy);
+
         let registry = Registry::new(&config.node, &proxy, &membership);
         let mut registrations = Registrations::load(&registry);
         registrations.apply_configuration(&config, instances).await;
@@ -153,40 +166,52 @@ impl Node {
             // Before the first request of a peer, which may still know them from the last run.
             containers.offer(&registry, &config, &identity.load_full()).await;
         }
+
         let policies = updates::start_policies(&proxy, &membership).await;
         let (stop, stop_shards) = (CancellationToken::new(), CancellationToken::new());
         let clock = Arc::<ClockOffset>::default();
         let (enrollment, cluster_keys) = enrollment_server(&config, &identity, &membership, &clock);
-        let shards = Shards::start(&config, &mut bound, &proxy, &tls, (&membership, &enrollment), &stop_shards)?;
+        let shards = Shards::start(&config, &mut bound, &proxy, &tls, &membership, &enrollment, &stop_shards)?;
+
         let has_seeds = config.mesh.has_other_seeds();
-        tokio::spawn(services::follow_services(Arc::clone(&proxy), membership.clone(), policies.clone(), has_seeds));
+        tokio::spawn(services::follow_services(
+            Arc::clone(&discovery),
+            membership.clone(),
+            policies.clone(),
+            has_seeds,
+        ));
         tokio::spawn(node_metrics::log_tcp_fallbacks(tls.udp_reachability().subscribe()));
         tokio::spawn(link_faults::follow_link_faults(
-            Arc::clone(&proxy),
+            Arc::clone(&discovery),
             Arc::clone(tls.link_faults()),
             membership.clone(),
             policies.clone(),
             config.mesh.virtual_network,
         ));
-        let quotas = Arc::clone(proxy.local_services.quotas());
+
+        let quotas = Arc::clone(proxy.inbound.services.quotas());
         let serves_gateways = config.quota.listen.is_some();
         tokio::spawn(quotas::exchange(Arc::clone(&proxy), membership.clone(), policies.clone(), serves_gateways));
         if let Some(service) = bound.rate_limit_service.take() {
             let started = service.start(Arc::clone(&quotas), identity.clone(), stop.clone());
             started.map_err(|error| StartError::System(format!("the rate limit service: {error}")))?;
         }
+
         tokio::spawn(updates::publish_load(Arc::clone(&proxy), membership.clone()));
         tokio::spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder)));
         tokio::spawn(health::watch(Arc::clone(&proxy), registry.clone(), Arc::clone(&recorder), stop.clone()));
         tokio::spawn(memory::release_free_memory(stop.clone()));
+
         let redirects = Redirects::new(&bound, &config);
         tokio::spawn(Arc::clone(&redirects).keep_active());
         let watchdog = start_watchdog(&membership, &stop)?;
         let listeners = Listeners::new(bound.listeners, shards.listener_senders.clone(), shards.udp_senders.clone());
         telemetry.with(node_metrics::describe);
-        let (listening, monitors) =
-            ((bound.reports, listeners.certificates()), (watchdog, Arc::clone(&clock), Arc::clone(&recorder)));
-        let state = Arc::new(State::new(&config, &membership, &proxy, shards.pools, tls, listening, monitors));
+
+        let monitors = Monitors { watchdog, clock: Arc::clone(&clock), recorder: Arc::clone(&recorder) };
+        let state = Arc::new(State::new(&config, &membership, &proxy, shards.pools, tls, monitors));
+        state.set_listeners(bound.reports, listeners.certificates());
+
         let identity = Arc::new(IdentityManager::new(&state));
         let dns = dns.serve(&state, shards.vip_senders, shards.udp_senders, &stop);
         let workloads = Workloads { state: Arc::clone(&state), registry, shards: shards.listener_senders, dns };
@@ -196,27 +221,30 @@ impl Node {
         if let Some(containers) = containers {
             tokio::spawn(stop.clone().run_until_cancelled_owned(containers.run(workloads.clone())));
         }
+
         tokio::spawn(clock.measure(membership.clone(), stop.clone()));
         tokio::spawn(Arc::clone(&enrollment).record_absences(stop.clone()));
         tokio::spawn(enrollment.keep_uses_equal());
         tokio::spawn(Arc::clone(&identity).run(stop.clone()));
         tokio::spawn(certificates::log_warnings(Arc::clone(&state), Arc::clone(&identity), stop.clone()));
         tokio::spawn(Arc::clone(&checker).run_periodically(stop.clone()));
+
         let history = MeshHistory::new(&state, &identity);
         membership.serve_history(history.reader());
         let mesh_view = Arc::new(MeshView::new(history));
         let admin_api = Arc::new(AdminApi::new(&state, &identity, checker, &reloader, &mesh_view));
         membership.serve_admin(admin_api.remote_reader());
+
         let keep_current = Arc::clone(&state).keep_current(stop.clone());
         let record =
             recorder.run(membership.clone(), Arc::clone(&state.proxy), stop.clone(), move || mesh_view.sweep());
         let save_quotas = quotas::keep_saved(quotas, config.node.data_dir.clone(), stop.clone());
         let save_vips = vips.keep_persisted(stop.clone());
-        let save_hits =
-            fault_hits::FaultHits::restore(Arc::clone(&proxy), &config.node.data_dir).keep_saved(stop.clone());
+        let save_hits = fault_hits::FaultHits::restore(discovery, &config.node.data_dir).keep_saved(stop.clone());
         let background = async { _ = tokio::join!(keep_current, record, save_quotas, save_vips, save_hits) };
         let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api), exporter, background, stop.clone());
         let admin = admin.map_err(|error| StartError::System(format!("the admin thread: {error}")))?;
+
         let (address, shards) = (OwnAddress::new(loaded), shards.threads);
         Ok(Self {
             state,
@@ -283,7 +311,7 @@ impl Node {
 
     /// Maximum time for which [`Self::stop`] waits for open requests.
     pub fn drain_timeout(&self) -> Duration {
-        self.state.proxy.defaults.load().drain_timeout
+        self.state.proxy.settings.load().defaults.drain_timeout
     }
 
     /// Asks peers to prefer other nodes, finishes open requests and leaves the mesh. The node serves until then: it may
@@ -298,7 +326,7 @@ impl Node {
     /// The same. Calls `set_paused` before the node stops accepting connections, and when it accepts them again.
     pub async fn stop_with(self, successor: Successor, set_paused: impl AsyncFn(bool)) -> Result<(), Unfinished> {
         let (State { membership, proxy, capture, .. }, drain) = (&*self.state, self.drain);
-        let timeout = proxy.defaults.load().drain_timeout;
+        let timeout = proxy.settings.load().defaults.drain_timeout;
         let deadline = tokio::time::Instant::now() + timeout;
         self.state.is_replaced.store(successor == Successor::Waiting, Ordering::Relaxed);
         let _ = membership.go_away(STOP_REASON).await;
@@ -448,8 +476,8 @@ fn open_telemetry(loaded: &Loaded, clock: HistoryClock) -> Result<(Arc<Telemetry
 /// forget the service, and fail requests that the next process could serve a moment later. Without a next process,
 /// peers find the node down and treat it as left.
 fn is_only_instance(proxy: &ProxyState, membership: &Membership) -> bool {
-    let (clusters, this) = (proxy.clusters.load(), membership.id());
-    proxy.local_services.all().iter().any(|instance| {
+    let (clusters, this) = (proxy.discovery.clusters.load(), membership.id());
+    proxy.inbound.services.all().iter().any(|instance| {
         let entries = clusters.cluster(&instance.service).map_or(&[][..], |cluster| cluster.entries());
         !entries
             .iter()

@@ -11,7 +11,7 @@ use starling_documents::Store;
 use starling_gossip::{Member, View};
 use starling_membership::Membership;
 use starling_proto::{LinkEffect, clock};
-use starling_proxy::ProxyState;
+use starling_proxy::Discovery;
 use starling_routes::{Fault, LINK_LEAD_TIME};
 use tokio::sync::watch;
 
@@ -23,7 +23,7 @@ const MAX_NOTIFIED_MEMBERS: usize = 3;
 /// Turns the faults of links, which name zones and hosts, into addresses for the transport and gossip.
 /// `is_virtual`: the network of virtual hosts applies the faults, so the node only counts the calls that they hit.
 pub(crate) async fn follow_link_faults(
-    proxy: Arc<ProxyState>,
+    discovery: Arc<Discovery>,
     links: Arc<LinkFaults>,
     membership: Membership,
     mut documents: watch::Receiver<Arc<Store>>,
@@ -41,7 +41,7 @@ pub(crate) async fn follow_link_faults(
         };
         let running =
             |(fault, is_running): (&Arc<Fault>, bool)| (is_running && fault.links.is_some()).then(|| start(fault));
-        faults = proxy.routes.load().faults().filter_map(running).collect();
+        faults = discovery.routes.load().faults().filter_map(running).collect();
 
         let view = Arc::clone(&views.borrow_and_update());
         let now = Instant::now();
@@ -61,7 +61,7 @@ pub(crate) async fn follow_link_faults(
             }
             links.set(by_address);
 
-            let table = proxy.routes.load();
+            let table = discovery.routes.load();
             let is_deleted = |fault: &Fault| table.faults().all(|(known, _)| known.name != fault.name);
             let reopened: BTreeSet<_> =
                 applied.iter().filter(|(fault, ..)| is_deleted(fault)).map(|(_, to, _)| *to).collect();

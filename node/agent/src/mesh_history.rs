@@ -66,7 +66,7 @@ impl MeshHistory {
         let is_shared = is_own || config.telemetry.share;
         if let Some(service) = &query.routes_of {
             // Faults are always reported: whoever stops one must see that it has ended.
-            let mut counts = routes::counts(&proxy.routes.load(), if is_shared { service } else { "" });
+            let mut counts = routes::counts(&proxy.discovery.routes.load(), if is_shared { service } else { "" });
             counts.clock_ahead = self.now().saturating_sub(query.now);
             return Report { route_counts: Some(counts), ..Report::default() };
         }
@@ -74,7 +74,7 @@ impl MeshHistory {
             return Report::refusal("it has telemetry.share = false");
         }
         if let Some(query) = &query.quotas {
-            let usage = quotas::usage(proxy.local_services.quotas(), &self.state.membership.view().load(), query);
+            let usage = quotas::usage(proxy.inbound.services.quotas(), &self.state.membership.view().load(), query);
             return Report { quota_usage: Some(usage), ..Report::default() };
         }
         if let Some(service) = &query.breakdowns_of {
@@ -91,14 +91,14 @@ impl MeshHistory {
             return report;
         }
 
-        let default_service = proxy.attestor.load().default_service();
+        let default_service = proxy.settings.load().attestor.default_service();
         for route in &mut report.routes {
             mark_edges(route, &config, default_service.as_ref());
         }
         report.ejections = self.ejections(&report.routes);
 
         // Older nodes keep only the last entry of each service, which should be a default port.
-        let endpoints = proxy.local_services.all();
+        let endpoints = proxy.inbound.services.all();
         let instances = endpoints.iter().rev().map(|endpoint| self.state.recorder.report_endpoint(endpoint, query));
         Report { instances: instances.collect(), certificate_problem: self.certificate_problem(), ..report }
     }
@@ -109,7 +109,7 @@ impl MeshHistory {
         let mut called: Vec<_> = active.map(|route| &route.id.pair.destination).collect();
         called.dedup();
 
-        let clusters = self.state.proxy.clusters.load();
+        let clusters = self.state.discovery.clusters.load();
         let now = Instant::now();
         let entries = called
             .iter()
@@ -214,16 +214,16 @@ impl Members for MeshHistory {
             is_captured: self.state.capture.is_resolving(),
             members: members.collect(),
             services: services.collect(),
-            faults: routes::injected_faults(&proxy.routes.load(), &view),
+            faults: routes::injected_faults(&proxy.discovery.routes.load(), &view),
         }
     }
 
     fn rules(&self, service: &str) -> Vec<RuleView> {
-        routes::views(&self.state.proxy, service)
+        routes::views(&self.state.discovery, service)
     }
 
     fn quota_nodes(&self, service: &str) -> Vec<String> {
-        let (view, quotas) = (self.state.membership.view().load(), self.state.proxy.local_services.quotas());
+        let (view, quotas) = (self.state.membership.view().load(), self.state.proxy.inbound.services.quotas());
         let Some(service) = service.parse().ok().filter(|service| quotas.limited(service).is_some()) else {
             return Vec::new();
         };

@@ -153,7 +153,7 @@ pub(crate) fn describe() {
 pub(crate) fn publish_services(proxy: &ProxyState) {
     describe_services();
     let now = Instant::now();
-    for cluster in proxy.clusters.load().in_use() {
+    for cluster in proxy.discovery.clusters.load().in_use() {
         let dst = cluster.service().to_string();
         let mut states = [("closed", 0), ("open", 0), ("half-open", 0)];
         for (port, entry) in service_reports::entries(cluster) {
@@ -176,7 +176,7 @@ pub(crate) fn publish_services(proxy: &ProxyState) {
     }
     // One series for all local endpoints of a service.
     let mut totals: BTreeMap<&ServiceName, (u64, u64)> = BTreeMap::new();
-    let local_services = proxy.local_services.all();
+    let local_services = proxy.inbound.services.all();
     for instance in &local_services {
         let (limit, shed) = totals.entry(&instance.service).or_default();
         *limit += u64::from(instance.limiter.limit());

@@ -70,7 +70,7 @@ pub(crate) async fn exchange(
     mut documents: watch::Receiver<Arc<Store>>,
     serves_gateways: bool,
 ) {
-    let quotas = Arc::clone(proxy.local_services.quotas());
+    let quotas = Arc::clone(proxy.inbound.services.quotas());
     let (mut exchange, mut sending) = (Exchange::new(Arc::clone(&quotas)), JoinSet::new());
     let (mut views, mut inbox) = (membership.subscribe(), membership.quota_reports());
     let (mut next_tick, mut has_changed, mut has_quotas) = (Instant::now(), true, true);
@@ -140,7 +140,7 @@ fn add_backends(
     view: &View,
     limited: &[ServiceName],
 ) -> BTreeSet<ServiceName> {
-    let table = proxy.routes.load();
+    let table = proxy.discovery.routes.load();
     let mut gained = BTreeSet::new();
 
     for parent in limited {

@@ -131,9 +131,9 @@ impl Recorder {
             let is_last = stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none();
             let second = self.clock.now_ms() / 1_000;
             watcher.record_changes(&membership, &self);
-            watcher.record_faults(&proxy.routes.load(), &self);
+            watcher.record_faults(&proxy.discovery.routes.load(), &self);
             self.telemetry.tick(second);
-            endpoints.tick(&proxy.local_services.all(), second, &self);
+            endpoints.tick(&proxy.inbound.services.all(), second, &self);
             each_tick();
             let this = Arc::clone(&self);
             if is_last {

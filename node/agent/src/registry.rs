@@ -22,13 +22,11 @@ use saved_numbers::SavedNumbers;
 use starling_admin::ChangeReport;
 use starling_config::Node;
 use starling_membership::Membership;
+use starling_proto::departure::INSTANCE_TTL;
 use starling_proto::{Endpoint, Port, ServiceName};
 use starling_proxy::ProxyState;
 use starling_proxy::inbound::{EndpointChange, LocalEndpoint};
 use tokio::sync::Mutex;
-
-/// A removed or replaced endpoint serves callers with an outdated view for this long.
-const REMOVAL_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// Where instances come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -111,7 +109,7 @@ impl Registry {
         let after = Arc::new(before.updated(update, &saved.numbers, &self.node));
         self.admitted.store(Arc::clone(&after));
         let changes = endpoint_changes(&before, &after, still_runs);
-        self.forget_later(self.proxy.local_services.apply(changes, &after.refused_endpoints()));
+        self.forget_later(self.proxy.inbound.services.apply(changes, &after.refused_endpoints()));
         saved.save(&after);
 
         let mut applied = Applied { refusals: after.refusals_of(update), ..Applied::default() };
@@ -182,7 +180,7 @@ impl Registry {
 
     /// Waits until local callers see this node's current endpoints of these services.
     pub(crate) async fn wait_until_visible(&self, changed: &BTreeSet<ServiceName>) {
-        let mut services = self.proxy.services.subscribe();
+        let mut services = self.proxy.discovery.subscribe();
         let visible = services.wait_for(|services| {
             changed
                 .iter()
@@ -212,7 +210,7 @@ impl Registry {
     }
 
     fn health(&self, service: &ServiceName, number: u32) -> PortHealth {
-        match self.proxy.local_services.find(service, number) {
+        match self.proxy.inbound.services.find(service, number) {
             Some(endpoint) if endpoint.is_healthy() => PortHealth::Healthy,
             Some(endpoint) if endpoint.fails_but_responds() => PortHealth::CheckFails,
             _ => PortHealth::Down,
@@ -223,8 +221,9 @@ impl Registry {
         for endpoint in removed {
             let proxy = Arc::clone(&self.proxy);
             tokio::spawn(async move {
-                tokio::time::sleep(REMOVAL_GRACE_PERIOD).await;
-                proxy.local_services.forget(&endpoint);
+                // Callers may have an outdated view.
+                tokio::time::sleep(INSTANCE_TTL).await;
+                proxy.inbound.services.forget(&endpoint);
             });
         }
     }
@@ -232,7 +231,7 @@ impl Registry {
     /// Gives an unchanged egress the TLS roots that were read last.
     fn renew_roots(&self, entry: &Entry) -> Option<ChangeReport> {
         let read = entry.instance.default_port.tls()?;
-        let endpoint = self.proxy.local_services.find(&entry.instance.service, entry.number)?;
+        let endpoint = self.proxy.inbound.services.find(&entry.instance.service, entry.number)?;
         let has_changed = endpoint.application.tls()?.adopt(read);
         has_changed.then(|| ChangeReport::new("renewed", format!("roots of {}", self.describe(&entry.instance))))
     }

@@ -11,10 +11,11 @@ use starling_connection::edge::EdgeClient;
 use starling_identity::{Identity, IdentityFiles};
 use starling_membership::MembershipError;
 use starling_proto::ServiceName;
-use starling_proxy::outbound::Attestor;
+use starling_proxy::{Attestor, Settings};
 use starling_telemetry::AccessLog;
 use tracing::level_filters::LevelFilter;
 
+use crate::certificates;
 use crate::cluster_keys::ClusterKeys;
 use crate::identity::IdentityManager;
 use crate::listeners::{self, ListenerSpec, Listeners};
@@ -22,7 +23,6 @@ use crate::registry::registered::{self, Registrations};
 use crate::registry::{Applied, InstanceSource, Registry, configured};
 use crate::state::State;
 use crate::workloads::Workloads;
-use crate::{certificates, data_plane};
 
 /// Maximum wait until local callers see changed services. It usually takes milliseconds, and half a second with
 /// thousands of endpoints.
@@ -134,8 +134,7 @@ impl Reloader {
         changes.extend(other_service_changes(&current, &config, &offered.services));
         let mut reports = self.state.listener_reports();
         changes.extend(open.apply(listening, &mut reports).await);
-        self.state.set_listener_reports(reports);
-        self.state.ingresses.store(Arc::new(open.certificates()));
+        self.state.set_listeners(reports, open.certificates());
         self.state.config.store(Arc::clone(&config));
         self.state.recorder.on_reload(&config, changes.len()).await;
 
@@ -148,13 +147,14 @@ impl Reloader {
     fn apply_settings(&self, current: &Config, config: &Config, set_log_level: &dyn Fn(LevelFilter)) {
         let proxy = &self.state.proxy;
         self.cluster_keys.configure(config.identity.pods.as_ref());
-        proxy.defaults.store(Arc::new(config.defaults.clone()));
-        proxy.limits.store(Arc::new(config.limits.clone()));
-        proxy.unknown.store(Arc::new(config.capture.unknown));
-        proxy.expected.store(Arc::new(data_plane::expected_services(config)));
-        if config.services != current.services {
-            proxy.attestor.store(Arc::new(Attestor::new(config, &proxy.identity.load())));
-        }
+
+        let attestor = if config.services == current.services {
+            Arc::clone(&proxy.settings.load().attestor)
+        } else {
+            Arc::new(Attestor::new(config, &proxy.identity.load()))
+        };
+        proxy.settings.store(Arc::new(Settings::new(config, attestor)));
+
         if config.log.level != current.log.level {
             set_log_level(config.log.level);
         }
@@ -167,8 +167,11 @@ impl Reloader {
         if config.routes == current.routes {
             return Vec::new();
         }
-        let services = Arc::clone(&self.state.proxy.services.borrow());
-        self.state.proxy.clusters.rcu(|clusters| clusters.reroute(config.routes.clone(), &services, Instant::now()));
+        let services = self.state.discovery.services();
+        self.state
+            .discovery
+            .clusters
+            .rcu(|clusters| clusters.reroute(config.routes.clone(), &services, Instant::now()));
         let all: BTreeSet<_> = current.routes.keys().chain(config.routes.keys()).collect();
         let compared =
             all.into_iter().map(|service| (service, current.routes.get(service), config.routes.get(service)));

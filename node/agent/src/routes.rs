@@ -11,7 +11,7 @@ use starling_gossip::View;
 use starling_history::{BackendCount, FaultCount, InjectedFault, RouteCounts};
 use starling_membership::Trials;
 use starling_proto::{RouteSettings, ServiceName};
-use starling_proxy::ProxyState;
+use starling_proxy::Discovery;
 use starling_routes::{
     Backend, FAULT_KIND, Fault, FaultAction, Filter, Route, RouteResult, RouteTable, Rule, ServiceRoutes,
 };
@@ -24,8 +24,8 @@ pub(crate) fn fault_periods(store: &Store) -> Vec<Period> {
 }
 
 /// Reads the routes and faults of the documents in effect, and logs the changes.
-pub(crate) fn read(proxy: &ProxyState, trials: &Trials, in_effect: &Store) -> RouteTable {
-    let before = proxy.routes.load();
+pub(crate) fn read(discovery: &Discovery, trials: &Trials, in_effect: &Store) -> RouteTable {
+    let before = discovery.routes.load();
     let table = before.updated(in_effect, |id| trials.is_running(id));
     for (name, problem) in table.unreadable().filter(|(name, _)| before.unreadable().all(|(known, _)| known != *name)) {
         tracing::warn!(document = %name, %problem, "this version cannot read a document, and ignores it");
@@ -44,7 +44,7 @@ pub(crate) fn read(proxy: &ProxyState, trials: &Trials, in_effect: &Store) -> Ro
 }
 
 /// Puts routes and faults into effect. `table`: those of `store` with the trials that are `used` here.
-pub(crate) fn apply(proxy: &ProxyState, table: RouteTable, trials: &Trials, store: &Store, used: &[TrialDocument]) {
+pub(crate) fn apply(discovery: &Discovery, table: RouteTable, trials: &Trials, store: &Store, used: &[TrialDocument]) {
     // A request meets a trial if either version of the route has its service as parent.
     let without_trials = (!used.is_empty()).then(|| table.updated(store, |_| false));
     let mut requests: BTreeMap<ServiceName, Vec<_>> = BTreeMap::new();
@@ -55,7 +55,7 @@ pub(crate) fn apply(proxy: &ProxyState, table: RouteTable, trials: &Trials, stor
             requests.entry(service.clone()).or_default().push(trials.requests(trial.id));
         }
     }
-    proxy.set_routes(table, requests);
+    discovery.set_routes(table, requests);
 }
 
 /// Publishes the counters by the macros of `metrics`.
@@ -208,8 +208,8 @@ fn affected_services(table: &RouteTable, fault: &Fault) -> BTreeSet<String> {
 }
 
 /// The rules of a service for the dashboard, without counters.
-pub(crate) fn views(proxy: &ProxyState, service: &str) -> Vec<RuleView> {
-    let (table, clusters, now) = (proxy.routes.load(), proxy.clusters.load(), Instant::now());
+pub(crate) fn views(discovery: &Discovery, service: &str) -> Vec<RuleView> {
+    let (table, clusters, now) = (discovery.routes.load(), discovery.clusters.load(), Instant::now());
     let Ok(parent) = service.parse() else { return Vec::new() };
     let backend = |(id, backend, role, share): (String, &Backend, _, _)| {
         let cluster = backend.cluster(clusters.cluster(&parent), &clusters, now);

@@ -47,7 +47,7 @@ const fn belongs_to(port: &Cluster, endpoint: &Endpoint) -> bool {
 }
 
 pub(crate) fn services(state: &State) -> Vec<ServiceReport> {
-    let clusters = state.proxy.clusters.load_full();
+    let clusters = state.discovery.clusters.load_full();
 
     let mut targets = Targets::new();
     for endpoint in clusters.endpoints_by_service().flatten().flat_map(Endpoint::all_ports) {
@@ -61,7 +61,7 @@ pub(crate) fn services(state: &State) -> Vec<ServiceReport> {
         let ports = ports(state, cluster, &targets);
         Some(ServiceReport {
             name: cluster.service().clone(),
-            vip: state.proxy.vips.address_of(cluster.service()).map(Into::into),
+            vip: state.discovery.vips.address_of(cluster.service()).map(Into::into),
             port: first.port,
             protocol: first.protocol,
             endpoints: cluster.len(),

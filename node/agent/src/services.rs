@@ -3,15 +3,14 @@
 mod previous;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant, SystemTime};
 
 use starling_balancing::Clusters;
 use starling_documents::Store;
-use starling_gossip::{Services, State, View};
+use starling_gossip::{State, View};
 use starling_membership::Membership;
 use starling_proto::{Liveness, NodeId, clock};
-use starling_proxy::ProxyState;
+use starling_proxy::Discovery;
 use tokio::sync::watch;
 
 use self::previous::PreviousServices;
@@ -23,7 +22,7 @@ const SEED_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Updates clusters and DNS names from each new view, and from the routes in `documents`. Runs until the membership ends.
 pub(crate) async fn follow_services(
-    proxy: Arc<ProxyState>,
+    discovery: Arc<Discovery>,
     membership: Membership,
     mut documents: watch::Receiver<Arc<Store>>,
     has_other_seeds: bool,
@@ -34,30 +33,21 @@ pub(crate) async fn follow_services(
 
     let mut sweeps = tokio::time::interval(Clusters::SWEEP_INTERVAL);
     sweeps.reset();
-    let mut has_new_routes = false;
     let mut has_loaded = false;
-    let seed_deadline = proxy.started + SEED_TIMEOUT;
+    let seed_deadline = discovery.started + SEED_TIMEOUT;
     loop {
         let view = Arc::clone(&views.borrow_and_update());
-        let services = previous.merge(&view, Instant::now());
-        proxy.down_endpoints.update(&services, |node| liveness(&view, node), Instant::now());
-
-        // Most views only change the load of members.
-        if std::mem::take(&mut has_new_routes) || !Arc::ptr_eq(&services, &proxy.services.borrow()) {
-            apply_services(&proxy, services);
-        }
+        discovery.update(previous.merge(&view, Instant::now()), &|node| liveness(&view, node));
 
         has_loaded |= view.members.len() > 1 && !view.is_loading;
         let is_loading = view.is_loading && !has_loaded;
         let awaits_seed = has_other_seeds && !has_loaded && Instant::now() < seed_deadline;
-        proxy.vips.set_joining(is_loading || awaits_seed);
-        if proxy.is_loading.swap(is_loading, Relaxed) != is_loading {
-            proxy.services.send_modify(|_| {});
-        }
+        discovery.vips.set_joining(is_loading || awaits_seed);
+        discovery.set_loading(is_loading);
 
         let up_nodes = view.members.values().filter(|member| member.state.is_up()).map(|member| member.id);
-        proxy.pods.set_listed(&view.pods, up_nodes.collect());
-        proxy.pods.refresh(&proxy.clusters, Instant::now());
+        discovery.pods.set_listed(&view.pods, up_nodes.collect());
+        discovery.pods.refresh(&discovery.clusters, Instant::now());
 
         let recheck = async {
             if previous.is_empty() {
@@ -67,8 +57,8 @@ pub(crate) async fn follow_services(
         };
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
-            Ok(()) = documents.changed() => has_new_routes = true,
-            _ = sweeps.tick() => drop(proxy.clusters.rcu(|clusters| clusters.swept())),
+            Ok(()) = documents.changed() => discovery.on_new_routes(),
+            _ = sweeps.tick() => drop(discovery.clusters.rcu(|clusters| clusters.swept())),
             () = recheck => {}
             () = tokio::time::sleep_until(seed_deadline.into()), if awaits_seed => {}
         }
@@ -85,20 +75,4 @@ fn liveness(view: &View, node: NodeId) -> Option<Liveness> {
         State::Down if is_valid => Some(Liveness::Down),
         State::Down | State::Left => None,
     }
-}
-
-fn apply_services(proxy: &ProxyState, services: Arc<Services>) {
-    proxy.vips.set_services(Arc::clone(&services), SystemTime::now());
-    let observed = proxy.vips.observe(services.keys().chain(proxy.routes.load().names()), SystemTime::now());
-    if observed.refused > 0 {
-        tracing::warn!(
-            services = observed.refused,
-            "dns.vip_range is full: services got no address; choose a larger range"
-        );
-    }
-
-    let now = Instant::now();
-    proxy.on_services(&services, now);
-    proxy.clusters.rcu(|clusters| clusters.rebuild(&services, now));
-    proxy.services.send_replace(services);
 }

@@ -22,7 +22,7 @@ const RECEIVED_FILE: &str = "received-documents";
 /// serves its own programs at once, but a request from another node proves that it has peers. `in_effect`: the
 /// documents whose policies are applied.
 pub(crate) fn open_when_current(state: &State, mut in_effect: watch::Receiver<Arc<Store>>) {
-    let gate = Arc::clone(&state.proxy.start_gate);
+    let gate = Arc::clone(&state.proxy.inbound.start_gate);
     let documents = state.membership.documents().clone();
     let data_dir = state.config.load().node.data_dir.clone();
 

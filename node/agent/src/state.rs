@@ -18,7 +18,7 @@ use starling_documents::{DocumentName, Store, TRIAL_KIND, TrialDocument};
 use starling_gossip::Certificate;
 use starling_membership::{CertificateHistory, Counts, Membership, Status, median_offset};
 use starling_proto::{MemberIdentity, Seed, ServiceName, clock};
-use starling_proxy::ProxyState;
+use starling_proxy::{Discovery, ProxyState};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -52,6 +52,7 @@ pub(crate) struct State {
     pub(crate) config: ArcSwap<Config>,
     pub(crate) membership: Membership,
     pub(crate) proxy: Arc<ProxyState>,
+    pub(crate) discovery: Arc<Discovery>,
     pub(crate) watchdog: Watchdog,
     pub(crate) clock: Arc<ClockOffset>,
     pub(crate) recorder: Arc<Recorder>,
@@ -73,6 +74,13 @@ pub(crate) struct State {
     members_version: watch::Sender<u64>,
 }
 
+/// The observers of the node's own health.
+pub(crate) struct Monitors {
+    pub(crate) watchdog: Watchdog,
+    pub(crate) clock: Arc<ClockOffset>,
+    pub(crate) recorder: Arc<Recorder>,
+}
+
 /// The last status that the membership reported.
 struct LatestStatus {
     status: Option<Status>,
@@ -86,27 +94,28 @@ impl State {
         proxy: &Arc<ProxyState>,
         pools: Vec<ConnectionPool>,
         tls: Tls,
-        (listener_reports, ingresses): (Vec<ListenerReport>, Vec<EdgeServer>),
-        (watchdog, clock, recorder): (Watchdog, Arc<ClockOffset>, Arc<Recorder>),
+        monitors: Monitors,
     ) -> Self {
+        let Monitors { watchdog, clock, recorder } = monitors;
         let started = Instant::now();
         Self {
             config: ArcSwap::from_pointee(config.clone()),
             membership: membership.clone(),
             proxy: Arc::clone(proxy),
+            discovery: Arc::clone(&proxy.discovery),
             watchdog,
             clock,
             recorder,
             certificate_history: Arc::new(CertificateHistory::open(&config.node.data_dir)),
             pools,
             tls,
-            capture: CaptureStatus::new(proxy.vips.range(), &proxy.suffix, config.dns.listen.is_some()),
-            ingresses: ArcSwap::from_pointee(ingresses),
+            capture: CaptureStatus::new(proxy.discovery.vips.range(), &proxy.suffix, config.dns.listen.is_some()),
+            ingresses: ArcSwap::default(),
             workload_status: ArcSwap::default(),
             direct_calls: ArcSwap::default(),
             is_replaced: AtomicBool::new(false),
             started,
-            listener_reports: Mutex::new(listener_reports),
+            listener_reports: Mutex::default(),
             latest: Mutex::new(LatestStatus { status: None, at: started }),
             fault_history: Mutex::default(),
             ready: watch::channel(false).0,
@@ -163,8 +172,9 @@ impl State {
         self.listener_reports.lock().clone()
     }
 
-    pub(crate) fn set_listener_reports(&self, reports: Vec<ListenerReport>) {
+    pub(crate) fn set_listeners(&self, reports: Vec<ListenerReport>, ingresses: Vec<EdgeServer>) {
         *self.listener_reports.lock() = reports;
+        self.ingresses.store(Arc::new(ingresses));
     }
 
     /// Calls `read` with the last status of the membership, if there is one.
@@ -184,7 +194,7 @@ impl State {
 
     /// The services of local programs, without egresses.
     pub(crate) fn offered_services(&self) -> Vec<ServiceName> {
-        let instances = self.proxy.local_services.all();
+        let instances = self.proxy.inbound.services.all();
         let local = instances.iter().filter(|instance| instance.application.is_local());
         let mut services: Vec<_> = local.map(|instance| instance.service.clone()).collect();
         services.dedup();
@@ -274,7 +284,7 @@ impl State {
         }
         self.check_ready()?;
 
-        if self.proxy.start_gate.is_locked() {
+        if self.proxy.inbound.start_gate.is_locked() {
             return Err("no member has sent the mesh's policies yet: is one of mesh.seeds reachable?".to_owned());
         }
         Ok(())

@@ -8,7 +8,7 @@ use starling_proto::TraceparentMode;
 use starling_proxy::ProxyState;
 
 pub(crate) fn apply(proxy: &ProxyState, store: &Store) {
-    proxy.traceparent.store(Arc::new(chosen(proxy, store).unwrap_or(TraceparentMode::Private)));
+    proxy.inbound.traceparent.store(Arc::new(chosen(proxy, store).unwrap_or(TraceparentMode::Private)));
 }
 
 pub(crate) fn check(proxy: &ProxyState, store: &Store) -> Option<CheckReport> {

@@ -69,7 +69,7 @@ pub(crate) async fn exchange_breaker_trips(proxy: Arc<ProxyState>, membership: M
     loop {
         tokio::select! {
             _ = ticks.tick() => {
-                let clusters = proxy.clusters.load();
+                let clusters = proxy.discovery.clusters.load();
                 for (endpoint, routing::Trip { failed, observed }) in clusters.take_trips() {
                     if let Some(tripped) = clusters.endpoint(endpoint)
                         && let Some(left_out) = log.take(endpoint, Instant::now())
@@ -89,7 +89,7 @@ pub(crate) async fn exchange_breaker_trips(proxy: Arc<ProxyState>, membership: M
             }
             event = remote_trips.recv() => match event {
                 Ok((by, BreakerEvent { endpoint, failed, observed })) => {
-                    let clusters = proxy.clusters.load();
+                    let clusters = proxy.discovery.clusters.load();
                     if clusters.is_in_use(&endpoint.service) && let Some(cluster) = clusters.cluster_of(&endpoint) {
                         let counts = routing::Trip { failed, observed };
                         let accused = cluster.on_remote_trip(&endpoint, by, counts, Instant::now());
@@ -111,10 +111,10 @@ pub(crate) async fn publish_load(proxy: Arc<ProxyState>, membership: Membership)
     let mut ticks = tokio::time::interval(LOAD_INTERVAL);
     loop {
         ticks.tick().await;
-        proxy.downstream_retries.remove_ended(&proxy.clusters.load(), Instant::now());
+        proxy.downstream_retries.remove_ended(&proxy.discovery.clusters.load(), Instant::now());
         let cpu_permille = host.sample();
         let load = v1::LoadSummary {
-            in_flight: proxy.local_services.in_flight(),
+            in_flight: proxy.inbound.services.in_flight(),
             cpu_permille,
             overload: overload(cpu_permille),
             // The gossip engine fills this in.
@@ -187,8 +187,8 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
     let is_used = |one: &TrialDocument| trials.is_running(one.id) && one.is_for(identity.spiffe().node());
     let used: Vec<TrialDocument> = store.trials().filter(is_used).collect();
     let in_effect = store.with_trials(is_used);
-    let table = routes::read(proxy, trials, &in_effect);
-    quotas::apply(proxy.local_services.quotas(), &in_effect, &table);
+    let table = routes::read(&proxy.discovery, trials, &in_effect);
+    quotas::apply(proxy.inbound.services.quotas(), &in_effect, &table);
     let after = Policies::of_store(&in_effect);
     let before = if used.is_empty() { Policies::default() } else { Policies::of_store(store) };
     let policy_trial = |one: &TrialDocument| {
@@ -222,8 +222,8 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
         .collect();
 
     // In this order, so that no request takes a new route without the policies of its parent.
-    proxy.local_services.set_policies(after, policy_trials, &table);
-    routes::apply(proxy, table, trials, store, &used);
+    proxy.inbound.services.set_policies(after, policy_trials, &table);
+    routes::apply(&proxy.discovery, table, trials, store, &used);
     traceparent::apply(proxy, store);
 
     used.into_iter().map(|one| one.tried).collect()

@@ -83,7 +83,7 @@ impl Vips {
         without_dns: bool,
         inherited: BTreeMap<SocketAddrV4, std::net::TcpListener>,
     ) -> Self {
-        let registrar = Registrar::open(proxy.vips.range());
+        let registrar = Registrar::open(proxy.discovery.vips.range());
         let mut listeners = VirtualIpListeners::default();
         listeners.inherit(inherited);
         Self {
@@ -102,7 +102,7 @@ impl Vips {
 
     /// Runs as long as the node.
     pub(crate) async fn serve(mut self, mut requests: mpsc::Receiver<ListenerRequest>) {
-        let mut services = self.proxy.services.subscribe();
+        let mut services = self.proxy.discovery.subscribe();
         services.mark_changed();
 
         // An interval's first tick can lose the race against the services, and the node would bind redirected addresses.
@@ -121,7 +121,7 @@ impl Vips {
                         return;
                     }
                     for request in &waiting {
-                        self.proxy.vips.note_use(&request.name, SystemTime::now());
+                        self.proxy.discovery.vips.note_use(&request.name, SystemTime::now());
                     }
                     // If the redirect was just installed, this service needs no listeners.
                     if self.status.redirects() != (true, true) {
@@ -138,7 +138,7 @@ impl Vips {
 
     async fn probe_redirects(&self) {
         dial::read_redirect_timeout();
-        let redirected = capture::redirect_works(self.proxy.vips.range()).await;
+        let redirected = capture::redirect_works(self.proxy.discovery.vips.range()).await;
         let udp_redirected = self.registrar.as_ref().is_some_and(Registrar::takes_datagrams);
         self.status.set_redirects(redirected, udp_redirected);
     }
@@ -146,15 +146,15 @@ impl Vips {
     async fn reconcile(&mut self) {
         let used = if self.without_dns {
             self.proxy
-                .services
-                .borrow()
+                .discovery
+                .services()
                 .keys()
-                .chain(self.proxy.routes.load().names())
+                .chain(self.proxy.discovery.routes.load().names())
                 .cloned()
                 .map(MeshName::from)
                 .collect()
         } else {
-            self.proxy.vips.in_use(SystemTime::now())
+            self.proxy.discovery.vips.in_use(SystemTime::now())
         };
         self.learn_ports(&used);
 
@@ -172,7 +172,7 @@ impl Vips {
         for failure in changes.failed {
             tracing::warn!("{failure}");
         }
-        if self.proxy.has_all_services() {
+        if self.proxy.discovery.has_all_services() {
             self.listeners.close_inherited();
         }
         for closed in changes.closed {
@@ -212,8 +212,8 @@ impl Vips {
     }
 
     fn learn_ports(&mut self, used: &BTreeSet<MeshName>) {
-        let services = self.proxy.services.borrow();
-        let routes = self.proxy.routes.load();
+        let services = self.proxy.discovery.services();
+        let routes = self.proxy.discovery.routes.load();
         self.ports.retain(|name, _| used.contains(name));
 
         for name in used {
@@ -243,7 +243,7 @@ impl Vips {
     fn wanted(&self, is_udp: bool, limit: usize) -> Wanted {
         let mut candidates = Vec::new();
         for (name, ports) in &self.ports {
-            let Some(vip) = self.proxy.vips.address_of_name(name) else { continue };
+            let Some(vip) = self.proxy.discovery.vips.address_of_name(name) else { continue };
             let ports = ports.iter().filter(|(port, _)| port.is_udp == is_udp);
             candidates.extend(ports.map(|(port, priority)| (*priority, SocketAddrV4::new(vip, port.number), name)));
         }
@@ -263,9 +263,9 @@ impl Vips {
     /// Whether the ports of this name reach the mesh. `None` if they are not known yet.
     fn leads_into_mesh(&self, name: &MeshName, programs: &[LocalProgram]) -> Option<bool> {
         let (redirected, udp_redirected) = self.status.redirects();
-        let vip = self.proxy.vips.address_of_name(name)?;
+        let vip = self.proxy.discovery.vips.address_of_name(name)?;
         let Some(ports) = self.ports.get(name).filter(|ports| !ports.is_empty()) else {
-            return (redirected || self.proxy.has_all_services()).then_some(redirected);
+            return (redirected || self.proxy.discovery.has_all_services()).then_some(redirected);
         };
 
         // A service that adds a metrics port must not lose the callers that use the same number themselves.
@@ -295,7 +295,7 @@ impl LocalProgram {
 
 fn local_programs(proxy: &ProxyState) -> Vec<LocalProgram> {
     let mut programs = Vec::new();
-    for endpoint in proxy.local_services.all() {
+    for endpoint in proxy.inbound.services.all() {
         if let Some(address) = endpoint.application.address()
             && endpoint.application.is_local()
             && capture::is_own_address(address.ip())
@@ -324,8 +324,8 @@ async fn accept(
     let mut drain = proxy.drain.clone();
     while let Some((stream, _)) = starling_proxy::outbound::next_connection(&listener, &mut drain).await {
         let Ok(stream) = stream.into_std() else { continue };
-        if let Some(name) = proxy.vips.name_of(*address.ip()) {
-            proxy.vips.note_use(&name, SystemTime::now());
+        if let Some(name) = proxy.discovery.vips.name_of(*address.ip()) {
+            proxy.discovery.vips.note_use(&name, SystemTime::now());
         }
         senders.hand_over((stream, address));
     }

@@ -43,7 +43,7 @@ impl Workloads {
             endpoint.spiffe.node().ends_with(POD_SUFFIX) && endpoint.labels.contains_key(POD_LABEL)
         };
 
-        let services = self.state.proxy.services.borrow();
+        let services = self.state.discovery.services();
         let pods = services.get(service).into_iter().flat_map(|endpoints| endpoints.iter()).filter(is_of_node_agent);
         pods.filter(|pod| !pod.further_ports.is_empty()).map(Endpoint::client_port).collect()
     }
@@ -56,24 +56,24 @@ impl Workloads {
     /// Returns true if an authorization policy, or the default of the mesh, can deny calls of the service's default port,
     /// or of a further port with this protocol.
     pub fn is_protected(&self, service: &ServiceName, further_port: Option<Protocol>) -> bool {
-        self.state.proxy.local_services.policies().protects(service, further_port)
+        self.state.proxy.inbound.services.policies().protects(service, further_port)
     }
 
     /// Returns true if this node has never had the policies of its mesh, so that no service seems protected.
     pub fn lacks_policies(&self) -> bool {
-        self.state.proxy.start_gate.is_locked()
+        self.state.proxy.inbound.start_gate.is_locked()
     }
 
     /// Notifies when [`Workloads::is_protected`] may have changed.
     pub fn policy_changes(&self) -> watch::Receiver<()> {
-        self.state.proxy.local_services.policy_changes()
+        self.state.proxy.inbound.services.policy_changes()
     }
 
     /// The capture rules of a pod without shut ports.
     pub fn pod_rules(&self) -> PodRules {
         let proxy = &self.state.proxy;
         PodRules {
-            range: proxy.vips.range(),
+            range: proxy.discovery.vips.range(),
             suffix: proxy.suffix.clone(),
             search_namespace: None,
             inbound: InboundRules::default(),
@@ -121,7 +121,7 @@ impl Workloads {
 
     fn zone(&self) -> io::Result<Zone> {
         let proxy = &self.state.proxy;
-        Zone::try_new(&proxy.suffix, Arc::clone(&proxy.vips)).map_err(io::Error::other)
+        Zone::try_new(&proxy.suffix, Arc::clone(&proxy.discovery.vips)).map_err(io::Error::other)
     }
 
     async fn accept(&self, sockets: &PodSockets, listener: LiveListener) -> io::Result<()> {

@@ -18,6 +18,8 @@ mod local_services;
 mod quota;
 mod request;
 mod request_body;
+mod start_gate;
+mod state;
 mod tcp;
 pub(crate) mod udp;
 
@@ -45,6 +47,8 @@ pub use health_status::{CurrentCheck, HealthState, HealthStatus};
 pub use http1_client::Http1Pools;
 pub use local_endpoint::{LocalEndpoint, Readiness, Tunnels};
 pub use local_services::{EndpointChange, LocalServices};
+pub use start_gate::StartGate;
+pub use state::InboundState;
 
 /// Time within which a peer must send the head of a stream that it opened, apart from an outage.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,8 +67,8 @@ pub(crate) async fn serve(context: Arc<Context>, connection: Connection) {
 /// changes. Runs until the node ends.
 pub(crate) async fn recheck_permits(context: Arc<Context>) {
     let (mut identities, mut policies) =
-        (context.state.identity.subscribe(), context.state.local_services.policy_changes());
-    let mut failed_checks = context.state.local_services.failed_checks.subscribe();
+        (context.state.identity.subscribe(), context.state.inbound.services.policy_changes());
+    let mut failed_checks = context.state.inbound.services.failed_checks.subscribe();
 
     loop {
         let changed = tokio::select! {
@@ -108,7 +112,7 @@ async fn serve_stream(
 ) {
     let started = Instant::now();
     let reading = recv.recv_head::<v1::StreamHeader>(frame::MAX_HEAD);
-    let mut head = match tokio::time::timeout(HEAD_TIMEOUT + context.state.down_endpoints.grace(), reading).await {
+    let mut head = match tokio::time::timeout(HEAD_TIMEOUT + context.state.discovery.outage_grace, reading).await {
         Ok(Ok(head)) => head,
         Ok(Err(error)) => return reject_without_head(context, send, recv, error.code()),
         Err(_) => return reject_without_head(context, send, recv, ErrorCode::HopProtocol),
@@ -152,7 +156,7 @@ async fn serve_stream(
                 Some(caller) => Box::pin(application_for(context, &peer, caller, &endpoint.application)).await,
                 None => None,
             };
-            let versions = context.state.routes.versions_of(&head, &endpoint.service);
+            let versions = context.state.discovery.routes.versions_of(&head, &endpoint.service);
             let served = context.state.context_propagation.serve(&endpoint.service, &head, versions, started);
             // Only the calling node enforces an inherited deadline, because only it knows whether that still applies.
             head.deadline_ms = head.own_deadline_ms.unwrap_or(head.deadline_ms);
@@ -202,7 +206,7 @@ async fn application_for(
         return None;
     }
 
-    let netns = state.pod_networks.for_call(caller, application.address()?.ip()).await?;
+    let netns = state.inbound.pod_networks.for_call(caller, application.address()?.ip()).await?;
     Some(Box::new(application.called_from(caller.ip, netns)))
 }
 
@@ -223,7 +227,7 @@ fn reject_without_head(context: &Context, mut send: SendHalf, mut recv: RecvHalf
 /// Holds new requests back while the node starts, and while it closes, since it may open again. If it ends, they are refused as not
 /// processed, and the peers retry them.
 async fn acquire_drain_hold(context: &Context, peer: &PeerIdentity) -> Result<DrainHold, Failure> {
-    let (drain, start_gate) = (&context.state.drain, &context.state.start_gate);
+    let (drain, start_gate) = (&context.state.drain, &context.state.inbound.start_gate);
     if !start_gate.is_open() {
         let is_own = peer.spiffe == *context.state.identity.load().spiffe();
         if !Box::pin(start_gate.opened(is_own)).await {
@@ -266,12 +270,12 @@ fn admit(
     let parent = match head.parent.as_str() {
         "" => None,
         path => {
-            state.local_services.parents.find(&context.service_names.parse(path).map_err(|e| invalid("parent", e))?)
+            state.inbound.services.parents.find(&context.service_names.parse(path).map_err(|e| invalid("parent", e))?)
         }
     };
     let parent_call = parent.map(|parent| {
         let target = if head.parent_target.is_empty() { &head.target } else { &head.parent_target };
-        let port = parent.port(&state.clusters.load(), head.parent_port.try_into().unwrap_or(0));
+        let port = parent.port(&state.discovery.clusters.load(), head.parent_port.try_into().unwrap_or(0));
         Arc::new(ParentCall { port, target: target.clone(), parent })
     });
 
@@ -291,7 +295,7 @@ fn admit(
         Readiness::NotReady => false,
         // Its program may get SIGTERM before callers know.
         Readiness::Terminating => {
-            state.clusters.load().cluster(&destination).is_none_or(|all| all.usable_endpoints() == 0)
+            state.discovery.clusters.load().cluster(&destination).is_none_or(|all| all.usable_endpoints() == 0)
         }
     };
     if !takes_requests && head.pinned.is_empty() {

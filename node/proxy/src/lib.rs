@@ -3,34 +3,44 @@
 //! - [`outbound`]: connections of local programs, and the requests that they send to services
 //! - [`inbound`]: requests of other nodes for the services of this one
 //! - [`shard`]: the threads that run both; a request never leaves its thread
-//! - [`ProxyState`]: what all shards share
+//! - [`ProxyState`]: what all shards share, mainly [`Settings`], [`Discovery`] and [`inbound::InboundState`]
 
+mod attest;
 mod called_address;
 mod cluster_ips;
+mod departures;
 mod destination;
-mod down_endpoints;
+mod discovery;
+mod downstream_retries;
 pub mod inbound;
 pub mod ingress;
+mod non_http_clients;
 pub mod outbound;
 mod pod_directory;
 mod pod_networks;
 mod protection;
 mod relay;
+mod settings;
 pub mod shard;
+mod shared_routes;
 mod state;
-mod withdrawn;
 
 use std::future::Future;
 use std::pin::Pin;
 
 use crate::relay::MAX_REPLAY_BYTES;
+pub use attest::Attestor;
 pub use cluster_ips::{ClusterIps, ClusterPort, Upstream};
-pub use down_endpoints::DownEndpoints;
+pub use discovery::Discovery;
+pub use downstream_retries::DownstreamRetries;
+pub use non_http_clients::NonHttpClients;
 pub use pod_directory::PodDirectory;
 pub use pod_networks::{PodNetwork, PodNetworkTable, PodNetworks};
 pub use protection::PolicyTrial;
 pub use relay::Handovers;
-pub use state::{DownstreamRetries, NonHttpClients, ProxyState, SharedRoutes, StartGate};
+pub use settings::Settings;
+pub use shared_routes::SharedRoutes;
+pub use state::{PassthroughCounts, ProxyState};
 
 /// Builds a future directly on the heap. `Box::pin` builds it on the stack and copies all of it, including unused
 /// parts: a future of 4 KB may begin with 300 used bytes.

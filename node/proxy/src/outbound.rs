@@ -1,7 +1,6 @@
 //! Connections of local programs and of clients outside the mesh, and the requests that they send to services.
 
 mod attempts;
-mod attest;
 mod call;
 mod caller;
 mod charges;
@@ -39,7 +38,6 @@ use std::time::Duration;
 
 pub use crate::destination::Destination;
 use crate::relay::{SendTimeout, SlowReaders};
-pub use attest::Attestor;
 pub(crate) use caller::Caller;
 pub use listener::{bind_shared, next_connection};
 pub use listener_config::{ListenerConfig, ListenerKind, ListenerRoute, LiveListener};
@@ -49,7 +47,6 @@ use rand::rngs::SmallRng;
 use starling_connection::{Admission, ConnectionPool};
 use tokio::sync::Semaphore;
 
-pub use crate::state::PassthroughCounts;
 use crate::state::ProxyState;
 
 /// Interval at which delayed requests and data check whether their fault has ended.
@@ -96,6 +93,6 @@ impl Context {
 
     /// Maximum time that a client may read nothing of its response (`limits.send_timeout`).
     fn send_timeout(&self) -> SendTimeout<'_> {
-        self.slow_readers.timeout(self.state.limits.load().send_timeout)
+        self.slow_readers.timeout(self.state.settings.load().limits.send_timeout)
     }
 }

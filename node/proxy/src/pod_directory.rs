@@ -3,19 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use starling_balancing::Clusters;
+use starling_proto::departure::{POD_IP_TTL, PodGrace};
 use starling_proto::{NodeId, POD_SUFFIX, Pod, PodsByNode, Services, SpiffeId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-/// Time for which a withdrawn pod stays known. It may return under another service.
-const WITHDRAWN_TTL: Duration = Duration::from_secs(3);
-/// The same while its node agent is away. Direct calls to the pod would be plaintext, or be rejected.
-const UNREACHABLE_TTL: Duration = Duration::from_mins(5);
 
 /// The pods by address. Empty until [`PodDirectory::set_cluster`].
 #[derive(Debug, Default)]
@@ -32,8 +28,8 @@ pub(crate) struct KnownPod {
     pub(crate) leaving: CancellationToken,
 }
 
-/// Known pods that are not listed, with their expiry.
-type MissingPods = BTreeMap<Ipv4Addr, (Arc<Pod>, Instant)>;
+/// Known pods that are not listed.
+type MissingPods = BTreeMap<Ipv4Addr, (Arc<Pod>, PodGrace)>;
 
 #[derive(Debug, Default)]
 struct State {
@@ -56,7 +52,8 @@ impl PodDirectory {
             state.namespace = namespace_of(this_node).map(str::to_owned);
 
             let previous = previous.iter().filter(|pod| state.accepts(pod));
-            state.missing = previous.map(|pod| (pod.info.ip, (Arc::clone(pod), now + UNREACHABLE_TTL))).collect();
+            state.missing =
+                previous.map(|pod| (pod.info.ip, (Arc::clone(pod), PodGrace::start(POD_IP_TTL, now)))).collect();
             state.is_outdated = true;
         }
     }
@@ -72,7 +69,7 @@ impl PodDirectory {
     /// Puts changes and expiries into effect. An address gets its endpoint in `clusters` before it is redirected.
     pub fn refresh(&self, clusters: &ArcSwap<Clusters>, now: Instant) {
         let mut state = self.state.lock();
-        if !state.check_expiries(now) && !state.is_outdated {
+        if !state.is_outdated && !state.has_expired_pods(now) {
             return;
         }
 
@@ -115,14 +112,10 @@ impl State {
         self.cluster == Some(pod.info.cluster) && namespace_of(&pod.endpoint.spiffe) == self.namespace.as_deref()
     }
 
-    /// Shortens the wait for the missing pods of nodes that are up. Returns whether a pod has expired.
-    fn check_expiries(&mut self, now: Instant) -> bool {
-        for (pod, expiry) in self.missing.values_mut() {
-            if self.up_nodes.contains(&pod.endpoint.key.node) {
-                *expiry = (now + WITHDRAWN_TTL).min(*expiry);
-            }
-        }
-        self.missing.values().any(|(_, expiry)| *expiry <= now)
+    fn has_expired_pods(&mut self, now: Instant) -> bool {
+        self.missing
+            .values_mut()
+            .any(|(pod, grace)| !grace.advance(self.up_nodes.contains(&pod.endpoint.key.node), now))
     }
 
     fn next_pods(&mut self, before: &BTreeMap<Ipv4Addr, KnownPod>, now: Instant) -> BTreeMap<Ipv4Addr, KnownPod> {
@@ -136,11 +129,12 @@ impl State {
 
         for (ip, old) in before {
             if !pods.contains_key(ip) && self.accepts(&old.pod) {
-                self.missing.entry(*ip).or_insert_with(|| (Arc::clone(&old.pod), now + UNREACHABLE_TTL));
+                self.missing.entry(*ip).or_insert_with(|| (Arc::clone(&old.pod), PodGrace::start(POD_IP_TTL, now)));
             }
         }
-        self.check_expiries(now);
-        self.missing.retain(|ip, (_, expiry)| now < *expiry && !pods.contains_key(ip));
+        self.missing.retain(|ip, (pod, grace)| {
+            !pods.contains_key(ip) && grace.advance(self.up_nodes.contains(&pod.endpoint.key.node), now)
+        });
         pods.extend(self.missing.iter().map(|(ip, (pod, _))| (*ip, Arc::clone(pod))));
 
         let known = |(ip, pod): (Ipv4Addr, Arc<Pod>)| {
@@ -182,6 +176,8 @@ fn endpoints(known: &BTreeMap<Ipv4Addr, KnownPod>, missing: &MissingPods, before
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use starling_proto::testing::endpoint;
     use starling_proto::{Endpoint, PodInfo};
 
@@ -226,7 +222,7 @@ mod tests {
 
         assert!(after(&directory, None, later).is_some());
         assert!(after(&directory, Some(Vec::new()), later).is_some());
-        assert!(after(&directory, Some(Vec::new()), later + WITHDRAWN_TTL).is_none());
+        assert!(after(&directory, Some(Vec::new()), later + POD_IP_TTL).is_none());
         assert!(directory.ips().borrow().is_empty());
     }
 

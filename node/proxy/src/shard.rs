@@ -150,7 +150,7 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Connect
         Err(reason) => return drop(ready.send(Err(reason))),
     };
     let dialer = Arc::new(dialer);
-    let pool = ConnectionPool::start(Arc::clone(&dialer), state.defaults.load().connect_timeout);
+    let pool = ConnectionPool::start(Arc::clone(&dialer), state.settings.load().defaults.connect_timeout);
     let outbound = Arc::new(outbound::Context::new(Arc::clone(&state), pool.clone(), max_connections));
     let inbound = Arc::new(inbound::Context::new(state));
     publish_gauges(&outbound, index);
@@ -216,7 +216,7 @@ async fn dial_on_request(context: Arc<inbound::Context>, dialer: Arc<Dialer>, tl
     loop {
         tokio::select! {
             Some(peer) = tls.reverse_dials().next_request(), if dials.len() < MAX_REVERSE_DIALS => {
-                let (dialer, timeout) = (Arc::clone(&dialer), context.state.defaults.load().connect_timeout);
+                let (dialer, timeout) = (Arc::clone(&dialer), context.state.settings.load().defaults.connect_timeout);
                 dials.spawn(async move { dialer.connect_reverse(&peer, timeout).await });
             }
             Some(Ok(dialed)) = dials.join_next() => match dialed {
@@ -304,7 +304,7 @@ fn publish_gauges(context: &Arc<outbound::Context>, index: usize) {
         gauge!("starling_shard_tasks", "shard" => label.clone()).set(runtime.metrics().num_alive_tasks() as f64);
         let taken = context.local_clients.taken() + context.external_clients.taken();
         gauge!("starling_local_connections", "shard" => label).set(taken as f64);
-        gauge!("starling_in_flight").set(f64::from(context.state.local_services.in_flight()));
+        gauge!("starling_in_flight").set(f64::from(context.state.inbound.services.in_flight()));
     });
 }
 
@@ -356,7 +356,7 @@ async fn keep_connected(context: Arc<outbound::Context>, mut directories: watch:
     let mut used: BTreeMap<ServiceName, Instant> = BTreeMap::new();
     let mut connected: BTreeSet<PoolTarget> = BTreeSet::new();
     let mut generations = BTreeMap::new();
-    let mut services = context.state.services.subscribe();
+    let mut services = context.state.discovery.subscribe();
     let mut ticks = tokio::time::interval(PREWARM_INTERVAL);
     loop {
         let ticked = tokio::select! {
@@ -367,7 +367,7 @@ async fn keep_connected(context: Arc<outbound::Context>, mut directories: watch:
         let directory = Arc::clone(&directories.borrow_and_update());
         let now = Instant::now();
         if ticked {
-            let clusters = context.state.clusters.load();
+            let clusters = context.state.discovery.clusters.load();
             let called = clusters.in_use().filter(|cluster| cluster.all_ports().any(|port| port.budget().is_used(now)));
             used.extend(called.map(|cluster| (cluster.service().clone(), now)));
         }
@@ -378,8 +378,8 @@ async fn keep_connected(context: Arc<outbound::Context>, mut directories: watch:
         context.pool.set_down_peers(down(&directory));
         dial_restarted(&context, &directory, &mut generations);
         used.retain(|_, last| now.duration_since(*last) < IN_USE_TIMEOUT);
-        let expected = context.state.expected.load_full();
-        let targets = targets(&context.state.clusters.load(), expected.iter().chain(used.keys()));
+        let expected = &context.state.settings.load_full().expected;
+        let targets = targets(&context.state.discovery.clusters.load(), expected.iter().chain(used.keys()));
         if targets != connected {
             context.pool.set_warm_peers(&targets.iter().cloned().collect::<Vec<_>>());
             connected = targets;

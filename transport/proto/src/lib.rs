@@ -4,6 +4,7 @@
 //! - [`NodeId`], [`Generation`], [`NodeAddress`], [`MemberIdentity`]: nodes and their addresses
 //! - [`ServiceName`], [`ServicePattern`], [`ServicePatterns`], [`SpiffeId`], [`TrustDomain`]: names
 //! - [`Endpoint`]: one port of an instance, as the data plane sees it; [`RouteSettings`]: settings for requests to it
+//! - [`departure`]: how long endpoints are remembered after they have left the catalog
 //! - [`decode`]: decoders with limits; [`frame`] and [`hop_header`]: format of streams between nodes; [`error_code`]:
 //!   errors
 //! - [`atomic_file`], [`clock`], [`duration`], [`header_name`], [`path`], [`serde_error`], [`text_file`]: helpers that all layers share
@@ -12,6 +13,7 @@ mod account;
 pub mod atomic_file;
 pub mod clock;
 pub mod decode;
+pub mod departure;
 mod direct;
 pub mod duration;
 mod endpoint;

@@ -13,7 +13,7 @@ use crate::state::State;
 /// A warning for those that seem broken from here. Tiers, zones and routes leave others out on purpose.
 pub(super) fn check(state: &State) -> Vec<CheckReport> {
     let now = Instant::now();
-    let clusters = state.proxy.clusters.load_full();
+    let clusters = state.discovery.clusters.load_full();
     let called = clusters.in_use().filter(|service| service.all_ports().any(|port| port.budget().is_used(now)));
 
     let mut broken = Vec::new();

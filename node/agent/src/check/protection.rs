@@ -16,7 +16,8 @@ use crate::quotas::{may_run, nodes_of};
 
 pub(super) fn check(proxy: &ProxyState, view: &View) -> Vec<CheckReport> {
     let offered = instances(view).flat_map(Endpoint::all_ports).map(offered_endpoint).collect();
-    let authorizer = Authorizer::new(proxy.local_services.policies(), proxy.routes.load().with([]), offered);
+    let authorizer =
+        Authorizer::new(proxy.inbound.services.policies(), proxy.discovery.routes.load().with([]), offered);
 
     let mut reports = routes(proxy, view, &authorizer);
     reports.extend(authorizer.open_siblings().into_iter().map(|gap| warning("policies", gap)));
@@ -63,7 +64,7 @@ fn older_nodes(proxy: &ProxyState, view: &View) -> Option<CheckReport> {
         }
     }
 
-    let index = PolicyIndex::new(proxy.local_services.policies());
+    let index = PolicyIndex::new(proxy.inbound.services.policies());
     programs.retain(|_, services| {
         let mut heirs = services.iter().filter(|service| index.inherits(service));
         heirs.any(|heir| services.iter().any(|other| other != heir && index.is_enforced(other)))
@@ -77,7 +78,7 @@ fn older_nodes(proxy: &ProxyState, view: &View) -> Option<CheckReport> {
 fn routes(proxy: &ProxyState, view: &View, authorizer: &Authorizer) -> Vec<CheckReport> {
     let mut reports: Vec<_> = authorizer.unequal_backends().into_iter().map(|gap| warning("policies", gap)).collect();
 
-    let has_quota = |parent: &ServiceName| proxy.local_services.quotas().limited(parent).is_some();
+    let has_quota = |parent: &ServiceName| proxy.inbound.services.quotas().limited(parent).is_some();
     for (parent, backend) in authorizer.backends().filter(|(parent, _)| has_quota(parent)) {
         if let Some(nodes) = names(nodes_of(view, backend).filter(|node| !may_run(proxy, node, parent))) {
             reports.push(warning("quotas", Gap::uncounted(parent, backend, &nodes)));
@@ -105,7 +106,7 @@ fn names<'m>(members: impl Iterator<Item = &'m Member>) -> Option<String> {
 
 fn tunnels(proxy: &ProxyState) -> Option<CheckReport> {
     let mut services = Vec::new();
-    for instance in proxy.local_services.all() {
+    for instance in proxy.inbound.services.all() {
         if let Some(tunnels) = instance.tunnels() {
             services.push(format!(
                 "{} ({}, the last from {})",
@@ -124,7 +125,7 @@ fn tunnels(proxy: &ProxyState) -> Option<CheckReport> {
 
 fn local_sources(proxy: &ProxyState) -> Option<CheckReport> {
     let mut services = Vec::new();
-    for instance in proxy.local_services.all() {
+    for instance in proxy.inbound.services.all() {
         let application = &instance.application;
         if let Some(address) = application.address()
             && application.is_local()

@@ -114,7 +114,7 @@ impl Monitor {
 
     fn enforce(&self) {
         if self.check.is_strict() {
-            self.proxy.local_services.end_unhealthy_calls();
+            self.proxy.inbound.services.end_unhealthy_calls();
         }
     }
 }

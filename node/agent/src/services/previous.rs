@@ -2,15 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use starling_gossip::{Services, View};
+use starling_proto::departure::{STORED_ENDPOINT_TTL, STORED_MEMBER_TTL};
 use starling_proto::{Endpoint, NodeId, ServiceName};
-
-/// Maximum time between the return of a member and that of its services.
-const MAX_CATALOG_DELAY: Duration = Duration::from_secs(2);
-/// Maximum time between the return of the first member and that of the others. Missing members then count as left.
-const MAX_MEMBER_DELAY: Duration = Duration::from_secs(10);
 
 /// Services that other hosts offered before this node restarted. They are used until their hosts are seen again.
 #[derive(Debug)]
@@ -45,7 +41,7 @@ impl PreviousServices {
                 }
                 // A member that left or is down offers nothing.
                 if !member.state.is_up() {
-                    *seen = now.checked_sub(MAX_CATALOG_DELAY).unwrap_or(now);
+                    *seen = now.checked_sub(STORED_ENDPOINT_TTL).unwrap_or(now);
                 }
             }
         }
@@ -55,10 +51,10 @@ impl PreviousServices {
             let known = view.services.get(&endpoint.key.service);
             known.is_some_and(|known| known.binary_search_by(|one| one.key.cmp(&endpoint.key)).is_ok())
         };
-        let has_mesh = self.seen.values().min().is_some_and(|first| now >= *first + MAX_MEMBER_DELAY);
+        let has_mesh = self.seen.values().min().is_some_and(|first| now >= *first + STORED_MEMBER_TTL);
         let is_missing = |endpoint: &&Endpoint| {
             let seen = self.seen.get(&endpoint.key.node);
-            !has_mesh && !current(endpoint) && seen.is_none_or(|seen| now < *seen + MAX_CATALOG_DELAY)
+            !has_mesh && !current(endpoint) && seen.is_none_or(|seen| now < *seen + STORED_ENDPOINT_TTL)
         };
         let missing = |(name, endpoints): (&ServiceName, &Arc<[Endpoint]>)| {
             let missing: Arc<[Endpoint]> = if endpoints.iter().all(|endpoint| is_missing(&endpoint)) {

@@ -9,7 +9,7 @@ use starling_host::capture::Registrar;
 use starling_host::dns::{ListenerRequest, OnDemandListeners};
 use starling_host::netns::Netns;
 use starling_proto::ServiceName;
-use starling_proxy::ProxyState;
+use starling_proxy::Discovery;
 use starling_proxy::shard::UdpSocketConfig;
 use tokio::sync::mpsc;
 
@@ -39,11 +39,11 @@ impl NamespaceVips {
     }
 
     /// Runs as long as the node.
-    pub(crate) async fn serve(mut self, proxy: Arc<ProxyState>, shards: Vec<mpsc::Sender<UdpSocketConfig>>) {
-        let range = proxy.vips.range();
+    pub(crate) async fn serve(mut self, discovery: Arc<Discovery>, shards: Vec<mpsc::Sender<UdpSocketConfig>>) {
+        let range = discovery.vips.range();
         let registrar = self.netns.run_async(move || Registrar::open(range)).await.flatten();
         let mut udp = UdpVips::new(shards, Some((self.netns, self.source)));
-        let mut services = proxy.services.subscribe();
+        let mut services = discovery.subscribe();
         let mut ticks = tokio::time::interval(RENEWAL_INTERVAL);
 
         loop {
@@ -54,7 +54,7 @@ impl NamespaceVips {
                 1.. = self.requests.recv_many(&mut lookups, usize::MAX) => {}
             }
 
-            let names = proxy.vips.names();
+            let names = discovery.vips.names();
             let mut wanted = BTreeMap::new();
             if registrar.as_ref().is_ok_and(Registrar::takes_datagrams) {
                 for (name, vip) in &names {

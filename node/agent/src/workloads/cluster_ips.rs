@@ -29,16 +29,16 @@ pub struct MeshSnapshot {
 impl Workloads {
     /// The current facts.
     pub fn mesh_snapshot(&self) -> MeshSnapshot {
-        let proxy = &self.state.proxy;
+        let discovery = &self.state.discovery;
         let view = self.state.membership.view().load_full();
         let mut snapshot = MeshSnapshot {
-            services: Arc::clone(&proxy.services.borrow()),
-            pods: proxy.pods.all(),
+            services: discovery.services(),
+            pods: discovery.pods.all(),
             up_nodes: view.members.values().filter(|member| member.state.is_up()).map(|member| member.id).collect(),
             ..MeshSnapshot::default()
         };
 
-        for (service, routes) in proxy.routes.load().services() {
+        for (service, routes) in discovery.routes.load().services() {
             snapshot.routed_ports.insert(service.clone(), parent_ports(service, routes));
             if routes.other_backends(service).into_iter().any(|backend| snapshot.services.contains_key(backend)) {
                 snapshot.diverted.insert(service.clone());
@@ -49,12 +49,12 @@ impl Workloads {
 
     /// Notifies when the catalog or the routes change.
     pub fn service_changes(&self) -> watch::Receiver<Arc<Services>> {
-        self.state.proxy.services.subscribe()
+        self.state.discovery.subscribe()
     }
 
     /// Sets where redirected connections to cluster IPs go. Those to other ports pass through.
     pub fn set_cluster_ips(&self, ports: BTreeMap<SocketAddrV4, ClusterPort>) {
-        self.state.proxy.cluster_ips.set(ports);
+        self.state.discovery.cluster_ips.set(ports);
     }
 }
 

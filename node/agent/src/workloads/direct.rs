@@ -33,7 +33,7 @@ impl Workloads {
             let flow = traffic.flow;
             let (guards, decided) = ports.entry(flow.port).or_insert_with(|| {
                 let guards = guards(flow.port);
-                let decided = self.state.proxy.local_services.policies().decide_direct(&guards);
+                let decided = self.state.proxy.inbound.services.policies().decide_direct(&guards);
                 (guards, decided)
             });
             let Some(first) = guards.first() else { continue };

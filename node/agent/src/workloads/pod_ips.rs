@@ -16,15 +16,15 @@ const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 impl Workloads {
     /// The addresses of this cluster's pods that the mesh serves at every TCP port, whether they are ready or not.
     pub fn pod_ips(&self) -> watch::Receiver<Arc<BTreeSet<Ipv4Addr>>> {
-        self.state.proxy.pods.ips()
+        self.state.discovery.pods.ips()
     }
 
     /// Updates [`Self::pod_ips`], and waits until it has the pods of the registry. Call it regularly, because addresses expire.
     pub async fn update_pod_ips(&self, cluster: Option<u64>) {
         let proxy = &self.state.proxy;
         let previous = self.state.membership.previous_catalog();
-        proxy.pods.set_cluster(cluster, proxy.identity.load().spiffe(), &previous.pods, Instant::now());
-        proxy.pods.refresh(&proxy.clusters, Instant::now());
+        proxy.discovery.pods.set_cluster(cluster, proxy.identity.load().spiffe(), &previous.pods, Instant::now());
+        proxy.discovery.pods.refresh(&proxy.discovery.clusters, Instant::now());
 
         let own = self.registry.pod_ips();
         let mut known = self.pod_ips();
@@ -33,11 +33,11 @@ impl Workloads {
 
     /// Sets the pods of this node that call from their own address, and see those of their callers.
     pub fn set_pod_networks(&self, table: PodNetworkTable) {
-        self.state.proxy.pod_networks.set(table);
+        self.state.proxy.inbound.pod_networks.set(table);
     }
 
     /// Keeps late calls for earlier pods away from a new pod with these addresses.
     pub fn on_new_pod(&self, ips: &[IpAddr]) {
-        self.state.proxy.local_services.forget_addresses(ips);
+        self.state.proxy.inbound.services.forget_addresses(ips);
     }
 }

@@ -19,7 +19,7 @@ impl Workloads {
 
     /// False shortly after the start, when services may still be missing.
     pub fn knows_all_services(&self) -> bool {
-        self.state.proxy.has_all_services()
+        self.state.discovery.has_all_services()
     }
 
     /// The pods that offer all these TCP ports of a service. `None` if no instance does, in a pod or elsewhere.
@@ -28,7 +28,7 @@ impl Workloads {
             ports.iter().all(|port| instance.all_ports().any(|endpoint| endpoint.client_port() == Port::tcp(*port)))
         };
 
-        let services = self.state.proxy.services.borrow();
+        let services = self.state.discovery.services();
         let mut instances = services.get(service)?.iter().filter(has_all_ports).peekable();
         instances.peek()?;
         Some(instances.filter_map(Endpoint::pod_address).map(|address| address.ip()).collect())
@@ -37,7 +37,7 @@ impl Workloads {
     /// The virtual IP of a service, if all these TCP ports lead into the mesh there. Opens no listener on `reserved` ports:
     /// it would keep a local program from binding them.
     pub async fn open_virtual_ip(&self, service: &ServiceName, ports: &[u16], reserved: &[u16]) -> Option<Ipv4Addr> {
-        let vips = &self.state.proxy.vips;
+        let vips = &self.state.discovery.vips;
         let vip = vips.address_of(service).or_else(|| vips.look_up(service, SystemTime::now()))?;
 
         // The redirect is installed after the sidecar has started.

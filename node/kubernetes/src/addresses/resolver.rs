@@ -6,6 +6,7 @@ use std::net::{SocketAddr, SocketAddrV4};
 use std::time::{Duration, Instant};
 
 use starling_agent::{ClusterPort, MeshSnapshot, Upstream};
+use starling_proto::departure::{BACKEND_TTL, PodGrace};
 use starling_proto::{Endpoint, NodeId, Protocol};
 
 use super::offered::Offered;
@@ -13,10 +14,6 @@ use super::table::{AddressTable, Backend, TablePort};
 
 /// Time for gossip to announce a new endpoint, before that counts as outside the mesh.
 pub(super) const ANNOUNCEMENT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for which a withdrawn endpoint counts as meshed. Its node serves it for twice as long, and opens its ports meanwhile.
-pub(super) const WITHDRAWN_TTL: Duration = Duration::from_secs(5);
-/// The same while its agent is away.
-const UNREACHABLE_TTL: Duration = Duration::from_mins(5);
 
 #[derive(Default)]
 pub(super) struct Resolver {
@@ -40,7 +37,7 @@ struct LastOffer {
     upstream: Upstream,
     node: NodeId,
     /// Set once the catalog has lost it.
-    expiry: Option<Instant>,
+    grace: Option<PodGrace>,
 }
 
 /// The current facts about one port.
@@ -91,7 +88,7 @@ impl Resolver {
     /// Whether time alone can change the result.
     pub(super) fn has_timers(&self) -> bool {
         self.ports.values().flat_map(|port| port.backends.values()).any(|backend| {
-            backend.new_until.is_some() || backend.offer.as_ref().is_some_and(|offer| offer.expiry.is_some())
+            backend.new_until.is_some() || backend.offer.as_ref().is_some_and(|offer| offer.grace.is_some())
         })
     }
 }
@@ -108,7 +105,7 @@ impl PortFacts<'_> {
             history.new_until.take_if(|until| *until <= self.now);
             history.offer = match self.offered.find(backend) {
                 Some(endpoint) => {
-                    Some(LastOffer { upstream: service_of(endpoint), node: endpoint.key.node, expiry: None })
+                    Some(LastOffer { upstream: service_of(endpoint), node: endpoint.key.node, grace: None })
                 }
                 None => history.offer.and_then(|offer| self.unless_expired(offer)),
             };
@@ -117,11 +114,9 @@ impl PortFacts<'_> {
         PortHistory { backends, was_refused: before.was_refused }
     }
 
-    fn unless_expired(&self, offer: LastOffer) -> Option<LastOffer> {
-        let ttl = if self.mesh.up_nodes.contains(&offer.node) { WITHDRAWN_TTL } else { UNREACHABLE_TTL };
-        let latest = self.now + ttl;
-        let expiry = offer.expiry.map_or(latest, |expiry| expiry.min(latest));
-        (self.now < expiry).then_some(LastOffer { expiry: Some(expiry), ..offer })
+    fn unless_expired(&self, mut offer: LastOffer) -> Option<LastOffer> {
+        let grace = offer.grace.get_or_insert(PodGrace::start(BACKEND_TTL, self.now));
+        grace.advance(self.mesh.up_nodes.contains(&offer.node), self.now).then_some(offer)
     }
 
     /// `None` if the port is left to kube-proxy.
@@ -171,7 +166,7 @@ impl PortFacts<'_> {
             && self.is_mesh_service()
         {
             // Only a pinned call reaches a pod whose readiness gossip has not reported yet.
-            let must_pin = can_pin && offer.expiry.is_none() && !self.offered.has_healthy;
+            let must_pin = can_pin && offer.grace.is_none() && !self.offered.has_healthy;
             if !must_pin {
                 return offer.upstream.clone();
             }

@@ -5,10 +5,11 @@ use std::time::{Duration, Instant};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use starling_agent::{MeshSnapshot, Upstream};
+use starling_proto::departure::BACKEND_TTL;
 use starling_proto::testing::endpoint;
 use starling_proto::{Endpoint, POD_LABEL};
 
-use super::resolver::{ANNOUNCEMENT_TIMEOUT, Resolver, WITHDRAWN_TTL};
+use super::resolver::{ANNOUNCEMENT_TIMEOUT, Resolver};
 use super::table::{AddressTable, TableSources};
 use crate::api::Objects;
 use crate::objects::{IMPORT, INJECT, from_manifest};
@@ -175,7 +176,7 @@ fn endpoint_stays_meshed_until_its_agent_is_back_without_it() {
     fixture.mesh.up_nodes.insert(meshed(1).key.node);
     assert_eq!(fixture.upstreams(), Some(vec![orders()]));
 
-    fixture.now += WITHDRAWN_TTL;
+    fixture.now += BACKEND_TTL;
     assert_eq!(fixture.upstreams(), None);
 }
 

@@ -42,7 +42,7 @@ pub(crate) struct Context {
 impl Context {
     pub(crate) fn new(state: Arc<ProxyState>) -> Self {
         Self {
-            http1_pool: state.http1_pools.add_pool(),
+            http1_pool: state.inbound.http1_pools.add_pool(),
             state,
             http2_pool: Http2Pool::default(),
             resolver: Resolver::default(),

@@ -23,19 +23,20 @@ pub(super) fn find(
         is_udp: head.protocol() == v1::Protocol::Udp,
     });
 
-    let mut endpoint = state.local_services.find(service, instance).ok_or_else(|| not_here(service.to_string()))?;
+    let mut endpoint = state.inbound.services.find(service, instance).ok_or_else(|| not_here(service.to_string()))?;
     if endpoint.pod.is_some() {
         if port.is_udp || port.number == 0 || head.pinned != endpoint.instance.as_str() {
             return Err(not_here(format!("that port or pod of {service}")));
         }
         return state
-            .local_services
+            .inbound
+            .services
             .undeclared_port(&endpoint, port.number)
             .ok_or_else(|| not_here(service.to_string()));
     }
 
     if port.number != 0 && port != Port::new(endpoint.port, endpoint.protocol) {
-        if let Some(declared) = state.local_services.find(service, port.endpoint_number(instance)) {
+        if let Some(declared) = state.inbound.services.find(service, port.endpoint_number(instance)) {
             endpoint = declared;
         } else if further_port.is_some() || is_declared_elsewhere(state, service, port) {
             return Err(not_here(format!("port {} of {service}", port.number)));
@@ -59,12 +60,17 @@ pub(super) fn find(
 fn has_twin(state: &ProxyState, endpoint: &LocalEndpoint) -> bool {
     let Some(address) = endpoint.application.address() else { return false };
 
-    state.local_services.all().iter().any(|other| {
+    state.inbound.services.all().iter().any(|other| {
         other.application.address() == Some(address)
             && (other.protocol == Protocol::Udp) != (endpoint.protocol == Protocol::Udp)
     })
 }
 
 fn is_declared_elsewhere(state: &ProxyState, service: &ServiceName, port: Port) -> bool {
-    state.clusters.load().cluster(service).is_some_and(|cluster| cluster.for_port(port).further_port().is_some())
+    state
+        .discovery
+        .clusters
+        .load()
+        .cluster(service)
+        .is_some_and(|cluster| cluster.for_port(port).further_port().is_some())
 }

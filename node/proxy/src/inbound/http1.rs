@@ -86,7 +86,7 @@ pub(super) async fn exchange(
         })
     };
     if user != ConnectionUser::Anybody || !authenticates_connection() {
-        let timeout = inbound.context.state.limits.load().body_timeout;
+        let timeout = inbound.context.state.settings.load().limits.body_timeout;
         inbound.context.http1_pool.put_back(inbound.application(), user, exchange, timeout).await;
     }
     Ok(ExchangeResult::Complete)
@@ -146,7 +146,8 @@ async fn await_response(
     let mut interim_responses = 0;
     let application = inbound.application();
     let may_be_queued = !exchange.is_pooled() && application.is_local();
-    let mut making_room = may_be_queued.then(|| Box::pin(inbound.context.state.http1_pools.make_room(application)));
+    let mut making_room =
+        may_be_queued.then(|| Box::pin(inbound.context.state.inbound.http1_pools.make_room(application)));
 
     loop {
         let head = tokio::select! {

@@ -104,7 +104,7 @@ pub(super) async fn exchange(
     forward_response(inbound, &parts, incoming, send, observer, &mut send_body)
         .await
         .map_err(ExchangeFailure::DuringResponse)?;
-    let timeout = inbound.context.state.limits.load().body_timeout;
+    let timeout = inbound.context.state.settings.load().limits.body_timeout;
     send_body.finish(timeout, || observer.request_bytes()).await;
     Ok(ExchangeResult::Complete)
 }

@@ -172,7 +172,7 @@ impl RateLimitHeaders {
 fn counts_for_siblings(InboundRequest { context, endpoint, head, .. }: &InboundRequest) -> bool {
     let is_copy = head.mirrored
         && matches!(head.protocol(), v1::Protocol::Http | v1::Protocol::Http2)
-        && context.state.routes.load().is_mirror(&endpoint.service);
+        && context.state.discovery.routes.load().is_mirror(&endpoint.service);
 
     !is_copy && !endpoint.quota().is_some_and(ServiceQuota::is_enforced)
 }

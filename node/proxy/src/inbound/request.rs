@@ -66,7 +66,7 @@ impl InboundRequest {
         let span = observer.trace_from_node(&self.head.trace, &mut *self.context.rng()).context;
 
         let overridden = self.endpoint.traceparent.or_else(|| TraceContext::ingress_mode(&self.head.trace));
-        let mode = overridden.unwrap_or_else(|| **self.context.state.traceparent.load());
+        let mode = overridden.unwrap_or_else(|| **self.context.state.inbound.traceparent.load());
         span.traceparent_for(&self.head.headers, mode, !self.endpoint.application.is_local())
     }
 
@@ -147,9 +147,13 @@ impl InboundRequest {
     /// Load report for the client: load of the endpoint, and retries further down the call chain.
     pub(crate) fn load(&self) -> v1::Load {
         let state = &self.context.state;
-        let downstream_retries =
-            state.downstream_retries.report(&state.clusters, &self.endpoint.service, &self.head.source, Instant::now());
-        self.endpoint.load(state.epoch, downstream_retries)
+        let downstream_retries = state.downstream_retries.report(
+            &state.discovery.clusters,
+            &self.endpoint.service,
+            &self.head.source,
+            Instant::now(),
+        );
+        self.endpoint.load(state.inbound.epoch, downstream_retries)
     }
 
     /// Call it when the response has begun.

@@ -105,7 +105,8 @@ impl<'r, 'c> Attempts<'r, 'c> {
         let request = self.request;
         if switchover::is_pending(&self.cluster) {
             let until = switchover::end_of_wait(request.time_limits.own_deadline().at());
-            self.cluster = Box::pin(switchover::wait_for_healthy(&request.context.state, &self.cluster, until)).await?;
+            self.cluster =
+                Box::pin(switchover::wait_for_healthy(&request.context.state.discovery, &self.cluster, until)).await?;
         }
 
         let mut running = Running(Vec::new());
@@ -213,7 +214,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             return None;
         }
         let request = self.request;
-        let try_timeout = request.context.state.defaults.load().try_timeout;
+        let try_timeout = request.context.state.settings.load().defaults.try_timeout;
         if request.time_limits.attempt_timeout.is_none() {
             self.slow_at = self.cluster.attempt_deadline(request.time_limits.deadline(), try_timeout, Instant::now());
         }
@@ -382,7 +383,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             return Err(NoResponse::FailOver);
         }
 
-        if let Some(current) = context.state.clusters.load().successor(&self.cluster, Instant::now()) {
+        if let Some(current) = context.state.discovery.clusters.load().successor(&self.cluster, Instant::now()) {
             self.cluster = Arc::clone(current);
         }
         if has_waited {

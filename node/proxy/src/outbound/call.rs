@@ -155,7 +155,7 @@ impl<'c> Call<'c> {
         settings: Option<&RouteSettings>,
         parts: &Parts,
     ) -> Option<Instant> {
-        let clusters = self.context.state.clusters.load();
+        let clusters = self.context.state.discovery.clusters.load();
         let local = [&self.to.service, &endpoint.key.service].map(|service| clusters.local_route(service));
         let mut routes = local.into_iter().chain([settings, Some(&*endpoint.route)]).flatten();
         let policy = RoutePolicy { timeout: routes.find_map(|route| route.timeout), ..RoutePolicy::default() };
@@ -172,7 +172,7 @@ impl<'c> Call<'c> {
         parts: &Parts,
     ) -> Result<RequestOptions, String> {
         let mut options = if let Some(settings) = settings {
-            let clusters = self.context.state.clusters.load();
+            let clusters = self.context.state.discovery.clusters.load();
             let (backend, owner) = cluster.declared_routes();
             let local = clusters.local_route(&self.to.service).map_or_else(|| backend.clone(), |one| one.or(backend));
             let policy = RoutePolicy::from(&local.or(settings).or(owner));
@@ -192,7 +192,7 @@ impl<'c> Call<'c> {
 
     /// Whether a route has chosen another service or port than the client.
     fn is_diverted_to(&self, to: &Destination, cluster: &Cluster) -> bool {
-        let called_port = || self.to.pool(&self.context.state.clusters.load())?.further_port();
+        let called_port = || self.to.pool(&self.context.state.discovery.clusters.load())?.further_port();
         to.service != self.to.service || (to.port != self.to.port && cluster.further_port() != called_port())
     }
 
@@ -313,7 +313,7 @@ impl RequestOptions {
             }
         }
         let [timeout_header, grpc_timeout_header, retries, priority, credentials] = values;
-        let timeout = policy.timeout.unwrap_or(context.state.defaults.load().timeout);
+        let timeout = policy.timeout.unwrap_or(context.state.settings.load().defaults.timeout);
         let mut declared: Option<Deadline> = None;
         if let Some(value) = timeout_header {
             let requested = parse_timeout(value.as_bytes()).map_err(|error| format!("starling-timeout: {error}"))?;

@@ -46,7 +46,7 @@ impl Caller {
         listener: &ListenerConfig,
         activity: Activity,
     ) -> Self {
-        let source = listener.source.clone().or_else(|| context.state.attestor.load().source_of(stream));
+        let source = listener.source.clone().or_else(|| context.state.settings.load().attestor.source_of(stream));
         // Dual-stack sockets report IPv4 clients as ::ffff:a.b.c.d.
         let canonical = |peer: SocketAddr| SocketAddr::new(peer.ip().to_canonical(), peer.port());
         Self {
@@ -55,7 +55,7 @@ impl Caller {
             traceparent: None,
             peer: stream.peer_addr().ok().map(canonical),
             netns: listener.netns.clone(),
-            address: listener.netns.as_ref().and_then(|netns| context.state.pod_networks.caller_address(netns)),
+            address: listener.netns.as_ref().and_then(|netns| context.state.inbound.pod_networks.caller_address(netns)),
             activity,
             authenticated: Arc::default(),
         }

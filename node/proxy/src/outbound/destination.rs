@@ -28,7 +28,7 @@ pub(super) enum Target {
 impl Target {
     /// Resolves `address` by the current virtual IPs and endpoints.
     pub(super) fn resolve(context: &Context, address: SocketAddr, source: Option<&ServiceName>) -> Self {
-        let vips = &context.state.vips;
+        let vips = &context.state.discovery.vips;
         match address.ip().to_canonical() {
             IpAddr::V4(ip) if vips.range().contains(ip) => {
                 if capture::is_probe(vips.range(), SocketAddrV4::new(ip, address.port())) {

@@ -130,7 +130,7 @@ impl Undetected {
             }
 
             let is_slow_http = self.is_strict() && first_line::begins_request(buffered);
-            let timeout = if is_slow_http { state.limits.load().header_timeout } else { FIRST_LINE_TIMEOUT };
+            let timeout = if is_slow_http { state.settings.load().limits.header_timeout } else { FIRST_LINE_TIMEOUT };
             match timeout_at(started + timeout, fill(stream, buffered)).await.ok().transpose()? {
                 None if is_slow_http => return Ok(Detected::Http),
                 None | Some(0) => return Ok(Detected::Incomplete),
@@ -149,7 +149,7 @@ impl Undetected {
         if !self.protocol.is_http() {
             return pending().await;
         }
-        let timeout = state.limits.load().idle_timeout;
+        let timeout = state.settings.load().limits.idle_timeout;
         tokio::time::sleep(timeout).await;
     }
 }

@@ -41,7 +41,7 @@ pub(super) async fn dispatch(
                 // Clients must not choose their version.
                 if request.headers().contains_key(baggage::BAGGAGE) && !connection.is_trusted() {
                     baggage::remove(request.headers_mut(), |key| {
-                        context.state.routes.load().is_affinity(key, &destination.service)
+                        context.state.discovery.routes.load().is_affinity(key, &destination.service)
                     });
                 }
                 request.extensions_mut().insert(ExternalRequest);
@@ -72,7 +72,7 @@ fn reject(context: &Context, request: &Request<RequestBody>, why: Rejected, deta
 
 /// Serves a CONNECT request: a TCP service must accept the connection first.
 async fn connect(context: &Arc<Context>, caller: &Caller, to: &Destination) -> ProxyResponse {
-    if let Some(protocol) = context.state.protocol(to).await
+    if let Some(protocol) = context.state.discovery.protocol(to).await
         && protocol.may_be_http()
     {
         return ProxyResponse::Connected(to.clone(), protocol);
@@ -121,19 +121,19 @@ async fn send(
 ) -> ProxyResponse {
     let (mut parts, body) = request.into_parts();
     let (call, mut observer) = Call::begin(context, caller, to, &mut parts, interim_responses);
-    if context.state.down_endpoints.has_any()
+    if context.state.discovery.has_down_endpoints()
         && let Err(failure) = Box::pin(routed::wait_out_outage(&call, &parts)).await
     {
         return call.fail(observer, &failure);
     }
 
-    let clusters = context.state.clusters.load();
+    let clusters = context.state.discovery.clusters.load();
     let port = Port::tcp(to.port);
     let cluster = match clusters.cluster(&to.service) {
         Some(cluster) if !cluster.is_routed() && to.pin.is_none() => Arc::clone(cluster.for_port(port)),
         service => {
             let parent = service.map(|cluster| cluster.for_port(port));
-            let table = context.state.routes.load_full();
+            let table = context.state.discovery.routes.load_full();
             let decision = routed::decide(&call, &table, &clusters, parent, &parts);
             drop(clusters);
             return match decision {

@@ -19,6 +19,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode, frame};
 use starling_telemetry::{InheritedDeadline, RequestObserver};
 
+use crate::discovery::CONNECTION_CHECK_INTERVAL;
 use crate::outbound::charges::Charges;
 use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendBodyError, send_body};
 use crate::outbound::request_head::{RemainingMillis, RequestHeadBuilder};
@@ -177,7 +178,7 @@ impl OutboundRequest<'_> {
                 }
             }
 
-            tokio::time::sleep(outage::CHECK_INTERVAL).await;
+            tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
         }
 
         pending::<()>().await;

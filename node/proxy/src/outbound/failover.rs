@@ -43,7 +43,7 @@ impl Failover {
             return false;
         }
 
-        let clusters = context.state.clusters.load();
+        let clusters = context.state.discovery.clusters.load();
         let current = clusters.successor(backend, now);
         let can_serve =
             current.is_some_and(|current| current.availability(is_unreachable, now) == Availability::Usable);
@@ -53,12 +53,12 @@ impl Failover {
 
 /// The `try_timeout` that a user has set for calls to this cluster. It may be "off".
 pub(super) fn try_timeout(context: &Context, cluster: &Cluster) -> Option<Duration> {
-    cluster.policy().try_timeout.or_else(|| context.state.defaults.load().try_timeout)
+    cluster.policy().try_timeout.or_else(|| context.state.settings.load().defaults.try_timeout)
 }
 
 /// Whether the program has stopped responding to health checks, by the current view of the mesh. A draining program may
 /// do so while it completes its requests.
 pub(super) fn ignores_health_checks(context: &Context, endpoint: &Endpoint) -> bool {
-    let clusters = context.state.clusters.load();
+    let clusters = context.state.discovery.clusters.load();
     clusters.endpoint(&endpoint.key).is_some_and(|current| !current.draining && !current.responds())
 }

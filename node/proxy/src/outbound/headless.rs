@@ -89,7 +89,7 @@ impl<'c> HeadlessCall<'c> {
 
     fn other_pod(&self, tried: &[SocketAddr]) -> Option<Candidate> {
         let state = &self.call.context.state;
-        let clusters = state.clusters.load();
+        let clusters = state.discovery.clusters.load();
 
         let ready = clusters.cluster(self.service)?.entries().iter().map(Entry::endpoint);
         let pods = ready.filter(|endpoint| endpoint.healthy && !endpoint.draining).filter_map(|one| one.pod_address());
@@ -100,7 +100,7 @@ impl<'c> HeadlessCall<'c> {
     }
 
     fn candidate(&self, address: SocketAddr, to: Destination) -> Option<Candidate> {
-        let cluster = to.cluster(&self.call.context.state.clusters.load(), Protocol::Http).ok()?;
+        let cluster = to.cluster(&self.call.context.state.discovery.clusters.load(), Protocol::Http).ok()?;
         Some(Candidate { address, to, cluster })
     }
 }

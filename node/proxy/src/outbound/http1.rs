@@ -31,13 +31,14 @@ use self::external::{AfterExternal, ExternalRoute};
 use self::reader::{HeadError, Reader};
 use self::writer::{AfterResponse, ResponseOptions, SendError, Writer};
 use crate::MAX_REPLAY_BYTES;
+use crate::non_http_clients::NonHttpBehavior;
 use crate::outbound::detect::Undetected;
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::SwitchTo;
 use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
 use crate::outbound::tcp::Tunnel;
 use crate::outbound::{Caller, Context, Destination, ListenerRoute, dispatch, http2, passthrough, response};
-use crate::state::{NonHttpBehavior, ProxyState};
+use crate::state::ProxyState;
 
 /// Time that a stopping node waits for another request on an open connection. The next response announces the close; to
 /// close at once could lose a request that is on its way.
@@ -103,7 +104,7 @@ pub(super) async fn serve(
     let mut is_first = true;
     let connection = Connection::new(context, stream, buffered, route, caller);
     let interim_responses = InterimResponses::new();
-    let period = connection.context.state.limits.load().header_timeout;
+    let period = connection.context.state.settings.load().limits.header_timeout;
     let accepted_at = Instant::now();
     let mut check_interval = tokio::time::interval_at(accepted_at + period, period);
     let mut first_request_deadline = accepted_at + first_request_timeout(&connection.context.state);
@@ -185,7 +186,7 @@ impl Connection {
         first_request_hold: &mut Option<DrainHold>,
     ) -> Result<Option<Head>, HeadError> {
         let mut drain = self.context.state.drain.clone();
-        let limits = self.context.state.limits.load_full();
+        let limits = &self.context.state.settings.load_full().limits;
         let (mut idle, mut slow, mut was_idle) = (Duration::ZERO, false, false);
         loop {
             tokio::select! {
@@ -232,6 +233,7 @@ impl Connection {
             {
                 // If the service receives requests, this may be a spare connection of an HTTP client.
                 let is_used = state
+                    .discovery
                     .clusters
                     .load()
                     .cluster(service)
@@ -263,7 +265,7 @@ impl Connection {
         } else {
             ExternalRoute::Mesh
         };
-        let mut body = self.reader.body(state.limits.load().body_timeout, &state.telemetry);
+        let mut body = self.reader.body(state.settings.load().limits.body_timeout, &state.telemetry);
         match route {
             ExternalRoute::Mesh => {}
             ExternalRoute::External(dialed) => {
@@ -387,7 +389,7 @@ impl Connection {
         forwards_body: bool,
         drain_hold: &DrainHold,
     ) -> NextStep {
-        let timeout = self.context.state.limits.load().body_timeout;
+        let timeout = self.context.state.settings.load().limits.body_timeout;
         match self.writer().send(response, response_options, &self.reader, drain_hold).await {
             Ok(AfterResponse::Request) if self.reader.finish_body(timeout).await => NextStep::Request,
             Ok(after) => {
@@ -543,7 +545,7 @@ impl Connection {
 
 /// Time for which a new connection without a request delays the stop of the node.
 pub(super) fn first_request_timeout(state: &ProxyState) -> Duration {
-    FIRST_REQUEST_TIMEOUT.min(state.defaults.load().drain_timeout / 2)
+    FIRST_REQUEST_TIMEOUT.min(state.settings.load().defaults.drain_timeout / 2)
 }
 
 /// Waits until the node stops, and then for the first request or for one that is on its way.
@@ -565,7 +567,7 @@ async fn wait_for_drain(
 async fn wait_for_outdated_address(state: &ProxyState, route: &ListenerRoute) {
     Box::pin(route.removed()).await;
 
-    let pod = route.called_address().and_then(|address| state.pods.find(address.pod.as_ref()?.info.ip));
+    let pod = route.called_address().and_then(|address| state.discovery.pods.find(address.pod.as_ref()?.info.ip));
     let is_terminating = pod.is_some_and(|known| known.pod.info.is_terminating);
     tokio::time::sleep(if is_terminating { DRAIN_GRACE_PERIOD } else { OUTDATED_GRACE_PERIOD }).await;
 }

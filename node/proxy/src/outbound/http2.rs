@@ -90,7 +90,7 @@ async fn serve<S>(context: Arc<Context>, stream: Rewind<S>, route: ListenerRoute
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let limits = context.state.limits.load_full();
+    let limits = &context.state.settings.load_full().limits;
     caller.activity.silent();
     let written = stream.written();
     let stream = FrameFilter::new(stream, Peer::Client, HEADER_LIST_LIMIT_FACTOR * limits.header_bytes);
@@ -317,7 +317,7 @@ async fn serve_request(
 
 /// Joins the cookies of a request. Refuses and counts a request whose head is malformed or too large.
 fn check_head(context: &Context, parts: &mut Parts) -> Result<(), Failure> {
-    let limits = context.state.limits.load();
+    let limits = &context.state.settings.load().limits;
     match InvalidFields::check(&parts.headers) {
         Ok(()) if headers::join_cookies(&mut parts.headers).is_ok() && !is_too_large(parts, &limits) => Ok(()),
         Ok(()) | Err(InvalidFields::TooLarge) => {

@@ -161,7 +161,7 @@ async fn serve_address(
     released: Option<&CancellationToken>,
     activity: Activity,
 ) {
-    let target = if let Some(port) = context.state.cluster_ips.find(to) {
+    let target = if let Some(port) = context.state.discovery.cluster_ips.find(to) {
         let client = stream.peer_addr().ok().map(|peer| peer.ip());
         match Box::pin(cluster_ip::select(&context, &port, listener, client)).await {
             Some(Selected::Mesh(destination)) => Target::Service(destination),
@@ -209,7 +209,7 @@ async fn tunnel_protocol(context: &Context, to: &Destination, configured: Option
         return None;
     }
 
-    match (configured, context.state.protocol(to).await) {
+    match (configured, context.state.discovery.protocol(to).await) {
         // An unknown service counts as HTTP, which can carry an error response.
         (None, declared) => declared.filter(|declared| !declared.is_http()),
         // A listener cannot take the requests for a service out of the pipeline.
@@ -224,7 +224,9 @@ async fn serve_ingress(context: Arc<Context>, stream: TcpStream, connection: Ing
     let caller = Caller { traceparent: ingress.traceparent, ..caller };
     let route = ListenerRoute::Ingress(connection);
     let service = match &ingress.target {
-        IngressTarget::Service(to) => Some((to, context.state.protocol(to).await.unwrap_or(Protocol::Detect))),
+        IngressTarget::Service(to) => {
+            Some((to, context.state.discovery.protocol(to).await.unwrap_or(Protocol::Detect)))
+        }
         IngressTarget::Routes(_) => None,
     };
 
@@ -258,7 +260,7 @@ async fn accept_tls(
 ) -> Option<EdgeStream> {
     let handshake =
         async { if prefers_http { tls.accept_preferring_http(stream).await } else { tls.accept(stream).await } };
-    let timeout = context.state.limits.load().header_timeout;
+    let timeout = context.state.settings.load().limits.header_timeout;
 
     caller.activity.silent();
     let result = tokio::time::timeout(timeout, handshake).await;

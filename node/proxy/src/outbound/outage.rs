@@ -8,10 +8,8 @@ use starling_http::Failure;
 use starling_proto::version::version_name;
 use starling_proto::{Endpoint, ErrorCode, Protocol, VERSION_LABEL};
 
+use crate::discovery::WakeOn;
 use crate::outbound::{Context, Destination};
-
-/// Interval at which a waiting call looks for a reachable endpoint.
-pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Waits while `awaited` returns an unreachable endpoint, with the deadline that the call has there. Returns whether it has
 /// waited.
@@ -23,25 +21,23 @@ pub(super) async fn wait_while(
     started: Instant,
     mut awaited: impl FnMut() -> Option<(Endpoint, Option<Instant>)>,
 ) -> Result<bool, Failure> {
-    let grace = context.state.down_endpoints.grace();
-    if grace.is_zero() {
+    let discovery = &context.state.discovery;
+    if discovery.outage_grace.is_zero() {
         return Ok(false);
     }
+    let Some((endpoint, deadline)) = awaited() else { return Ok(false) };
 
-    let end_of_grace = started + grace;
-    let mut permit = None;
-    while let Some((endpoint, deadline)) = awaited() {
-        let now = Instant::now();
-        let until = deadline.map_or(end_of_grace, |deadline| deadline.min(end_of_grace));
-        permit = permit.or_else(|| context.outage_waits.try_acquire().ok());
-        if now >= until || permit.is_none() || context.state.drain.is_started() {
-            return Err(Failure::new(ErrorCode::ConnectTimeout, format!("{} is unreachable", endpoint.address)));
-        }
+    let end_of_grace = started + discovery.outage_grace;
+    let until = deadline.map_or(end_of_grace, |deadline| deadline.min(end_of_grace));
+    let unreachable = || Failure::new(ErrorCode::ConnectTimeout, format!("{} is unreachable", endpoint.address));
+    let _permit = context.outage_waits.try_acquire().map_err(|_| unreachable())?;
 
-        tokio::time::sleep(CHECK_INTERVAL.min(until - now)).await;
-    }
-
-    Ok(permit.is_some())
+    let outcome = || match awaited() {
+        None => Some(Ok(true)),
+        Some(_) if context.state.drain.is_started() => Some(Err(unreachable())),
+        Some(_) => None,
+    };
+    discovery.wait_for_endpoint(WakeOn::Connection, until, outcome).await.ok_or_else(unreachable)?
 }
 
 /// The waits of one TCP connection. Together they take at most `mesh.outage_grace`, or the timeout of the route.
@@ -55,7 +51,7 @@ pub(super) struct OutageWait {
 impl OutageWait {
     /// UDP flows do not wait: their datagrams would be stale.
     pub(super) fn new(context: &Context, protocol: Protocol, started: Instant) -> Self {
-        let grace = if protocol == Protocol::Udp { Duration::ZERO } else { context.state.down_endpoints.grace() };
+        let grace = if protocol == Protocol::Udp { Duration::ZERO } else { context.state.discovery.outage_grace };
         Self { started, grace, was_interrupted: false }
     }
 
@@ -124,13 +120,13 @@ pub(super) fn has_candidate(
     version: Option<&str>,
     is_wanted: impl Fn(&Endpoint) -> bool,
 ) -> bool {
-    let cluster = to.cluster(&context.state.clusters.load(), Protocol::Tcp);
+    let cluster = to.cluster(&context.state.discovery.clusters.load(), Protocol::Tcp);
     cluster.is_ok_and(|cluster| candidates(&cluster, to, version).any(is_wanted))
 }
 
 /// One of the endpoints that could serve `to`, or one of its versions, if all of them are cut off.
 pub(super) fn awaited_endpoint(context: &Context, to: &Destination, version: Option<&str>) -> Option<Endpoint> {
-    if let Ok(cluster) = to.cluster(&context.state.clusters.load(), Protocol::Tcp) {
+    if let Ok(cluster) = to.cluster(&context.state.discovery.clusters.load(), Protocol::Tcp) {
         let mut awaited = None;
         for endpoint in candidates(&cluster, to, version) {
             if !context.pool.is_cut_off(&endpoint.spiffe) || try_connect(context, endpoint) {
@@ -144,7 +140,7 @@ pub(super) fn awaited_endpoint(context: &Context, to: &Destination, version: Opt
         }
     }
 
-    context.state.down_endpoints.find(to, |endpoint| can_serve(endpoint, to, version), Instant::now())
+    context.state.discovery.down_endpoint(to, |endpoint| can_serve(endpoint, to, version))
 }
 
 pub(super) const fn is_caused_by_network(code: ErrorCode) -> bool {
@@ -172,6 +168,7 @@ fn try_connect(context: &Context, endpoint: &Endpoint) -> bool {
 
 /// Read from the endpoint, since a service whose nodes are all down has no cluster.
 fn route_timeout(context: &Context, endpoint: &Endpoint) -> Duration {
-    let local = context.state.clusters.load().local_route(&endpoint.key.service).and_then(|route| route.timeout);
-    local.or(endpoint.route.timeout).unwrap_or_else(|| context.state.defaults.load().timeout)
+    let local =
+        context.state.discovery.clusters.load().local_route(&endpoint.key.service).and_then(|route| route.timeout);
+    local.or(endpoint.route.timeout).unwrap_or_else(|| context.state.settings.load().defaults.timeout)
 }

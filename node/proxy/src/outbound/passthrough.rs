@@ -36,7 +36,7 @@ pub(super) async fn connect(
     netns: Option<&Arc<Netns>>,
 ) -> Result<OutgoingConnection, PassthroughError> {
     let counts = &context.state.passthrough_counts;
-    if **context.state.unknown.load() == UnknownDestination::Refuse {
+    if context.state.settings.load().unknown == UnknownDestination::Refuse {
         counts.refused.fetch_add(1, Ordering::Relaxed);
         return Err(PassthroughError::Forbidden);
     }

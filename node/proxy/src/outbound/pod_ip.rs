@@ -20,12 +20,12 @@ pub(super) fn endpoint_at(
     source: Option<&ServiceName>,
 ) -> Option<Destination> {
     if let IpAddr::V4(ip) = address.ip()
-        && let Some(pod) = state.pods.find(ip)
+        && let Some(pod) = state.discovery.pods.find(ip)
     {
         return Some(port_of_pod(state, pod, address.port(), source));
     }
 
-    let clusters = state.clusters.load();
+    let clusters = state.discovery.clusters.load();
     let matching = clusters.at_address(address);
     let first = matching.first()?;
     if !matching.iter().all(|other| other.key.service == first.key.service || other.shares_target_with(first)) {
@@ -47,11 +47,11 @@ fn port_of_pod(state: &ProxyState, known: KnownPod, port: u16, source: Option<&S
     // The node may reach the pod over IPv6.
     let target = SocketAddr::new(pod.target.map_or(known.pod.info.ip.into(), |target| target.ip()), port);
 
-    let clusters = state.clusters.load();
+    let clusters = state.discovery.clusters.load();
     let drained;
     let mut declared = clusters.at_address(target);
     if declared.is_empty() && !known.pod.info.is_terminating {
-        drained = state.gone.lock().drained_at(target, Instant::now());
+        drained = state.discovery.drained_at(target);
         declared.extend(&drained);
     }
     declared.retain(|endpoint| endpoint.key.node == pod.key.node && endpoint.instance == pod.instance);
@@ -74,7 +74,7 @@ fn choose<'e>(
         return Some(only);
     }
 
-    let policies = state.local_services.shared_policies();
+    let policies = state.inbound.services.shared_policies();
     endpoints.iter().copied().min_by_key(|endpoint| {
         let listens_there = endpoint.target.is_some_and(|target| target.port() == port);
         let relevance = policies.relevance(&endpoint.key.service, source);

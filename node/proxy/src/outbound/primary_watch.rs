@@ -42,7 +42,7 @@ impl PrimaryWatch {
     /// A change of the other endpoints proves nothing by itself: a second replica may have started, or this node may be the
     /// one that is cut off.
     pub(super) async fn superseded(&mut self) {
-        let mut services = self.state.services.subscribe();
+        let mut services = self.state.discovery.subscribe();
 
         loop {
             if is_alone(&self.state, &self.endpoint) == self.was_alone {
@@ -59,7 +59,7 @@ impl PrimaryWatch {
     }
 
     async fn is_reachable(&self) -> bool {
-        let is_listed = self.state.clusters.load().endpoint(&self.endpoint.key).is_some();
+        let is_listed = self.state.discovery.clusters.load().endpoint(&self.endpoint.key).is_some();
         if !is_listed && self.pool.is_cut_off(&self.endpoint.spiffe) {
             return false;
         }
@@ -75,7 +75,7 @@ impl PrimaryWatch {
 
 /// Whether no other endpoint of its port is healthy.
 fn is_alone(state: &ProxyState, endpoint: &Endpoint) -> bool {
-    state.clusters.load().cluster_of(&endpoint.key).is_none_or(|cluster| {
+    state.discovery.clusters.load().cluster_of(&endpoint.key).is_none_or(|cluster| {
         cluster.entries().iter().map(Entry::endpoint).all(|other| other.key == endpoint.key || !other.healthy)
     })
 }

@@ -29,6 +29,7 @@ pub(super) use self::outage::wait_out_outage;
 use self::own_response::OwnResponse;
 pub(super) use self::parent_policy::deny;
 use self::user_key::UserKey;
+use crate::discovery::WakeOn;
 use crate::outbound::call::{Call, Forwarded, Target, replayable};
 use crate::outbound::failover::Failover;
 use crate::outbound::headless::HeadlessCall;
@@ -36,7 +37,7 @@ use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::OriginalTarget;
 use crate::outbound::response::ProxyResponse;
 use crate::outbound::{Destination, request_head, session};
-use crate::state::RoutesInEffect;
+use crate::shared_routes::RoutesInEffect;
 
 /// The decision of the routes on a request.
 pub(super) enum Decision<'r> {
@@ -132,7 +133,7 @@ async fn send_without_rule(
     let headless = HeadlessCall::new(call, parts);
     let cluster = match headless.as_ref().and_then(HeadlessCall::any_cluster) {
         Some(cluster) => cluster,
-        None => match state.cluster(call.to, Protocol::Http).await {
+        None => match state.discovery.cluster(call.to, Protocol::Http).await {
             Ok(cluster) => cluster,
             Err(failure) => return call.fail(observer, &failure),
         },
@@ -150,7 +151,7 @@ async fn send_without_rule(
     }
 
     // Endpoints may have changed during a delay.
-    let cluster = call.to.cluster(&state.clusters.load(), Protocol::Http).unwrap_or(cluster);
+    let cluster = call.to.cluster(&state.discovery.clusters.load(), Protocol::Http).unwrap_or(cluster);
     call.forward(Target::service(call.to, cluster), parts, body, observer).await.into_response()
 }
 
@@ -251,14 +252,14 @@ impl<'r> RoutedRequest<'r> {
 
     /// The deadline, by the first backend that has instances.
     fn deadline(&self, parts: &Parts) -> Option<Instant> {
-        let (clusters, now) = (self.call.context.state.clusters.load(), Instant::now());
+        let (clusters, now) = (self.call.context.state.discovery.clusters.load(), Instant::now());
         let parent = self.call.to.pool(&clusters);
         let cluster = self.rule.backends.iter().find_map(|one| one.cluster(parent, &clusters, now))?;
         self.call.deadline(cluster, Some(&self.rule.settings), parts)
     }
 
     fn choose(&self, parts: &Parts, failed: Option<usize>) -> Result<Choice, ChoiceError> {
-        let clusters = self.call.context.state.clusters.load();
+        let clusters = self.call.context.state.discovery.clusters.load();
         self.choose_among(&clusters, self.call.to.pool(&clusters), parts, failed, Instant::now())
     }
 
@@ -358,11 +359,13 @@ impl<'r> RoutedRequest<'r> {
                 return Err(Failure::new(ErrorCode::Denied, detail));
             }
         };
-        if let Some(choice) = state.wait_until_known(|| self.choose(parts, failed).ok(), until).await {
+        let choose = || self.choose(parts, failed).ok();
+        if let Some(choice) = state.discovery.wait_for_endpoint(WakeOn::Catalog, until, choose).await {
             return Ok(choice);
         }
         let parent = &self.call.to.service;
-        let is_version = backend.version_label(parent).is_some() && state.clusters.load().cluster(parent).is_some();
+        let is_version =
+            backend.version_label(parent).is_some() && state.discovery.clusters.load().cluster(parent).is_some();
         let code = if is_version { ErrorCode::NoEndpoint } else { ErrorCode::NoSuchService };
         Err(Failure::new(code, format!("{name} leads to {backend}, which has no instance on that port")))
     }

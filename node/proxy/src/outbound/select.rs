@@ -11,6 +11,7 @@ use starling_proto::error_code::Processed;
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode};
 
+use crate::discovery::WakeOn;
 use crate::outbound::{Context, switchover};
 
 /// Minimum age of a connection before it is replaced because its certificate does not name the service.
@@ -20,8 +21,6 @@ const MIN_REPLACEMENT_AGE: Duration = Duration::from_secs(1);
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after the start of this node in which it may not have reached the others yet.
 const START_PERIOD: Duration = Duration::from_secs(10);
-/// Interval at which a waiting request checks for a connection.
-const RECONNECT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum time before the next attempt. It doubles each time: a node that is back may have no program yet.
 const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -190,7 +189,7 @@ impl ReconnectWait {
     ) -> Result<Arc<Cluster>, Failure> {
         if cluster.may_be_switchover(failure.code) {
             let until = *self.until.get_or_insert_with(|| switchover::end_of_wait(deadline));
-            return switchover::wait_after_failure(&context.state, cluster, failure, until).await;
+            return switchover::wait_after_failure(&context.state.discovery, cluster, failure, until).await;
         }
 
         let may_resend =
@@ -205,25 +204,24 @@ impl ReconnectWait {
         let next_attempt = Instant::now() + MIN_ATTEMPT_INTERVAL * 2_u32.saturating_pow(self.count);
         sleep_until(Some(next_attempt.min(until))).await;
         self.count += 1;
-        while Instant::now() < until {
-            if let Some(cluster) = reachable(context, cluster) {
-                return Ok(cluster);
-            }
-            tokio::time::sleep(RECONNECT_CHECK_INTERVAL).await;
+        if Instant::now() >= until {
+            return Err(failure);
         }
-        Err(failure)
+
+        let find = || reachable(context, cluster);
+        context.state.discovery.wait_for_endpoint(WakeOn::Connection, until, find).await.ok_or(failure)
     }
 }
 
 /// Gossip and connections report a restart in any order: an endpoint may be announced again before the refusal by its
 /// previous process arrives.
 fn is_caused_by_restart(context: &Context, endpoint: &EndpointKey, error: ErrorCode) -> bool {
-    let clusters = context.state.clusters.load();
+    let clusters = context.state.discovery.clusters.load();
     let Some(running) = clusters.endpoint(endpoint).filter(|known| !known.draining) else { return true };
     match error {
         ErrorCode::Draining => true,
         ErrorCode::ConnectFailed | ErrorCode::ConnectTimeout => {
-            context.state.started.elapsed() < START_PERIOD || context.pool.is_restarting(&running.spiffe)
+            context.state.discovery.started.elapsed() < START_PERIOD || context.pool.is_restarting(&running.spiffe)
         }
         // After a reboot, the agent may be up before the program.
         ErrorCode::ConnectionLost | ErrorCode::UpstreamConnect => context.pool.is_restarting(&running.spiffe),
@@ -233,7 +231,7 @@ fn is_caused_by_restart(context: &Context, endpoint: &EndpointKey, error: ErrorC
 
 /// The service, if a node that offers it, and does not stop, is connected.
 fn reachable(context: &Context, earlier: &Cluster) -> Option<Arc<Cluster>> {
-    let clusters = context.state.clusters.load();
+    let clusters = context.state.discovery.clusters.load();
     let cluster = Arc::clone(clusters.successor(earlier, Instant::now())?);
     let is_reached = cluster.candidates().map(Entry::endpoint).filter(|endpoint| !endpoint.draining).any(|endpoint| {
         let target = PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address };

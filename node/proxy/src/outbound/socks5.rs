@@ -54,11 +54,11 @@ pub(super) async fn serve(context: Arc<Context>, mut stream: TcpStream, listener
 }
 
 async fn to_service(context: Arc<Context>, mut stream: TcpStream, to: Destination, caller: Caller) {
-    let offered = to.cluster(&context.state.clusters.load(), Protocol::Tcp).is_ok();
-    if !offered && !context.state.is_only_routed(&to.service) {
+    let offered = to.cluster(&context.state.discovery.clusters.load(), Protocol::Tcp).is_ok();
+    if !offered && !context.state.discovery.is_only_routed(&to.service) {
         return reject(&mut stream, Reply::HostUnreachable).await;
     }
-    let protocol = context.state.protocol(&to).await.unwrap_or(Protocol::Detect);
+    let protocol = context.state.discovery.protocol(&to).await.unwrap_or(Protocol::Detect);
     if protocol.may_be_http() {
         // Later failures get an HTTP error response.
         if send_reply(&mut stream, Reply::Succeeded, UNSPECIFIED_ADDRESS).await.is_ok() {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use starling_balancing::{Cluster, Entry, PickError};
 use starling_http::Failure;
 
-use crate::ProxyState;
+use crate::discovery::{Discovery, WakeOn};
 
 /// Maximum time that a call waits.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -27,33 +27,41 @@ pub(super) fn end_of_wait(deadline: Option<Instant>) -> Instant {
 
 /// Waits until the successor of `cluster` has a healthy endpoint.
 pub(super) async fn wait_for_healthy(
-    state: &ProxyState,
+    discovery: &Discovery,
     cluster: &Cluster,
     until: Instant,
 ) -> Result<Arc<Cluster>, Failure> {
-    let found = state.wait_until_known(|| successor_with(state, cluster, |_| true), until).await;
+    let found = wait_for_successor(discovery, cluster, |_| true, until).await;
     found.ok_or_else(|| Failure::new(PickError::NoneHealthy.code(), PickError::NoneHealthy.to_string()))
 }
 
 /// After `failure` at the healthy endpoints of `cluster`: waits until another one passes, or it is time to try them again.
 pub(super) async fn wait_after_failure(
-    state: &ProxyState,
+    discovery: &Discovery,
     cluster: &Cluster,
     failure: Failure,
     until: Instant,
 ) -> Result<Arc<Cluster>, Failure> {
     let is_new = |entry: &Entry| cluster.candidates().all(|known| known.endpoint().key != entry.endpoint().key);
     let retry_at = until.min(Instant::now() + RETRY_INTERVAL);
-    if let Some(next) = state.wait_until_known(|| successor_with(state, cluster, is_new), retry_at).await {
+    if let Some(next) = wait_for_successor(discovery, cluster, is_new, retry_at).await {
         return Ok(next);
     }
 
-    let next = wait_for_healthy(state, cluster, until).await?;
+    let next = wait_for_healthy(discovery, cluster, until).await?;
     if Instant::now() < until { Ok(next) } else { Err(failure) }
 }
 
-fn successor_with(state: &ProxyState, earlier: &Cluster, is_wanted: impl Fn(&Entry) -> bool) -> Option<Arc<Cluster>> {
-    let clusters = state.clusters.load();
-    let cluster = clusters.successor(earlier, Instant::now())?;
-    cluster.candidates().any(is_wanted).then(|| Arc::clone(cluster))
+async fn wait_for_successor(
+    discovery: &Discovery,
+    earlier: &Cluster,
+    is_wanted: impl Fn(&Entry) -> bool,
+    until: Instant,
+) -> Option<Arc<Cluster>> {
+    let find = || {
+        let clusters = discovery.clusters.load();
+        let cluster = clusters.successor(earlier, Instant::now())?;
+        cluster.candidates().any(&is_wanted).then(|| Arc::clone(cluster))
+    };
+    discovery.wait_for_endpoint(WakeOn::Catalog, until, find).await
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use crate::discovery::CONNECTION_CHECK_INTERVAL;
 use crate::relay::{
     Handover, HandoverClient, MAX_REPLAY_BYTES, Replay, Side, Sink, Source, http2_ends, record_end, relay, stream_ends,
 };
@@ -59,7 +60,7 @@ pub(super) async fn open_with(
     let mut outage_wait = OutageWait::new(context, protocol, started);
     let cluster = async {
         outage_wait.wait(context, to).await?;
-        context.state.cluster(to, protocol).await
+        context.state.discovery.cluster(to, protocol).await
     };
     let cluster = match cluster.await {
         Ok(cluster) => cluster,
@@ -141,7 +142,8 @@ impl Opener {
         loop {
             if switchover::is_pending(&cluster) {
                 let until = switchover::end_of_wait(self.deadline.at());
-                cluster = Box::pin(switchover::wait_for_healthy(&self.context.state, &cluster, until)).await?;
+                cluster =
+                    Box::pin(switchover::wait_for_healthy(&self.context.state.discovery, &cluster, until)).await?;
             }
 
             let (session, excluded) = (self.session.as_ref(), self.retry_state.excluded());
@@ -168,7 +170,9 @@ impl Opener {
         observer: &mut RequestObserver,
     ) -> Result<OpenStream, Failure> {
         // Endpoints may have come and gone since the first attempt.
-        let Ok(mut cluster) = self.context.state.cluster(&self.to, self.protocol).await else { return Err(failure) };
+        let Ok(mut cluster) = self.context.state.discovery.cluster(&self.to, self.protocol).await else {
+            return Err(failure);
+        };
         self.prepare_retry(&mut cluster, pick, failure, observer).await?;
         self.open(cluster, observer).await
     }
@@ -187,7 +191,7 @@ impl Opener {
         let mut connection = select::connect(context, connect_timeout, endpoint).await?;
         observer.on_attempt(endpoint);
 
-        let defaults = context.state.defaults.load_full();
+        let defaults = &context.state.settings.load_full().defaults;
         let now = Instant::now();
         let has_timeout = cluster.policy().timeout.unwrap_or(defaults.timeout) < RouteSettings::NO_TIMEOUT;
         let last_moment = if has_timeout { deadline.at() } else { Some(now + ACCEPT_TIMEOUT) };
@@ -223,14 +227,14 @@ impl Opener {
         if outage::is_caused_by_network(failure.code) || failure.code == ErrorCode::TryTimeout {
             // Attempts that failed in an outage do not count.
             if Box::pin(self.outage_wait.wait(context, &self.to)).await? {
-                *cluster = context.state.cluster(&self.to, self.protocol).await?;
+                *cluster = context.state.discovery.cluster(&self.to, self.protocol).await?;
                 self.deadline = opening_deadline(context, cluster, self.outage_wait.started());
                 self.retry_state = RetryState::new(*self.retry_state.policy());
                 return Ok(());
             }
 
             // Another endpoint may have become the primary during the attempt.
-            if let Some(current) = context.state.clusters.load().successor(cluster, Instant::now()) {
+            if let Some(current) = context.state.discovery.clusters.load().successor(cluster, Instant::now()) {
                 *cluster = Arc::clone(current);
             }
         }
@@ -275,7 +279,7 @@ impl Opener {
             }
 
             tokio::select! {
-                () = connection.silent() => tokio::time::sleep(outage::CHECK_INTERVAL).await,
+                () = connection.silent() => tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await,
                 () = select::sleep_until(self.deadline.at()) => break,
             }
         }
@@ -305,7 +309,7 @@ impl Opener {
 
 /// The retries of a connection are always limited in time, even if requests are not. The default limit excludes waits in an outage.
 fn opening_deadline(context: &Context, cluster: &Cluster, started: Instant) -> Deadline {
-    let timeout = cluster.policy().timeout.unwrap_or(context.state.defaults.load().timeout);
+    let timeout = cluster.policy().timeout.unwrap_or(context.state.settings.load().defaults.timeout);
     if timeout == RouteSettings::NO_TIMEOUT {
         Deadline::undeclared(DEFAULT_DEADLINE, Instant::now())
     } else {

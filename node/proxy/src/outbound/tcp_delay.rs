@@ -36,7 +36,7 @@ pub(super) struct TcpFaults {
 impl Delays for Option<TcpFaults> {
     fn draw(&self) -> Option<Duration> {
         let TcpFaults { context, caller, service } = self.as_ref()?;
-        let routes = context.state.routes.load();
+        let routes = context.state.discovery.routes.load();
         let faults = routes.faults_of(service).iter().filter(|fault| fault.acts_on_tcp());
         faults.filter_map(|fault| fault.hit(caller.as_ref(), &mut *context.rng())).reduce(Duration::saturating_add)
     }
@@ -44,7 +44,7 @@ impl Delays for Option<TcpFaults> {
     fn is_active(&self) -> bool {
         self.as_ref().is_some_and(|TcpFaults { context, caller, service }| {
             let applies = |fault: &Arc<Fault>| fault.acts_on_tcp() && fault.is_for(caller.as_ref());
-            context.state.routes.load().faults_of(service).iter().any(applies)
+            context.state.discovery.routes.load().faults_of(service).iter().any(applies)
         })
     }
 }

@@ -69,7 +69,7 @@ impl UdpListener {
         if self.source.is_some() {
             return (self.source.clone(), None);
         }
-        let attestor = context.state.attestor.load();
+        let attestor = &context.state.settings.load().attestor;
         (attestor.source_of_datagrams(peer, self.dialed), attestor.has_selectors().then(Instant::now))
     }
 }
@@ -118,7 +118,7 @@ fn queue_datagram(context: &Arc<Context>, listener: &Arc<UdpListener>, peer: Soc
     if !container_bridge::admits(listener.dialed.ip(), peer.ip()) {
         return context.state.telemetry.on_rejected(Rejected::OutsideBridge);
     }
-    if flows.len() >= context.state.limits.load().flows {
+    if flows.len() >= context.state.settings.load().limits.flows {
         end_idle_flows(&mut flows);
         context.state.telemetry.on_dropped(DroppedDatagram::TooManyFlows, 1);
     }

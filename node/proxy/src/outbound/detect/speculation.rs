@@ -62,7 +62,7 @@ impl<'s> Speculation<'s> {
     async fn greeting_of_http_server(&mut self) -> Greeting {
         tokio::time::sleep(HTTP_SILENCE).await;
 
-        let timeout = self.context.state.limits.load().header_timeout;
+        let timeout = self.context.state.settings.load().limits.header_timeout;
         if let Ok(greeting @ (Greeting::Http | Greeting::Opaque)) = tokio::time::timeout(timeout, self.read()).await {
             return greeting;
         }

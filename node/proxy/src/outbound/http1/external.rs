@@ -50,7 +50,7 @@ pub(super) async fn route(context: &Context, caller: &Caller, parts: &mut Parts)
     let state = &context.state;
     let Some(authority) = parts.uri.authority() else { return ExternalRoute::Mesh };
     let is_local = caller.peer.is_some_and(|peer| capture::is_own_address(peer.ip()));
-    let is_passthrough = **state.unknown.load() == UnknownDestination::Pass && is_local;
+    let is_passthrough = state.settings.load().unknown == UnknownDestination::Pass && is_local;
     if !is_passthrough || Destination::from_authority(authority, &state.suffix).is_ok() {
         return ExternalRoute::Mesh;
     }

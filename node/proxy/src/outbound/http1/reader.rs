@@ -19,7 +19,7 @@ use starling_telemetry::Telemetry;
 use tokio::sync::Notify;
 use tokio::time::Sleep;
 
-use crate::outbound::attest;
+use crate::attest;
 use crate::outbound::request_body::RequestBodyError;
 
 /// Maximum size of pipelined requests that are read ahead while a request is served, in bytes.

@@ -35,7 +35,7 @@ pub(super) async fn inject(
         let next_check = Instant::now() + FAULT_CHECK_INTERVAL;
         tokio::time::sleep_until(until.into_iter().chain(deadline).fold(next_check, Instant::min).into()).await;
 
-        let routes = call.context.state.routes.load();
+        let routes = call.context.state.discovery.routes.load();
         if routes.fault(&name.namespace, &name.name).is_none_or(|current| !Arc::ptr_eq(current, fault)) {
             return Continue(());
         }

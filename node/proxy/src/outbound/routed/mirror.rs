@@ -29,7 +29,7 @@ pub(super) fn send(call: &Call<'_>, backend: &Backend, parts: &Parts, body: Opti
 
     let context = Arc::clone(call.context);
     let counts = Arc::clone(&backend.counts);
-    let clusters = context.state.clusters.load();
+    let clusters = context.state.discovery.clusters.load();
     let cluster = backend.cluster(call.to.pool(&clusters), &clusters, Instant::now()).cloned();
     let Some(cluster) = cluster else { return counts.add(RouteResult::Failure) };
 

@@ -17,8 +17,8 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts)
 
     let state = &call.context.state;
     let awaited = || {
-        let table = state.routes.load();
-        let clusters = state.clusters.load();
+        let table = state.discovery.routes.load();
+        let clusters = state.discovery.clusters.load();
         let selection = super::select(call, table.service(&call.to.service), call.to.pool(&clusters), parts);
 
         let (endpoint, settings) = match selection {

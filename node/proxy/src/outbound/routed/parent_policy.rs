@@ -16,7 +16,7 @@ use crate::protection;
 /// The decision, if the policies deny the request. The serving node records the requests that they allow.
 pub(super) fn denial(call: &Call<'_>, rule: &Rule, clusters: &Clusters, parts: &Parts) -> Option<Decision> {
     let state = &call.context.state;
-    let parent = state.local_services.parents.find(&call.to.service)?;
+    let parent = state.inbound.services.parents.find(&call.to.service)?;
     let is_offered = |service: &ServiceName| clusters.has_service(service);
     let is_called_port = |port| call.to.pool(clusters).is_some_and(|pool| pool.has_port(port));
     if !parent.policy.exists() || !rule.leaves(&parent.service, is_offered, is_called_port) {
@@ -44,9 +44,9 @@ pub(in crate::outbound) fn deny(
     let state = &call.context.state;
     let telemetry = &state.telemetry;
     let service = &call.to.service;
-    let parent = state.local_services.parents.find(service);
+    let parent = state.inbound.services.parents.find(service);
     let record = RequestRecord {
-        port: parent.map_or(0, |parent| parent.port(&state.clusters.load(), call.to.port)),
+        port: parent.map_or(0, |parent| parent.port(&state.discovery.clusters.load(), call.to.port)),
         method: Some(parts.method.clone()),
         target: Bytes::copy_from_slice(&request_head::target(parts)),
         ..call.caller.record(service, Protocol::Http)

@@ -166,7 +166,7 @@ fn datagram_owner(peer: SocketAddr, dialed: SocketAddr) -> io::Result<Option<Soc
 /// After the client has half-closed its connection: whether its socket is closed (also because its program ended), or
 /// still waits for the response. `None` if unknown: the client is on another host, or in another network namespace than
 /// `netns` (`None`: the node's own).
-pub(super) async fn is_client_closed(stream: &TcpStream, netns: Option<&Netns>) -> Option<bool> {
+pub(crate) async fn is_client_closed(stream: &TcpStream, netns: Option<&Netns>) -> Option<bool> {
     // A connection that was reset has no peer any more, and is in no table of the kernel.
     let Ok(peer) = stream.peer_addr() else { return Some(true) };
     let local = stream.local_addr().ok()?;

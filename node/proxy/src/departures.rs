@@ -1,0 +1,274 @@
+//! The endpoints that have left the catalog. [`starling_proto::departure`] says for how long they count.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use starling_proto::departure::{INSTANCE_TTL, SERVICE_TTL};
+use starling_proto::{Endpoint, EndpointKey, Liveness, MeshName, NodeId, Port, Protocol, ServiceName, Services};
+
+/// The differences between successive views.
+///
+/// An endpoint that returns keeps its entry: a request that has just missed its cluster must still wait for it.
+#[derive(Debug, Default)]
+pub(crate) struct Departures {
+    outage_grace: Duration,
+    /// Oldest first.
+    instances: BTreeMap<ServiceName, Vec<Departed>>,
+    /// The services with drained instances.
+    drained: BTreeSet<ServiceName>,
+    /// One of the last instances of each service that has lost all of them.
+    services: BTreeMap<ServiceName, Departed>,
+}
+
+#[derive(Debug, Clone)]
+struct Departed {
+    endpoint: Endpoint,
+    reason: Reason,
+    since: Instant,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reason {
+    /// Its program or its agent has stopped.
+    Drained,
+    /// Its node was declared down, and calls wait for it. Becomes `Withdrawn` when that ends.
+    NodeDown,
+    /// Its program may still run.
+    Withdrawn,
+}
+
+impl Departed {
+    fn is_within(&self, period: Duration, now: Instant) -> bool {
+        now.duration_since(self.since) < period
+    }
+}
+
+impl Departures {
+    pub(crate) fn new(outage_grace: Duration) -> Self {
+        Self { outage_grace, ..Self::default() }
+    }
+
+    /// Takes the services of a view, before the proxy uses them. `liveness` is `None` for a node that will not return.
+    pub(crate) fn update(
+        &mut self,
+        before: &Arc<Services>,
+        after: &Arc<Services>,
+        liveness: &dyn Fn(NodeId) -> Option<Liveness>,
+        now: Instant,
+    ) {
+        self.expire_instances(before, liveness, now);
+        if Arc::ptr_eq(before, after) {
+            return;
+        }
+        self.services.retain(|_, last| last.is_within(SERVICE_TTL, now));
+
+        let departed = |endpoint: &Endpoint| {
+            let reason = match liveness(endpoint.key.node) {
+                _ if endpoint.draining => Reason::Drained,
+                Some(Liveness::Down) => Reason::NodeDown,
+                _ => Reason::Withdrawn,
+            };
+            Departed { endpoint: endpoint.clone(), reason, since: now }
+        };
+
+        for (service, endpoints) in before.iter() {
+            let remaining: &[Endpoint] = match after.get(service) {
+                Some(same) if Arc::ptr_eq(same, endpoints) => continue,
+                Some(changed) => changed,
+                None => {
+                    self.services.extend(endpoints.first().map(|last| (service.clone(), departed(last))));
+                    &[]
+                }
+            };
+
+            for endpoint in missing(endpoints, remaining) {
+                self.instances.entry(service.clone()).or_default().push(departed(endpoint));
+                if endpoint.draining {
+                    self.drained.insert(service.clone());
+                }
+            }
+        }
+    }
+
+    /// `listed` is the previous view, so that a returning endpoint is never missing both here and in the clusters.
+    fn expire_instances(&mut self, listed: &Services, liveness: &dyn Fn(NodeId) -> Option<Liveness>, now: Instant) {
+        self.instances.retain(|service, instances| {
+            for down in instances.iter_mut().filter(|departed| departed.reason == Reason::NodeDown) {
+                let key = &down.endpoint.key;
+                let is_back = listed.get(service).is_some_and(|all| all.iter().any(|endpoint| endpoint.key == *key));
+                if is_back || liveness(key.node).is_none() || !down.is_within(self.outage_grace, now) {
+                    down.reason = Reason::Withdrawn;
+                }
+            }
+
+            instances.retain(|departed| departed.reason == Reason::NodeDown || departed.is_within(INSTANCE_TTL, now));
+            !instances.is_empty()
+        });
+        self.drained.retain(|service| self.instances.contains_key(service));
+    }
+
+    /// When a service or an instance has last left.
+    pub(crate) fn since(&self, name: &MeshName) -> Option<Instant> {
+        let last = match &name.instance {
+            Some(instance) => self.instances.get(&name.service)?.iter().rfind(|one| one.endpoint.instance == *instance),
+            None => self.services.get(&name.service),
+        };
+        last.map(|last| last.since)
+    }
+
+    /// The protocol of a port of a service that has lost all its instances.
+    pub(crate) fn protocol(&self, service: &ServiceName, port: u16) -> Option<Protocol> {
+        self.services.get(service).map(|last| port_or_default(&last.endpoint, port).protocol)
+    }
+
+    /// The instances that have just left without draining, sorted by key.
+    pub(crate) fn still_running(&self, service: &ServiceName, now: Instant) -> Vec<Endpoint> {
+        let recent = self.within(service, INSTANCE_TTL, now);
+        let last_by_name: BTreeMap<_, _> = recent.map(|departed| (&departed.endpoint.instance, departed)).collect();
+
+        let running = last_by_name.into_values().filter(|departed| departed.reason != Reason::Drained);
+        by_key(running.map(|departed| &departed.endpoint)).into_values().cloned().collect()
+    }
+
+    /// The TCP ports that a pod's address had before its agent restarted. An older agent does not announce addresses.
+    pub(crate) fn drained_at(&self, address: SocketAddr, now: Instant) -> Vec<Endpoint> {
+        let ports = self
+            .drained
+            .iter()
+            .flat_map(|service| self.within(service, INSTANCE_TTL, now))
+            .filter(|departed| departed.reason == Reason::Drained)
+            .flat_map(|departed| departed.endpoint.all_ports())
+            .filter(|port| port.protocol != Protocol::Udp && port.pod_address() == Some(address));
+        by_key(ports).into_values().cloned().collect()
+    }
+
+    /// The endpoints of a port that calls could use if their nodes returned.
+    pub(crate) fn down(&self, service: &ServiceName, port: u16, now: Instant) -> impl Iterator<Item = &Endpoint> {
+        self.within(service, self.outage_grace, now)
+            .filter(|departed| departed.reason == Reason::NodeDown)
+            .map(move |departed| port_or_default(&departed.endpoint, port))
+    }
+
+    pub(crate) fn has_down(&self) -> bool {
+        self.instances.values().flatten().any(|departed| departed.reason == Reason::NodeDown)
+    }
+
+    fn within(&self, service: &ServiceName, period: Duration, now: Instant) -> impl Iterator<Item = &Departed> {
+        self.instances.get(service).into_iter().flatten().filter(move |departed| departed.is_within(period, now))
+    }
+}
+
+/// The instances of `before` that `after` lacks. A draining one also counts if the next agent has already replaced it.
+fn missing<'e>(before: &'e [Endpoint], after: &'e [Endpoint]) -> impl Iterator<Item = &'e Endpoint> {
+    let after = by_key(after.iter());
+    before.iter().filter(move |old| {
+        after.get(&old.key).is_none_or(|new| new.instance != old.instance || (old.draining && new != old))
+    })
+}
+
+/// Keeps the last endpoint for each key.
+fn by_key<'e>(endpoints: impl Iterator<Item = &'e Endpoint>) -> BTreeMap<&'e EndpointKey, &'e Endpoint> {
+    endpoints.map(|endpoint| (&endpoint.key, endpoint)).collect()
+}
+
+fn port_or_default(instance: &Endpoint, port: u16) -> &Endpoint {
+    instance.all_ports().find(|endpoint| endpoint.client_port() == Port::tcp(port)).unwrap_or(instance)
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::testing::{endpoint, with_port};
+
+    use super::*;
+
+    const GRACE: Duration = Duration::from_secs(30);
+    const UP: Option<Liveness> = Some(Liveness::Up);
+    const DOWN: Option<Liveness> = Some(Liveness::Down);
+
+    fn db() -> ServiceName {
+        "db".parse().unwrap()
+    }
+
+    fn view(endpoint: Endpoint) -> Arc<Services> {
+        Arc::new([(db(), [endpoint].into())].into())
+    }
+
+    fn after_losing(endpoint: Endpoint, liveness: Option<Liveness>, now: Instant) -> Departures {
+        let mut departures = Departures::new(GRACE);
+        departures.update(&view(endpoint), &Arc::default(), &|_| liveness, now);
+        departures
+    }
+
+    #[test]
+    fn port_of_a_pod_stays_declared_while_its_agent_is_replaced() {
+        let address: SocketAddr = "10.244.1.2:8080".parse().unwrap();
+        let spiffe = "spiffe://test.example/node/node1.starling.pod".parse().unwrap();
+        let draining = view(Endpoint { spiffe, target: Some(address), draining: true, ..endpoint("db", 1) });
+        let now = Instant::now();
+
+        for after in [Arc::default(), view(endpoint("db", 1))] {
+            let mut departures = Departures::new(GRACE);
+            departures.update(&draining, &after, &|_| UP, now);
+            assert_eq!(departures.drained_at(address, now).len(), 1);
+            assert!(departures.drained_at(address, now + INSTANCE_TTL).is_empty());
+        }
+    }
+
+    #[test]
+    fn names_are_remembered_even_after_their_return() {
+        let instance = with_port(endpoint("db", 1), "sql", 5432, Protocol::Tcp);
+        let now = Instant::now();
+
+        let mut departures = after_losing(instance.clone(), UP, now);
+        departures.update(&Arc::default(), &view(instance.clone()), &|_| UP, now);
+        assert_eq!(departures.since(&"n1.db.default".parse().unwrap()), Some(now));
+        assert_eq!(departures.protocol(&db(), 5432), Some(Protocol::Tcp));
+        assert_eq!(departures.protocol(&db(), 1), Some(Protocol::Http));
+
+        departures.update(&view(instance.clone()), &view(instance), &|_| UP, now + SERVICE_TTL);
+        assert!(departures.services.is_empty() && departures.instances.is_empty());
+    }
+
+    #[test]
+    fn withdrawn_instance_counts_as_running_unless_it_has_drained() {
+        let now = Instant::now();
+
+        let withdrawn = after_losing(endpoint("db", 1), UP, now);
+        assert_eq!(withdrawn.still_running(&db(), now), [endpoint("db", 1)]);
+        assert!(withdrawn.still_running(&db(), now + INSTANCE_TTL).is_empty() && !withdrawn.has_down());
+
+        let drained = after_losing(Endpoint { draining: true, ..endpoint("db", 1) }, DOWN, now);
+        assert!(drained.still_running(&db(), now).is_empty() && !drained.has_down());
+    }
+
+    #[test]
+    fn down_node_is_awaited_until_the_grace_ends_or_it_cannot_return() {
+        let now = Instant::now();
+        let empty = Arc::default();
+
+        for (liveness, age, is_awaited) in
+            [(DOWN, GRACE / 2, true), (DOWN, GRACE, false), (None, Duration::ZERO, false)]
+        {
+            let mut departures = after_losing(endpoint("db", 1), DOWN, now);
+            departures.update(&empty, &empty, &|_| liveness, now + age);
+
+            assert_eq!(departures.has_down(), is_awaited);
+            assert_eq!(departures.down(&db(), 80, now + age).next().is_some(), is_awaited);
+        }
+    }
+
+    #[test]
+    fn returning_endpoint_is_awaited_until_the_clusters_have_it() {
+        let now = Instant::now();
+        let back = view(endpoint("db", 1));
+        let mut departures = after_losing(endpoint("db", 1), DOWN, now);
+
+        departures.update(&Arc::default(), &back, &|_| UP, now);
+        assert!(departures.has_down());
+
+        departures.update(&back, &back, &|_| UP, now);
+        assert!(!departures.has_down());
+    }
+}

@@ -1,0 +1,267 @@
+//! Where calls go: the services of the catalog, their routes and their addresses.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::{Duration, Instant, SystemTime};
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use starling_balancing::{Cluster, Clusters};
+use starling_config::Config;
+use starling_host::dns::VirtualIpTable;
+use starling_http::Failure;
+use starling_proto::departure::RETURN_TIMEOUT;
+use starling_proto::{Endpoint, Liveness, NodeId, Protocol, ServiceName, Services};
+use starling_routes::{RouteTable, ServiceRoutes};
+use tokio::sync::watch;
+
+use crate::cluster_ips::ClusterIps;
+use crate::departures::Departures;
+use crate::destination::Destination;
+use crate::pod_directory::PodDirectory;
+use crate::shared_routes::SharedRoutes;
+
+/// Maximum time after the start in which requests wait for a service, while the catalog is still loading.
+const LOADING_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval at which a waiting call looks for a working connection.
+pub(crate) const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// What this node knows about the services of the mesh.
+pub struct Discovery {
+    /// Load balancing state of each service.
+    pub clusters: ArcSwap<Clusters>,
+    /// Routes and faults.
+    pub routes: SharedRoutes,
+    /// Virtual IPs of the services.
+    pub vips: Arc<VirtualIpTable>,
+    /// The pods that are served at their own address.
+    pub pods: PodDirectory,
+    /// The cluster IPs that pods call through the mesh.
+    pub cluster_ips: ClusterIps,
+    /// When the node started.
+    pub started: Instant,
+    /// `mesh.outage_grace`.
+    pub(crate) outage_grace: Duration,
+    services: watch::Sender<Arc<Services>>,
+    departures: Mutex<Departures>,
+    /// Spares requests the lock of `departures` while all nodes are up.
+    has_down_endpoints: AtomicBool,
+    is_loading: AtomicBool,
+}
+
+/// What can end the wait for an endpoint.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum WakeOn {
+    /// A change of the services or routes.
+    Catalog,
+    /// Also a connection that works again.
+    Connection,
+}
+
+impl Discovery {
+    /// Calls use `services` until the first [update](Self::update).
+    pub fn new(config: &Config, services: &Services, vips: Arc<VirtualIpTable>) -> Self {
+        let now = Instant::now();
+        let clusters =
+            Clusters::new(now).on_node(&config.node.name).in_zone(&config.node.zone).with_routes(config.routes.clone());
+
+        Self {
+            clusters: ArcSwap::from_pointee(clusters.rebuild(services, now)),
+            routes: SharedRoutes::default(),
+            vips,
+            pods: PodDirectory::default(),
+            cluster_ips: ClusterIps::default(),
+            started: now,
+            outage_grace: config.mesh.outage_grace,
+            services: watch::Sender::default(),
+            departures: Mutex::new(Departures::new(config.mesh.outage_grace)),
+            has_down_endpoints: AtomicBool::new(false),
+            is_loading: AtomicBool::new(false),
+        }
+    }
+
+    /// The services from which `clusters` and `vips` are built.
+    pub fn services(&self) -> Arc<Services> {
+        Arc::clone(&self.services.borrow())
+    }
+
+    /// Notifies when the services or routes change, and when the catalog has loaded.
+    pub fn subscribe(&self) -> watch::Receiver<Arc<Services>> {
+        self.services.subscribe()
+    }
+
+    /// Takes the services of a view. `liveness` is `None` for a node that will not return.
+    pub fn update(&self, services: Arc<Services>, liveness: &dyn Fn(NodeId) -> Option<Liveness>) {
+        let before = self.services();
+
+        let mut departures = self.departures.lock();
+        departures.update(&before, &services, liveness, Instant::now());
+        self.has_down_endpoints.store(departures.has_down(), Relaxed);
+        drop(departures);
+
+        // Most views only change the load of members.
+        if !Arc::ptr_eq(&before, &services) {
+            self.publish(services);
+        }
+    }
+
+    /// Gives addresses to the names that new routes define, and wakes the waiting calls.
+    pub fn on_new_routes(&self) {
+        self.publish(self.services());
+    }
+
+    fn publish(&self, services: Arc<Services>) {
+        self.vips.set_services(Arc::clone(&services), SystemTime::now());
+        let observed = self.vips.observe(services.keys().chain(self.routes.load().names()), SystemTime::now());
+        if observed.refused > 0 {
+            tracing::warn!(
+                services = observed.refused,
+                "dns.vip_range is full: services got no address; choose a larger range"
+            );
+        }
+
+        let now = Instant::now();
+        self.clusters.rcu(|clusters| clusters.rebuild(&services, now));
+        self.services.send_replace(services);
+    }
+
+    /// Sets whether the first join has named members or records that are still missing.
+    pub fn set_loading(&self, is_loading: bool) {
+        if self.is_loading.swap(is_loading, Relaxed) != is_loading {
+            self.services.send_modify(|_| {});
+        }
+    }
+
+    /// The endpoints for a call. Waits for a service or an instance that may just restart.
+    pub(crate) async fn cluster(&self, to: &Destination, protocol: Protocol) -> Result<Arc<Cluster>, Failure> {
+        let known = || to.cluster(&self.clusters.load(), protocol);
+        let failure = match known() {
+            Ok(cluster) => return Ok(cluster),
+            Err(failure) => failure,
+        };
+
+        if let Some(former) = self.former_cluster(to, protocol) {
+            return Ok(former);
+        }
+
+        if self.is_loading.load(Relaxed) {
+            Box::pin(self.wait_while_loading(|| known().is_ok())).await;
+            if let Ok(cluster) = known() {
+                return Ok(cluster);
+            }
+        }
+
+        let since = self.departures.lock().since(&to.name());
+        let until = since.map_or(self.started, |since| since.max(self.started)) + RETURN_TIMEOUT;
+        if Instant::now() >= until {
+            return Err(failure);
+        }
+        Box::pin(self.wait_for_endpoint(WakeOn::Catalog, until, || known().ok())).await.ok_or(failure)
+    }
+
+    /// Pods that leave the mesh keep their addresses. Their nodes serve them until the callers have switched to direct
+    /// connections.
+    fn former_cluster(&self, to: &Destination, protocol: Protocol) -> Option<Arc<Cluster>> {
+        let address = to.called_address.as_ref()?;
+        let now = Instant::now();
+
+        if to.is_undeclared_port {
+            let pods = Services::from([(to.service.clone(), vec![address.pod.as_ref()?.endpoint.clone()].into())]);
+            return to.cluster(&Clusters::new(now).with_pods(&pods, now), protocol).ok();
+        }
+
+        let endpoints = self.departures.lock().still_running(&to.service, now);
+        if endpoints.is_empty() {
+            return None;
+        }
+
+        let services = Services::from([(to.service.clone(), endpoints.into())]);
+        to.cluster(&Clusters::new(now).rebuild(&services, now), protocol).ok()
+    }
+
+    /// Protocol that a TCP port declares, or did before it was withdrawn. Waits like [`Self::cluster`].
+    pub(crate) async fn protocol(&self, to: &Destination) -> Option<Protocol> {
+        if !to.is_undeclared_port && self.is_only_routed(&to.service) {
+            return Some(Protocol::Http);
+        }
+
+        let cluster = self.cluster(to, Protocol::Tcp).await.ok().or_else(|| to.pool(&self.clusters.load()).cloned());
+        let declared = cluster.as_ref().and_then(|cluster| cluster.entries().first());
+        declared
+            .map(|entry| entry.endpoint().protocol)
+            .or_else(|| self.departures.lock().protocol(&to.service, to.port))
+    }
+
+    /// False shortly after the start, and while the first join loads services.
+    pub fn has_all_services(&self) -> bool {
+        self.vips.is_complete() && !self.is_loading.load(Relaxed)
+    }
+
+    /// Waits until a service is known, or the first join has loaded all others.
+    pub async fn wait_while_loading(&self, is_known: impl Fn() -> bool) {
+        let is_settled = || (is_known() || !self.is_loading.load(Relaxed)).then_some(());
+        self.wait_for_endpoint(WakeOn::Catalog, self.started + LOADING_TIMEOUT, is_settled).await;
+    }
+
+    /// Does no node offer this service, and only a route defines it?
+    pub fn is_only_routed(&self, service: &ServiceName) -> bool {
+        self.routes.load().service(service).is_some_and(ServiceRoutes::has_own_routes)
+            && !self.clusters.load().has_service(service)
+    }
+
+    /// Replaces routes and faults. Open requests end where they began.
+    pub fn set_routes(&self, table: RouteTable, trials: BTreeMap<ServiceName, Vec<Arc<AtomicU64>>>) {
+        let routed = Arc::new(table.services().map(|(service, _)| service).chain(trials.keys()).cloned().collect());
+        self.routes.store(table, trials);
+        self.clusters.rcu(|clusters| clusters.with_routed(Arc::clone(&routed)));
+    }
+
+    pub(crate) fn has_down_endpoints(&self) -> bool {
+        self.has_down_endpoints.load(Relaxed)
+    }
+
+    /// An endpoint that a call to `to` could use if its node returned.
+    pub(crate) fn down_endpoint(&self, to: &Destination, is_usable: impl Fn(&Endpoint) -> bool) -> Option<Endpoint> {
+        let is_meant = |endpoint: &Endpoint| {
+            to.pin.as_ref().is_none_or(|pin| {
+                pin.instance == endpoint.instance && pin.node.is_none_or(|node| node == endpoint.key.node)
+            })
+        };
+
+        let departures = self.departures.lock();
+        let mut down = departures.down(&to.service, to.port, Instant::now());
+        down.find(|endpoint| is_meant(endpoint) && is_usable(endpoint)).cloned()
+    }
+
+    /// See [`Departures::drained_at`].
+    pub(crate) fn drained_at(&self, address: SocketAddr) -> Vec<Endpoint> {
+        self.departures.lock().drained_at(address, Instant::now())
+    }
+
+    /// Waits until `find` returns something, or `until` has passed.
+    pub(crate) async fn wait_for_endpoint<T>(
+        &self,
+        wake_on: WakeOn,
+        until: Instant,
+        mut find: impl FnMut() -> Option<T>,
+    ) -> Option<T> {
+        let mut services = self.subscribe();
+        loop {
+            if let Some(found) = find() {
+                return Some(found);
+            }
+
+            let next_check = match wake_on {
+                WakeOn::Catalog => until,
+                WakeOn::Connection => until.min(Instant::now() + CONNECTION_CHECK_INTERVAL),
+            };
+            let _ = tokio::time::timeout_at(next_check.into(), services.changed()).await;
+            if Instant::now() >= until {
+                return None;
+            }
+        }
+    }
+}
