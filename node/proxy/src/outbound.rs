@@ -12,6 +12,7 @@ mod exchange;
 mod failover;
 mod headless;
 mod http1;
+mod http1_reader;
 mod http2;
 pub(crate) mod listener;
 mod listener_config;

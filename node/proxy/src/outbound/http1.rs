@@ -3,7 +3,6 @@
 //! each failure gets an error response of the mesh (decision 21).
 
 mod external;
-mod reader;
 mod writer;
 
 use std::pin::pin;
@@ -15,8 +14,6 @@ use http::request::Parts;
 use http::{Method, Request, Response, StatusCode, Version, header};
 use http_body::Body;
 use http_body_util::BodyExt;
-pub(crate) use reader::Http1Body;
-pub(super) use reader::Reader as Http1Reader;
 use starling_connection::drain::{DrainHold, DrainWatch};
 use starling_host::dial::OutgoingConnection;
 use starling_http::error_response::ErrorFormat;
@@ -28,11 +25,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use self::external::{AfterExternal, ExternalRoute};
-use self::reader::{HeadError, Reader};
 use self::writer::{AfterResponse, ResponseOptions, SendError, Writer};
 use crate::MAX_REPLAY_BYTES;
 use crate::non_http_clients::NonHttpBehavior;
 use crate::outbound::detect::Undetected;
+use crate::outbound::http1_reader::{HeadError, Http1Body, Reader};
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::SwitchTo;
 use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 use std::net::{IpAddr, SocketAddr};
-use std::time::Instant;
 
 use starling_proto::{Endpoint, InstancePin, Protocol, ServiceName};
 

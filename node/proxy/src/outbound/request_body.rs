@@ -23,7 +23,7 @@ use starling_telemetry::BytesRead;
 use tokio::sync::{Semaphore, SemaphorePermit, oneshot};
 
 use crate::MAX_REPLAY_BYTES;
-use crate::outbound::http1::{Http1Body, Http1Reader};
+use crate::outbound::http1_reader::{Http1Body, Reader};
 
 /// Maximum number of buffered pieces. Each has a memory overhead, however small it is.
 const MAX_REPLAY_PIECES: usize = 64;
@@ -53,7 +53,7 @@ pub(crate) enum RequestBody {
 
 impl RequestBody {
     /// The HTTP/1 connection that the body is read from.
-    fn reader(&self) -> Option<Http1Reader> {
+    fn reader(&self) -> Option<Reader> {
         match self {
             Self::Http1(body) => Some(body.reader().clone()),
             Self::Mirrored(mirrored) => mirrored.body.reader(),

@@ -20,7 +20,7 @@ use tokio::net::tcp::{ReadHalf, WriteHalf};
 
 use super::writer::{ResponseOptions, Writer};
 use crate::outbound::destination::ProxyTarget;
-use crate::outbound::http1::Http1Body;
+use crate::outbound::http1_reader::Http1Body;
 use crate::outbound::passthrough::PassthroughError;
 use crate::outbound::{Caller, Context, Destination, destination, passthrough, request_head};
 

@@ -21,7 +21,7 @@ use starling_http::http1::{ReasonPhrase, put_header};
 use starling_http::{Stream, WriteQueue};
 use tokio::time::Instant;
 
-use crate::outbound::http1::reader::Reader;
+use crate::outbound::http1_reader::Reader;
 use crate::outbound::response::{InterimResponse, ResponseBody};
 
 /// Maximum size of the first piece of a body that is copied behind the head, in bytes.

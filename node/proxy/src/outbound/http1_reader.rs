@@ -33,7 +33,7 @@ const MAX_CLOSE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reading side of a connection. Its clones take turns: they never read at the same time.
 #[derive(Debug, Clone)]
-pub(in crate::outbound) struct Reader(Arc<Shared>);
+pub(super) struct Reader(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -99,7 +99,7 @@ fn is_other_protocol(read: &[u8]) -> bool {
 
 impl Reader {
     /// `buffered`: bytes that were read from the connection before.
-    pub(in crate::outbound) fn new(stream: Arc<Stream>, buffered: Bytes, netns: Option<Arc<Netns>>) -> Self {
+    pub(super) fn new(stream: Arc<Stream>, buffered: Bytes, netns: Option<Arc<Netns>>) -> Self {
         let read = BytesMut::from(buffered);
         let state = State {
             read,
@@ -292,7 +292,7 @@ impl Reader {
     }
 
     /// Waits until the current body is cancelled.
-    pub(in crate::outbound) async fn body_cancelled(&self) {
+    pub(super) async fn body_cancelled(&self) {
         loop {
             let cancelled = self.0.cancelled.notified();
             if self.lock().body_use == BodyUse::Cancelled {
@@ -353,7 +353,7 @@ impl Http1Body {
         Self { reader, remaining, has_ended: false, timeout, telemetry, read_timer: None }
     }
 
-    pub(in crate::outbound) const fn reader(&self) -> &Reader {
+    pub(super) const fn reader(&self) -> &Reader {
         &self.reader
     }
 

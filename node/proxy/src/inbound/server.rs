@@ -1,0 +1,320 @@
+//! Accepts the streams of a peer, admits them, and passes each to the handler of its protocol.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use starling_connection::drain::DrainHold;
+use starling_connection::{Connection, RecvHalf, SendHalf};
+use starling_http::Failure;
+use starling_identity::PeerIdentity;
+use starling_policy::authorize::{Permit, check_identity};
+use starling_proto::mesh::v1;
+use starling_proto::{CallerAddress, ErrorCode, Protocol, frame};
+
+use super::application::Application;
+use super::authorization::ParentCall;
+use super::context::{Context, IncomingStream, Slot};
+use super::local_endpoint::{LocalEndpoint, Readiness};
+use super::request::{ExchangeResult, InboundRequest, report_failure, send_error, wait_until_received};
+use super::{authorization, destination, http1, http2, quota, tcp, udp};
+use crate::relay::{http2_ends, relay_switched, stream_ends};
+use crate::{pod_networks, protection};
+
+/// Time within which a peer must send the head of a stream that it opened, apart from an outage.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Serves all streams of a connection, until it closes.
+pub(crate) async fn serve(context: Arc<Context>, connection: Connection) {
+    while let Some((send, recv)) = connection.accept().await {
+        let peer = Arc::clone(connection.peer());
+        if let Err(stream) = context.stream_tasks.assign(IncomingStream { peer, send, recv }) {
+            tokio::spawn(serve_streams(Arc::clone(&context), stream));
+        }
+    }
+}
+
+/// Ends streams that are not allowed any more, each time the certificate of this node, a policy or a strict health check
+/// changes. Runs until the node ends.
+pub(crate) async fn recheck_permits(context: Arc<Context>) {
+    let (mut identities, mut policies) =
+        (context.state.identity.subscribe(), context.state.inbound.services.policy_changes());
+    let mut failed_checks = context.state.inbound.services.failed_checks.subscribe();
+
+    loop {
+        let changed = tokio::select! {
+            Ok(()) = failed_checks.changed() => {
+                context.stream_tasks.end_unhealthy();
+                continue;
+            }
+            changed = identities.changed() => changed,
+            changed = policies.changed() => changed,
+        };
+        if changed.is_err() {
+            return;
+        }
+        let identity = context.state.identity.load_full();
+        context.stream_tasks.end_denied(|stream| {
+            let permit = stream.permit.recheck(&stream.peer.services, identity.services());
+            permit.map_err(|denied| denied.to_string())?;
+            match stream.decide() {
+                Some(decision) if !decision.allowed => Err(decision.reason.to_string()),
+                _ => Ok(()),
+            }
+        });
+    }
+}
+
+/// Serves streams one after the other, until the task pool ends this task.
+async fn serve_streams(context: Arc<Context>, first: IncomingStream) {
+    let slot = context.stream_tasks.new_slot();
+    let mut next = Some(first);
+    while let Some(stream) = next {
+        // Pinned here: an async function would hold, and copy, a future that it takes by value twice.
+        slot.serve(pin!(serve_stream(&context, &slot, stream))).await;
+        next = context.stream_tasks.next(&slot).await;
+    }
+}
+
+async fn serve_stream(
+    context: &Arc<Context>,
+    slot: &Slot,
+    IncomingStream { peer, mut send, mut recv }: IncomingStream,
+) {
+    let started = Instant::now();
+    let reading = recv.recv_head::<v1::StreamHeader>(frame::MAX_HEAD);
+    let mut head = match tokio::time::timeout(HEAD_TIMEOUT + context.state.discovery.outage_grace, reading).await {
+        Ok(Ok(head)) => head,
+        Ok(Err(error)) => return reject_without_head(context, send, recv, error.code()),
+        Err(_) => return reject_without_head(context, send, recv, ErrorCode::HopProtocol),
+    };
+
+    // Policies and quotas must see the values that the application will see.
+    for field in &mut head.headers {
+        starling_http::headers::trim_value(&mut field.value);
+    }
+
+    let mut admitted = match acquire_drain_hold(context, &peer).await {
+        Ok(drain_hold) => admit(context, slot, &peer, &head).map(|admitted| (admitted, drain_hold)),
+        Err(failure) => Err(failure),
+    };
+
+    if let Ok((AdmittedRequest { endpoint, .. }, _)) = &admitted
+        && head.pinned.is_empty()
+    {
+        if !endpoint.is_strict() {
+            // A reload may make its check strict.
+            slot.end_when_unhealthy();
+        } else if let Err(refusal) = Box::pin(endpoint.require_healthy()).await {
+            admitted = Err(refusal);
+        } else {
+            slot.end_when_unhealthy();
+            if !head.method.is_empty() {
+                // Callers retry an idempotent request after this code.
+                send.set_drop_code(ErrorCode::UpstreamReset);
+            }
+        }
+    }
+
+    match admitted {
+        Ok((AdmittedRequest { endpoint, permit, parent_call, audited }, drain_hold)) => {
+            // More requests would follow, which no policy or quota sees.
+            let is_protected = || endpoint.policy.exists() || endpoint.has_limits() || parent_call.is_some();
+            if head.upgrade.eq_ignore_ascii_case(b"h2c") && is_protected() {
+                head.upgrade.clear();
+            }
+            let application_for_caller = match CallerAddress::of_stream(&head) {
+                Some(caller) => Box::pin(application_for(context, &peer, caller, &endpoint.application)).await,
+                None => None,
+            };
+            let versions = context.state.discovery.routes.versions_of(&head, &endpoint.service);
+            let served = context.state.context_propagation.serve(&endpoint.service, &head, versions, started);
+            // Only the calling node enforces an inherited deadline, because only it knows whether that still applies.
+            head.deadline_ms = head.own_deadline_ms.unwrap_or(head.deadline_ms);
+            let inbound = InboundRequest {
+                context: Arc::clone(context),
+                peer,
+                endpoint,
+                application_for_caller,
+                permit,
+                head,
+                parent_call,
+                served,
+                started,
+                drain_hold,
+                audited,
+                rate_limit_headers: quota::RateLimitHeaders::default(),
+            };
+            if inbound.head.protocol() == v1::Protocol::Http2 {
+                inbound.detect_http2(&send).await;
+            }
+            match inbound.upstream_protocol() {
+                Protocol::Tcp => Box::pin(tcp::serve(&inbound, send, recv)).await,
+                Protocol::Udp => Box::pin(udp::serve(&inbound, send, recv)).await,
+                protocol => serve_http(&inbound, protocol, send, recv).await,
+            }
+        }
+        Err(failure) => {
+            if !is_speculative(&head) || failure.code != ErrorCode::Denied {
+                context.state.telemetry.on_refused(failure.code);
+            }
+            tracing::debug!(peer = %peer.spiffe, destination = head.destination, %failure, "a stream is refused");
+            recv.stop(failure.code);
+            send_error(&mut send, failure, None).await;
+        }
+    }
+}
+
+/// `None` unless the application runs in a pod that should see the caller's address.
+async fn application_for(
+    context: &Context,
+    peer: &PeerIdentity,
+    caller: CallerAddress,
+    application: &Application,
+) -> Option<Box<Application>> {
+    let state = &context.state;
+    if !pod_networks::may_name_caller(&peer.spiffe, state.identity.load().spiffe()) {
+        return None;
+    }
+
+    let netns = state.inbound.pod_networks.for_call(caller, application.address()?.ip()).await?;
+    Some(Box::new(application.called_from(caller.ip, netns)))
+}
+
+/// Whether the stream was opened for protocol detection. It leaves no record until it is used.
+fn is_speculative(head: &v1::StreamHeader) -> bool {
+    head.speculative && !head.takes_over && head.protocol() == v1::Protocol::Tcp
+}
+
+fn reject_without_head(context: &Context, mut send: SendHalf, mut recv: RecvHalf, code: ErrorCode) {
+    // The peer cancelled the stream, or its connection was lost. That is no protocol error.
+    if code == ErrorCode::HopProtocol {
+        context.state.telemetry.on_refused(code);
+    }
+    send.reset(code);
+    recv.stop(code);
+}
+
+/// Holds new requests back while the node starts, and while it closes, since it may open again. If it ends, they are refused as not
+/// processed, and the peers retry them.
+async fn acquire_drain_hold(context: &Context, peer: &PeerIdentity) -> Result<DrainHold, Failure> {
+    let (drain, start_gate) = (&context.state.drain, &context.state.inbound.start_gate);
+    if !start_gate.is_open() {
+        let is_own = peer.spiffe == *context.state.identity.load().spiffe();
+        if !Box::pin(start_gate.opened(is_own)).await {
+            return Err(Failure::new(ErrorCode::NotServedHere, "this node has not received the mesh's policies yet"));
+        }
+    }
+    if drain.is_closing() && !Box::pin(drain.clone().reopened()).await {
+        return Err(Failure::new(ErrorCode::Draining, "this node stops"));
+    }
+    Ok(drain.hold())
+}
+
+/// A request that may be served.
+struct AdmittedRequest {
+    endpoint: Arc<LocalEndpoint>,
+    permit: Permit,
+    parent_call: Option<Arc<ParentCall>>,
+    /// What audited policies would change.
+    audited: Option<Arc<str>>,
+}
+
+/// Checks the identity of the caller, finds the requested endpoint, and applies its policies.
+fn admit(
+    context: &Context,
+    slot: &Slot,
+    peer: &Arc<PeerIdentity>,
+    head: &v1::StreamHeader,
+) -> Result<AdmittedRequest, Failure> {
+    let invalid = |what: &str, error| Failure::new(ErrorCode::HopProtocol, format!("{what}: {error}"));
+    let destination = context.service_names.parse(&head.destination).map_err(|e| invalid("destination", e))?;
+    let source = match head.source.as_str() {
+        "" => None,
+        path => Some(context.service_names.parse(path).map_err(|e| invalid("source", e))?),
+    };
+    let state = &context.state;
+    let permit = check_identity(&peer.services, state.identity.load().services(), source.as_ref(), &destination)
+        .map_err(|denied| Failure::new(denied.code(), denied.to_string()))?;
+    let endpoint = destination::find(state, &destination, head)?;
+
+    let parent = match head.parent.as_str() {
+        "" => None,
+        path => {
+            state.inbound.services.parents.find(&context.service_names.parse(path).map_err(|e| invalid("parent", e))?)
+        }
+    };
+    let parent_call = parent.map(|parent| {
+        let target = if head.parent_target.is_empty() { &head.target } else { &head.parent_target };
+        let port = parent.port(&state.discovery.clusters.load(), head.parent_port.try_into().unwrap_or(0));
+        Arc::new(ParentCall { port, target: target.clone(), parent })
+    });
+
+    let stream = authorization::Stream::new(peer, &permit, &endpoint, head).routed_from(parent_call.as_ref());
+    // Registered first, so that no change of the policies is missed.
+    slot.on_admitted(stream.to_admitted());
+    let audited = if !is_speculative(head) {
+        stream.authorize(&state.telemetry)?
+    } else if stream.is_denied() && !endpoint.policy.reads_requests() {
+        return Err(protection::denial(&destination));
+    } else {
+        None
+    };
+
+    let takes_requests = match endpoint.readiness {
+        Readiness::Ready => true,
+        Readiness::NotReady => false,
+        // Its program may get SIGTERM before callers know.
+        Readiness::Terminating => {
+            state.discovery.clusters.load().cluster(&destination).is_none_or(|all| all.usable_endpoints() == 0)
+        }
+    };
+    if !takes_requests && head.pinned.is_empty() {
+        return Err(Failure::new(ErrorCode::NotServedHere, format!("this instance of {destination} is not ready")));
+    }
+    Ok(AdmittedRequest { endpoint, permit, parent_call, audited })
+}
+
+/// Passes a request to an application that speaks `protocol`, within its quota and its concurrency limit.
+async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: SendHalf, recv: RecvHalf) {
+    if send.is_abandoned() {
+        return;
+    }
+
+    let mut observer = inbound.observe();
+    let limit_permit = match quota::admit(inbound, &mut observer, || inbound.admit()).await {
+        Ok(limit_permit) => limit_permit,
+        Err(why) => return Box::pin(quota::respond(inbound, why, observer, send)).await,
+    };
+    let in_flight = inbound.endpoint.begin_request();
+    inbound.endpoint.on_http_request();
+
+    let is_http2 = matches!(protocol, Protocol::Http2 | Protocol::Grpc);
+    let is_fallback =
+        is_http2 && !inbound.head.upgrade.is_empty() && Box::pin(http2::cannot_upgrade(inbound, &send)).await;
+    let result = if is_http2 && !is_fallback {
+        Box::pin(http2::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer)).await
+    } else {
+        http1::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer).await
+    };
+    match result {
+        Ok(ExchangeResult::Complete) => {
+            drop(in_flight);
+            wait_until_received(inbound, observer, &send).await;
+        }
+        Ok(ExchangeResult::SwitchedHttp1(exchange, recv)) => {
+            let (stream, early) = exchange.into_switched();
+            Box::pin(relay_switched(stream_ends(stream), early, (send, recv), observer, &inbound.drain_hold)).await;
+        }
+        Ok(ExchangeResult::SwitchedHttp2(tunnel)) => {
+            let (incoming, outgoing, recv, _lease) = *tunnel;
+            let ends = http2_ends(incoming, outgoing, h2::Reason::CANCEL);
+            Box::pin(relay_switched(ends, Bytes::new(), (send, recv), observer, &inbound.drain_hold)).await;
+        }
+        Err(failure) if is_fallback => {
+            Box::pin(report_failure(inbound, http2::refused_upgrade(failure), observer, send)).await;
+        }
+        Err(failure) => report_failure(inbound, failure, observer, send).await,
+    }
+}
