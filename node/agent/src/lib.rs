@@ -65,7 +65,8 @@ use registry::registered::Registrations;
 pub use registry::{ExternalHost, Instance, InstancePort, InstanceSource, Refusal, RefusalCause, Registry, Target};
 use reload::Reloader;
 pub use reload::{ConfigSource, ReadConfig};
-pub use starling_admin::CheckReport;
+pub use futures_util::future::{BoxFuture, LocalBoxFuture};
+use starling_admin::CheckReport;
 use starling_admin_server::MeshView;
 pub use starling_balancing::ConcurrencyLimit;
 use starling_config::{Config, ConfigError, Loaded};
@@ -125,7 +126,12 @@ impl Node {
     }
 
     /// The same for other programs than those of the host.
-    pub async fn start_for(programs: Programs, loaded: &Loaded, identity: Identity) -> Result<Self, StartError> {
+    pub fn start_for(programs: Programs, loaded: &Loaded, identity: Identity) -> LocalBoxFuture<'_, Result<Self, StartError>> {
+        // An `async fn` is compiled in each crate that awaits it, with all its tasks, and at that crate's optimization level.
+        Box::pin(Self::assemble(programs, loaded, identity))
+    }
+
+    async fn assemble(programs: Programs, loaded: &Loaded, identity: Identity) -> Result<Self, StartError> {
         check_catalog_limits(loaded)?;
         let config = loaded.config.clone();
         let identity = IdentityStore::new(identity);
@@ -174,14 +180,14 @@ impl Node {
         let shards = Shards::start(&config, &mut bound, &proxy, &tls, &membership, &enrollment, &stop_shards)?;
 
         let has_seeds = config.mesh.has_other_seeds();
-        tokio::spawn(services::follow_services(
+        spawn(services::follow_services(
             Arc::clone(&discovery),
             membership.clone(),
             policies.clone(),
             has_seeds,
         ));
-        tokio::spawn(node_metrics::log_tcp_fallbacks(tls.udp_reachability().subscribe()));
-        tokio::spawn(link_faults::follow_link_faults(
+        spawn(node_metrics::log_tcp_fallbacks(tls.udp_reachability().subscribe()));
+        spawn(link_faults::follow_link_faults(
             Arc::clone(&discovery),
             Arc::clone(tls.link_faults()),
             membership.clone(),
@@ -191,19 +197,19 @@ impl Node {
 
         let quotas = Arc::clone(proxy.inbound.services.quotas());
         let serves_gateways = config.quota.listen.is_some();
-        tokio::spawn(quotas::exchange(Arc::clone(&proxy), membership.clone(), policies.clone(), serves_gateways));
+        spawn(quotas::exchange(Arc::clone(&proxy), membership.clone(), policies.clone(), serves_gateways));
         if let Some(service) = bound.rate_limit_service.take() {
             let started = service.start(Arc::clone(&quotas), identity.clone(), stop.clone());
             started.map_err(|error| StartError::System(format!("the rate limit service: {error}")))?;
         }
 
-        tokio::spawn(updates::publish_load(Arc::clone(&proxy), membership.clone()));
-        tokio::spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder)));
-        tokio::spawn(health::watch(Arc::clone(&proxy), registry.clone(), Arc::clone(&recorder), stop.clone()));
-        tokio::spawn(memory::release_free_memory(stop.clone()));
+        spawn(updates::publish_load(Arc::clone(&proxy), membership.clone()));
+        spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder)));
+        spawn(health::watch(Arc::clone(&proxy), registry.clone(), Arc::clone(&recorder), stop.clone()));
+        spawn(memory::release_free_memory(stop.clone()));
 
         let redirects = Redirects::new(&bound, &config);
-        tokio::spawn(Arc::clone(&redirects).keep_active());
+        spawn(Arc::clone(&redirects).keep_active());
         let watchdog = start_watchdog(&membership, &stop)?;
         let listeners = Listeners::new(bound.listeners, shards.listener_senders.clone(), shards.udp_senders.clone());
         telemetry.with(node_metrics::describe);
@@ -219,15 +225,15 @@ impl Node {
         let checker = Arc::new(Checker::new(&state, workloads.registry(), &identity));
         start_gate::open_when_current(&state, policies);
         if let Some(containers) = containers {
-            tokio::spawn(stop.clone().run_until_cancelled_owned(containers.run(workloads.clone())));
+            spawn(stop.clone().run_until_cancelled_owned(containers.run(workloads.clone())));
         }
 
-        tokio::spawn(clock.measure(membership.clone(), stop.clone()));
-        tokio::spawn(Arc::clone(&enrollment).record_absences(stop.clone()));
-        tokio::spawn(enrollment.keep_uses_equal());
-        tokio::spawn(Arc::clone(&identity).run(stop.clone()));
-        tokio::spawn(certificates::log_warnings(Arc::clone(&state), Arc::clone(&identity), stop.clone()));
-        tokio::spawn(Arc::clone(&checker).run_periodically(stop.clone()));
+        spawn(clock.measure(membership.clone(), stop.clone()));
+        spawn(Arc::clone(&enrollment).record_absences(stop.clone()));
+        spawn(enrollment.keep_uses_equal());
+        spawn(Arc::clone(&identity).run(stop.clone()));
+        spawn(certificates::log_warnings(Arc::clone(&state), Arc::clone(&identity), stop.clone()));
+        spawn(Arc::clone(&checker).run_periodically(stop.clone()));
 
         let history = MeshHistory::new(&state, &identity);
         membership.serve_history(history.reader());
@@ -300,13 +306,13 @@ impl Node {
     /// Writes the identity that the node started with, in the background. Until then it overrides the files on disk.
     pub fn write_identity(&self, files: IdentityFiles) {
         let identity = Arc::clone(&self.identity);
-        tokio::spawn(async move { identity.write_files(files).await });
+        spawn(async move { identity.write_files(files).await });
     }
 
     /// Reloads the configuration in the background, and logs the result.
     pub fn reload(&self) {
         let reloader = Arc::clone(&self.reloader);
-        tokio::spawn(async move { reloader.reload().await });
+        spawn(async move { reloader.reload().await });
     }
 
     /// Maximum time for which [`Self::stop`] waits for open requests.
@@ -394,6 +400,12 @@ pub enum StartError {
 #[error("requests that were still open after {0:?} were cut (defaults.drain_timeout)")]
 pub struct Unfinished(Duration);
 
+/// Starts a background task. Without `dyn`, Tokio's task code would be compiled four times for each one.
+fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) {
+    let task: BoxFuture<'static, T> = Box::pin(task);
+    tokio::spawn(task);
+}
+
 fn enrollment_server(
     config: &Config,
     identity: &IdentityStore,
@@ -417,7 +429,7 @@ fn enrollment_server(
 /// Watches the gossip loop and the main thread that runs it.
 fn start_watchdog(membership: &Membership, stop: &CancellationToken) -> Result<Watchdog, StartError> {
     let thread = Arc::new(Heartbeat::new(Instant::now()));
-    tokio::spawn(watchdog::send_heartbeats(Arc::clone(&thread), stop.clone()));
+    spawn(watchdog::send_heartbeats(Arc::clone(&thread), stop.clone()));
     let started = Watchdog::start(membership.heartbeat(), thread);
     started.map_err(|error| StartError::System(format!("the watchdog: {error}")))
 }

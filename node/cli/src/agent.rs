@@ -90,7 +90,7 @@ impl Prepared {
 
     /// Starts the node. The guard flushes the log when it is dropped.
     pub(super) async fn start(self, programs: Programs) -> Result<(Node, WorkerGuard), Failure> {
-        let node = Box::pin(Node::start_for(programs, &self.loaded, self.identity)).await?;
+        let node = Node::start_for(programs, &self.loaded, self.identity).await?;
         node.reload_with(self.config_source);
         if !self.unwritten.is_empty() {
             node.write_identity(self.unwritten);

@@ -192,7 +192,7 @@ pub(super) struct WebhookArguments {
 pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::Trust(rule) => Ok(write_stdout(&rule.to_toml(&trust(&global.cluster.options(global.timeout))?))?),
-        Verb::Allow(arguments) => block_on(Box::pin(allow::run(global, arguments))),
+        Verb::Allow(arguments) => block_on(allow::run(global, arguments)),
         Verb::Controller { configuration, agent: true, .. } => {
             agent::run_for(Programs::Pods, without_listeners(configuration), None)
         }

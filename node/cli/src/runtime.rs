@@ -2,6 +2,7 @@
 
 use std::io;
 
+use futures_util::future::LocalBoxFuture;
 use nix::sys::signal::{SIGHUP, SigSet};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -9,6 +10,8 @@ use crate::failure::Failure;
 
 /// Runs an async command on a single-threaded runtime.
 pub(super) fn block_on<T>(task: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+    // Without `dyn`, the runtime would be compiled once for each command.
+    let task: LocalBoxFuture<'_, _> = Box::pin(task);
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(task)
 }
 
