@@ -10,18 +10,17 @@ use std::time::{Duration, Instant};
 use rand::seq::IteratorRandom;
 use starling_gossip::catalog::wire::ReplicaId;
 use starling_gossip::{Engine, Input, Pull};
-use starling_proto::mesh::v1::SignedValue;
+use starling_proto::mesh::v1::{ControlPush, SignedValue, control_push};
 use starling_proto::{MemberIdentity, NodeId};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::command::{Command, MembershipError};
 use crate::config::MembershipConfig;
-use crate::counters::{Counters, increment};
-use crate::member_index::SharedMemberIndex;
-use crate::peers::Peers;
+use crate::counters::increment;
 use crate::replication::{
     InboundMessage, MAX_OUTBOUND_MESSAGES, OutboundMessage, ReceivedValue, Replication, ReplicationConfig,
 };
+use crate::shared::Shared;
 
 /// Up to this number of other members, a change is sent to all of them.
 const SMALL_MESH: usize = 7;
@@ -35,6 +34,8 @@ const MIN_ROUND_INTERVAL: Duration = Duration::from_millis(100);
 const MIN_DIFFERENCE_TIME: Duration = Duration::from_secs(10);
 /// Minimum time between two pulls from one member.
 const MIN_PULL_INTERVAL: Duration = Duration::from_mins(1);
+/// Maximum number of chitchat messages being sent. More wait in the queue.
+const MAX_SENDS: usize = 32;
 /// Maximum number of concurrent pulls. Each response contains at most the values of one node.
 const MAX_PULLS: usize = 32;
 /// Maximum number of owners pulled from in one step.
@@ -65,20 +66,13 @@ pub(crate) struct CatalogSync {
     cluster: String,
     round: Duration,
     outbox: mpsc::Sender<OutboundMessage>,
-    peers: Arc<Peers>,
-    member_index: SharedMemberIndex,
-    counters: Arc<Counters>,
+    shared: Arc<Shared>,
 }
 
 impl CatalogSync {
-    pub(crate) fn new(
-        config: &MembershipConfig,
-        peers: Arc<Peers>,
-        member_index: SharedMemberIndex,
-        counters: Arc<Counters>,
-    ) -> Self {
+    pub(crate) fn new(config: &MembershipConfig, shared: &Arc<Shared>) -> Self {
         let (outbox, outgoing) = mpsc::channel(MAX_OUTBOUND_MESSAGES);
-        peers.spawn(|peers| peers.run_sends(outgoing));
+        tokio::spawn(send_messages(outgoing, Arc::clone(shared)));
         Self {
             replication: None,
             received_values: None,
@@ -93,9 +87,7 @@ impl CatalogSync {
             cluster: config.identity.load().trust_domain().to_string(),
             round: config.timings.catalog_round,
             outbox,
-            peers,
-            member_index,
-            counters,
+            shared: Arc::clone(shared),
         }
     }
 
@@ -108,8 +100,8 @@ impl CatalogSync {
             own,
             cluster: self.cluster.clone(),
             round: self.round,
-            member_index: Arc::clone(&self.member_index),
-            counters: Arc::clone(&self.counters),
+            member_index: Arc::clone(&self.shared.member_index),
+            counters: Arc::clone(&self.shared.counters),
             outbox: self.outbox.clone(),
         });
         let (replication, received_values) =
@@ -213,7 +205,7 @@ impl CatalogSync {
 
     /// Starts early anti-entropy rounds that are due.
     pub(crate) fn start_early_rounds(&mut self, now: Instant) {
-        let targets = self.early_rounds.poll(&self.member_index.load().alive, &mut rand::rng(), now);
+        let targets = self.early_rounds.poll(&self.shared.member_index.load().alive, &mut rand::rng(), now);
         let Some(replication) = &self.replication else { return };
         for at in targets {
             replication.start_round(at);
@@ -233,12 +225,12 @@ impl CatalogSync {
     pub(crate) fn pull(&self, pull: Pull) {
         let Ok(permit) = Arc::clone(&self.pulls).try_acquire_owned() else {
             // Anti-entropy will transfer them.
-            increment(&self.counters.pulls_dropped);
+            increment(&self.shared.counters.pulls_dropped);
             return;
         };
 
-        let counters = Arc::clone(&self.counters);
-        self.peers.spawn(|peers| async move {
+        let counters = Arc::clone(&self.shared.counters);
+        self.shared.peers.spawn(|peers| async move {
             let pulled = peers.pull(pull.at, pull.owner, pull.keys.clone()).await;
             match &pulled {
                 Ok(_) => increment(&counters.pulls),
@@ -349,6 +341,25 @@ impl Resync {
         }
         self.pulled.insert(*node, now);
         Some((*node, *at))
+    }
+}
+
+/// Sends queued chitchat messages, each on its own stream, so that a slow peer does not delay others.
+async fn send_messages(mut outbox: mpsc::Receiver<OutboundMessage>, shared: Arc<Shared>) {
+    let permits = Arc::new(Semaphore::new(MAX_SENDS));
+    while let Some(message) = shared.commands.stop.run_until_cancelled(outbox.recv()).await.flatten() {
+        // While this waits, the queue fills up and drops messages.
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
+
+        let shared = Arc::clone(&shared);
+        tokio::spawn(async move {
+            let push = ControlPush { kind: Some(control_push::Kind::Chitchat(message.bytes.into())) };
+            match shared.peers.push(message.to, &push).await {
+                Ok(()) => increment(&shared.counters.chitchat_sent),
+                Err(_) => increment(&shared.counters.chitchat_dropped),
+            }
+            drop(permit);
+        });
     }
 }
 

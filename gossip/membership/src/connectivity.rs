@@ -16,8 +16,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::command::{Command, MembershipError, Observations};
-use crate::driver::Shared;
-use crate::peers::{Peers, RequestError};
+use crate::control_protocol::RequestError;
+use crate::peers::Peers;
+use crate::shared::Shared;
 
 /// Number of datagrams sent to each member, so that a single loss is not reported as a blocked port.
 const HEARTBEATS: u32 = 3;
@@ -185,9 +186,10 @@ pub(crate) async fn probe_members(
     let mut asking = JoinSet::new();
     for member in &targets {
         let (peers, at, node) = (Arc::clone(&shared.peers), member.address.quic(), member.id);
-        let can_dial = member.state.is_up() && !peers.tunnels.is_behind_nat(node);
+        let pool = Arc::clone(&shared.pool);
+        let can_dial = member.state.is_up() && !pool.tunnels.is_behind_nat(node);
         asking.spawn(async move {
-            let tcp = async { if can_dial { peers.tcp_error(at).await } else { None } };
+            let tcp = async { if can_dial { pool.tcp_error(at).await } else { None } };
             (node, tokio::join!(ping_member(&peers, at, node, started), tcp))
         });
     }
@@ -197,7 +199,7 @@ pub(crate) async fn probe_members(
             responses.extend(answered.ok());
         }
     };
-    tokio::join!(answered, shared.peers.retry_quic(max_members));
+    tokio::join!(answered, shared.pool.retry_quic(max_members));
     tokio::time::sleep(DATAGRAM_DELAY).await;
     let Observations { last, wrong_sources, stopping, keys, own } =
         shared.commands.ask(|reply| Command::Observations { nodes, reply }).await?;
@@ -282,7 +284,7 @@ pub fn median_offset(others: impl IntoIterator<Item = i64>) -> Option<i64> {
 }
 
 async fn ping_member(
-    peers: &Arc<Peers>,
+    peers: &Peers,
     at: SocketAddr,
     node: NodeId,
     started: Instant,
@@ -300,7 +302,7 @@ async fn ping_member(
 }
 
 /// Pings a member until it accepts this node, which takes a moment after its start.
-async fn await_admission(peers: &Arc<Peers>, at: SocketAddr, node: NodeId) -> Result<(), RequestError> {
+async fn await_admission(peers: &Peers, at: SocketAddr, node: NodeId) -> Result<(), RequestError> {
     let until = Instant::now() + ADMISSION_TIMEOUT;
     let mut looked = peers.probe(at, node).await;
     while looked.as_ref().is_err_and(RequestError::is_not_admitted) && Instant::now() < until {

@@ -14,13 +14,14 @@ use starling_proto::mesh::v1::{self, control_push, control_request, control_resp
 use starling_proto::{ErrorCode, NodeId, SpiffeId};
 use tokio::sync::{Semaphore, mpsc};
 
-use crate::command::{Command, Commands};
-use crate::counters::{Counters, increment};
-use crate::documents::documents_response;
+use crate::command::Command;
+use crate::control_protocol::{MAX_RESPONSE, NOT_ADMITTED, RequestError, TRANSFER_TIMEOUT, UNKNOWN_REQUEST, connected};
+use crate::counters::increment;
+use crate::document_exchange::documents_response;
 use crate::enrollment::TokenUses;
-use crate::peers::{MAX_RESPONSE, NOT_ADMITTED, Peers, RequestError, TRANSFER_TIMEOUT, UNKNOWN_REQUEST, connected};
 use crate::remote_read::RemoteReads;
 use crate::replication::InboundMessage;
+use crate::shared::Shared;
 
 /// Timeout of a control stream.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,12 +51,11 @@ pub(crate) struct ControlServer {
     /// Receives the reports of quotas, each with its sender.
     quota_reports: Mutex<Option<mpsc::Sender<(NodeId, Bytes)>>>,
     token_uses: Arc<TokenUses>,
-    commands: Commands,
-    counters: Arc<Counters>,
+    shared: Arc<Shared>,
 }
 
 impl ControlServer {
-    pub(crate) fn new(token_uses: &Arc<TokenUses>, commands: &Commands, counters: &Arc<Counters>) -> Arc<Self> {
+    pub(crate) fn new(shared: &Arc<Shared>, token_uses: &Arc<TokenUses>) -> Arc<Self> {
         Arc::new(Self {
             connections: Mutex::default(),
             request_permits: Semaphore::new(MAX_REQUESTS),
@@ -63,8 +63,7 @@ impl ControlServer {
             remote_reads: RemoteReads::default(),
             quota_reports: Mutex::default(),
             token_uses: Arc::clone(token_uses),
-            commands: commands.clone(),
-            counters: Arc::clone(counters),
+            shared: Arc::clone(shared),
         })
     }
 
@@ -79,91 +78,85 @@ impl ControlServer {
     }
 
     /// Serves the streams of a peer until the connection is closed.
-    pub(crate) fn serve(self: &Arc<Self>, peers: &Arc<Peers>, connection: Connection) {
+    pub(crate) fn serve(self: &Arc<Self>, connection: Connection) {
         let peer = holder(&connection);
         let added = self.connections.lock().add(&peer, connection.id(), connection.clone());
         match added {
             Ok(None) => {}
             Ok(Some(replaced)) => replaced.close(ErrorCode::Cancelled, "replaced by a newer connection"),
             Err(TooManyConnections) => {
-                self.counters.on_rejected("control", "too-many-connections", &peer.0);
+                self.shared.counters.on_rejected("control", "too-many-connections", &peer.0);
                 connection.close(ErrorCode::Overloaded, "too many control connections");
                 return;
             }
         }
-        peers.adopt_inbound(&connection);
+        self.shared.pool.adopt_inbound(&connection);
         let this = Arc::clone(self);
-        peers.spawn(|peers| async move {
+        self.shared.peers.spawn(|_| async move {
             tokio::select! {
-                () = this.accept_requests(&peers, &connection) => {}
-                () = this.accept_messages(&peers, &connection) => {}
-                () = this.commands.stop.cancelled() => {}
+                () = this.accept_requests(&connection) => {}
+                () = this.accept_messages(&connection) => {}
+                () = this.shared.commands.stop.cancelled() => {}
             }
-            peers.forget_connection(&connection);
-            peers.tunnels.on_closed(&connection);
+            this.shared.pool.forget(&connection);
+            this.shared.pool.tunnels.on_closed(&connection);
             this.connections.lock().remove(&peer, connection.id());
         });
     }
 
     /// While a permit is awaited, no streams are accepted, so the peer is slowed down.
-    async fn accept_requests(self: &Arc<Self>, peers: &Arc<Peers>, connection: &Connection) {
+    async fn accept_requests(self: &Arc<Self>, connection: &Connection) {
         let own = Arc::new(Semaphore::new(MAX_REQUESTS_PER_CONNECTION));
         loop {
             let Ok(permit) = Arc::clone(&own).acquire_owned().await else { return };
             let Some((send, recv)) = connection.accept().await else { return };
             let (this, from) = (Arc::clone(self), connection.clone());
-            peers.spawn(|peers| async move {
+            tokio::spawn(async move {
                 let Ok(_all) = this.request_permits.acquire().await else { return };
-                this.touch(&peers, &from);
-                this.with_timeout(&peers, this.respond(&peers, &from, send, recv)).await;
+                this.touch(&from);
+                this.with_timeout(this.respond(&from, send, recv)).await;
                 drop(permit);
             });
         }
     }
 
-    async fn accept_messages(self: &Arc<Self>, peers: &Arc<Peers>, connection: &Connection) {
+    async fn accept_messages(self: &Arc<Self>, connection: &Connection) {
         let own = Arc::new(Semaphore::new(MAX_MESSAGES_PER_CONNECTION));
         loop {
             let Ok(permit) = Arc::clone(&own).acquire_owned().await else { return };
             let Some(recv) = connection.accept_uni().await else { return };
             let (this, from) = (Arc::clone(self), connection.clone());
-            peers.spawn(|peers| async move {
+            tokio::spawn(async move {
                 let Ok(_all) = this.message_permits.acquire().await else { return };
-                this.touch(&peers, &from);
-                this.with_timeout(&peers, this.receive_message(&peers, &from, recv)).await;
+                this.touch(&from);
+                this.with_timeout(this.receive_message(&from, recv)).await;
                 drop(permit);
             });
         }
     }
 
     /// Marks a connection as used.
-    fn touch(&self, peers: &Peers, connection: &Connection) {
+    fn touch(&self, connection: &Connection) {
         self.connections.lock().touch(&holder(connection), connection.id());
-        peers.touch(connection);
+        self.shared.pool.touch(connection);
     }
 
-    async fn with_timeout(&self, peers: &Peers, stream: impl Future<Output = Result<(), RequestError>>) {
-        let timeout = if peers.is_overloaded() { TRANSFER_TIMEOUT } else { STREAM_TIMEOUT };
+    async fn with_timeout(&self, stream: impl Future<Output = Result<(), RequestError>>) {
+        let timeout = if self.shared.pool.is_overloaded() { TRANSFER_TIMEOUT } else { STREAM_TIMEOUT };
         let is_ok = tokio::time::timeout(timeout, stream).await.is_ok_and(|outcome| outcome.is_ok());
-        increment(if is_ok { &self.counters.control_requests } else { &self.counters.control_failed });
+        increment(if is_ok { &self.shared.counters.control_requests } else { &self.shared.counters.control_failed });
     }
 
-    async fn respond(
-        &self,
-        peers: &Arc<Peers>,
-        from: &Connection,
-        mut send: SendHalf,
-        mut recv: RecvHalf,
-    ) -> Result<(), RequestError> {
+    async fn respond(&self, from: &Connection, mut send: SendHalf, mut recv: RecvHalf) -> Result<(), RequestError> {
         let request: v1::ControlRequest =
             recv.recv_head(MAX_RESPONSE).await.inspect_err(|error| self.on_malformed(from, error))?;
-        let member = peers.member_id(from.peer());
+        let member = self.shared.peers.member_id(from.peer());
         let kind = match request.kind {
             Some(control_request::Kind::Join(state)) => {
                 let (peer, state) = (connected(from.peer()), Box::new(state));
                 let received = |reply| Command::PeerState { peer, state, wants_state: true, reply };
-                let outcome = self.commands.ask(received).await?;
-                peers.adopt_inbound(from);
+                let outcome = self.shared.commands.ask(received).await?;
+                self.shared.pool.adopt_inbound(from);
                 match outcome {
                     Ok(state) => state.map(|state| control_response::Kind::Join(*state)),
                     Err(error) => Some(control_response::Kind::Error(error)),
@@ -173,73 +166,79 @@ impl ControlServer {
             Some(control_request::Kind::Resolve(resolve)) => {
                 let ids = resolve.node_ids.iter().take(MAX_RESOLVE);
                 let ids: Vec<_> = ids.filter_map(|id| NodeId::try_from(&id[..]).ok()).collect();
-                Some(control_response::Kind::Resolved(self.commands.read(move |engine| engine.resolve(&ids)).await?))
+                Some(control_response::Kind::Resolved(
+                    self.shared.commands.read(move |engine| engine.resolve(&ids)).await?,
+                ))
             }
             Some(control_request::Kind::Ping(ping)) => {
-                let pong = self.commands.ask(|reply| Command::Ping { from: member, ping, reply }).await?;
+                let pong = self.shared.commands.ask(|reply| Command::Ping { from: member, ping, reply }).await?;
                 Some(control_response::Kind::Pong(pong))
             }
             Some(control_request::Kind::Pull(pull)) => {
-                let pulled = self.commands.read(move |engine| pull_response(engine, &pull)).await?;
+                let pulled = self.shared.commands.read(move |engine| pull_response(engine, &pull)).await?;
                 Some(control_response::Kind::Pulled(pulled))
             }
             Some(control_request::Kind::Keyring(state)) => {
                 let received = |reply| Command::ExchangeKeys { from: member, state, reply: Some(reply) };
-                Some(control_response::Kind::Keyring(self.commands.ask(received).await?))
+                Some(control_response::Kind::Keyring(self.shared.commands.ask(received).await?))
             }
             Some(control_request::Kind::Documents(exchange)) => {
-                Some(control_response::Kind::Documents(documents_response(peers.documents(), exchange).await))
+                Some(control_response::Kind::Documents(documents_response(&self.shared.documents, exchange).await))
             }
             Some(control_request::Kind::RemoteRead(read)) => {
-                Some(self.remote_reads.respond(read, &peers.documents().load(), &self.counters).await)
+                Some(self.remote_reads.respond(read, &self.shared.documents.load(), &self.shared.counters).await)
             }
             Some(control_request::Kind::History(query)) => Some(self.remote_reads.respond_with_history(query).await),
             Some(control_request::Kind::TokenUses(uses)) => {
-                let is_enroller = member.is_some_and(|node| peers.documents().is_enroller(node));
+                let is_enroller = member.is_some_and(|node| self.shared.documents.is_enroller(node));
                 Some(control_response::Kind::TokenUses(self.token_uses.respond(is_enroller, uses).await))
             }
             None => Some(error_response(UNKNOWN_REQUEST, "this version knows no such request")),
         };
-        peers.tunnels.offer_if_translated(from);
+        self.shared.pool.tunnels.offer_if_translated(from);
         send.send_head(&v1::ControlResponse { kind }).await?;
         send.finish()?;
         Ok(())
     }
 
-    async fn receive_message(&self, peers: &Peers, from: &Connection, mut recv: RecvHalf) -> Result<(), RequestError> {
+    async fn receive_message(&self, from: &Connection, mut recv: RecvHalf) -> Result<(), RequestError> {
         let push: v1::ControlPush =
             recv.recv_head(MAX_MESSAGE).await.inspect_err(|error| self.on_malformed(from, error))?;
         match push.kind {
             Some(control_push::Kind::Chitchat(bytes)) => {
-                match peers.member_address(from.peer()) {
+                let address = self.shared.member_index.load().address_of(from.peer());
+                match address {
                     Some(address) => {
                         let peer = from.peer().spiffe.clone();
-                        self.commands.send(Command::Chitchat(InboundMessage { peer, from: address, bytes })).await?;
+                        self.shared
+                            .commands
+                            .send(Command::Chitchat(InboundMessage { peer, from: address, bytes }))
+                            .await?;
                     }
                     // Usually the peer has accepted this node, and this node is about to accept the peer.
-                    None => self.counters.count_rejected("chitchat", "not-admitted"),
+                    None => self.shared.counters.count_rejected("chitchat", "not-admitted"),
                 }
             }
             Some(control_push::Kind::GoAway(_)) => {
-                increment(&self.counters.go_aways);
+                increment(&self.shared.counters.go_aways);
                 from.on_draining();
-                if let Some(node) = peers.member_id(from.peer()) {
-                    self.commands.send(Command::PeerStopping { node }).await?;
+                if let Some(node) = self.shared.peers.member_id(from.peer()) {
+                    self.shared.commands.send(Command::PeerStopping { node }).await?;
                 }
                 tracing::info!(peer = %from.peer().spiffe, "peer drains");
             }
             Some(control_push::Kind::Gossip(bytes)) => {
                 // Requests stop using a connection that was silent for a moment, and a member behind NAT cannot be dialed.
-                peers.adopt_inbound(from);
+                self.shared.pool.adopt_inbound(from);
 
-                if let Some(packet) = peers.tunnels.on_packet(from, bytes) {
-                    self.commands.apply(packet).await?;
+                if let Some(packet) = self.shared.pool.tunnels.on_packet(from, bytes) {
+                    self.shared.commands.apply(packet).await?;
                 }
             }
-            Some(control_push::Kind::DialBack(_)) => peers.on_dial_back(from.peer()),
+            Some(control_push::Kind::DialBack(_)) => self.shared.pool.on_dial_back(from.peer()),
             Some(control_push::Kind::Quotas(reports)) => {
                 let receiver = self.quota_reports.lock().clone();
-                if let (Some(node), Some(receiver)) = (peers.member_id(from.peer()), receiver) {
+                if let (Some(node), Some(receiver)) = (self.shared.peers.member_id(from.peer()), receiver) {
                     // An error means that the node stops.
                     let _ = receiver.send((node, reports)).await;
                 }
@@ -251,7 +250,11 @@ impl ControlServer {
 
     fn on_malformed(&self, from: &Connection, error: &StreamError) {
         if matches!(error, StreamError::MalformedStream(_)) {
-            self.counters.on_rejected("control", "malformed", &format_args!("{error} (from {})", from.peer().spiffe));
+            self.shared.counters.on_rejected(
+                "control",
+                "malformed",
+                &format_args!("{error} (from {})", from.peer().spiffe),
+            );
         }
     }
 }

@@ -9,34 +9,29 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use arc_swap::ArcSwap;
 use bytes::Bytes;
 use prost::Message;
 use rand::RngExt;
 use starling_connection::Tls;
 use starling_gossip::catalog::{Key, Record};
-use starling_gossip::{
-    BreakerEvent, ConnectedPeer, Engine, Event, Input, Output, PreviousCatalog, Refusal, Snapshot, State, View,
-};
+use starling_gossip::{ConnectedPeer, Engine, Event, Input, Output, Refusal, Snapshot, State, View};
 use starling_proto::mesh::v1::{self, KeyringState};
 use starling_proto::{Generation, NodeId, ServiceName, clock};
 use tokio::net::UdpSocket;
-use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::catalog_sync::{CatalogSync, LocalReplica};
-use crate::command::{
-    ChangeKeysError, Command, Commands, JoinReply, LocalUpdates, MembershipError, Observations, Status,
-};
+use crate::command::{ChangeKeysError, Command, JoinReply, MembershipError, Observations, Status};
 use crate::config::MembershipConfig;
-use crate::counters::{Counters, Heartbeat, increment, increment_by};
+use crate::control_protocol::{RequestError, join_state};
+use crate::counters::{increment, increment_by};
 use crate::data_dir::{DataDir, DiskWriter, GenerationFile, MissingFile};
-use crate::documents::{Documents, exchange_documents};
-use crate::events::EventLog;
-use crate::joins::{JoinAttempts, Joins};
-use crate::member_index::{MemberIndex, SharedMemberIndex};
-use crate::peers::{Peers, RequestError, join_state};
+use crate::document_exchange::exchange_documents;
+use crate::joins::Joins;
+use crate::member_index::MemberIndex;
 use crate::previous_members::PreviousMembers;
 use crate::replication::ReceivedValue;
+use crate::shared::Shared;
 
 /// Maximum number of datagrams or values handled before other events get their turn.
 const MAX_BATCH: usize = 64;
@@ -100,12 +95,11 @@ impl Driver {
         data: DataDir,
         previous_members: PreviousMembers,
     ) -> Result<watch::Receiver<Arc<View>>, MembershipError> {
-        let Shared { peers, counters, member_index, join_attempts, .. } = &*shared;
-        let mut catalog = CatalogSync::new(&config, Arc::clone(peers), Arc::clone(member_index), Arc::clone(counters));
+        let mut catalog = CatalogSync::new(&config, &shared);
         let (generation, disk_writer) = (data.generation(), Arc::<DiskWriter>::default());
-        tokio::spawn(Arc::clone(&disk_writer).run(data, Arc::clone(counters), shared.commands.stop.clone()));
+        tokio::spawn(Arc::clone(&disk_writer).run(data, Arc::clone(&shared.counters), shared.commands.stop.clone()));
         let hints = previous_members.addresses();
-        let joins = Joins::new(&config, hints, Arc::clone(peers), Arc::clone(join_attempts), Arc::clone(counters));
+        let joins = Joins::new(&config, hints, &shared);
         catalog.start(LocalReplica::of(&engine)).await?;
         let ((views, receiver), now) = (watch::channel(shared.view.load_full()), Instant::now());
         let driver = Self {
@@ -222,9 +216,9 @@ impl Driver {
             self.sweep_at = now + SWEEP_INTERVAL;
             self.check_certificates().await;
             self.sweep_missing_members(now);
-            self.shared.peers.sweep();
-            self.shared.peers.open_tunnels();
-            self.shared.peers.retry_quic_connections();
+            self.shared.pool.sweep();
+            self.joins.open_tunnels();
+            self.shared.pool.retry_quic_connections();
             self.write_records();
             self.trim_previous_catalog(now);
             self.catalog.pull_outdated(&self.engine, now);
@@ -233,13 +227,13 @@ impl Driver {
     }
 
     async fn on_credential_renewed(&mut self, credential: Bytes) {
-        self.shared.peers.on_credential_renewed();
+        self.shared.pool.on_credential_renewed();
         self.handle_input(Input::Credential(credential)).await;
     }
 
     /// Verifies the certificates of all members again, in steps between which gossip goes on.
     async fn on_trust_changed(&mut self) {
-        self.shared.peers.on_credential_renewed();
+        self.shared.pool.on_credential_renewed();
         for members in self.engine.verified_nodes().chunks(MAX_CERTIFICATE_CHECKS) {
             self.handle_input(Input::TrustChanged { members: members.to_vec() }).await;
             self.check_certificates().await;
@@ -456,7 +450,7 @@ impl Driver {
 
     /// Executes outputs. Returns the refusal if they refuse a join.
     async fn execute(&mut self, outputs: Vec<Output>) -> Option<Refusal> {
-        self.shared.peers.set_overloaded(self.engine.is_overloaded());
+        self.shared.pool.set_overloaded(self.engine.is_overloaded());
 
         let mut refused = None;
         let raised = outputs.iter().rev().find_map(|output| match output {
@@ -514,7 +508,7 @@ impl Driver {
             let bytes = bytes.clone();
             move || drop(socket.upgrade().map(|socket| socket.try_send_to(&bytes, to)))
         };
-        if self.shared.peers.tunnels.send(to, bytes) || self.tls.link_faults().intercepts(to.ip(), bytes.len(), defer) {
+        if self.shared.pool.tunnels.send(to, bytes) || self.tls.link_faults().intercepts(to.ip(), bytes.len(), defer) {
             return;
         }
 
@@ -541,7 +535,7 @@ impl Driver {
         // Both lists are sorted by id.
         for (_, at) in member_index.alive.iter().filter(|entry| before.alive.binary_search(entry).is_err()) {
             self.catalog.on_member_up(*at, now);
-            self.shared.peers.reset_backoff(*at);
+            self.shared.pool.reset_backoff(*at);
         }
         self.shared.member_index.store(Arc::new(member_index));
         self.is_view_unchecked = true;
@@ -614,8 +608,9 @@ impl Driver {
 
     /// Exchanges signed documents with a member.
     fn exchange_documents(&self, node: NodeId, at: SocketAddr) {
-        self.shared.peers.spawn(|peers| async move {
-            if let Err(error) = exchange_documents(&peers, at).await {
+        let shared = Arc::clone(&self.shared);
+        tokio::spawn(async move {
+            if let Err(error) = exchange_documents(&shared, at).await {
                 tracing::debug!(node = %node.short(), %error, "signed documents not exchanged");
             }
         });
@@ -674,21 +669,4 @@ enum DriverEvent {
     LocalUpdates,
     Timer,
     Stop,
-}
-
-/// The parts that the driver shares with the handles and the tasks beside it.
-pub(crate) struct Shared {
-    pub(crate) commands: Commands,
-    pub(crate) previous_catalog: ArcSwap<PreviousCatalog>,
-    pub(crate) local_updates: LocalUpdates,
-    pub(crate) view: Arc<ArcSwap<View>>,
-    pub(crate) member_index: SharedMemberIndex,
-    /// Opened circuit breakers of other nodes.
-    pub(crate) breaker_events: broadcast::Sender<(NodeId, BreakerEvent)>,
-    pub(crate) peers: Arc<Peers>,
-    pub(crate) documents: Documents,
-    pub(crate) counters: Arc<Counters>,
-    pub(crate) events: EventLog,
-    pub(crate) join_attempts: Arc<JoinAttempts>,
-    pub(crate) heartbeat: Arc<Heartbeat>,
 }

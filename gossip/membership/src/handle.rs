@@ -22,19 +22,22 @@ use tokio_util::sync::CancellationToken;
 use crate::command::{ChangeKeysError, Command, Commands, LocalUpdates, MembershipError, Status};
 use crate::config::MembershipConfig;
 use crate::connectivity::{self, ConnectivityReport};
+use crate::control_pool::{ControlPool, DialEvent};
 use crate::control_server::ControlServer;
 use crate::counters::{Counters, Counts, Heartbeat, increment};
 use crate::data_dir::{DataDir, StoredState, TOKENS, is_unwritable};
-use crate::documents::{self, Documents, exchange_across_partition, exchange_documents};
-use crate::driver::{Driver, Shared};
+use crate::document_exchange::{exchange_across_partition, exchange_documents, on_refused_authority};
+use crate::documents::{self, Documents};
+use crate::driver::Driver;
 use crate::enrollment::{TokenExchange, TokenUses};
 use crate::events::{Diagnostic, EventLog};
-use crate::joins::JoinAttempt;
+use crate::join_attempts::{JoinAttempt, JoinAttempts};
 use crate::member_index::SharedMemberIndex;
 use crate::peers::Peers;
 use crate::previous_members::PreviousMembers;
 use crate::propagation::Propagation;
 use crate::remote_read::{AdminReader, HistoryReader, RemoteReadError};
+use crate::shared::Shared;
 
 /// Maximum number of breaker events of other nodes that wait for the data plane. Older ones are dropped, which only
 /// delays this node's own breakers.
@@ -57,6 +60,7 @@ impl Membership {
         let socket = gossip_socket(&config).await?;
         let generation = initial_generation(&stored);
         store_generation(&data, generation)?;
+
         let now = Instant::now();
         let (queue, command_queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
         let counters = Arc::new(Counters::default());
@@ -64,20 +68,13 @@ impl Membership {
         let documents = Documents::start(&config, &counters, &commands);
         let engine = engine(&config, &stored.keys, documents::owners(&documents.load()), generation, now)?;
         let this = engine.identity().node_id;
+
         let limits = Limits { mode: config.carriers, ..Limits::default() };
         let dialer = Dialer::bind(config.bind, &config.tls, &limits)?;
-        let token_uses = TokenUses::open(config.data_dir.join(TOKENS), &counters);
-        let server = ControlServer::new(&token_uses, &commands, &counters);
         let member_index = SharedMemberIndex::default();
-        let peers = Peers::new(
-            dialer,
-            config.advertise.quic(),
-            Arc::clone(&member_index),
-            commands.clone(),
-            Arc::clone(&counters),
-            documents.clone(),
-            Arc::clone(&server),
-        );
+        let (pool, dial_events) = ControlPool::new(dialer, &member_index, &counters, commands.stop.clone());
+        let peers = Peers::new(&pool, &member_index, &commands);
+
         stored.records.remove(&this);
         let previous_catalog =
             PreviousCatalog::new(&stored.members, &stored.records, config.identity.load().trust_domain());
@@ -88,22 +85,28 @@ impl Membership {
             view: Arc::new(ArcSwap::new(engine.view())),
             member_index,
             breaker_events: broadcast::channel(MAX_BREAKER_EVENTS).0,
-            peers: Arc::new(peers),
+            pool,
+            peers,
             documents,
             events: EventLog::new(Arc::clone(&counters)),
             counters,
-            join_attempts: Arc::default(),
+            join_attempts: JoinAttempts::default(),
             heartbeat: Arc::new(Heartbeat::new(now)),
         });
 
-        let peers = Arc::downgrade(&shared.peers);
-        let request = move |at| peers.upgrade().is_some_and(|peers| peers.tunnels.request_dial_back(at));
+        let token_uses = TokenUses::open(config.data_dir.join(TOKENS), &shared.counters);
+        let server = ControlServer::new(&shared, &token_uses);
+
+        let pool = Arc::downgrade(&shared.pool);
+        let request = move |at| pool.upgrade().is_some_and(|pool| pool.tunnels.request_dial_back(at));
         config.tls.reverse_dials().request_with(Box::new(request));
 
         let previous_members = PreviousMembers::new(stored.members, stored.records, this);
         let has_previous_members = previous_members.addresses().next().is_some();
         let driver = Driver::start(config, engine, socket, command_queue, Arc::clone(&shared), data, previous_members);
         let views = Box::pin(driver).await?;
+        tokio::spawn(handle_dial_events(dial_events, Arc::clone(&server), Arc::clone(&shared)));
+
         let tokens = TokenExchange::new(&shared, token_uses);
         let propagation = Propagation::new(&shared);
         Ok(Self {
@@ -255,8 +258,9 @@ impl Membership {
 
     /// Brings the deletion of a partition to a member on its other side, in the background.
     pub fn end_partition_at(&self, at: SocketAddr) {
-        self.shared().peers.spawn(|peers| async move {
-            if let Err(error) = exchange_across_partition(&peers, at).await {
+        let shared = Arc::clone(&self.inner.shared);
+        self.shared().peers.spawn(|_| async move {
+            if let Err(error) = exchange_across_partition(&shared, at).await {
                 tracing::debug!(%at, %error, "the end of a partition did not reach a member");
             }
         });
@@ -264,7 +268,7 @@ impl Membership {
 
     /// Exchanges documents with a member at its QUIC address now.
     pub async fn exchange_documents(&self, at: SocketAddr) -> Result<(), String> {
-        exchange_documents(&self.shared().peers, at).await.map_err(|error| error.to_string())
+        exchange_documents(self.shared(), at).await.map_err(|error| error.to_string())
     }
 
     /// Heartbeat of the driver's loop.
@@ -295,7 +299,7 @@ impl Membership {
 
     /// Serves a control connection that the data plane accepted. Never blocks.
     pub fn serve_control(&self, connection: Connection) {
-        self.shared().peers.serve(connection);
+        self.inner.server.serve(connection);
     }
 
     /// Announces that this node drains: its services receive no new requests.
@@ -402,6 +406,16 @@ impl CredentialVerifier for RootVerifier {
             issuer: checked.issuer,
             fingerprint: checked.fingerprint.0,
         })
+    }
+}
+
+/// Serves the connections that this node dials, and exchanges the `Mesh` document after a certificate was refused.
+async fn handle_dial_events(mut events: mpsc::Receiver<DialEvent>, server: Arc<ControlServer>, shared: Arc<Shared>) {
+    while let Some(event) = shared.commands.stop.run_until_cancelled(events.recv()).await.flatten() {
+        match event {
+            DialEvent::Connected(connection) => server.serve(connection),
+            DialEvent::Failed { at, error } => on_refused_authority(&shared, at, &error),
+        }
     }
 }
 

@@ -1,32 +1,28 @@
-//! Attempts to join the mesh through seeds and members: name resolution, their latest results, and whether all
-//! responders refuse this node.
+//! Joins the mesh through seeds and members.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt::Display;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use hickory_resolver::config::{LookupIpStrategy, ResolverOpts};
-use parking_lot::Mutex;
 use rand::RngExt;
 use starling_connection::ConnectError;
 use starling_gossip::{SeedOutcome, Seeds};
-use starling_host::dns::HostResolver;
 use starling_identity::{Refusal, RefusedCertificate};
+use starling_proto::mesh::v1::{self, control_request, control_response};
 use starling_proto::{NodeId, Seed};
+use tokio_util::task::TaskTracker;
 
 use crate::command::Command;
 use crate::config::MembershipConfig;
-use crate::counters::{Counters, increment};
-use crate::peers::{Peers, RequestError};
+use crate::control_protocol::{RequestError, connected, join_state};
+use crate::counters::increment;
+use crate::document_exchange::confirm_documents;
+use crate::join_attempts::JoinOutcome;
+use crate::seed_resolver::Resolver;
+use crate::shared::Shared;
 
-/// Maximum number of results; the oldest is dropped.
-const MAX_RESULTS: usize = 64;
-/// Lifetime of a result. Failed seeds are retried within 30 s, others within 2 min.
-const RESULT_TTL: Duration = Duration::from_mins(3);
-/// Minimum time between two log lines about the same refusal.
-const LOG_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of concurrent join attempts with members. The engine requests skipped ones again.
 const MAX_JOINS: usize = 64;
 /// The same while this node is short of CPU time.
@@ -46,15 +42,18 @@ impl Joins {
     pub(crate) fn new(
         config: &MembershipConfig,
         hints: impl Iterator<Item = SocketAddr>,
-        peers: Arc<Peers>,
-        attempts: Arc<JoinAttempts>,
-        counters: Arc<Counters>,
+        shared: &Arc<Shared>,
     ) -> Self {
         let own = Seed::Addr(config.advertise.quic());
         let seeds = config.seeds.iter().filter(|seed| **seed != own).cloned();
         let hints = hints.map(Seed::Addr).filter(|hint| *hint != own);
         let seeds = Seeds::new(seeds, hints, config.timings.seeds.clone(), Instant::now());
-        let joiner = Arc::new(Joiner { peers, resolver: Resolver::new(config.bind), attempts, counters });
+        let joiner = Arc::new(Joiner {
+            shared: Arc::clone(shared),
+            own_address: config.advertise.quic(),
+            resolver: Resolver::new(config.bind),
+            exchanges: TaskTracker::new(),
+        });
         Self { seeds, own, joining: BTreeSet::new(), joiner }
     }
 
@@ -65,7 +64,7 @@ impl Joins {
     /// Dials the seeds that are due.
     pub(crate) fn join_seeds(&mut self, now: Instant) {
         // One state names all members. Each further one may have megabytes.
-        if self.joiner.peers.is_joining() {
+        if !self.joiner.exchanges.is_empty() {
             self.seeds.postpone_hints(now);
         }
 
@@ -73,7 +72,7 @@ impl Joins {
             let joiner = Arc::clone(&self.joiner);
             tokio::spawn(async move {
                 let outcome = joiner.join_seed(&seed).await;
-                joiner.peers.report(Command::SeedFinished { seed, outcome }).await;
+                joiner.shared.peers.report(Command::SeedFinished { seed, outcome }).await;
             });
         }
     }
@@ -81,7 +80,7 @@ impl Joins {
     pub(crate) fn on_seed_finished(&mut self, seed: &Seed, outcome: SeedOutcome) {
         // The seed was removed in the meantime.
         if !self.seeds.contains(seed) {
-            self.joiner.attempts.on_seed_removed(&seed.to_string());
+            self.joiner.shared.join_attempts.on_seed_removed(&seed.to_string());
         }
         self.seeds.on_result(seed, outcome, rand::rng().random(), Instant::now());
     }
@@ -89,15 +88,15 @@ impl Joins {
     pub(crate) fn replace_seeds(&mut self, seeds: Vec<Seed>) {
         let removed = self.seeds.replace(seeds.into_iter().filter(|seed| *seed != self.own), Instant::now());
         for seed in &removed {
-            self.joiner.attempts.on_seed_removed(&seed.to_string());
+            self.joiner.shared.join_attempts.on_seed_removed(&seed.to_string());
         }
     }
 
     /// Joins through a member, unless an attempt at this address is in progress.
     pub(crate) fn join_member(&mut self, node: Option<NodeId>, at: SocketAddr) {
-        let limit = if self.joiner.peers.is_overloaded() { MAX_OVERLOADED_JOINS } else { MAX_JOINS };
+        let limit = if self.joiner.shared.pool.is_overloaded() { MAX_OVERLOADED_JOINS } else { MAX_JOINS };
         if self.joining.len() >= limit {
-            increment(&self.joiner.counters.dials_dropped);
+            increment(&self.joiner.shared.counters.dials_dropped);
             return;
         }
         if !self.joining.insert(at) {
@@ -105,15 +104,27 @@ impl Joins {
         }
         let joiner = Arc::clone(&self.joiner);
         tokio::spawn(async move {
-            match joiner.peers.join(at, node).await {
+            match joiner.join(at, node).await {
                 Ok(()) => joiner.on_admitted(&at, at),
                 Err(error) => {
                     tracing::debug!(%at, %error, "no admission");
                     joiner.on_member_join_failed(at, &error);
                 }
             }
-            joiner.peers.report(Command::JoinFinished { at }).await;
+            joiner.shared.peers.report(Command::JoinFinished { at }).await;
         });
+    }
+
+    /// Joins the members that cannot dial this node. Call it every few seconds.
+    pub(crate) fn open_tunnels(&self) {
+        for (node, at) in self.joiner.shared.pool.tunnels.members_to_join() {
+            let joiner = Arc::clone(&self.joiner);
+            tokio::spawn(async move {
+                if joiner.join(at, Some(node)).await.is_ok() {
+                    joiner.shared.pool.tunnels.on_joined(node);
+                }
+            });
+        }
     }
 
     pub(crate) fn on_member_finished(&mut self, at: SocketAddr) {
@@ -129,31 +140,60 @@ impl Joins {
     pub(crate) fn retain_hints(&mut self, addresses: impl Iterator<Item = SocketAddr>) {
         let needed: BTreeSet<Seed> = addresses.map(Seed::Addr).collect();
         for hint in self.seeds.retain_hints(|hint| needed.contains(hint)) {
-            self.joiner.attempts.on_seed_removed(&hint.to_string());
+            self.joiner.shared.join_attempts.on_seed_removed(&hint.to_string());
         }
     }
 }
 
 /// Makes the attempts, and records their results for `starling check`, readiness and the log.
 struct Joiner {
-    peers: Arc<Peers>,
+    shared: Arc<Shared>,
+    own_address: SocketAddr,
     resolver: Resolver,
-    attempts: Arc<JoinAttempts>,
-    counters: Arc<Counters>,
+    /// Joins that have a connection, and are exchanging states.
+    exchanges: TaskTracker,
 }
 
 impl Joiner {
+    /// Exchanges states with the node at a QUIC address. The driver receives the peer's state.
+    async fn join(&self, at: SocketAddr, node: Option<NodeId>) -> Result<(), RequestError> {
+        if at == self.own_address {
+            return Ok(());
+        }
+
+        // The state of a large mesh is built only for a peer that can be reached.
+        self.shared.pool.connection(at, false).await?;
+        let _exchange = self.exchanges.token();
+
+        let Shared { commands, peers, .. } = &*self.shared;
+        let own_state = commands.read(move |engine| join_state(engine, node)).await?;
+        let (peer, response) = peers.request(at, control_request::Kind::Join(own_state)).await?;
+        let control_response::Kind::Join(state) = response else { return Err(RequestError::UnexpectedResponse) };
+
+        let peer = connected(&peer);
+        let received = |reply| Command::PeerState { peer, state: Box::new(state), wants_state: false, reply };
+        let outcome = commands.ask(received).await?;
+
+        confirm_documents(&self.shared, at);
+        outcome.map(drop).map_err(refused_here)
+    }
+
+    /// Returns true if this address belongs to a live member or to this node.
+    fn is_live_member_at(&self, at: SocketAddr) -> bool {
+        at == self.own_address || self.shared.member_index.load().alive.iter().any(|(_, address)| *address == at)
+    }
+
     /// Joins through every address of a seed that is not a connected member.
     ///
     /// All addresses are tried even if some are members: nodes behind one DNS name may be partitioned.
-    async fn join_seed(&self, seed: &Seed) -> SeedOutcome {
+    async fn join_seed(self: &Arc<Self>, seed: &Seed) -> SeedOutcome {
         let mut dials = tokio::task::JoinSet::new();
         let addresses = self.resolver.addresses(seed).await;
         let mut best = if addresses.is_empty() { SeedOutcome::Unreachable } else { SeedOutcome::AlreadyMember };
         self.on_seed_resolved(seed, &addresses);
-        for at in addresses.into_iter().filter(|at| !self.peers.is_live_member_at(*at)) {
-            let peers = Arc::clone(&self.peers);
-            dials.spawn(async move { (at, peers.join(at, None).await) });
+        for at in addresses.into_iter().filter(|at| !self.is_live_member_at(*at)) {
+            let joiner = Arc::clone(self);
+            dials.spawn(async move { (at, joiner.join(at, None).await) });
         }
         while let Some(Ok((at, outcome))) = dials.join_next().await {
             best = best.max(match outcome {
@@ -163,14 +203,14 @@ impl Joiner {
                 }
                 // The seed is this node.
                 Err(RequestError::Response(error)) if error.code == "self" => {
-                    self.attempts.on_member_up(at);
+                    self.shared.join_attempts.on_member_up(at);
                     SeedOutcome::AlreadyMember
                 }
                 Err(error) => {
                     self.on_seed_failed(seed, at, &error);
                     match error {
                         RequestError::Response(_) | RequestError::RefusedHere(_) => SeedOutcome::Refused,
-                        _ if self.peers.is_member_at(at) => SeedOutcome::MemberDown,
+                        _ if self.shared.member_index.load().by_address.contains_key(&at) => SeedOutcome::MemberDown,
                         _ => SeedOutcome::Unreachable,
                     }
                 }
@@ -184,16 +224,16 @@ impl Joiner {
         if addresses.is_empty() {
             let family = if self.resolver.family.is_ipv4() { "IPv4" } else { "IPv6" };
             let outcome = JoinOutcome::Unreachable(format!("the name has no {family} address"));
-            self.attempts.on_result(seed.to_string(), None, outcome, Instant::now());
+            self.shared.join_attempts.on_result(seed.to_string(), None, outcome, Instant::now());
         }
-        for at in addresses.iter().filter(|at| self.peers.is_live_member_at(**at)) {
-            self.attempts.on_member_up(*at);
+        for at in addresses.iter().filter(|at| self.is_live_member_at(**at)) {
+            self.shared.join_attempts.on_member_up(*at);
         }
     }
 
     /// A seed or member accepted this node.
     fn on_admitted(&self, by: &dyn Display, at: SocketAddr) {
-        self.attempts.on_result(by.to_string(), Some(at), JoinOutcome::Admitted, Instant::now());
+        self.shared.join_attempts.on_result(by.to_string(), Some(at), JoinOutcome::Admitted, Instant::now());
     }
 
     /// An attempt to join through a seed failed.
@@ -204,14 +244,14 @@ impl Joiner {
         }
         let refusal = refusal(error);
         if refusal.is_some() {
-            self.counters.count_rejected(
+            self.shared.counters.count_rejected(
                 "seed",
                 if matches!(error, RequestError::Response(_)) { "refused" } else { "untrusted" },
             );
         }
         let is_refused = matches!(refusal, Some(JoinOutcome::Refused(_)));
         let outcome = refusal.unwrap_or_else(|| JoinOutcome::Unreachable(error.to_string()));
-        let log = self.attempts.on_result(seed.to_string(), Some(at), outcome, Instant::now());
+        let log = self.shared.join_attempts.on_result(seed.to_string(), Some(at), outcome, Instant::now());
         match (log, is_refused) {
             (true, true) => {
                 tracing::error!(%seed, %at, reason = %error, "a seed refuses this node (logged once a minute)");
@@ -227,7 +267,7 @@ impl Joiner {
     fn on_member_join_failed(&self, at: SocketAddr, error: &RequestError) {
         let Some(outcome) = refusal(error) else { return };
         let is_refused = matches!(outcome, JoinOutcome::Refused(_));
-        let log = self.attempts.on_result(at.to_string(), Some(at), outcome, Instant::now());
+        let log = self.shared.join_attempts.on_result(at.to_string(), Some(at), outcome, Instant::now());
         match (log, is_refused) {
             (true, true) => tracing::warn!(%at, reason = %error, "a member refuses this node (logged once a minute)"),
             (true, false) => {
@@ -265,255 +305,29 @@ fn reason(error: &RequestError) -> String {
     }
 }
 
-/// The latest attempt to join through one seed or member.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct JoinAttempt {
-    /// The seed as configured, or the address of a member that is not a seed.
-    pub seed: String,
-    /// `None` if the name did not resolve.
-    pub address: Option<SocketAddr>,
-    /// Result of the attempt.
-    pub outcome: JoinOutcome,
-    /// Time of the attempt.
-    pub at: Instant,
-}
-
-/// Result of an attempt to join.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum JoinOutcome {
-    /// The peer responded with its state.
-    Admitted,
-    /// The peer refuses this node, for this reason.
-    Refused(String),
-    /// This node refuses the certificate of the peer.
-    Untrusted(RefusedCertificate),
-    /// No response, or the name does not resolve.
-    Unreachable(String),
-}
-
-impl JoinOutcome {
-    /// The rejected certificate if it belongs to another mesh: one of the two nodes has a wrong identity.
-    pub const fn certificate_of_other_mesh(&self) -> Option<&RefusedCertificate> {
-        match self {
-            Self::Untrusted(refused)
-                if matches!(refused.reason, Refusal::UnknownIssuer | Refusal::WrongTrustDomain) =>
-            {
-                Some(refused)
-            }
-            _ => None,
-        }
+/// This node refuses the state of a peer that accepted it.
+fn refused_here(error: v1::ControlError) -> RequestError {
+    if error.code != "credential" {
+        return RequestError::RefusedHere(error);
     }
-
-    const fn is_logged(&self) -> bool {
-        matches!(self, Self::Refused(_) | Self::Untrusted(_))
-    }
-}
-
-/// The latest result of each seed and address.
-#[derive(Debug, Default)]
-pub(crate) struct JoinAttempts {
-    known: Mutex<BTreeMap<(String, Option<SocketAddr>), LatestResult>>,
-}
-
-impl JoinAttempts {
-    /// Records a result. Returns true if it is a refusal that should be logged.
-    fn on_result(&self, seed: String, address: Option<SocketAddr>, outcome: JoinOutcome, now: Instant) -> bool {
-        let mut known = self.known.lock();
-        // The reason may differ each time, such as by the age of a certificate, and refusals may alternate with
-        // timeouts.
-        let before = known.get(&(seed.clone(), address)).filter(|before| before.outcome != JoinOutcome::Admitted);
-        let logged = before.and_then(|before| before.logged);
-        let is_due =
-            outcome.is_logged() && logged.is_none_or(|logged| now.saturating_duration_since(logged) >= LOG_INTERVAL);
-        let logged = if is_due { Some(now) } else { logged };
-        known.insert((seed, address), LatestResult { outcome, at: now, logged });
-        if known.len() > MAX_RESULTS
-            && let Some(oldest) = known.iter().min_by_key(|(_, known)| known.at).map(|(key, _)| key.clone())
-        {
-            known.remove(&oldest);
-        }
-        is_due
-    }
-
-    /// A member that is up accepts connections at this address: earlier results no longer matter.
-    pub(crate) fn on_member_up(&self, address: SocketAddr) {
-        let mut known = self.known.lock();
-        known.retain(|(_, at), _| *at != Some(address));
-    }
-
-    /// Drops failures of a seed that is no longer configured. A successful join still counts.
-    fn on_seed_removed(&self, seed: &str) {
-        let mut known = self.known.lock();
-        known.retain(|(name, _), known| name != seed || known.outcome == JoinOutcome::Admitted);
-    }
-
-    /// Results that have not expired.
-    pub(crate) fn current(&self, now: Instant) -> Vec<JoinAttempt> {
-        let mut known = self.known.lock();
-        known.retain(|_, known| now.saturating_duration_since(known.at) < RESULT_TTL);
-        let admission = |((seed, address), known): (&(String, Option<SocketAddr>), &LatestResult)| JoinAttempt {
-            seed: seed.clone(),
-            address: *address,
-            outcome: known.outcome.clone(),
-            at: known.at,
-        };
-        known.iter().map(admission).collect()
-    }
-
-    /// Reason why this node cannot join, if every responder refuses it. A node that `has_members` is in its mesh: a
-    /// peer of another mesh does not count then.
-    pub(crate) fn refusal(&self, has_members: bool, now: Instant) -> Option<String> {
-        let current = self.current(now);
-        if current.iter().any(|admission| admission.outcome == JoinOutcome::Admitted) {
-            return None;
-        }
-        current.into_iter().find_map(|JoinAttempt { seed, outcome, .. }| {
-            match (outcome.certificate_of_other_mesh(), &outcome) {
-                (_, JoinOutcome::Refused(reason)) => Some(format!("{seed} refuses this node: {reason}")),
-                (Some(refused), _) if !has_members => {
-                    Some(format!("{seed} has the certificate of another mesh: {refused}"))
-                }
-                _ => None,
-            }
-        })
-    }
-}
-
-#[derive(Debug)]
-struct LatestResult {
-    outcome: JoinOutcome,
-    at: Instant,
-    logged: Option<Instant>,
-}
-
-/// Maximum number of addresses per name.
-const MAX_ADDRESSES: usize = 64;
-
-pub(super) struct Resolver {
-    dns: HostResolver,
-    /// Any address of the family that this node can dial.
-    family: IpAddr,
-}
-
-impl Resolver {
-    /// `bind`: the local address, which determines the address family.
-    pub(super) fn new(bind: IpAddr) -> Self {
-        fn adjust(options: &mut ResolverOpts, strategy: LookupIpStrategy) {
-            options.ip_strategy = strategy;
-            // No cache: the seeds of a fleet change.
-            options.cache_size = 0;
-        }
-        let dns = if bind.is_ipv4() {
-            HostResolver::new(|options| adjust(options, LookupIpStrategy::Ipv4Only))
-        } else {
-            HostResolver::new(|options| adjust(options, LookupIpStrategy::Ipv6Only))
-        };
-        Self { dns, family: bind }
-    }
-
-    /// The addresses of a seed. Empty if the name does not resolve.
-    pub(super) async fn addresses(&self, seed: &Seed) -> Vec<SocketAddr> {
-        let (name, port) = match seed {
-            Seed::Addr(address) => return vec![*address],
-            Seed::Dns { name, port } => (name, *port),
-        };
-        match self.dns.lookup(name).await {
-            Ok(found) => {
-                let usable = found.into_iter().filter(|ip| ip.is_ipv4() == self.family.is_ipv4());
-                usable.map(|ip| SocketAddr::new(ip, port)).take(MAX_ADDRESSES).collect()
-            }
-            Err(error) => {
-                tracing::debug!(%seed, %error, "seed not resolved");
-                Vec::new()
-            }
-        }
-    }
+    // The certificate expired after the connection was made.
+    let reason = if error.detail.contains(" ended") { Refusal::Expired } else { Refusal::BadCertificate };
+    RequestError::Connect(ConnectError::Untrusted(RefusedCertificate { reason, detail: error.detail }))
 }
 
 #[cfg(test)]
 mod tests {
-    use JoinOutcome::{Admitted, Refused, Unreachable, Untrusted};
-    use starling_identity::RefusedCertificate;
-
     use super::*;
 
     #[test]
-    fn node_is_refused_while_every_responder_refuses_it() {
-        let (join_attempts, start) = (JoinAttempts::default(), Instant::now());
-        let at = |port| Some(SocketAddr::from(([10, 0, 0, 1], port)));
-        let on = |port, outcome, seconds| {
-            join_attempts.on_result(format!("seed-{port}"), at(port), outcome, start + Duration::from_secs(seconds))
+    fn certificate_that_expired_on_an_open_connection_is_an_error_of_the_peer() {
+        let error =
+            |code: &str| v1::ControlError { code: code.to_owned(), detail: "its certificate has ended".to_owned() };
+        let RequestError::Connect(ConnectError::Untrusted(refused)) = refused_here(error("credential")) else {
+            panic!()
         };
-        assert!(!on(1, Unreachable("no response".into()), 0));
-        assert_eq!(join_attempts.refusal(false, start), None);
-        assert!(on(2, Refused("its name is taken".into()), 0), "the first refusal is logged");
-        assert!(!on(2, Refused("its name is taken".into()), 1));
-        assert!(on(2, Refused("its name is taken".into()), 61));
-        assert_eq!(join_attempts.refusal(false, start).as_deref(), Some("seed-2 refuses this node: its name is taken"));
-        on(1, Admitted, 62);
-        assert_eq!(join_attempts.refusal(false, start), None);
-        assert_eq!(join_attempts.current(start).len(), 2);
-        join_attempts.on_member_up(at(2).unwrap());
-        assert_eq!(join_attempts.current(start).len(), 1);
-        assert_eq!(join_attempts.current(start + Duration::from_mins(5)), []);
-    }
-
-    #[test]
-    fn failures_of_a_removed_seed_are_dropped() {
-        let (join_attempts, start) = (JoinAttempts::default(), Instant::now());
-        let on = |seed: &str, address: Option<[u8; 4]>, outcome| {
-            join_attempts.on_result(seed.to_owned(), address.map(|ip| SocketAddr::from((ip, 7947))), outcome, start)
-        };
-        on("dns:seeds:7947", None, Unreachable("the name has no usable address".into()));
-        on("dns:seeds:7947", Some([10, 0, 0, 1]), Refused("its name is taken".into()));
-        on("dns:seeds:7947", Some([10, 0, 0, 2]), Admitted);
-        on("10.0.0.3:7947", Some([10, 0, 0, 3]), Unreachable("no response".into()));
-        join_attempts.on_seed_removed("dns:seeds:7947");
-        let left: Vec<_> = join_attempts.current(start).into_iter().map(|left| (left.seed, left.outcome)).collect();
-        assert_eq!(
-            left,
-            [("10.0.0.3:7947".into(), Unreachable("no response".into())), ("dns:seeds:7947".into(), Admitted)]
-        );
-    }
-
-    #[test]
-    fn rejected_certificate_of_a_peer_is_no_refusal_of_this_node() {
-        let (start, at) = (Instant::now(), SocketAddr::from(([10, 0, 0, 1], 7947)));
-        let refusal = |reason, has_members| {
-            let join_attempts = JoinAttempts::default();
-            let refused = RefusedCertificate { reason, detail: "it is so".to_owned() };
-            join_attempts.on_result("b".to_owned(), Some(at), Untrusted(refused), start);
-            join_attempts.refusal(has_members, start)
-        };
-        for reason in [Refusal::Expired, Refusal::NotYetValid, Refusal::BadName, Refusal::BadCertificate] {
-            assert_eq!(refusal(reason, false), None);
-        }
-        let certificate_of_other_mesh = refusal(Refusal::UnknownIssuer, false);
-        assert_eq!(
-            certificate_of_other_mesh.as_deref(),
-            Some("b has the certificate of another mesh: unknown-issuer: it is so")
-        );
-        assert_eq!(refusal(Refusal::UnknownIssuer, true), None, "this node is in its mesh");
-    }
-
-    #[test]
-    fn refusal_with_changing_text_is_logged_once_a_minute() {
-        let (join_attempts, start) = (JoinAttempts::default(), Instant::now());
-        let logged = |seconds: u64| {
-            let refused = RefusedCertificate { reason: Refusal::Expired, detail: format!("{seconds} seconds ago") };
-            let outcome = if seconds % 7 == 2 { Unreachable("no response".to_owned()) } else { Untrusted(refused) };
-            join_attempts.on_result("b".to_owned(), None, outcome, start + Duration::from_secs(seconds))
-        };
-        assert_eq!((0..150).filter(|seconds| logged(*seconds)).collect::<Vec<_>>(), [0, 60, 120]);
-    }
-
-    #[test]
-    fn number_of_results_is_limited() {
-        let (join_attempts, start) = (JoinAttempts::default(), Instant::now());
-        (0..200).for_each(|port| {
-            join_attempts.on_result(String::new(), Some(SocketAddr::from(([10, 0, 0, 1], port))), Admitted, start);
-        });
-        assert_eq!(join_attempts.current(start).len(), MAX_RESULTS);
+        assert_eq!(refused.reason, Refusal::Expired);
+        assert!(matches!(refused_here(error("name-taken")), RequestError::RefusedHere(_)));
     }
 
     #[test]

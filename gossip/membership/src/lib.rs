@@ -3,18 +3,26 @@
 //! One driver task owns the engine. The other tasks run beside it on a single-threaded runtime, separate from the data
 //! plane, so that traffic never makes a healthy node look dead.
 //!
+//! A module uses only those in its own row and below.
+//!
 //! | module | purpose |
 //! | --- | --- |
+//! | `enrollment_server` | issues certificates |
 //! | `handle` | start, and the interface for other crates |
 //! | `driver` | gossip socket, timers and commands -> `Engine::handle` -> outputs |
+//! | `control_server` | responds to the requests of peers |
 //! | `joins` | attempts to join through seeds and members |
-//! | `peers`, `control_server` | one control connection per peer: requests of this node, and those of the peer |
-//! | `catalog_sync`, `replication` | replication of the service catalog: when it runs, and chitchat |
-//! | `documents` | signed documents: verified, on disk, in effect |
-//! | `trials` | changes on trial: since when, and which are over |
-//! | `enrollment` | certificates for new nodes, and renewed ones |
-//! | `key_rotation` | signed steps that replace the group key |
+//! | `catalog_sync` | decides when the service catalog is replicated |
+//! | `enrollment` | requests for certificates, the rules for them, and the uses of tokens |
 //! | `propagation` | asks members whether a change has reached them |
+//! | `document_exchange` | exchanges signed documents with members |
+//! | `shared` | the parts that all tasks use |
+//! | `peers` | sends requests to peers |
+//! | `control_pool`, `nat` | one control connection per peer; tunnels to members behind NAT |
+//! | `documents` | signed documents: verified, on disk, in effect |
+//! | `replication` | runs chitchat |
+//! | `trials` | changes on trial: since when, and which are over |
+//! | `key_rotation` | signed steps that replace the group key |
 //! | `data_dir` | lock, generation; members, catalog values and group keys of the last run |
 //!
 //! Readers use the [`View`](starling_gossip::View) of [`Membership::view`], which never blocks.
@@ -24,14 +32,19 @@ mod certificate_history;
 mod command;
 mod config;
 mod connectivity;
+mod control_pool;
+mod control_protocol;
 mod control_server;
 mod counters;
 mod data_dir;
+mod document_exchange;
 mod documents;
 mod driver;
 mod enrollment;
+mod enrollment_server;
 mod events;
 mod handle;
+mod join_attempts;
 mod joins;
 pub mod key_rotation;
 mod member_index;
@@ -41,6 +54,9 @@ mod previous_members;
 mod propagation;
 mod remote_read;
 mod replication;
+mod seed_resolver;
+mod shared;
+mod trials;
 
 pub use certificate_history::{CertificateHistory, SeenCertificate};
 pub use command::{ChangeKeysError, MembershipError, Status};
@@ -50,13 +66,15 @@ pub use connectivity::{
 };
 pub use counters::{Counts, Heartbeat};
 pub use data_dir::{DataDirError, known_addresses};
-pub use documents::{Documents, DocumentsMerged, LostVersion, Trials};
+pub use documents::{Documents, DocumentsMerged, LostVersion};
 pub use enrollment::{
-    EnrollClient, EnrollError, Enrolled, EnrollmentConfig, EnrollmentServer, JoinRequest, PodJoinRequest, PodRules,
-    PodRulesSource, RenewRequest, renew_own_certificate,
+    EnrollClient, EnrollError, Enrolled, JoinRequest, PodJoinRequest, PodRules, PodRulesSource, RenewRequest,
+    renew_own_certificate,
 };
+pub use enrollment_server::{EnrollmentConfig, EnrollmentServer};
 pub use events::{Diagnostic, DiagnosticKind};
 pub use handle::Membership;
-pub use joins::{JoinAttempt, JoinOutcome};
+pub use join_attempts::{JoinAttempt, JoinOutcome};
 pub use remote_read::{AdminReader, HistoryReader, RemoteReadError};
 pub use starling_gossip::Backoff;
+pub use trials::Trials;

@@ -60,6 +60,11 @@ impl MemberIndex {
         Some((id, self.by_id.get(&id)?))
     }
 
+    /// The QUIC address that a peer advertises.
+    pub(super) fn address_of(&self, peer: &PeerIdentity) -> Option<SocketAddr> {
+        self.of_peer(peer).map(|(_, member)| member.address)
+    }
+
     pub(super) fn gossip_address(&self, node: NodeId) -> Option<SocketAddr> {
         self.gossip_addresses.get(&node).copied()
     }

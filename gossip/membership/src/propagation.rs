@@ -15,9 +15,9 @@ use starling_proto::NodeId;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::command::{Command, Ended};
-use crate::documents::exchange_documents;
-use crate::driver::Shared;
-use crate::peers::{RequestError, UNKNOWN_REQUEST};
+use crate::control_protocol::{RequestError, UNKNOWN_REQUEST};
+use crate::document_exchange::exchange_documents;
+use crate::shared::Shared;
 
 /// Each query may need a handshake, which runs on the gossip thread.
 const MAX_CONCURRENT_QUERIES: usize = 32;
@@ -98,11 +98,11 @@ impl Propagation {
     }
 
     async fn query(&self, node: NodeId, address: SocketAddr, subject: Subject) -> Result<(), RequestError> {
-        let Shared { peers, commands, .. } = &*self.shared;
+        let Shared { pool, peers, commands, .. } = &*self.shared;
         let _permit = self.permits.acquire().await;
 
         // Dial as an operator's read, so that gossip keeps its own dial slots.
-        peers.connection(address, true).await?;
+        pool.connection(address, true).await?;
 
         let input = match subject {
             Subject::Keys { .. } => {
@@ -110,7 +110,7 @@ impl Propagation {
                 let (from, state) = peers.exchange_keys(address, own).await?;
                 Input::Keys { from, state }
             }
-            Subject::Documents { .. } => match exchange_documents(peers, address).await {
+            Subject::Documents { .. } => match exchange_documents(&self.shared, address).await {
                 // A member that lacks more than one page pulls the documents when it sees this node's hash.
                 Ok(()) => Input::SendHeartbeat { node },
                 Err(RequestError::Response(error)) if error.code == UNKNOWN_REQUEST => {

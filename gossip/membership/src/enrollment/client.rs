@@ -29,9 +29,9 @@ use starling_proto::{MemberIdentity, NodeId, Seed, SpiffeId, TransportMode, Trus
 use tokio::time::Instant;
 
 use super::rules::MAX_CLOCK_OFFSET;
-use crate::documents::{enroll_request, mesh_request};
-use crate::joins::Resolver;
-use crate::peers::RequestError;
+use crate::control_protocol::RequestError;
+use crate::document_exchange::{enroll_request, mesh_request};
+use crate::seed_resolver::Resolver;
 
 /// Timeout of a connection. An enroller may be far away.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

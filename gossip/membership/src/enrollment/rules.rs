@@ -15,68 +15,68 @@ use starling_proto::duration::{self, HOUR, MINUTE, SECOND};
 use starling_proto::{NodeId, POD_SUFFIX, ServiceName, ServicePattern, account_label};
 
 /// Maximum difference between an enroller's clock and those of the members.
-pub(super) const MAX_CLOCK_OFFSET: Duration = Duration::from_mins(5);
+pub(crate) const MAX_CLOCK_OFFSET: Duration = Duration::from_mins(5);
 /// Maximum time after the end of a certificate, however long no enroller ran: revocations are kept for a year after it.
 const MAX_LATE: Duration = Duration::from_hours(360 * 24);
 
 /// An interval in Unix seconds.
-pub(super) type Interval = (u64, u64);
+pub(crate) type Interval = (u64, u64);
 
 /// What an enroller knows when a request arrives.
-pub(super) struct Context<'c> {
-    pub(super) store: &'c Store,
-    pub(super) trust: &'c Trust,
+pub(crate) struct Context<'c> {
+    pub(crate) store: &'c Store,
+    pub(crate) trust: &'c Trust,
     /// This enroller's entry in the `Mesh` document.
-    pub(super) entry: &'c Enroller,
-    pub(super) now: SystemTime,
+    pub(crate) entry: &'c Enroller,
+    pub(crate) now: SystemTime,
     /// How far this enroller's clock is ahead of the members' median, in seconds.
-    pub(super) clock_offset: f64,
+    pub(crate) clock_offset: f64,
     /// How long an expired certificate can be renewed.
-    pub(super) renew_grace: Duration,
+    pub(crate) renew_grace: Duration,
     /// When no enroller ran. This time does not count for `renew_grace`.
-    pub(super) off: &'c [Interval],
+    pub(crate) off: &'c [Interval],
     /// The live member with this name.
-    pub(super) member: &'c (dyn Fn(&str) -> Option<NodeId> + Sync),
+    pub(crate) member: &'c (dyn Fn(&str) -> Option<NodeId> + Sync),
     /// Result of the check of a service account token.
-    pub(super) pod: &'c Result<PodGrant, Refused>,
+    pub(crate) pod: &'c Result<PodGrant, Refused>,
     /// Current rules for service accounts; `None` if this enroller admits no pods.
-    pub(super) pod_rules: Option<&'c PodRules>,
+    pub(crate) pod_rules: Option<&'c PodRules>,
     /// Has another host had this name? Not asked for pods of the same namespace.
-    pub(super) is_of_other_host: &'c (dyn Fn(&str, &Pod) -> bool + Sync),
+    pub(crate) is_of_other_host: &'c (dyn Fn(&str, &Pod) -> bool + Sync),
     /// Gossip keys that have used the token or the pod's UID, the first one first.
-    pub(super) uses: &'c [PublicKey],
+    pub(crate) uses: &'c [PublicKey],
 }
 
 /// A certificate may be issued.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Admitted {
-    pub(super) name: String,
-    pub(super) services: Vec<ServicePattern>,
+pub(crate) struct Admitted {
+    pub(crate) name: String,
+    pub(crate) services: Vec<ServicePattern>,
     /// Service account of a pod.
-    pub(super) account: Option<ServiceAccount>,
+    pub(crate) account: Option<ServiceAccount>,
     /// What it uses up.
-    pub(super) token: Option<UsedToken>,
+    pub(crate) token: Option<UsedToken>,
 }
 
 /// A join token, or the UID of a pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct UsedToken {
-    pub(super) id: NodeId,
+pub(crate) struct UsedToken {
+    pub(crate) id: NodeId,
     /// Number of nodes that may join with it.
-    pub(super) max_uses: usize,
+    pub(crate) max_uses: usize,
     /// Time until which no other node may join with it, in Unix seconds.
-    pub(super) expires: u64,
+    pub(crate) expires: u64,
     /// Namespace of the pod; `None` for a join token.
-    pub(super) namespace: Option<String>,
+    pub(crate) namespace: Option<String>,
     /// Signer of the join token.
-    pub(super) signer: Option<PublicKey>,
+    pub(crate) signer: Option<PublicKey>,
     /// Start of the pod's token, in Unix seconds; 0 for a join token.
-    pub(super) issued: u64,
+    pub(crate) issued: u64,
 }
 
 /// Why a request is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Refused {
+pub(crate) enum Refused {
     #[error("the token's signer {0} may not sign join tokens")]
     Signer(PublicKey),
     #[error("the token is for the mesh '{0}'")]
@@ -125,7 +125,7 @@ pub(super) enum Refused {
 
 impl Refused {
     /// Stable name for the client.
-    pub(super) const fn code(&self) -> &'static str {
+    pub(crate) const fn code(&self) -> &'static str {
         match self {
             Self::Signer(_) | Self::OtherMesh(_) | Self::OtherKey => "forged",
             Self::TokenExpired(_) | Self::TooLate(_) => "expired",
@@ -144,7 +144,7 @@ impl Refused {
 }
 
 /// Decides on a request with valid signatures.
-pub(super) fn decide(request: &VerifiedEnrollment, context: &Context<'_>) -> Result<Admitted, Refused> {
+pub(crate) fn decide(request: &VerifiedEnrollment, context: &Context<'_>) -> Result<Admitted, Refused> {
     if context.clock_offset.abs() > MAX_CLOCK_OFFSET.as_secs_f64() {
         #[allow(clippy::cast_possible_truncation, reason = "seconds are exact enough")]
         return Err(Refused::Clock(context.clock_offset as i64));
@@ -252,7 +252,7 @@ fn name_of_pod(request: &VerifiedEnrollment, pod: &Pod, context: &Context<'_>) -
 
 /// Whoever has joined with a token may ask again: the response may have been lost. The error is the last other node.
 /// `uses`: gossip keys, the first one first.
-pub(super) fn check_uses(request: &VerifiedEnrollment, max_uses: usize, uses: &[PublicKey]) -> Result<(), NodeId> {
+pub(crate) fn check_uses(request: &VerifiedEnrollment, max_uses: usize, uses: &[PublicKey]) -> Result<(), NodeId> {
     match uses.get(..max_uses) {
         Some(admitted) if !admitted.contains(&request.gossip_key) => {
             Err(admitted.last().map_or_else(|| request.gossip_key.id(), PublicKey::id))
@@ -334,11 +334,11 @@ fn seconds_off(off: &[Interval], from: u64, until: u64) -> u64 {
 
 /// A pod with a valid token.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct PodGrant {
-    pub(super) pod: Pod,
-    pub(super) account: ServiceAccount,
+pub(crate) struct PodGrant {
+    pub(crate) pod: Pod,
+    pub(crate) account: ServiceAccount,
     /// Services of its service account. Empty: it may not join.
-    pub(super) services: Vec<ServicePattern>,
+    pub(crate) services: Vec<ServicePattern>,
 }
 
 /// Pods that an enroller admits.
@@ -364,7 +364,7 @@ pub trait PodRulesSource: Send + Sync {
 
 impl PodRules {
     /// Verifies a token for any mesh, or for this one.
-    pub(super) fn verify(&self, token: &str, store: &Store) -> Result<PodGrant, Refused> {
+    pub(crate) fn verify(&self, token: &str, store: &Store) -> Result<PodGrant, Refused> {
         let key_set = self.key_set.as_ref().ok_or(Refused::NoKeySet)?;
         let fingerprints = store.mesh_documents().map(|version| format!("{AUDIENCE}:{}", version.hash()));
         let audiences: Vec<_> = fingerprints.chain([AUDIENCE.to_owned()]).collect();

@@ -20,8 +20,8 @@ use tokio::task::JoinSet;
 
 use super::rules::{self, PodGrant, Refused, UsedToken};
 use super::token_uses::{TokenUses, catalog_key, from_catalog};
-use crate::driver::Shared;
-use crate::peers::{RequestError, UNKNOWN_REQUEST};
+use crate::control_protocol::{RequestError, UNKNOWN_REQUEST};
+use crate::shared::Shared;
 
 /// Interval of looking for enrollers that do not know all uses of tokens.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -46,12 +46,12 @@ impl TokenExchange {
         Arc::new(Self { shared: Arc::clone(shared), uses, informed: Mutex::default(), registered: AtomicUsize::new(0) })
     }
 
-    pub(super) fn uses(&self) -> &TokenUses {
+    pub(crate) fn uses(&self) -> &TokenUses {
         &self.uses
     }
 
     /// Gossip keys that have used the token of a request, as far as this enroller knows. The first one comes first.
-    pub(super) async fn uses_of(
+    pub(crate) async fn uses_of(
         &self,
         request: &VerifiedEnrollment,
         pod: &Result<PodGrant, Refused>,
@@ -90,7 +90,7 @@ impl TokenExchange {
 
     /// Records the use of a token before anybody gets a certificate for it: on disk, and at the other enrollers that
     /// respond.
-    pub(super) async fn record_use(
+    pub(crate) async fn record_use(
         self: &Arc<Self>,
         request: &VerifiedEnrollment,
         name: &str,
@@ -131,7 +131,7 @@ impl TokenExchange {
     }
 
     /// The UID of a pod stays used while its node renews the certificate: the pod gets new tokens all the time.
-    pub(super) fn extend_use_of_pod(self: &Arc<Self>, key: PublicKey, lifetime: Duration) {
+    pub(crate) fn extend_use_of_pod(self: &Arc<Self>, key: PublicKey, lifetime: Duration) {
         let known = self.uses.all().into_iter().find(|one| one.pod && one.gossip_key[..] == key.0[..]);
         let Some(known) = known else { return };
         let this = Arc::clone(self);
@@ -176,7 +176,7 @@ impl TokenExchange {
     }
 
     /// Exchanges all uses with each enroller that has started, or missed some.
-    pub(super) async fn keep_uses_equal(&self) {
+    pub(crate) async fn keep_uses_equal(&self) {
         let mut tokens: Vec<_> = self.uses.all().into_iter().filter(|one| !one.pod).collect();
         tokens.sort_by_key(|one| std::cmp::Reverse(one.order));
         for one in tokens.iter().take(MAX_USES_IN_CATALOG).filter(|one| one.expires > clock::now_secs()) {

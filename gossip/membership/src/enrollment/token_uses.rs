@@ -56,14 +56,14 @@ impl TokenUses {
     }
 
     /// Did a pod of this namespace join with the key? Older versions did not record the namespace.
-    pub(super) fn is_pod(&self, key: NodeId, namespace: &str) -> bool {
+    pub(crate) fn is_pod(&self, key: NodeId, namespace: &str) -> bool {
         let known = self.known.lock();
         let mut pods = known.uses.values().filter(|one| one.pod && [namespace, ""].contains(&&*one.namespace));
         pods.any(|one| NodeId::from_public_key(&one.gossip_key) == key)
     }
 
     /// Has the pod that joined with this key joined again with another one?
-    pub(super) fn is_replaced(&self, gossip_key: &[u8]) -> bool {
+    pub(crate) fn is_replaced(&self, gossip_key: &[u8]) -> bool {
         let known = self.known.lock();
         let mut own = known.uses.values().filter(|one| one.gossip_key == gossip_key);
         own.any(|one| known.of(&one.token).any(|other| other.issued > one.issued))

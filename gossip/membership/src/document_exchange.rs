@@ -1,0 +1,190 @@
+//! Exchanges signed documents with members. Nodes without an accepted certificate exchange only the `Mesh` document.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use starling_connection::ConnectError;
+use starling_documents::{Document, Hash, Page, Revocation, Store};
+use starling_gossip::Input;
+use starling_identity::Refusal;
+use starling_proto::ErrorCode;
+use starling_proto::mesh::v1::{
+    self, DocumentExchange, control_request, control_response, enroll_request, enroll_response,
+};
+
+use crate::command::Command;
+use crate::control_protocol::{MAX_RESPONSE, RESPONSE_TIMEOUT, RequestError, UNKNOWN_REQUEST};
+use crate::documents::Documents;
+use crate::shared::Shared;
+
+/// Maximum number of pages received in one exchange. The next exchange continues.
+const MAX_PAGES: usize = 64;
+/// Maximum number of `Mesh` documents in a request: one for each term, and the current one.
+const MAX_MESH_DOCUMENTS: usize = 64;
+
+/// Gets the documents of a member that are missing here, and sends it those that it lacks.
+pub(crate) async fn exchange_documents(shared: &Shared, at: SocketAddr) -> Result<(), RequestError> {
+    let store = shared.documents.load();
+    let (mut received, mut verified) = (Vec::new(), Vec::new());
+    let mut wanted = bytes::Bytes::new();
+    for _ in 0..MAX_PAGES {
+        let request = DocumentExchange { held: store.held(&verified), ..DocumentExchange::default() };
+        let hash = verified.is_empty().then(|| store.hash());
+        let response = request_documents(shared, at, request, hash).await?;
+        wanted = response.wanted;
+        // A peer that sends invalid documents, or the same ones again, gets no further request.
+        let valid = response.documents.iter().filter_map(|one| Document::verify(one.clone(), store.domain()).ok());
+        let known = verified.len();
+        verified.extend(valid);
+        received.extend(response.documents);
+        if !response.more || verified.len() == known {
+            break;
+        }
+    }
+    if !received.is_empty() {
+        shared.documents.merge(received).await;
+    }
+    shared.documents.confirm();
+    let Page { documents, more } = shared.documents.load().wanted(&wanted);
+    // A part could take rights away without the documents that replace what ends with them. The peer gets all of them
+    // when it asks, as soon as it notices the difference.
+    if !documents.is_empty() && !more {
+        let store = shared.documents.load();
+        let request = DocumentExchange { held: store.held([]), documents, ..DocumentExchange::default() };
+        request_documents(shared, at, request, Some(store.hash())).await?;
+    }
+    Ok(())
+}
+
+/// Exchanges documents with a member that still applies a partition which was deleted here. It responds only on a new
+/// connection over TCP. An open one may never count as silent there, because the packets of this node arrive.
+pub(crate) async fn exchange_across_partition(shared: &Shared, at: SocketAddr) -> Result<(), RequestError> {
+    let connection = shared.pool.redial_over_tcp(at).await?;
+    let exchanged = exchange_documents(shared, at).await;
+    shared.pool.forget(&connection);
+    connection.close(ErrorCode::Cancelled, "idle");
+    exchanged
+}
+
+/// Gets current documents from the first member, so that requests can be served soon: where UDP is blocked, no packet
+/// carries the hash.
+pub(crate) fn confirm_documents(shared: &Arc<Shared>, at: SocketAddr) {
+    if shared.documents.is_confirmed() {
+        return;
+    }
+
+    let shared = Arc::clone(shared);
+    tokio::spawn(async move {
+        let exchanged = exchange_documents(&shared, at).await;
+        // Versions without documents do not know the request.
+        if matches!(exchanged, Err(RequestError::Response(error)) if error.code == UNKNOWN_REQUEST) {
+            shared.documents.confirm();
+        }
+    });
+}
+
+/// `hash`: that of the documents which the request lists as held. The engine learns if the member has the same ones.
+async fn request_documents(
+    shared: &Shared,
+    at: SocketAddr,
+    request: DocumentExchange,
+    hash: Option<u64>,
+) -> Result<DocumentExchange, RequestError> {
+    let (peer, response) = shared.peers.request(at, control_request::Kind::Documents(request)).await?;
+    let control_response::Kind::Documents(response) = response else { return Err(RequestError::UnexpectedResponse) };
+
+    let has_same = response.documents.is_empty() && response.wanted.is_empty() && !response.more;
+    if has_same
+        && let Some(hash) = hash
+        && let Some(node) = shared.peers.member_id(&peer)
+    {
+        shared.peers.report(Command::Input(Input::MemberDocuments { node, hash }.into())).await;
+    }
+
+    Ok(response)
+}
+
+/// The response to a request of [`exchange_documents`].
+pub(crate) async fn documents_response(documents: &Documents, exchange: DocumentExchange) -> DocumentExchange {
+    if !exchange.documents.is_empty() {
+        documents.merge(exchange.documents).await;
+    }
+    documents.load().respond(&exchange.held)
+}
+
+/// One side does not know the authority of the other's certificate: it may have been away while the authority was
+/// added. The `Mesh` document settles it.
+pub(crate) fn on_refused_authority(shared: &Arc<Shared>, at: SocketAddr, error: &ConnectError) {
+    let is_unknown = match error {
+        ConnectError::Untrusted(refused) => refused.reason == Refusal::UnknownIssuer,
+        ConnectError::CertificateRefused(_) | ConnectError::Revoked => true,
+        _ => false,
+    };
+    let Some(fingerprint) = shared.documents.load().first_fingerprint().filter(|_| is_unknown) else { return };
+
+    let shared = Arc::clone(shared);
+    tokio::spawn(async move {
+        match exchange_mesh_documents(&shared, at, fingerprint).await {
+            Ok(true) => shared.pool.reset_backoff(at),
+            Ok(false) => {}
+            Err(error) => tracing::debug!(%at, %error, "the Mesh document was not exchanged"),
+        }
+    });
+}
+
+/// Exchanges the `Mesh` document with a node that accepts no certificate of this one. Returns whether it was news.
+async fn exchange_mesh_documents(shared: &Shared, at: SocketAddr, fingerprint: Hash) -> Result<bool, RequestError> {
+    let store = shared.documents.load();
+    let connection = shared.pool.connect_anonymously(at).await?;
+    let request = mesh_request(fingerprint, store.mesh_documents());
+    match enroll_request(&connection, enroll_request::Kind::Mesh(request)).await? {
+        enroll_response::Kind::Mesh(response) => Ok(shared.documents.merge(response.documents).await.changed),
+        _ => Err(RequestError::UnexpectedResponse),
+    }
+}
+
+/// A request for the `Mesh` document. `own`: the versions that the sender has.
+pub(crate) fn mesh_request<'d>(fingerprint: Hash, own: impl Iterator<Item = &'d Document>) -> v1::MeshRequest {
+    let documents = own.take(MAX_MESH_DOCUMENTS).map(|document| document.signed().clone()).collect();
+    v1::MeshRequest { fingerprint: bytes::Bytes::copy_from_slice(&fingerprint.0), documents }
+}
+
+/// The response to a [`mesh_request`]; `None` if it names no fingerprint of this mesh.
+pub(crate) async fn mesh_response(documents: &Documents, request: v1::MeshRequest) -> Option<Vec<v1::SignedDocument>> {
+    let fingerprint = Hash(request.fingerprint[..].try_into().ok()?);
+    if !documents.load().has_fingerprint(fingerprint) {
+        return None;
+    }
+    if !request.documents.is_empty() && request.documents.len() <= MAX_MESH_DOCUMENTS {
+        documents.merge(request.documents).await;
+    }
+    let store = documents.load();
+    let revoked = revoked_enrollers(&store);
+    Some(store.mesh_documents().chain(revoked).map(|one| one.signed().clone()).collect())
+}
+
+/// Revocations of enrollers: nobody should join there, and they themselves get documents in no other way any more.
+fn revoked_enrollers(store: &Store) -> impl Iterator<Item = &Document> {
+    let authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
+    let keys = authorities.filter_map(|authority| Some(authority.enroller.as_ref()?.gossip_key.id()));
+    keys.filter_map(|key| Some(store.effective(&Revocation::name(key))?.document))
+}
+
+/// Sends a request without a certificate.
+pub(crate) async fn enroll_request(
+    connection: &starling_connection::Connection,
+    kind: enroll_request::Kind,
+) -> Result<enroll_response::Kind, RequestError> {
+    let exchange = async {
+        let (mut send, mut recv) = connection.open().await?;
+        send.send_head(&v1::EnrollRequest { kind: Some(kind) }).await?;
+        send.finish()?;
+        let response: v1::EnrollResponse = recv.recv_head(MAX_RESPONSE).await?;
+        match response.kind {
+            Some(enroll_response::Kind::Error(error)) => Err(RequestError::Response(error)),
+            Some(kind) => Ok(kind),
+            None => Err(RequestError::UnexpectedResponse),
+        }
+    };
+    tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.unwrap_or(Err(RequestError::Timeout(RESPONSE_TIMEOUT)))
+}
