@@ -1,32 +1,34 @@
 //! The task that owns the gossip engine: it passes datagrams, timers and commands to the engine, and executes its
 //! outputs.
 
-mod missing_members;
+mod gossip_socket;
+mod persistence;
+mod requests;
 
 use std::collections::BTreeMap;
-use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message;
 use rand::RngExt;
+use rand::seq::IndexedRandom;
 use starling_connection::Tls;
-use starling_gossip::catalog::{Key, Record};
-use starling_gossip::{ConnectedPeer, Engine, Event, Input, Output, Refusal, Snapshot, State, View};
+use starling_gossip::catalog::Key;
+use starling_gossip::{ConnectedPeer, Engine, Event, Input, Output, Refusal, State, View};
 use starling_proto::mesh::v1::{self, KeyringState};
 use starling_proto::{Generation, NodeId, ServiceName, clock};
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use self::gossip_socket::GossipSocket;
+use self::persistence::Persistence;
 use crate::catalog_sync::{CatalogSync, LocalReplica};
 use crate::command::{ChangeKeysError, Command, JoinReply, MembershipError, Observations, Status};
 use crate::config::MembershipConfig;
-use crate::control_protocol::{RequestError, join_state};
-use crate::counters::{increment, increment_by};
-use crate::data_dir::{DataDir, DiskWriter, GenerationFile, MissingFile};
-use crate::document_exchange::exchange_documents;
+use crate::control_protocol::join_state;
+use crate::counters::increment_by;
+use crate::data_dir::DataDir;
 use crate::joins::Joins;
 use crate::member_index::MemberIndex;
 use crate::previous_members::PreviousMembers;
@@ -39,43 +41,24 @@ const MAX_BATCH: usize = 64;
 const MAX_CERTIFICATE_CHECKS: usize = 32;
 /// After a longer iteration, other tasks of the thread get their turn, and sockets are checked.
 const MAX_BUSY_TIME: Duration = Duration::from_millis(1);
-/// Minimum time for which the catalog of the last run stays whole.
-const PREVIOUS_CATALOG_TTL: Duration = Duration::from_secs(15);
-/// Buffer size in bytes, larger than any valid packet. A longer datagram is truncated, and the engine rejects it.
-const DATAGRAM_BUFFER: usize = 2_048;
 /// Interval of closing idle connections and comparing catalogs.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Members of the last run are forgotten if they were not seen for this time.
-const PREVIOUS_MEMBERS_TTL: Duration = Duration::from_hours(24);
 /// Minimum time to wait for the return of a member that stopped. Each node waits up to twice as long, so that usually one
 /// of them informs all others.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Driver {
     engine: Engine,
-    this: NodeId,
     zone: String,
     leave_time: Duration,
-    socket: Arc<UdpSocket>,
+    socket: GossipSocket,
     commands: mpsc::Receiver<Command>,
     shared: Arc<Shared>,
     views: watch::Sender<Arc<View>>,
     tls: Tls,
     joins: Joins,
     catalog: CatalogSync,
-    disk_writer: Arc<DiskWriter>,
-    generation: Arc<GenerationFile>,
-    /// Hash of the catalog when it was last written to disk.
-    saved_hash: u64,
-    previous_members: PreviousMembers,
-    forget_previous_members_at: Option<Instant>,
-    trim_previous_catalog_at: Option<Instant>,
-    missing_file: MissingFile,
-    query_missing_at: Instant,
-    /// The last snapshot of the engine.
-    snapshot: Option<Snapshot>,
-    /// The newest view was not checked for members of the last run.
-    is_view_unchecked: bool,
+    persistence: Persistence,
     registered: BTreeMap<(ServiceName, u32), v1::ServiceRecord>,
     draining: bool,
     leaving: Option<(Instant, oneshot::Sender<()>)>,
@@ -95,40 +78,29 @@ impl Driver {
         data: DataDir,
         previous_members: PreviousMembers,
     ) -> Result<watch::Receiver<Arc<View>>, MembershipError> {
+        let joins = Joins::new(&config, previous_members.addresses(), &shared);
+        let persistence = Persistence::start(data, &config.data_dir, previous_members, &shared);
         let mut catalog = CatalogSync::new(&config, &shared);
-        let (generation, disk_writer) = (data.generation(), Arc::<DiskWriter>::default());
-        tokio::spawn(Arc::clone(&disk_writer).run(data, Arc::clone(&shared.counters), shared.commands.stop.clone()));
-        let hints = previous_members.addresses();
-        let joins = Joins::new(&config, hints, &shared);
         catalog.start(LocalReplica::of(&engine)).await?;
-        let ((views, receiver), now) = (watch::channel(shared.view.load_full()), Instant::now());
+
+        let (views, receiver) = watch::channel(shared.view.load_full());
         let driver = Self {
-            this: engine.identity().node_id,
             engine,
             zone: config.zone,
             leave_time: config.timings.leave,
-            socket: Arc::new(socket),
+            socket: GossipSocket::new(socket, &config.tls, &shared),
             commands,
             shared,
             views,
             tls: config.tls,
             joins,
             catalog,
-            disk_writer,
-            generation,
-            saved_hash: 0,
-            previous_members,
-            forget_previous_members_at: Some(now + PREVIOUS_MEMBERS_TTL),
-            trim_previous_catalog_at: Some(now + PREVIOUS_CATALOG_TTL),
-            missing_file: MissingFile::open(&config.data_dir),
-            query_missing_at: now,
-            snapshot: None,
-            is_view_unchecked: false,
+            persistence,
             registered: BTreeMap::new(),
             draining: false,
             leaving: None,
             stopping_members: BTreeMap::new(),
-            sweep_at: now + SWEEP_INTERVAL,
+            sweep_at: Instant::now() + SWEEP_INTERVAL,
         };
         tokio::spawn(driver.run());
         Ok(receiver)
@@ -180,9 +152,14 @@ impl Driver {
     /// The earliest deadline.
     fn poll_timeout(&self) -> Instant {
         let leaving = self.leaving.as_ref().map(|(until, _)| *until);
-        let restore = self.is_view_unchecked.then(Instant::now);
-        let due = [self.engine.poll_timeout(), self.joins.poll_timeout(), self.catalog.poll_timeout(), restore];
-        due.into_iter().chain([self.forget_previous_members_at, leaving]).flatten().fold(self.sweep_at, Instant::min)
+        let due = [
+            self.engine.poll_timeout(),
+            self.joins.poll_timeout(),
+            self.catalog.poll_timeout(),
+            self.persistence.poll_timeout(),
+            leaving,
+        ];
+        due.into_iter().flatten().fold(self.sweep_at, Instant::min)
     }
 
     /// Handles expired deadlines. Returns true once the node has left.
@@ -198,32 +175,41 @@ impl Driver {
         if self.catalog.poll_restart(now) {
             self.catalog.restart(LocalReplica::of(&self.engine)).await;
         }
-        if self.forget_previous_members_at.take_if(|due| *due <= now).is_some() {
-            self.previous_members.clear();
+
+        if self.persistence.expire_previous_members(now) {
             self.joins.retain_hints(std::iter::empty());
-            // A node that is alone keeps the addresses for its next start.
-            if !self.shared.member_index.load().alive.is_empty() {
-                self.write_snapshot();
-            }
         }
-        if std::mem::take(&mut self.is_view_unchecked) {
-            self.restore_values().await;
+        if let Some(values) = self.persistence.take_restored_values(&self.engine.view()) {
+            self.handle_inputs(values).await;
         }
+
         self.joins.join_seeds(now);
         self.catalog.compare(&self.engine, now);
         self.catalog.start_early_rounds(now);
         if self.sweep_at <= now {
-            self.sweep_at = now + SWEEP_INTERVAL;
-            self.check_certificates().await;
-            self.sweep_missing_members(now);
-            self.shared.pool.sweep();
-            self.joins.open_tunnels();
-            self.shared.pool.retry_quic_connections();
-            self.write_records();
-            self.trim_previous_catalog(now);
-            self.catalog.pull_outdated(&self.engine, now);
+            self.sweep(now).await;
         }
         false
+    }
+
+    async fn sweep(&mut self, now: Instant) {
+        self.sweep_at = now + SWEEP_INTERVAL;
+        self.check_certificates().await;
+
+        // A node that is alone may be the one that is cut off, and needs every address.
+        let peer = self.shared.member_index.load().alive.choose(&mut rand::rng()).copied();
+        if let Some((_, peer)) = peer {
+            let gone = self.persistence.sweep_missing_members(&self.engine.view(), peer, now);
+            self.forget_previous_members(&gone);
+        }
+
+        self.shared.pool.sweep();
+        self.joins.open_tunnels();
+        self.shared.pool.retry_quic_connections();
+
+        self.persistence.write_records(&self.engine);
+        self.persistence.trim_previous_catalog(&self.engine.view(), now);
+        self.catalog.pull_outdated(&self.engine, now);
     }
 
     async fn on_credential_renewed(&mut self, credential: Bytes) {
@@ -261,20 +247,7 @@ impl Driver {
     }
 
     async fn handle_datagrams(&mut self) {
-        let mut buffer = [0; DATAGRAM_BUFFER];
-        let mut inputs = Vec::new();
-        for _ in 0..MAX_BATCH {
-            match self.socket.try_recv_from(&mut buffer) {
-                Ok((len, from)) => {
-                    increment(&self.shared.counters.datagrams_received);
-                    increment_by(&self.shared.counters.bytes_received, len as u64);
-                    inputs.push(Input::Datagram { from, bytes: Bytes::copy_from_slice(&buffer[..len]) });
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                // An ICMP error of an earlier datagram.
-                Err(_) => {}
-            }
-        }
+        let inputs = self.socket.receive(MAX_BATCH);
         self.handle_inputs(inputs).await;
     }
 
@@ -308,12 +281,12 @@ impl Driver {
             }
             Command::GoAway { reason, done } => {
                 // The next start uses these services until it has reached the mesh.
-                self.write_records();
+                self.persistence.write_records(&self.engine);
                 self.go_away(&reason).await;
                 done.send(()).ok();
             }
             Command::Leave { reason, done } => {
-                self.write_records();
+                self.persistence.write_records(&self.engine);
                 self.handle_input(Input::Leave { reason: reason.clone() }).await;
                 self.shared.peers.go_away(&reason);
                 self.leaving = Some((Instant::now() + self.leave_time, done));
@@ -336,10 +309,10 @@ impl Driver {
                 reply.send(Observations { last, wrong_sources, stopping, keys, own }).ok();
             }
             Command::MissingMembers { reply } => {
-                reply.send(self.previous_members.missing(&self.engine.view()).cloned().collect()).ok();
+                reply.send(self.persistence.previous_members().missing(&self.engine.view()).cloned().collect()).ok();
             }
             Command::MissingResolved(states) => {
-                self.forget_previous_members(&self.previous_members.reported_gone(&states));
+                self.forget_previous_members(&self.persistence.previous_members().reported_gone(&states));
             }
             Command::ForgetMissing { node, done } => {
                 self.forget_previous_members(&[node]);
@@ -391,7 +364,7 @@ impl Driver {
 
     fn status(&self) -> Status {
         Status {
-            id: self.this,
+            id: self.engine.identity().node_id,
             generation: self.engine.identity().generation,
             counts: self.shared.counters.snapshot(),
             engine: self.engine.counters(),
@@ -459,32 +432,28 @@ impl Driver {
         });
         if let Some(generation) = raised {
             // Before any packet with the new generation is sent.
-            if let Err(error) = self.generation.raise(generation, 0) {
-                increment(&self.shared.counters.unwritten);
-                tracing::error!(%error, %generation, "cannot write the generation to node.data_dir");
-            }
+            self.persistence.write_generation(generation);
             self.catalog.restart(LocalReplica::of(&self.engine)).await;
         }
         for output in outputs {
             match output {
-                Output::Send { to, bytes } => self.send(to, &bytes),
-                Output::Resolve { ask, at, ids } => self.resolve(ask, at, ids),
+                Output::Send { to, bytes } => self.socket.send(to, &bytes),
+                Output::Resolve { ask, at, ids } => requests::resolve(&self.shared, ask, at, ids),
                 Output::Pull(pull) => self.catalog.pull(pull),
-                Output::ExchangeKeys { node, at } => self.exchange_keys(node, at),
-                Output::ExchangeDocuments { node, at } => self.exchange_documents(node, at),
-                Output::Keys(keys) => self.disk_writer.write_keys(keys),
+                Output::ExchangeKeys { node, at } => {
+                    requests::exchange_keys(&self.shared, node, at, self.engine.keyring_state());
+                }
+                Output::ExchangeDocuments { node, at } => requests::exchange_documents(&self.shared, node, at),
+                Output::Keys(keys) => self.persistence.write_keys(keys),
                 Output::Dial { node, at } => self.joins.join_member(node, at),
-                Output::Ping { node, at, ping } => self.ping(node, at, ping),
+                Output::Ping { node, at, ping } => requests::ping(&self.shared, node, at, ping),
                 Output::Refused { refusal, .. } => refused = Some(refusal),
                 Output::Value { key, value } => self.catalog.on_local_value(&key, &value, raised.is_some()).await,
                 // An error means that there are no subscribers yet.
                 Output::BreakerTripped { by, event } => drop(self.shared.breaker_events.send((by, event))),
                 Output::View(view) => self.publish(view),
                 Output::Event(event) => self.on_event(event),
-                Output::Persist(snapshot) => {
-                    self.snapshot = Some(snapshot);
-                    self.write_snapshot();
-                }
+                Output::Persist(snapshot) => self.persistence.on_snapshot(snapshot),
             }
         }
         refused
@@ -502,32 +471,6 @@ impl Driver {
         self.shared.events.on_event(event, &self.engine);
     }
 
-    fn send(&self, to: SocketAddr, bytes: &Bytes) {
-        let defer = || {
-            let socket = Arc::downgrade(&self.socket);
-            let bytes = bytes.clone();
-            move || drop(socket.upgrade().map(|socket| socket.try_send_to(&bytes, to)))
-        };
-        if self.shared.pool.tunnels.send(to, bytes) || self.tls.link_faults().intercepts(to.ip(), bytes.len(), defer) {
-            return;
-        }
-
-        match self.socket.try_send_to(bytes, to) {
-            Ok(_) => {
-                increment(&self.shared.counters.datagrams_sent);
-                increment_by(&self.shared.counters.bytes_sent, bytes.len() as u64);
-            }
-            // Gossip tolerates loss. A queue would only delay packets.
-            Err(error) => {
-                increment(&self.shared.counters.datagrams_unsent);
-                if error.kind() != io::ErrorKind::WouldBlock {
-                    increment(&self.shared.counters.datagrams_refused);
-                    tracing::debug!(%to, %error, "datagram not sent");
-                }
-            }
-        }
-    }
-
     fn publish(&mut self, view: Arc<View>) {
         let member_index = MemberIndex::new(&self.engine, &view);
         let before = self.shared.member_index.load();
@@ -538,27 +481,9 @@ impl Driver {
             self.shared.pool.reset_backoff(*at);
         }
         self.shared.member_index.store(Arc::new(member_index));
-        self.is_view_unchecked = true;
+        self.persistence.on_view_changed();
         self.shared.view.store(Arc::clone(&view));
         self.views.send_replace(view);
-    }
-
-    fn resolve(&self, ask: NodeId, at: SocketAddr, ids: Vec<NodeId>) {
-        self.shared.peers.spawn(|peers| async move {
-            match peers.resolve(at, &ids).await {
-                Ok(members) => peers.report(Command::Input(Input::Resolved { members }.into())).await,
-                Err(error) => tracing::debug!(ask = %ask.short(), %error, "credentials not resolved"),
-            }
-        });
-    }
-
-    /// Pings a member over its control connection. The engine has at most one open ping per member.
-    fn ping(&self, node: NodeId, at: SocketAddr, ping: v1::Ping) {
-        self.shared.peers.spawn(|peers| async move {
-            let pong = peers.ping(at, node, ping).await;
-            let pong = pong.inspect_err(|error| tracing::debug!(node = %node.short(), %error, "no answer by stream"));
-            peers.report(Command::Input(Input::Pong { node, pong: pong.ok() }.into())).await;
-        });
     }
 
     /// A member announced that it stops. It may be the only one with some service, and may restart immediately. If it goes
@@ -591,31 +516,6 @@ impl Driver {
         }
     }
 
-    /// Sends this node's group keys to a member and receives its keys.
-    fn exchange_keys(&self, node: NodeId, at: SocketAddr) {
-        let state = self.engine.keyring_state();
-        self.shared.peers.spawn(|peers| async move {
-            match peers.exchange_keys(at, state).await {
-                Ok((from, state)) => peers.report(Command::ExchangeKeys { from, state, reply: None }).await,
-                // An older version, which does not support this request.
-                Err(RequestError::Response(error)) => {
-                    tracing::debug!(node = %node.short(), code = error.code, "no group keys");
-                }
-                Err(error) => tracing::debug!(node = %node.short(), %error, "group keys not exchanged"),
-            }
-        });
-    }
-
-    /// Exchanges signed documents with a member.
-    fn exchange_documents(&self, node: NodeId, at: SocketAddr) {
-        let shared = Arc::clone(&self.shared);
-        tokio::spawn(async move {
-            if let Err(error) = exchange_documents(&shared, at).await {
-                tracing::debug!(node = %node.short(), %error, "signed documents not exchanged");
-            }
-        });
-    }
-
     async fn on_keys(&mut self, from: Option<NodeId>, state: KeyringState) -> KeyringState {
         self.handle_input(Input::Keys { from, state }).await;
         self.engine.keyring_state()
@@ -630,34 +530,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Restores the values of one member that has returned since the last run. The engine verifies them like received
-    /// values, which takes some milliseconds.
-    async fn restore_values(&mut self) {
-        let Some((owner, records)) = self.previous_members.take_records(&self.engine.view()) else { return };
-        self.is_view_unchecked = true;
-
-        let input = |record: &Record| Input::Value { owner, key: record.key().to_owned(), value: record.to_bytes() };
-        self.handle_inputs(records.iter().map(input).collect()).await;
-    }
-
-    /// Frees the previous services of the members that have returned, once their current ones are known.
-    fn trim_previous_catalog(&mut self, now: Instant) {
-        let is_joined = !self.shared.member_index.load().alive.is_empty() && !self.engine.view().is_loading;
-        if self.trim_previous_catalog_at.take_if(|due| *due <= now && is_joined).is_none() {
-            return;
-        }
-
-        let previous = &self.shared.previous_catalog;
-        previous.store(Arc::new(previous.load().of_owners(|owner| self.previous_members.has_records(owner))));
-    }
-
-    /// Writes the values of other nodes to disk if they have changed.
-    fn write_records(&mut self) {
-        let hash = self.engine.catalog().hash();
-        if std::mem::replace(&mut self.saved_hash, hash) == hash {
-            return;
-        }
-        self.disk_writer.write_records(self.previous_members.merge_records(self.engine.catalog().records_of_others()));
+    fn forget_previous_members(&mut self, nodes: &[NodeId]) {
+        self.persistence.forget_previous_members(nodes);
+        self.joins.retain_hints(self.persistence.previous_members().addresses());
     }
 }
 
