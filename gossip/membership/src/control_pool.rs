@@ -1,7 +1,7 @@
 //! Control connections to peers. There is one per peer, whichever side dialed it. Idle ones are closed, and those over TCP
 //! return to QUIC where UDP works again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -119,6 +119,13 @@ impl ControlPool {
                 }
                 self.close_unused(slot.ready.take());
             }
+
+            // A member behind NAT cannot be dialed, but its tunnel outlasts a failed request.
+            if let Some(tunnel) = self.tunnels.usable().remove(&at) {
+                slot.ready = Some((tunnel.clone(), Instant::now()));
+                return Ok(tunnel);
+            }
+
             if let Some(dialing) = &slot.dialing {
                 dialing.clone()
             } else {
@@ -136,8 +143,10 @@ impl ControlPool {
     }
 
     /// QUIC addresses of the peers that have a connection.
-    pub(crate) fn addresses(&self) -> Vec<SocketAddr> {
-        self.slots.lock().iter().filter(|(_, slot)| slot.ready.is_some()).map(|(at, _)| *at).collect()
+    pub(crate) fn addresses(&self) -> BTreeSet<SocketAddr> {
+        let slots = self.slots.lock();
+        let ready = slots.iter().filter(|(_, slot)| slot.ready.is_some()).map(|(at, _)| *at);
+        ready.chain(self.tunnels.usable().into_keys()).collect()
     }
 
     async fn dial(self: Arc<Self>, at: SocketAddr, is_read: bool, result: watch::Sender<Dialed>) {
@@ -247,8 +256,10 @@ impl ControlPool {
         }
     }
 
-    /// Stops using a connection. The next request dials a new one.
+    /// Stops using a connection. The next request dials a new one, unless this is a tunnel and a packet has arrived since.
     pub(crate) fn forget(&self, connection: &Connection) {
+        self.tunnels.on_request_failed(connection);
+
         let is_it = |slot: &Slot| slot.ready.as_ref().is_some_and(|(known, _)| known.id() == connection.id());
         for slot in self.slots.lock().values_mut().filter(|slot| is_it(slot)) {
             self.close_unused(slot.ready.take());

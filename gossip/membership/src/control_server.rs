@@ -228,9 +228,6 @@ impl ControlServer {
                 tracing::info!(peer = %from.peer().spiffe, "peer drains");
             }
             Some(control_push::Kind::Gossip(bytes)) => {
-                // Requests stop using a connection that was silent for a moment, and a member behind NAT cannot be dialed.
-                self.shared.pool.adopt_inbound(from);
-
                 if let Some(packet) = self.shared.pool.tunnels.on_packet(from, bytes) {
                     self.shared.commands.apply(packet).await?;
                 }

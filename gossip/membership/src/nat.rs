@@ -39,6 +39,8 @@ struct Tunnel {
     connection: Connection,
     /// The peer is the side behind NAT.
     is_translated: bool,
+    /// A request has failed since the last packet arrived. The peer may have restarted, so a dial is worth trying.
+    has_failed: bool,
 }
 
 impl Tunnels {
@@ -67,7 +69,8 @@ impl Tunnels {
         let (node, is_translated) = self.member(connection)?;
         let is_new = !self.uses(connection);
         if connection.close_reason().is_none() {
-            self.open.lock().insert(node, Tunnel { connection: connection.clone(), is_translated });
+            let tunnel = Tunnel { connection: connection.clone(), is_translated, has_failed: false };
+            self.open.lock().insert(node, tunnel);
             self.direct.lock().remove(&node);
         }
         if is_new && bytes.is_empty() {
@@ -102,6 +105,28 @@ impl Tunnels {
         self.open.lock().values().any(|tunnel| tunnel.connection.id() == connection.id())
     }
 
+    /// The tunnels that can carry requests, by the QUIC address of their member.
+    pub(crate) fn usable(&self) -> BTreeMap<SocketAddr, Connection> {
+        let members = self.members.load();
+        let mut usable = BTreeMap::new();
+        for Tunnel { connection, has_failed, .. } in self.open.lock().values() {
+            if !has_failed
+                && !connection.is_silent()
+                && connection.close_reason().is_none()
+                && let Some(at) = members.address_of(connection.peer())
+            {
+                usable.insert(at, connection.clone());
+            }
+        }
+        usable
+    }
+
+    pub(crate) fn on_request_failed(&self, connection: &Connection) {
+        for tunnel in self.open.lock().values_mut().filter(|tunnel| tunnel.connection.id() == connection.id()) {
+            tunnel.has_failed = true;
+        }
+    }
+
     pub(crate) fn on_closed(&self, connection: &Connection) {
         self.open.lock().retain(|_, tunnel| tunnel.connection.id() != connection.id());
     }
@@ -132,5 +157,106 @@ impl Tunnels {
             stream.finish().ok()
         };
         self.runtime.spawn(async move { tokio::time::timeout(SEND_TIMEOUT, send).await });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv4Addr, UdpSocket};
+    use std::path::Path;
+
+    use starling_connection::{Incoming, Limits, Listener, Tls};
+    use starling_identity::{Identity, IdentityStore, ca};
+    use starling_proto::{NodeAddress, Seed, TransportMode};
+
+    use super::*;
+    use crate::{Membership, MembershipConfig, Timings};
+
+    const HOST_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 2));
+    /// The pod's connections come from this address.
+    const NAT_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 3));
+    /// The pod advertises this address, where nothing responds.
+    const POD_IP: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 4));
+
+    fn config(dir: &Path, name: &str, advertise: NodeAddress) -> MembershipConfig {
+        let request = ca::IssueRequest {
+            dir: dir.join("ca"),
+            name: name.to_owned(),
+            services: Vec::new(),
+            ttl: Duration::from_hours(1),
+            out: dir.join(name),
+            force: false,
+        };
+        ca::issue(&request).unwrap();
+        let identity = Identity::load(&request.out).unwrap();
+
+        MembershipConfig {
+            tls: Tls::try_new(&identity).unwrap(),
+            identity: IdentityStore::new(identity),
+            advertise,
+            bind: advertise.ip,
+            seeds: Vec::new(),
+            data_dir: request.out.join("data"),
+            zone: String::new(),
+            shards: 1,
+            member_limit: MembershipConfig::MEMBER_LIMIT,
+            carriers: TransportMode::Quic,
+            timings: Timings::default(),
+        }
+    }
+
+    /// Starts a member that accepts connections. Also returns its QUIC address.
+    async fn start_host(dir: &Path, gossip_port: u16) -> (Membership, SocketAddr) {
+        let mut config = config(dir, "host", NodeAddress { ip: HOST_IP, gossip_port, quic_port: 0 });
+        let mut listener = Listener::bind(config.advertise.quic(), &config.tls, &Limits::default()).unwrap();
+        let address = listener.local_addr();
+        config.advertise.quic_port = address.port();
+
+        let host = Membership::start(config).await.unwrap();
+        let server = host.clone();
+        tokio::spawn(async move {
+            while let Some(Incoming::Control(connection)) = listener.accept().await {
+                server.serve_control(connection);
+            }
+        });
+        (host, address)
+    }
+
+    async fn wait_for_tunnel(tunnels: &Tunnels, at: SocketAddr) -> Connection {
+        let opened = async {
+            loop {
+                match tunnels.usable().remove(&at) {
+                    Some(connection) => return connection,
+                    None => tokio::time::sleep(Duration::from_millis(10)).await,
+                }
+            }
+        };
+        tokio::time::timeout(Duration::from_mins(1), opened).await.expect("no tunnel")
+    }
+
+    #[tokio::test]
+    async fn requests_return_to_a_failed_tunnel_after_its_next_packet() {
+        let dir = tempfile::tempdir().unwrap();
+        ca::init(&dir.path().join("ca"), &"demo.example".parse().unwrap()).unwrap();
+        let black_holes = [(); 2].map(|()| UdpSocket::bind((POD_IP, 0)).unwrap());
+        let [gossip_port, quic_port] = black_holes.each_ref().map(|socket| socket.local_addr().unwrap().port());
+        let advertised = NodeAddress { ip: POD_IP, gossip_port, quic_port };
+
+        let (host, seed) = start_host(dir.path(), gossip_port).await;
+        let behind_nat =
+            MembershipConfig { bind: NAT_IP, seeds: vec![Seed::Addr(seed)], ..config(dir.path(), "pod", advertised) };
+        let pod = Membership::start(behind_nat).await.unwrap();
+        let pool = &host.shared().pool;
+        let tunnel = wait_for_tunnel(&pool.tunnels, advertised.quic()).await;
+
+        // As after timeouts on all connections. No other task runs until the next request has chosen its connection, so
+        // the pod cannot help by joining again.
+        pool.forget(&pool.connection(advertised.quic(), false).await.unwrap());
+        pool.forget(&tunnel);
+        assert!(pool.addresses().is_empty());
+
+        pool.tunnels.on_packet(&tunnel, Bytes::new());
+        assert!(pool.addresses().contains(&advertised.quic()));
+        host.shared().peers.probe(advertised.quic(), pod.id()).await.expect("the request uses the tunnel");
     }
 }
