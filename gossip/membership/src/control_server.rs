@@ -148,15 +148,16 @@ impl ControlServer {
     }
 
     async fn respond(&self, from: &Connection, mut send: SendHalf, mut recv: RecvHalf) -> Result<(), RequestError> {
+        let Shared { commands, counters, documents, peers, pool, .. } = &*self.shared;
         let request: v1::ControlRequest =
             recv.recv_head(MAX_RESPONSE).await.inspect_err(|error| self.on_malformed(from, error))?;
-        let member = self.shared.peers.member_id(from.peer());
+        let member = peers.member_id(from.peer());
         let kind = match request.kind {
             Some(control_request::Kind::Join(state)) => {
                 let (peer, state) = (connected(from.peer()), Box::new(state));
                 let received = |reply| Command::PeerState { peer, state, wants_state: true, reply };
-                let outcome = self.shared.commands.ask(received).await?;
-                self.shared.pool.adopt_inbound(from);
+                let outcome = commands.ask(received).await?;
+                pool.adopt_inbound(from);
                 match outcome {
                     Ok(state) => state.map(|state| control_response::Kind::Join(*state)),
                     Err(error) => Some(control_response::Kind::Error(error)),
@@ -166,76 +167,72 @@ impl ControlServer {
             Some(control_request::Kind::Resolve(resolve)) => {
                 let ids = resolve.node_ids.iter().take(MAX_RESOLVE);
                 let ids: Vec<_> = ids.filter_map(|id| NodeId::try_from(&id[..]).ok()).collect();
-                Some(control_response::Kind::Resolved(
-                    self.shared.commands.read(move |engine| engine.resolve(&ids)).await?,
-                ))
+                Some(control_response::Kind::Resolved(commands.read(move |engine| engine.resolve(&ids)).await?))
             }
             Some(control_request::Kind::Ping(ping)) => {
-                let pong = self.shared.commands.ask(|reply| Command::Ping { from: member, ping, reply }).await?;
+                let pong = commands.ask(|reply| Command::Ping { from: member, ping, reply }).await?;
                 Some(control_response::Kind::Pong(pong))
             }
             Some(control_request::Kind::Pull(pull)) => {
-                let pulled = self.shared.commands.read(move |engine| pull_response(engine, &pull)).await?;
+                let pulled = commands.read(move |engine| pull_response(engine, &pull)).await?;
                 Some(control_response::Kind::Pulled(pulled))
             }
             Some(control_request::Kind::Keyring(state)) => {
                 let received = |reply| Command::ExchangeKeys { from: member, state, reply: Some(reply) };
-                Some(control_response::Kind::Keyring(self.shared.commands.ask(received).await?))
+                Some(control_response::Kind::Keyring(commands.ask(received).await?))
             }
             Some(control_request::Kind::Documents(exchange)) => {
-                Some(control_response::Kind::Documents(documents_response(&self.shared.documents, exchange).await))
+                Some(control_response::Kind::Documents(documents_response(documents, exchange).await))
             }
             Some(control_request::Kind::RemoteRead(read)) => {
-                Some(self.remote_reads.respond(read, &self.shared.documents.load(), &self.shared.counters).await)
+                Some(self.remote_reads.respond(read, &documents.load(), counters).await)
             }
             Some(control_request::Kind::History(query)) => Some(self.remote_reads.respond_with_history(query).await),
             Some(control_request::Kind::TokenUses(uses)) => {
-                let is_enroller = member.is_some_and(|node| self.shared.documents.is_enroller(node));
+                let is_enroller = member.is_some_and(|node| documents.is_enroller(node));
                 Some(control_response::Kind::TokenUses(self.token_uses.respond(is_enroller, uses).await))
             }
             None => Some(error_response(UNKNOWN_REQUEST, "this version knows no such request")),
         };
-        self.shared.pool.tunnels.offer_if_translated(from);
+        pool.tunnels.offer_if_translated(from);
         send.send_head(&v1::ControlResponse { kind }).await?;
         send.finish()?;
         Ok(())
     }
 
     async fn receive_message(&self, from: &Connection, mut recv: RecvHalf) -> Result<(), RequestError> {
+        let Shared { commands, counters, member_index, peers, pool, .. } = &*self.shared;
         let push: v1::ControlPush =
             recv.recv_head(MAX_MESSAGE).await.inspect_err(|error| self.on_malformed(from, error))?;
         match push.kind {
             Some(control_push::Kind::Chitchat(bytes)) => {
-                let address = self.shared.member_index.load().address_of(from.peer());
+                let address = member_index.load().address_of(from.peer());
                 match address {
                     Some(address) => {
                         let peer = from.peer().spiffe.clone();
-                        self.shared
-                            .commands
-                            .send(Command::Chitchat(InboundMessage { peer, from: address, bytes }))
-                            .await?;
+                        commands.send(Command::Chitchat(InboundMessage { peer, from: address, bytes })).await?;
                     }
                     // Usually the peer has accepted this node, and this node is about to accept the peer.
-                    None => self.shared.counters.count_rejected("chitchat", "not-admitted"),
+                    None => counters.count_rejected("chitchat", "not-admitted"),
                 }
             }
             Some(control_push::Kind::GoAway(_)) => {
-                increment(&self.shared.counters.go_aways);
+                increment(counters.go_aways);
                 from.on_draining();
-                if let Some(node) = self.shared.peers.member_id(from.peer()) {
-                    self.shared.commands.send(Command::PeerStopping { node }).await?;
+                if let Some(node) = peers.member_id(from.peer()) {
+                    commands.send(Command::PeerStopping { node }).await?;
                 }
                 tracing::info!(peer = %from.peer().spiffe, "peer drains");
             }
             Some(control_push::Kind::Gossip(bytes)) => {
-                if let Some(packet) = self.shared.pool.tunnels.on_packet(from, bytes) {
-                    self.shared.commands.apply(packet).await?;
+                if let Some(packet) = pool.tunnels.on_packet(from, bytes) {
+                    commands.apply(packet).await?;
                 }
             }
-            Some(control_push::Kind::DialBack(_)) => self.shared.pool.on_dial_back(from.peer()),
+            Some(control_push::Kind::DialBack(_)) => pool.on_dial_back(from.peer()),
             Some(control_push::Kind::Quotas(reports)) => {
                 let receiver = self.quota_reports.lock().clone();
-                if let (Some(node), Some(receiver)) = (self.shared.peers.member_id(from.peer()), receiver) {
+                if let (Some(node), Some(receiver)) = (peers.member_id(from.peer()), receiver) {
                     // An error means that the node stops.
                     let _ = receiver.send((node, reports)).await;
                 }
