@@ -18,7 +18,7 @@ use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener, bind_
 use starling_proxy::shard::{BoundListener, UdpSocketConfig};
 use tokio_util::sync::CancellationToken;
 
-use crate::listeners::{self, AddressState, BOUND, ListenerSpec, Traffic, bind_tcp, bind_udp, problem};
+use crate::listeners::{self, BOUND, ListenerSpec, Probe, Traffic, bind_tcp, bind_udp, problem};
 use crate::rate_limit_service::RateLimitService;
 
 /// The sockets of one shard.
@@ -207,7 +207,7 @@ impl BoundSockets {
         let address = spec.listen.address;
         // Close an inherited socket with this address: it is not reused.
         drop(self.inherited_fds.take_udp_socket(address));
-        let sockets = bind_udp(address, self.shard_count(), state_at_startup(address)).map_err(|error| {
+        let sockets = bind_udp(address, self.shard_count(), probe_at_startup(address)).map_err(|error| {
             let cause = format!("cannot listen on {address} over UDP: {error}");
             problem(&spec.key, cause, listen_hint(address, &error))
         })?;
@@ -229,8 +229,8 @@ impl BoundSockets {
         if sockets.is_empty() {
             // The previous configuration may have used this port with another address.
             let is_own = self.inherited_fds.close_overlapping(address);
-            let state = if is_own { AddressState::Own } else { state_at_startup(address) };
-            return bind_tcp(address, self.shard_count(), state);
+            let probe = if is_own { Probe::Skipped } else { probe_at_startup(address) };
+            return bind_tcp(address, self.shard_count(), probe);
         }
         for socket in &sockets {
             loopback::serve_this_host(socket, address.ip());
@@ -240,7 +240,7 @@ impl BoundSockets {
             let Ok(another) = bind_shared(address) else {
                 // The inherited socket had another purpose and lacks `SO_REUSEPORT`.
                 drop(sockets);
-                return bind_tcp(address, self.shard_count(), AddressState::Unchecked);
+                return bind_tcp(address, self.shard_count(), Probe::Required);
             };
             sockets.push(another);
         }
@@ -306,13 +306,13 @@ impl BoundSockets {
 }
 
 /// A container bridge exists only while its containers run, and must not keep the node from starting.
-fn state_at_startup(address: SocketAddr) -> AddressState {
+fn probe_at_startup(address: SocketAddr) -> Probe {
     if loopback::has_address(address.ip()).unwrap_or(true) {
-        return AddressState::Unchecked;
+        return Probe::Required;
     }
 
     tracing::warn!(%address, "this host does not have the address of a listener; it serves once the address exists");
-    AddressState::Missing
+    Probe::Skipped
 }
 
 /// The name of a namespace's listeners in reports.
@@ -335,14 +335,14 @@ impl NamespaceSockets {
             |address: SocketAddr, port| (port != address.port()).then(|| SocketAddr::new(address.ip(), port));
         let bind_dns = |address| Ok::<_, io::Error>((TcpListener::bind(address)?, UdpSocket::bind(address)?));
         let mut bound = Self {
-            captured: vec![(capture, bind_tcp(capture, shards, AddressState::Unchecked)?)],
+            captured: vec![(capture, bind_tcp(capture, shards, Probe::Required)?)],
             dns: dns.map(bind_dns).transpose()?.into_iter().collect(),
             captures_ipv6: false,
             is_reserved: true,
         };
         let reserved = capture::reserved_port(capture.port(), capture::CAPTURE_PORT);
         if let Some(address) = with_port(capture, reserved) {
-            let sockets = bind_tcp(address, shards, AddressState::Unchecked);
+            let sockets = bind_tcp(address, shards, Probe::Required);
             bound.is_reserved = sockets.is_ok();
             bound.captured.extend(sockets.ok().map(|sockets| (address, sockets)));
         }
@@ -355,7 +355,7 @@ impl NamespaceSockets {
         // A namespace without IPv6 needs no IPv6 socket.
         for port in bound.captured.iter().map(|(address, _)| address.port()).collect::<Vec<_>>() {
             let address = SocketAddr::new(Ipv6Addr::LOCALHOST.into(), port);
-            let sockets = bind_tcp(address, shards, AddressState::Unchecked);
+            let sockets = bind_tcp(address, shards, Probe::Required);
             bound.captures_ipv6 = sockets.is_ok();
             bound.captured.extend(sockets.ok().map(|sockets| (address, sockets)));
         }

@@ -190,14 +190,14 @@ impl Listeners {
         let (key, open) = (spec.address(), self.open.get(&spec.address()));
         let is_own =
             open.is_some() || closing.iter().any(|(transport, old)| *transport == key.0 && overlaps(*old, address));
-        let state = if is_own { AddressState::Own } else { AddressState::Unchecked };
+        let probe = if is_own { Probe::Skipped } else { Probe::Required };
 
         Ok(match spec.traffic {
             Traffic::Connections(_) if open.is_some() => NewSockets::Kept,
-            Traffic::Connections(_) => NewSockets::Tcp(bind_tcp(address, shards, state)?),
+            Traffic::Connections(_) => NewSockets::Tcp(bind_tcp(address, shards, probe)?),
             Traffic::Datagrams { .. } if open.is_some_and(|open| open.origin == spec.origin) => NewSockets::Kept,
             // The old sockets close when the new ones start.
-            Traffic::Datagrams { .. } => NewSockets::Udp(bind_udp(address, shards, state)?),
+            Traffic::Datagrams { .. } => NewSockets::Udp(bind_udp(address, shards, probe)?),
         })
     }
 
@@ -308,32 +308,29 @@ impl OpenListener {
     }
 }
 
-/// What is known about an address before it is bound.
+/// A test bind, which fails unless this host has the address and nothing else listens there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AddressState {
-    /// It must be an address of this host, and nothing else may listen there.
-    Unchecked,
-    /// It overlaps with sockets of this node that close soon.
-    Own,
-    /// This host does not have it at present.
-    Missing,
+pub(crate) enum Probe {
+    Required,
+    /// For an address that is missing at present, or overlaps with sockets of this node that close soon.
+    Skipped,
 }
 
 /// Binds one TCP socket per shard.
-pub(crate) fn bind_tcp(address: SocketAddr, shards: usize, state: AddressState) -> io::Result<Vec<TcpListener>> {
-    if state == AddressState::Unchecked {
+pub(crate) fn bind_tcp(address: SocketAddr, shards: usize, probe: Probe) -> io::Result<Vec<TcpListener>> {
+    if probe == Probe::Required {
         // Bind without `SO_REUSEPORT` first, to detect another agent of the same user. A child process that starts
         // meanwhile holds a copy of this socket for a moment; one that does not listen blocks no later bind.
-        let probe = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-        probe.set_reuse_address(true)?;
-        probe.bind(&address.into())?;
+        let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        socket.set_reuse_address(true)?;
+        socket.bind(&address.into())?;
     }
     (0..shards).map(|_| bind_shared(address)).collect()
 }
 
 /// Binds one UDP socket per shard.
-pub(crate) fn bind_udp(address: SocketAddr, shards: usize, state: AddressState) -> io::Result<Vec<UdpSocket>> {
-    if state == AddressState::Unchecked {
+pub(crate) fn bind_udp(address: SocketAddr, shards: usize, probe: Probe) -> io::Result<Vec<UdpSocket>> {
+    if probe == Probe::Required {
         // Bind without `SO_REUSEPORT` first, then set it, so that a child process's copy of the probe blocks no later bind.
         Socket::from(UdpSocket::bind(address)?).set_reuse_port(true)?;
     }
