@@ -307,7 +307,7 @@ impl BoundSockets {
 
 /// A container bridge exists only while its containers run, and must not keep the node from starting.
 fn probe_at_startup(address: SocketAddr) -> Probe {
-    if loopback::has_address(address.ip()).unwrap_or(true) {
+    if loopback::may_have_address(address.ip()) {
         return Probe::Required;
     }
 

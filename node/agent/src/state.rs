@@ -16,6 +16,7 @@ use starling_connection::edge::EdgeServer;
 use starling_connection::{ConnectionPool, Tls};
 use starling_documents::{DocumentName, Store, TRIAL_KIND, TrialDocument};
 use starling_gossip::Certificate;
+use starling_host::loopback::may_have_address;
 use starling_membership::{CertificateHistory, Counts, Membership, Status, median_offset};
 use starling_proto::{MemberIdentity, Seed, ServiceName, clock};
 use starling_proxy::{Discovery, ProxyState};
@@ -229,7 +230,7 @@ impl State {
 
     pub(crate) fn check_ready(&self) -> Result<(), String> {
         let bind = self.config.load().mesh.bind;
-        if !is_local(bind) {
+        if !may_have_address(bind) {
             return Err(format!("this host no longer has the address {bind}, by which other nodes reach it"));
         }
         if let Some(other) = self.displaced_by() {
@@ -416,7 +417,7 @@ impl OwnAddress {
         let mut reported = false;
         loop {
             tokio::time::sleep(ADDRESS_CHECK_INTERVAL).await;
-            if is_local(self.ip) {
+            if may_have_address(self.ip) {
                 if reported {
                     tracing::info!(address = %self.ip, "this host has its address again");
                 }
@@ -436,11 +437,6 @@ impl OwnAddress {
             }
         }
     }
-}
-
-/// Whether this host has the address; `true` if unknown.
-fn is_local(ip: IpAddr) -> bool {
-    starling_host::capture::has_address(ip).unwrap_or(true)
 }
 
 #[cfg(test)]

@@ -49,6 +49,11 @@ pub fn is_own_address(ip: IpAddr) -> bool {
     has_address(ip).unwrap_or(false)
 }
 
+/// Whether this host has the address; `true` if unknown.
+pub fn may_have_address(ip: IpAddr) -> bool {
+    has_address(ip).unwrap_or(true)
+}
+
 /// Has this host an address? Also right where programs may bind any address (`ip_nonlocal_bind`, as keepalived
 /// needs it).
 ///
