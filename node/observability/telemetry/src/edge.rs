@@ -456,15 +456,12 @@ impl Edge {
         })
     }
 
-    /// The traffic since the start.
-    pub(crate) fn since_start(&self) -> Counts {
-        self.counts(self.bytes())
-    }
-
-    /// The traffic that the next sample will have.
-    pub(crate) fn unsampled(&self) -> Counts {
+    /// The traffic since the start, and the part of it that the next sample will have.
+    pub(crate) fn total_and_unsampled(&self) -> (Counts, Counts) {
         let sampled = self.sampled.lock();
-        self.since_start().since(&sampled.totals)
+        let total = self.counts(self.bytes());
+        let unsampled = total.since(&sampled.totals);
+        (total, unsampled)
     }
 
     /// Whether it has had no traffic for an hour, and may make room for another edge.

@@ -44,11 +44,12 @@ pub struct EdgeStats {
 impl EdgeStats {
     /// `uptime`: seconds from the start of the node to the last tick of the history.
     pub(crate) fn new(edge: &Edge, history: &History, uptime: u64) -> Self {
-        let total = with_withdrawn(edge.since_start());
+        let (total, unsampled) = edge.total_and_unsampled();
+        let total = with_withdrawn(total);
         let minute = history.window(&edge.id, LATENCY_SECONDS);
         let latency = |q| minute.shown_quantile(q).map(|latency| latency.as_secs_f64());
         let mut recent = history.window(&edge.id, RECENT_SECONDS);
-        recent.add(&edge.unsampled());
+        recent.add(&unsampled);
         if edge.id.inbound {
             // This column has the retries that the node has sent.
             recent.retries = 0;
@@ -122,7 +123,7 @@ mod tests {
 
         let stats = stats_at(&mut History::new(0, 1 << 20), &edge, 1);
         assert_eq!((stats.success, stats.recent.success()), (Some(0.5), Some(0.5)));
-        assert_eq!(edge.since_start().abandoned, 0);
+        assert_eq!(edge.total_and_unsampled().0.abandoned, 0);
     }
 
     #[test]
