@@ -20,10 +20,13 @@ pub const VERSION_LABEL: &str = "version";
 /// Maximum length of a version that follows a call chain, in bytes: that of a Kubernetes label.
 pub const MAX_VERSION_LENGTH: usize = 63;
 
-/// Shortens the name of a pod or container to the value of a label. A catalog record allows 200 bytes with the key.
+/// A catalog record allows 200 bytes for a label with its key.
+const MAX_LABEL_VALUE_BYTES: usize = 128;
+
+/// Shortens the name of a pod or container to the value of a label.
 #[must_use]
 pub fn label_value(name: &str) -> String {
-    name[..name.floor_char_boundary(128)].to_owned()
+    name[..name.floor_char_boundary(MAX_LABEL_VALUE_BYTES)].to_owned()
 }
 
 /// Route settings; `None`: not set, so that settings with lower precedence or the default apply.
