@@ -146,16 +146,17 @@ fn lacking_services(token: &JoinToken, identity: &Identity) -> Vec<String> {
 fn name_of_repeated_join(token: &JoinToken, arguments: &Arguments) -> Result<String, Failure> {
     let grant = token.grant();
     let used = ca::read(&arguments.dir.join(ca::name::TOKEN_ID)).unwrap_or_default();
+    let identity = Identity::load(&arguments.dir);
 
     if used.trim() == grant.id().to_string()
         && grant.expires > clock::now_secs()
-        && let Ok(identity) = Identity::load(&arguments.dir)
+        && let Ok(identity) = &identity
         && arguments.name.as_deref().is_none_or(|name| name == identity.spiffe().node())
     {
         return Ok(identity.spiffe().node().to_owned());
     }
 
-    let lacking = Identity::load(&arguments.dir).map(|identity| lacking_services(token, &identity)).unwrap_or_default();
+    let lacking = identity.map(|identity| lacking_services(token, &identity)).unwrap_or_default();
     let detail = if lacking.is_empty() { String::new() } else { format!(", without {}", lacking.join(", ")) };
 
     let message = format!("{} has an identity already{detail}", arguments.dir.display());
