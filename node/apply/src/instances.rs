@@ -19,7 +19,7 @@ const MIN_WARNED_LOAD_FACTOR: f64 = 5.0;
 pub struct Instances {
     /// The ports of all services.
     pub offered: OfferedPorts,
-    endpoints: BTreeMap<ServiceName, Vec<EndpointReport>>,
+    pub(crate) endpoints: BTreeMap<ServiceName, Vec<EndpointReport>>,
 }
 
 /// The instances that a backend stands for.
@@ -71,7 +71,7 @@ impl Instances {
     }
 
     /// The ports of an offered service, if `port` is none of them.
-    pub fn other_ports(&self, service: &ServiceName, port: Option<u16>) -> Option<String> {
+    pub(crate) fn other_ports(&self, service: &ServiceName, port: Option<u16>) -> Option<String> {
         let declared = self.offered.numbers(service);
         let is_missing = !declared.is_empty() && !declared.contains(&port?);
         is_missing.then(|| declared.iter().map(u16::to_string).collect::<Vec<_>>().join(" or "))
@@ -141,12 +141,12 @@ impl Instances {
     }
 
     /// The label `version` of the instances that this name of a version stands for.
-    pub fn label_named(&self, service: &ServiceName, name: &str) -> Option<&str> {
+    pub(crate) fn label_named(&self, service: &ServiceName, name: &str) -> Option<&str> {
         label_named(name, self.versions(service))
     }
 
     /// The label `version` of each instance.
-    pub fn versions(&self, service: &ServiceName) -> impl Iterator<Item = &str> + Clone + use<'_> {
+    pub(crate) fn versions(&self, service: &ServiceName) -> impl Iterator<Item = &str> + Clone + use<'_> {
         self.endpoints.get(service).into_iter().flatten().filter_map(|one| Some(&**one.labels.get(VERSION_LABEL)?))
     }
 
@@ -212,35 +212,55 @@ impl Instances {
         all
     }
 
+    /// Reports a service that no node offers.
+    pub fn missing_service(&self, key: &str, service: &ServiceName) -> Option<Problem> {
+        let problem = || Problem::new(key, format!("no node offers {service}"), self.nearest(service));
+        (!self.is_offered(service)).then(problem)
+    }
+
+    /// Reports a parent with a port that its service lacks.
+    pub fn missing_port(&self, parent: &Parent) -> Option<Problem> {
+        let ports = self.other_ports(&parent.service, parent.port)?;
+        let cause = format!("{} has the port {ports}, so the route has no effect", parent.service);
+        Some(Problem::new(format!("{}.port", parent.key), cause, "correct the port, or remove it"))
+    }
+
+    /// Reports a backend that has a weight, but no instance.
+    pub fn missing_instances(&self, parent: &Parent, backend: &Backend) -> Option<Problem> {
+        let report = self.backend(&parent.service, parent.port.unwrap_or(0), backend, 0.0);
+        if report.instances > 0 || backend.weight == 0 || !backend.is_service {
+            return None;
+        }
+
+        let hint = match backend.version_label(&parent.service) {
+            _ if self.is_offered(&backend.service) => "correct the port".to_owned(),
+            Some(label) => format!("instances of {} need labels = {{ version = \"{label}\" }}", parent.service),
+            None => self.nearest(&backend.service),
+        };
+        let cause = format!("{} gets no requests: {}", backend.service, report.left_out.unwrap_or_default());
+        Some(Problem::new(&backend.key, cause, hint))
+    }
+
     /// Warnings of a route for one of its parents.
     pub fn warnings(&self, route: &Route, parent: &Parent) -> Vec<Problem> {
         let mut found = Vec::new();
         let service = &parent.service;
         let called = parent.port.unwrap_or(0);
 
-        if let Some(ports) = self.other_ports(service, parent.port) {
-            let cause = format!("{service} has the port {ports}, so the route has no effect");
-            found.push(Problem::new(format!("{}.port", parent.key), cause, "correct the port, or remove it"));
-        } else if !self.is_offered(service) && route.name.namespace != service.namespace() {
-            found.push(Problem::new(&parent.key, format!("no node offers {service}"), self.nearest(service)));
+        found.extend(self.missing_port(parent));
+        if route.name.namespace != service.namespace() {
+            found.extend(self.missing_service(&parent.key, service));
         }
 
         for rule in &route.rules {
             let versions =
                 || rule.backends.iter().filter(|one| self.backend(service, called, one, 0.0).version.is_some());
             for backend in rule.destinations() {
-                let report = self.backend(service, called, backend, rule.share(backend));
+                found.extend(self.missing_instances(parent, backend));
+
                 let name = &backend.service;
                 let mut warn = |cause: String, hint: &str| found.push(Problem::new(&backend.key, cause, hint));
                 let label = backend.version_label(service);
-                if report.instances == 0 && backend.weight > 0 && backend.is_service {
-                    let hint = match label {
-                        _ if self.offered.contains(name) => "correct the port".to_owned(),
-                        Some(label) => format!("instances of {service} need labels = {{ version = \"{label}\" }}"),
-                        None => self.nearest(name),
-                    };
-                    warn(format!("{name} gets no requests: {}", report.left_out.unwrap_or_default()), &hint);
-                }
                 if self.offered.contains(name) && label.is_some() && !self.of_version(service, label).is_empty() {
                     warn(format!("{name} is a service, and also a version of {service}: the service is used"), "");
                 }

@@ -1,12 +1,24 @@
-//! Checks documents against a running mesh, and publishes them. `starling apply` and the Kubernetes controller share
+//! Checks documents against a running mesh, and publishes them. The CLI and the Kubernetes controller share
 //! this crate, which prints nothing.
 
+mod explanation;
+#[cfg(test)]
+mod fixture;
 mod instances;
 pub mod managed;
 pub mod offered_ports;
 mod preview;
 mod publish;
+mod route_change;
+mod route_effect;
+mod split;
+mod stores;
 
+pub use explanation::Explanation;
 pub use instances::{BackendReport, Instances};
 pub use preview::{authorizer, check_rights, table_of};
-pub use publish::{PublishError, merge_checked, publish, send, store_of};
+pub use publish::{PublishError, merge_checked, publish, send};
+pub use route_change::{MemberVersions, RouteChange, Surprise, is_running};
+pub use route_effect::{destination, parent_port, share};
+pub use split::{Assignment, Split, Unweighted};
+pub use stores::{check_mesh, present, read_signed, store_of, store_of_file, store_with_trials, verified_documents};

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use starling_admin::{Client, ClientError, DocumentsReport};
 use starling_documents::{Document, MAX_NAMES, MAX_OWNER_NAMES, MESH_KIND, Refusal, RefusalKind, Store, TRIAL_KIND};
-use starling_proto::{TrustDomain, clock};
+use starling_proto::clock;
 use tokio::time::Instant;
+
+use crate::stores::store_of;
 
 /// Interval of polling which members have a change.
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -23,14 +25,6 @@ pub enum PublishError {
     /// The mesh has other versions.
     #[error(transparent)]
     Refused(#[from] Refusal),
-}
-
-/// Builds a store from the documents of a report.
-pub fn store_of(report: &DocumentsReport) -> Result<Store, Refusal> {
-    let domain = report.mesh.parse::<TrustDomain>();
-    let domain = domain.map_err(|error| Refusal::new(RefusalKind::Failed, error.to_string(), ""))?;
-    let (documents, _) = starling_documents::parse(&report.signed.join("\n"), &domain);
-    Ok(Store::of_trusted(domain, documents, clock::now_secs()))
 }
 
 /// Adds documents to a copy of the store. Fails if one is refused, displaces another, or exceeds the size limit.

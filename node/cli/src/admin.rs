@@ -5,13 +5,14 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use starling_admin::TokenReport;
+use starling_apply::{present, store_of};
 use starling_documents::{Administrator, Change, DefaultAction, Document, MeshSpec, REVOCATION_KIND, Role, Store};
 use starling_identity::ca::{self, CaError, MeshChange};
 use starling_manifest::services_of_allow;
 use starling_policy::KIND;
 
 use crate::args::{Global, path};
-use crate::documents::sign::{KnownArguments, OutArguments, present, store_of};
+use crate::documents::sign::{KnownArguments, OutArguments};
 use crate::failure::{Exit, Failure};
 use crate::output::{Listing, column, print_result, wide_column};
 

@@ -11,17 +11,18 @@ use jiff::{Timestamp, Unit};
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::json;
 use starling_admin::SharedSigner;
+use starling_apply::verified_documents;
 use starling_config::{default, suggest};
 use starling_documents::{Authority, Hash, MeshSpec, Store};
 use starling_identity::ca::{self, EnrollerRequest, FileWarning, IssueRequest, RecoveryKey, RemoveRequest};
-use starling_proto::{ServiceNameError, ServicePattern, TrustDomain};
+use starling_proto::{ServiceNameError, ServicePattern, TrustDomain, joined};
 use zeroize::Zeroizing;
 
 use crate::admin::OwnerArguments;
 use crate::args::{Global, duration, path};
-use crate::documents::sign::{KnownArguments, agent_documents, publish, show_recovery_key, verified_documents};
+use crate::documents::sign::{KnownArguments, agent_documents, publish, show_recovery_key};
 use crate::failure::{Exit, Failure};
-use crate::output::{joined, print_result, time_and_remaining};
+use crate::output::{print_result, time_and_remaining};
 use crate::revoke::SeenCertificates;
 
 #[derive(Debug, Subcommand)]

@@ -18,11 +18,12 @@ use starling_host::capture::{
     self, AddressFamilies, CaptureConfig, CaptureError, NftError, RedirectLease, Remembered, RememberedFile,
     ResolverError, ResolverKind, Selection,
 };
+use starling_proto::joined;
 use tokio::net::TcpStream;
 
 use crate::args::{Configuration, Global, MainFile, path};
 use crate::failure::{Exit, Failure};
-use crate::output::{joined, print_result, write_stdout};
+use crate::output::{print_result, write_stdout};
 use crate::runtime::{ShutdownSignals, block_on};
 
 /// User that the packages run the agent as.

@@ -20,6 +20,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_admin::{BREAKDOWN_PATH, BreakdownQuery, Client, ClientError, LogsQuery, MeshSearch, RequestsQuery};
 use starling_admin_server::{dashboard_files, error_response, require_local_host, serve_routes};
+use starling_apply::store_of;
 use starling_documents::{Document, MESH_KIND, Store};
 use starling_history::{BreakdownReport, Dimension, SpanKind, SpanVerdict, Trace};
 use starling_proto::ServiceName;
@@ -28,7 +29,6 @@ use tokio::net::TcpListener;
 
 use crate::args::Global;
 use crate::documents::diff::changed_lines;
-use crate::documents::sign::store_of;
 use crate::failure::{Exit, Failure};
 use crate::observe::search::{mesh_search, trace_id};
 use crate::observe::trace::{find_trace, list_traces};

@@ -1,10 +1,11 @@
 //! `starling identity`: the certificate of this node.
 
 use clap::Args;
+use starling_proto::joined;
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
-use crate::output::{joined, print_result, time_and_remaining, write_stdout, yes_no};
+use crate::output::{print_result, time_and_remaining, write_stdout, yes_no};
 
 #[derive(Debug, Args)]
 pub(super) struct IdentityArguments {

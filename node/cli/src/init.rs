@@ -11,12 +11,12 @@ use starling_admin::StatusReport;
 use starling_config::default::IDENTITY_DIR;
 use starling_identity::ca::{self, EnrollerRequest};
 use starling_identity::{Identity, JoinToken, TokenRequest};
-use starling_proto::{ServicePattern, TrustDomain, clock};
+use starling_proto::{ServicePattern, TrustDomain, clock, joined};
 
 use crate::args::{Global, duration, path};
 use crate::documents::sign::{KnownArguments, Signing, show_recovery_key};
 use crate::failure::{Exit, Failure};
-use crate::output::{counted, joined, print_result, time_and_remaining};
+use crate::output::{counted, print_result, time_and_remaining};
 use crate::setup;
 
 const DEFAULT_TRUST_DOMAIN: &str = "mesh.internal";

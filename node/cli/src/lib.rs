@@ -41,7 +41,6 @@ mod quota;
 mod register;
 mod revoke;
 mod route_change;
-mod route_effect;
 mod routes;
 mod runtime;
 mod services;

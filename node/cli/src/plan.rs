@@ -7,20 +7,20 @@ use clap::Args;
 use jiff::Timestamp;
 use serde::Serialize;
 use starling_admin::{CallReport, CallsReport, DirectCallReport, MemberReport};
-use starling_documents::{Problem, Store};
+use starling_apply::{RouteChange, Surprise, store_with_trials};
+use starling_documents::Store;
 use starling_policy::{Call, Decision, Policies};
 use starling_proto::DirectResult;
 use starling_routes::{Authorizer, Rule};
 
 use crate::args::{Global, path};
 use crate::documents::file::read;
-use crate::documents::sign::store_with_trials;
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
 use crate::output::{Format, Listing, ago, column, sanitize};
 use crate::policy::{DefaultName, PortsMode};
 use crate::protection::Proposal;
-use crate::route_change::RouteChange;
+use crate::route_change;
 use crate::routes::{Rerouted, rerouted, review};
 use crate::trial::print_trials;
 use crate::{direct, quota};
@@ -141,16 +141,16 @@ async fn plan_decisions(global: &Global, store: &Store, proposal: &Proposal<'_>)
     let mut summary = format!("{} kinds of calls, {denied} would be denied", calls.len() + direct_calls.len());
     if !routes.is_empty() {
         let names: Vec<_> = routes.iter().map(|(_, route)| route.name.clone()).collect();
-        let change = RouteChange::of_tables(global, &names, before.routes(), after.routes()).await;
+        let change = RouteChange::of_tables(&global.client(), &names, before.routes(), after.routes()).await;
         if let Some(change) = &change {
-            for (name, Problem { key, cause, hint }) in change.surprises(global, None).await {
-                let message = sanitize(&format!("{name}: {key}: {cause}"));
-                eprintln!("warning: {message}\n  hint: {}; `apply` needs --force", sanitize(&hint));
+            for Surprise { route, problem, .. } in route_change::blocking(global, change, None).await {
+                let message = sanitize(&format!("{route}: {problem}"));
+                eprintln!("warning: {message}\n  hint: {}; `apply` needs --force", sanitize(&problem.hint));
             }
-            change.print();
+            route_change::print(change);
         }
 
-        let moved = rerouted([before, after], change.as_ref().map(RouteChange::instances), &calls);
+        let moved = rerouted([before, after], change.as_ref().map(|change| &change.instances), &calls);
         summary = format!("{summary}, {} would go elsewhere", moved.len());
         if routes.iter().flat_map(|(_, route)| &route.rules).any(Rule::needs_more_than_path) {
             summary.push_str("\nrules that match headers or the query were not tried: nodes record neither");

@@ -2,6 +2,7 @@
 
 use clap::{Subcommand, ValueEnum};
 use serde_json::json;
+use starling_apply::store_of;
 use starling_documents::{Authorization, DefaultAction, MeshDocument};
 use starling_policy::Policies;
 use starling_proto::TraceparentMode;
@@ -10,7 +11,7 @@ use crate::admin::OwnerArguments;
 use crate::args::Global;
 use crate::direct;
 use crate::documents::file::{FileArguments, read};
-use crate::documents::sign::{Signing, agent_documents, store_of};
+use crate::documents::sign::{Signing, agent_documents};
 use crate::failure::Failure;
 use crate::output::print_result;
 use crate::protection::Proposal;

@@ -7,14 +7,14 @@ use starling_apply::{authorizer, offered_ports};
 use starling_documents::{Problem, Store};
 use starling_manifest::{KnownNames, Manifest, test_all};
 use starling_policy::Policies;
-use starling_proto::ServiceName;
+use starling_proto::{ServiceName, joined};
 use starling_quota::{QUOTA_KIND, Quota};
 use starling_routes::{Authorizer, Gap, OfferedPorts};
 
 use crate::args::Global;
 use crate::documents::file::warn;
 use crate::failure::Failure;
-use crate::output::{joined, sanitize};
+use crate::output::sanitize;
 
 /// The mesh before and after a change of its documents.
 pub(crate) struct Proposal<'p> {

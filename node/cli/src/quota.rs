@@ -8,16 +8,16 @@ use std::time::Duration;
 use clap::Args;
 use serde::Serialize;
 use starling_admin::Client;
+use starling_apply::store_with_trials;
 use starling_history::{KeyView, LimitView, Missing, NodeView};
-use starling_proto::{ServiceName, duration};
+use starling_proto::{ServiceName, duration, joined};
 use starling_quota::{QUOTA_KIND, Quota};
 
 pub(super) use self::plan::plan;
 pub(super) use self::review::review;
 use crate::args::{self, Global};
-use crate::documents::sign::store_with_trials;
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, Listing, column, joined, print_document, sanitize, wide_column};
+use crate::output::{Format, Listing, column, print_document, sanitize, wide_column};
 
 #[derive(Debug, Args)]
 pub(super) struct UsageArguments {

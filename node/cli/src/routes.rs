@@ -6,17 +6,17 @@ use std::sync::Arc;
 use http::HeaderMap;
 use serde::Serialize;
 use starling_admin::{CallReport, MemberReport, MemberState, SettingReport};
-use starling_apply::{BackendReport, Instances, table_of};
+use starling_apply::{BackendReport, Instances, destination, parent_port, share, table_of};
 use starling_config::status_codes;
 use starling_documents::{DocumentName, Problem, Store, TrialDocument};
 use starling_manifest::Manifest;
-use starling_proto::{Protocol, RouteSettings, ServiceName, duration, nearest};
+use starling_proto::{Protocol, RouteSettings, ServiceName, duration, joined, nearest};
 use starling_routes::{Authorizer, Filter, Links, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side};
 
 use crate::args::Global;
 use crate::documents::file::{refusal, warn};
 use crate::failure::{Exit, Failure};
-use crate::output::{Listing, column, joined, sanitize};
+use crate::output::{Listing, column, sanitize};
 
 /// Routes and their trials that would reach further with the owner's signature: their signer has no rights for a backend.
 pub(super) fn limited_by_signer(store: &Store) -> BTreeSet<DocumentName> {
@@ -40,10 +40,6 @@ pub(super) const BACKENDS: Listing<BackendReport> = Listing {
     name: |one| one.name.to_string(),
     empty: "no backend",
 };
-
-pub(super) fn share(share: f64) -> String {
-    format!("{}%", (share * 1e4).round() / 1e2)
-}
 
 /// Compares new routes and faults with the mesh: refuses those for TCP and UDP services, warns, and says what each backend
 /// means. `routes`: those of `manifests`, as they will be signed.
@@ -69,9 +65,9 @@ pub(super) async fn review(
                     .check_protocol("spec.services", service, None)
                     .map_err(|problem| refusal(manifest, Exit::Failed, &problem))?;
             }
-            if !instances.is_offered(service) && !table.names().any(|name| name == service) {
-                let problem =
-                    Problem::new("spec.services", format!("no node offers {service}"), instances.nearest(service));
+            if !table.names().any(|name| name == service)
+                && let Some(problem) = instances.missing_service("spec.services", service)
+            {
                 return Err(refusal(manifest, Exit::NotFound, &problem));
             }
         }
@@ -315,39 +311,6 @@ pub(super) async fn rules(global: &Global, service: &ServiceName, routes: Option
         }
     };
     routes.rules().map(report).collect()
-}
-
-/// The port of `service` that a route applies to; 0: the default port.
-pub(super) fn parent_port(route: &Route, service: &ServiceName) -> u16 {
-    route.parents.iter().find(|parent| parent.service == *service).and_then(|parent| parent.port).unwrap_or(0)
-}
-
-/// The filters of a rule, and the share that each backend gets now. Without `instances`, all backends count as usable.
-pub(super) fn destination(
-    instances: Option<&Instances>,
-    service: &ServiceName,
-    port: u16,
-    rule: &Rule,
-    caller: &ServiceName,
-) -> String {
-    let reports = instances.map(|instances| instances.shares(service, port, rule, Some(caller)));
-    let can_serve = |index: usize| reports.as_ref().is_none_or(|reports| reports[index].usable > 0);
-
-    let mut parts = Vec::new();
-    for (index, fraction) in rule.effective_shares(Some(caller), can_serve).into_iter().enumerate() {
-        if fraction > 0.0 {
-            let note = if can_serve(index) { "" } else { " without a usable instance" };
-            parts.push(format!("{} {}{note}", rule.backends[index], share(fraction)));
-        }
-    }
-
-    let weighted = joined(rule.backends.iter().filter(|backend| rule.share(backend) > 0.0));
-    if parts.is_empty() && !weighted.is_empty() {
-        parts.push(format!("no usable instance of {weighted}"));
-    }
-
-    parts.extend(rule.filters.iter().map(ToString::to_string));
-    if parts.is_empty() { "500 no-backend".to_owned() } else { parts.join(", ") }
 }
 
 /// A call of the last hour that other routes would send elsewhere.

@@ -5,11 +5,11 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use starling_admin::StatusReport;
-use starling_proto::duration;
+use starling_proto::{duration, joined};
 
 use crate::args::Global;
 use crate::failure::Failure;
-use crate::output::{Format, joined, print_result, time_and_remaining};
+use crate::output::{Format, print_result, time_and_remaining};
 
 pub(super) async fn status(global: &Global) -> Result<(), Failure> {
     let report = global.client().status().await?;

@@ -10,21 +10,22 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 use starling_admin::{ClientError, MemberReport, MemberState, SharedSigner, TrialReport};
 use starling_apply::managed::check_unmanaged;
+use starling_apply::{is_running, store_of};
 use starling_documents::{
     ChangeOptions, ChangeOutcome, Document, DocumentName, MAX_TRIAL, MESH_KIND, Store, Trial, TrialDocument,
     TrialResult, TrialTerms,
 };
-use starling_proto::clock;
+use starling_proto::{clock, joined};
 use tokio::time::Instant;
 
 use crate::args::{Global, duration};
 use crate::documents::name::document_name;
-use crate::documents::sign::{KnownArguments, OutArguments, Published, SignerArguments, Signing, store_of};
+use crate::documents::sign::{KnownArguments, OutArguments, Published, SignerArguments, Signing};
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
-use crate::output::{joined, time_and_remaining};
+use crate::output::time_and_remaining;
 use crate::revoke::SeenCertificates;
-use crate::route_change::{RouteChange, is_running};
+use crate::route_change;
 
 /// Maximum time until a host that has the documents starts a trial. It writes to its disk first.
 const MAX_START_TIME: Duration = Duration::from_secs(3);
@@ -207,10 +208,10 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
         signed.extend(signing.author().confirm(one)?);
     }
 
-    let route_change = RouteChange::of_signed(global, &signing, &tried, &signed).await?;
+    let route_change = signing.route_change(global, &tried, &signed).await?;
     let published = signing.publish(global, out, &signed).await?;
-    if let Some(route_change) = &route_change {
-        route_change.print();
+    if let Some(change) = &route_change {
+        route_change::print(change);
     }
 
     let names: Vec<&String> = requests.keys().collect();
@@ -249,14 +250,14 @@ pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), F
         signed.extend(signing.author().undo(one, *force)?);
     }
 
-    let route_change = RouteChange::of_signed(global, &signing, &documents, &signed).await?;
-    if let Some(route_change) = &route_change {
-        route_change.check(global, None, is_forced).await?;
+    let route_change = signing.route_change(global, &documents, &signed).await?;
+    if let Some(change) = &route_change {
+        route_change::refuse(&route_change::blocking(global, change, None).await, is_forced)?;
     }
 
     let published = signing.publish(global, out, &signed).await?;
-    if let Some(route_change) = &route_change {
-        route_change.print();
+    if let Some(change) = &route_change {
+        route_change::print(change);
     }
     published.report(global, &tried, "undone", json!({ "undone": tried }), vec![("undone", tried.clone())])
 }

@@ -1,24 +1,21 @@
 //! `starling why`: the settings, routes and endpoints of a service, or what happens to one request for it.
 
-use std::collections::BTreeSet;
-
 use clap::Args;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use serde_json::json;
 use starling_admin::{ClientError, EndpointReport, SettingReport, WhyReport};
-use starling_apply::{authorizer, offered_ports, table_of};
+use starling_apply::{Explanation, authorizer, offered_ports, store_with_trials, table_of};
 use starling_config::default;
 use starling_documents::Store;
-use starling_policy::{Call, Decision, Reason};
-use starling_proto::{MeshName, POD_LABEL, POD_SUFFIX, Protocol, ServiceName};
-use starling_quota::{QUOTA_KIND, Quota};
-use starling_routes::{Arrival, Request, RouteTable, ServiceRoutes};
+use starling_policy::Call;
+use starling_proto::{MeshName, POD_LABEL, POD_SUFFIX, Protocol, ServiceName, joined};
+use starling_routes::{Request, RouteTable, ServiceRoutes};
 
 use crate::args::{Global, service};
 use crate::direct;
-use crate::documents::sign::{agent_documents, store_with_trials};
+use crate::documents::sign::agent_documents;
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, Listing, column, joined, print_document, print_pairs, print_result, write_stdout};
+use crate::output::{Format, Listing, column, print_document, print_pairs, print_result, write_stdout};
 use crate::routes::{self, BACKENDS, RULES, RouteReport};
 use crate::services::{look_up, print_endpoints};
 use crate::trial::print_trials;
@@ -140,8 +137,8 @@ async fn explain_request(
     if let Some(((method, path), routes)) = http.zip(routes)
         && instance.is_none()
     {
-        let (headers, name): (HeaderMap, _) =
-            (arguments.headers.iter().cloned().collect(), format!("{to}.{}", default::DNS_SUFFIX));
+        let headers: HeaderMap = arguments.headers.iter().cloned().collect();
+        let name = format!("{to}.{}", default::DNS_SUFFIX);
         let is_grpc = headers.get(header::CONTENT_TYPE).map_or_else(
             || method == "POST" && authorizer.offered().protocol(to, port) == Some(Protocol::Grpc),
             |kind| kind.as_bytes().starts_with(b"application/grpc"),
@@ -153,40 +150,23 @@ async fn explain_request(
     }
 
     let (method, path) = http.unwrap_or_default();
-    let call = Call { from: caller, to, method, target: path.as_bytes(), port };
-    let mut at_pod_ip = authorizer.decide_undeclared(&Call { port: arguments.port.unwrap_or(0), ..call }, instance);
-    let arrivals = match (at_pod_ip.take_if(|_| !authorizer.offered().contains(to)), instance) {
-        (Some(arrivals), _) => arrivals,
-        (None, Some(instance)) => authorizer.decide_pinned(&call, instance),
-        (None, None) => authorizer.decide_by_rule(&call, rule),
-    };
-    if arrivals.is_empty() {
+    let call = Call { from: caller, to, method, target: path.as_bytes(), port: arguments.port.unwrap_or(0) };
+    let Some(explanation) = Explanation::new(&authorizer, store, &call, instance, rule) else {
         let message = format!("no node offers port {port} of {}", arguments.name);
         return Err(Failure::new(Exit::NotFound, message, format!("`starling endpoints {to}` lists the instances")));
-    }
-
-    let inherited: BTreeSet<_> = arrivals.iter().flat_map(|arrival| arrival.inherited.clone()).collect();
-    let quotas = store.map(|store| limits(store, &call, &arrivals)).unwrap_or_default();
-
-    let is_closed = |arrival: &&Arrival| {
-        arrival.decision.as_ref().is_some_and(|decision| !decision.allowed && decision.reason == Reason::Default)
     };
-    let closed: BTreeSet<_> = arrivals.iter().filter(is_closed).map(|arrival| arrival.service.clone()).collect();
 
-    // A denial at any backend counts.
-    let decision = arrivals.into_iter().filter_map(|arrival| arrival.decision).reduce(Decision::and);
+    let Explanation { decision, at_pod_ip, denied_by_default, inherited, quotas } = explanation;
     let allowed = decision.as_ref().is_none_or(|decision| decision.allowed);
     let reason = decision
         .as_ref()
         .map_or_else(|| "no policy concerns the service".to_owned(), |decision| decision.reason.to_string());
     let audited = decision.and_then(|decision| decision.audited).map(|reason| reason.to_string());
 
-    let faults = routes
-        .filter(|_| http.is_some())
-        .map_or(&[][..], ServiceRoutes::faults)
-        .iter()
-        .filter(|fault| fault.is_for(caller));
-    let faults: Vec<String> = faults.map(|fault| format!("{}: {fault}", fault.name)).collect();
+    let faults = if http.is_some() { routes.map_or(&[][..], ServiceRoutes::faults) } else { &[] };
+    let faults: Vec<_> =
+        faults.iter().filter(|fault| fault.is_for(caller)).map(|fault| format!("{}: {fault}", fault.name)).collect();
+
     let verdict = if allowed { "allowed" } else { "denied" };
     let mut value = json!({ "allowed": allowed, "reason": reason, "audited": audited });
     if !quotas.is_empty() {
@@ -199,16 +179,15 @@ async fn explain_request(
     rows.extend(
         audited.map(|audited| ("audit", format!("would be {}: {audited}", if allowed { "denied" } else { "allowed" }))),
     );
-    if !closed.is_empty() {
-        value["denied_by_default"] = json!(closed);
-        rows.push(("no Allow policy", joined(&closed)));
+    if !denied_by_default.is_empty() {
+        value["denied_by_default"] = json!(denied_by_default);
+        rows.push(("no Allow policy", joined(&denied_by_default)));
     }
     if arguments.port.is_some_and(|called| called != port) && port != 0 {
         value["port"] = json!(port);
         rows.push(("port", format!("{port}, the default: no instance declares the called port")));
     }
-    if let Some(decision) = at_pod_ip.into_iter().flatten().filter_map(|arrival| arrival.decision).reduce(Decision::and)
-    {
+    if let Some(decision) = at_pod_ip {
         let verdict = if decision.allowed { "allowed" } else { "denied" };
         value["undeclared_port"] = json!({ "allowed": decision.allowed, "reason": decision.reason.to_string() });
         rows.push(("pod IP", format!("{verdict} if no Service leads to that port: {}", decision.reason)));
@@ -246,48 +225,6 @@ async fn has_pods(global: &Global, service: &ServiceName) -> bool {
     let is_pod =
         |endpoint: &EndpointReport| endpoint.node.ends_with(POD_SUFFIX) && endpoint.labels.contains_key(POD_LABEL);
     global.client().endpoints(service).await.is_ok_and(|endpoints| endpoints.iter().any(is_pod))
-}
-
-/// The limits that select a call: those of the called service, of its backends, and of their siblings.
-fn limits(store: &Store, call: &Call<'_>, arrivals: &[Arrival]) -> BTreeSet<String> {
-    let quotas: Vec<_> =
-        store.effective_of(QUOTA_KIND).filter_map(|found| Quota::of_document(found.document)?.ok()).collect();
-    let is_enforced = |service: &ServiceName| {
-        quotas.iter().any(|quota| quota.service == *service && quota.limits.iter().any(|limit| !limit.is_audited))
-    };
-
-    let mut calls: Vec<_> = arrivals
-        .iter()
-        .map(|arrival| Call { to: &arrival.service, target: &arrival.target, port: arrival.port, ..*call })
-        .collect();
-    if calls.iter().any(|served| served.to != call.to || served.port != call.port) {
-        calls.push(*call);
-    }
-
-    for Arrival { target, quota_siblings, .. } in arrivals.iter().filter(|arrival| !is_enforced(&arrival.service)) {
-        let siblings = quota_siblings.iter().filter(|sibling| sibling.service != *call.to);
-        calls.extend(siblings.map(|sibling| Call { to: &sibling.service, target, port: sibling.number, ..*call }));
-    }
-
-    let mut names = BTreeSet::new();
-    for quota in &quotas {
-        for call in calls.iter().filter(|call| *call.to == quota.service) {
-            let request = call.request();
-            for limit in quota
-                .limits
-                .iter()
-                .filter(|limit| limit.selects(request.caller, call.target.as_ref(), || request.clone()))
-            {
-                names.insert(format!(
-                    "{}: {}{}",
-                    limit.quota,
-                    limit.name,
-                    if limit.is_audited { " (audit)" } else { "" }
-                ));
-            }
-        }
-    }
-    names
 }
 
 fn print_settings(format: Format, report: &WhyReport) -> Result<(), Failure> {

@@ -78,6 +78,11 @@ pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
     similar.filter(|(distance, _)| word.len() <= 64 && *distance <= limit).min().map(|(_, known)| known)
 }
 
+/// `a, b, c`
+pub fn joined<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
 /// Joins the first `limit` names and counts the rest: `a, b and 3 more`.
 pub fn short_list(names: &[impl std::borrow::Borrow<str>], limit: usize) -> String {
     if names.len() <= limit {

@@ -4,20 +4,20 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::json;
 use starling_admin::{MemberReport, MemberState};
-use starling_apply::table_of;
+use starling_apply::{store_of, table_of};
 use starling_documents::{Document, DocumentName};
 use starling_experiment::{HEALING_TIMEOUT, active_time};
 use starling_history::{FaultState, FaultsReport};
-use starling_proto::ServiceName;
+use starling_proto::{ServiceName, joined};
 use starling_routes::{FAULT_KIND, Fault};
 use tokio::time::Instant;
 
 use super::target::{EFFECT_POLL_INTERVAL, EFFECT_TIMEOUT, Target, running_on};
 use crate::documents::name::known_name;
-use crate::documents::sign::{Signing, store_of};
+use crate::documents::sign::Signing;
 use crate::failure::{Exit, Failure};
 use crate::observe::mesh::warn_of_missing;
-use crate::output::{Listing, column, joined, print_result, sanitize, time_and_remaining, wide_column};
+use crate::output::{Listing, column, print_result, sanitize, time_and_remaining, wide_column};
 
 fn end_of(fault: &Fault) -> Option<Timestamp> {
     Timestamp::from_millisecond(fault.until?.try_into().ok()?).ok()

@@ -14,11 +14,11 @@ use serde::Serialize;
 use starling_documents::RefusalKind;
 use starling_experiment::{HostsFile, HostsKeeper, VirtualHost, VirtualHosts};
 use starling_manifest::{read_one, refuse_file};
-use starling_proto::duration;
+use starling_proto::{duration, joined};
 
 use crate::args::{Global, duration, path};
 use crate::failure::{Exit, Failure};
-use crate::output::{Listing, column, joined};
+use crate::output::{Listing, column};
 use crate::runtime::ShutdownSignals;
 
 /// Time that the command of `--exec` has to write its report after a signal.

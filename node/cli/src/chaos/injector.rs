@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use starling_admin::Client;
-use starling_apply::{merge_checked, table_of};
+use starling_apply::{merge_checked, store_of, table_of};
 use starling_documents::{Document, DocumentName};
 use starling_experiment::{
     FaultInjector, FaultLimits, Injection, MAX_UNFORCED_DURATION, MESH_ONLY, PlannedFault, RunError, RunErrorKind,
@@ -14,17 +14,17 @@ use starling_experiment::{
 use starling_history::{FaultState, FaultsReport, HOUR};
 use starling_manifest::{API_VERSION, Manifest, to_manifest};
 use starling_proto::duration::whole_millis;
-use starling_proto::{ServiceName, clock, duration, nearest};
+use starling_proto::{ServiceName, clock, duration, joined, nearest};
 use starling_routes::{Fault, RouteTable};
 
 use super::faults::delete;
 use super::target::{EFFECT_TIMEOUT, Target, running_on};
 use crate::args::Global;
 use crate::documents::file::manifest_of;
-use crate::documents::sign::{Signing, store_of};
+use crate::documents::sign::Signing;
 use crate::failure::{Exit, Failure};
 use crate::observe::mesh::warn_of_missing;
-use crate::output::{joined, sanitize};
+use crate::output::sanitize;
 use crate::routes::{review, warn_of_unsupported};
 
 /// Starts and ends the faults of one command.
@@ -256,7 +256,8 @@ impl FaultInjector for Injector<'_> {
         }
 
         let report = self.target.global.client().signed_documents().await.map_err(Failure::from)?;
-        Ok(self.excess(&table_of(&store_of(&report)?), own).await?)
+        let store = store_of(&report).map_err(Failure::from)?;
+        Ok(self.excess(&table_of(&store), own).await?)
     }
 }
 

@@ -4,21 +4,18 @@ use std::path::Path;
 
 use clap::Args;
 use serde_json::json;
-use starling_apply::check_rights;
+use starling_apply::{check_rights, read_signed, store_of};
 use starling_documents::{Document, TRIAL_KIND, check_age};
 use starling_manifest::{Manifest, check_mode, check_replaced};
 use starling_proto::clock;
 
 use crate::args::Global;
 use crate::documents::file::{FileArguments, read};
-use crate::documents::sign::{
-    MAX_FILE, OutArguments, Published, SignerArguments, Signing, is_signed, publish, read_signed, read_text, store_of,
-};
+use crate::documents::sign::{MAX_FILE, OutArguments, Published, SignerArguments, Signing, publish, read_text};
 use crate::failure::{Exit, Failure};
 use crate::protection::Proposal;
-use crate::route_change::RouteChange;
 use crate::trial::{TrialArguments, check_time, check_unmasked, shown_name, sign_change};
-use crate::{direct, quota, routes};
+use crate::{direct, quota, route_change, routes};
 
 #[derive(Debug, Args)]
 pub(crate) struct ApplyArguments {
@@ -100,14 +97,14 @@ pub(crate) async fn sign_and_publish(
         make_revertible(signing, &mut signed);
     }
 
-    let route_change = RouteChange::of_signed(global, signing, &names, &signed).await?;
-    if let Some(route_change) = &route_change {
-        route_change.check(global, split_rule, *force).await?;
+    let route_change = signing.route_change(global, &names, &signed).await?;
+    if let Some(change) = &route_change {
+        route_change::refuse(&route_change::blocking(global, change, split_rule).await, *force)?;
     }
 
     let published = signing.publish(global, out, &signed).await?;
-    if let Some(route_change) = &route_change {
-        route_change.print();
+    if let Some(change) = &route_change {
+        route_change::print(change);
     }
     if !out.is_given() && (!routes.is_empty() || manifests.iter().any(|manifest| manifest.fault().is_some())) {
         routes::warn_of_older_members(global).await;
@@ -169,7 +166,7 @@ fn report_applied(
 /// Publishes a file that `--out` wrote elsewhere.
 async fn apply_signed(global: &Global, file: &Path, force: bool) -> Result<(), Failure> {
     let text = read_text(file, MAX_FILE)?;
-    if !is_signed(&text) {
+    if starling_documents::mesh_of(&text).is_none() {
         let hint = "--dir DIR signs with the key of the authority, --key FILE with that of an administrator";
         let message = format!("{}: these documents are not signed, and no signing key is given", file.display());
         return Err(Failure::new(Exit::Usage, message, hint));

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
+use starling_apply::RouteChange;
 use starling_documents::DocumentName;
 use starling_manifest::Manifest;
 
@@ -11,7 +12,7 @@ use crate::args::{Global, path};
 use crate::documents::name::known_name;
 use crate::documents::sign::{OutArguments, SignerArguments};
 use crate::failure::{Exit, Failure};
-use crate::route_change::RouteChange;
+use crate::route_change;
 use crate::trial::{TrialArguments, sign_change};
 
 #[derive(Debug, Args)]
@@ -63,15 +64,15 @@ pub(crate) async fn delete(global: &Global, arguments: &DeleteArguments) -> Resu
         signed.extend(sign_change(&signing, name, None, &options)?);
     }
 
-    let route_change = RouteChange::of_signed(global, &signing, &names, &signed).await?;
+    let route_change = signing.route_change(global, &names, &signed).await?;
     if !force && route_change.as_ref().is_some_and(RouteChange::leaves_unmatched) {
         let message = "requests that the remaining routes do not match would get 404 no-route";
         return Err(Failure::new(Exit::Denied, message, "delete those routes first; --force applies it"));
     }
 
     let published = signing.publish(global, out, &signed).await?;
-    if let Some(route_change) = &route_change {
-        route_change.print();
+    if let Some(change) = &route_change {
+        route_change::print(change);
     }
 
     if trial.is_trial() {

@@ -3,13 +3,13 @@
 use serde_json::Value;
 use similar::algorithms::{Capture, Replace, myers};
 use starling_admin::DocumentReport;
+use starling_apply::store_of;
 use starling_documents::DocumentName;
 use starling_quota::QUOTA_KIND;
 use starling_routes::FAULT_KIND;
 
 use crate::args::Global;
 use crate::documents::file::{FileArguments, read};
-use crate::documents::sign::store_of;
 use crate::failure::Failure;
 use crate::output::write_stdout;
 use crate::trial::print_trials;

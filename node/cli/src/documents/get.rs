@@ -3,11 +3,11 @@
 use clap::Args;
 use serde_json::{Value, json};
 use starling_admin::{DocumentReport, DocumentsReport, TrialReport};
+use starling_apply::store_of;
 use starling_documents::{DocumentName, MESH_KIND};
 use starling_manifest::to_manifest;
 
 use crate::args::Global;
-use crate::documents::sign::store_of;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, ago, column, print_document, wide_column, write_stdout};
 use crate::revoke;

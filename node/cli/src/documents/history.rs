@@ -1,10 +1,10 @@
 //! `starling history`: the known versions of a document.
 
 use serde::Serialize;
+use starling_apply::store_of;
 
 use crate::args::Global;
 use crate::documents::name::known_name;
-use crate::documents::sign::store_of;
 use crate::failure::{Exit, Failure};
 use crate::output::{Listing, column};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use starling_admin::{ClientError, DocumentsReport, SharedSigner};
-use starling_apply::merge_checked;
+use starling_apply::{RouteChange, check_mesh, merge_checked, present, store_of, store_of_file, verified_documents};
 use starling_documents::{Author, Document, DocumentName, Store};
 use starling_identity::SigningKey;
 use starling_identity::ca::{self, Administrator, CaError, MeshChange, RecoveryKey};
@@ -89,7 +89,7 @@ impl SignerArguments {
         })?;
         let signer = SigningKey::read(key)?;
         let store = match (&self.known.documents, agent_documents(global).await?) {
-            (Some(file), _) => read_file(file)?.0,
+            (Some(file), _) => store_of_file(&read_text(file, MAX_FILE)?, file)?,
             (None, Some(report)) => store_of(&report)?,
             (None, None) => {
                 let hint = "run it on a host with an agent, or name the documents of the mesh with --documents: \
@@ -114,11 +114,13 @@ impl KnownArguments {
             if text.lines().all(|line| line.trim().is_empty() || line.starts_with('#')) {
                 return Ok(Vec::new());
             }
-            let (store, _) = read_file(file)?;
+            let store = store_of_file(&text, file)?;
             check_mesh(store.domain(), domain)?;
             return Ok(store.documents().cloned().collect());
         }
-        agent_documents(global).await?.map_or_else(|| Ok(Vec::new()), |report| verified_documents(&report, domain))
+
+        let Some(report) = agent_documents(global).await? else { return Ok(Vec::new()) };
+        Ok(verified_documents(&report, domain)?)
     }
 }
 
@@ -187,6 +189,15 @@ impl Signing {
         Ok(self.author().sign(name, body)?)
     }
 
+    pub(crate) async fn route_change(
+        &self,
+        global: &Global,
+        names: &[DocumentName],
+        signed: &[Document],
+    ) -> Result<Option<RouteChange>, Failure> {
+        Ok(RouteChange::of_signed(&global.client(), &self.present, &self.store, names, signed).await?)
+    }
+
     /// Adds documents to the directory of the authority, for a caller that hands them to the agents itself.
     pub(crate) fn record(&self, signed: &[Document]) -> Result<(), Failure> {
         let after = merge_checked(&self.store, signed)?;
@@ -230,12 +241,6 @@ impl Published {
     }
 }
 
-/// The documents of the mesh, without those that only the directory has and that may never have been applied. Without
-/// an agent, all documents of `store`.
-pub(crate) fn present(store: &Store, known: Vec<Document>) -> Store {
-    if known.is_empty() { store.clone() } else { Store::of_trusted(store.domain().clone(), known, clock::now_secs()) }
-}
-
 /// The documents of the running mesh; `None` if no agent runs here.
 pub(crate) async fn agent_documents(global: &Global) -> Result<Option<DocumentsReport>, Failure> {
     match global.client().signed_documents().await {
@@ -246,32 +251,6 @@ pub(crate) async fn agent_documents(global: &Global) -> Result<Option<DocumentsR
     }
 }
 
-/// Builds a store from the documents of a report.
-pub(crate) fn store_of(report: &DocumentsReport) -> Result<Store, Failure> {
-    Ok(starling_apply::store_of(report)?)
-}
-
-/// The documents in effect on the reporting host, including its trials. Not a base for signing.
-pub(crate) fn store_with_trials(report: &DocumentsReport) -> Result<Store, Failure> {
-    let is_used = |id: String| report.trials.iter().any(|trial| trial.here && trial.id == id);
-    Ok(store_of(report)?.with_trials(|trial| is_used(trial.id.to_string())).into_owned())
-}
-
-/// The documents of a report, verified.
-pub(crate) fn verified_documents(report: &DocumentsReport, domain: &TrustDomain) -> Result<Vec<Document>, Failure> {
-    let mesh = report.mesh.parse().map_err(Failure::failed)?;
-    check_mesh(&mesh, domain)?;
-    Ok(starling_documents::parse(&report.signed.join("\n"), domain).0)
-}
-
-fn check_mesh(agent: &TrustDomain, directory: &TrustDomain) -> Result<(), Failure> {
-    if agent == directory {
-        return Ok(());
-    }
-    let message = format!("the agent is of mesh {agent}, the directory of {directory}");
-    Err(Failure::new(Exit::Failed, message, "name the mesh's agent with --admin, or its authority with --dir"))
-}
-
 /// Text of a file, or of stdin if it is `-`.
 pub(crate) fn read_text(file: &Path, limit: u64) -> Result<String, Failure> {
     let read = if file == Path::new("-") {
@@ -280,36 +259,6 @@ pub(crate) fn read_text(file: &Path, limit: u64) -> Result<String, Failure> {
         std::fs::File::open(file).and_then(|opened| text_file::read(opened, limit))
     };
     read.map_err(|error| Failure::new(Exit::Failed, format!("{}: {error}", file.display()), ""))
-}
-
-/// Reads a file of signed documents. Returns them as a store and as a list.
-fn read_file(file: &Path) -> Result<(Store, Vec<Document>), Failure> {
-    let text = read_text(file, MAX_FILE)?;
-    let domain = starling_documents::mesh_of(&text).ok_or_else(|| not_signed(file, "no signed documents are in it"))?;
-    read_signed(&text, file, &domain)
-}
-
-fn not_signed(file: &Path, reason: &str) -> Failure {
-    let hint = "`starling get all --signed` and the option --out write such files; copy them whole";
-    Failure::new(Exit::Failed, format!("{}: {reason}", file.display()), hint)
-}
-
-/// Whether the text holds signed documents rather than YAML manifests.
-pub(crate) fn is_signed(text: &str) -> bool {
-    starling_documents::mesh_of(text).is_some()
-}
-
-/// Parses signed documents into a store and a list. The `Mesh` document must be among them.
-pub(crate) fn read_signed(text: &str, file: &Path, domain: &TrustDomain) -> Result<(Store, Vec<Document>), Failure> {
-    let (documents, errors) = starling_documents::parse(text, domain);
-    if let Some((line, error)) = errors.into_iter().next() {
-        return Err(not_signed(file, &format!("line {line}: {error}")));
-    }
-    let store = Store::of_trusted(domain.clone(), documents.clone(), clock::now_secs());
-    if store.mesh().is_none() {
-        return Err(not_signed(file, "the Mesh document is missing"));
-    }
-    Ok((store, documents))
 }
 
 /// Publishes documents and waits until all members have them. Fails if one is not in effect afterwards. `store`

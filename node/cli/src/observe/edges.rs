@@ -5,11 +5,12 @@ use std::fmt::Write as _;
 
 use clap::Args;
 use starling_history::CallStats;
+use starling_proto::joined;
 
 use crate::args::Global;
 use crate::failure::Failure;
 use crate::observe::mesh::{CALLS, mesh_stats, print_calls, since, warn_of_missing};
-use crate::output::{Graph, Listing, column, joined, wide_column, write_stdout, yes_no};
+use crate::output::{Graph, Listing, column, wide_column, write_stdout, yes_no};
 
 #[derive(Debug, Args)]
 pub(crate) struct EdgesArguments {

@@ -2,11 +2,12 @@
 
 use clap::Args;
 use starling_history::EventReport;
+use starling_proto::joined;
 
 use crate::args::Global;
 use crate::failure::Failure;
 use crate::observe::mesh::{since, warn_of_missing};
-use crate::output::{Format, Listing, column, joined, print_document, wide_column};
+use crate::output::{Format, Listing, column, print_document, wide_column};
 
 #[derive(Debug, Args)]
 pub(crate) struct EventsArguments {

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use starling_history::{CallStats, HOUR, Missing, StatsReport};
-use starling_proto::duration;
+use starling_proto::{duration, joined};
 
 use crate::args::{Global, duration};
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, Listing, column, joined, millis, percent, print_document, sanitize, wide_column};
+use crate::output::{Format, Listing, column, millis, percent, print_document, sanitize, wide_column};
 use crate::services::is_named;
 
 /// Maximum number of nodes that a warning names for one reason.

@@ -11,13 +11,14 @@ use ratatui::style::{Color, Style};
 use ratatui::text::Line;
 use ratatui::widgets::{Row, Table, TableState};
 use starling_history::{CallStats, FAILING_SHARE, StatsReport};
+use starling_proto::joined;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
 use crate::observe::mesh::{CALLS, mesh_stats, since};
-use crate::output::{joined, sanitize};
+use crate::output::sanitize;
 use crate::runtime::ShutdownSignals;
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);

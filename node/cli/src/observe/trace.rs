@@ -5,11 +5,12 @@ use std::fmt::Write as _;
 use clap::{ArgGroup, Args};
 use serde_json::json;
 use starling_admin::{ClientError, LogKind, LogLine, LogsQuery, MAX_FOUND, MeshFound, MeshSearch, RequestsQuery};
+use starling_apply::store_of;
 use starling_history::{Span, SpanKind, Trace, TraceRow, TraceSummary};
 use starling_proto::{ServiceName, TraceparentMode};
 
 use crate::args::{Global, service};
-use crate::documents::sign::{agent_documents, store_of};
+use crate::documents::sign::agent_documents;
 use crate::failure::{Exit, Failure};
 use crate::observe::logs::log_line;
 use crate::observe::mesh::since;

@@ -6,12 +6,12 @@ use serde::Serialize;
 use starling_history::{CallersReport, HOUR, UNKNOWN};
 use starling_manifest::Manifest;
 use starling_policy::Caller;
-use starling_proto::{ServiceName, ServicePatterns};
+use starling_proto::{ServiceName, ServicePatterns, joined};
 use starling_quota::{Attribute, Limit, Per};
 
 use crate::args::Global;
 use crate::failure::Failure;
-use crate::output::{Format, Listing, column, joined, sanitize, write_stdout};
+use crate::output::{Format, Listing, column, sanitize, write_stdout};
 
 /// A caller whose calls of the last hour exceed a limit.
 #[derive(Debug, PartialEq, Eq, Serialize)]

@@ -4,11 +4,12 @@ use starling_apply::Instances;
 use starling_documents::Store;
 use starling_history::HOUR;
 use starling_manifest::Manifest;
+use starling_proto::joined;
 use starling_quota::{Attribute, Limit, QUOTA_KIND, Quota, max_of_amount, max_per_second, predecessors};
 
 use crate::args::Global;
 use crate::documents::file::warn;
-use crate::output::{counted, joined};
+use crate::output::counted;
 use crate::protection::Proposal;
 
 /// The nodes admit at most this much more than a rate limit, on average over a minute.

@@ -38,7 +38,7 @@ impl<'m> Review<'m> {
         let mut warnings = manifest.warnings();
         if let Some(route) = self.authorizer.routes().routes().find(|route| route.name == name) {
             for parent in &route.parents {
-                warnings.extend(self.unoffered(&parent.key, &parent.service));
+                warnings.extend(self.instances.missing_service(&parent.key, &parent.service));
                 warnings.extend(self.gaps_of(&parent.key, |service| *service == parent.service));
                 verdict.unmatched.extend(self.unmatched(route, parent).map(|finding| (parent.key.clone(), finding)));
                 verdict.references.insert(parent.key.clone(), self.references(route, parent));
@@ -46,23 +46,17 @@ impl<'m> Review<'m> {
         }
         if let Some(policy) = manifest.policy() {
             for (key, pattern) in policy.services() {
-                warnings.extend(pattern.service().and_then(|service| self.unoffered(&key, &service)));
+                warnings.extend(pattern.service().and_then(|service| self.instances.missing_service(&key, &service)));
                 warnings.extend(self.gaps_of(&key, |service| pattern.matches(service)));
             }
         }
-        warnings.extend(manifest.quota().and_then(|quota| self.unoffered("spec.service", &quota.service)));
+        warnings
+            .extend(manifest.quota().and_then(|quota| self.instances.missing_service("spec.service", &quota.service)));
 
         if !warnings.is_empty() {
             verdict.accepted.add(&format!("warning: {}", describe(&warnings)));
         }
         verdict
-    }
-
-    fn unoffered(&self, key: &str, service: &ServiceName) -> Option<Problem> {
-        if self.instances.is_offered(service) {
-            return None;
-        }
-        Some(Problem::new(key, format!("no node offers {service}"), self.instances.nearest(service)))
     }
 
     fn gaps_of(&self, key: &str, is_named: impl Fn(&ServiceName) -> bool) -> Vec<Problem> {
@@ -71,9 +65,8 @@ impl<'m> Review<'m> {
     }
 
     fn unmatched(&self, route: &Route, parent: &Parent) -> Option<Finding> {
-        if let Some(ports) = self.instances.other_ports(&parent.service, parent.port) {
-            let message = format!("{} has the port {ports}, so the route has no effect", parent.service);
-            return Some(Finding::new(Reason::NoMatchingParent, message));
+        if let Some(problem) = self.instances.missing_port(parent) {
+            return Some(Finding::new(Reason::NoMatchingParent, problem.cause));
         }
 
         let problem = self.instances.check_protocols(route, parent).err()?;
@@ -99,10 +92,8 @@ impl<'m> Review<'m> {
                 return Finding::new(Reason::RefNotPermitted, message);
             }
 
-            let report = self.instances.backend(&parent.service, parent.port.unwrap_or(0), backend, 0.0);
-            if report.instances == 0 && backend.weight > 0 {
-                let message = format!("{name} gets no requests: {}", report.left_out.unwrap_or_default());
-                return Finding::new(Reason::BackendNotFound, message);
+            if let Some(problem) = self.instances.missing_instances(parent, backend) {
+                return Finding::new(Reason::BackendNotFound, problem.cause);
             }
         }
         Finding::new(Reason::ResolvedRefs, "all backends with a weight have instances")

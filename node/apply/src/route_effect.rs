@@ -3,13 +3,11 @@
 use std::collections::BTreeSet;
 
 use http::HeaderMap;
-use starling_apply::Instances;
 use starling_documents::Problem;
-use starling_proto::ServiceName;
+use starling_proto::{ServiceName, joined};
 use starling_routes::{Backend, Filter, GRPC_ROUTE, Parent, Request, Route, RouteTable, Rule, Selection};
 
-use crate::output::joined;
-use crate::routes::{destination, share};
+use crate::instances::Instances;
 
 /// Method and path of a request that only a rule without conditions matches.
 const UNLISTED_METHOD: &str = "UNLISTED";
@@ -48,14 +46,6 @@ impl Scope {
         let from = self.consumer.as_ref().map(|one| format!(" from {}/*", one.namespace())).unwrap_or_default();
         format!("{}{port}{from}{}", self.service, if self.is_grpc { " (gRPC)" } else { "" })
     }
-}
-
-/// A difference between what a rule says and what its requests get.
-#[derive(Debug, Clone)]
-pub(crate) struct Surprise {
-    /// Index of the rule.
-    pub(crate) rule: usize,
-    pub(crate) problem: Problem,
 }
 
 /// Routes together with instances.
@@ -124,19 +114,14 @@ impl<'e> RouteEffect<'e> {
         matches!(self.select_other(scope), Selection::NoMatch)
     }
 
-    /// The rules of a route whose requests fail, or go elsewhere than the weights say.
-    pub(crate) fn surprises(self, route: &Route) -> Vec<Surprise> {
+    /// Why the requests of each rule, given by its index, fail or go elsewhere than the weights say.
+    pub(crate) fn surprises(self, route: &Route) -> Vec<(usize, Problem)> {
         let mut found = Vec::new();
-        for parent in &route.parents {
-            // With a port that the service lacks, the route has no effect, and `apply` warns of that.
-            if self.instances.other_ports(&parent.service, parent.port).is_some() {
-                continue;
-            }
-
+        // With a port that the service lacks, the route has no effect, and `apply` warns of that.
+        for parent in route.parents.iter().filter(|parent| self.instances.missing_port(parent).is_none()) {
             let scope = Scope::new(route, parent);
             for index in 0..route.rules.len() {
-                let problems = self.surprises_of_rule(&scope, route, index);
-                found.extend(problems.into_iter().map(|problem| Surprise { rule: index, problem }));
+                found.extend(self.surprises_of_rule(&scope, route, index).into_iter().map(|problem| (index, problem)));
             }
         }
         found
@@ -247,6 +232,44 @@ impl<'e> RouteEffect<'e> {
             Some((&**route, index))
         })
     }
+}
+
+/// The port of `service` that a route applies to; 0: the default port.
+pub fn parent_port(route: &Route, service: &ServiceName) -> u16 {
+    route.parents.iter().find(|parent| parent.service == *service).and_then(|parent| parent.port).unwrap_or(0)
+}
+
+/// The filters of a rule, and the share that each backend gets now. Without `instances`, all backends count as usable.
+pub fn destination(
+    instances: Option<&Instances>,
+    service: &ServiceName,
+    port: u16,
+    rule: &Rule,
+    caller: &ServiceName,
+) -> String {
+    let reports = instances.map(|instances| instances.shares(service, port, rule, Some(caller)));
+    let can_serve = |index: usize| reports.as_ref().is_none_or(|reports| reports[index].usable > 0);
+
+    let mut parts = Vec::new();
+    for (index, fraction) in rule.effective_shares(Some(caller), can_serve).into_iter().enumerate() {
+        if fraction > 0.0 {
+            let note = if can_serve(index) { "" } else { " without a usable instance" };
+            parts.push(format!("{} {}{note}", rule.backends[index], share(fraction)));
+        }
+    }
+
+    let weighted = joined(rule.backends.iter().filter(|backend| rule.share(backend) > 0.0));
+    if parts.is_empty() && !weighted.is_empty() {
+        parts.push(format!("no usable instance of {weighted}"));
+    }
+
+    parts.extend(rule.filters.iter().map(ToString::to_string));
+    if parts.is_empty() { "500 no-backend".to_owned() } else { parts.join(", ") }
+}
+
+/// Formats a fraction, such as `12.5%`.
+pub fn share(share: f64) -> String {
+    format!("{}%", (share * 1e4).round() / 1e2)
 }
 
 /// Whether a rule has no destination, although it is for all requests or has settings for them. A bare match is a way to

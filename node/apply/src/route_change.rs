@@ -1,0 +1,250 @@
+//! The effect of a change of routes, with all other routes and running trials.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_admin::Client;
+use starling_documents::{Document, DocumentName, Problem, Refusal, Store, TrialDocument};
+use starling_proto::{clock, joined};
+use starling_routes::{GRPC_ROUTE, HTTP_ROUTE, KEEP_VERSION, Route, RouteTable, Rule};
+
+use crate::instances::Instances;
+use crate::preview::table_of;
+use crate::publish::merge_checked;
+use crate::route_effect::{RouteEffect, Scope};
+
+/// Maximum number of queries for the versions of the members, while some do not respond.
+const MAX_MEMBER_QUERIES: usize = 3;
+
+/// The routes of a mesh before and after a command.
+#[derive(Default)]
+pub struct RouteChange {
+    /// The routes that the command names.
+    names: Vec<DocumentName>,
+    before: RouteTable,
+    /// With all running trials.
+    after: RouteTable,
+    /// The tables of the hosts that trials name.
+    by_host: BTreeMap<String, RouteTable>,
+    /// The table of all other hosts.
+    common: RouteTable,
+    /// The instances of the affected services.
+    pub instances: Instances,
+}
+
+/// A difference between what a route says and what its requests would get.
+pub struct Surprise<'c> {
+    /// The changed route.
+    pub route: &'c DocumentName,
+    /// Key, cause and hint.
+    pub problem: Problem,
+    /// Whether the change needs `--force`.
+    pub is_blocking: bool,
+}
+
+impl RouteChange {
+    /// `present` has the documents of the mesh, and `base` those that `signed` builds on.
+    /// `None` if no route is among `names`, or no agent runs here to tell the instances.
+    pub async fn of_signed(
+        client: &Client,
+        present: &Store,
+        base: &Store,
+        names: &[DocumentName],
+        signed: &[Document],
+    ) -> Result<Option<Self>, Refusal> {
+        if !names.iter().any(is_route) {
+            return Ok(None);
+        }
+
+        // Missing rights are the first thing to report.
+        merge_checked(base, signed)?;
+        let mut after = present.clone();
+        after.merge(base.mesh_documents().chain(signed).cloned().collect(), clock::now_secs());
+        Ok(Self::of_stores(names, present, &after).with_instances(client).await)
+    }
+
+    fn of_stores(names: &[DocumentName], before: &Store, after: &Store) -> Self {
+        let running = after.trials().filter(|one| is_route(&one.tried) && is_running(after, one));
+        let hosts: BTreeSet<String> = running.flat_map(|one| one.trial.hosts).collect();
+
+        Self {
+            names: names.to_vec(),
+            before: table_with(before, |_| true),
+            after: table_with(after, |_| true),
+            by_host: hosts.iter().map(|host| (host.clone(), table_with(after, |trial| trial.is_for(host)))).collect(),
+            common: table_with(after, |trial| trial.is_for("")),
+            instances: Instances::default(),
+        }
+    }
+
+    /// The change that `plan` shows, on this host.
+    pub async fn of_tables(
+        client: &Client,
+        names: &[DocumentName],
+        before: &RouteTable,
+        after: &RouteTable,
+    ) -> Option<Self> {
+        let [before, after, common] = [before, after, after].map(|table| table.with([]));
+        Self { names: names.to_vec(), before, after, common, ..Self::default() }.with_instances(client).await
+    }
+
+    async fn with_instances(mut self, client: &Client) -> Option<Self> {
+        let tables = || [&self.before, &self.after, &self.common].into_iter().chain(self.by_host.values());
+        let named = tables().flat_map(|table| self.named(table));
+        let services: BTreeSet<_> = named.flat_map(|route| &route.parents).map(|parent| &parent.service).collect();
+
+        let is_related = |route: &&Route| route.parents.iter().any(|parent| services.contains(&parent.service));
+        let related: Vec<_> = tables().flat_map(RouteTable::routes).map(|route| &**route).filter(is_related).collect();
+        self.instances = Instances::load(client, related.into_iter()).await?;
+        Some(self)
+    }
+
+    const fn effect<'e>(&'e self, table: &'e RouteTable) -> RouteEffect<'e> {
+        RouteEffect { table, instances: &self.instances }
+    }
+
+    fn named<'t>(&'t self, table: &'t RouteTable) -> impl Iterator<Item = &'t Route> {
+        table.routes().map(|route| &**route).filter(|route| self.names.contains(&route.name))
+    }
+
+    fn previous(&self, route: &Route) -> Option<&Route> {
+        self.before.routes().map(|previous| &**previous).find(|previous| previous.name == route.name)
+    }
+
+    fn scopes(&self) -> BTreeSet<Scope> {
+        let routes = self.named(&self.before).chain(self.named(&self.after));
+        routes.flat_map(|route| route.parents.iter().map(|parent| Scope::new(route, parent))).collect()
+    }
+
+    /// Whether some requests that a rule matches now would match none.
+    pub fn leaves_unmatched(&self) -> bool {
+        let is_unmatched = |table, scope| self.effect(table).leaves_unmatched(scope);
+        self.scopes().iter().any(|scope| is_unmatched(&self.after, scope) && !is_unmatched(&self.before, scope))
+    }
+
+    /// What the named routes would not do as they say. A surprise that the mesh has already counts only in the rule with
+    /// the index `intended`.
+    pub async fn surprises(&self, client: &Client, intended: Option<usize>) -> Vec<Surprise<'_>> {
+        let needs_members = self.routes().any(|route| self.newer_feature(route).is_some());
+        let members = if needs_members { MemberVersions::load(client).await } else { None };
+        self.surprises_with(&members.unwrap_or_default().older, intended)
+    }
+
+    fn surprises_with(&self, older_members: &[String], intended: Option<usize>) -> Vec<Surprise<'_>> {
+        let mut found = Vec::new();
+        for route in self.routes() {
+            let blocking = |problem| Surprise { route: &route.name, problem, is_blocking: true };
+            let previous = self.previous(route);
+            let known = previous.map(|previous| self.effect(&self.before).surprises(previous)).unwrap_or_default();
+
+            for (rule, problem) in self.effect(&self.after).surprises(route) {
+                if Some(rule) == intended || !known.iter().any(|(_, known)| known.cause == problem.cause) {
+                    found.push(blocking(problem));
+                }
+            }
+
+            let in_vain = previous.map(|previous| self.effect(&self.after).raised_in_vain(route, previous));
+            found.extend(in_vain.into_iter().flatten().map(blocking));
+
+            if !older_members.is_empty()
+                && let Some((key, result)) = self.newer_feature(route)
+            {
+                let cause = format!("{} run an older version, and would {result}", joined(older_members));
+                let problem = Problem::new(key, cause, "upgrade them first");
+                // A member that ignores the route already must not block its rollback.
+                let was_ignored = route.keeps_version && previous.is_some_and(|previous| previous.keeps_version);
+                found.push(Surprise { route: &route.name, problem, is_blocking: !was_ignored });
+            }
+        }
+        found
+    }
+
+    /// The key of a route that members of an older version would apply differently, and what they would do.
+    fn newer_feature(&self, route: &Route) -> Option<(String, String)> {
+        if route.keeps_version {
+            return Some((format!("metadata.annotations.{KEEP_VERSION}"), "ignore the route".to_owned()));
+        }
+
+        let mut backends = route.rules.iter().flat_map(Rule::destinations).filter(|backend| backend.weight > 0);
+        let renamed = backends.find(|backend| {
+            route.parents.iter().any(|parent| {
+                let label = self.instances.backend(&parent.service, 0, backend, 0.0).version;
+                label.is_some() && label.as_deref() != backend.version_label(&parent.service)
+            })
+        });
+        renamed.map(|backend| (backend.key.clone(), format!("find no instance of {backend}")))
+    }
+
+    /// Where the requests for the affected services go, one line for each rule.
+    pub fn common_effect(&self) -> Vec<String> {
+        self.lines(&self.common)
+    }
+
+    /// The hosts on which a trial changes the [common effect](Self::common_effect), with their own.
+    pub fn effect_by_host(&self) -> BTreeMap<&str, Vec<String>> {
+        let common = self.common_effect();
+        let effects = self.by_host.iter().map(|(host, table)| (host.as_str(), self.lines(table)));
+        effects.filter(|(_, lines)| *lines != common).collect()
+    }
+
+    fn lines(&self, table: &RouteTable) -> Vec<String> {
+        let mut seen = BTreeSet::new();
+        let lines = self.scopes().into_iter().flat_map(|scope| self.effect(table).lines(&scope));
+        lines.filter(|line| seen.insert(line.clone())).collect()
+    }
+
+    /// The named routes that exist after the change.
+    pub fn routes(&self) -> impl Iterator<Item = &Route> {
+        self.named(&self.after)
+    }
+
+    /// Whether the route stops keeping each user at one version.
+    pub fn loses_stickiness(&self, route: &Route) -> bool {
+        route.split_by.is_none() && self.previous(route).is_some_and(|previous| previous.split_by.is_some())
+    }
+
+    /// The other routes with the same affinity: a request may bring along the version that they chose.
+    pub fn same_affinity(&self, route: &Route) -> Vec<&DocumentName> {
+        let others = self.after.routes().filter(|other| other.name != route.name && other.affinity.is_some());
+        others.filter(|other| other.affinity == route.affinity).map(|other| &other.name).collect()
+    }
+}
+
+/// Which members apply routes as this program does.
+#[derive(Default)]
+pub struct MemberVersions {
+    /// Members that read routes, but neither `starling.mesh/keep-version` nor versions such as `1.4.2`.
+    pub older: Vec<String>,
+    /// Members that do not respond.
+    pub unknown: Vec<String>,
+}
+
+impl MemberVersions {
+    /// `None` without an agent.
+    pub async fn load(client: &Client) -> Option<Self> {
+        let mut report = client.mesh_faults().await.ok()?;
+        for _ in 1..MAX_MEMBER_QUERIES {
+            if !report.missing.is_empty() {
+                report = client.mesh_faults().await.ok()?;
+            }
+        }
+
+        report.members.retain(|member| !report.keeping_versions.contains(member));
+        Some(Self { older: report.members, unknown: report.missing.into_iter().map(|missing| missing.node).collect() })
+    }
+}
+
+fn is_route(name: &DocumentName) -> bool {
+    [HTTP_ROUTE, GRPC_ROUTE].contains(&name.kind.as_str())
+}
+
+/// Whether a trial has neither been ended nor expired, by this machine's clock.
+pub fn is_running(store: &Store, trial: &TrialDocument) -> bool {
+    trial.is_open(store) && clock::now_millis() < trial.trial.until
+}
+
+fn table_with(store: &Store, is_used: impl Fn(&TrialDocument) -> bool) -> RouteTable {
+    table_of(&store.with_trials(|one| is_running(store, one) && is_used(one)))
+}
+
+#[cfg(test)]
+mod tests;

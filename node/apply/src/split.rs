@@ -1,0 +1,285 @@
+//! Sets the weights of the versions of a service, in a new route or in the one that it has.
+
+use std::str::FromStr;
+
+use serde_json::{Value, json};
+use starling_documents::{DocumentName, Refusal, RefusalKind, Store};
+use starling_manifest::to_manifest;
+use starling_proto::version::version_name;
+use starling_proto::{ServiceName, SplitBy, SplitKey, joined};
+use starling_routes::{
+    AFFINITY, Backend, GATEWAY_API_GROUP, HTTP_ROUTE, KEEP_VERSION, MAX_BACKENDS, Route, RouteTable, Rule, SPLIT_BY,
+};
+
+use crate::instances::Instances;
+use crate::route_effect::parent_port;
+
+/// Port of the backends if no instance tells it.
+const DEFAULT_PORT: u16 = 80;
+
+/// The weight of one version.
+#[derive(Debug, Clone)]
+pub struct Assignment {
+    /// As the user wrote it.
+    version: String,
+    /// As it appears in the name of a backend.
+    pub name: String,
+    weight: u32,
+}
+
+impl Assignment {
+    fn names(&self, backend: &Backend, parent: &ServiceName) -> bool {
+        [Some(backend.service.name()), backend.version_label(parent)].contains(&Some(&self.name))
+    }
+}
+
+impl FromStr for Assignment {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (version, weight) = text.split_once('=').ok_or("write VERSION=WEIGHT, such as v2=5")?;
+        let weight = weight.parse().map_err(|_| "a weight is a whole number, relative to the others: v1=95 v2=5")?;
+        Ok(Self { version: version.to_owned(), name: version_name(version), weight })
+    }
+}
+
+/// A backend whose share the weights do not decide.
+#[derive(Debug)]
+pub enum Unweighted<'r> {
+    /// It was given a weight, but a standby gets no share.
+    Standby(&'r Backend),
+    /// It was not named, and keeps its weight.
+    Unnamed(&'r Backend),
+}
+
+/// A route with new weights in one rule.
+pub struct Split<'s> {
+    /// The route as a manifest, not yet validated.
+    pub document: Value,
+    /// Index of the rule.
+    pub index: usize,
+    service: &'s ServiceName,
+    weights: &'s [Assignment],
+    previous: Option<&'s Route>,
+}
+
+impl<'s> Split<'s> {
+    /// `table` has the routes of `store`. `rule` is a name or a number, optionally after `ROUTE/`.
+    pub fn new(
+        store: &Store,
+        table: &'s RouteTable,
+        instances: Option<&Instances>,
+        service: &'s ServiceName,
+        rule: Option<&str>,
+        weights: &'s [Assignment],
+    ) -> Result<Self, Refusal> {
+        let routes = table.service(service).map_or(&[][..], |routes| routes.routes()).iter().map(|route| &**route);
+        let mut routes: Vec<_> = routes.filter(|route| route.name.namespace == service.namespace()).collect();
+        // Only `rule` selects the route of a further port.
+        if let (Some(instances), None) = (instances, rule) {
+            routes.retain(|route| !instances.offered.is_further(service, parent_port(route, service)));
+        }
+
+        let (previous, index) = find_rule(&routes, rule)?.unzip();
+        let document = match previous {
+            Some(route) => to_manifest(&route.name, &store.ordinary(&route.name).value().unwrap_or_default()),
+            None => new_document(store, service)?,
+        };
+
+        let mut split = Self { document, index: index.unwrap_or(0), service, weights, previous };
+        split.set_weights(instances);
+        Ok(split)
+    }
+
+    fn set_weights(&mut self, instances: Option<&Instances>) {
+        let parent = self.service;
+        let called = self.previous.map_or(0, |route| parent_port(route, parent));
+        let rules = list(&mut self.document["spec"]["rules"]);
+        rules.resize(rules.len().max(self.index + 1), json!({}));
+        let backends = list(&mut rules[self.index]["backendRefs"]);
+        let offered =
+            |name: &str| instances?.offered.resolve(&ServiceName::try_new(parent.namespace(), name).ok()?, called);
+
+        for Assignment { name: version, weight, .. } in self.weights {
+            let of_version = format!("{}-{version}", parent.name());
+            let position = |name: &str| backends.iter().position(|backend| backend["name"] == name);
+            if let Some(at) = position(&of_version).or_else(|| position(version)) {
+                // A backend that is listed twice gets the weight once.
+                let name = backends[at]["name"].clone();
+                for (index, backend) in backends.iter_mut().enumerate().filter(|(_, backend)| backend["name"] == name) {
+                    backend["weight"] = json!(if index == at { *weight } else { 0 });
+                }
+                continue;
+            }
+
+            // `canary` means `orders-canary`, even if a service is called `canary`.
+            let is_whole_name =
+                version.strip_prefix(parent.name()).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'));
+            let name = if is_whole_name { version } else { &of_version };
+            let port = offered(name).or_else(|| offered(parent.name())).map(|port| json!(port));
+            let port = port.or_else(|| backends.first()?.get("port").cloned()).unwrap_or_else(|| json!(DEFAULT_PORT));
+            backends.push(json!({ "name": name, "port": port, "weight": weight }));
+        }
+
+        // Each release leaves a backend with weight 0 behind. The oldest ones make room.
+        let is_retired = |backend: &Value| {
+            let is_named = |one: &Assignment| {
+                backend["name"] == one.name || backend["name"] == format!("{}-{}", parent.name(), one.name)
+            };
+            backend["weight"] == 0 && !self.weights.iter().any(is_named)
+        };
+        while backends.len() > MAX_BACKENDS
+            && let Some(oldest) = backends.iter().position(is_retired)
+        {
+            backends.remove(oldest);
+        }
+    }
+
+    /// Whether the route's keys need [`KEEP_VERSION`]. It changes the hash of a release, so a route that splits
+    /// the users of a release already gets it only when one version has them all.
+    pub fn needs_keep_version(&self) -> bool {
+        let annotations = &self.document["metadata"]["annotations"];
+        let Some(keys) = annotations[SPLIT_BY].as_str().and_then(|keys| keys.parse::<SplitBy>().ok()) else {
+            return false;
+        };
+
+        let splits = |rule: &Rule| rule.backends.iter().filter(|backend| rule.share(backend) > 0.0).count() > 1;
+        let would_move_users = self.previous.is_some_and(|route| {
+            route.split_by.is_some() && route.affinity.is_some() && route.rules.iter().any(splits)
+        });
+        let has_cookie = keys.keys().iter().any(|key| matches!(key, SplitKey::Cookie(_)));
+        annotations[KEEP_VERSION].is_null() && !would_move_users && (has_cookie || !annotations[AFFINITY].is_null())
+    }
+
+    /// `route` is the parsed [`Self::document`].
+    pub fn unweighted<'r>(&self, route: &'r Route) -> Vec<Unweighted<'r>> {
+        let rule = &route.rules[self.index];
+        let finding = |backend: &'r Backend| match self.weights.iter().find(|one| one.names(backend, self.service)) {
+            Some(assigned) if backend.is_standby && assigned.weight > 0 => Some(Unweighted::Standby(backend)),
+            None if rule.share(backend) > 0.0 => Some(Unweighted::Unnamed(backend)),
+            _ => None,
+        };
+        rule.backends.iter().filter_map(finding).collect()
+    }
+
+    /// Refuses a rule whose requests would all fail, and misspelled or ambiguous versions.
+    pub fn check(&self, route: &Route, instances: Option<&Instances>) -> Result<(), Refusal> {
+        let service = self.service;
+        let rule = &route.rules[self.index];
+        let used: Vec<_> = rule.backends.iter().filter(|backend| rule.share(backend) > 0.0).collect();
+        if used.is_empty() {
+            let message = "all weights would be 0, and all requests would fail";
+            return Err(Refusal::new(RefusalKind::Invalid, message, "--force applies it"));
+        }
+        let Some(instances) = instances else { return Ok(()) };
+
+        for Assignment { version, name, .. } in self.weights {
+            let exists = instances.versions(service).any(|label| label == version);
+            if exists && instances.label_named(service, name) != Some(version) {
+                let message = format!("{version} and another version of {service} are both called {name} in a route");
+                let hint = "give one of them a label that differs in a letter or digit";
+                return Err(Refusal::new(RefusalKind::Invalid, message, hint));
+            }
+        }
+
+        let port = parent_port(route, service);
+        if used.iter().any(|backend| instances.backend(service, port, backend, 0.0).instances > 0) {
+            return self.check_rollback(instances);
+        }
+
+        let hint = if instances.is_offered(service) {
+            format!("`starling endpoints {service} -o wide` shows the label version of each instance")
+        } else {
+            instances.nearest(service)
+        };
+        let message = format!("all requests would fail: there is no instance of {}; --force applies it", joined(used));
+        Err(Refusal::new(RefusalKind::NotFound, message, hint))
+    }
+
+    /// Refuses weight 0 for a version that nobody knows while a backend keeps its share: that is a misspelled rollback.
+    fn check_rollback(&self, instances: &Instances) -> Result<(), Refusal> {
+        let Some(before) = self.previous.and_then(|route| route.rules.get(self.index)) else { return Ok(()) };
+        let Self { service, weights, .. } = self;
+
+        let is_unknown = |one: &&Assignment| {
+            !before.backends.iter().any(|backend| one.names(backend, service))
+                && instances.label_named(service, &one.name).is_none()
+        };
+        let is_unnamed = |backend: &&Backend| !weights.iter().any(|one| one.names(backend, service));
+
+        let Some(unknown) = weights.iter().filter(|one| one.weight == 0).find(is_unknown) else { return Ok(()) };
+        let Some(kept) = before.backends.iter().filter(|one| before.share(one) > 0.0).find(is_unnamed) else {
+            return Ok(());
+        };
+        let message = format!("{service} has no version {}, and {kept} would keep its weight", unknown.version);
+        Err(Refusal::new(RefusalKind::Denied, message, "correct the name; --force applies it"))
+    }
+}
+
+/// The route and the index of the rule to change; the number of its rules if one is to be added. `None` if the service has no
+/// route.
+fn find_rule<'r>(routes: &[&'r Route], wanted: Option<&str>) -> Result<Option<(&'r Route, usize)>, Refusal> {
+    let all = || {
+        routes.iter().flat_map(|route| route.rules.iter().enumerate().map(move |(index, rule)| (*route, index, rule)))
+    };
+    let describe = |(route, index, rule): (&Route, usize, &Rule)| {
+        format!("{}/{} ({})", route.name.name, index + 1, rule.conditions())
+    };
+    let is_split = |rule: &Rule| rule.backends.iter().filter(|backend| !backend.is_standby).count() > 1;
+    let is_wanted = |(route, index, rule): &(&Route, usize, &Rule)| match wanted {
+        Some(wanted) => {
+            let wanted = wanted.strip_prefix(&format!("{}/", route.name.name)).unwrap_or(wanted);
+            wanted == (index + 1).to_string() || Some(wanted) == rule.name.as_deref()
+        }
+        None if all().any(|(_, _, rule)| is_split(rule)) => is_split(rule),
+        None => rule.matches_all(),
+    };
+
+    match &all().filter(is_wanted).collect::<Vec<_>>()[..] {
+        [(route, index, _)] => Ok(Some((route, *index))),
+        [] if wanted.is_some() => Err(Refusal::new(
+            RefusalKind::NotFound,
+            "there is no such rule",
+            format!("the rules are: {}", joined(all().map(describe))),
+        )),
+        [] => {
+            let route = routes.iter().find(|route| route.name.kind == HTTP_ROUTE).or(routes.first());
+            Ok(route.map(|route| (*route, route.rules.len())))
+        }
+        several => {
+            let message =
+                format!("several rules split the requests: {}", joined(several.iter().copied().map(describe)));
+            let hint = "name one with --rule, or change the route with `starling apply`";
+            Err(Refusal::new(RefusalKind::Invalid, message, hint))
+        }
+    }
+}
+
+fn new_document(store: &Store, service: &ServiceName) -> Result<Value, Refusal> {
+    let namespace = service.namespace();
+    let name = service.name();
+    let taken = DocumentName { kind: HTTP_ROUTE.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() };
+    if store.ordinary(&taken).body.is_some() {
+        let message = format!("{taken} exists, but is no route of {service} at its default port");
+        let hint = "write a route with another name, and use `starling apply`";
+        return Err(Refusal::new(RefusalKind::Failed, message, hint));
+    }
+
+    Ok(json!({
+        "apiVersion": format!("{GATEWAY_API_GROUP}/v1"),
+        "kind": HTTP_ROUTE,
+        "metadata": { "name": name, "namespace": namespace },
+        "spec": { "parentRefs": [{ "group": "", "kind": "Service", "name": name }] },
+    }))
+}
+
+/// The list at this place, which is created if it is missing.
+fn list(value: &mut Value) -> &mut Vec<Value> {
+    if !value.is_array() {
+        *value = json!([]);
+    }
+    value.as_array_mut().expect("it is a list")
+}
+
+#[cfg(test)]
+mod tests;
