@@ -16,9 +16,9 @@ use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpBindAddressNoPort;
 use parking_lot::Mutex;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
-use starling_proto::SOCKET_MARK;
 use tokio::net::{TcpSocket, TcpStream};
 
+use crate::marks::{AGENT_TTL, SOCKET_MARK};
 use crate::netns::Netns;
 
 /// Connect timeout for hosts outside the mesh: Linux needs this long after three lost SYN packets.
@@ -37,9 +37,6 @@ static REDIRECT_TIMEOUT: AtomicU32 = AtomicU32::new(0);
 /// Maximum keep-alive interval in seconds, the default of Linux.
 const MAX_KEEPALIVE_INTERVAL: u32 = 7200;
 const REDIRECT_TIMEOUT_FILE: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established";
-
-/// The TTL with which the node connects to programs. No forwarded packet has it (RFC 5082), so the rules of a container know its agent.
-pub const AGENT_TTL: u32 = 255;
 
 /// Local ports of open connections without a mark.
 static UNMARKED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());

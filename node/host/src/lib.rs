@@ -1,6 +1,7 @@
 //! Linux integration: traffic capture, DNS and virtual IPs, network namespaces, and socket owners.
 //!
 //! - [`capture`]: redirects to the agent, and original destinations
+//! - [`marks`]: packet marks, conntrack zones and TTLs
 //! - [`dns`]: names and virtual IPs of services
 //! - [`sock_diag`]: user and process of a connection
 //! - [`fd_passing`]: sockets that one process hands to another
@@ -19,6 +20,7 @@ pub mod fd_limit;
 pub mod fd_passing;
 pub mod fd_store;
 pub mod loopback;
+pub mod marks;
 pub mod memory;
 mod netlink;
 pub mod netns;

@@ -19,7 +19,6 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use serde::{Deserialize, Serialize};
 use socket2::{SockFilter, SockRef};
-use starling_proto::SOCKET_MARK;
 
 pub use self::bridge::BridgeRules;
 pub use self::direct::{DirectFlow, DirectMonitor, DirectReading, DirectTraffic, IpProtocol};
@@ -32,6 +31,7 @@ use super::ruleset::PRIORITY;
 use super::{CAPTURE_PORT, DNS_PORT, find_nft, range_route};
 use crate::dns::VirtualIpRange;
 use crate::loopback;
+use crate::marks::{POD_QUERY_ZONE, SOCKET_MARK};
 
 /// Offset of the name in a DNS query over UDP: after the headers of UDP and DNS.
 const NAME_OFFSET: usize = 8 + 12;
@@ -39,8 +39,6 @@ const NAME_OFFSET: usize = 8 + 12;
 const MAX_PREFIX: usize = 3 * 64 + "._tcp._instances".len();
 /// The same before a search domain: `SERVICE.NAMESPACE`. Longer names resolve at the end of the search.
 const MAX_SEARCHED_PREFIX: usize = 2 * 64;
-/// Conntrack zone of queries for the mesh.
-const QUERY_ZONE: u16 = 122;
 /// Connections that wait in the kernel, also while one agent replaces another.
 const BACKLOG: i32 = 4096;
 
@@ -152,7 +150,7 @@ table {TABLE} {{
   chain redirects {{
     type nat hook output priority {PRIORITY}; policy accept;
     ip daddr {range} meta l4proto tcp redirect to :{CAPTURE_PORT}
-    udp dport 53 ct original zone {QUERY_ZONE} redirect to :{DNS_PORT}
+    udp dport 53 ct original zone {POD_QUERY_ZONE} redirect to :{DNS_PORT}
     {tcp_dns}
     {redirection}
   }}
@@ -198,7 +196,7 @@ fn removal() -> String {
 fn name_rules(labels: &[u8], max_prefix: usize) -> String {
     (2..=max_prefix).fold(String::new(), |mut rules, prefix| {
         let matches = bytes_at(NAME_OFFSET + prefix, labels);
-        let _ = writeln!(rules, "    {matches}ct original zone set {QUERY_ZONE} accept");
+        let _ = writeln!(rules, "    {matches}ct original zone set {POD_QUERY_ZONE} accept");
         rules
     })
 }

@@ -16,10 +16,7 @@ use super::redirect::was_dropped;
 use super::{CaptureConfig, redirect};
 use crate::dns::VirtualIpRange;
 use crate::loopback;
-
-/// IP time to live (hop limit) of registrations and of the agent's own DNS queries, which the rules do not redirect.
-/// Other programs use the system's default, usually 64.
-const AGENT_TTL: u8 = 0x77;
+use crate::marks::{AGENT_ZONE, CONFIGURED_PORT_ZONE, REGISTRATION_TTL, RESERVED_PORT_ZONE};
 
 /// UDP port (discard, RFC 863) of a packet that registers its destination as a redirected DNS server.
 const REGISTER: u16 = 9;
@@ -37,13 +34,6 @@ const QUERY: &str = "@th,81,4 0";
 
 /// Deleting a missing table is an error; adding an existing one is not.
 pub(super) const REMOVAL_OF_IPV6: &str = "add table ip6 starling\ndelete table ip6 starling";
-
-/// Conntrack zone of the agent's own queries.
-const AGENT_ZONE: u16 = 119;
-/// Conntrack zone of queries that are redirected to the reserved port.
-const RESERVED_PORT_ZONE: u16 = 120;
-/// Conntrack zone of queries that are redirected to the configured port.
-const CONFIGURED_PORT_ZONE: u16 = 121;
 
 /// Words of nft(8) that differ between IPv4 and IPv6.
 struct Family {
@@ -76,8 +66,8 @@ pub(super) fn script(config: &CaptureConfig) -> String {
   }}
   chain datagrams {{
     type filter hook output priority -299; policy accept;
-    ip daddr {range} ip ttl != {AGENT_TTL} udp dport set ip daddr . udp dport map @datagrams ip daddr set 127.0.0.1 notrack
-    ip ttl != {AGENT_TTL} accept
+    ip daddr {range} ip ttl != {REGISTRATION_TTL} udp dport set ip daddr . udp dport map @datagrams ip daddr set 127.0.0.1 notrack
+    ip ttl != {REGISTRATION_TTL} accept
     {agents} accept
     ip saddr 127.0.0.1 ip saddr set udp sport map @addresses udp sport set udp sport map @ports notrack
   }}
@@ -119,10 +109,10 @@ pub(super) fn zones_of_ipv6() -> String {
 
 fn zones_of_family(name: &str, ttl: &str) -> String {
     let queries = format!("insert rule {name} starling registrations udp dport 53");
-    let redirected = format!("{queries} {name} {ttl} != {AGENT_TTL} {name} daddr @nameservers {QUERY}");
+    let redirected = format!("{queries} {name} {ttl} != {REGISTRATION_TTL} {name} daddr @nameservers {QUERY}");
 
     format!(
-        "{queries} {name} {ttl} {AGENT_TTL} ct original zone set {AGENT_ZONE}
+        "{queries} {name} {ttl} {REGISTRATION_TTL} ct original zone set {AGENT_ZONE}
 {redirected} meta protocol != @unprivileged ct original zone set {RESERVED_PORT_ZONE}
 {redirected} meta protocol @unprivileged ct original zone set {CONFIGURED_PORT_ZONE}
 "
@@ -147,7 +137,7 @@ fn of_family(Family { name, address, ttl, icmp, own }: &Family, config: &Capture
   chain registrations {{
     type filter hook output priority -300; policy accept;
     {guard}
-    {name} {ttl} != {AGENT_TTL} accept
+    {name} {ttl} != {REGISTRATION_TTL} accept
     {agents} accept
     {name} daddr {own} udp dport {listen} update @unprivileged {{ meta protocol }} drop
     {name} daddr {localhost} udp dport {EXPECT_TCP} update @truncated {{ meta protocol }} drop
@@ -156,7 +146,7 @@ fn of_family(Family { name, address, ttl, icmp, own }: &Family, config: &Capture
   }}
   chain registered {{
     type nat hook output priority {priority}; policy accept;
-    {name} {ttl} {AGENT_TTL} return
+    {name} {ttl} {REGISTRATION_TTL} return
     {name} daddr @nameservers udp dport 53 {QUERY} meta protocol @unprivileged redirect to :{dns}
     {name} daddr @nameservers udp dport 53 {QUERY} redirect to :{reserved}
     {name} daddr @nameservers tcp dport 53 meta protocol @truncated meta protocol @unprivileged redirect to :{dns}
@@ -170,7 +160,7 @@ fn of_family(Family { name, address, ttl, icmp, own }: &Family, config: &Capture
 }}
 ",
         priority = super::ruleset::PRIORITY,
-localhost = localhost(own.is_ipv4()),
+        localhost = localhost(own.is_ipv4()),
     )
 }
 
@@ -201,7 +191,7 @@ fn guard(config: &CaptureConfig, others: &str) -> String {
 
 /// Marks the packets of a socket as the agent's own.
 pub fn mark_as_agent(socket: &impl AsFd) -> io::Result<()> {
-    let (socket, ttl) = (SockRef::from(socket), u32::from(AGENT_TTL));
+    let (socket, ttl) = (SockRef::from(socket), u32::from(REGISTRATION_TTL));
     let is_ipv4 = socket.local_addr()?.is_ipv4();
     if is_ipv4 { socket.set_ttl_v4(ttl) } else { socket.set_unicast_hops_v6(ttl) }
 }

@@ -11,12 +11,12 @@ use std::{fs, io};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use starling_proto::SOCKET_MARK;
 use starling_proto::atomic_file::{self, Draft};
 
 use super::nftables::{self, NftError, Table, differs, equals, meta, one_of, payload, run, run_script};
 use super::redirect::was_dropped;
 use super::{CaptureConfig, registration, source_port};
+use crate::marks::SOCKET_MARK;
 
 /// Table for virtual IPs and DNS, and its chain of redirects.
 const VIRTUAL_IPS: Table = Table { family: "ip", name: "starling" };

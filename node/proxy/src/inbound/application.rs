@@ -164,7 +164,7 @@ impl Application {
             if address.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
         let socket = UdpSocket::bind(SocketAddr::new(self.source().unwrap_or(unspecified), 0)).await?;
         if address.is_ipv4() {
-            socket.set_ttl(dial::AGENT_TTL)?;
+            socket.set_ttl(starling_host::marks::AGENT_TTL)?;
         }
 
         socket.connect(address).await?;

@@ -6,7 +6,7 @@ use std::net::Ipv4Addr;
 use super::inbound::set;
 use crate::capture::find_nft;
 use crate::capture::nftables::{self, NftError};
-use crate::dial::AGENT_TTL;
+use crate::marks::{AGENT_TTL, DEFAULT_TTL};
 
 const TABLE: &str = "inet starling-containers";
 
@@ -33,7 +33,7 @@ table {TABLE} {{
   chain others {{
     type filter hook postrouting priority 300; policy accept;
     meta skuid {agent_user} accept
-    ip daddr {containers} ip ttl {AGENT_TTL} ip ttl set 64
+    ip daddr {containers} ip ttl {AGENT_TTL} ip ttl set {DEFAULT_TTL}
   }}
 }}
 ",

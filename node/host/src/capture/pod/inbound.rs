@@ -11,14 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::capture::find_nft;
 use crate::capture::nftables::{self, NftError};
-use crate::dial::AGENT_TTL;
+use crate::marks::{AGENT_TTL, CONTAINER_MARK, MASQUERADED_TTL};
 use crate::sock_diag::{self, Transport, Tuple};
 
 const NODE_TABLE: &str = "inet starling-node";
-/// Highest TTL of a masqueraded packet. It still reaches an address that has moved to another node.
-const MASQUERADED_TTL: u8 = 16;
-/// The connection mark of the agent's connections to a container.
-const AGENT_MARK: u8 = 0x79;
 /// The default of `ip_local_port_range`.
 const EPHEMERAL_PORTS: &str = "32768-60999";
 
@@ -91,7 +87,7 @@ impl InboundRules {
         let Some(node) = set(self.node.iter().filter(|address| address.is_ipv4())) else { return String::new() };
 
         format!(
-            "ip saddr {node} ip ttl {AGENT_TTL} ct mark set {AGENT_MARK} accept; meta l4proto tcp ct mark {AGENT_MARK} accept"
+            "ip saddr {node} ip ttl {AGENT_TTL} ct mark set {CONTAINER_MARK} accept; meta l4proto tcp ct mark {CONTAINER_MARK} accept"
         )
     }
 

@@ -6,10 +6,10 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 
 use serde::{Deserialize, Serialize};
-use starling_proto::SOCKET_MARK;
 
 use super::set_elements::SetWriter;
 use crate::capture::CAPTURE_PORT;
+use crate::marks::SOCKET_MARK;
 
 const SERVICES: &str = "services";
 const UNREADY: &str = "unready";

@@ -13,11 +13,9 @@ use socket2::{Domain, Type};
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::dial;
+use crate::marks::RETURN_MARK;
 use crate::netlink::{AF_INET, LOOPBACK_INDEX, NLM_F_CREATE, change_route, encode_attribute};
 use crate::netns::Netns;
-
-/// The packet mark, the number of the routing table, and the priority of the routing rule.
-const MARK: u8 = 0x78;
 
 // `linux/rtnetlink.h` and `linux/fib_rules.h`.
 const NLM_F_EXCL: u16 = 0x200;
@@ -59,7 +57,7 @@ impl ReturnRoute {
 /// Connects to a server in `pod` so that it sees `caller` as its peer. The pod needs its rules and its [`ReturnRoute`].
 pub async fn connect_as(pod: &Netns, caller: Ipv4Addr, server: SocketAddr) -> io::Result<TcpStream> {
     let socket = pod.socket(Domain::IPV4, Type::STREAM.nonblocking())?;
-    socket.set_mark(MARK.into())?;
+    socket.set_mark(RETURN_MARK.into())?;
     socket.set_ip_transparent_v4(true)?;
     setsockopt(&socket, IpBindAddressNoPort, &true)?;
     socket.bind(&SocketAddr::from((caller, 0)).into())?;
@@ -76,24 +74,25 @@ pub(super) fn chain() -> String {
     format!(
         "chain responses {{
     type route hook output priority -150; policy accept;
-    meta mark {MARK} oifname lo ct state new ct mark set {MARK}
-    ct mark {MARK} meta mark set {MARK}
+    meta mark {RETURN_MARK} oifname lo ct state new ct mark set {RETURN_MARK}
+    ct mark {RETURN_MARK} meta mark set {RETURN_MARK}
   }}"
     )
 }
 
-/// `ip route add local default dev lo table MARK`
+/// `ip route add local default dev lo table RETURN_MARK`
 fn route() -> Vec<u8> {
-    let mut body = vec![AF_INET, 0, 0, 0, MARK, libc::RTPROT_STATIC, libc::RT_SCOPE_HOST, libc::RTN_LOCAL, 0, 0, 0, 0];
+    let mut body =
+        vec![AF_INET, 0, 0, 0, RETURN_MARK, libc::RTPROT_STATIC, libc::RT_SCOPE_HOST, libc::RTN_LOCAL, 0, 0, 0, 0];
     body.extend(encode_attribute(libc::RTA_OIF, &LOOPBACK_INDEX.to_ne_bytes()));
     body
 }
 
-/// `ip rule add fwmark MARK priority MARK table MARK`
+/// `ip rule add fwmark RETURN_MARK priority RETURN_MARK table RETURN_MARK`
 fn rule() -> Vec<u8> {
-    let mut body = vec![AF_INET, 0, 0, 0, MARK, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
+    let mut body = vec![AF_INET, 0, 0, 0, RETURN_MARK, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
     for kind in [FRA_PRIORITY, FRA_FWMARK] {
-        body.extend(encode_attribute(kind, &u32::from(MARK).to_ne_bytes()));
+        body.extend(encode_attribute(kind, &u32::from(RETURN_MARK).to_ne_bytes()));
     }
     body
 }
