@@ -1,5 +1,6 @@
 //! Network namespaces of this host in which the node also listens.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,6 +10,11 @@ use nix::sched::{CloneFlags, setns};
 use socket2::{Domain, Socket, Type};
 
 type Job = Box<dyn FnOnce() + Send>;
+
+thread_local! {
+    /// The namespace to which this thread returns from [`Netns::socket`].
+    static HOME: Cell<Option<File>> = const { Cell::new(None) };
+}
 
 /// A thread in a network namespace. Sockets created on it stay in that namespace, whichever thread uses them.
 #[derive(Debug)]
@@ -49,16 +55,20 @@ impl Netns {
     }
 
     /// Creates a socket in the namespace, on the calling thread. The namespace's own thread may be waiting for `nft`.
+    ///
+    /// The calling thread must not move to another namespace between two calls.
     pub(crate) fn socket(&self, domain: Domain, kind: Type) -> io::Result<Socket> {
-        let home = File::open("/proc/thread-self/ns/net")?;
+        let home = HOME.take().map_or_else(|| File::open("/proc/thread-self/ns/net"), Ok)?;
         setns(&self.file, CloneFlags::CLONE_NEWNET)?;
         let socket = Socket::new(domain, kind, None);
 
-        if let Err(error) = setns(home, CloneFlags::CLONE_NEWNET) {
+        if let Err(error) = setns(&home, CloneFlags::CLONE_NEWNET) {
             // The thread would open all further sockets in the wrong namespace.
             eprintln!("cannot leave the network namespace {}: {error}", self.path.display());
             std::process::abort();
         }
+
+        HOME.set(Some(home));
         socket
     }
 
