@@ -15,7 +15,9 @@ mod registration;
 mod resolv_conf;
 mod resolver;
 mod ruleset;
+mod sets;
 mod source_port;
+mod table;
 mod virtual_ip_listeners;
 
 use std::collections::BTreeSet;
@@ -84,7 +86,7 @@ impl Default for CaptureConfig {
             selection: Selection::default(),
             netns: None,
             remembered: None,
-            nft: find_nft(),
+            nft: nftables::find_nft(),
         }
     }
 }
@@ -166,12 +168,6 @@ pub enum CaptureError {
         /// Error of the system.
         source: io::Error,
     },
-}
-
-/// The PATH of ordinary users often lacks its directory.
-fn find_nft() -> PathBuf {
-    let usual = ["/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft"].map(PathBuf::from);
-    usual.into_iter().find(|path| path.exists()).unwrap_or_else(|| "nft".into())
 }
 
 /// Installs the redirect and the resolver entry. Requires privileges; the node itself does not. Idempotent: other

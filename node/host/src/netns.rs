@@ -103,6 +103,18 @@ fn gone() -> io::Error {
 mod tests {
     use super::*;
 
+    impl Netns {
+        /// A new namespace with only a loopback interface. Needs root.
+        pub(crate) fn temporary() -> Self {
+            let create = || {
+                nix::sched::unshare(CloneFlags::CLONE_NEWNET).unwrap();
+                assert!(std::process::Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
+                Self::enter(Path::new("/proc/thread-self/ns/net")).unwrap()
+            };
+            std::thread::spawn(create).join().unwrap()
+        }
+    }
+
     #[test]
     fn invalid_namespace_is_refused() {
         assert_eq!(Netns::enter(Path::new("/nonexistent")).unwrap_err().kind(), io::ErrorKind::NotFound);

@@ -5,17 +5,16 @@
 
 mod message;
 
-use std::cell::{Cell, OnceCell};
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
-use nix::sys::socket::{AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, recv, sendto, socket};
+use nix::sys::socket::SockProtocol;
 
-use crate::netlink;
+use crate::netlink::{Message, Socket};
 
 /// Maximum number of directories searched below one control group.
 const MAX_DIRECTORIES: usize = 4096;
@@ -75,8 +74,8 @@ pub enum Transport {
 }
 
 thread_local! {
-    static TCP_DIAG: OnceCell<Option<SockDiag>> = const { OnceCell::new() };
-    static UDP_DIAG: OnceCell<Option<SockDiag>> = const { OnceCell::new() };
+    static TCP_DIAG: RefCell<Option<SockDiag>> = RefCell::new(SockDiag::open_if_it_works(Transport::Tcp));
+    static UDP_DIAG: RefCell<Option<SockDiag>> = RefCell::new(SockDiag::open_if_it_works(Transport::Udp));
 }
 
 /// Owner of the socket of this connection in the current network namespace; `None` if there is none.
@@ -107,7 +106,7 @@ pub fn datagram_owner_of(tuple: Tuple) -> io::Result<Option<SocketOwner>> {
 /// connections the host has.
 #[must_use]
 pub fn receivers(transport: Transport) -> Vec<Receiver> {
-    SockDiag::open().and_then(|diag| diag.receivers(transport)).unwrap_or_else(|_| receivers_in_proc(transport))
+    SockDiag::open().and_then(|mut diag| diag.receivers(transport)).unwrap_or_else(|_| receivers_in_proc(transport))
 }
 
 /// Ports of [`receivers`].
@@ -125,30 +124,19 @@ pub fn open_ports(transport: Transport) -> BTreeSet<u16> {
 
 /// The established TCP connections of the current network namespace. The kernel searches those of the whole host.
 pub(crate) fn connections() -> Vec<Tuple> {
-    let mut found = Vec::new();
-    for request in message::connection_requests() {
-        if netlink::list(SockProtocol::NetlinkSockDiag, &request, |body| found.extend(message::connection(body)))
-            .is_err()
-        {
-            return connections_in_proc();
-        }
-    }
-    found
+    let found = SockDiag::open().and_then(|mut diag| diag.dump(message::connection_requests(), message::connection));
+    found.unwrap_or_else(|_| connections_in_proc())
 }
 
 /// Resets both ends of the chosen TCP connections. Needs `CAP_NET_ADMIN`, and a kernel with `CONFIG_INET_DIAG_DESTROY`.
 pub(crate) fn reset_connections(is_chosen: impl Fn(Tuple) -> bool) -> io::Result<()> {
-    let mut chosen = Vec::new();
-    for request in message::connection_requests() {
-        netlink::list(SockProtocol::NetlinkSockDiag, &request, |body| {
-            if message::connection(body).is_some_and(&is_chosen) {
-                chosen.extend(message::destroy_request(body));
-            }
-        })?;
-    }
+    let mut diag = SockDiag::open()?;
+    let chosen = diag.dump(message::connection_requests(), |body| {
+        if is_chosen(message::connection(body)?) { message::destroy_request(body) } else { None }
+    })?;
 
     for request in chosen {
-        let Err(error) = netlink::execute(SockProtocol::NetlinkSockDiag, &request) else { continue };
+        let Err(error) = diag.0.execute(&[request]) else { continue };
         let has_ended = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::StaleNetworkFileHandle);
         if !has_ended {
             return Err(error);
@@ -173,68 +161,38 @@ fn query(tuple: Tuple, transport: Transport) -> Option<io::Result<Option<SocketO
         Transport::Tcp => &TCP_DIAG,
         Transport::Udp => &UDP_DIAG,
     };
-    let open = || SockDiag::open_if_it_works(transport);
-    socket.with(|cell| cell.get_or_init(open).as_ref().map(|diag| diag.find(tuple, transport)))
+    socket.with_borrow_mut(|diag| Some(diag.as_mut()?.find(tuple, transport)))
 }
 
-/// A netlink socket. The kernel responds within the system call.
-struct SockDiag {
-    socket: OwnedFd,
-    sequence: Cell<u32>,
-}
+struct SockDiag(Socket);
 
 impl SockDiag {
     /// Without its module `tcp_diag` or `udp_diag`, the kernel finds no single socket, and refuses to list them.
     fn open_if_it_works(transport: Transport) -> Option<Self> {
-        let diag = Self::open().ok()?;
+        let mut diag = Self::open().ok()?;
         diag.receivers(transport).is_ok().then_some(diag)
     }
 
     fn open() -> io::Result<Self> {
-        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        let socket = socket(AddressFamily::Netlink, SockType::Datagram, flags, SockProtocol::NetlinkSockDiag)?;
-        Ok(Self { socket, sequence: Cell::new(0) })
+        Socket::open(SockProtocol::NetlinkSockDiag).map(Self)
     }
 
-    fn next_sequence(&self) -> u32 {
-        self.sequence.set(self.sequence.get().wrapping_add(1));
-        self.sequence.get()
-    }
-
-    fn send(&self, request: &[u8]) -> io::Result<()> {
-        sendto(self.socket.as_raw_fd(), request, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
-        Ok(())
-    }
-
-    fn receivers(&self, transport: Transport) -> io::Result<Vec<Receiver>> {
-        let (mut found, mut part) = (Vec::new(), vec![0; netlink::MAX_LIST_PART]);
-        for is_ipv6 in [false, true] {
-            self.send(&message::list_request(transport, is_ipv6, self.next_sequence()))?;
-            loop {
-                let length = recv(self.socket.as_raw_fd(), &mut part, MsgFlags::empty())?;
-                if message::read_list(&part[..length], &mut found)? {
-                    break;
-                }
-            }
-        }
+    fn dump<T>(&mut self, [ipv4, ipv6]: [Message; 2], parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+        let mut found = self.0.query(ipv4, &parse)?;
+        found.extend(self.0.query(ipv6, &parse)?);
         Ok(found)
     }
 
-    fn find(&self, tuple: Tuple, transport: Transport) -> io::Result<Option<SocketOwner>> {
-        let sequence = self.next_sequence();
-        let Some(request) = message::request(tuple, transport, sequence) else { return Ok(None) };
-        self.send(&request)?;
-        let mut answer = [0; message::MAX_RESPONSE];
-        loop {
-            let length = recv(self.socket.as_raw_fd(), &mut answer, MsgFlags::empty())?;
-            match message::read(&answer[..length], tuple, transport, sequence) {
-                // Response to an earlier request.
-                message::Answer::Stale => {}
-                message::Answer::Found(owner) => return Ok(Some(owner)),
-                message::Answer::Absent => return Ok(None),
-                message::Answer::Refused(errno) => return Err(io::Error::from_raw_os_error(errno)),
-                message::Answer::Unreadable => return Err(io::ErrorKind::InvalidData.into()),
-            }
+    fn receivers(&mut self, transport: Transport) -> io::Result<Vec<Receiver>> {
+        self.dump(message::receiver_requests(transport), message::receiver)
+    }
+
+    fn find(&mut self, tuple: Tuple, transport: Transport) -> io::Result<Option<SocketOwner>> {
+        let Some(request) = message::request(tuple, transport) else { return Ok(None) };
+
+        match self.0.query(request, |body| message::owner(body, tuple, transport).transpose()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            owners => owners?.pop().transpose(),
         }
     }
 }
@@ -428,7 +386,7 @@ mod tests {
 
     fn check_owner(address: &str) {
         let (client, server) = pair(address);
-        let diag = SockDiag::open().unwrap();
+        let mut diag = SockDiag::open().unwrap();
         for stream in [&client, &server] {
             let owner = diag.find(tuple(stream), Transport::Tcp).unwrap().unwrap();
             assert_eq!((owner.uid, owner.orphaned), (nix::unistd::geteuid().as_raw(), false), "{address}");

@@ -1,4 +1,4 @@
-//! The `nft` program, and the commands and expressions of libnftables-json(5).
+//! The `nft` program, and the expressions of libnftables-json(5).
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -24,43 +24,10 @@ pub enum NftError {
     Run(#[from] io::Error),
 }
 
-/// A table of its own: the host's other firewall rules are unchanged.
-#[derive(Clone, Copy)]
-pub(super) struct Table {
-    pub(super) family: &'static str,
-    pub(super) name: &'static str,
-}
-
-impl Table {
-    pub(super) fn create(self) -> Value {
-        json!({"add": {"table": {"family": self.family, "name": self.name}}})
-    }
-
-    /// Commands that remove the table, if present. Deleting a missing table is an error; adding an existing one is not.
-    pub(super) fn removal(self) -> Vec<Value> {
-        vec![self.create(), json!({"delete": {"table": {"family": self.family, "name": self.name}}})]
-    }
-
-    /// Adds a `chain`, `set` or `rule` with these fields.
-    pub(super) fn add(self, kind: &str, mut fields: Value) -> Value {
-        fields["family"] = self.family.into();
-        fields["table"] = self.name.into();
-        json!({"add": {kind: fields}})
-    }
-
-    pub(super) fn base_chain(self, name: &str, kind: &str, hook: &str, priority: i32) -> Value {
-        self.add("chain", json!({"name": name, "type": kind, "hook": hook, "prio": priority, "policy": "accept"}))
-    }
-
-    pub(super) fn rule(self, chain: &str, expressions: &[Value]) -> Value {
-        self.add("rule", json!({"chain": chain, "expr": expressions}))
-    }
-
-    /// Each `rule` or `set` of this table in the result of [`list`].
-    pub(super) fn find<'r>(self, kind: &'r str, ruleset: &'r Value) -> impl Iterator<Item = &'r Value> {
-        let objects = ruleset["nftables"].as_array().into_iter().flatten().map(move |object| &object[kind]);
-        objects.filter(move |object| object["family"] == self.family && object["table"] == self.name)
-    }
+/// The PATH of ordinary users often lacks its directory.
+pub(super) fn find_nft() -> PathBuf {
+    let usual = ["/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft"].map(PathBuf::from);
+    usual.into_iter().find(|path| path.exists()).unwrap_or_else(|| "nft".into())
 }
 
 pub(super) fn meta(key: &str) -> Value {

@@ -9,8 +9,6 @@ mod direct;
 mod inbound;
 mod redirects;
 mod return_route;
-mod set_counters;
-mod set_elements;
 
 use std::fmt::Write as _;
 use std::io;
@@ -25,10 +23,10 @@ pub use self::direct::{DirectFlow, DirectMonitor, DirectReading, DirectTraffic, 
 pub use self::inbound::{InboundRules, NodeRules};
 pub use self::redirects::Redirects;
 pub use self::return_route::{ReturnRoute, connect_as};
-use self::set_elements::TABLE;
 use super::nftables::{self, NftError};
 use super::ruleset::PRIORITY;
-use super::{CAPTURE_PORT, DNS_PORT, find_nft, range_route};
+use super::table::POD;
+use super::{CAPTURE_PORT, DNS_PORT, range_route};
 use crate::dns::VirtualIpRange;
 use crate::loopback;
 use crate::marks::{POD_QUERY_ZONE, SOCKET_MARK};
@@ -66,21 +64,21 @@ impl PodRules {
         let tcp_dns = format!(
             "tcp dport 53 oifname != lo meta mark != {SOCKET_MARK} meta nfproto != @no_agent redirect to :{DNS_PORT}"
         );
-        self.load(&self.script(redirects, &tcp_dns, &self.inbound.admission_to_pod()))?;
+        self.load(&self.content(redirects, &tcp_dns, &self.inbound.admission_to_pod()))?;
         Self::list()
     }
 
     /// The same for a container. DNS over TCP is not redirected, because its agent cannot relay that from inside.
     pub fn install_in_container(&self, redirects: &Redirects) -> io::Result<()> {
-        self.load(&self.script(redirects, "", &self.inbound.admission_to_container())).map_err(io::Error::other)?;
+        self.load(&self.content(redirects, "", &self.inbound.admission_to_container())).map_err(io::Error::other)?;
 
         // A container on an internal network has no default route.
         let has_route = loopback::source_address((self.range.address_at(1), DNS_PORT).into()).is_some();
         if has_route { Ok(()) } else { range_route::install(self.range) }
     }
 
-    fn load(&self, script: &str) -> Result<(), NftError> {
-        nftables::run_script(&find_nft(), script)?;
+    fn load(&self, content: &str) -> Result<(), NftError> {
+        POD.replace(content)?;
         if let Err(error) = self.inbound.reset_blocked() {
             tracing::warn!(%error, "cannot reset the direct connections of a protected pod: its server may keep them");
         }
@@ -90,33 +88,29 @@ impl PodRules {
     /// Ends the capture, but keeps open connections in both directions. The kernel translates their packets only while a
     /// NAT chain exists and some rule needs connection tracking.
     pub fn retire(&self) -> Result<(), NftError> {
-        let script = format!(
-            "{removal}
-table {TABLE} {{
+        let content = format!(
+            "
   chain redirects {{ type nat hook output priority {PRIORITY}; policy accept; }}
   chain refusals {{
     type filter hook output priority 0; policy accept;
     ct original ip daddr {range} tcp flags & rst == 0 reject with tcp reset
   }}
-  {responses}
-}}
-",
-            removal = removal(),
+  {responses}",
             responses = return_route::chain(),
             range = self.range,
         );
-        nftables::run_script(&find_nft(), &script)
+        POD.replace(&content)
     }
 
     /// The installed rules, to compare them with an earlier state.
     pub fn list() -> Result<Vec<u8>, NftError> {
-        nftables::list_table(&find_nft(), TABLE)
+        nftables::list_table(&nftables::find_nft(), &POD.to_string())
     }
 
     /// Removes the rules and routes, if there are any.
     pub fn remove() -> io::Result<()> {
         range_route::remove()?;
-        set_elements::delete_table(TABLE)?;
+        POD.remove()?;
         ReturnRoute::remove()
     }
 
@@ -125,7 +119,7 @@ table {TABLE} {{
     ///
     /// A DNS connection that finds no agent suspends its redirect. Connection tracking has seen the reset and forgotten the
     /// connection, so the client's next SYN reaches the real server.
-    fn script(&self, redirects: &Redirects, tcp_dns: &str, admission: &str) -> String {
+    fn content(&self, redirects: &Redirects, tcp_dns: &str, admission: &str) -> String {
         let mut names = name_rules(&wire_name(&self.suffix), MAX_PREFIX);
         if let Some(namespace) = &self.search_namespace {
             let mut labels = wire_name(&format!("{}.{namespace}.svc", self.suffix));
@@ -135,8 +129,7 @@ table {TABLE} {{
         }
 
         format!(
-            "{removal}
-table {TABLE} {{
+            "
   set no_agent {{ type nf_proto; flags dynamic,timeout; timeout 3s; size 16; }}
   {direct_sets}
   {address_sets}
@@ -171,10 +164,7 @@ table {TABLE} {{
     ct direction reply accept
     {admission}
     jump direct
-  }}
-}}
-",
-            removal = removal(),
+  }}",
             range = self.range,
             responses = return_route::chain(),
             address_sets = redirects.sets(),
@@ -185,11 +175,6 @@ table {TABLE} {{
             rejections = self.inbound.rejections(),
         )
     }
-}
-
-/// Deleting a missing table is an error; adding an existing one is not.
-fn removal() -> String {
-    format!("add table {TABLE}\ndelete table {TABLE}")
 }
 
 /// Redirects the queries whose name has these labels after at most `max_prefix` bytes.

@@ -13,6 +13,7 @@ use std::os::fd::AsFd;
 use socket2::SockRef;
 
 use super::redirect::was_dropped;
+use super::table::{IPV6_DNS, VIRTUAL_IPS};
 use super::{CaptureConfig, redirect};
 use crate::dns::VirtualIpRange;
 use crate::loopback;
@@ -31,9 +32,6 @@ const PROBE: u16 = 1;
 
 /// Opcode of a standard query (RFC 1035, section 4.1.1). Updates and notifications are not redirected.
 const QUERY: &str = "@th,81,4 0";
-
-/// Deleting a missing table is an error; adding an existing one is not.
-pub(super) const REMOVAL_OF_IPV6: &str = "add table ip6 starling\ndelete table ip6 starling";
 
 /// Words of nft(8) that differ between IPv4 and IPv6.
 struct Family {
@@ -55,8 +53,11 @@ pub(super) fn script(config: &CaptureConfig) -> String {
         Family { name: "ip", address: "ipv4_addr", ttl: "ttl", icmp: "icmp", own: range.probe_address().into() };
     let addresses =
         if range.is_loopback() { range.to_string() } else { format!("{{ {range}, {} }}", range.probe_address()) };
-    let services = format!(
-        "table ip starling {{
+    format!(
+        "table {VIRTUAL_IPS} {{
+  {nameservers}
+}}
+table {VIRTUAL_IPS} {{
   map datagrams {{ type ipv4_addr . inet_service : inet_service; flags dynamic,timeout; timeout 15s; size 1024; }}
   map addresses {{ type inet_service : ipv4_addr; flags dynamic,timeout; timeout 15s; size 1024; }}
   map ports {{ type inet_service : inet_service; flags dynamic,timeout; timeout 15s; size 1024; }}
@@ -72,21 +73,21 @@ pub(super) fn script(config: &CaptureConfig) -> String {
     ip saddr 127.0.0.1 ip saddr set udp sport map @addresses udp sport set udp sport map @ports notrack
   }}
 }}
-insert rule ip starling vips ip daddr {addresses} meta l4proto tcp meta protocol @unprivileged redirect to :{listen}
-insert rule ip starling vips ip daddr {server} tcp dport 53 meta protocol @unprivileged redirect to :{dns}
-insert rule ip starling vips ip daddr {server} udp dport 53 meta protocol @unprivileged redirect to :{dns}
+insert rule {VIRTUAL_IPS} vips ip daddr {addresses} meta l4proto tcp meta protocol @unprivileged redirect to :{listen}
+insert rule {VIRTUAL_IPS} vips ip daddr {server} tcp dport 53 meta protocol @unprivileged redirect to :{dns}
+insert rule {VIRTUAL_IPS} vips ip daddr {server} udp dport 53 meta protocol @unprivileged redirect to :{dns}
 ",
+        nameservers = of_family(&family, config),
         agents = of_others(config),
         server = range.dns_address()
-    );
-    of_family(&family, config) + &services
+    )
 }
 
-/// The same for DNS servers with an IPv6 address, in a separate table, since some hosts have no IPv6.
+/// The same for DNS servers with an IPv6 address.
 pub(super) fn script_of_ipv6(config: &CaptureConfig) -> String {
     let family =
         Family { name: "ip6", address: "ipv6_addr", ttl: "hoplimit", icmp: "icmpv6", own: Ipv6Addr::LOCALHOST.into() };
-    format!("{REMOVAL_OF_IPV6}\n{}", of_family(&family, config))
+    IPV6_DNS.replacement(&of_family(&family, config))
 }
 
 /// nftables script that tracks DNS queries in a separate zone for each place that they can go to.
@@ -96,7 +97,7 @@ pub(super) fn script_of_ipv6(config: &CaptureConfig) -> String {
 /// bypass the agent by reusing the source port of one of the agent's queries.
 pub(super) fn zones(config: &CaptureConfig) -> String {
     format!(
-        "{}insert rule ip starling registrations ip daddr {} udp dport 53 meta protocol @unprivileged ct original zone set {CONFIGURED_PORT_ZONE}",
+        "{}insert rule {VIRTUAL_IPS} registrations ip daddr {} udp dport 53 meta protocol @unprivileged ct original zone set {CONFIGURED_PORT_ZONE}",
         zones_of_family("ip", "ttl"),
         config.range.dns_address(),
     )
@@ -130,7 +131,7 @@ fn of_family(Family { name, address, ttl, icmp, own }: &Family, config: &Capture
     let (reserved, agents) = (config.reserved_dns(), of_others(config));
     let guard = guard(config, &agents);
     format!(
-        "table {name} starling {{
+        "
   set unprivileged {{ type ether_type; flags dynamic,timeout; timeout 3s; size 2; elements = {{ {name} }}; }}
   set nameservers {{ type {address}; flags dynamic,timeout; timeout 3s; size 64; }}
   set truncated {{ type ether_type; flags dynamic,timeout; timeout 2s; size 16; }}
@@ -156,9 +157,7 @@ fn of_family(Family { name, address, ttl, icmp, own }: &Family, config: &Capture
     type filter hook output priority 0; policy accept;
     {icmp} type destination-unreachable ct direction reply ct status dnat ct protocol udp ct original proto-dst 53 delete @nameservers {{ ct original {name} daddr }}
     udp sport {{ {dns}, {reserved} }} ct direction reply ct status dnat ct original proto-dst 53 {agents} drop
-  }}
-}}
-",
+  }}",
         priority = super::ruleset::PRIORITY,
         localhost = localhost(own.is_ipv4()),
     )

@@ -13,21 +13,19 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use starling_proto::atomic_file::{self, Draft};
 
-use super::nftables::{self, NftError, Table, differs, equals, meta, one_of, payload, run, run_script};
+use super::nftables::{self, NftError, differs, equals, meta, one_of, payload, run, run_script};
 use super::redirect::was_dropped;
+use super::table::{IPV6_DNS, SELECTED, SHUT, Table, VIRTUAL_IPS};
 use super::{CaptureConfig, registration, source_port};
 use crate::marks::SOCKET_MARK;
 
-/// Table for virtual IPs and DNS, and its chain of redirects.
-const VIRTUAL_IPS: Table = Table { family: "ip", name: "starling" };
+/// Chain with the redirects of virtual IPs and DNS.
 const VIPS_CHAIN: &str = "vips";
 /// Before `NF_IP_PRI_NAT_DST` (-100), the usual priority of redirects, such as those of containers with the same port.
 pub(super) const PRIORITY: i32 = -101;
 /// Maximum length of a comment in bytes (`NFTNL_UDATA_COMMENT_MAXLEN`).
 const MAX_COMMENT: usize = 127;
 
-/// Table for traffic captured in addition to virtual IPs.
-pub(super) const SELECTED: Table = Table { family: "inet", name: "starling" };
 /// Set of the address families served by a node. Nothing is redirected while it is empty.
 pub(super) const ACTIVE: &str = "active";
 /// Those of them whose node may not use the reserved port.
@@ -35,9 +33,6 @@ pub(super) const UNPRIVILEGED: &str = "unprivileged";
 /// Chain that captured connections end in.
 const REDIRECTS_CHAIN: &str = "redirects";
 
-/// Table for ports that reject connections of other hosts, so that these must use the mesh. Separate, since the ports are
-/// shut before the network is up, and stay so while redirects are replaced or removed.
-const SHUT: Table = Table { family: "inet", name: "starling-shut" };
 /// Chain that packets for this host pass last, which shows the ports in the output of `nft`.
 const LAST_SHUT_CHAIN: &str = "input";
 /// UDP port at which the rules drop the number of a port that is shut (port 2 was compressnet).
@@ -106,7 +101,7 @@ pub(super) fn load_shut(nft: &Path, config: &CaptureConfig) -> Result<(), NftErr
 /// Removes our tables, if present. `keep_shut`: but not that of shut ports.
 pub(super) fn unload(nft: &Path, keep_shut: bool) -> Result<(), NftError> {
     // If privileges are missing, the following command fails, too.
-    let _ipv6 = run_script(nft, registration::REMOVAL_OF_IPV6);
+    let _ipv6 = run(nft, &IPV6_DNS.removal());
     let tables = [VIRTUAL_IPS, SELECTED].into_iter().chain((!keep_shut).then_some(SHUT));
     run(nft, &tables.flat_map(Table::removal).collect::<Vec<_>>())
 }

@@ -6,7 +6,7 @@
 
 use std::os::fd::{AsFd, AsRawFd};
 
-use super::nftables::Table;
+use super::table::Table;
 
 /// IPv4 and TCP headers with all options.
 const MAX_HEADERS: libc::socklen_t = 120;
@@ -17,10 +17,10 @@ const ACKNOWLEDGMENT: usize = 8;
 
 /// The rule, for connections that were redirected to these ports. `to_loopback` matches their address. Its chain runs after
 /// the redirect, and before the kernel changes source ports.
-pub(super) fn script(Table { family, name }: Table, to_loopback: &str, [reserved, configured]: [u16; 2]) -> String {
+pub(super) fn script(table: Table, to_loopback: &str, [reserved, configured]: [u16; 2]) -> String {
     format!(
-        "add chain {family} {name} source-ports {{ type filter hook output priority 0; }}\n\
-         add rule {family} {name} source-ports {to_loopback} tcp flags syn tcp dport {{ {reserved}, {configured} }} \
+        "add chain {table} source-ports {{ type filter hook output priority 0; }}\n\
+         add rule {table} source-ports {to_loopback} tcp flags syn tcp dport {{ {reserved}, {configured} }} \
          ct direction original ct status dnat tcp ackseq set @th,0,32\n"
     )
 }

@@ -4,11 +4,9 @@ use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
 use super::inbound::set;
-use crate::capture::find_nft;
-use crate::capture::nftables::{self, NftError};
+use crate::capture::nftables::NftError;
+use crate::capture::table::BRIDGE;
 use crate::marks::{AGENT_TTL, DEFAULT_TTL};
-
-const TABLE: &str = "inet starling-containers";
 
 /// The rules in the host's own network namespace. They keep other users from imitating the agent's TTL, and drop nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,22 +21,18 @@ impl BridgeRules {
     /// Replaces the rules atomically. Without containers, no table remains.
     pub fn install(&self) -> Result<(), NftError> {
         let Some(containers) = set(&self.containers) else {
-            return super::set_elements::delete_table(TABLE).map_err(|error| NftError::Failed(error.to_string()));
+            return BRIDGE.remove().map_err(|error| NftError::Failed(error.to_string()));
         };
 
-        let script = format!(
-            "add table {TABLE}
-delete table {TABLE}
-table {TABLE} {{
+        let content = format!(
+            "
   chain others {{
     type filter hook postrouting priority 300; policy accept;
     meta skuid {agent_user} accept
     ip daddr {containers} ip ttl {AGENT_TTL} ip ttl set {DEFAULT_TTL}
-  }}
-}}
-",
+  }}",
             agent_user = self.agent_user
         );
-        nftables::run_script(&find_nft(), &script)
+        BRIDGE.replace(&content)
     }
 }

@@ -9,7 +9,9 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use super::inbound::{InboundRules, set};
-use super::set_counters;
+use crate::capture::sets::Set;
+use crate::capture::table::POD;
+use crate::netlink::netfilter::Netfilter;
 use crate::sock_diag::{self, Transport};
 
 /// Maximum number of elements of each set. A flow takes two: for its first packets, and for later ones.
@@ -175,16 +177,15 @@ impl DirectMonitor {
     fn read_counters(&mut self) -> BTreeMap<DirectFlow, u64> {
         let mut packets = BTreeMap::new();
         for CounterSet { name, .. } in SETS {
-            let Ok(elements) = set_counters::read(name) else {
+            let set = Set { table: POD, name };
+            let Ok(elements) = Netfilter::open().and_then(|mut netfilter| set.counters(&mut netfilter)) else {
                 self.reading.is_incomplete = true;
                 return BTreeMap::new();
             };
 
             // Expired elements are not listed, but take up space until the kernel collects them.
             self.reading.is_incomplete |= elements.len() >= MAX_ELEMENTS / 8 * 7;
-            packets.extend(
-                elements.iter().filter_map(|element| Some((CounterKey::parse(&element.key)?, element.packets))),
-            );
+            packets.extend(elements.iter().filter_map(|(key, total)| Some((CounterKey::parse(key)?, *total))));
         }
 
         let mut flows: BTreeMap<DirectFlow, u64> = BTreeMap::new();

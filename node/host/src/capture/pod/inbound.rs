@@ -9,12 +9,11 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::capture::find_nft;
 use crate::capture::nftables::{self, NftError};
+use crate::capture::table::NODE;
 use crate::marks::{AGENT_TTL, CONTAINER_MARK, MASQUERADED_TTL};
 use crate::sock_diag::{self, Transport, Tuple};
 
-const NODE_TABLE: &str = "inet starling-node";
 /// The default of `ip_local_port_range`.
 const EPHEMERAL_PORTS: &str = "32768-60999";
 
@@ -129,21 +128,24 @@ pub struct NodeRules {
 impl NodeRules {
     /// Replaces the rules atomically. Without pods, no table remains.
     pub fn install(&self) -> Result<(), NftError> {
-        nftables::run_script(&find_nft(), &self.script())
+        match self.chain() {
+            Some(chain) => NODE.replace(&chain),
+            None => Ok(NODE.remove()?),
+        }
     }
 
     /// The installed rules, to compare them with an earlier state.
     pub fn list() -> Result<Vec<u8>, NftError> {
-        nftables::list_table(&find_nft(), NODE_TABLE)
+        nftables::list_table(&nftables::find_nft(), &NODE.to_string())
     }
 
     /// Removes the rules, if there are any.
     pub fn remove() -> io::Result<()> {
-        super::set_elements::delete_table(NODE_TABLE)
+        NODE.remove()
     }
 
     /// The chain runs after source NAT. It also flags the node's own calls to a cluster IP, which an exported Service causes.
-    fn script(&self) -> String {
+    fn chain(&self) -> Option<String> {
         let mut rules = Vec::new();
         for Family { header, ttl, contains } in FAMILIES {
             let Some(pods) = set(self.pods.iter().copied().filter(contains)) else { continue };
@@ -155,22 +157,18 @@ impl NodeRules {
             }
         }
 
-        let removal = format!("add table {NODE_TABLE}\ndelete table {NODE_TABLE}");
         if rules.is_empty() {
-            return removal;
+            return None;
         }
 
-        format!(
-            "{removal}
-table {NODE_TABLE} {{
+        Some(format!(
+            "
   chain masqueraded {{
     type filter hook postrouting priority 300; policy accept;
     {}
-  }}
-}}
-",
+  }}",
             rules.join("; ")
-        )
+        ))
     }
 }
 

@@ -7,13 +7,15 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 
 use serde::{Deserialize, Serialize};
 
-use super::set_elements::SetWriter;
 use crate::capture::CAPTURE_PORT;
+use crate::capture::sets::{Key, MAX_KEYS_PER_TRANSACTION, Set, SetWriter};
+use crate::capture::table::POD;
 use crate::marks::SOCKET_MARK;
+use crate::netlink::netfilter::Netfilter;
 
-const SERVICES: &str = "services";
-const UNREADY: &str = "unready";
-const POD_IPS: &str = "pod_ips";
+const SERVICES: Set = Set { table: POD, name: "services" };
+const UNREADY: Set = Set { table: POD, name: "unready" };
+const POD_IPS: Set = Set { table: POD, name: "pod_ips" };
 /// Connection tracking takes the next packet of a connection that is older than the rules for a new connection.
 const IS_SYN: &str = "tcp flags & (syn | ack) == syn";
 
@@ -31,25 +33,29 @@ pub struct Redirects {
 impl Redirects {
     /// Writes only the differences. Additions come first, so that an address that changes its set is never direct.
     pub fn replace(&self, installed: &Self) -> io::Result<()> {
-        let writer = SetWriter::open()?;
+        let mut netfilter = Netfilter::open()?;
         for (set, keys) in self.keys_missing_in(installed) {
-            writer.add(set, &keys)?;
+            for keys in keys.chunks(MAX_KEYS_PER_TRANSACTION) {
+                SetWriter::default().add(set, keys, None).commit(&mut netfilter)?;
+            }
         }
         for (set, keys) in installed.keys_missing_in(self) {
-            writer.delete(set, &keys)?;
+            for keys in keys.chunks(MAX_KEYS_PER_TRANSACTION) {
+                SetWriter::default().delete(set, keys).commit(&mut netfilter)?;
+            }
         }
         Ok(())
     }
 
-    /// Fails if another program has flushed a set. Listing the sets would cost too much in a large cluster.
+    /// Fails with `NotFound` if another program has flushed a set. Listing the sets would cost too much in a large cluster.
     pub fn verify() -> io::Result<()> {
-        let writer = SetWriter::open()?;
-        writer.find(SERVICES, SocketAddrV4::SENTINEL.key())?;
-        writer.find(UNREADY, SocketAddrV4::SENTINEL.key())?;
-        writer.find(POD_IPS, Ipv4Addr::SENTINEL.key())
+        let mut netfilter = Netfilter::open()?;
+        SERVICES.find(&mut netfilter, SocketAddrV4::SENTINEL.key())?;
+        UNREADY.find(&mut netfilter, SocketAddrV4::SENTINEL.key())?;
+        POD_IPS.find(&mut netfilter, Ipv4Addr::SENTINEL.key())
     }
 
-    fn keys_missing_in(&self, other: &Self) -> [(&'static str, Vec<Vec<u8>>); 3] {
+    fn keys_missing_in(&self, other: &Self) -> [(Set, Vec<Key>); 3] {
         [
             (SERVICES, self.services.difference(&other.services).map(Element::key).collect()),
             (UNREADY, self.unready.difference(&other.unready).map(Element::key).collect()),
@@ -65,15 +71,15 @@ impl Redirects {
 /// Rules of the NAT chain. They skip the pod's own address, and the connections that the agent opens in its place.
 pub(super) fn redirection() -> String {
     let action = format!("{IS_SYN} oifname != lo meta mark != {SOCKET_MARK} redirect to :{CAPTURE_PORT}");
-    format!("ip daddr . tcp dport @{SERVICES} {action}; ip daddr @{POD_IPS} {action}")
+    format!("ip daddr . tcp dport @{} {action}; ip daddr @{} {action}", SERVICES.name, POD_IPS.name)
 }
 
 /// A rule that runs after NAT.
 pub(super) fn refusal() -> String {
-    format!("{IS_SYN} ip daddr . tcp dport @{UNREADY} reject with tcp reset")
+    format!("{IS_SYN} ip daddr . tcp dport @{} reject with tcp reset", UNREADY.name)
 }
 
-fn set<E: Element>(name: &str, elements: &BTreeSet<E>) -> String {
+fn set<E: Element>(Set { name, .. }: Set, elements: &BTreeSet<E>) -> String {
     let mut list = E::SENTINEL.text();
     for element in elements {
         let _ = write!(list, ", {}", element.text());
@@ -90,7 +96,7 @@ trait Element: Sized {
     fn text(&self) -> String;
 
     /// For the kernel, which pads each field to four bytes.
-    fn key(&self) -> Vec<u8>;
+    fn key(&self) -> Key;
 }
 
 impl Element for Ipv4Addr {
@@ -101,7 +107,7 @@ impl Element for Ipv4Addr {
         self.to_string()
     }
 
-    fn key(&self) -> Vec<u8> {
+    fn key(&self) -> Key {
         self.octets().to_vec()
     }
 }
@@ -114,7 +120,7 @@ impl Element for SocketAddrV4 {
         format!("{} . {}", self.ip(), self.port())
     }
 
-    fn key(&self) -> Vec<u8> {
+    fn key(&self) -> Key {
         [&self.ip().octets()[..], &self.port().to_be_bytes(), &[0, 0]].concat()
     }
 }

@@ -6,6 +6,7 @@
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use ipnet::Ipv4Net;
 use nix::errno::Errno;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpBindAddressNoPort;
@@ -14,14 +15,17 @@ use tokio::net::{TcpSocket, TcpStream};
 
 use crate::dial;
 use crate::marks::RETURN_MARK;
-use crate::netlink::{AF_INET, LOOPBACK_INDEX, NLM_F_CREATE, change_route, encode_attribute};
+use crate::netlink::route::{LocalRoute, MarkRule};
+use crate::netlink::{NLM_F_CREATE, NLM_F_EXCL};
 use crate::netns::Netns;
 
-// `linux/rtnetlink.h` and `linux/fib_rules.h`.
-const NLM_F_EXCL: u16 = 0x200;
-const FR_ACT_TO_TBL: u8 = 1;
-const FRA_PRIORITY: u16 = 6;
-const FRA_FWMARK: u16 = 10;
+const RULE: MarkRule = MarkRule { mark: RETURN_MARK, priority: RETURN_MARK, table: RETURN_MARK };
+const ROUTE: LocalRoute = LocalRoute {
+    destination: Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 0),
+    table: RULE.table,
+    protocol: libc::RTPROT_STATIC,
+    source: None,
+};
 
 /// The routing rule and the route of one pod. Call its methods on a thread in the pod's network namespace.
 #[derive(Debug)]
@@ -30,20 +34,19 @@ pub struct ReturnRoute;
 impl ReturnRoute {
     /// Adds the missing parts. Returns true if there were none.
     pub fn install() -> io::Result<bool> {
-        let mut was_complete = true;
-        for (kind, body) in [(libc::RTM_NEWROUTE, route()), (libc::RTM_NEWRULE, rule())] {
-            match change_route(kind, NLM_F_CREATE | NLM_F_EXCL, &body) {
-                Ok(()) => was_complete = false,
-                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(was_complete)
+        let existed = |added: io::Result<()>| match added {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(true),
+            added => added.map(|()| false),
+        };
+
+        let had_route = existed(ROUTE.change(libc::RTM_NEWROUTE, NLM_F_CREATE | NLM_F_EXCL))?;
+        let had_rule = existed(RULE.change(libc::RTM_NEWRULE, NLM_F_CREATE | NLM_F_EXCL))?;
+        Ok(had_route && had_rule)
     }
 
     pub(super) fn remove() -> io::Result<()> {
-        for (kind, body) in [(libc::RTM_DELRULE, rule()), (libc::RTM_DELROUTE, route())] {
-            let Err(error) = change_route(kind, 0, &body) else { continue };
+        for deleted in [RULE.change(libc::RTM_DELRULE, 0), ROUTE.change(libc::RTM_DELROUTE, 0)] {
+            let Err(error) = deleted else { continue };
             match error.raw_os_error().map(Errno::from_raw) {
                 // The last two come from a kernel without policy routing.
                 Some(Errno::ENOENT | Errno::ESRCH | Errno::EOPNOTSUPP | Errno::EAFNOSUPPORT) => {}
@@ -78,21 +81,4 @@ pub(super) fn chain() -> String {
     ct mark {RETURN_MARK} meta mark set {RETURN_MARK}
   }}"
     )
-}
-
-/// `ip route add local default dev lo table RETURN_MARK`
-fn route() -> Vec<u8> {
-    let mut body =
-        vec![AF_INET, 0, 0, 0, RETURN_MARK, libc::RTPROT_STATIC, libc::RT_SCOPE_HOST, libc::RTN_LOCAL, 0, 0, 0, 0];
-    body.extend(encode_attribute(libc::RTA_OIF, &LOOPBACK_INDEX.to_ne_bytes()));
-    body
-}
-
-/// `ip rule add fwmark RETURN_MARK priority RETURN_MARK table RETURN_MARK`
-fn rule() -> Vec<u8> {
-    let mut body = vec![AF_INET, 0, 0, 0, RETURN_MARK, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
-    for kind in [FRA_PRIORITY, FRA_FWMARK] {
-        body.extend(encode_attribute(kind, &u32::from(RETURN_MARK).to_ne_bytes()));
-    }
-    body
 }

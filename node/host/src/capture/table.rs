@@ -1,0 +1,122 @@
+//! The nftables tables of Starling. Its rules are only in these, so other firewall rules are unchanged.
+
+use std::{fmt, io};
+
+use nix::errno::Errno;
+use serde_json::{Value, json};
+
+use super::nftables::{self, NftError};
+use crate::netlink::Message;
+use crate::netlink::netfilter::{self, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, Netfilter};
+
+/// Virtual IPs and DNS of a host.
+pub(super) const VIRTUAL_IPS: Table = Table { family: IP, name: "starling" };
+/// DNS servers with an IPv6 address. Separate, since some hosts have no IPv6.
+pub(super) const IPV6_DNS: Table = Table { family: IP6, name: "starling" };
+/// Traffic captured in addition to virtual IPs.
+pub(super) const SELECTED: Table = Table { family: INET, name: "starling" };
+/// Ports that reject connections of other hosts, so that these must use the mesh. Separate, since the ports are shut before
+/// the network is up, and stay so while redirects are replaced or removed.
+pub(super) const SHUT: Table = Table { family: INET, name: "starling-shut" };
+/// All rules inside a pod or a container.
+pub(super) const POD: Table = Table { family: INET, name: "starling-pod" };
+/// Packets from a Kubernetes node to its pods.
+pub(super) const NODE: Table = Table { family: INET, name: "starling-node" };
+/// Packets from a host to its containers.
+pub(super) const BRIDGE: Table = Table { family: INET, name: "starling-containers" };
+
+const IP: Family = Family { name: "ip", number: NFPROTO_IPV4 };
+const IP6: Family = Family { name: "ip6", number: NFPROTO_IPV6 };
+const INET: Family = Family { name: "inet", number: NFPROTO_INET };
+
+// `linux/netfilter/nf_tables.h`.
+const NFT_MSG_GETTABLE: u8 = 1;
+const NFT_MSG_DELTABLE: u8 = 2;
+/// Chains, rules and sets name their table in the same attribute.
+const NFTA_TABLE_NAME: u16 = 1;
+
+#[derive(Debug, Clone, Copy)]
+struct Family {
+    name: &'static str,
+    number: u8,
+}
+
+/// A table in the network namespace of the calling thread.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Table {
+    family: Family,
+    name: &'static str,
+}
+
+impl Table {
+    /// Replaces the table atomically with these sets and chains, in the syntax of nft(8).
+    pub(super) fn replace(self, content: &str) -> Result<(), NftError> {
+        nftables::run_script(&nftables::find_nft(), &self.replacement(content))
+    }
+
+    /// The script of [`Table::replace`].
+    pub(super) fn replacement(self, content: &str) -> String {
+        format!("add table {self}\ndelete table {self}\ntable {self} {{\n{content}\n}}\n")
+    }
+
+    /// Removes the table, if it exists. The CNI plugin does this on hosts that may lack `nft`.
+    pub(super) fn remove(self) -> io::Result<()> {
+        let deletion = vec![self.message(NFT_MSG_DELTABLE, 0)];
+        let Err(error) = Netfilter::open().and_then(|mut netfilter| netfilter.commit(deletion)) else { return Ok(()) };
+
+        match error.raw_os_error().map(Errno::from_raw) {
+            // The last two come from a kernel without nftables.
+            Some(Errno::ENOENT | Errno::EPROTONOSUPPORT | Errno::EOPNOTSUPP) => Ok(()),
+            _ => Err(error),
+        }
+    }
+
+    /// The kernel's attributes of the table, which differ after each replacement. Fails with `NotFound` if it is missing.
+    pub(super) fn describe(self, netfilter: &mut Netfilter) -> io::Result<Vec<u8>> {
+        Ok(netfilter.query(self.message(NFT_MSG_GETTABLE, 0), |table| Some(table.to_vec()))?.concat())
+    }
+
+    /// A netlink request for the table, or for objects in it.
+    pub(super) fn message(self, kind: u8, flags: u16) -> Message {
+        netfilter::message(kind, flags, self.family.number).with_text(NFTA_TABLE_NAME, self.name)
+    }
+}
+
+/// The commands of libnftables-json(5), for the rules that `--dry-run` prints.
+impl Table {
+    pub(super) fn create(self) -> Value {
+        json!({"add": {"table": {"family": self.family.name, "name": self.name}}})
+    }
+
+    /// Commands that remove the table, if present. Deleting a missing table is an error; adding an existing one is not.
+    pub(super) fn removal(self) -> Vec<Value> {
+        vec![self.create(), json!({"delete": {"table": {"family": self.family.name, "name": self.name}}})]
+    }
+
+    /// Adds a `chain`, `set` or `rule` with these fields.
+    pub(super) fn add(self, kind: &str, mut fields: Value) -> Value {
+        fields["family"] = self.family.name.into();
+        fields["table"] = self.name.into();
+        json!({"add": {kind: fields}})
+    }
+
+    pub(super) fn base_chain(self, name: &str, kind: &str, hook: &str, priority: i32) -> Value {
+        self.add("chain", json!({"name": name, "type": kind, "hook": hook, "prio": priority, "policy": "accept"}))
+    }
+
+    pub(super) fn rule(self, chain: &str, expressions: &[Value]) -> Value {
+        self.add("rule", json!({"chain": chain, "expr": expressions}))
+    }
+
+    /// Each `rule` or `set` of this table in the result of [`nftables::list`].
+    pub(super) fn find<'r>(self, kind: &'r str, ruleset: &'r Value) -> impl Iterator<Item = &'r Value> {
+        let objects = ruleset["nftables"].as_array().into_iter().flatten().map(move |object| &object[kind]);
+        objects.filter(move |object| object["family"] == self.family.name && object["table"] == self.name)
+    }
+}
+
+impl fmt::Display for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {}", self.family.name, self.name)
+    }
+}
