@@ -15,8 +15,8 @@ use nix::unistd;
 use serde_json::json;
 use starling_config::{self as config, Config, Host, Listen, Loaded, User, default};
 use starling_host::capture::{
-    self, AddressFamilies, CaptureConfig, CaptureError, NftError, RedirectLease, Remembered, RememberedFile,
-    ResolverError, ResolverKind, Selection,
+    self, AddressFamilies, CaptureConfig, CaptureError, NftError, OptionalRules, RedirectLease, Remembered,
+    RememberedFile, ResolverError, ResolverKind, Selection,
 };
 use starling_proto::joined;
 use tokio::net::TcpStream;
@@ -179,10 +179,11 @@ fn install(global: &Global, settings: &CaptureConfig, remembered: &Remembered) -
     let (range, listen) = (report.range.to_string(), settings.listen.to_string());
     let shut = &settings.selection.blocked_ports;
     let captured = describe_selection(&settings.selection);
+    let limits = report.skipped.get(&OptionalRules::Registrations);
     let value = json!({
         "range": range, "listen": listen, "suffix": settings.suffix, "nameserver": report.nameserver,
-        "resolver": resolver, "netns": settings.netns, "captured": captured, "shut": shut, "limits": report.limits,
-        "forgotten": forgotten,
+        "resolver": resolver, "netns": settings.netns, "captured": captured, "shut": shut, "limits": limits,
+        "skipped": report.skipped, "forgotten": forgotten,
     });
     let mut lines = vec![
         ("redirect", format!("TCP to {range} goes to the agent")),
@@ -193,8 +194,8 @@ fn install(global: &Global, settings: &CaptureConfig, remembered: &Remembered) -
     if !shut.is_empty() {
         lines.push(("shut", describe_blocked(shut)));
     }
-    lines
-        .extend(report.limits.map(|why| ("limits", format!("programs linked with musl may not find services: {why}"))));
+    lines.extend(limits.map(|why| ("limits", format!("programs linked with musl may not find services: {why}"))));
+    lines.extend(report.skipped.iter().map(|(rules, why)| ("skipped", format!("{rules}: {why}"))));
     lines.extend(forgotten.map(|why| ("forgotten", why)));
     print_result(global.output, &range, &value, &lines)
 }

@@ -20,7 +20,7 @@ mod source_port;
 mod table;
 mod virtual_ip_listeners;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
@@ -40,7 +40,7 @@ pub(crate) use registration::expect_tcp_query;
 pub use registration::{Registrar, datagram_socket, mark_as_agent, register_datagrams, withdraw_datagrams};
 pub use resolv_conf::{ResolvConf, is_stub};
 pub use resolver::{ResolverError, ResolverKind, ResolverPaths, agent_name, answers_for_services, has_resolver_entry};
-pub use ruleset::{InstalledRules, Remembered, RememberedFile, Selection, is_shut, network};
+pub use ruleset::{InstalledRules, OptionalRules, Remembered, RememberedFile, Selection, is_shut, network};
 pub use source_port::{original_source_port, save_source_ports};
 pub use virtual_ip_listeners::{ListenerChanges, MAX_LISTENERS, VirtualIpBindError, VirtualIpListeners};
 
@@ -116,9 +116,8 @@ pub struct Report {
     pub nameserver: Ipv4Addr,
     /// Resolver that uses it; `None` if left unchanged.
     pub resolver: Option<ResolverKind>,
-    /// Why some programs do not reach the mesh: those that query all DNS servers at once, and those that send datagrams
-    /// to ports in use. Older versions of `nft` or the kernel lack the required features.
-    pub limits: Option<String>,
+    /// The rules that the kernel or `nft` has refused, each with its error.
+    pub skipped: BTreeMap<OptionalRules, String>,
 }
 
 /// Result of [`status`].
@@ -179,21 +178,19 @@ pub fn install(config: &CaptureConfig) -> Result<Report, CaptureError> {
         }
     }
 
-    let limits = within(config, |config| {
+    let skipped = within(config, |config| {
         if let Some(interface) = overlapping_interface(config.range) {
             return Err(CaptureError::Overlap { range: config.range, interface });
         }
 
         // The rules come first: without them, other machines could use the route.
-        let limits = ruleset::load(&config.nft, config)?;
+        let skipped = ruleset::load(&config.nft, config)?;
         range_route::install(config.range).map_err(CaptureError::Route)?;
-        Ok(limits)
+        Ok(skipped)
     })??;
     let nameserver = config.range.dns_address();
     match config.resolver().map(|resolver| resolver.install(&config.suffix, nameserver)).transpose() {
-        Ok(resolver) => {
-            Ok(Report { range: config.range, nameserver, resolver, limits: limits.map(|error| error.to_string()) })
-        }
+        Ok(resolver) => Ok(Report { range: config.range, nameserver, resolver, skipped }),
         Err(error) => {
             // The first error is reported.
             let _undone = uninstall(config, true);

@@ -67,30 +67,53 @@ impl InstalledRules {
     }
 }
 
-/// Installs our tables, replacing older ones atomically.
-///
-/// Returns a reason if the rules that the agent configures ([`registration`]) are not supported by the kernel or `nft`.
-pub(super) fn load(nft: &Path, config: &CaptureConfig) -> Result<Option<NftError>, NftError> {
+starling_proto::labels! {
+    /// Rules that an installation skips if the kernel or `nft` refuses them.
+    #[derive(Serialize)]
+    #[serde(rename_all = "kebab-case")]
+    pub enum OptionalRules {
+        /// Redirects of other DNS servers and of datagrams. They need nftables 0.9.3 and Linux 5.4.
+        Registrations = "registrations",
+        /// Redirects of DNS servers with an IPv6 address.
+        Ipv6Registrations = "ipv6-registrations",
+        /// Conntrack zones of DNS queries, which some kernels lack.
+        Zones = "zones",
+        /// The same for IPv6.
+        Ipv6Zones = "ipv6-zones",
+        /// The copy of source ports. Some kernels let no container change packets.
+        SourcePorts = "source-ports",
+        /// The same for IPv6.
+        Ipv6SourcePorts = "ipv6-source-ports",
+    }
+}
+
+/// Installs our tables, replacing older ones atomically. Returns the skipped rules, each with its error.
+pub(super) fn load(nft: &Path, config: &CaptureConfig) -> Result<BTreeMap<OptionalRules, String>, NftError> {
     run_for_any_kernel(nft, |rejects_early| commands(config, rejects_early))?;
-    // Optional: some hosts have no IPv6.
-    let ipv6 = run_script(nft, &registration::script_of_ipv6(config));
-    let limits = run_script(nft, &registration::script(config)).err();
-    // Optional: some kernels have no zones.
-    if ipv6.is_ok() {
-        let _zones = run_script(nft, &registration::zones_of_ipv6());
+
+    // Each part is a transaction of its own, so that it can fail alone.
+    let mut skipped = BTreeMap::new();
+    let mut try_load = |rules, script: String| {
+        let Err(error) = run_script(nft, &script) else { return true };
+        skipped.insert(rules, error.to_string());
+        false
+    };
+
+    let has_ipv6 = try_load(OptionalRules::Ipv6Registrations, registration::script_of_ipv6(config));
+    if try_load(OptionalRules::Registrations, registration::script(config)) {
+        try_load(OptionalRules::Zones, registration::zones(config));
     }
-    if limits.is_none() {
-        let _zones = run_script(nft, &registration::zones(config));
+    if has_ipv6 {
+        try_load(OptionalRules::Ipv6Zones, registration::zones_of_ipv6());
     }
 
-    // Optional: some kernels let no container change packets.
     let ports = [config.reserved_listen(), config.listen.port()];
-    let _ipv4 = run_script(nft, &source_port::script(VIRTUAL_IPS, "ip daddr 127.0.0.1", ports));
+    try_load(OptionalRules::SourcePorts, source_port::script(VIRTUAL_IPS, "ip daddr 127.0.0.1", ports));
     if config.selection.captures() {
-        let _ipv6 = run_script(nft, &source_port::script(SELECTED, "ip6 daddr ::1", ports));
+        try_load(OptionalRules::Ipv6SourcePorts, source_port::script(SELECTED, "ip6 daddr ::1", ports));
     }
 
-    Ok(limits)
+    Ok(skipped)
 }
 
 /// Shuts ports, and changes nothing else.
@@ -644,5 +667,31 @@ mod tests {
         assert!(file.read(None).is_err());
         file.write(None, &Remembered { configured: [80].into(), ..Remembered::default() }).unwrap();
         assert_eq!(file.read(None).unwrap().configured, [80].into());
+    }
+
+    mod system {
+        use super::*;
+        use crate::netns::Netns;
+
+        #[test]
+        #[ignore = "system tier: needs root, nft and IPv6"]
+        fn refused_optional_rules_are_reported_and_the_others_installed() {
+            let directory = tempfile::tempdir().unwrap();
+            let without_zones = directory.path().join("nft");
+            let script =
+                format!("#!/bin/sh\nsed 's/zone set/unknown set/' | {} \"$@\"", nftables::find_nft().display());
+            Draft::new(&without_zones, 0o700).unwrap().replace(script.as_bytes()).unwrap();
+
+            let test = move || {
+                let config = CaptureConfig::default();
+                assert_eq!(load(&config.nft, &config).unwrap(), BTreeMap::new());
+
+                let skipped = load(&without_zones, &config).unwrap();
+                assert!(skipped.keys().eq(&[OptionalRules::Zones, OptionalRules::Ipv6Zones]), "{skipped:?}");
+                assert!(skipped[&OptionalRules::Zones].contains("syntax error"), "{skipped:?}");
+                assert!(nftables::list(&config.nft).unwrap().to_string().contains("source-ports"));
+            };
+            Netns::temporary().run(test).unwrap();
+        }
     }
 }
