@@ -7,22 +7,20 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
-use parking_lot::Mutex;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use starling_host::capture::{DirectMonitor, DirectReading, PodRules, PodSockets, Redirects};
+use starling_host::capture::{CapturedNamespace, DirectReading, NamespaceKind, PodSockets, Redirects};
 use starling_host::netns::Netns;
+use tokio::sync::watch;
 
 use crate::container::Container;
 use crate::protocol::WantedCapture;
 
 /// A container that the agent can serve. The connector keeps its sockets, so that calls wait while the agent restarts.
 pub(crate) struct Capture {
-    netns: Netns,
+    namespace: CapturedNamespace,
     process: OwnedFd,
-    sockets: PodSockets,
-    /// `None` if there are no rules, or if they are unknown.
-    installed: Option<WantedCapture>,
-    direct: Arc<Mutex<DirectMonitor>>,
+    redirects: watch::Sender<Arc<Redirects>>,
+    is_released: bool,
 }
 
 /// Enters the network namespace of a container, which must be its own. Also returns a pidfd of its main process.
@@ -45,70 +43,47 @@ impl Capture {
     /// Takes the sockets out of `reused`, or else binds new ones.
     pub(crate) async fn open(container: &Container, reused: &mut Option<PodSockets>) -> anyhow::Result<Self> {
         let (netns, process) = enter(container).await?;
-        let sockets = match reused.take() {
-            Some(sockets) => sockets,
-            None => netns.run_async(PodSockets::bind).await?.context("ports 14 and 16 of its loopback are not free")?,
-        };
-        Ok(Self { netns, process, sockets, installed: None, direct: Arc::default() })
+        let redirects = watch::Sender::default();
+
+        let opening = CapturedNamespace::open(netns, NamespaceKind::Container, reused.take(), redirects.subscribe());
+        let namespace = opening.await.context("ports 14 and 16 of its loopback are not free")?;
+        Ok(Self { namespace, process, redirects, is_released: false })
     }
 
     /// The descriptors of [`Report::Captured`](crate::Report::Captured).
     pub(crate) fn fds(&self) -> Vec<BorrowedFd<'_>> {
-        [vec![self.process.as_fd()], self.sockets.fds()].concat()
+        [vec![self.process.as_fd()], self.namespace.sockets().fds()].concat()
     }
 
     pub(crate) const fn has_rules(&self) -> bool {
-        self.installed.is_some()
+        self.namespace.rules().is_some()
     }
 
     pub(crate) async fn install(&mut self, wanted: &WantedCapture) -> anyhow::Result<()> {
-        if self.installed.as_ref() == Some(wanted) {
-            return Ok(());
+        if **self.redirects.borrow() != wanted.redirects {
+            self.redirects.send_replace(Arc::new(wanted.redirects.clone()));
         }
 
-        let before = self.installed.take();
-        let next = wanted.clone();
-        let direct = Arc::clone(&self.direct);
-        let install = move || {
-            if let Some(before) = before.filter(|before| before.rules == next.rules) {
-                return next.redirects.replace(&before.redirects);
-            }
-
-            let mut direct = direct.lock();
-            direct.poll();
-            next.rules.install_in_container(&next.redirects)?;
-            direct.on_installed(next.rules.inbound);
-            Ok(())
-        };
-
-        self.netns.run_async(install).await?.context("its rules cannot be installed")?;
-        self.installed = Some(wanted.clone());
-        Ok(())
+        self.is_released = false;
+        self.namespace.apply(&wanted.rules).await.context("its rules cannot be installed")
     }
 
     pub(crate) async fn uninstall(&mut self) -> anyhow::Result<()> {
-        if self.installed.is_some() {
-            self.netns.run_async(PodRules::remove).await?.context("its rules cannot be removed")?;
-            self.installed = None;
+        if !self.is_released {
+            self.namespace.release().await.context("its rules cannot be removed")?;
+            self.is_released = true;
         }
         Ok(())
     }
 
-    /// The direct traffic since the last call. If a program in the container has removed the rules, the next
+    /// The direct traffic since the last call. If a program in the container has changed the rules, the next
     /// [`Self::install`] restores them.
     pub(crate) async fn poll(&mut self) -> DirectReading {
-        if self.installed.is_none() {
+        if !self.has_rules() {
             return DirectReading::default();
         }
 
-        let direct = Arc::clone(&self.direct);
-        let poll = move || {
-            direct.lock().poll();
-            Redirects::verify()
-        };
-        if self.netns.run_async(poll).await.flatten().is_err() {
-            self.installed = None;
-        }
-        self.direct.lock().take()
+        self.namespace.verify().await;
+        self.namespace.direct_traffic().await
     }
 }

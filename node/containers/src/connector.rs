@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::Context;
 use futures_util::{StreamExt, stream};
 use nix::unistd::User;
-use starling_host::capture::{BridgeRules, PodRules, PodSockets};
+use starling_host::capture::{BridgeRules, Fingerprint, PodRules, PodSockets};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc;
 use tokio::time::MissedTickBehavior;
@@ -25,9 +25,9 @@ use crate::logs::LogCopies;
 use crate::protocol::{DIRECTORY, Inventory, Report, Request, WantedCapture, log_directory, socket_path};
 use crate::watcher::{EngineSnapshot, EngineSocket, Watcher};
 
-/// Interval at which direct traffic is read, and failed steps are repeated.
+/// Interval at which direct traffic is read, rules are verified, and failed steps are repeated.
 const POLL_INTERVAL: Duration = Duration::from_millis(1_500);
-/// Interval at which old logs are removed, and the host's rules are installed again: a firewall reload may have removed them.
+/// Interval at which old logs are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum number of `nft` processes at a time.
 const MAX_CONCURRENT_NFT: usize = 4;
@@ -43,7 +43,8 @@ struct Connector {
     slots: BTreeMap<ContainerKey, Slot>,
     logs: LogCopies,
     bridge_rules: BridgeRules,
-    bridge_failure: Option<String>,
+    /// The result of their last installation.
+    bridge_table: Result<Option<Fingerprint>, String>,
 }
 
 /// The state of one container.
@@ -68,7 +69,7 @@ pub async fn run(sockets: Vec<EngineSocket>, user: &User) -> anyhow::Result<Infa
         slots: BTreeMap::new(),
         logs: LogCopies::default(),
         bridge_rules: BridgeRules { agent_user: user.uid.as_raw(), ..BridgeRules::default() },
-        bridge_failure: None,
+        bridge_table: Ok(None),
     };
 
     let (sender, mut snapshots) = mpsc::channel(16);
@@ -90,12 +91,7 @@ pub async fn run(sockets: Vec<EngineSocket>, user: &User) -> anyhow::Result<Infa
             request = async { connector.agent.as_mut()?.recv().await }, if has_agent => connector.on_request(request),
             Some((socket, snapshot)) = snapshots.recv() => connector.on_snapshot(socket, snapshot),
             _ = polls.tick() => connector.poll().await,
-            _ = sweeps.tick() => {
-                connector.logs.sweep(connector.slots.keys());
-                if !connector.bridge_rules.containers.is_empty() {
-                    connector.install_bridge_rules().await;
-                }
-            }
+            _ = sweeps.tick() => connector.logs.sweep(connector.slots.keys()),
         }
 
         // An inventory that lacks an engine would withdraw its containers.
@@ -172,7 +168,7 @@ impl Connector {
         }
 
         for (key, slot) in &self.slots {
-            let of_bridge = self.bridge_failure.as_ref().filter(|_| slot.capture.is_some());
+            let of_bridge = self.bridge_table.as_ref().err().filter(|_| slot.capture.is_some());
             inventory
                 .failures
                 .extend(slot.failure.as_ref().or(of_bridge).map(|failure| (key.clone(), failure.clone())));
@@ -237,11 +233,24 @@ impl Connector {
         let install = move || rules.install().map_err(|error| error.to_string());
 
         let result = tokio::task::spawn_blocking(install).await.map_err(|error| error.to_string()).flatten();
-        self.bridge_failure =
-            result.err().map(|error| format!("other users of the host can imitate the agent: {error}"));
+        self.bridge_table = result.map_err(|error| format!("other users of the host can imitate the agent: {error}"));
+    }
+
+    /// A firewall reload may have removed them.
+    async fn restore_bridge_rules(&mut self) {
+        let is_intact = match self.bridge_table {
+            Ok(Some(installed)) => installed.is_current().unwrap_or(false),
+            Ok(None) => true,
+            Err(_) => false,
+        };
+        if !is_intact {
+            self.install_bridge_rules().await;
+        }
     }
 
     async fn poll(&mut self) {
+        self.restore_bridge_rules().await;
+
         let mut readings = BTreeMap::new();
         for (key, slot) in &mut self.slots {
             if let Some(capture) = &mut slot.capture {

@@ -3,9 +3,11 @@
 //!
 //! - [`install`], [`uninstall`], [`status`]: a separate nftables table and a resolver entry; idempotent
 //! - [`original_destination`], [`redirect_works`], [`answer_probe`]: used by the agent, without privileges
+//! - [`CapturedNamespace`]: the capture of a pod or a container
 //! - [`VirtualIpListeners`]: one listener for each virtual IP and port where the redirect is missing
 
 mod conntrack;
+mod namespace;
 mod nftables;
 mod pod;
 mod range_route;
@@ -26,6 +28,7 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::path::PathBuf;
 
 pub use conntrack::is_loopback_untracked;
+pub use namespace::{CapturedNamespace, NamespaceKind};
 pub use nftables::NftError;
 pub use pod::{
     BridgeRules, DirectFlow, DirectMonitor, DirectReading, DirectTraffic, InboundRules, IpProtocol, NodeRules,
@@ -42,6 +45,7 @@ pub use resolv_conf::{ResolvConf, is_stub};
 pub use resolver::{ResolverError, ResolverKind, ResolverPaths, agent_name, answers_for_services, has_resolver_entry};
 pub use ruleset::{InstalledRules, OptionalRules, Remembered, RememberedFile, Selection, is_shut, network};
 pub use source_port::{original_source_port, save_source_ports};
+pub use table::Fingerprint;
 pub use virtual_ip_listeners::{ListenerChanges, MAX_LISTENERS, VirtualIpBindError, VirtualIpListeners};
 
 use crate::dns::VirtualIpRange;

@@ -1,7 +1,5 @@
 //! The pods of a node as they are: their network namespaces, capture rules and service instances. Follows a [`Plan`].
 
-mod address_sets;
-mod direct;
 mod instances;
 mod node_rules;
 mod retired;
@@ -14,18 +12,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use parking_lot::Mutex;
 use starling_agent::{Instance, InstanceSource, PodNetwork, PodNetworkTable, Workloads};
-use starling_host::capture::{DirectMonitor, NodeRules, PodRules, PodSockets, Redirects};
+use starling_host::capture::{
+    CapturedNamespace, DirectReading, NamespaceKind, NodeRules, PodRules, PodSockets, Redirects,
+};
 use starling_host::loopback::source_address;
 use starling_host::netns::Netns;
 use starling_proto::{Protocol, ServiceName};
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
-use tokio_util::task::AbortOnDropHandle;
 
-use self::address_sets::AddressSets;
 pub(crate) use self::instances::guards;
 use self::node_rules::InstalledNodeRules;
 use self::retired::RetiredPods;
@@ -68,16 +66,10 @@ pub(crate) struct Pods {
 /// A pod whose traffic this agent serves.
 struct Capture {
     netns_name: String,
-    netns: Arc<Netns>,
-    sockets: PodSockets,
+    namespace: CapturedNamespace,
     source: ServiceName,
-    /// The installed rules, and their listing.
-    rules: Option<(PodRules, Vec<u8>)>,
     return_path: ReturnPath,
     verified: Instant,
-    direct: Arc<Mutex<DirectMonitor>>,
-    address_sets: Arc<AddressSets>,
-    _following: AbortOnDropHandle<()>,
     serving: DropGuard,
 }
 
@@ -284,8 +276,8 @@ impl Pods {
                 || self.sandboxes.get(uid).is_none_or(|sandbox| sandbox.netns != capture.netns_name)
         };
         let unwanted: Vec<_> = self.captures.extract_if(.., is_unwanted).collect();
-        let remove = |(_, capture): (String, Capture)| async move {
-            if let Err(error) = capture.run(PodRules::remove).await {
+        let remove = |(_, mut capture): (String, Capture)| async move {
+            if let Err(error) = capture.namespace.release().await {
                 tracing::warn!(source = %capture.source, %error, "cannot remove the rules of a pod");
             }
         };
@@ -296,29 +288,15 @@ impl Pods {
         let source = self.allowed(namespace, account).map_err(|cause| format!("service account {account}: {cause}"))?;
         let path = netns_path(&netns_name);
         let failed = |error: io::Error| format!("network namespace {}: {error}", path.display());
-        let netns = Arc::new(Netns::enter(&path).map_err(failed)?);
-        let sockets = match self.inherited.remove(&netns_name) {
-            Some(sockets) => sockets,
-            None => netns.run_async(PodSockets::bind).await.flatten().map_err(failed)?,
-        };
-        let return_path = netns.run_async(ReturnPath::inherited).await.map_err(failed)?;
-        let serving = self.workloads.serve_pod(&sockets, &netns, &source).await.map_err(failed)?;
 
-        let address_sets = AddressSets::new(self.redirects.subscribe());
-        let following = Arc::clone(&address_sets).follow(Arc::clone(&netns));
-        Ok(Capture {
-            netns_name,
-            netns,
-            sockets,
-            source,
-            rules: None,
-            return_path,
-            verified: Instant::now(),
-            direct: Arc::default(),
-            address_sets,
-            _following: following,
-            serving,
-        })
+        let netns = Netns::enter(&path).map_err(failed)?;
+        let inherited = self.inherited.remove(&netns_name);
+        let opening = CapturedNamespace::open(netns, NamespaceKind::Pod, inherited, self.redirects.subscribe());
+        let captured = opening.await.map_err(failed)?;
+
+        let return_path = captured.netns().run_async(ReturnPath::inherited).await.map_err(failed)?;
+        let serving = self.workloads.serve_pod(captured.sockets(), captured.netns(), &source).await.map_err(failed)?;
+        Ok(Capture { netns_name, namespace: captured, source, return_path, verified: Instant::now(), serving })
     }
 
     async fn update_rules(&mut self, plan: &Plan) {
@@ -350,8 +328,8 @@ impl Pods {
             node_rules.pods.extend(ips);
             node_rules.node.extend(&rules.inbound.node);
 
-            if capture.rules.as_ref().is_none_or(|(installed, _)| *installed != rules) {
-                outdated.push(async move { Some((uid.clone(), capture.install(rules).await.err()?)) });
+            if capture.namespace.rules() != Some(&rules) {
+                outdated.push(async move { Some((uid.clone(), capture.install(&rules).await.err()?.to_string())) });
             }
         }
 
@@ -364,21 +342,27 @@ impl Pods {
     /// [`Pods::apply`] installs them again.
     pub(crate) async fn verify_next(&mut self) -> Option<String> {
         for (uid, capture) in &mut self.captures {
-            if capture.address_sets.are_lost() && capture.rules.take().is_some() {
+            if capture.namespace.has_lost_sets() && !capture.namespace.verify().await {
                 return Some(uid.clone());
             }
         }
 
-        let is_due = |capture: &Capture| capture.rules.is_some() && capture.verified.elapsed() >= VERIFY_INTERVAL;
+        let is_due =
+            |capture: &Capture| capture.namespace.rules().is_some() && capture.verified.elapsed() >= VERIFY_INTERVAL;
         let due = self.captures.iter_mut().filter(|(_, capture)| is_due(capture));
         let (uid, capture) = due.min_by_key(|(_, capture)| capture.verified)?;
         capture.verified = Instant::now();
-        if let Ok(return_path) = capture.netns.run_async(ReturnPath::install).await {
+        if let Ok(return_path) = capture.namespace.netns().run_async(ReturnPath::install).await {
             capture.return_path = return_path;
         }
 
-        let listed = capture.run(Redirects::verify).await.and(capture.run(PodRules::list).await).ok();
-        capture.rules.take_if(|(_, installed)| listed.as_ref() != Some(installed)).map(|_| uid.clone())
+        if capture.namespace.verify().await { None } else { Some(uid.clone()) }
+    }
+
+    /// The direct traffic since the last call, by UID.
+    pub(crate) async fn direct_traffic(&self) -> Vec<(&str, DirectReading)> {
+        let readings = join_all(self.captures.values().map(|capture| capture.namespace.direct_traffic())).await;
+        self.captures.keys().map(String::as_str).zip(readings).collect()
     }
 
     /// Why the last [`Pods::apply`] has installed no rules at all.
@@ -405,7 +389,7 @@ impl Pods {
 
     /// The sockets of each captured pod, with the name of its network namespace.
     pub(crate) fn sockets(&self) -> impl ExactSizeIterator<Item = (&str, &PodSockets)> {
-        self.captures.values().map(|capture| (capture.netns_name.as_str(), &capture.sockets))
+        self.captures.values().map(|capture| (capture.netns_name.as_str(), capture.namespace.sockets()))
     }
 
     /// Tells the proxy which pods can see the addresses of their callers.
@@ -416,7 +400,9 @@ impl Pods {
             table.callers.extend(instances::pod_ip(pod, &sandbox.ips).map(|ip| (netns_path(&sandbox.netns), ip)));
 
             let network = match self.captures.get(uid).filter(|capture| capture.netns_name == sandbox.netns) {
-                Some(Capture { return_path: ReturnPath::Ready, netns, .. }) => PodNetwork::Ready(Arc::clone(netns)),
+                Some(Capture { return_path: ReturnPath::Ready, namespace, .. }) => {
+                    PodNetwork::Ready(Arc::clone(namespace.netns()))
+                }
                 Some(Capture { return_path: ReturnPath::Failed(_), .. }) => continue,
                 _ if pod.account.is_none() => match self.retired.still_called(uid) {
                     Some(netns) if netns.path() == netns_path(&sandbox.netns) => PodNetwork::Ready(Arc::clone(netns)),
@@ -433,23 +419,10 @@ impl Pods {
 }
 
 impl Capture {
-    async fn run<T: Send + 'static, E: ToString>(
-        &self,
-        job: impl FnOnce() -> Result<T, E> + Send + 'static,
-    ) -> Result<T, String> {
-        let result = self.netns.run_async(move || job().map_err(|error| error.to_string())).await;
-        result.map_err(|error| error.to_string()).flatten()
-    }
-
-    async fn install(&mut self, rules: PodRules) -> Result<(), String> {
-        self.poll_direct().await;
-        let inbound = rules.inbound.clone();
-        let sets = Arc::clone(&self.address_sets);
-        let installed = self.run(move || sets.install(&rules).map(|listing| (rules, listing))).await?;
-        self.direct.lock().on_installed(inbound);
-        self.return_path = self.netns.run_async(ReturnPath::install).await.map_err(|error| error.to_string())?;
-
-        (self.rules, self.verified) = (Some(installed), Instant::now());
+    async fn install(&mut self, rules: &PodRules) -> io::Result<()> {
+        self.namespace.apply(rules).await?;
+        self.return_path = self.namespace.netns().run_async(ReturnPath::install).await?;
+        self.verified = Instant::now();
         Ok(())
     }
 }

@@ -66,12 +66,6 @@ pub(super) fn list(nft: &Path) -> Result<Value, NftError> {
     serde_json::from_slice(&output.stdout).map_err(|error| NftError::Failed(error.to_string()))
 }
 
-/// The rules of one table, in the syntax of nft(8).
-pub(super) fn list_table(nft: &Path, table: &str) -> Result<Vec<u8>, NftError> {
-    // Without the elements of named sets, which packets change.
-    spawn(nft, &["--terse", "list", "table", table], &[]).map(|output| output.stdout)
-}
-
 fn spawn(nft: &Path, arguments: &[&str], input: &[u8]) -> Result<Output, NftError> {
     let spawned =
         Command::new(nft).args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();

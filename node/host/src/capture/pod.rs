@@ -23,9 +23,8 @@ pub use self::direct::{DirectFlow, DirectMonitor, DirectReading, DirectTraffic, 
 pub use self::inbound::{InboundRules, NodeRules};
 pub use self::redirects::Redirects;
 pub use self::return_route::{ReturnRoute, connect_as};
-use super::nftables::{self, NftError};
 use super::ruleset::PRIORITY;
-use super::table::POD;
+use super::table::{Fingerprint, POD};
 use super::{CAPTURE_PORT, DNS_PORT, range_route};
 use crate::dns::VirtualIpRange;
 use crate::loopback;
@@ -54,40 +53,42 @@ pub struct PodRules {
 }
 
 impl PodRules {
-    /// Replaces the rules atomically, and resets the connections that they block. Returns them as [`PodRules::list`] does.
-    pub fn install(&self) -> Result<Vec<u8>, NftError> {
+    /// Replaces the rules atomically, and resets the connections that they block.
+    pub fn install(&self) -> io::Result<Fingerprint> {
         self.install_with(&Redirects::default())
     }
 
     /// The same with cluster IPs and pod IPs.
-    pub fn install_with(&self, redirects: &Redirects) -> Result<Vec<u8>, NftError> {
+    pub fn install_with(&self, redirects: &Redirects) -> io::Result<Fingerprint> {
         let tcp_dns = format!(
             "tcp dport 53 oifname != lo meta mark != {SOCKET_MARK} meta nfproto != @no_agent redirect to :{DNS_PORT}"
         );
-        self.load(&self.content(redirects, &tcp_dns, &self.inbound.admission_to_pod()))?;
-        Self::list()
+        self.load(&self.content(redirects, &tcp_dns, &self.inbound.admission_to_pod()))
     }
 
     /// The same for a container. DNS over TCP is not redirected, because its agent cannot relay that from inside.
-    pub fn install_in_container(&self, redirects: &Redirects) -> io::Result<()> {
-        self.load(&self.content(redirects, "", &self.inbound.admission_to_container())).map_err(io::Error::other)?;
+    pub(super) fn install_in_container(&self, redirects: &Redirects) -> io::Result<Fingerprint> {
+        let fingerprint = self.load(&self.content(redirects, "", &self.inbound.admission_to_container()))?;
 
         // A container on an internal network has no default route.
         let has_route = loopback::source_address((self.range.address_at(1), DNS_PORT).into()).is_some();
-        if has_route { Ok(()) } else { range_route::install(self.range) }
+        if !has_route {
+            range_route::install(self.range)?;
+        }
+        Ok(fingerprint)
     }
 
-    fn load(&self, content: &str) -> Result<(), NftError> {
-        POD.replace(content)?;
+    fn load(&self, content: &str) -> io::Result<Fingerprint> {
+        let fingerprint = POD.replace(content)?;
         if let Err(error) = self.inbound.reset_blocked() {
             tracing::warn!(%error, "cannot reset the direct connections of a protected pod: its server may keep them");
         }
-        Ok(())
+        Ok(fingerprint)
     }
 
     /// Ends the capture, but keeps open connections in both directions. The kernel translates their packets only while a
     /// NAT chain exists and some rule needs connection tracking.
-    pub fn retire(&self) -> Result<(), NftError> {
+    pub fn retire(&self) -> io::Result<()> {
         let content = format!(
             "
   chain redirects {{ type nat hook output priority {PRIORITY}; policy accept; }}
@@ -99,12 +100,7 @@ impl PodRules {
             responses = return_route::chain(),
             range = self.range,
         );
-        POD.replace(&content)
-    }
-
-    /// The installed rules, to compare them with an earlier state.
-    pub fn list() -> Result<Vec<u8>, NftError> {
-        nftables::list_table(&nftables::find_nft(), &POD.to_string())
+        POD.replace(&content).map(drop)
     }
 
     /// Removes the rules and routes, if there are any.

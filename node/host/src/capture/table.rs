@@ -1,13 +1,14 @@
 //! The nftables tables of Starling. Its rules are only in these, so other firewall rules are unchanged.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::{fmt, io};
 
 use nix::errno::Errno;
 use serde_json::{Value, json};
 
-use super::nftables::{self, NftError};
-use crate::netlink::Message;
+use super::nftables;
 use crate::netlink::netfilter::{self, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, Netfilter};
+use crate::netlink::{Message, NLM_F_DUMP, attribute};
 
 /// Virtual IPs and DNS of a host.
 pub(super) const VIRTUAL_IPS: Table = Table { family: IP, name: "starling" };
@@ -29,11 +30,20 @@ const IP: Family = Family { name: "ip", number: NFPROTO_IPV4 };
 const IP6: Family = Family { name: "ip6", number: NFPROTO_IPV6 };
 const INET: Family = Family { name: "inet", number: NFPROTO_INET };
 
+const MAX_REPLACE_ATTEMPTS: u32 = 3;
+
 // `linux/netfilter/nf_tables.h`.
 const NFT_MSG_GETTABLE: u8 = 1;
 const NFT_MSG_DELTABLE: u8 = 2;
+const NFT_MSG_GETCHAIN: u8 = 4;
+const NFT_MSG_GETRULE: u8 = 7;
 /// Chains, rules and sets name their table in the same attribute.
 const NFTA_TABLE_NAME: u16 = 1;
+const NFTA_TABLE_FLAGS: u16 = 2;
+const NFTA_CHAIN_NAME: u16 = 3;
+const NFTA_CHAIN_POLICY: u16 = 5;
+const NFTA_RULE_CHAIN: u16 = 2;
+const NFTA_RULE_EXPRESSIONS: u16 = 4;
 
 #[derive(Debug, Clone, Copy)]
 struct Family {
@@ -50,8 +60,24 @@ pub(super) struct Table {
 
 impl Table {
     /// Replaces the table atomically with these sets and chains, in the syntax of nft(8).
-    pub(super) fn replace(self, content: &str) -> Result<(), NftError> {
-        nftables::run_script(&nftables::find_nft(), &self.replacement(content))
+    pub(super) fn replace(self, content: &str) -> io::Result<Fingerprint> {
+        let script = self.replacement(content);
+        let generation = || Netfilter::open()?.generation();
+
+        let mut attempt = 1;
+        loop {
+            // If this fails, so does `nft`, with a better message.
+            let before = generation();
+            nftables::run_script(&nftables::find_nft(), &script).map_err(io::Error::other)?;
+            let fingerprint = self.fingerprint()?;
+
+            // Another transaction may have flushed the table before its fingerprint was taken.
+            let transactions = generation()?.wrapping_sub(before?);
+            if transactions == 1 || attempt == MAX_REPLACE_ATTEMPTS {
+                return Ok(fingerprint);
+            }
+            attempt += 1;
+        }
     }
 
     /// The script of [`Table::replace`].
@@ -74,6 +100,26 @@ impl Table {
     /// The kernel's attributes of the table, which differ after each replacement. Fails with `NotFound` if it is missing.
     pub(super) fn describe(self, netfilter: &mut Netfilter) -> io::Result<Vec<u8>> {
         Ok(netfilter.query(self.message(NFT_MSG_GETTABLE, 0), |table| Some(table.to_vec()))?.concat())
+    }
+
+    fn fingerprint(self) -> io::Result<Fingerprint> {
+        let mut netfilter = Netfilter::open()?;
+        let mut hasher = DefaultHasher::new();
+
+        for (kind, fields) in [
+            (NFT_MSG_GETTABLE, [NFTA_TABLE_NAME, NFTA_TABLE_FLAGS]),
+            (NFT_MSG_GETCHAIN, [NFTA_CHAIN_NAME, NFTA_CHAIN_POLICY]),
+            (NFT_MSG_GETRULE, [NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS]),
+        ] {
+            // The kernel dumps the tables and chains of the whole family.
+            let objects = netfilter.query(self.message(kind, NLM_F_DUMP), |object| {
+                let is_ours = attribute(object, NFTA_TABLE_NAME)?.strip_suffix(&[0])? == self.name.as_bytes();
+                is_ours.then(|| fields.map(|field| attribute(object, field).map(<[u8]>::to_vec)))
+            })?;
+            objects.hash(&mut hasher);
+        }
+
+        Ok(Fingerprint { table: self, hash: hasher.finish() })
     }
 
     /// A netlink request for the table, or for objects in it.
@@ -118,5 +164,19 @@ impl Table {
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.family.name, self.name)
+    }
+}
+
+/// The flags, chains and rules of a table as it was installed, without the elements of its sets.
+#[derive(Debug, Clone, Copy)]
+pub struct Fingerprint {
+    table: Table,
+    hash: u64,
+}
+
+impl Fingerprint {
+    /// False if the table was changed or removed since. Call it on a thread in the table's network namespace.
+    pub fn is_current(self) -> io::Result<bool> {
+        Ok(self.table.fingerprint()?.hash == self.hash)
     }
 }

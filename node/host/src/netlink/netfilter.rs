@@ -4,7 +4,7 @@ use std::io;
 
 use nix::sys::socket::SockProtocol;
 
-use super::{Message, NLM_F_ACK, Socket};
+use super::{Message, NLM_F_ACK, Socket, attribute};
 
 pub(crate) const NFPROTO_INET: u8 = 1;
 pub(crate) const NFPROTO_IPV4: u8 = 2;
@@ -15,6 +15,8 @@ const HEADER: usize = 4;
 const NFNL_SUBSYS_NFTABLES: u8 = 10;
 const NFNL_MSG_BATCH_BEGIN: u16 = 16;
 const NFNL_MSG_BATCH_END: u16 = 17;
+const NFT_MSG_GETGEN: u8 = 16;
+const NFTA_GEN_ID: u16 = 1;
 
 /// The `nf_tables` of the network namespace in which it was opened. Requests need `CAP_NET_ADMIN`.
 #[derive(Debug)]
@@ -28,6 +30,12 @@ impl Netfilter {
     /// Parses the attributes of each object in the response.
     pub(crate) fn query<T>(&mut self, request: Message, parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
         self.0.query(request, |body| parse(body.get(HEADER..)?))
+    }
+
+    /// A number that each transaction in the namespace increments. Packets that update a set do not.
+    pub(crate) fn generation(&mut self) -> io::Result<u32> {
+        let id = |response: &[u8]| Some(u32::from_be_bytes(*attribute(response, NFTA_GEN_ID)?.first_chunk()?));
+        Ok(self.query(message(NFT_MSG_GETGEN, 0, 0), id)?.pop().ok_or(io::ErrorKind::InvalidData)?)
     }
 
     /// Applies all changes or none.

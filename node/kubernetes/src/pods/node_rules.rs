@@ -2,14 +2,14 @@
 
 use std::time::Instant;
 
-use starling_host::capture::NodeRules;
+use starling_host::capture::{Fingerprint, NodeRules};
 
 use super::VERIFY_INTERVAL;
 
 #[derive(Default)]
 pub(super) struct InstalledNodeRules {
     rules: NodeRules,
-    listing: Option<Vec<u8>>,
+    fingerprint: Option<Fingerprint>,
     verified: Option<Instant>,
     pub(super) problem: Option<String>,
 }
@@ -21,18 +21,18 @@ impl InstalledNodeRules {
             return;
         }
 
-        let expected = self.listing.take();
+        let expected = self.fingerprint.take();
         self.rules.clone_from(&rules);
         let install = move || {
-            if is_unchanged && expected.is_some() && NodeRules::list().ok() == expected {
+            if is_unchanged && expected.is_some_and(|installed| installed.is_current().unwrap_or(false)) {
                 return Ok(expected);
             }
-            rules.install().map(|()| NodeRules::list().ok()).map_err(|error| error.to_string())
+            rules.install().map_err(|error| error.to_string())
         };
         let result = tokio::task::spawn_blocking(install).await.map_err(|error| error.to_string()).flatten();
 
         self.problem = result.as_ref().err().map(|error| format!("NodePort traffic can bypass its policies: {error}"));
-        self.listing = result.unwrap_or_default();
+        self.fingerprint = result.unwrap_or_default();
         self.verified = Some(Instant::now());
     }
 }

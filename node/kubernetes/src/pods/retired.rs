@@ -36,7 +36,8 @@ struct RetiredPod {
 
 impl RetiredPods {
     pub(super) async fn add(&mut self, uid: String, capture: Capture, rules: PodRules) {
-        let Capture { netns, serving, return_path, .. } = capture;
+        let Capture { namespace, serving, return_path, .. } = capture;
+        let netns = Arc::clone(namespace.netns());
         let retired = netns.run_async(move || rules.retire()).await;
 
         let now = Instant::now();

@@ -90,5 +90,5 @@ fn pod_resolves_the_longest_names_over_udp_and_tcp_and_other_names_without_an_ag
 
     drop(agent);
     assert_eq!(dig(&["+tcp", "a.example"]), "10.78.0.1\n");
-    assert_eq!(pod.in_network(PodRules::list).unwrap(), installed);
+    assert!(pod.in_network(|| installed.is_current()).unwrap());
 }

@@ -37,7 +37,7 @@ fn address_sets_decide_new_connections_and_leave_open_ones_alone() {
         search_namespace: None,
     };
     let as_service = Redirects { services: [CALLED].into(), ..Redirects::default() };
-    let listing = pod.in_network(|| rules.install_with(&as_service)).unwrap();
+    let installed = pod.in_network(|| rules.install_with(&as_service)).unwrap();
     exchange(&older);
     let redirected = accepted_by(&agent);
 
@@ -50,7 +50,7 @@ fn address_sets_decide_new_connections_and_leave_open_ones_alone() {
     let unready = Redirects { unready: [CALLED].into(), ..Redirects::default() };
     pod.in_network(|| unready.replace(&as_pod)).unwrap();
     assert_eq!(connect().unwrap_err().kind(), ErrorKind::ConnectionRefused);
-    assert_eq!(pod.in_network(PodRules::list).unwrap(), listing);
+    assert!(pod.in_network(|| installed.is_current()).unwrap());
 
     pod.in_network(Redirects::verify).unwrap();
     pod.run("nft", ["flush set inet starling-pod services"]);

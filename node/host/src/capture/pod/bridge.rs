@@ -1,11 +1,11 @@
 //! Lets the rules of a container tell its agent from other programs of the host, which connect from the same address.
 
 use std::collections::BTreeSet;
+use std::io;
 use std::net::Ipv4Addr;
 
 use super::inbound::set;
-use crate::capture::nftables::NftError;
-use crate::capture::table::BRIDGE;
+use crate::capture::table::{BRIDGE, Fingerprint};
 use crate::marks::{AGENT_TTL, DEFAULT_TTL};
 
 /// The rules in the host's own network namespace. They keep other users from imitating the agent's TTL, and drop nothing.
@@ -19,9 +19,9 @@ pub struct BridgeRules {
 
 impl BridgeRules {
     /// Replaces the rules atomically. Without containers, no table remains.
-    pub fn install(&self) -> Result<(), NftError> {
+    pub fn install(&self) -> io::Result<Option<Fingerprint>> {
         let Some(containers) = set(&self.containers) else {
-            return BRIDGE.remove().map_err(|error| NftError::Failed(error.to_string()));
+            return BRIDGE.remove().map(|()| None);
         };
 
         let content = format!(
@@ -33,6 +33,6 @@ impl BridgeRules {
   }}",
             agent_user = self.agent_user
         );
-        BRIDGE.replace(&content)
+        BRIDGE.replace(&content).map(Some)
     }
 }

@@ -9,8 +9,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::capture::nftables::{self, NftError};
-use crate::capture::table::NODE;
+use crate::capture::table::{Fingerprint, NODE};
 use crate::marks::{AGENT_TTL, CONTAINER_MARK, MASQUERADED_TTL};
 use crate::sock_diag::{self, Transport, Tuple};
 
@@ -127,16 +126,11 @@ pub struct NodeRules {
 
 impl NodeRules {
     /// Replaces the rules atomically. Without pods, no table remains.
-    pub fn install(&self) -> Result<(), NftError> {
+    pub fn install(&self) -> io::Result<Option<Fingerprint>> {
         match self.chain() {
-            Some(chain) => NODE.replace(&chain),
-            None => Ok(NODE.remove()?),
+            Some(chain) => NODE.replace(&chain).map(Some),
+            None => NODE.remove().map(|()| None),
         }
-    }
-
-    /// The installed rules, to compare them with an earlier state.
-    pub fn list() -> Result<Vec<u8>, NftError> {
-        nftables::list_table(&nftables::find_nft(), &NODE.to_string())
     }
 
     /// Removes the rules, if there are any.
