@@ -74,10 +74,6 @@ bench-hop *ARGS:
 instructions *ARGS:
     tests/bench/instructions {{ARGS}}
 
-# Measure CPU, memory and join time with many services
-scale STARLING *ARGS:
-    tests/bench/scale.py {{STARLING}} {{ARGS}}
-
 # Measure one agent among 498 simulated members with 110 pods each
 large-mesh *ARGS:
     {{testbed}} large-mesh {{ARGS}}
@@ -114,9 +110,9 @@ prequal *ARGS:
 first-byte *ARGS:
     {{testbed}} first-byte {{ARGS}}
 
-# Compare gossip with Serf on 100 hosts (root)
+# Compare gossip with Serf on 100 hosts (root; needs the package serf)
 serf *ARGS:
-    {{testbed}} serf {{ARGS}}
+    {{testbed}} fleet --serf --idle 60 {{ARGS}}
 
 # Simulate a scenario of tests/sim/scenarios on virtual time
 sim *ARGS:

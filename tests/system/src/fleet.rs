@@ -1,20 +1,22 @@
 //! Runs as many real agents as a machine carries: a start of all at once, everyday commands, a rolling restart and a partition.
+//! Also compares their gossip with Serf.
 
-use std::fmt;
+mod agents;
+mod steps;
+
 use std::fs;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::{self, JoinHandle};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::ensure;
-use serde::Serialize;
-use serde_json::Value;
 
+use self::agents::{Agents, Serf, status};
+use self::steps::{STEP_TIMEOUT, StepReport, TABLE_HEADER, holds_in_time};
 use crate::{Host, MeshOfHosts, MeshPlan, OpenLoop, Process, Program, print_table, usage};
 
-const STEP_TIMEOUT: Duration = Duration::from_mins(10);
 /// Each check asks all agents, which takes CPU time from them.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const BACKEND: &str = "127.0.0.1:8080";
@@ -38,6 +40,12 @@ pub struct FleetOptions {
     /// The last part to run.
     #[arg(long, value_enum, default_value_t = Part::Partition)]
     pub until: Part,
+    /// Duration of the idle measurement, in seconds.
+    #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=3_600))]
+    pub idle: u64,
+    /// Compare convergence, idle cost and failure detection with Serf instead.
+    #[arg(long, conflicts_with_all = ["services", "busy", "until"])]
+    pub serf: bool,
     /// Print JSON.
     #[arg(long)]
     pub json: bool,
@@ -56,34 +64,33 @@ pub enum Part {
     Partition,
 }
 
-#[derive(Debug, Serialize)]
-struct StepReport {
-    step: String,
-    seconds: f64,
-    passed: bool,
-    result: String,
-}
-
-const TABLE_HEADER: &str = "| step | s | result |\n| --- | ---: | --- |";
-
-impl fmt::Display for StepReport {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verdict = if self.passed { "" } else { "FAILED: " };
-        write!(f, "| {} | {:.1} | {verdict}{} |", self.step, self.seconds, self.result)
-    }
-}
-
-impl StepReport {
-    /// `run` returns whether the step passed, and its result.
-    fn of(step: &str, run: impl FnOnce() -> (bool, String)) -> Self {
-        let began = Instant::now();
-        let (passed, result) = run();
-        Self { step: step.to_owned(), seconds: began.elapsed().as_secs_f64(), passed, result }
-    }
-}
-
 /// Runs all steps and prints a table.
 pub fn run(options: &FleetOptions) -> anyhow::Result<()> {
+    let steps = if options.serf { compare_with_serf(options)? } else { operate(options)? };
+
+    print_table(TABLE_HEADER, &steps, options.json)?;
+    ensure!(steps.iter().all(|step| step.passed), "a step failed");
+    Ok(())
+}
+
+/// Both programs have their default timings and one seed.
+fn compare_with_serf(options: &FleetOptions) -> anyhow::Result<Vec<StepReport>> {
+    let nodes = usize::from(options.nodes);
+    let idle_time = Duration::from_secs(options.idle);
+    let _lock = usage::Lock::take()?;
+
+    let mut steps = steps::gossip("Serf", Serf::prepare(nodes)?, idle_time);
+
+    let mesh = MeshPlan::new("fleet", nodes).seeds(1).prepare(|number, node| {
+        if number % 4 == 0 {
+            node.service(&format!("service-{number}"), BACKEND).protocol("http").port(80);
+        }
+    });
+    steps.extend(steps::gossip("Starling", mesh, idle_time));
+    Ok(steps)
+}
+
+fn operate(options: &FleetOptions) -> anyhow::Result<Vec<StepReport>> {
     let nodes = usize::from(options.nodes);
     let mesh = MeshPlan::new("fleet", nodes).prepare(|number, node| {
         node.set("node.shards", 1);
@@ -103,7 +110,7 @@ pub fn run(options: &FleetOptions) -> anyhow::Result<()> {
     let mut steps = vec![fleet.start_all(options.busy)];
     let last = if steps[0].passed { options.until } else { Part::Start };
     if last >= Part::Commands {
-        steps.push(fleet.idle());
+        steps.push(steps::idle(&mut fleet.mesh, Duration::from_secs(options.idle)));
         steps.extend(fleet.commands()?);
     }
     if last >= Part::Restart {
@@ -113,9 +120,7 @@ pub fn run(options: &FleetOptions) -> anyhow::Result<()> {
         steps.extend(fleet.partition());
     }
 
-    print_table(TABLE_HEADER, &steps, options.json)?;
-    ensure!(steps.iter().all(|step| step.passed), "a step failed");
-    Ok(())
+    Ok(steps)
 }
 
 struct Fleet {
@@ -133,25 +138,13 @@ impl Fleet {
         let report = StepReport::of("all start at once", || {
             (0..self.nodes).for_each(|number| self.mesh.start_agent(number));
             let has_formed = self.wait_until_whole();
-            (has_formed, format!("{:.2} s of CPU for each agent; {}", self.cpu_seconds(), self.verdicts()))
+            (
+                has_formed,
+                format!("{:.2} s of CPU for each agent; {}", self.mesh.mean(usage::cpu_seconds), self.verdicts()),
+            )
         });
         competitors.iter_mut().for_each(Process::terminate);
         report
-    }
-
-    fn idle(&mut self) -> StepReport {
-        const PERIOD: Duration = Duration::from_secs(20);
-
-        // Anti-entropy goes on for some rounds after the last change.
-        thread::sleep(PERIOD);
-        StepReport::of("idle", || {
-            let before = self.cpu_seconds();
-            thread::sleep(PERIOD);
-
-            let share = (self.cpu_seconds() - before) / PERIOD.as_secs_f64() * 100.0;
-            let resident = self.mean(|pid| usage::memory(pid, "VmRSS") as f64) / 1e6;
-            (true, format!("{share:.2} % of a core and {resident:.0} MB for each agent"))
-        })
     }
 
     fn commands(&self) -> anyhow::Result<Vec<StepReport>> {
@@ -208,7 +201,7 @@ impl Fleet {
                 self.mesh.agent(number).terminate();
                 self.mesh.agent(number).wait(STEP_TIMEOUT);
                 self.mesh.start_agent(number);
-                holds_in_time(|| self.is_whole_at(number) && self.is_whole_at(0))
+                holds_in_time(CHECK_INTERVAL, || self.is_whole_at(number) && self.is_whole_at(0))
             });
 
             let is_whole = all_returned && self.wait_until_whole();
@@ -224,8 +217,8 @@ impl Fleet {
         let load = Load::start(self.mesh.host(0));
         let partition = self.mesh.net().partition(majority, minority);
         let cut = StepReport::of("a third is cut off, until the caller lists it as down", || {
-            let is_seen = holds_in_time(|| self.status(0)["members"]["down"] == minority.len());
-            (is_seen, format!("{} are down", self.status(0)["members"]["down"]))
+            let is_seen = holds_in_time(CHECK_INTERVAL, || self.mesh.listed_members(0).down == minority.len());
+            (is_seen, format!("{} are down", self.mesh.listed_members(0).down))
         });
 
         drop(partition);
@@ -237,18 +230,14 @@ impl Fleet {
         [cut, healed]
     }
 
-    fn status(&self, number: usize) -> Value {
-        serde_json::from_str(&self.mesh.node(number).get("/v1/status").unwrap_or_default()).unwrap_or_default()
-    }
-
     /// Whether a node lists all members as alive, and knows all endpoints.
     fn is_whole_at(&self, number: usize) -> bool {
-        let status = self.status(number);
+        let status = status(&self.mesh, number);
         status["members"]["alive"] == self.nodes && status["services"]["endpoints"] == self.endpoints
     }
 
     fn wait_until_whole(&self) -> bool {
-        holds_in_time(|| (0..self.nodes).all(|number| self.is_whole_at(number)))
+        holds_in_time(CHECK_INTERVAL, || (0..self.nodes).all(|number| self.is_whole_at(number)))
     }
 
     /// How often agents have declared a member down since their start.
@@ -257,25 +246,6 @@ impl Fleet {
             (0..self.nodes).map(|number| self.mesh.agent(number).log().matches("member down").count()).sum();
         format!("members were declared down {count} times")
     }
-
-    fn cpu_seconds(&mut self) -> f64 {
-        self.mean(usage::cpu_seconds)
-    }
-
-    fn mean(&mut self, of_process: impl Fn(u32) -> f64) -> f64 {
-        (0..self.nodes).map(|number| of_process(self.mesh.agent(number).pid())).sum::<f64>() / self.nodes as f64
-    }
-}
-
-fn holds_in_time(condition: impl Fn() -> bool) -> bool {
-    let deadline = Instant::now() + STEP_TIMEOUT;
-    while !condition() {
-        if Instant::now() >= deadline {
-            return false;
-        }
-        thread::sleep(CHECK_INTERVAL);
-    }
-    true
 }
 
 /// Requests to the listener of a host, until it is stopped.

@@ -35,7 +35,6 @@ pub mod quotas;
 pub mod reach;
 pub mod roll;
 pub mod routes;
-pub mod serf;
 pub mod storm;
 pub mod upgrade;
 mod usage;

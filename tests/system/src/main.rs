@@ -22,7 +22,6 @@ use starling_testbed::quotas::{self, QuotasOptions};
 use starling_testbed::reach::{self, Part};
 use starling_testbed::roll::{self, RollOptions};
 use starling_testbed::routes::{self, RoutesOptions};
-use starling_testbed::serf::{self, Comparison};
 use starling_testbed::storm::{self, StormOptions};
 use starling_testbed::upgrade::{self, UpgradeOptions};
 use starling_testbed::{Net, OpenLoop, Program};
@@ -49,8 +48,6 @@ enum Verb {
         #[arg(long, value_enum)]
         only: Option<Part>,
     },
-    /// Compare gossip with Serf, with one agent per host. Exits with 1 if a run is invalid.
-    Serf(Serf),
     /// Send requests through two agents on loopback, over connections that are closed and reset at random. Exits with 1 after a
     /// mismatched response or a leak.
     Churn {
@@ -69,7 +66,8 @@ enum Verb {
         #[arg(long)]
         json: bool,
     },
-    /// Start many agents at once, and run everyday commands, a rolling restart and a partition. Exits with 1 if a step fails.
+    /// Start many agents at once, and run everyday commands, a rolling restart and a partition; or compare gossip with Serf.
+    /// Exits with 1 if a step fails.
     Fleet(FleetOptions),
     /// Measure an agent among simulated members with many pods. Exits with 1 if a service gets NXDOMAIN, a member is declared
     /// down or a request fails.
@@ -120,18 +118,6 @@ struct Sim {
 }
 
 #[derive(clap::Args)]
-struct Serf {
-    #[command(flatten)]
-    plan: serf::Plan,
-    /// Measure only Starling.
-    #[arg(long)]
-    alone: bool,
-    /// Write all results to this file, as JSON.
-    #[arg(long)]
-    report: Option<PathBuf>,
-}
-
-#[derive(clap::Args)]
 struct Load {
     #[command(flatten)]
     open_loop: OpenLoop,
@@ -154,7 +140,6 @@ fn main() -> ExitCode {
         Verb::Hosts { hold: true } => hold(),
         Verb::Hosts { hold: false } => check(),
         Verb::Reach { only } => reach::run(only),
-        Verb::Serf(serf) => compare_with_serf(&serf),
         Verb::Churn { plan, json } => {
             let report = churn::run(&plan);
             print_report(&report, json, report.passed(), "a check failed")
@@ -232,23 +217,6 @@ fn check() -> anyhow::Result<()> {
     one.link_up();
     ensure!(fetch("10"), "a link does not come up again");
     println!("links: yes");
-    Ok(())
-}
-
-fn compare_with_serf(options: &Serf) -> anyhow::Result<()> {
-    let Serf { plan, alone, report } = options;
-    ensure!(plan.kills + 2 <= plan.agents, "--kills: two agents must remain");
-    let serf = if *alone { None } else { Some(serf::measure_serf(plan, &serf::find()?)?) };
-    // `serf_bench.py` takes the lock by itself.
-    let lock = serf::Lock::take()?;
-    let starling = serf::measure(plan);
-    drop(lock);
-    let comparison = Comparison { serf, starling };
-    if let Some(path) = report {
-        std::fs::write(path, serde_json::to_vec_pretty(&comparison)?).with_context(|| path.display().to_string())?;
-    }
-    print!("{comparison}");
-    ensure!(comparison.is_valid(), "a run is invalid");
     Ok(())
 }
 

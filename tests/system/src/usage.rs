@@ -30,14 +30,16 @@ pub(crate) fn cpu_seconds(pid: u32) -> f64 {
     Process::read(pid).map_or(0.0, |process| process.own)
 }
 
-/// Counters in a section of `/proc/PID/net/netstat` or `snmp`, such as `OutOctets` in `IpExt`.
-pub(crate) fn network_counters(pid: u32, file: &str, section: &str) -> BTreeMap<String, u64> {
-    let text = fs::read_to_string(format!("/proc/{pid}/net/{file}")).unwrap_or_default();
+/// Bytes that the network namespace of a process has sent, at the IP layer; 0 if the process does not exist.
+pub(crate) fn sent_bytes(pid: u32) -> u64 {
+    let text = fs::read_to_string(format!("/proc/{pid}/net/netstat")).unwrap_or_default();
+
     // Each section has a line of names and a line of values.
-    let mut lines = text.lines().filter_map(|line| line.strip_prefix(section)?.strip_prefix(':'));
-    let (names, numbers) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
-    let numbers = numbers.split_whitespace().map(|number| number.parse().unwrap_or(0));
-    names.split_whitespace().map(str::to_owned).zip(numbers).collect()
+    let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt:"));
+    let names = lines.next().unwrap_or_default().split_whitespace();
+    let values = lines.next().unwrap_or_default().split_whitespace();
+
+    names.zip(values).find(|(name, _)| *name == "OutOctets").and_then(|(_, value)| value.parse().ok()).unwrap_or(0)
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -111,7 +113,7 @@ impl Machine {
         Self { at: Instant::now(), foreign, steal: steal.unwrap_or(0.0) / TICKS_PER_SECOND }
     }
 
-    pub(crate) fn until(&self, after: &Self) -> Duration {
+    fn until(&self, after: &Self) -> Duration {
         after.at.saturating_duration_since(self.at)
     }
 
@@ -127,13 +129,13 @@ impl Machine {
 
 /// Allows one measurement at a time on the machine. Released on drop.
 #[derive(Debug)]
-pub struct Lock {
+pub(crate) struct Lock {
     _socket: UnixListener,
 }
 
 impl Lock {
     /// Waits for the lock for up to an hour.
-    pub fn take() -> io::Result<Self> {
+    pub(crate) fn take() -> io::Result<Self> {
         let (address, since) = (SocketAddr::from_abstract_name(LOCK_NAME)?, Instant::now());
         loop {
             match UnixListener::bind_addr(&address) {
@@ -169,16 +171,15 @@ mod tests {
         let none = u32::MAX;
         assert_eq!((memory(none, "VmRSS"), proportional_memory(none)), (0, 0));
         assert!(cpu_seconds(none).abs() < f64::EPSILON);
-        assert!(network_counters(none, "netstat", "IpExt").is_empty());
+        assert_eq!(sent_bytes(none), 0);
     }
 
     #[test]
     fn sent_bytes_are_counted() {
-        let sent = || network_counters(std::process::id(), "netstat", "IpExt").get("OutOctets").copied();
-        let before = sent().expect("the kernel counts octets");
+        let before = sent_bytes(std::process::id());
         let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
         socket.send_to(&[0; 100], socket.local_addr().expect("an address")).expect("loopback takes it");
-        assert!(sent().expect("it still does") >= before + 128, "100 bytes, 8 of UDP, 20 of IP");
+        assert!(sent_bytes(std::process::id()) >= before + 128, "100 bytes, 8 of UDP, 20 of IP");
     }
 
     #[test]

@@ -37,7 +37,6 @@ mod reload;
 mod resolvers;
 mod restart;
 mod route_cases;
-mod serf;
 mod shut_ports;
 mod socks5;
 mod trial;
