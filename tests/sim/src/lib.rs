@@ -355,6 +355,6 @@ impl Samples {
 }
 
 /// Percentile by the nearest-rank method.
-pub fn percentile(sorted: &[f64], percent: usize) -> Option<f64> {
+fn percentile(sorted: &[f64], percent: usize) -> Option<f64> {
     sorted.get((sorted.len() * percent).div_ceil(100).max(1) - 1).copied().filter(|value| value.is_finite())
 }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::{Host, MeshOfHosts, MeshPlan, OpenLoop, Process, Report, wait_until};
+use crate::{Host, MeshOfHosts, MeshPlan, OpenLoop, Process, Record, Report, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 /// Requests per second.
@@ -140,8 +140,8 @@ pub fn is_by_tcp(mesh: &MeshOfHosts, number: usize, other: &str) -> bool {
 
 /// Time from `moment` to the end of the last request that failed or took over 500 ms.
 fn disturbed_for(report: &Report, moment: SystemTime) -> Duration {
-    let moment = moment.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs_f64() * 1000.0;
-    let ended = report.requests.iter().filter(|(_, latency, status)| *status == 0 || *latency > 500.0);
-    let ends = ended.map(|(at, latency, _)| report.unix_ms(at + latency) - moment);
-    Duration::from_secs_f64(ends.fold(0.0, f64::max) / 1000.0)
+    let is_disturbed = |request: &&Record| request.failure.is_some() || request.latency > Duration::from_millis(500);
+    let last_end = report.requests.iter().filter(is_disturbed).map(Record::end).max();
+
+    last_end.and_then(|end| (report.started + end).duration_since(moment).ok()).unwrap_or_default()
 }

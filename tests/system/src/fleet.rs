@@ -5,23 +5,21 @@ mod agents;
 mod steps;
 
 use std::fs;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering::Relaxed;
-use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use anyhow::ensure;
 
 use self::agents::{Agents, Serf, status};
 use self::steps::{STEP_TIMEOUT, StepReport, TABLE_HEADER, holds_in_time};
-use crate::{Host, MeshOfHosts, MeshPlan, OpenLoop, Process, Program, print_table, usage};
+use crate::{MeshOfHosts, MeshPlan, OpenLoop, Process, Program, Report, RunningLoad, print_table, usage};
 
 /// Each check asks all agents, which takes CPU time from them.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const BACKEND: &str = "127.0.0.1:8080";
 const LISTENER: &str = "127.0.0.1:9001";
 const REQUESTS_PER_SECOND: u32 = 20;
+/// A load is ended with its step.
+const MAX_LOAD_TIME: Duration = Duration::from_hours(2);
 const POLICY: &str =
     "{ apiVersion: starling/v1, kind: AuthorizationPolicy, metadata: { name: NAME }, spec: { services: [NAME] } }";
 
@@ -138,10 +136,8 @@ impl Fleet {
         let report = StepReport::of("all start at once", || {
             (0..self.nodes).for_each(|number| self.mesh.start_agent(number));
             let has_formed = self.wait_until_whole();
-            (
-                has_formed,
-                format!("{:.2} s of CPU for each agent; {}", self.mesh.mean(usage::cpu_seconds), self.verdicts()),
-            )
+            let cpu = self.mesh.mean(usage::cpu_seconds);
+            (has_formed, format!("{cpu:.2} s of CPU for each agent; {}", self.verdicts()))
         });
         competitors.iter_mut().for_each(Process::terminate);
         report
@@ -196,7 +192,7 @@ impl Fleet {
 
     fn restart_in_turn(&mut self) -> StepReport {
         StepReport::of("rolling restart", || {
-            let load = Load::start(self.mesh.host(0));
+            let mut load = self.start_load();
             let all_returned = (1..self.nodes).all(|number| {
                 self.mesh.agent(number).terminate();
                 self.mesh.agent(number).wait(STEP_TIMEOUT);
@@ -205,7 +201,8 @@ impl Fleet {
             });
 
             let is_whole = all_returned && self.wait_until_whole();
-            let (sent, failed) = load.stop();
+            load.end();
+            let Report { sent, failed, .. } = load.report();
             (is_whole && failed == 0, format!("{failed} of {sent} requests failed"))
         })
     }
@@ -214,7 +211,7 @@ impl Fleet {
         let all: Vec<_> = (0..self.nodes).collect();
         let (majority, minority) = all.split_at(self.nodes * 2 / 3);
 
-        let load = Load::start(self.mesh.host(0));
+        let mut load = self.start_load();
         let partition = self.mesh.net().partition(majority, minority);
         let cut = StepReport::of("a third is cut off, until the caller lists it as down", || {
             let is_seen = holds_in_time(CHECK_INTERVAL, || self.mesh.listed_members(0).down == minority.len());
@@ -224,10 +221,15 @@ impl Fleet {
         drop(partition);
         let healed = StepReport::of("the partition heals", || {
             let is_whole = self.wait_until_whole();
-            let (sent, failed) = load.stop();
+            load.end();
+            let Report { sent, failed, .. } = load.report();
             (is_whole && failed == 0, format!("{failed} of {sent} requests failed since the cut"))
         });
         [cut, healed]
+    }
+
+    fn start_load(&self) -> RunningLoad {
+        OpenLoop::new(&format!("http://{LISTENER}/"), REQUESTS_PER_SECOND, MAX_LOAD_TIME).start_on(self.mesh.host(0))
     }
 
     /// Whether a node lists all members as alive, and knows all endpoints.
@@ -245,33 +247,5 @@ impl Fleet {
         let count: usize =
             (0..self.nodes).map(|number| self.mesh.agent(number).log().matches("member down").count()).sum();
         format!("members were declared down {count} times")
-    }
-}
-
-/// Requests to the listener of a host, until it is stopped.
-struct Load {
-    is_stopped: Arc<AtomicBool>,
-    thread: JoinHandle<(u64, u64)>,
-}
-
-impl Load {
-    fn start(host: &Host) -> Self {
-        let is_stopped = Arc::<AtomicBool>::default();
-        let stop = Arc::clone(&is_stopped);
-
-        let send = move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-            let load = OpenLoop::new(&format!("http://{LISTENER}/"), REQUESTS_PER_SECOND, Duration::from_secs(2));
-
-            let reports = std::iter::from_fn(|| (!stop.load(Relaxed)).then(|| runtime.block_on(load.run())));
-            reports.fold((0, 0), |(sent, failed), report| (sent + report.sent, failed + report.failed))
-        };
-        Self { is_stopped, thread: host.in_network(|| thread::spawn(send)) }
-    }
-
-    /// Returns the number of requests, and of those that failed.
-    fn stop(self) -> (u64, u64) {
-        self.is_stopped.store(true, Relaxed);
-        self.thread.join().expect("the load ends")
     }
 }

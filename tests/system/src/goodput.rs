@@ -16,10 +16,10 @@ use clap::ValueEnum;
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 pub use testbed::{Fault, Peer, Programs, Settings, Step, TimedStep};
-use testbed::{PROXY_ADDRESS, Testbed, TestbedConfig};
+use testbed::{Testbed, TestbedConfig, proxy_load};
 
 use crate::backend::Capacity;
-use crate::offer::{OfferReport, Record, RequestResult, Timing, micros, start_offer};
+use crate::load::{Failure, Record, Report};
 use crate::usage::{Lock, Machine};
 
 /// Time for the load generator to start.
@@ -159,8 +159,7 @@ pub fn measure(peer: Peer, programs: &Programs, fault: Fault, plan: &Plan) -> Fi
     let [before, lasts, after] = plan.times;
     let lasts = lasts.max(fault.min_duration());
     let phases = fault.phases(plan.rate, plan.capacity(), [before, lasts, after]);
-    let timing = Timing { begin: Some(begin), keep_alive: None };
-    let load = start_offer(testbed.caller(), &PROXY_ADDRESS.to_string(), &phases, DEADLINE, plan.seed, timing);
+    let load = proxy_load(&phases, DEADLINE, plan.seed).not_before(begin).start_on(testbed.caller());
     let fault_at = started + START_DELAY + before;
     sleep_until(fault_at);
     let reached = testbed.reached();
@@ -172,7 +171,7 @@ pub fn measure(peer: Peer, programs: &Programs, fault: Fault, plan: &Plan) -> Fi
         }
         testbed.apply(step);
     }
-    let offered: OfferReport = load.read();
+    let offered = load.report();
     let window = Window { from: before, lasts, deadline: DEADLINE, capacity: plan.capacity() };
     let mut figures = Figures::of(&offered, window, testbed.reached() - reached);
     figures.contended = machine.was_contended_until(&Machine::now());
@@ -250,50 +249,54 @@ pub struct Window {
 
 impl Figures {
     /// Evaluates the requests that were scheduled from the start of the fault on.
-    pub fn of(offered: &OfferReport, window: Window, reached: u64) -> Self {
-        let (from, deadline) = (micros(window.from), micros(window.deadline));
-        let until = from + micros(window.lasts);
+    pub fn of(offered: &Report, window: Window, reached: u64) -> Self {
+        let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+        let deadline = micros(window.deadline);
+
         let mut figures = Self { reached, ..Self::default() };
-        // These bounds are always valid.
-        let histogram = || Histogram::<u64>::new_with_bounds(1, deadline.max(2), 3).expect("bounds of a histogram");
-        let (mut all, mut good) = (histogram(), histogram());
-        for record in offered.records.iter().filter(|(at, ..)| *at >= from) {
-            figures.count(record, from);
-            let (_, took, result) = *record;
-            let counts = if result == RequestResult::Ok { took.min(deadline) } else { deadline };
-            all.saturating_record(counts);
-            if result == RequestResult::Ok {
-                good.saturating_record(counts);
+        let mut all = Histogram::<u64>::new_with_bounds(1, deadline.max(2), 3).expect("the bounds are valid");
+        let mut good = all.clone();
+
+        for request in offered.requests.iter().filter(|request| request.at >= window.from) {
+            figures.count(request, window.from);
+            if request.failure.is_none() {
+                all.saturating_record(micros(request.latency));
+                good.saturating_record(micros(request.latency));
+            } else {
+                all.saturating_record(deadline);
             }
         }
-        // Count by completion time. Otherwise a proxy could gain by queueing requests until the fault is over.
-        let arrived =
-            |(at, took, result): &&Record| *result == RequestResult::Ok && (from..until).contains(&(at + took));
-        let good_within = offered.records.iter().filter(arrived).count();
-        for (_, said) in offered.failures.iter().filter(|(at, _)| *at >= from) {
-            *figures.said.entry(said.clone()).or_default() += 1;
-        }
+
         let quantile = |q: f64| all.value_at_quantile(q) as f64 / 1000.0;
         (figures.p50_ms, figures.p99_ms, figures.p999_ms) = (quantile(0.5), quantile(0.99), quantile(0.999));
         figures.good_p99_ms = good.value_at_quantile(0.99) as f64 / 1000.0;
-        figures.of_capacity = good_within as f64 / (window.lasts.as_secs_f64() * window.capacity);
+
+        // Count by completion time. Otherwise a proxy could gain by queueing requests until the fault is over.
+        let fault = window.from..window.from + window.lasts;
+        let served =
+            offered.requests.iter().filter(|request| request.failure.is_none() && fault.contains(&request.end()));
+        figures.of_capacity = served.count() as f64 / (window.lasts.as_secs_f64() * window.capacity);
         figures
     }
 
-    fn count(&mut self, (at, _, result): &Record, from: u64) {
+    fn count(&mut self, request: &Record, from: Duration) {
         self.offered += 1;
-        match result {
-            RequestResult::Ok => self.good += 1,
-            RequestResult::Late => self.late += 1,
-            RequestResult::Status(status) => *self.statuses.entry(*status).or_default() += 1,
-            RequestResult::Broken => self.broken += 1,
-            RequestResult::Foreign => self.foreign += 1,
+        match &request.failure {
+            None => self.good += 1,
+            Some(Failure::Late) => self.late += 1,
+            Some(Failure::Status { status, .. }) => *self.statuses.entry(*status).or_default() += 1,
+            Some(Failure::Broken(_)) => self.broken += 1,
+            Some(Failure::Mismatched(_)) => self.foreign += 1,
         }
-        let second = usize::try_from((at - from) / 1_000_000).unwrap_or(usize::MAX);
+
+        let second = usize::try_from(request.at.saturating_sub(from).as_secs()).unwrap_or(usize::MAX);
         if second >= self.lost_by_second.len() {
             self.lost_by_second.resize(second + 1, 0);
         }
-        self.lost_by_second[second] += u64::from(*result != RequestResult::Ok);
+        if let Some(failure) = &request.failure {
+            self.lost_by_second[second] += 1;
+            *self.said.entry(failure.to_string()).or_default() += 1;
+        }
     }
 
     /// Requests without a successful response within the deadline.
@@ -441,28 +444,27 @@ mod tests {
 
     #[test]
     fn figures_start_at_the_fault_and_count_losses_with_the_deadline() {
-        let mut records: Vec<Record> = vec![(500_000, 900_000, RequestResult::Late)];
-        records.extend((0..990).map(|n| (1_000_000 + n * 1_000, 10_000, RequestResult::Ok)));
-        records.extend((0..4).map(|n| (2_000_000 + n, 1_000_000, RequestResult::Late)));
-        records.extend((0..3).map(|n| (2_100_000 + n, 5_000, RequestResult::Status(503))));
+        let record = Record::from_millis;
+        let mut records = vec![record(500, 900, Some(Failure::Late))];
+        records.extend((0..990).map(|n| record(1_000 + n, 10, None)));
+        records.extend(vec![record(2_000, 1_000, Some(Failure::Late)); 4]);
+        records.extend(vec![record(2_100, 5, Some(Failure::Status { status: 503, error_code: None })); 3]);
         records.extend([
-            (2_200_000, 1, RequestResult::Broken),
-            (2_300_000, 9, RequestResult::Foreign),
-            (4_000_000, 20_000, RequestResult::Ok),
+            record(2_200, 1, Some(Failure::Broken("refused".into()))),
+            record(2_300, 1, Some(Failure::Mismatched("/7".into()))),
+            record(4_000, 20, None),
         ]);
-        let failures =
-            vec![(500_000, "early".to_owned()), (2_100_000, "503".to_owned()), (2_100_001, "503".to_owned())];
         let window = Window {
             from: Duration::from_secs(1),
             lasts: Duration::from_secs(2),
             deadline: Duration::from_secs(1),
             capacity: 1000.0,
         };
-        let figures = Figures::of(&OfferReport { records, failures }, window, 1200);
+        let figures = Figures::of(&Report::new(SystemTime::now(), records), window, 1200);
         assert_eq!((figures.offered, figures.good, figures.lost(), figures.late), (1000, 991, 9, 4));
         assert_eq!((figures.errors(), figures.broken, figures.foreign), (5, 1, 1));
         assert_eq!(figures.statuses, [(503, 3)].into());
-        assert_eq!(figures.said, [("503".to_owned(), 2)].into());
+        assert_eq!((figures.said["503"], figures.said["no response in time"]), (3, 4));
         assert_eq!(figures.lost_by_second, [0, 9, 0, 0]);
         assert!((figures.lost_share() - 0.009).abs() < 1e-9 && (figures.amplification() - 1.2).abs() < 1e-9);
         assert!((figures.of_capacity - 0.495).abs() < 1e-9, "{}", figures.of_capacity);
@@ -475,7 +477,7 @@ mod tests {
     fn empty_load_gives_zero_figures() {
         let window =
             Window { from: Duration::ZERO, lasts: Duration::from_secs(1), deadline: Duration::ZERO, capacity: 1.0 };
-        let figures = Figures::of(&OfferReport::default(), window, 0);
+        let figures = Figures::of(&Report::new(SystemTime::now(), Vec::new()), window, 0);
         assert_eq!((figures.offered, figures.lost()), (0, 0));
         assert!(figures.lost_share() == 0.0 && figures.amplification() == 0.0);
     }

@@ -268,8 +268,8 @@ fn send_requests(listeners: &[SocketAddr], options: &LargeMeshOptions) -> u64 {
 
     runtime.block_on(async {
         let loads = listeners.iter().map(|address| load(address).keep_alive());
-        let loads: tokio::task::JoinSet<_> = loads.map(|load| async move { load.run().await.failed }).collect();
-        loads.join_all().await.into_iter().sum()
+        let loads: tokio::task::JoinSet<_> = loads.map(OpenLoop::run).collect();
+        loads.join_all().await.into_iter().map(|report| report.expect("the URL is valid").failed).sum()
     })
 }
 

@@ -5,7 +5,7 @@
 //! - [`Net`], [`Partition`]: hosts on one bridge, and network partitions
 //! - [`Host`], [`Program`], [`Process`]: commands on a host
 //! - [`MeshPlan`], [`MeshOfHosts`]: a mesh with one agent per host
-//! - [`OpenLoop`], [`offer`]: load at a fixed rate, and with Poisson arrivals
+//! - [`OpenLoop`]: load with even or Poisson arrivals
 //! - [`backend`]: servers with a known capacity and injectable faults
 //! - [`carrier`]: two hosts between which UDP is blocked
 //! - [`bare_engine`]: a member without an agent
@@ -28,7 +28,6 @@ pub mod goodput;
 pub mod large_mesh;
 mod load;
 mod mesh;
-pub mod offer;
 mod pair;
 pub mod prequal;
 pub mod quotas;
@@ -40,7 +39,7 @@ pub mod upgrade;
 mod usage;
 
 pub use engine::bare_engine;
-pub use load::{Failure, OpenLoop, Report, RunningLoad};
+pub use load::{Failure, LoadPhase, OpenLoop, Record, Report, RunningLoad};
 pub use mesh::{MeshOfHosts, MeshPlan};
 pub use starling_launcher::{Host, HostsError, Net, NodeConfig, Output, Partition, Process, Program, wait_until};
 

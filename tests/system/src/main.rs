@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, ensure};
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{Parser, Subcommand};
 use serde::Serialize;
 use starling_sim::Scenario;
 use starling_testbed::backend::{self, BackendOptions};
@@ -16,7 +16,6 @@ use starling_testbed::first_byte::{self, FirstByteOptions};
 use starling_testbed::fleet::{self, FleetOptions};
 use starling_testbed::goodput::{self, GoodputOptions};
 use starling_testbed::large_mesh::{self, LargeMeshOptions};
-use starling_testbed::offer::{OfferOptions, offer};
 use starling_testbed::prequal::{self, PrequalOptions};
 use starling_testbed::quotas::{self, QuotasOptions};
 use starling_testbed::reach::{self, Part};
@@ -72,8 +71,6 @@ enum Verb {
     /// Measure an agent among simulated members with many pods. Exits with 1 if a service gets NXDOMAIN, a member is declared
     /// down or a request fails.
     LargeMesh(LargeMeshOptions),
-    /// Send GET requests at a fixed rate, as an open loop. Exits with 1 if any failed.
-    Load(Load),
     /// Compare goodput with other proxies while backends fail, and print a Markdown table. Exits with 1 if a limit is exceeded.
     Goodput(GoodputOptions),
     /// Measure retry amplification in a chain of five services while the last one fails. Exits with 1 if it exceeds 1.2.
@@ -93,8 +90,14 @@ enum Verb {
     Prequal(PrequalOptions),
     /// Run a backend with a known capacity until SIGTERM.
     Backend(BackendOptions),
-    /// Send GET requests with Poisson arrivals, and record each result.
-    Offer(OfferOptions),
+    /// Send the requests of an experiment from one of its hosts.
+    Load {
+        /// An `OpenLoop`, as JSON.
+        #[arg(value_parser = |text: &str| serde_json::from_str::<OpenLoop>(text))]
+        load: OpenLoop,
+        /// File for the result of each request, as JSON.
+        report: PathBuf,
+    },
     /// Simulate a scenario on virtual time, with the real gossip engine. Exits with 1 if a limit is exceeded.
     Sim(Sim),
 }
@@ -115,24 +118,6 @@ struct Sim {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-}
-
-#[derive(clap::Args)]
-struct Load {
-    #[command(flatten)]
-    open_loop: OpenLoop,
-    /// Output format.
-    #[arg(short, long, default_value = "table")]
-    output: Format,
-    /// Write every request to this file, as JSON, and exit with 0 even if some failed.
-    #[arg(long)]
-    report: Option<PathBuf>,
-}
-
-#[derive(Clone, Copy, PartialEq, ValueEnum)]
-enum Format {
-    Table,
-    Json,
 }
 
 fn main() -> ExitCode {
@@ -160,8 +145,7 @@ fn main() -> ExitCode {
         Verb::Changes(options) => changes::run(&options),
         Verb::Prequal(options) => prequal::run(&options),
         Verb::Backend(options) => backend::serve(&options),
-        Verb::Offer(options) => offer(&options),
-        Verb::Load(load) => run(&load),
+        Verb::Load { load, report } => load.run_process(&report),
         Verb::Sim(sim) => simulate(&sim),
     };
     match done {
@@ -231,19 +215,4 @@ fn simulate(sim: &Sim) -> anyhow::Result<()> {
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
     let report = starling_sim::simulate(&name, &scenario, sim.seed);
     print_report(&report, sim.json, report.passed(), "a limit is exceeded")
-}
-
-fn run(load: &Load) -> anyhow::Result<()> {
-    let Load { open_loop, output, report: file } = load;
-    let url = &open_loop.url;
-    ensure!(url.scheme_str() == Some("http") && url.host().is_some(), "--url: write http://host[:port]/path");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let mut report = runtime.block_on(open_loop.run());
-    let failed = report.failed;
-    if let Some(path) = file {
-        std::fs::write(path, serde_json::to_vec(&report)?).with_context(|| path.display().to_string())?;
-    }
-    report.requests.clear();
-    let label = format!("{failed} requests failed");
-    print_report(&report, *output == Format::Json, failed == 0 || file.is_some(), &label)
 }

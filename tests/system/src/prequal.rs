@@ -13,10 +13,9 @@ use rand::{Rng, SeedableRng};
 use serde::Serialize;
 
 use crate::backend::{Behavior, Capacity};
-use crate::goodput::testbed::{PROXY_ADDRESS, Testbed, TestbedConfig};
+use crate::goodput::testbed::{Testbed, TestbedConfig, proxy_load};
 use crate::goodput::{Figures, Peer, Programs, Settings, Step, Window, sleep_until};
-use crate::offer::{LoadPhase, OfferReport, Timing, start_offer};
-use crate::print_table;
+use crate::{LoadPhase, print_table};
 
 const BACKENDS: usize = 20;
 /// Concurrent requests per backend.
@@ -131,7 +130,7 @@ fn measure(balance: &str, settings: &Settings, rate: f64, lasts: Duration, seed:
     let mut testbed = Testbed::start(Peer::Starling, &Programs::default(), &config);
     let start = Instant::now();
     let phase = LoadPhase { lasts: WARM_UP + lasts, rate };
-    let load = start_offer(testbed.caller(), &PROXY_ADDRESS.to_string(), &[phase], DEADLINE, seed, Timing::default());
+    let load = proxy_load(&[phase], DEADLINE, seed).start_on(testbed.caller());
     let mut reached = testbed.reached();
     for (at, step) in antagonists(WARM_UP + lasts, &mut StdRng::seed_from_u64(seed)) {
         sleep_until(start + at);
@@ -140,7 +139,7 @@ fn measure(balance: &str, settings: &Settings, rate: f64, lasts: Duration, seed:
         }
         testbed.apply(step);
     }
-    let offered: OfferReport = load.read();
+    let offered = load.report();
     let window = Window { from: WARM_UP, lasts, deadline: DEADLINE, capacity };
     Figures::of(&offered, window, testbed.reached() - reached)
 }

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use starling_quota::max_per_second;
 
 use crate::backend::{Backend, Capacity};
-use crate::load::{OpenLoop, Report};
+use crate::load::{Failure, OpenLoop};
 use crate::{MeshOfHosts, MeshPlan, RunningLoad, wait_until};
 
 /// Hosts that offer the service. Each is a zone, so its own requests stay on it.
@@ -102,12 +102,19 @@ struct Requests {
 impl Requests {
     fn of(loads: impl IntoIterator<Item = RunningLoad>) -> Self {
         let mut all = Self { admitted: Vec::new(), refused: Vec::new(), failed: 0, start: f64::MAX };
-        for Report { started_unix_ms, failed, over_limit, requests, .. } in loads.into_iter().map(RunningLoad::report) {
-            let start = started_unix_ms as f64 / 1e3;
-            for (at, latency, status) in requests {
-                if status == 0 { &mut all.refused } else { &mut all.admitted }.push(start + (at + latency) / 1e3);
+        for report in loads.into_iter().map(RunningLoad::report) {
+            let start = report.started.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+            all.start = all.start.min(start);
+
+            for request in &report.requests {
+                let end = start + request.end().as_secs_f64();
+                if let Some(failure) = &request.failure {
+                    all.refused.push(end);
+                    all.failed += u64::from(!matches!(failure, Failure::Status { status: 429, .. }));
+                } else {
+                    all.admitted.push(end);
+                }
             }
-            (all.failed, all.start) = (all.failed + failed - over_limit, all.start.min(start));
         }
         all.admitted.sort_by(f64::total_cmp);
         all

@@ -256,14 +256,14 @@ pub fn under_load(fault: Fault, rate: u32) -> FailoverReport {
     let back_in_service = returned.elapsed();
 
     let report = load.report();
-    let last_failure = report.failures.last().map(|failure| {
-        let fault = at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        Duration::from_secs_f64(report.unix_ms(failure.at_ms) / 1000.0).saturating_sub(fault)
-    });
+    let last_failure = report
+        .failures()
+        .last()
+        .map(|(request, _)| (report.started + request.at).duration_since(at).unwrap_or_default());
     FailoverReport {
         sent: report.sent,
         failed: report.failed,
-        longest: Duration::from_secs_f64(report.max_ms / 1000.0),
+        longest: report.longest(),
         last_failure,
         listed_down,
         back_in_service,
@@ -441,10 +441,8 @@ fn connection_flood(count: u32) -> FloodReport {
     let strangers = mesh.host(ATTACKER).spawn(Program::new("sh").args(["-c", &command]));
     wait_until(WAIT_TIMEOUT, "all connections are open", || strangers.log().contains("opened"));
     let (with, peak) = run_loads(&mut mesh, &calls);
-    let longer =
-        |with: &Report, before: &Report| Duration::from_secs_f64((with.max_ms - before.max_ms).max(0.0) / 1000.0);
     let requests = calls.iter().zip(with).zip(&before).map(|(((label, ..), with), before)| {
-        let longer = longer(&with, before);
+        let longer = with.longest().saturating_sub(before.longest());
         (*label, with, longer)
     });
     FloodReport { requests: requests.collect(), growth: peak.saturating_sub(resident) }

@@ -10,9 +10,8 @@ use anyhow::ensure;
 use serde::Serialize;
 
 use crate::backend::{Backend, Capacity};
-use crate::goodput::testbed::PROXY_ADDRESS;
-use crate::offer::{LoadPhase, OfferReport, RELEASED_KEEP_ALIVE, RequestResult, Timing, start_offer};
-use crate::{MeshOfHosts, MeshPlan, RunningLoad, print_table, wait_until};
+use crate::goodput::testbed::{PROXY_ADDRESS, proxy_load};
+use crate::{LoadPhase, MeshOfHosts, MeshPlan, OpenLoop, Report, RunningLoad, print_table, wait_until};
 
 /// Client hosts; the others are servers.
 const CALLERS: usize = 2;
@@ -26,6 +25,9 @@ const DEADLINE: Duration = Duration::from_secs(5);
 const BY_NAME_DIVISOR: f64 = 4.0;
 /// The load is stopped when the restarts are done.
 const MAX_LOAD_TIME: Duration = Duration::from_mins(10);
+/// A released agent that stops closes all idle connections after 250 ms, and a request that crosses the close is lost
+/// (RFC 9112, section 9.5). Its clients stay below that time, as with the keep-alive timeout of any server.
+pub(crate) const RELEASED_KEEP_ALIVE: Duration = Duration::from_millis(125);
 
 /// Options of `starling-testbed roll`.
 #[derive(Debug, Clone, clap::Args)]
@@ -80,18 +82,18 @@ const TABLE_HEADER: &str =
     "| restarted | how many | requests | failed | longest ms | |\n| --- | ---: | ---: | ---: | ---: | --- |";
 
 impl RollReport {
-    fn of(part: Part, restarts: usize, reports: &[OfferReport]) -> Self {
-        let records = || reports.iter().flat_map(|reports| &reports.records);
+    fn of(part: Part, restarts: usize, reports: &[Report]) -> Self {
         let mut said = BTreeMap::new();
-        for (_, reason) in reports.iter().flat_map(|reports| &reports.failures) {
-            *said.entry(reason.clone()).or_default() += 1;
+        for (_, failure) in reports.iter().flat_map(Report::failures) {
+            *said.entry(failure.to_string()).or_default() += 1;
         }
+
         Self {
             part,
             restarts,
-            offered: records().count() as u64,
-            failed: records().filter(|(_, _, result)| *result != RequestResult::Ok).count() as u64,
-            longest_ms: records().map(|(_, took, _)| *took).max().unwrap_or(0) as f64 / 1000.0,
+            offered: reports.iter().map(|report| report.sent).sum(),
+            failed: reports.iter().map(|report| report.failed).sum(),
+            longest_ms: reports.iter().map(Report::longest).max().unwrap_or_default().as_secs_f64() * 1000.0,
             said,
         }
     }
@@ -130,29 +132,46 @@ pub fn measure(options: &RollOptions) -> Vec<RollReport> {
     let (mut mesh, mut backends) = start(servers, options.from.as_deref());
     let parts = [Part::Servers, Part::Backends, Part::Callers];
     let parts = parts.into_iter().filter(|part| options.only.is_none_or(|only| only == *part));
-    let timing = Timing { begin: None, keep_alive: options.from.is_some().then_some(RELEASED_KEEP_ALIVE) };
+    let keep_alive = if options.from.is_some() { RELEASED_KEEP_ALIVE } else { Duration::MAX };
     let each = parts.map(|part| {
-        let phase = LoadPhase { lasts: MAX_LOAD_TIME, rate: options.rate.into() };
-        let by_name = LoadPhase { rate: phase.rate / BY_NAME_DIVISOR, ..phase };
-        let start = |caller| {
-            let (host, seed) = (mesh.host(caller), caller as u64);
-            [
-                start_offer(host, &PROXY_ADDRESS.to_string(), &[phase], DEADLINE, seed, timing),
-                start_offer(host, "orders.mesh:80", &[by_name], DEADLINE, seed, timing),
-            ]
-        };
-        let mut loads: Vec<RunningLoad> = (0..CALLERS).flat_map(start).collect();
+        let clients = Clients::start(&mesh, 0..CALLERS, options.rate, keep_alive);
         std::thread::sleep(PAUSE);
         let restarts = match part {
             Part::Servers => restart_nodes(&mut mesh, CALLERS..CALLERS + servers),
             Part::Callers => restart_nodes(&mut mesh, 0..CALLERS),
             Part::Backends => restart_backends(&mesh, &mut backends),
         };
-        loads.iter_mut().for_each(RunningLoad::end);
-        let reports: Vec<OfferReport> = loads.into_iter().map(RunningLoad::read).collect();
-        RollReport::of(part, restarts, &reports)
+        RollReport::of(part, restarts, &clients.stop())
     });
     each.collect()
+}
+
+/// Clients that call `orders` through a listener and by name, until they are stopped.
+pub(crate) struct Clients(Vec<RunningLoad>);
+
+impl Clients {
+    pub(crate) fn start(
+        mesh: &MeshOfHosts,
+        hosts: impl IntoIterator<Item = usize>,
+        rate: u32,
+        keep_alive: Duration,
+    ) -> Self {
+        let phase = LoadPhase { lasts: MAX_LOAD_TIME, rate: rate.into() };
+        let slower = LoadPhase { rate: phase.rate / BY_NAME_DIVISOR, ..phase };
+
+        let loads = hosts.into_iter().flat_map(|host| {
+            let seed = host as u64;
+            let by_listener = proxy_load(&[phase], DEADLINE, seed).keep_alive_for(keep_alive);
+            let by_name = OpenLoop::poisson("http://orders.mesh/", &[slower], seed).timeout(DEADLINE).expect_echo();
+            [by_listener, by_name].map(|load| load.start_on(mesh.host(host)))
+        });
+        Self(loads.collect())
+    }
+
+    pub(crate) fn stop(mut self) -> Vec<Report> {
+        self.0.iter_mut().for_each(RunningLoad::end);
+        self.0.into_iter().map(RunningLoad::report).collect()
+    }
 }
 
 fn start(servers: usize, from: Option<&Path>) -> (MeshOfHosts, Vec<Backend>) {
@@ -205,18 +224,18 @@ fn restart_backends(mesh: &MeshOfHosts, backends: &mut [Backend]) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
     use super::*;
+    use crate::{Failure, Record};
 
     #[test]
     fn failures_of_all_clients_are_reported() {
-        let one = OfferReport {
-            records: vec![(0, 20_000, RequestResult::Ok), (1, 30_000, RequestResult::Ok)],
-            failures: Vec::new(),
-        };
-        let other = OfferReport {
-            records: vec![(0, 5_000_000, RequestResult::Late), (1, 10, RequestResult::Broken)],
-            failures: vec![(0, "no response in time".into()), (1, "refused".into())],
-        };
+        let record = Record::from_millis;
+        let refused = Failure::Broken("refused".into());
+        let one = Report::new(UNIX_EPOCH, vec![record(0, 20, None), record(1, 30, None)]);
+        let other = Report::new(UNIX_EPOCH, vec![record(0, 5_000, Some(Failure::Late)), record(1, 1, Some(refused))]);
+
         let report = RollReport::of(Part::Servers, 5, &[one.clone(), other]);
         assert_eq!((report.offered, report.failed, report.passed()), (4, 2, false));
         let text = report.to_string();

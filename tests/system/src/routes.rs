@@ -129,7 +129,7 @@ impl Testbed {
             }
         }
         let returned = wait_until(WAIT_TIMEOUT, "v2 has its share again", || self.share_of_v2() > 27.0);
-        let late = report.failures_after(moment, GRACE_PERIOD).len();
+        let late = report.failed_after(moment + GRACE_PERIOD);
         let result =
             format!("{} of {} failed, {late} after 1 s; share back after {returned:.0?}", report.failed, report.sent);
         let case = failure.map_or_else(|| "killed".to_owned(), |behavior| behavior.to_string());
@@ -140,7 +140,7 @@ impl Testbed {
         self.sign("chaos delay orders --by 200ms --percent 20 --for 1m --detach");
         let report = self.load(4).report();
         self.sign("chaos stop --all");
-        let delayed = report.requests.iter().filter(|(_, latency, _)| *latency >= 200.0).count();
+        let delayed = report.requests.iter().filter(|request| request.latency >= Duration::from_millis(200)).count();
         let share = delayed as f64 * 100.0 / report.sent as f64;
         let result = format!("{share:.1} % of {} take 200 ms or more", report.sent);
         self.print("delay of 200 ms for 20 %", &result, (18.0..=22.0).contains(&share));
@@ -164,7 +164,7 @@ impl Testbed {
                     is_dead.then(|| backend.kill9());
                 }
                 let report = self.load(3).report();
-                results[at].0.push(report.p99_ms);
+                results[at].0.push(report.percentile(99).as_secs_f64() * 1000.0);
                 results[at].1 += report.failed;
             }
             self.backends[2..].iter_mut().for_each(|backend| backend.restart(self.mesh.host(backend.host())));

@@ -4,15 +4,14 @@
 //! whole chain, three attempts at each of five callers would turn one request into 243.
 
 use std::fmt;
-use std::time::{Duration, Instant};
+use std::time::{Duration, SystemTime};
 
 use anyhow::ensure;
 use serde::Serialize;
 
 use crate::backend::{Backend, Behavior, Capacity};
-use crate::goodput::testbed::PROXY_ADDRESS;
-use crate::offer::{LoadPhase, OfferReport, RequestResult, Timing, micros, start_offer};
-use crate::{MeshOfHosts, MeshPlan, print_table, wait_until};
+use crate::goodput::testbed::{PROXY_ADDRESS, proxy_load};
+use crate::{LoadPhase, MeshOfHosts, MeshPlan, print_table, wait_until};
 
 const TIERS: usize = 5;
 /// Instances per tier.
@@ -93,18 +92,22 @@ pub fn run(options: &StormOptions) -> anyhow::Result<()> {
 pub fn measure(behavior: Behavior, forward: bool, rate: u32, lasts: Duration) -> StormReport {
     let (mesh, tiers) = chain(forward);
     let phase = LoadPhase { lasts: WARM_UP + lasts, rate: rate.into() };
-    let (begun, before) = (Instant::now(), reached(&tiers));
-    let load = start_offer(mesh.host(0), &PROXY_ADDRESS.to_string(), &[phase], DEADLINE, 1, Timing::default());
+    let before = reached(&tiers);
+    let load = proxy_load(&[phase], DEADLINE, 1).start_on(mesh.host(0));
+
     std::thread::sleep(WARM_UP);
-    let from = micros(begun.elapsed());
+    let fault_began = SystemTime::now();
     tiers.last().into_iter().flatten().for_each(|backend| backend.set_behavior(behavior));
-    let reports: OfferReport = load.read();
+
+    let report = load.report();
     let after = reached(&tiers);
-    let offered = reports.records.len() as u64;
-    let load = std::array::from_fn(|tier| (after[tier] - before[tier]) as f64 / offered.max(1) as f64);
-    let failed =
-        reports.records.iter().filter(|(at, _, result)| *at >= from && *result != RequestResult::Ok).count() as u64;
-    StormReport { behavior: behavior.to_string(), forwarded: forward, offered, failed, load }
+    StormReport {
+        behavior: behavior.to_string(),
+        forwarded: forward,
+        offered: report.sent,
+        failed: report.failed_after(fault_began),
+        load: std::array::from_fn(|tier| (after[tier] - before[tier]) as f64 / report.sent.max(1) as f64),
+    }
 }
 
 fn reached(tiers: &[Vec<Backend>]) -> [u64; TIERS] {

@@ -11,19 +11,14 @@ use anyhow::ensure;
 use self::stored_data::{EARLY_CALLER, EARLY_LISTENER, LOG_FILE, StoredData};
 use crate::backend::{Backend, Capacity};
 use crate::goodput::testbed::PROXY_ADDRESS;
-use crate::offer::{LoadPhase, OfferReport, RELEASED_KEEP_ALIVE, RequestResult, Timing, start_offer};
-use crate::{MeshOfHosts, MeshPlan, Output, Program, RunningLoad, wait_until};
+use crate::roll::{Clients, RELEASED_KEEP_ALIVE};
+use crate::{MeshOfHosts, MeshPlan, Output, Program, wait_until};
 
 const CALLERS: [usize; 2] = [0, 1];
 const SERVERS: [usize; 3] = [2, 3, 4];
 const REVOKED: usize = 5;
 const CAPACITY: Capacity = Capacity { workers: 8, mean: Duration::from_millis(5) };
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
-const DEADLINE: Duration = Duration::from_secs(5);
-/// One in this many requests is also sent by name, on a new connection.
-const BY_NAME_DIVISOR: f64 = 4.0;
-/// The load is ended when all hosts are upgraded.
-const MAX_LOAD_TIME: Duration = Duration::from_mins(10);
 /// A listener whose callers are the service `cart`.
 const CART: &str = "127.0.0.1:9002";
 
@@ -101,16 +96,8 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
     upgrade.check("before the upgrade");
     let stored_data = (options.format == DataFormat::History).then(|| StoredData::create(&upgrade));
 
-    let rate = f64::from(options.rate);
-    let timing = Timing { begin: None, keep_alive: Some(RELEASED_KEEP_ALIVE) };
-    let start = |caller: usize| {
-        let (host, seed) = (upgrade.mesh.host(caller), caller as u64);
-        [(PROXY_ADDRESS.to_string(), rate), ("orders.mesh:80".to_owned(), rate / BY_NAME_DIVISOR)].map(|(to, rate)| {
-            start_offer(host, &to, &[LoadPhase { lasts: MAX_LOAD_TIME, rate }], DEADLINE, seed, timing)
-        })
-    };
     let begin = Instant::now();
-    let mut loads: Vec<RunningLoad> = CALLERS.into_iter().flat_map(start).collect();
+    let clients = Clients::start(&upgrade.mesh, CALLERS, options.rate, RELEASED_KEEP_ALIVE);
     for (step, number) in [SERVERS[0], CALLERS[0], SERVERS[1], CALLERS[1], SERVERS[2]].into_iter().enumerate() {
         upgrade.mesh.upgrade(number);
         upgrade.mesh.restart_agent(number, CONVERGENCE_TIMEOUT);
@@ -135,18 +122,12 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
     for caller in CALLERS {
         wait_until(CONVERGENCE_TIMEOUT, "upgraded callers apply the route", || upgrade.is_routed(caller));
     }
-    loads.iter_mut().for_each(RunningLoad::end);
-    let offered: Vec<OfferReport> = loads.into_iter().map(RunningLoad::read).collect();
-    let records = || offered.iter().flat_map(|one| &one.records);
-    let failed = records().filter(|(_, _, result)| *result != RequestResult::Ok).count();
-    println!("{} requests during the upgrade, {failed} failed", records().count());
-    let mut reasons: Vec<String> = offered
-        .iter()
-        .flat_map(|one| &one.failures)
-        .map(|(at, reason)| format!("{reason} after {} s", at / 1_000_000))
-        .collect();
-    reasons.dedup();
-    ensure!(failed == 0, "requests failed: {}", reasons.join(", "));
+
+    let reports = clients.stop();
+    for report in &reports {
+        print!("{report}");
+    }
+    ensure!(reports.iter().all(|report| report.failed == 0), "requests failed during the upgrade");
     Ok(())
 }
 

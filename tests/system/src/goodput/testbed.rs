@@ -9,8 +9,7 @@ use serde::Serialize;
 use toml::{Table, Value};
 
 use crate::backend::{Backend, Behavior, Capacity};
-use crate::offer::LoadPhase;
-use crate::{Host, MeshOfHosts, MeshPlan, Net, Process, Program, wait_until};
+use crate::{Host, LoadPhase, MeshOfHosts, MeshPlan, Net, OpenLoop, Process, Program, wait_until};
 
 /// Listener of the proxy on the client host.
 pub(crate) const PROXY_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 8080);
@@ -19,6 +18,11 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 /// Configuration templates, with placeholders such as `@LISTEN@`.
 const HAPROXY: &str = include_str!("../../peers/haproxy.cfg");
 const ENVOY: &str = include_str!("../../peers/envoy.yaml");
+
+/// A load for backends behind [`PROXY_ADDRESS`], with Poisson arrivals on persistent connections.
+pub(crate) fn proxy_load(phases: &[LoadPhase], deadline: Duration, seed: u64) -> OpenLoop {
+    OpenLoop::poisson(&format!("http://{PROXY_ADDRESS}/"), phases, seed).timeout(deadline).expect_echo().keep_alive()
+}
 
 #[derive(Debug, Clone)]
 pub(crate) struct TestbedConfig {
@@ -534,7 +538,9 @@ mod tests {
     #[test]
     fn overload_is_150_percent_of_capacity_during_the_fault() {
         let times = [10, 20, 5].map(Duration::from_secs);
-        let rates = |fault: Fault| fault.phases(600.0, 1000.0, times).map(|phase| phase.to_string());
+        let rates = |fault: Fault| {
+            fault.phases(600.0, 1000.0, times).map(|phase| format!("{}:{}", phase.lasts.as_secs(), phase.rate))
+        };
         assert_eq!(rates(Fault::Overload), ["10:600", "20:1500", "5:600"]);
         assert_eq!(rates(Fault::Crash), ["10:600", "20:600", "5:600"]);
     }

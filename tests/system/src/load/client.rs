@@ -1,10 +1,10 @@
-//! The HTTP/1.1 client of the load generators. It never repeats a request, so that each one that the mesh loses counts.
+//! The HTTP/1.1 client of the load generator. It never repeats a request, so that each one that the mesh loses counts.
 
 use std::time::Duration;
 
 use anyhow::Context;
 use bytes::Bytes;
-use http::{Request, Response, Uri};
+use http::{Request, Response, Uri, header, request};
 use http_body_util::{BodyExt, Empty};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
@@ -26,12 +26,9 @@ struct Idle {
 }
 
 impl Client {
-    pub(crate) const fn new(server: String) -> Self {
-        Self { server, reuse_within: Duration::MAX, idle: Mutex::new(Vec::new()) }
-    }
-
     pub(crate) fn of(url: &Uri) -> Self {
-        Self::new(format!("{}:{}", url.host().unwrap_or_default(), url.port_u16().unwrap_or(80)))
+        let server = format!("{}:{}", url.host().unwrap_or_default(), url.port_u16().unwrap_or(80));
+        Self { server, reuse_within: Duration::MAX, idle: Mutex::default() }
     }
 
     /// Reuses a connection only this soon after its last request was sent.
@@ -75,4 +72,9 @@ impl Client {
         tokio::spawn(connection);
         Ok(sender)
     }
+}
+
+pub(crate) fn get(url: &Uri) -> request::Builder {
+    let path = url.path_and_query().map_or("/", |path| path.as_str());
+    Request::get(path).header(header::HOST, url.authority().map_or("", |authority| authority.as_str()))
 }

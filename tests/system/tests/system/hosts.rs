@@ -130,8 +130,8 @@ fn load_reports_failures_after_the_server_is_killed() {
     let report = load.report();
     assert_eq!(report.sent, 400);
     assert!(report.failed > 100 && report.failed < 400, "{report}");
-    assert!(report.failures[0].error.contains("onnection"), "{report}");
-    assert!(report.requests[0].2 == 200 && report.requests[399].2 == 0);
+    assert!(report.failures().next().unwrap().1.to_string().contains("onnection"), "{report}");
+    assert!(report.requests[0].failure.is_none() && report.requests[399].failure.is_some());
 }
 
 #[test]
@@ -148,8 +148,8 @@ fn latency_counts_from_the_scheduled_time() {
     server.cont();
     let report = load.report();
     assert_eq!(report.failed, 0, "{report}");
-    assert!(report.max_ms > 400.0, "{report}");
-    let late = report.requests.iter().filter(|(_, latency, _)| *latency > 50.0).count();
+    assert!(report.longest() > Duration::from_millis(400), "{report}");
+    let late = report.requests.iter().filter(|request| request.latency > Duration::from_millis(50)).count();
     assert!(late > 15, "a stall of half a second at 50 requests a second delays some 25, not {late}");
 }
 

@@ -31,7 +31,7 @@ fn crashed_backend_is_avoided_under_load() {
     let _cpu = crate::CPU.read();
     let crash = reach::backend_crash(RATE);
     let (_, after_failover) = crash.report.requests.split_at(crash.report.requests.len() / 2);
-    assert!(after_failover.iter().all(|(_, _, status)| *status == 200), "{}", crash.report);
+    assert!(after_failover.iter().all(|request| request.failure.is_none()), "{}", crash.report);
     assert!(crash.avoided.is_some(), "nothing was sent to the program that died");
 }
 
