@@ -2,7 +2,7 @@
 //!
 //! A [`Mesh`] is a directory with a certificate authority. [`Mesh::add`] turns a [`NodeConfig`] into a [`Node`] with a
 //! certificate and a configuration file, and [`Node::start`] runs its agent as a [`Process`]. Scripts use the command
-//! `starling-launcher`.
+//! `starling-launcher`. A [`Pair`] is a mesh of one caller and one server.
 //!
 //! A [`Net`] has [`Host`]s in network namespaces on one bridge. The namespaces have no names, so runs do not collide.
 //!
@@ -12,6 +12,7 @@ mod config;
 pub mod demo;
 mod host;
 mod namespaces;
+mod pair;
 mod process;
 
 use std::io::{self, Read, Write};
@@ -32,6 +33,7 @@ pub use config::{
 };
 pub use host::{Host, MAX_HOSTS, NOBODY, Net, Output, Partition, Program};
 pub use namespaces::{HostsError, NamespaceId, namespace_of, process_ids};
+pub use pair::{Agent, Pair, PairPlan};
 pub use process::{Process, memory, wait_until};
 
 /// Trust domain of every mesh of the launcher.

@@ -7,7 +7,7 @@ mod matrix;
 mod wait;
 
 mod otlp;
-mod pair;
 mod pipeline;
 mod prometheus;
+mod services;
 mod traced;

@@ -7,7 +7,7 @@ use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use starling_launcher::{Process, free_address, loopback_address, metric, wait_until};
 
-use crate::pair::{Pair, SPAN, TIMEOUT, TRACE};
+use crate::services::{self, SPAN, TIMEOUT, TRACE};
 
 const HERE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system");
 
@@ -64,19 +64,20 @@ fn all_signals_arrive_over_grpc_by_keys_and_over_http_by_variables() {
         ("OTEL_RESOURCE_ATTRIBUTES", "team=shop"),
         ("OTEL_METRIC_EXPORT_INTERVAL", "2000"),
     ];
-    let pair = Pair::start(&env, |_, [a, b]| {
-        let keys = format!(
-            "[telemetry]\notlp = 'https://{grpc}'\notlp_protocol = 'grpc'\notlp_signals = ['traces', 'metrics', 'logs']\n\
-             otlp_headers = ['authorization=Bearer token']\notlp_attributes = ['team=shop']\notlp_interval = '2s'\notlp_ca = '{}'",
-            certificate.display()
-        );
-        a.merge(&keys).unwrap();
-        for node in [a, b] {
-            let address = free_address(node.ip()).unwrap().to_string();
-            node.service("worker", &address).set("log", log.to_str().unwrap());
-        }
-    });
-    pair.call("orders", "/", &[&format!("b3: {TRACE}-{SPAN}-1")]);
+    let mut plan = services::plan();
+    let keys = format!(
+        "[telemetry]\notlp = 'https://{grpc}'\notlp_protocol = 'grpc'\notlp_signals = ['traces', 'metrics', 'logs']\n\
+         otlp_headers = ['authorization=Bearer token']\notlp_attributes = ['team=shop']\notlp_interval = '2s'\notlp_ca = '{}'",
+        certificate.display()
+    );
+    plan.caller.merge(&keys).unwrap();
+    for node in [&mut plan.caller, &mut plan.server] {
+        let address = free_address(node.ip()).unwrap().to_string();
+        node.service("worker", &address).set("log", log.to_str().unwrap());
+    }
+    let pair = plan.start(&env).unwrap();
+
+    services::call(&pair, "orders", "/", &[&format!("b3: {TRACE}-{SPAN}-1")]);
     let line = json!({ "level": "error", "message": "out of stock", "trace_id": TRACE }).to_string();
     fs::write(
         &log,
@@ -86,7 +87,7 @@ fn all_signals_arrive_over_grpc_by_keys_and_over_http_by_variables() {
 
     let trace = BASE64_STANDARD.encode(u128::from_str_radix(TRACE, 16).unwrap().to_be_bytes());
     let mut parent = json!(BASE64_STANDARD.encode(u64::from_str_radix(SPAN, 16).unwrap().to_be_bytes()));
-    for (node, protocol, side) in [(&pair.nodes[0], "grpc", "client"), (&pair.nodes[1], "http", "server")] {
+    for (node, protocol, side) in [(&pair.caller.node, "grpc", "client"), (&pair.server.node, "http", "server")] {
         let wait_for = |kind: &str, field: &str, service: &str, is_last: &dyn Fn(&Value) -> bool| {
             let mut records = Vec::new();
             wait_until(TIMEOUT, &format!("{kind} over {protocol}"), || {

@@ -6,7 +6,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 use starling_launcher::{Process, free_address, wait_until};
 
-use crate::pair::{Pair, SPAN, TIMEOUT, TRACE, curl};
+use crate::services::{self, SPAN, TIMEOUT, TRACE, curl};
 
 const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/prometheus");
 const RULES: &str = include_str!("../../../deploy/prometheus/starling.rules.yml");
@@ -42,20 +42,21 @@ fn every_alert_fires_and_none_on_healthy_values() {
 #[test]
 fn prometheus_has_data_for_rules_and_dashboard_and_alerts_on_first_failures() {
     let mut targets = Vec::new();
-    let pair = Pair::start(&[], |_, nodes| {
-        for node in nodes {
-            let target = free_address(node.ip()).unwrap().to_string();
-            node.set("admin.listen", &*target);
-            targets.push(target);
-        }
-    });
+    let mut plan = services::plan();
+    for node in [&mut plan.caller, &mut plan.server] {
+        let target = free_address(node.ip()).unwrap().to_string();
+        node.set("admin.listen", &*target);
+        targets.push(target);
+    }
+    let pair = plan.start(&[]).unwrap();
+
     let config = json!({
         "global": { "scrape_interval": "1s", "evaluation_interval": "1s" },
         "rule_files": [format!("{FILES}/*.yml")],
         "scrape_configs": [{ "job_name": "starling", "static_configs": [{ "targets": targets }] }],
     });
     fs::write(pair.mesh.path("prometheus.yml"), config.to_string()).unwrap();
-    let address = free_address(pair.nodes[0].ip).unwrap();
+    let address = free_address(pair.caller.node.ip).unwrap();
     let mut command = Command::new("prometheus");
     command.current_dir(pair.mesh.path("")).args(["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb"]);
     command.arg("--enable-feature=exemplar-storage").arg(format!("--web.listen-address={address}"));
@@ -67,16 +68,16 @@ fn prometheus_has_data_for_rules_and_dashboard_and_alerts_on_first_failures() {
     };
     let wait_for = |query: &str| wait_until(TIMEOUT, query, || has_data(query));
 
-    pair.call("db", "/", &[]);
-    pair.call("orders", "/", &[]);
+    services::call(&pair, "db", "/", &[]);
+    services::call(&pair, "orders", "/", &[]);
     wait_for("count(starling_ready) == 2");
-    pair.call("orders", "/", &[&format!("traceparent: 00-{TRACE}-{SPAN}-01")]);
+    services::call(&pair, "orders", "/", &[&format!("traceparent: 00-{TRACE}-{SPAN}-01")]);
     assert!(!has_data(r#"ALERTS{alertname=~"StarlingRequests.*|StarlingErrorBudgetBurns"}"#));
 
     // No scrape sees a part of the burst. `stock` had no request before.
     prometheus.stop();
     for service in ["orders", "stock", "orders", "stock"] {
-        pair.call(service, "/hang", &["starling-timeout: 50ms"]);
+        services::call(&pair, service, "/hang", &["starling-timeout: 50ms"]);
     }
     prometheus.cont();
     wait_for(r#"rate(starling_requests_total{dst="orders",direction="outbound",status_class="5xx"}[5m]) > 0"#);

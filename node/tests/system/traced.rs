@@ -6,7 +6,7 @@ use serde_json::Value;
 use starling_launcher::{Process, free_address, wait_until};
 
 use crate::otlp::python;
-use crate::pair::{Pair, TIMEOUT, curl};
+use crate::services::{self, TIMEOUT, curl};
 
 fn spans(program: &Process) -> Vec<Value> {
     program.log().lines().filter_map(|line| serde_json::from_str(line).ok()).collect()
@@ -16,32 +16,25 @@ fn spans(program: &Process) -> Vec<Value> {
 fn sdk_records_every_trace_with_the_parents_that_it_has_without_the_mesh() {
     const REQUESTS: usize = 20;
 
-    let mut addresses = Vec::new();
-    let pair = Pair::start(&[], |_, [a, b]| {
-        for service in ["front", "back"] {
-            let program = free_address(b.ip()).unwrap();
-            let listener = free_address(a.ip()).unwrap();
+    let mut plan = services::plan();
+    let programs = ["front", "back"].map(|service| (service, free_address(plan.server.ip()).unwrap()));
+    for (service, address) in programs {
+        plan.offer(service, "http", address).unwrap();
+    }
+    let pair = plan.start(&[]).unwrap();
 
-            b.service(service, &program.to_string());
-            a.listener_of(&listener.to_string(), service, "web");
-            addresses.push((service, program, listener));
-        }
-    });
-
-    let start = |&(service, address, _): &(&str, std::net::SocketAddr, _)| {
+    let [front, back] = programs.map(|(service, address)| {
         let mut command = python("traced.py");
         command.env_clear().arg(address.to_string());
 
         let program = Process::start(&mut command, service, &pair.mesh.path(service)).unwrap();
         wait_until(TIMEOUT, service, || {
-            TcpStream::connect(address).is_ok() && pair.nodes[0].ready_endpoints(service) == 1
+            TcpStream::connect(address).is_ok() && pair.caller.node.ready_endpoints(service) == 1
         });
         program
-    };
-    let front = start(&addresses[0]);
-    let back = start(&addresses[1]);
+    });
 
-    let url = format!("http://{}/call/{}", addresses[0].2, addresses[1].2);
+    let url = format!("http://{}/call/{}", pair.listeners["front"], pair.listeners["back"]);
     for _ in 0..REQUESTS {
         assert_eq!(curl(&url, &["-w", "%{http_code}"]), "204");
     }

@@ -19,13 +19,14 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde::Serialize;
-use starling_launcher::metric;
+use starling_launcher::{Agent, Pair, PairPlan, metric};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::pair::{Agent, Offer, Pair, Services, addresses, listen};
+use crate::binary;
+use crate::loopback::{Offer, Services, agent_failures, listen, start_pair};
 use counters::Outcome;
 use counters::{Counters, Kind, KindCounters, Session};
 
@@ -74,9 +75,8 @@ type Listeners = [SocketAddr; 5];
 pub fn run(plan: &ChurnOptions) -> ChurnReport {
     let counters = Arc::new(Counters::default());
     let (services, offers) = serve(&counters);
-    let addresses = addresses();
-    let mut agents = Pair::start(addresses, addresses, offers);
-    let listeners = ["http1", "http2", "detected", "tcp", "first"].map(|name| agents.listener(name));
+    let mut agents = start_pair(PairPlan::new(binary::starling()).expect("a mesh"), &offers);
+    let listeners = ["http1", "http2", "detected", "tcp", "first"].map(|name| agents.listeners[name]);
     let started = Instant::now();
     let run_batch = |number: u64, requests: u64| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -90,7 +90,7 @@ pub fn run(plan: &ChurnOptions) -> ChurnReport {
     run_batch(2, plan.requests - plan.requests / 2);
     let whole = Snapshot::when_idle(&agents, Some(&warm));
     let took = started.elapsed();
-    let ended = agents.failures();
+    let ended = agent_failures(&mut agents);
     drop(services);
     ChurnReport::new(plan, &counters, &[warm, half, whole], ended, took)
 }
@@ -176,11 +176,11 @@ fn serve(counters: &Arc<Counters>) -> (Services, Vec<Offer>) {
         let tcp = listen(move |stream| tcp::serve(stream, Arc::clone(&three), false)).await;
         let first = listen(move |stream| tcp::serve(stream, Arc::clone(&four), true)).await;
         vec![
-            Offer { name: "http1", protocol: "http", port: 9001, address: http1 },
-            Offer { name: "http2", protocol: "http2", port: 9002, address: http2 },
-            Offer { name: "detected", protocol: "detect", port: 9003, address: http1 },
-            Offer { name: "tcp", protocol: "tcp", port: 9004, address: tcp },
-            Offer { name: "first", protocol: "detect", port: 9005, address: first },
+            Offer { name: "http1", protocol: "http", address: http1 },
+            Offer { name: "http2", protocol: "http2", address: http2 },
+            Offer { name: "detected", protocol: "detect", address: http1 },
+            Offer { name: "tcp", protocol: "tcp", address: tcp },
+            Offer { name: "first", protocol: "detect", address: first },
         ]
     })
 }

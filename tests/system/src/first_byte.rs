@@ -14,14 +14,15 @@ use std::{fmt, io};
 use bytes::Bytes;
 use clap::builder::TypedValueParser as _;
 use serde::Serialize;
-use starling_launcher::{GOSSIP_PORT, QUIC_PORT};
+use starling_launcher::{GOSSIP_PORT, PairPlan, QUIC_PORT, loopback_address};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::pair::{Offer, Pair, Services, addresses, listen};
+use crate::binary;
+use crate::loopback::{Offer, Services, agent_failures, listen, start_pair};
 
 const GREETING: &[u8] = b"220 hello, speak\r\n";
 const GREETING_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,23 +48,32 @@ pub struct FirstByteOptions {
 /// Runs the measurement. Panics if the mesh does not start.
 #[track_caller]
 pub fn measure(plan: &FirstByteOptions) -> FirstByteReport {
+    let mut pair = PairPlan::new(binary::starling()).expect("a mesh");
+    let nodes = [pair.caller.ip(), pair.server.ip()];
+
+    // The nodes know each other only by the addresses of the relay.
+    let fronts = nodes.map(|_| loopback_address().expect("a loopback address"));
+    for (side, node) in [&mut pair.caller, &mut pair.server].into_iter().enumerate() {
+        node.set("mesh.bind", nodes[side].to_string()).set("mesh.advertise", fronts[side].to_string());
+        node.seeds(&[(fronts[0], QUIC_PORT).into()]);
+    }
+
     let carried = Arc::new(RelayCounters::default());
-    let (nodes, fronts) = (addresses(), addresses());
     let relay = Relay { delay: plan.round_trip / 2, fronts, nodes, carried: Arc::clone(&carried) };
     let (_services, offers) = serve(relay);
     let mut failed = Vec::new();
     let path = echo(nodes[0], fronts[1], &mut failed);
-    let mut agents = Pair::start(nodes, fronts, offers.clone());
+    let mut agents = start_pair(pair, &offers);
     let before = RelayTraffic::of(&carried);
     // The first connection starts as soon as the caller's agent knows the services, without any warm-up.
-    let firsts: Vec<_> = offers.iter().map(|offer| first_byte(agents.listener(offer.name))).collect();
+    let firsts: Vec<_> = offers.iter().map(|offer| first_byte(agents.listeners[offer.name])).collect();
     let mut latencies = Vec::new();
     for (offer, first) in offers.iter().zip(firsts) {
-        let further = (0..plan.connections).map(|_| first_byte(agents.listener(offer.name)));
+        let further = (0..plan.connections).map(|_| first_byte(agents.listeners[offer.name]));
         latencies.push(ServiceLatency::new(offer, plan.round_trip, first, further.collect(), &mut failed));
     }
     let traffic = RelayTraffic::of(&carried).since(before);
-    failed.extend(agents.failures());
+    failed.extend(agent_failures(&mut agents));
     FirstByteReport::new(plan, path, latencies, traffic, failed)
 }
 
@@ -73,8 +83,8 @@ fn serve(relay: Relay) -> (Services, Vec<Offer>) {
         relay.start().await.expect("the relay's ports are free");
         let address = listen(greet).await;
         vec![
-            Offer { name: "declared", protocol: "tcp", port: 9001, address },
-            Offer { name: "detected", protocol: "detect", port: 9002, address },
+            Offer { name: "declared", protocol: "tcp", address },
+            Offer { name: "detected", protocol: "detect", address },
         ]
     })
 }
@@ -569,7 +579,7 @@ mod tests {
         let plan = FirstByteOptions { round_trip: Duration::from_millis(10), connections: 1 };
         let greeting = |tenths: &Option<u64>| tenths.map(Duration::from_millis).ok_or_else(|| "reset".to_owned());
         let address = ([127, 0, 0, 1], 1).into();
-        let offer = Offer { name: "a", protocol: "tcp", port: 1, address };
+        let offer = Offer { name: "a", protocol: "tcp", address };
         let further = further.iter().map(greeting).collect();
         let mut failed = Vec::new();
         let latencies = ServiceLatency::new(&offer, plan.round_trip, greeting(&first), further, &mut failed);

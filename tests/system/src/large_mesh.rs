@@ -23,7 +23,7 @@ use starling_proto::mesh::v1;
 pub use self::lookups::LookupReport;
 use self::lookups::{Lookups, NXDOMAIN, response_code};
 use self::peers::{PeerPlan, Peers};
-use crate::pair::Services;
+use crate::loopback::Services;
 use crate::{OpenLoop, binary, usage};
 
 const STEP_TIMEOUT: Duration = Duration::from_mins(5);
