@@ -2,6 +2,7 @@
 //! host, and administrators use both versions meanwhile. Authorization decisions must not change.
 
 mod stored_data;
+mod stored_instances;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -9,6 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 
 use self::stored_data::{EARLY_CALLER, EARLY_LISTENER, LOG_FILE, StoredData};
+use self::stored_instances::StoredInstances;
 use crate::backend::{Backend, Capacity};
 use crate::goodput::testbed::PROXY_ADDRESS;
 use crate::roll::{Clients, RELEASED_KEEP_ALIVE};
@@ -62,8 +64,8 @@ pub struct UpgradeOptions {
     pub rate: u32,
 }
 
-/// The format of the data that a released version stores.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+/// The format of the data that a released version stores. Each one includes those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
 pub enum DataFormat {
     /// With signed documents. That version ignores routes and quotas.
     #[value(name = "2")]
@@ -71,6 +73,9 @@ pub enum DataFormat {
     /// With history, logs and quota counts.
     #[value(name = "3")]
     History,
+    /// With named instances, and logs by service.
+    #[value(name = "4")]
+    Instances,
 }
 
 /// Version of the command line that an administrator uses.
@@ -94,7 +99,8 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
     let (mut upgrade, _backends) = Upgrade::start(&options.from, options.format);
     upgrade.administer();
     upgrade.check("before the upgrade");
-    let stored_data = (options.format == DataFormat::History).then(|| StoredData::create(&upgrade));
+    let stored_data = (options.format >= DataFormat::History).then(|| StoredData::create(&upgrade));
+    let stored_instances = (options.format >= DataFormat::Instances).then(|| StoredInstances::create(&upgrade));
 
     let begin = Instant::now();
     let clients = Clients::start(&upgrade.mesh, CALLERS, options.rate, RELEASED_KEEP_ALIVE);
@@ -116,6 +122,9 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
         upgrade.check(&format!("after the upgrade of node-{number}"));
         if let Some(stored_data) = &stored_data {
             stored_data.check(&upgrade);
+        }
+        if let Some(stored_instances) = &stored_instances {
+            stored_instances.check(&upgrade);
         }
         println!("node-{number} upgraded after {:.1} s", begin.elapsed().as_secs_f64());
     }
@@ -139,8 +148,11 @@ impl<'o> Upgrade<'o> {
             if SERVERS.contains(&number) {
                 let log = node.identity().with_file_name(LOG_FILE);
                 let orders = node.service("orders", "127.0.0.1:9000").protocol("http").port(80);
-                if format == DataFormat::History {
+                if format >= DataFormat::History {
                     orders.set("log", log.display().to_string());
+                }
+                if format >= DataFormat::Instances && number == stored_instances::SERVER {
+                    StoredInstances::configure(node);
                 }
             } else {
                 // Programs of a host with one service belong to it.
