@@ -59,6 +59,9 @@ pub struct LargeMeshOptions {
     /// Duration of the requests, in seconds.
     #[arg(long, default_value_t = 20)]
     pub seconds: u64,
+    /// Skip the idle periods: `--seconds` before the requests, and twice that after the restart.
+    #[arg(long)]
+    pub skip_idle: bool,
     /// Print JSON.
     #[arg(long)]
     pub json: bool,
@@ -146,7 +149,9 @@ pub fn measure(options: &LargeMeshOptions) -> anyhow::Result<LargeMeshReport> {
     let mut steps = Vec::new();
     let mut agent = Agent::start(mesh.add(&config)?, &catalog)?;
     steps.push(agent.step("join through a simulated member", Agent::wait_until_complete));
-    steps.push(agent.step("idle", |_| std::thread::sleep(Duration::from_secs(options.seconds))));
+    if !options.skip_idle {
+        steps.push(agent.idle("idle", options.seconds));
+    }
 
     let ports = (FIRST_LISTENER_PORT..).take(catalog.services.len().min(options.used.into()));
     let listeners: Vec<_> = ports.map(|port| SocketAddr::from((config.ip(), port))).collect();
@@ -178,7 +183,9 @@ pub fn measure(options: &LargeMeshOptions) -> anyhow::Result<LargeMeshReport> {
 
     let mut agent = Agent::start(agent.node, &catalog)?;
     steps.push(agent.step("restart", Agent::wait_until_complete));
-    steps.push(agent.step("idle after the restart", |_| std::thread::sleep(Duration::from_secs(2 * options.seconds))));
+    if !options.skip_idle {
+        steps.push(agent.idle("idle after the restart", 2 * options.seconds));
+    }
     declared_down += agent.stop() + second.stop();
 
     let instances = catalog.instances;
@@ -309,6 +316,10 @@ impl<'a> Agent<'a> {
             peak: usage::memory(pid, "VmHWM"),
             lookups: lookups.stop(),
         }
+    }
+
+    fn idle(&mut self, step: &'static str, seconds: u64) -> StepReport {
+        self.step(step, |_| std::thread::sleep(Duration::from_secs(seconds)))
     }
 
     fn wait_until_complete(&self) {

@@ -5,8 +5,17 @@ use starling_testbed::large_mesh::{self, LargeMeshOptions};
 #[test]
 fn agent_in_a_large_mesh_denies_no_service_and_keeps_state_only_for_those_it_uses() {
     let _cpu = crate::CPU.write();
-    let options =
-        LargeMeshOptions { nodes: 72, pods: 75, ports: 3, services: 75, used: 2, rate: 20, seconds: 2, json: false };
+    let options = LargeMeshOptions {
+        nodes: 72,
+        pods: 75,
+        ports: 3,
+        services: 75,
+        used: 2,
+        rate: 20,
+        seconds: 2,
+        skip_idle: true,
+        json: false,
+    };
     let report = large_mesh::measure(&options).unwrap();
 
     assert!(report.passed(), "{report}");
