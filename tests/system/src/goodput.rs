@@ -83,6 +83,7 @@ impl GoodputOptions {
         let plan = Plan {
             rate: f64::from(self.rate),
             times: [self.calm, self.seconds, 5].map(Duration::from_secs),
+            deadline: DEADLINE,
             seed: self.seed,
             settings: self.settings.clone(),
             keep: self.keep.clone(),
@@ -124,6 +125,8 @@ pub struct Plan {
     pub rate: f64,
     /// Duration of the load before, during and after the fault.
     pub times: [Duration; 3],
+    /// A later response counts as lost.
+    pub deadline: Duration,
     /// Seed of arrivals and service times.
     pub seed: u64,
     /// Additional configuration of Starling.
@@ -145,7 +148,11 @@ impl Plan {
             capacities: vec![capacity; BACKENDS],
             seed: self.seed,
             access_log: self.keep.is_some(),
-            settings: if peer == Peer::Tuned { self.settings.clone().tuned(DEADLINE) } else { self.settings.clone() },
+            settings: if peer == Peer::Tuned {
+                self.settings.clone().tuned(self.deadline)
+            } else {
+                self.settings.clone()
+            },
         }
     }
 }
@@ -159,7 +166,7 @@ pub fn measure(peer: Peer, programs: &Programs, fault: Fault, plan: &Plan) -> Fi
     let [before, lasts, after] = plan.times;
     let lasts = lasts.max(fault.min_duration());
     let phases = fault.phases(plan.rate, plan.capacity(), [before, lasts, after]);
-    let load = proxy_load(&phases, DEADLINE, plan.seed).not_before(begin).start_on(testbed.caller());
+    let load = proxy_load(&phases, plan.deadline, plan.seed).not_before(begin).start_on(testbed.caller());
     let fault_at = started + START_DELAY + before;
     sleep_until(fault_at);
     let reached = testbed.reached();
@@ -172,7 +179,7 @@ pub fn measure(peer: Peer, programs: &Programs, fault: Fault, plan: &Plan) -> Fi
         testbed.apply(step);
     }
     let offered = load.report();
-    let window = Window { from: before, lasts, deadline: DEADLINE, capacity: plan.capacity() };
+    let window = Window { from: before, lasts, deadline: plan.deadline, capacity: plan.capacity() };
     let mut figures = Figures::of(&offered, window, testbed.reached() - reached);
     figures.contended = machine.was_contended_until(&Machine::now());
     if let Some(keep) = &plan.keep {

@@ -1,4 +1,4 @@
-//! Short runs of `starling-testbed goodput`, `storm` and `roll`. They check the accounting; the limits need an idle machine.
+//! Short runs of `starling-testbed goodput`, `storm` and `roll`. They check counts; the limits on times need an idle machine.
 
 use std::time::Duration;
 
@@ -7,32 +7,45 @@ use starling_testbed::goodput::{self, Fault, Figures, Peer, Plan, Programs, Sett
 use starling_testbed::roll::{self, Part, RollOptions};
 use starling_testbed::storm;
 
-fn short_run(peer: Peer, fault: Fault) -> Figures {
-    let times = [1, 2, 1].map(Duration::from_secs);
-    let plan = Plan { rate: 60.0, times, seed: 1, settings: Settings::default(), keep: None };
+/// Without a warm-up, both the client and the backends count from the first request on.
+fn short_run(peer: Peer, fault: Fault, settings: Settings) -> Figures {
+    let _cpu = crate::CPU.read();
+    let times = [0, 4, 1].map(Duration::from_secs);
+    let plan = Plan { rate: 60.0, times, deadline: Duration::from_secs(30), seed: 1, settings, keep: None };
+
     goodput::measure(peer, &Programs::default(), fault, &plan)
 }
 
 #[test]
-fn all_requests_are_accounted_for_while_backends_crash() {
-    let figures = short_run(Peer::Starling, Fault::Crash);
-    assert!(figures.offered > 100 && figures.good > 0, "{figures:?}");
-    assert_eq!(figures.good + figures.late + figures.errors(), figures.offered, "{figures:?}");
-    assert_eq!(figures.foreign, 0, "{figures:?}");
-    assert!(figures.reached >= figures.good, "each successful response came from a backend: {figures:?}");
+fn defaults_lose_no_request_while_three_of_ten_backends_are_down() {
+    let figures = short_run(Peer::Starling, Fault::Crash, Settings::default());
+
+    assert!(figures.offered > 250, "{figures:?}");
+    assert_eq!(figures.lost(), 0, "{figures:?}");
+    assert!((0.8..=1.1).contains(&figures.amplification()), "{figures:?}");
 }
 
 #[test]
-fn backend_counters_survive_a_rolling_restart() {
-    let figures = short_run(Peer::Tuned, Fault::Roll);
-    assert!(figures.reached >= figures.good && figures.good > 0, "{figures:?}");
+fn tuned_mesh_loses_no_request_in_a_rolling_restart_of_its_backends() {
+    // These two settings turn slowness into failures, and the tuned values are meant for backends that are ten times as fast.
+    let route = vec![("try_timeout".to_owned(), "20s".into())];
+    let service = vec![("limit".to_owned(), 1_000.into())];
+    let figures = short_run(Peer::Tuned, Fault::Roll, Settings { service, route });
+
+    assert!(figures.offered > 250, "{figures:?}");
+    assert_eq!(figures.lost(), 0, "{figures:?}");
+    assert!((0.8..=1.2).contains(&figures.amplification()), "{figures:?}");
 }
 
 #[test]
-fn storm_counts_requests_at_each_tier() {
-    let storm = storm::measure(Behavior::Fail(503), true, 20, Duration::from_secs(2));
-    assert!(storm.failed > 0 && storm.failed <= storm.offered, "{storm}");
-    assert!(storm.load.iter().all(|load| *load > 0.0), "{storm}");
+fn failure_at_the_end_of_a_chain_is_retried_within_one_budget() {
+    let _cpu = crate::CPU.read();
+    let storm = storm::measure(Behavior::Fail(503), true, 40, Duration::from_secs(4));
+    let [first, .., last] = storm.load;
+
+    assert!(storm.failed > storm.offered / 4, "the fault had no effect: {storm}");
+    assert!(last > first, "nothing was retried: {storm}");
+    assert!(storm.passed(), "{storm}");
 }
 
 #[test]
