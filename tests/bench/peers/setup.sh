@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # setup.sh PEER...: installs the load generators and the named peers, and creates their certificates. Needs root on Debian or Ubuntu.
-#   haproxy, nginx, serf   from apt
+#   haproxy, nginx         from apt
 #   traefik, caddy         from conda-forge; needs micromamba
 #   envoy                  is in neither: put a release binary of the Envoy project in PATH
 #   direct                 only the load generators
@@ -54,7 +54,7 @@ issue_certificate() {
   cat "$1.crt" "$1.key" >"$1.pem"
 }
 
-[ $# -gt 0 ] || fail "name at least one of: haproxy nginx envoy traefik caddy serf direct"
+[ $# -gt 0 ] || fail "name at least one of: haproxy nginx envoy traefik caddy direct"
 [ "$EUID" = 0 ] || fail "needs root"
 [[ $work != *[[:space:]]* ]] || fail "PEERS_WORK must not contain spaces: $work"
 mkdir -p "$work"/{bin,certs,conf,logs}
@@ -65,11 +65,10 @@ for peer in "$@"; do
     direct) ;;
     haproxy) packages+=(haproxy) ;;
     nginx) packages+=(libnginx-mod-stream) ;;
-    serf) packages+=(serf iptables python3-msgpack) ;;
     traefik) install_from_conda traefik 3.7.1 ;;
     caddy) install_from_conda caddy 2.11.2 ;;
     envoy) command -v envoy >/dev/null || fail "envoy is not in PATH: install a release of the Envoy project, or leave it out of VS" ;;
-    *) fail "unknown peer '$peer'; choose from: haproxy nginx envoy traefik caddy serf direct" ;;
+    *) fail "unknown peer '$peer'; choose from: haproxy nginx envoy traefik caddy direct" ;;
   esac
 done
 install_from_apt "${packages[@]}"
