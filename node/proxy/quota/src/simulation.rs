@@ -423,6 +423,10 @@ const SCENARIOS: [&str; 8] = [
 ];
 
 fn check_rates(nodes: usize, delays: &[RangeInclusive<u64>], scenarios: &[&str], seeds: u64) {
+    let max_second = max_per_second(1_000, nodes);
+    // Later seconds do not make up for the first one of a rush, whose excess grows with the number of nodes.
+    let max_minute = (1.01 * LIMIT + (max_second - LIMIT) / 60.0).max(1.03 * LIMIT);
+
     let mut missed = Vec::new();
     let cases = delays.iter().flat_map(|delay| scenarios.iter().map(move |scenario| (delay, scenario)));
     for ((delay, scenario), seed) in cases.flat_map(|case| (1..=seeds).map(move |seed| (case, seed))) {
@@ -440,8 +444,9 @@ fn check_rates(nodes: usize, delays: &[RangeInclusive<u64>], scenarios: &[&str],
              {messages} messages and {bytes} bytes a second"
         );
         println!("{line}");
-        missed
-            .extend((second > max_per_second(1_000, nodes) * 1.01 || minute > 1_030.0 || unused > 8.0).then_some(line));
+        if second > max_second * 1.01 || minute > max_minute || unused > 8.0 {
+            missed.push(line);
+        }
     }
     assert!(missed.is_empty(), "{missed:#?}");
 }
@@ -458,7 +463,7 @@ fn rate_of_20_nodes_keeps_its_bound() {
 }
 
 #[test]
-#[ignore = "takes minutes; docs/benchmarks.md has the command"]
+#[ignore = "extended tier: takes minutes"]
 fn rate_of_200_nodes_keeps_its_bound() {
     check_rates(200, &[SLOW], &["rush to 1000 %", "moving, 200 %", "crash and join, 150 %"], 1);
 }
