@@ -7,7 +7,7 @@ import time
 
 import psycopg2
 from patroni_cluster import WRITE, Cluster, connect, execute
-from waiting import Repeating, until
+from testnet import Repeating, until
 
 SWITCHOVERS = 15
 WRITE_INTERVAL_SECONDS = 0.05

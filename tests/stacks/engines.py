@@ -1,33 +1,49 @@
 """Docker or Podman on a test host, with Compose and one image."""
 
 import json
-import os
 import shutil
-import subprocess
-from pathlib import Path
 
-from hosts import CommandFailed
-from waiting import until
+from testnet import ROOT, CommandFailed, attempt, run, until
+from testnet.installing import INSTALL_TIMEOUT, cached, install_packages
+from testnet.podman import configure_podman
 
-COMPOSE_FILE = Path(__file__).resolve().parents[2] / "examples/compose/compose.yaml"
+COMPOSE_FILE = ROOT / "examples/compose/compose.yaml"
+COMPOSE_VERSION = "5.5.1"
 IMAGE = "localhost/busybox"
 
-CONTAINERS_CONF = """
-[containers]
-default_ulimits = ["nofile=4096:4096", "nproc=4096:4096"]
-log_driver = "k8s-file"
-[network]
-network_backend = "netavark"
-[engine]
-runtime = "runc"
-cgroup_manager = "cgroupfs"
-events_logger = "file"
-"""
-STORAGE_CONF = '[storage]\ndriver = "vfs"\ngraphroot = "/var/lib/containers/storage"\nrunroot = "/run/containers/storage"\n'
-SERVICES = {
-    "podman": (["podman", "system", "service", "--time", "0"], "/run/podman/podman.sock"),
-    "docker": (["dockerd", "--storage-driver", "vfs", "--exec-opt", "native.cgroupdriver=cgroupfs"], "/run/docker.sock"),
+# The plugin `opt` would write to the machine's /opt.
+CONTAINERD_CONFIG = 'version = 2\ndisabled_plugins = ["io.containerd.grpc.v1.cri", "io.containerd.internal.v1.opt"]\n'
+DOCKER_CONFIG = {
+    "cgroup-parent": "/starling-test",
+    "containerd": "/run/containerd/containerd.sock",
+    "exec-opts": ["native.cgroupdriver=cgroupfs"],
+    "storage-driver": "vfs",
 }
+
+
+def download_compose(directory):
+    run("micromamba", "create", "--yes", "--prefix", directory, "--channel", "conda-forge", f"docker-compose={COMPOSE_VERSION}", timeout=INSTALL_TIMEOUT)
+
+
+def unpack_docker(directory):
+    """Installing these packages would start a daemon on this machine, or replace the Docker that it has."""
+    directory.mkdir()
+    run("apt-get", "update", "-qq", timeout=INSTALL_TIMEOUT)
+    run("apt-get", "download", "containerd", "docker.io", cwd=directory, timeout=INSTALL_TIMEOUT)
+    # Since Debian 13, the client is a package of its own.
+    attempt("apt-get", "download", "docker-cli", cwd=directory, timeout=INSTALL_TIMEOUT)
+
+    for package in directory.glob("*.deb"):
+        run("dpkg-deb", "--extract", package, directory)
+        package.unlink()
+
+
+def install_engines():
+    """Returns the directories of their programs, in the format of PATH."""
+    install_packages("aardvark-dns", "busybox-static", "libdevmapper1.02.1")
+    compose = cached(f"compose-{COMPOSE_VERSION}", download_compose)
+    docker = cached("docker-1", unpack_docker)
+    return f"{docker}/usr/sbin:{docker}/usr/bin:{compose}/bin"
 
 
 def image_archive(directory):
@@ -36,21 +52,20 @@ def image_archive(directory):
     programs.mkdir(parents=True, exist_ok=True)
     if not (programs / "busybox").exists():
         shutil.copy(shutil.which("busybox"), programs)
-        for name in set(subprocess.check_output(["busybox", "--list"], text=True).split()) - {"busybox"}:
+        for name in set(run("busybox", "--list").split()) - {"busybox"}:
             (programs / name).symlink_to("busybox")
     return shutil.make_archive(str(directory / "image"), "tar", programs.parent)
 
 
 class Engine:
-    def __init__(self, host, program):
+    def __init__(self, host, search_path):
         self.host = host
-        self.program = program
-        self.command, self.socket = SERVICES[program]
 
-        host.write("/etc/containers/containers.conf", CONTAINERS_CONF)
-        host.write("/etc/containers/storage.conf", STORAGE_CONF)
-        host.write("/etc/docker/daemon.json", "{}")
+        # The user's own client configuration could select another engine.
         host.write("/run/client/config.json", "{}")
+        host.environment.update(DOCKER_CONFIG="/run/client", DOCKER_HOST=f"unix://{self.socket}", PATH=f"{search_path}:{host.environment['PATH']}")
+
+        self.configure()
         self.start()
         self.run("import", image_archive(host.logs), IMAGE)
 
@@ -62,9 +77,8 @@ class Engine:
         return self.host.run(self.program, *arguments).strip()
 
     def compose(self, *arguments, **variables):
-        variables = {"DOCKER_HOST": f"unix://{self.socket}", "DOCKER_CONFIG": "/run/client", "IMAGE": IMAGE, **variables}
         environment = [f"{name}={value}" for name, value in variables.items()]
-        self.host.run("env", *environment, os.environ["COMPOSE"], "--file", COMPOSE_FILE, *arguments)
+        self.host.run("env", f"IMAGE={IMAGE}", *environment, "docker-compose", "--file", COMPOSE_FILE, *arguments)
 
     def start_container(self, name, labels, *options, script="exec sleep 3600"):
         flags = [f"--label=starling.{key}={value}" for key, value in labels.items()]
@@ -80,9 +94,36 @@ class Engine:
     def hostname(self, container):
         return self.inspect(container)["Config"]["Hostname"]
 
+    def address(self, container):
+        return self.inspect(container)["NetworkSettings"]["Networks"]["shop_default"]["IPAddress"]
+
     def remove(self, *containers):
         for container in containers:
-            self.run("rm", "--force", *(["--time=0"] if self.program == "podman" else []), container)
+            self.run("rm", *self.remove_options, container)
 
     def remove_all(self):
         self.remove(*self.run("ps", "--all", "--quiet").split())
+
+
+class Podman(Engine):
+    program = "podman"
+    command = ("podman", "system", "service", "--time", "0")
+    socket = "/run/podman/podman.sock"
+    remove_options = ("--force", "--time=0")
+
+    def configure(self):
+        configure_podman(self.host)
+
+
+class Docker(Engine):
+    program = "docker"
+    command = ("dockerd",)
+    socket = "/run/docker.sock"
+    remove_options = ("--force",)
+
+    def configure(self):
+        # Without `dns`, Docker would replace the host's resolver on loopback with public ones.
+        self.host.write("/etc/docker/daemon.json", json.dumps(DOCKER_CONFIG | {"dns": [self.host.address]}))
+        self.host.write("/etc/containerd/config.toml", CONTAINERD_CONFIG)
+        self.host.start("containerd", "containerd")
+        until("containerd listens", self.host.path(DOCKER_CONFIG["containerd"]).exists)

@@ -4,20 +4,19 @@ import contextlib
 import http.client
 import itertools
 import json
-import os
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from hosts import CommandFailed
-from waiting import Repeating, until
+from testnet import CommandFailed, Repeating, until
 
 POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"))
 REQUESTS_PER_SECOND = 12
 
 
 class Shop:
-    def __init__(self, mesh):
+    def __init__(self, mesh, python):
         self.mesh = mesh
+        self.python = python
         self.numbers = itertools.count()
         self.sent = 0
         self.unsuccessful = 0
@@ -46,7 +45,7 @@ class Shop:
         else:
             application = "incident_shop:front" if name == "a" else "incident_shop:orders"
             options = ["--bind=127.0.0.1:8080", "--threads=40", "--keep-alive=600", f"--chdir={Path(__file__).parent}"]
-            host.start("gunicorn", os.environ["INCIDENT_PYTHON"], "-B", "-m", "gunicorn", *options, application)
+            host.start("gunicorn", self.python, "-B", "-m", "gunicorn", *options, application)
             until(f"gunicorn on {name} responds", lambda: host.run("curl", "-s", "127.0.0.1:8080"), CommandFailed)
         host.start_agent()
 

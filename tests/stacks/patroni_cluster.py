@@ -7,8 +7,8 @@ import json
 import psycopg2
 import web
 from etcd_cluster import etcdctl, start_etcd
-from hosts import MEMBERS, PASSWORD, CommandFailed
-from waiting import until
+from mesh import MEMBERS, PASSWORD
+from testnet import CommandFailed, until
 
 HOST_NAME = r"rtrim(pg_read_file('/proc/sys/kernel/hostname'), E'\n')"
 WRITE = f"insert into writes values ({HOST_NAME}) returning host"

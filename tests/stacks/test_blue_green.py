@@ -4,7 +4,7 @@ import signal
 
 import pytest
 import web
-from waiting import MAX_WAIT_SECONDS, Repeating, until
+from testnet import MAX_WAIT_SECONDS, Repeating, until
 
 BLUE_PORT = 8081
 GREEN_PORT = 8082

@@ -8,18 +8,22 @@ import signal
 from datetime import datetime
 
 import pytest
-from engines import COMPOSE_FILE, Engine
-from hosts import CommandFailed, Mesh
-from waiting import Repeating, until
+from engines import COMPOSE_FILE, Docker, Podman, install_engines
+from mesh import Mesh
+from testnet import CommandFailed, Repeating, until
 
 ORDERS = "http://orders.shop.mesh/"
 NETWORK = "--network=shop_default"
 SERVER = "mkdir /www; hostname >/www/index.html; exec httpd -f -p 8080 -h /www"
 ENABLED = {"enable": "true"}
+# Seconds. The guide promises two; the rest is for busy machines.
+REPAIR_TIMEOUT = 30
 IMITATE_AGENT = "s = socket.socket(); s.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, 255); s.connect((sys.argv[1], 8080))"
 # The privileges of the package's units.
 AGENT = ["--reuid=nobody", "--regid=nogroup", "--clear-groups", "--inh-caps=+net_bind_service", "--ambient-caps=+net_bind_service"]
 CONNECTOR = ["--regid=nogroup", "--clear-groups", "--bounding-set=-all,+sys_ptrace,+sys_admin,+net_bind_service,+net_raw,+net_admin"]
+
+only_podman = pytest.mark.parametrize("mesh", [Podman], indirect=True)
 
 
 def start_connector(host):
@@ -31,7 +35,7 @@ def start_agent(host):
     until(f"the agent of {host.name} responds", lambda: host.run("starling", "status"), CommandFailed)
 
 
-def add_host(mesh, name, program):
+def add_host(mesh, name, engine_type, search_path):
     host = mesh.add(name, ["shop/*"])
     host.run("starling", "capture", "uninstall")
     host.write("/etc/starling/conf.d/range.toml", 'dns.vip_range = "240.77.0.0/16"')
@@ -39,19 +43,20 @@ def add_host(mesh, name, program):
     host.run("chown", "-R", "nobody", "/etc/starling/identity")
     host.run("starling", "capture", "install")
 
-    engine = Engine(host, program)
+    engine = engine_type(host, search_path)
     start_connector(host)
     start_agent(host)
     return engine
 
 
-@pytest.fixture(scope="module", params=["podman", "docker"])
+@pytest.fixture(scope="module", params=[Podman, Docker])
 def mesh(request, tmp_path_factory):
-    if request.param == "docker" and not shutil.which("dockerd"):
-        pytest.skip("this machine has no Docker engine")
+    if not shutil.which("micromamba"):
+        pytest.skip("installing Docker Compose needs micromamba")
 
+    search_path = install_engines()
     with Mesh(tmp_path_factory.mktemp("mesh")) as mesh:
-        mesh.engines = [add_host(mesh, name, request.param) for name in "ab"]
+        mesh.engines = [add_host(mesh, name, request.param, search_path) for name in "ab"]
         try:
             yield mesh
         finally:
@@ -81,6 +86,13 @@ def wait_for_capture(engine, container):
 
 def responders(engine, container="shop-web-1"):
     return set(engine.run("exec", container, "sh", "-c", f"for i in $(seq 30); do wget -q -O - {ORDERS}; done").split())
+
+
+def failure_on(host, statements, argument):
+    """The error of Python statements that must fail."""
+    with pytest.raises(CommandFailed) as failure:
+        host.run("python3", "-c", f"import socket, sys, urllib.request; {statements}", argument)
+    return str(failure.value)
 
 
 @contextlib.contextmanager
@@ -134,10 +146,10 @@ def test_output_of_a_container_that_keeps_restarting_is_not_repeated(mesh):
     assert sorted(found) == sorted(set(found))
 
 
+# Docker has only one mapping of users for all containers.
+@only_podman
 def test_container_with_a_user_namespace_calls_the_mesh(mesh):
     engine = mesh.engines[0]
-    if engine.program == "docker":
-        pytest.skip("Docker has only one mapping of users for all containers")
 
     # Podman 4.3 may unmount /dev/shm of such a container in the wrong mount namespace, and then cannot remove it. So it gets none.
     options = ["--uidmap=0:100000:65536", "--gidmap=0:100000:65536", "--ipc=none"]
@@ -261,6 +273,7 @@ def test_wrong_container_affects_no_other_and_check_names_the_cause(mesh):
     until("check has forgotten them", lambda: problems(mesh["a"]) == "")
 
 
+@only_podman
 def test_time_until_capture(mesh):
     """Prints the times of docs/guides/containers.md."""
     engine = mesh.engines[0]
@@ -279,7 +292,7 @@ def test_time_until_capture(mesh):
 def test_policy_tells_two_containers_of_one_host_apart_and_shuts_the_port(mesh):
     engine = mesh.engines[0]
     host = engine.host
-    address = engine.inspect("shop-orders-2")["NetworkSettings"]["Networks"]["shop_default"]["IPAddress"]
+    address = engine.address("shop-orders-2")
     direct = f"http://{address}:8080/"
     policy = COMPOSE_FILE.with_name("policy.yaml")
 
@@ -287,27 +300,44 @@ def test_policy_tells_two_containers_of_one_host_apart_and_shuts_the_port(mesh):
         assert engine.get("outsider", direct).isalnum()
         return host.run("starling", "plan", "-f", policy)
 
-    def from_host(statements, argument):
-        with pytest.raises(CommandFailed) as failure:
-            host.run("python3", "-c", f"import socket, sys, urllib.request; {statements}", argument)
-        return str(failure.value)
-
     until("plan lists the direct caller", lambda: "direct tcp" in planned())
     host.run("starling", "apply", "-f", policy, "--dir", mesh.ca)
     assert (mesh.ca / "recovery.key").stat().st_mode & 0o777 == 0o600
 
     until("the port is shut", lambda: "refused" in engine.get("outsider", direct))
-    assert "refused" in from_host("urllib.request.urlopen(sys.argv[1])", direct)
-    assert "refused" in from_host(IMITATE_AGENT, address)
+    assert "refused" in failure_on(host, "urllib.request.urlopen(sys.argv[1])", direct)
+    assert "refused" in failure_on(host, IMITATE_AGENT, address)
     assert host.run("sh", "-c", f"curl -sf --noproxy '' --proxy 127.0.0.1:4140 {direct} || true") == ""
     for url in (ORDERS, direct):
         assert engine.get("shop-web-1", url).isalnum()
         assert "403" in engine.get("slow", url)
 
+
+@pytest.mark.parametrize("flushed", ["table inet starling-pod", "chain inet starling-pod input"], ids=["table", "chain"])
+def test_flushed_rules_return_and_shut_the_port_again(mesh, flushed):
+    engine = mesh.engines[0]
+    direct = f"http://{engine.address('shop-orders-2')}:8080/"
+    pid = engine.inspect("shop-orders-2")["State"]["Pid"]
+
+    # The connector stands still, so that the open port can be seen.
+    with engine.host.paused("connector"):
+        engine.host.run("nsenter", f"--target={pid}", "--net", "nft", f"flush {flushed}")
+        assert engine.get("outsider", direct) == engine.hostname("shop-orders-2")
+
+    until("the port is shut again", lambda: "refused" in engine.get("outsider", direct), timeout=REPAIR_TIMEOUT)
+    assert engine.get("shop-web-1", direct) == engine.hostname("shop-orders-2")
+    until("the container's own calls meet the policy again", lambda: "403" in engine.get("shop-orders-2", ORDERS), timeout=REPAIR_TIMEOUT)
+
+
+def test_port_stays_shut_without_the_connector_until_it_is_released(mesh):
+    engine = mesh.engines[0]
+    host = engine.host
+    direct = f"http://{engine.address('shop-orders-2')}:8080/"
+
     host.stop("connector")
     host.run("nft", "delete table inet starling-containers")
     assert "refused" in engine.get("outsider", direct)
-    assert "refused" in from_host("urllib.request.urlopen(sys.argv[1])", direct)
+    assert "refused" in failure_on(host, "urllib.request.urlopen(sys.argv[1])", direct)
     assert engine.get("shop-web-1", direct).isalnum()
 
     host.run("starling", "containers", "--release")

@@ -1,7 +1,7 @@
 import pytest
 from etcd_cluster import etcdctl, member_status, start_etcd
-from hosts import MEMBERS, CommandFailed
-from waiting import until
+from mesh import MEMBERS
+from testnet import CommandFailed, until
 
 
 def put(host, key):

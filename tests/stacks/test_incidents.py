@@ -1,18 +1,32 @@
 """Incidents in a shop of gunicorn and PostgreSQL. `--capture=no` prints the headlines and the clients' counts."""
 
 import contextlib
+import hashlib
 import json
 import re
 import signal
+from pathlib import Path
 
 import pytest
 from incident_mesh import POSTGRES, REQUESTS_PER_SECOND, Shop
-from waiting import Repeating, until
+from testnet import Repeating, run, until
+from testnet.installing import INSTALL_TIMEOUT, cached
+
+
+@pytest.fixture(scope="session")
+def python():
+    requirements = Path(__file__).with_name("incident_requirements.txt")
+
+    def create(directory):
+        run("python3", "-m", "venv", directory)
+        run(directory / "bin/pip", "install", "--requirement", requirements, timeout=INSTALL_TIMEOUT)
+
+    return cached(f"incidents-{hashlib.sha256(requirements.read_bytes()).hexdigest()[:16]}", create) / "bin/python"
 
 
 @pytest.fixture(scope="module")
-def shop(mesh):
-    shop = Shop(mesh)
+def shop(mesh, python):
+    shop = Shop(mesh, python)
     with shop.clients() as load:
         # The usual latencies are known after one whole bucket of the history.
         load.next_results(22 * REQUESTS_PER_SECOND)

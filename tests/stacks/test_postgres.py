@@ -7,9 +7,8 @@ import psycopg2
 import pytest
 import web
 from etcd_cluster import etcdctl, start_etcd
-from hosts import CommandFailed
 from patroni_cluster import HOST_NAME, WRITE, Cluster, connect, execute, query
-from waiting import Repeating, until
+from testnet import CommandFailed, Repeating, until
 
 # The window in docs/guides/databases.md, with the default health check settings.
 DEMOTION_WINDOW_SECONDS = 6

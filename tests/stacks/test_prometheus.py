@@ -3,8 +3,8 @@ import json
 import pytest
 import web
 from etcd_cluster import member_status, start_etcd
-from hosts import MEMBERS
-from waiting import until
+from mesh import MEMBERS
+from testnet import until
 
 
 def series(monitor, metric):

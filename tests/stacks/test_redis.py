@@ -1,8 +1,8 @@
 import pytest
 import redis
-from hosts import MEMBERS, PASSWORD
+from mesh import MEMBERS, PASSWORD
 from redis.sentinel import Sentinel
-from waiting import until
+from testnet import until
 
 NAMES = [f"{member}.redis.default.mesh" for member in MEMBERS]
 OPTIONS = {"password": PASSWORD, "socket_timeout": 5, "decode_responses": True}

@@ -1,12 +1,12 @@
 """The host `old` runs a released version, in a mesh whose other hosts use instances, ports and strict checks."""
 
-import os
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import web
-from hosts import Mesh
-from waiting import until
+from mesh import Mesh
+from testnet import ROOT, run, until
+from testnet.installing import INSTALL_TIMEOUT, install_packages
 
 ADMIN_PORT = 9000
 PROTOCOLS = ["http", "tcp"]
@@ -56,7 +56,8 @@ def assert_reaches_exactly(host, server, expected):
 
 @pytest.fixture(scope="module", params=["8adf88c", "c3af714", "eefd3dbb"])
 def mesh(request, tmp_path_factory):
-    released = os.environ[f"RELEASED_{request.param}"]
+    install_packages("nginx")
+    released = run(ROOT / "tests/compat/released", request.param, timeout=INSTALL_TIMEOUT).strip()
     admin = f'ports.admin = {{ address = "127.0.0.1:{ADMIN_PORT}", protocol = "PROTOCOL" }}'
 
     with Mesh(tmp_path_factory.mktemp(request.param), ca_binary=released) as mesh:

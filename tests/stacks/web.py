@@ -4,7 +4,7 @@ import contextlib
 import http.client
 from urllib.parse import urlsplit
 
-from waiting import MAX_WAIT_SECONDS
+from testnet import MAX_WAIT_SECONDS
 
 ERRORS = (OSError, http.client.HTTPException)
 

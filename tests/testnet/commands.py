@@ -1,9 +1,10 @@
 """Commands on the machine that runs the tests."""
 
+import contextlib
 import os
 import shlex
 import subprocess
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from .waiting import MAX_WAIT_SECONDS
@@ -31,3 +32,14 @@ def run(*command: Word, stdin: str = "", timeout: float = MAX_WAIT_SECONDS, env:
     if result.returncode != 0:
         raise CommandFailed(f"exit status {result.returncode} of {shlex.join(map(str, command))}: {result.stdout}{result.stderr}")
     return result.stdout
+
+
+@contextlib.contextmanager
+def replaced_file(path: Path, replacement: Path) -> Iterator[None]:
+    """Shows the tests another file at `path`. Other programs of this machine still see the original."""
+    assert os.environ.get("TESTNET_ISOLATED"), "run .ci/pytest as root, which gives the tests their own mounts"
+    run("mount", "--bind", replacement, path)
+    try:
+        yield
+    finally:
+        run("umount", "--lazy", path)

@@ -124,6 +124,14 @@ class Host:
         program.send_signal(signal_number)
         program.wait(MAX_WAIT_SECONDS)
 
+    @contextlib.contextmanager
+    def paused(self, name: str) -> Iterator[None]:
+        self.programs[name].send_signal(signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            self.programs[name].send_signal(signal.SIGCONT)
+
     def process_ids(self) -> set[int]:
         """The processes that were started on this host."""
         own = os.readlink(f"/proc/{self.pid}/ns/uts")

@@ -21,6 +21,12 @@ def starling() -> Path:
     return Path(os.environ["STARLING_BIN"]).resolve(strict=True)
 
 
+@pytest.fixture(scope="module")
+def selected_parameters(request: pytest.FixtureRequest) -> list[dict[str, Any]]:
+    """The parameters of the module's tests that will run, for a fixture that does their work concurrently."""
+    return [item.callspec.params for item in request.session.items if item.parent is request.node and hasattr(item, "callspec")]
+
+
 def pytest_configure() -> None:
     # Fixtures also clean up after these signals.
     for number in (signal.SIGTERM, signal.SIGHUP):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
 
-from hosts import Host
+from testnet import Host
 
 from .programs import start_agent, start_backend
 
@@ -20,19 +20,12 @@ class Fault:
     seconds: float
 
 
-@contextmanager
-def paused(host: Host, program: str) -> Iterator[None]:
-    host.programs[program].send_signal(signal.SIGSTOP)
-    yield
-    host.programs[program].send_signal(signal.SIGCONT)
-
-
 def backend_paused(host: Host) -> AbstractContextManager[None]:
-    return paused(host, "backend")
+    return host.paused("backend")
 
 
 def agent_paused(host: Host) -> AbstractContextManager[None]:
-    return paused(host, "agent")
+    return host.paused("agent")
 
 
 @contextmanager

@@ -4,8 +4,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
-from hosts import Host
-from waiting import until
+from testnet import Host, until
 
 from .plan import BACKEND_PORTS, HAPROXY_PORT, SERVICE, Plan, Route, Server
 

@@ -22,10 +22,6 @@ class Result:
     classes: dict[str, Comparison]
     violations: list[str]
 
-    def __str__(self) -> str:
-        headline = f"{'FAILED' if self.violations else 'passed'} {self.seconds:4} s  {self.workload}, seed {self.seed}"
-        return "\n    ".join([headline, *self.violations])
-
 
 def slashed(numbers: Iterable[float]) -> str:
     return "/".join(f"{number:.0f}" for number in numbers)

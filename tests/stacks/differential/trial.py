@@ -1,12 +1,11 @@
 """Plays one workload with one seed, as process 1 of its own namespaces. Arguments: workload, seed, directory."""
 
-import os
 import sys
 import time
 from pathlib import Path
 
-from hosts import Host, Mesh
-from waiting import MAX_WAIT_SECONDS, until
+from mesh import Mesh, MeshHost
+from testnet import MAX_WAIT_SECONDS, until
 
 from . import programs
 from .caller import READY_FILE, START_SIGNAL
@@ -17,8 +16,8 @@ from .workloads import WORKLOADS, Workload
 
 
 def set_up(mesh: Mesh, workload: Workload, seed: int) -> Plan:
-    callers: list[Host] = [mesh.add(name, ["client"]) for name in workload.caller_hosts()]
-    instances: list[Host] = [mesh.add(name, [SERVICE]) for name in workload.instance_hosts()]
+    callers: list[MeshHost] = [mesh.add(name, ["client"]) for name in workload.caller_hosts()]
+    instances: list[MeshHost] = [mesh.add(name, [SERVICE]) for name in workload.instance_hosts()]
 
     clients = list(generate(workload.traffic, workload.caller_hosts(), seed))
     plan = Plan(workload.server, workload.workers, [host.address for host in instances], clients)
@@ -60,9 +59,6 @@ def play(mesh: Mesh, workload: Workload, plan: Plan) -> None:
 
 
 def main(workload: Workload, seed: int, directory: Path) -> None:
-    if os.getpid() != 1:
-        sys.exit("use tests/stacks/run, which isolates the trial from this machine")
-
     with Mesh(directory) as mesh:
         plan = set_up(mesh, workload, seed)
         play(mesh, workload, plan)

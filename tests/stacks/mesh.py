@@ -1,0 +1,89 @@
+"""Hosts with agents of one certificate authority."""
+
+import json
+import os
+import secrets
+import shutil
+from pathlib import Path
+
+from testnet import ROOT, CommandFailed, Host, Network, replaced_file, run, until
+
+EXAMPLES = ROOT / "examples/clusters"
+STARLING = Path(os.environ["STARLING_BIN"]).resolve()
+PASSWORD = secrets.token_hex(8)
+MEMBERS = ["a", "b", "c"]
+
+
+class MeshHost(Host):
+    def install(self, example):
+        """Copies an example file to the path in its first line, and returns that path."""
+        text = (EXAMPLES / example).read_text()
+        path = text.split()[1].rstrip(",")
+        self.write(path, text.replace("@HOST@", self.name).replace("@PASSWORD@", PASSWORD))
+        return path
+
+    def start_agent(self):
+        agent = self.start("agent", "starling", "agent")
+        until(f"the agent of {self.name} responds", lambda: agent.poll() is not None or self.run("starling", "status"), CommandFailed)
+        assert agent.poll() is None, f"the agent of {self.name} has exited"
+
+    def wait_for_endpoints(self, service, ready):
+        def count():
+            endpoints = json.loads(self.run("starling", "endpoints", service, "-o", "json"))
+            return sum(endpoint["state"] == "ready" for endpoint in endpoints)
+
+        until(f"{self.name} sees {ready} ready endpoints of {service}", lambda: count() == ready, CommandFailed)
+
+
+class Mesh(Network):
+    """In this context, the test cannot reach the network of its machine. Install programs before."""
+
+    def __init__(self, directory, ca_binary=STARLING):
+        super().__init__(directory)
+        self.ca = directory / "ca"
+        self.ca_binary = ca_binary
+
+    def __enter__(self):
+        run(self.ca_binary, "ca", "init", "--dir", self.ca, "--trust-domain", "stacks.example")
+        super().__enter__()
+
+        # Clients in this process resolve names at the agent of the host whose network they have entered.
+        resolver = self.directory / "resolv.conf"
+        resolver.write_text("nameserver 127.77.0.53\n")
+        self.cleanup.enter_context(replaced_file(Path("/etc/resolv.conf"), resolver))
+        self.cleanup.enter_context(self.switch.network())
+        return self
+
+    def __exit__(self, *_):
+        super().__exit__()
+
+        for log in self.directory.glob("*-agent.log"):
+            assert "panicked" not in log.read_text(errors="replace"), log
+
+    def add(self, name, services, examples=(), binary=STARLING):
+        """Adds a host whose agent is ready to start. The first two hosts are the seeds."""
+        host = self.attach(MeshHost(name, self.directory, {"starling": binary}))
+
+        identity = self.directory / f"{name}-identity"
+        run(self.ca_binary, "ca", "issue", "--dir", self.ca, "--name", name, "--out", identity, *(f"--service={service}" for service in services))
+        shutil.copytree(identity, host.path("/etc/starling/identity"))
+
+        host.write("/etc/starling/starling.toml", f"""
+            node = {{ name = "{name}", shards = 2 }}
+            mesh = {{ advertise = "{host.address}", seeds = ["10.99.0.1:7947", "10.99.0.2:7947"] }}
+        """)
+        for example in examples:
+            host.install(example)
+        host.run("starling", "capture", "install")
+        return host
+
+    def deny_by_default(self, *examples):
+        """Denies every call that the policies of these examples do not allow."""
+        for host in self.hosts.values():
+            if "agent" in host.programs:
+                until(f"{host.name} has joined", lambda host=host: len(host.run("starling", "members", "-o", "name").split()) > 1)
+
+        self["a"].run("starling", "policy", "default", "deny", "--dir", self.ca)
+        for example in examples:
+            self["a"].write("/run/policy.yaml", (EXAMPLES / example / "policy.yaml").read_text())
+            self["a"].run("starling", "apply", "-f", "/run/policy.yaml", "--dir", self.ca)
