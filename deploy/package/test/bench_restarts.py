@@ -6,13 +6,14 @@ It also calls two services that all three hosts offer.
 
 from __future__ import annotations
 
-import json
 import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
-from machines import Machine, wait
+from installation import Packages, copy_identity, install, issue, start
+from testnet import until
+from testnet.machines import Machine, MachineNetwork
 
 HTTP_PORT, REDIS_PORT = 8101, 8102
 CALLER_LOG = "/var/log/caller"
@@ -57,20 +58,19 @@ def services(name: str) -> dict[str, tuple[int, int, str]]:
     return {f"http-{name}": http, f"redis-{name}": redis, "http-all": http, "redis-all": redis}
 
 
-def configuration(name: str, seeds: list[str]) -> str:
-    text = f"[mesh]\nseeds = {json.dumps(seeds)}\n"
+def configuration(name: str) -> str:
+    text = ""
     for service, (program, port, protocol) in services(name).items():
         text += f'[[service]]\nname = "{service}"\naddress = "127.0.0.1:{program}"\nport = {port}\nprotocol = "{protocol}"\n'
     return text
 
 
-def prepare(machine: Machine, others: list[str], directory: Path) -> None:
+def prepare(machine: Machine, others: list[str]) -> None:
     """Units of the servers. That of the caller starts with the host."""
-    (directory / "caller.py").write_text(CALLER)
-    machine.copy(directory / "caller.py", "/root/caller.py")
-    machine.run("mkdir -p /srv/http && echo hello >/srv/http/index.html")
+    machine.write("/root/caller.py", CALLER)
+    machine.shell("mkdir -p /srv/http && echo hello >/srv/http/index.html")
     # Debian's redis-tools has the server, under the name of another program.
-    machine.run("ln -sf /usr/bin/redis-check-rdb /usr/local/bin/redis-server")
+    machine.shell("ln -sf /usr/bin/redis-check-rdb /usr/local/bin/redis-server")
     units = {
         "http": f"python3 -m http.server {HTTP_PORT} --bind 127.0.0.1 --directory /srv/http",
         "redis": f"/usr/local/bin/redis-server --port {REDIS_PORT} --save ''",
@@ -80,13 +80,13 @@ def prepare(machine: Machine, others: list[str], directory: Path) -> None:
         # Programs stop after the agent, as docs/guides/install.md advises.
         order = "" if unit == "caller" else "[Unit]\\nBefore=starling.service\\n"
         text = f"{order}[Service]\\nExecStart=%s\\n[Install]\\nWantedBy=multi-user.target\\n"
-        machine.run(f"printf '{text}' \"{command}\" >/etc/systemd/system/{unit}.service")
-    machine.run("systemctl daemon-reload && systemctl --quiet enable --now http redis && systemctl --quiet enable caller")
+        machine.shell(f"printf '{text}' \"{command}\" >/etc/systemd/system/{unit}.service")
+    machine.shell("systemctl daemon-reload && systemctl --quiet enable --now http redis && systemctl --quiet enable caller")
 
 
 def failures(machine: Machine, since: float) -> tuple[int, list[str]]:
     """Number of calls that began since then, and the failed ones."""
-    calls = [line.split(" ", 2) for line in machine.run(f"cat {CALLER_LOG}").splitlines()]
+    calls = [line.split(" ", 2) for line in machine.shell(f"cat {CALLER_LOG}").splitlines()]
     recent = [call for call in calls if len(call) == 3 and float(call[0]) >= since]
     return len(recent), [f"{target}: {result}" for _, target, result in recent if result != "ok"]
 
@@ -107,15 +107,15 @@ def measure(machines: list[Machine], events: dict[str, Callable[[Machine], objec
     Returns the number of those that may not fail: all but the calls of a host that reboots, and those to services of that host alone.
     """
     for machine in machines:
-        machine.run("systemctl start caller")
-    wait("all calls succeed", lambda: settled(machines), 60)
+        machine.shell("systemctl start caller")
+    until("all calls succeed", lambda: settled(machines), timeout=60)
     lost = 0
     print(f"{'event':20}" + "".join(f"{'calls lost by ' + machine.name:>18}" for machine in machines), flush=True)
     for event, act in events.items():
         for changed in machines:
             began = time.time()
             act(changed)
-            wait(f"all calls succeed after {event} of {changed.name}", lambda: settled(machines), 90)
+            until(f"all calls succeed after {event} of {changed.name}", lambda: settled(machines), timeout=90)
             time.sleep(SETTLE_S)
             row, details = f"{event + ' of ' + changed.name:20}", []
             for machine in machines:
@@ -131,3 +131,27 @@ def target(call: str, machines: list[Machine]) -> Machine | None:
     """The host that a failed call was for; None if all of them offer its service."""
     name = call.partition(":")[0].partition("-")[2]
     return next((machine for machine in machines if machine.name == name), None)
+
+
+def test_only_reboots_lose_calls(network: MachineNetwork, packages: Packages, starling: Path) -> None:
+    machines = [network.add(name) for name in "abc"]
+    for machine in machines:
+        prepare(machine, [other.name for other in machines if other is not machine])
+        install(machine, packages.older)
+        issue(starling, network, machine.name, services(machine.name))
+        copy_identity(machine, network, machine.name)
+        start(machine, network, configuration(machine.name))
+
+    def rename(machine: Machine) -> None:
+        name = f"{machine.name}-renamed"
+        issue(starling, network, name, services(machine.name))
+        copy_identity(machine, network, name)
+        machine.shell(f"hostname {name} && systemctl restart starling")
+
+    events: dict[str, Callable[[Machine], object]] = {
+        "restart": lambda machine: machine.shell("systemctl restart starling"),
+        "upgrade": lambda machine: install(machine, packages.current),
+        "reboot": network.reboot,
+        "new name": rename,
+    }
+    assert measure(machines, events) == 0
