@@ -6,7 +6,6 @@ import os
 import pathlib
 import shutil
 import subprocess
-import tarfile
 
 from processes import Trouble, ended, run
 
@@ -107,8 +106,7 @@ def source(package, pinned, python, say):
         wanted = ["--no-deps", "--no-binary", package, "-d", path, f"{package}=={pinned}"]
         run([python, "-m", "pip", "download", "-q", *wanted], INSTALL_S)
         for archive in path.glob("*.tar.gz"):
-            with tarfile.open(archive) as tar:
-                tar.extractall(path, filter="data")
+            run(["tar", "--extract", "--no-same-owner", "--file", archive, "--directory", path])
             archive.unlink()
 
     path = Built("source", package, pinned).make(build)

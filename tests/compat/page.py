@@ -1,7 +1,7 @@
 """The table of docs/reference/compatibility.md: written from what was measured, and held to it."""
 from processes import Trouble
 
-BEGIN, END = "<!-- measured: tests/compat/run --page -->", "<!-- end of what was measured -->"
+BEGIN, END = "<!-- measured: tests/compat/test_suites.py --write-page -->", "<!-- end of what was measured -->"
 HEAD = ["| suite | version | way | tests | passed directly | passed through the mesh | differs because of the mesh |", "| --- | --- | --- | --- | --- | --- | --- |"]
 OWN_HEAD = ["| suite | fails without the mesh, too |", "| --- | --- |"]
 

@@ -6,7 +6,8 @@ import pwd
 import signal
 import socket
 import subprocess
-import time
+
+import testnet
 
 # How long a program may take to end by itself after SIGTERM.
 GRACE_S = 10
@@ -118,14 +119,12 @@ def ended(argv, limit_s, **options):
 
 def until(what, condition, limit_s=30, child=None):
     """Waits until a condition holds; it is looked at often, and time alone is never enough."""
-    end = time.monotonic() + limit_s
-    while not condition():
-        if child is not None and not child.running():
-            raise Trouble(f"{child.name} ended while waiting for: {what}\n{child.tail()}")
-        if time.monotonic() > end:
-            told = f"\n{child.tail()}" if child else ""
-            raise Trouble(f"not within {limit_s} s: {what}{told}")
-        time.sleep(0.02)
+    try:
+        testnet.until(what, lambda: (child and not child.running()) or condition(), timeout=limit_s, interval=0.02)
+    except TimeoutError as error:
+        raise Trouble(f"{error}\n{child.tail() if child else ''}") from None
+    if child and not child.running():
+        raise Trouble(f"{child.name} ended while waiting for: {what}\n{child.tail()}")
 
 
 def accepts(place):

@@ -5,13 +5,13 @@ from __future__ import annotations
 import contextlib
 import socket
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
 from http1 import RESPONSE_TIMEOUT_S, Address, Ended, Fields, Message, Peer, request, response
+from testnet import until
 
 # What a client and a program notice, by name. A number counts failures, so less is better; texts must be equal.
 Found = dict[str, str | int]
@@ -179,14 +179,12 @@ def together(count: int, action: Callable[[int], None]) -> None:
         thread.join()
 
 
-def until(condition: Callable[[], bool], limit_s: float) -> bool:
-    """Waits for a condition; False if it does not hold in time."""
-    end = time.monotonic() + limit_s
-    while not condition():
-        if time.monotonic() > end:
-            return False
-        time.sleep(0.01)
-    return True
+def happens(condition: Callable[[], bool], limit_s: float) -> bool:
+    """Whether a condition holds in time. A timeout is a result of the case."""
+    try:
+        return until("the case can go on", condition, timeout=limit_s, interval=0.01)
+    except TimeoutError:
+        return False
 
 
 @dataclass(frozen=True)

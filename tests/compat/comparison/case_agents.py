@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 
-from case import Client, Found, Program, case, responding, until
+from case import Client, Found, Program, case, happens, responding
 from http1 import Ended, Peer, chunk, request, response
 
 MAX_MIB = 10
@@ -62,7 +62,7 @@ def route_after_reload(client: Client) -> Found:
         if not client.control:
             return {"kept connection": "new"}
         client.control.move("route-after-reload")
-        until(lambda: client.call().body == b"new", 10)
+        happens(lambda: client.call().body == b"new", 10)
         time.sleep(1)
         for _ in range(2):
             # A connection that was closed is opened again, as every client does.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 
-from case import Client, Found, Program, case, plain, responding, tried, until
+from case import Client, Found, Program, case, happens, plain, responding, tried
 from http1 import Peer, request, response
 
 
@@ -33,8 +33,8 @@ def client_that_gives_up(client: Client) -> Found:
     """A client disconnects while it waits: the program notices, and can stop its work"""
     with client.connect() as peer:
         peer.send(request())
-        until(lambda: client.program.counts["begun"] > 0, 5)
-    return {"noticed": str(until(lambda: client.program.counts["client gone"] > 0, 5))}
+        happens(lambda: client.program.counts["begun"] > 0, 5)
+    return {"noticed": str(happens(lambda: client.program.counts["client gone"] > 0, 5))}
 
 
 def tunnel(_program: Program, peer: Peer) -> None:

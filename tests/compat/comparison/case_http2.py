@@ -6,7 +6,7 @@ import threading
 import time
 from functools import partial
 
-from case import Client, Found, Program, case, until
+from case import Client, Found, Program, case, happens
 from http2 import Http2, Stream, http2_client, message, serve
 
 GRPC = [("content-type", "application/grpc"), ("te", "trailers")]
@@ -115,7 +115,7 @@ def cancelled_grpc_call(client: Client) -> Found:
         stream = http2.request("POST", "/shop.Stock/Echo", GRPC, message(b"x"), end=False)
         http2.wait(lambda: bool(stream.body))
         http2.cancel(stream.number)
-        return {"noticed": str(until(lambda: client.program.counts["cancelled"] > 0, 5))}
+        return {"noticed": str(happens(lambda: client.program.counts["cancelled"] > 0, 5))}
 
 
 @case(serve(shop), protocol="grpc")

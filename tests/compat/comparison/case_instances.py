@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import time
 
-from case import Client, Found, Program, case, plain, responding, silent, together, until
+from case import Client, Found, Program, case, happens, plain, responding, silent, together
 from http1 import Message, Peer, response
 
 
@@ -77,7 +77,7 @@ def freezes(program: Program, peer: Peer) -> None:
     """Responds until the case freezes it."""
     while True:
         peer.request()
-        until(lambda: not program.counts["frozen"], 60)
+        happens(lambda: not program.counts["frozen"], 60)
         peer.send(response())
 
 

@@ -8,12 +8,9 @@ import pathlib
 import re
 import signal
 import socket
-import sys
 from collections import Counter
 
 from case import Case, Client, Program
-
-sys.path.append(str(pathlib.Path(__file__).parent.parent))
 from install import find  # type: ignore[import-not-found]
 from kit import Kit  # type: ignore[import-not-found]
 from pair import Pair, Service  # type: ignore[import-not-found]

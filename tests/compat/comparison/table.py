@@ -5,7 +5,6 @@ from __future__ import annotations
 import fnmatch
 import pathlib
 import tomllib
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from case import Found
@@ -80,11 +79,16 @@ def cell(value: str | int | None) -> str:
     return text if len(text) <= MAX_CELL else text[: MAX_CELL - 1] + "…"
 
 
-def report(found: list[Row], say: Callable[[str], None]) -> int:
-    """Prints the table; the number of rows that fail the run."""
+def problems(found: list[Row]) -> list[str]:
+    """Differences without a reason, and reasons without a difference."""
+    accepted = Accepted()
+    worse = [f"{row.verdict}: {row}" for row in found if row.verdict != SAME and not accepted.reason(row)]
+    return worse + [f"accepted.toml: {entry} does not differ: remove the entry" for entry in accepted.unused(found)]
+
+
+def table(found: list[Row]) -> list[str]:
     accepted = Accepted()
     lines = [("case", "direct", "HAProxy", "Starling", "verdict")]
-    worse: list[str] = []
     for case in dict.fromkeys(row.case for row in found):
         of_case = [row for row in found if row.case == case]
         differing = [row for row in of_case if row.verdict != SAME]
@@ -93,14 +97,7 @@ def report(found: list[Row], say: Callable[[str], None]) -> int:
             lines.append((case, cell(first.direct), cell(first.haproxy), cell(first.starling), SAME))
         for row in differing:
             reason = accepted.reason(row)
-            worse += [] if reason else [case]
             verdict = f"accepted: {reason}" if reason else row.verdict
             lines.append((row.name, cell(row.direct), cell(row.haproxy), cell(row.starling), verdict))
     widths = [max(len(line[column]) for line in lines) for column in range(4)]
-    for line in lines:
-        say("  ".join([*(text.ljust(width) for text, width in zip(line, widths, strict=False)), line[4]]))
-    unused = accepted.unused(found)
-    for entry in unused:
-        say(f"accepted.toml: {entry} does not differ: remove the entry")
-    say(f"{len(set(worse))} of {len({row.case for row in found})} cases are worse than a direct connection")
-    return len(worse) + len(unused)
+    return ["  ".join([*map(str.ljust, line, widths), line[4]]) for line in lines]
