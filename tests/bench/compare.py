@@ -30,7 +30,7 @@ import sys
 import time
 
 PEERS = pathlib.Path(__file__).resolve().with_name("peers")
-sys.path.insert(0, str(PEERS))
+sys.path[:0] = [str(PEERS), str(PEERS.parents[1])]
 import accounting  # noqa: E402
 import loads  # noqa: E402
 import run  # noqa: E402
@@ -57,7 +57,7 @@ GRPC_PROXIES = ("haproxy", "envoy")
 
 def wire_bytes():
     """Bytes that left and reached node A, headers of Ethernet included."""
-    names = subprocess.run(["ip", "netns", "exec", NODE_A, "cat", "/proc/net/dev"], capture_output=True, text=True, check=True)
+    names = subprocess.run([*NODE_A.prefix(), "cat", "/proc/net/dev"], capture_output=True, text=True, check=True)
     total = 0
     for line in names.stdout.splitlines()[2:]:
         name, _, numbers = line.partition(":")

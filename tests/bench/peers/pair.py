@@ -4,17 +4,18 @@ import os
 import shlex
 import signal
 import subprocess
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import accounting
+from testnet import Host, until
 from workdir import HERE, WORK
 
-NODE_A = "peers-a"
-NODE_B = "peers-b"
+NODE_A = Host("peers-a", WORK / "logs")
+NODE_B = Host("peers-b", WORK / "logs")
+SYSCTLS = ["net.ipv4.ip_local_port_range=10000 65000", "net.ipv4.tcp_tw_reuse=1", "net.core.somaxconn=8192", "net.ipv6.conf.all.disable_ipv6=1"]
 # Files that the backend serves, with their sizes in bytes.
 BODIES = {"1k": 1_000, "100k": 100_000, "10m": 10_000_000}
 START_TIMEOUT_SECS = 30
@@ -54,15 +55,28 @@ PEERS = [
 ]
 
 
+def configure(node: Host, address: str) -> None:
+    node.ip(f"address add {address}/24 dev eth0", "link set eth0 mtu 1500 up")
+    node.run("sysctl", "-qew", *SYSCTLS)
+
+    # Set congestion control per route, so that results do not depend on the host's default.
+    local = "table local proto kernel scope host congctl cubic"
+    node.ip(
+        f"route replace 10.77.0.0/24 dev eth0 proto kernel scope link src {address} congctl cubic",
+        f"route replace local 127.0.0.0/8 dev lo src 127.0.0.1 {local}",
+        f"route replace local 127.0.0.1 dev lo src 127.0.0.1 {local}",
+        f"route replace local {address} dev eth0 src {address} {local}",
+    )
+
+
 @contextlib.contextmanager
 def network() -> Iterator[None]:
-    # A killed run may have left its namespaces behind.
-    subprocess.run([HERE / "net.sh", "down"], check=True)
-    try:
-        subprocess.run([HERE / "net.sh", "up"], check=True)
+    """Joins the nodes by a veth pair. A bridge would add its CPU time to the results."""
+    with NODE_A, NODE_B:
+        NODE_A.ip(f"link add eth0 type veth peer name eth0 netns {NODE_B.pid}")
+        configure(NODE_A, "10.77.0.1")
+        configure(NODE_B, "10.77.0.2")
         yield
-    finally:
-        subprocess.run([HERE / "net.sh", "down"], check=True)
 
 
 def write_bodies() -> None:
@@ -124,15 +138,15 @@ class Pair:
         for template in (HERE / "conf" / directory).iterdir():
             (self.conf / template.name).write_text(self.fill(template.read_text()))
 
-    def spawn(self, node: str, command: list[str], **options: Any) -> subprocess.Popen[str]:
-        """Starts a command on a node. The kernel kills it when this program exits."""
-        wrapper = ["setpriv", "--pdeathsig", "KILL", "ip", "netns", "exec", node]
+    def spawn(self, node: Host, command: list[str], **options: Any) -> subprocess.Popen[str]:
+        """Starts a command on a node, with this machine's files. The kernel kills it when this program exits."""
+        wrapper = ["setpriv", "--pdeathsig", "KILL", "nsenter", f"--target={node.pid}", "--net", "--uts"]
         return subprocess.Popen(wrapper + command, stdin=subprocess.DEVNULL, start_new_session=True, text=True, **options)
 
     def log_path(self, name: str) -> Path:
         return WORK / "logs" / f"{self.peer.name}-{name}.log"
 
-    def start_server(self, name: str, node: str, command: str) -> None:
+    def start_server(self, name: str, node: Host, command: str) -> None:
         env = os.environ | dict.fromkeys(("THREADS", "GOMAXPROCS", "TOKIO_WORKER_THREADS"), str(self.threads))
         with self.log_path(name).open("wb") as output:
             self.running[name] = self.spawn(node, shlex.split(self.fill(command)), stdout=output, stderr=output, env=env)
@@ -144,13 +158,11 @@ class Pair:
                 raise RuntimeError(f"{name} exited with {process.returncode}: {tail}")
 
     def wait_until_ready(self, entry: str) -> None:
-        command = ["curl", "-sm2", "--noproxy", "*", "-o", "/dev/null", "-w", "%{http_code} %{size_download}", f"http://{entry}/"]
-        deadline = time.monotonic() + START_TIMEOUT_SECS
-        while self.spawn(NODE_A, command, stdout=subprocess.PIPE).communicate()[0] != "200 128":
+        def responds() -> bool:
             self.check_alive()
-            if time.monotonic() > deadline:
-                raise RuntimeError(f"{entry} does not reach the backend after {START_TIMEOUT_SECS} s; see {self.log_path('*')}")
-            time.sleep(0.2)
+            return NODE_A.attempt("curl", "-sm2", "-o", "/dev/null", "-w", "%{http_code} %{size_download}", f"http://{entry}/").stdout == "200 128"
+
+        until(f"{entry} reaches the backend (see {self.log_path('*')})", responds, timeout=START_TIMEOUT_SECS)
 
     def memory_mib(self) -> dict[str, float]:
         """Resident and proportional set size of both proxies together."""

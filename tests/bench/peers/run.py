@@ -107,7 +107,7 @@ def run_peer(peer: Peer, options: argparse.Namespace) -> list[Result]:
             for test in options.tests:
                 record(test, run_test(pair, test, options))
             record("after load", pair.memory_mib())
-        except RuntimeError as error:
+        except (RuntimeError, TimeoutError) as error:
             log(f"{peer.name}: {error}")
             record("processes", {"failed": 1})
     return results

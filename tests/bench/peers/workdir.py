@@ -1,4 +1,4 @@
-"""The work directory, log and machine lock that run.py and serf_bench.py share."""
+"""The work directory, log and machine lock of a measurement."""
 import os
 import signal
 import socket
