@@ -37,13 +37,13 @@ hosts *ARGS:
 upgrade:
     tests/compat/upgrade
 
-# Run third-party test suites directly and through two nodes; --list names them
+# Run third-party test suites directly and through two nodes; -k selects some
 compat *ARGS:
-    tests/compat/run {{ARGS}}
+    .ci/pytest tests/compat/test_suites.py {{ARGS}}
 
-# Send unusual requests directly, through HAProxy and through the mesh; --list names the cases
+# Send unusual requests directly, through HAProxy and through the mesh (root); -k selects cases
 compare *ARGS:
-    tests/compat/compare {{ARGS}}
+    .ci/pytest tests/compat/comparison -s {{ARGS}}
 
 # Fuzz all targets, or the named ones, for a minute each; --seconds N changes the time
 fuzz *ARGS:
@@ -51,6 +51,7 @@ fuzz *ARGS:
 
 # Lint the dashboard and test it in Chromium; ARGS go to `node --test`
 dashboard *ARGS:
+    .ci/install
     cargo test --no-run
     .ci/dashboard {{ARGS}}
 
@@ -128,7 +129,7 @@ package *ARGS:
 
 # Test the package on Debian hosts with systemd (root)
 test-package BINARY *ARGS:
-    deploy/package/test --binary {{BINARY}} {{ARGS}}
+    STARLING_BIN={{BINARY}} .ci/pytest deploy/package/test {{ARGS}}
 
 # Add this version to the download site in DIR
 publish DIR *ARGS:

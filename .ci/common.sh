@@ -10,6 +10,7 @@ mkdir -p "$CI_CACHE"
 IGNORED=77
 summary=()
 failures=0
+ignored=0
 
 # step NAME COMMAND...: runs the command, and records its result and duration.
 step() {
@@ -19,17 +20,37 @@ step() {
 
   case $status in
     0) result=passed ;;
-    "$IGNORED") result=IGNORED ;;
+    "$IGNORED") result=IGNORED ignored=$((ignored + 1)) ;;
     *) result=FAILED failures=$((failures + 1)) ;;
   esac
   summary+=("$(printf '%-8s %5d s  %s' "$result" $((SECONDS - started)) "$1")")
 }
 
-# finish: prints the summary, and exits with 1 if a step has failed.
+# finish: prints the summary, and exits with 1 if a step has failed. With CI_STRICT=true, an ignored step also counts.
 finish() {
   printf '\n== %s took %d s\n' "$0" "$SECONDS" >&2
   printf '%s\n' "${summary[@]}" >&2
+
+  if [ "${CI_STRICT:-}" = true ] && [ "$ignored" -gt 0 ]; then
+    echo "failed: CI_STRICT allows no ignored check" >&2
+    exit 1
+  fi
   exit $((failures > 0))
+}
+
+# with_tool NAME=VERSION ARGUMENT...: runs a program from the PATH, or else from conda-forge.
+with_tool() {
+  local name=${1%=*} prefix=$CI_CACHE/${1/=/-}
+  local PATH=$PATH:$prefix/bin
+
+  if ! command -v "$name" >/dev/null; then
+    if ! command -v micromamba >/dev/null; then
+      echo "ignored: install $name, or micromamba" >&2
+      return "$IGNORED"
+    fi
+    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$1" || return
+  fi
+  "$name" "${@:2}"
 }
 
 # build_programs: builds what `cargo test` builds, and points the scripts at it. Building one package would select other

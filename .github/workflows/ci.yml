@@ -5,6 +5,10 @@ on:
   push:
     branches: [main]
   workflow_call:
+    inputs:
+      strict:
+        description: Fail if a check is skipped.
+        type: boolean
 
 permissions:
   contents: read
@@ -22,3 +26,4 @@ jobs:
       - uses: ./.github/actions/run-as-root
         with:
           script: .ci/run
+          strict: ${{ inputs.strict }}

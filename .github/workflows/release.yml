@@ -14,9 +14,13 @@ concurrency: release
 jobs:
   checks:
     uses: ./.github/workflows/ci.yml
+    with:
+      strict: true
 
   extended:
     uses: ./.github/workflows/extended.yml
+    with:
+      strict: true
 
   build:
     strategy:

@@ -5,6 +5,8 @@ inputs:
   script:
     description: The script to run.
     required: true
+  strict:
+    description: With `true`, a skipped check fails the script.
 
 runs:
   using: composite
@@ -24,4 +26,5 @@ runs:
     - shell: bash
       env:
         SCRIPT: ${{ inputs.script }}
-      run: sudo env CI=true CARGO_INCREMENTAL=0 PATH="$PATH" RUSTUP_HOME="$(rustup show home)" "$SCRIPT"
+        STRICT: ${{ inputs.strict }}
+      run: sudo env CI=true CI_STRICT="$STRICT" CARGO_INCREMENTAL=0 PATH="$PATH" RUSTUP_HOME="$(rustup show home)" "$SCRIPT"
