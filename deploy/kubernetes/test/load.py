@@ -1,14 +1,14 @@
-"""Calls in each direction during rollouts, upgrades, and failures of a node and of the API server."""
-
-from __future__ import annotations
+"""Servers and callers for the tests under load."""
 
 import contextlib
 import re
 import time
 from collections.abc import Iterator
 
-from mesh import HERE, Manifest, Mesh, app, pod, service, wait
-from steps import FAILURES, ROLLOUT, join, step
+from cluster import HERE
+from manifests import Manifest, app, pod, service
+from mesh import Mesh, wait
+from steps import AGENTS, ROLLOUT, log_of
 
 # Targets of app.py. These may be repeated after a power failure.
 TO_PODS = "get=echo.shop.mesh. grpc=echo-grpc.shop.mesh. tcp=echo-tcp.shop.mesh."
@@ -18,8 +18,6 @@ FROM_VM = f"{TO_PODS} post=echo.shop.mesh. post=db.shop.mesh."
 FROM_POD = f"{TO_VMS} post=echo.mesh. get=echo post=echo once=echo post=db once=db post=db-0.db-headless"
 # Without a request, a pod gets no CPU time on a busy machine.
 RESOURCES = {"requests": {"cpu": "50m"}}
-AGENTS = "pods -n starling -l app.kubernetes.io/component=node"
-UPGRADE = "helm upgrade starling deploy/kubernetes/chart -n starling --reuse-values"
 
 
 def start_servers(mesh: Mesh) -> None:
@@ -48,7 +46,7 @@ def start_servers(mesh: Mesh) -> None:
 
 def both_serve(mesh: Mesh) -> None:
     names = ("echo.shop", "echo-grpc.shop", "echo-tcp.shop")
-    wait("two endpoints of each service", lambda: all([one["state"] for one in mesh.endpoints(name)] == ["ready"] * 2 for name in names), 180)
+    wait("two endpoints of each service", lambda: all([one["state"] for one in mesh.endpoints(name)] == ["ready"] * 2 for name in names), timeout=180)
 
 
 def agents(mesh: Mesh) -> dict[str, Manifest]:
@@ -61,17 +59,10 @@ def finish_rollout(mesh: Mesh) -> None:
     both_serve(mesh)
 
 
-def log_of(mesh: Mesh, name: str) -> str:
-    """The output of the containers of a pod, each line with its time."""
-    with contextlib.suppress(FileNotFoundError):
-        return "".join(file.read_text() for file in sorted(mesh.dir.glob(f"node*/var/log/pods/*_{name}_*/*/*.log")))
-    return ""
-
-
 @contextlib.contextmanager
-def under_load(mesh: Mesh, what: str, from_vm: str = FROM_VM, from_pod: str = FROM_POD, may_bypass: bool = False) -> Iterator[None]:
-    """Calls from vm1, and from a pod on node1."""
-    log = mesh.dir / "vm1/var/log/calls.log"
+def under_load(mesh: Mesh, from_vm: str = FROM_VM, from_pod: str = FROM_POD, may_bypass: bool = False) -> Iterator[None]:
+    """Calls from vm1, and from a pod on node1. The fixture `no_failed_calls` reports their failures."""
+    log = mesh.disks / "vm1/var/log/calls.log"
     mesh.run(f"setsid /usr/bin/python3 -B {HERE}/app.py call {mesh.rate} {from_vm} >/var/log/calls.log 2>&1 & echo $! >/run/calls.pid")
     name = f"caller-{time.monotonic_ns()}"
     mesh.apply(pod(name, "shop", "", nodeName="node1", restartPolicy="Never", **app("call", str(mesh.rate), *from_pod.split(), resources=RESOURCES)))
@@ -80,90 +71,12 @@ def under_load(mesh: Mesh, what: str, from_vm: str = FROM_VM, from_pod: str = FR
         return [log.read_text(), log_of(mesh, name)]
 
     wait("both callers are ready", lambda: all("ready\n" in output for output in outputs()))
-    with step(what):
-        yield
-        mesh.run(f"kill $(cat /run/calls.pid); kubectl -n shop exec {name} -- kill 1 || :")
-        wait("both callers have ended", lambda: all("done " in output for output in outputs()))
-        for caller, output in zip(("from a VM", "from a pod"), outputs(), strict=True):
-            failed = re.findall("failed .*" if may_bypass else "(?:failed|bypassed) .*", output.split("ready\n")[1])
-            print(f"{'':13}{caller}: {len(failed)} failed of {output.split('done ')[1].strip()}", *failed[:5], sep="\n    ", flush=True)
-            if failed:
-                FAILURES.append(f"{what}: {caller}")
+    yield
+
+    mesh.run(f"kill $(cat /run/calls.pid); kubectl -n shop exec {name} -- kill 1 || :")
+    wait("both callers have ended", lambda: all("done " in output for output in outputs()))
+    for caller, output in zip(("from a VM", "from a pod"), outputs(), strict=True):
+        failed = re.findall("failed .*" if may_bypass else "(?:failed|bypassed) .*", output.split("ready\n")[1])
+        print(f"{caller}: {len(failed)} failed of {output.split('done ')[1].strip()}", *failed[:5], sep="\n    ", flush=True)
+        mesh.failed_calls += [f"{caller}: {call}" for call in failed]
     mesh.run(f"kubectl -n shop delete pod {name} --wait=false")
-
-
-def test_busy_upgrade(mesh: Mesh) -> None:
-    with under_load(mesh, "an upgrade with a busy connection drains one node at a time, where pods still start", from_pod=f"{FROM_POD} session=db"):
-        old = agents(mesh)
-        mesh.run(f"{UPGRADE} --set nodeAgent.shards=1")
-        (first,) = wait("an agent drains", lambda: [name for name in old if "draining successor" in log_of(mesh, name)])
-        (second,) = old.keys() - {first}
-
-        script = "wget -qO- http://echo:8080/ && echo; sleep 1000"
-        mesh.apply(pod("late", "shop", script, nodeName=old[first]["spec"]["nodeName"]))
-        wait("a new pod calls", lambda: "meshed" in log_of(mesh, "late"))
-        assert "standing by" not in log_of(mesh, first), "the pod has waited for the drain"
-
-        wait("the end of the drain", lambda: "standing by" in log_of(mesh, first))
-        assert "draining successor" not in log_of(mesh, second)
-        assert "were cut" in log_of(mesh, first), "the busy connection was not captured"
-        finish_rollout(mesh)
-        mesh.run("kubectl -n shop exec late -- wget -qO- http://echo:8080/ | grep meshed")
-
-
-def test_api_outage(mesh: Mesh) -> None:
-    # After the outage, Kubernetes marks all pods as unready for a moment, which would interrupt its own DNS.
-    mesh.run("""kubectl -n kube-system patch service kube-dns -p '{"spec": {"publishNotReadyAddresses": true}}'""")
-
-    # The kubelet may take longer to restart a container than calls wait for the only pod of `db`.
-    from_pod = f"{TO_VMS} get=echo post=echo once=echo"
-    with under_load(mesh, "the API server is away for a minute, and a node agent restarts meanwhile", f"{TO_PODS} post=echo.shop.mesh.", from_pod):
-        # The controllers of `control` run on; all that depend on the API server lose it.
-        block = "nft add table ip away; nft add chain ip away in '{ type filter hook input priority 0; }'; nft add rule ip away in tcp dport 6443 drop"
-        mesh.run(block, "control")
-        end = time.monotonic() + 60
-        process = mesh.run("pgrep -of '^/usr/bin/starling k8s node'", "node2")
-        mesh.run(f"kill {process}", "node2")
-        mesh.until(f"[ ! -e /proc/{process} ] && curl -sf http://127.0.0.1:4191/ready", "node2")
-        both_serve(mesh)
-        wait("the minute is over", lambda: time.monotonic() > end)
-
-        mesh.run("nft delete table ip away", "control")
-        mesh.run("kubectl wait nodes --all --for=condition=Ready --timeout=2m")
-        finish_rollout(mesh)
-
-
-def test_uninstall(mesh: Mesh) -> None:
-    from_pod = "get=echo post=echo once=echo post=db post=db-0.db-headless"
-    with under_load(mesh, "an uninstall moves HTTP clients to direct connections", TO_VMS, from_pod, may_bypass=True):
-        mesh.run("helm uninstall starling -n starling --wait")
-
-
-def part(mesh: Mesh) -> None:
-    join(mesh)
-    mesh.run("kubectl -n shop delete deployment orders")
-    start_servers(mesh)
-
-    with under_load(mesh, "a rollout"):
-        mesh.run("kubectl -n shop rollout restart deployment/echo && kubectl -n shop rollout status deployment/echo --timeout=2m")
-        both_serve(mesh)
-    test_busy_upgrade(mesh)
-    with under_load(mesh, "the pod of the caller's node agent is deleted"):
-        mesh.run(f"kubectl -n starling delete pod {mesh.node_agent('node1')}")
-        finish_rollout(mesh)
-        assert "previous agent to drain" in log_of(mesh, mesh.node_agent("node1")), "the node was without an agent"
-    test_api_outage(mesh)
-
-    # The node may have processed a call. The mesh knows only of HTTP's GET that it is safe to repeat.
-    route = "".join(f'[[route]]\nservice = "echo-{protocol}.shop"\nrepeatable = true\n' for protocol in ("grpc", "tcp"))
-    mesh.run("cat >/etc/starling/conf.d/route.toml && starling reload", stdin=route)
-    with under_load(mesh, "a node loses power and boots", TO_PODS, TO_VMS):
-        mesh.cluster("stop", "node2")
-        mesh.until("starling members | grep 'node2.* down'")
-        mesh.cluster("start", "node2")
-        mesh.until("starling members | grep 'node2.* alive'", seconds=180)
-        both_serve(mesh)
-
-    mesh.until("curl -sf -m 2 http://db.shop.mesh:8080/")
-    mesh.run("kubectl -n shop wait pod/db-0 --for=condition=Ready --timeout=2m")
-    test_uninstall(mesh)

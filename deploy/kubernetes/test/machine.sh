@@ -5,16 +5,21 @@ set -eu
 hostname "$2"
 mount --make-rshared / # as systemd does, for the mountPropagation of volumes; what the host unmounts goes here, too
 
-# Control groups of version 1: a tree for each controller, of which the machine sees its own part. Containers elsewhere on the host may have
-# mounted controllers that the host itself does not use.
-controllers=$(cut -d : -f 2 /proc/self/cgroup | while read -r c; do [ ! -d "/sys/fs/cgroup/${c#name=}" ] || echo "$c"; done)
-mount -t sysfs sysfs /sys
-mount -t tmpfs -o mode=755 tmpfs /sys/fs/cgroup
-for controller in $controllers; do
-  case $controller in name=*) options=none,$controller ;; *) options=$controller ;; esac
-  mkdir "/sys/fs/cgroup/${controller#name=}"
-  mount -t cgroup -o "$options" cgroup "/sys/fs/cgroup/${controller#name=}"
-done
+# The machine sees its own part of each cgroup hierarchy.
+if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
+  mount -t sysfs sysfs /sys
+  mount -t cgroup2 cgroup2 /sys/fs/cgroup
+else
+  # Containers elsewhere on the host may have mounted controllers that the host itself does not use.
+  controllers=$(cut -d : -f 2 /proc/self/cgroup | while read -r c; do [ ! -d "/sys/fs/cgroup/${c#name=}" ] || echo "$c"; done)
+  mount -t sysfs sysfs /sys
+  mount -t tmpfs -o mode=755 tmpfs /sys/fs/cgroup
+  for controller in $controllers; do
+    case $controller in name=*) options=none,$controller ;; *) options=$controller ;; esac
+    mkdir "/sys/fs/cgroup/${controller#name=}"
+    mount -t cgroup -o "$options" cgroup "/sys/fs/cgroup/${controller#name=}"
+  done
+fi
 
 # The host's files, read-only, but for /tmp; /etc with the machine's own files over them; fresh /var and /run; the programs in /opt.
 mount -t overlay -o "lowerdir=/etc,upperdir=$1/etc,workdir=$1/work" overlay /etc
@@ -40,11 +45,12 @@ for setting in vm/overcommit_memory=1 vm/panic_on_oom=0 kernel/panic=10 kernel/p
 done
 mount -o remount,bind,ro /proc/sys
 
-echo mounted
+ip link set lo up
+echo ready
 read -r _
 exec </dev/null >/dev/null 2>&1
 echo 1 >/proc/sys/net/ipv4/ip_forward
-export PATH="/opt/bin:$PATH" HOME=/root
+unset KUBECONFIG
 
 # Runs a program, and again a second after it has ended, as systemd would.
 serve() {

@@ -3,7 +3,8 @@
 import json
 import re
 
-from mesh import Mesh, app, pod, service, wait
+from manifests import app, pod, service
+from mesh import Mesh, wait
 
 SERVER = """
 import http.server, sys

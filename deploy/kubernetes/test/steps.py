@@ -1,47 +1,96 @@
-"""Steps and commands that several parts of the cluster tests share."""
-
-from __future__ import annotations
+"""Steps and commands that several test modules share."""
 
 import contextlib
 import re
-import time
-from collections.abc import Iterator
+import shutil
 
-from mesh import Mesh, guide
+from manifests import pod
+from mesh import Mesh, wait
+from programs import released_binary
+from testnet import ROOT
 
-NODES = ("node1", "node2")
 ORDERS = "kubectl -n shop exec deployment/orders -c orders --"
 ROLLOUT = "kubectl -n starling rollout status daemonset/starling-node --timeout=3m"
+AGENTS = "pods -n starling -l app.kubernetes.io/component=node"
+UPGRADE = "helm upgrade starling deploy/kubernetes/chart -n starling --reuse-values"
 SERVER = "echo $HOSTNAME >/index.html; exec httpd -f -p 80 -h /"
 CNI_FILE = "/etc/cni/net.d/00-pods.conflist"
 CNI_ENTRY = ', {"type": "starling-cni"}'
 # Everything that a node agent leaves on its node.
 TRACES = """grep -rl starling /etc/cni/net.d || :; find /opt/lib/cni /var/lib/cni -name '*starling*'
     for netns in /run/netns/*; do nsenter --net=$netns sh -c 'nft list tables; ip rule | grep fwmark' 2>/dev/null || :; done"""
-# Steps with failed calls. The following ones still run.
-FAILURES: list[str] = []
 
 
-@contextlib.contextmanager
-def step(what: str) -> Iterator[None]:
-    start = time.monotonic()
-    yield
-    print(f"ok {time.monotonic() - start:6.1f} s  {what}", flush=True)
+def guide(heading: str | None = None, page: str = "kubernetes") -> list[str]:
+    """The shell blocks of a guide, or of one of its sections."""
+    text = (ROOT / f"docs/guides/{page}.md").read_text()
+    if heading:
+        text = text.split(f"## {heading}\n")[1].split("\n## ")[0]
+    return re.findall(r"(?s)```sh\n(.*?)```", text)
 
 
 def join(mesh: Mesh) -> None:
-    with step("four commands to pods that answer a VM by name, and call it"):
-        mesh.create_mesh()
-        install, calls = guide("Join the mesh of your VMs")
-        mesh.run(install.splitlines()[0], "vm2")
-        mesh.run(install)
-        output = mesh.run(calls)
-        assert "orders on orders-" in output and "web on vm" in output and "node" in output, output
+    """Follows the guide: four commands to pods that respond to a VM by name, and call it."""
+    mesh.create_mesh()
+    install, calls = guide("Join the mesh of your VMs")
+    mesh.run(install.splitlines()[0], "vm2")
+    mesh.run(install)
+    output = mesh.run(calls)
+    assert "orders on orders-" in output and "web on vm" in output and "node" in output, output
+
+
+def run_job(mesh: Mesh, namespace: str) -> None:
+    """A Job with calls completes, and its init container has the mesh and the cluster's DNS."""
+    calls = "wget -qO- http://web.mesh/ && nslookup kubernetes.default.svc.cluster.local"
+    template = pod("job", namespace, calls, restartPolicy="Never")
+    template["spec"]["initContainers"] = [template["spec"]["containers"][0] | {"name": "init"}]
+    spec = {"backoffLimit": 0, "template": {"spec": template["spec"]}}
+    mesh.apply({"apiVersion": "batch/v1", "kind": "Job", "metadata": template["metadata"], "spec": spec})
+    mesh.run(f"kubectl -n {namespace} wait job/job --for=condition=Complete --timeout=90s")
+
+
+def downgrade_vm2(mesh: Mesh) -> None:
+    shutil.copy(released_binary(), mesh.files / "released")
+    mesh.until("! kill $(cat /run/starling.pid)", "vm2")
+    mesh.run(f"setsid {mesh.files}/released agent >>/var/log/starling.log 2>&1 &", "vm2")
 
 
 def check_of(mesh: Mesh, node: str) -> str:
     return mesh.attempt(f"kubectl -n starling exec {mesh.node_agent(node)} -- starling check").stdout
 
 
-def is_well(mesh: Mesh, node: str) -> bool:
-    return bool(re.fullmatch(r"(ok .*\n| .*\n)+", check_of(mesh, node)))
+def ip_of(mesh: Mesh, name: str) -> str:
+    return str(mesh.get(f"pod -n shop {name}")["status"]["podIP"])
+
+
+def log_of(mesh: Mesh, name: str) -> str:
+    """The output of the containers of a pod, each line with its time."""
+    with contextlib.suppress(FileNotFoundError):
+        return "".join(file.read_text() for file in sorted(mesh.disks.glob(f"node*/var/log/pods/*_{name}_*/*/*.log")))
+    return ""
+
+
+def status_of(mesh: Mesh, method: str) -> str:
+    return mesh.run(f"curl -s -o /dev/null -w '%{{http_code}}' -X {method} http://orders.shop.mesh/")
+
+
+def responses(mesh: Mesh, client: str, host: str, count: int = 8) -> set[str]:
+    """The distinct results of some calls from a pod: a body, an HTTP status, or `refused`."""
+    script = f"for i in $(seq {count}); do wget -T 5 -qO- http://{host}/ 2>/error || grep -o 'HTTP/1.1 ...' /error || echo refused; done"
+    return set(mesh.run(f"kubectl -n shop exec -i {client} -c main -- sh", stdin=script).replace("HTTP/1.1 ", "").split())
+
+
+def expect(mesh: Mesh, client: str, host: str, *expected: str) -> None:
+    try:
+        wait(f"{expected} from {host} for {client}", lambda: responses(mesh, client, host) == set(expected))
+    except TimeoutError as error:
+        error.add_note(f"got {responses(mesh, client, host)}")
+        raise
+
+
+def wait_for_states(mesh: Mesh, name: str, *states: str) -> None:
+    wait(f"{name} is {states}", lambda: sorted(one["state"] for one in mesh.endpoints(name)) == sorted(states), timeout=180)
+
+
+def sign(mesh: Mesh, command: str, documents: str = "") -> None:
+    mesh.run(f"starling {command} --dir {mesh.files}/ca", stdin=documents)

@@ -1,4 +1,4 @@
-//! When a command uses a kubeconfig, and how it reads one. `deploy/kubernetes/test/access.py` has the rest.
+//! When a command uses a kubeconfig, and how it reads one. `deploy/kubernetes/test/test_own.py` has the rest.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,13 +1,14 @@
-"""Calls to pod IPs, and all other ways into a protected pod. Each docstring is the title of its step."""
+"""Calls to pod IPs, and all other ways into a protected pod."""
 
 import json
-import shutil
-import subprocess
 from ipaddress import ip_address
 
-from instances import DB_PORTS, OUTSIDE, RELEASED, expect, responses, server, sign
-from mesh import ROOT, Manifest, Mesh, app, pod, service
-from steps import NODES, ROLLOUT, join, step
+import pytest
+from cluster import NODES
+from manifests import DB_PORTS, OUTSIDE, annotated, app, pod, policy, server, service
+from steps import ROLLOUT, downgrade_vm2, expect, ip_of, join, responses, sign
+
+pytestmark = pytest.mark.sequential
 
 DB = {"app": "db"}
 NODE_PORT = 30080
@@ -23,22 +24,12 @@ print("ended")
 """
 
 
-def policy(name: str, *callers: str, action: str = "Allow") -> str:
-    spec = {"services": [name], "action": action, "rules": [{"from": [{"service": f"{caller}.shop"} for caller in callers]}]}
-    return json.dumps({"apiVersion": "starling/v1", "kind": "AuthorizationPolicy", "metadata": {"name": name, "namespace": "shop"}, "spec": spec})
+def test_pods_and_vms_call_each_other(mesh):
+    join(mesh)
 
 
-def ip_of(mesh: Mesh, name: str) -> str:
-    return str(mesh.get(f"pod -n shop {name}")["status"]["podIP"])
-
-
-def annotated(manifest: Manifest, key: str, value: str) -> Manifest:
-    manifest["metadata"]["annotations"] = {f"starling.mesh/{key}": value}
-    return manifest
-
-
-def create_pods(mesh: Mesh) -> None:
-    """replicas with a headless Service without ports, a pod without a Service, and clients"""
+def test_pods_start(mesh):
+    """Replicas with a headless Service without ports, a pod without a Service, and clients."""
     replicas = [server(f"db-{n}", DB, nodeName=node, serviceAccountName="db", hostname=f"db-{n}", subdomain="peers") for n, node in enumerate(NODES)]
     replicas[0]["spec"]["containers"][0]["ports"] = [{"containerPort": 8080, "hostPort": HOST_PORT}]
     replicas[1]["spec"]["terminationGracePeriodSeconds"] = 600
@@ -63,15 +54,14 @@ def create_pods(mesh: Mesh) -> None:
     mesh.run("kubectl -n shop wait pod db-0 db-1 worker front other outside --for=condition=Ready --timeout=4m")
 
 
-def check_plan(mesh: Mesh) -> None:
-    """`plan` shows a call to an undeclared port that the policy of another Service of the pod would deny"""
+def test_plan_shows_call_to_undeclared_port(mesh):
+    """`plan` shows a call to an undeclared port that the policy of another Service of the pod would deny."""
     expect(mesh, "other", "db-1.peers:9090", "db-1:9090")
     (mesh.files / "peers.json").write_text(policy("peers", "db"))
     mesh.until(f"(starling --kube-node node2 plan -f {mesh.files}/peers.json || :) | tee /dev/stderr | grep other.shop | grep 9090 | grep denied")
 
 
-def check_gateway(mesh: Mesh) -> None:
-    """a denied pod cannot borrow the identity of the import gateway"""
+def test_denied_pod_cannot_borrow_the_gateway_identity(mesh):
     sign(mesh, "apply -f -", policy("db", "other", action="Deny"))
     expect(mesh, "outside", "imported:8080", "db-0:8080")
     expect(mesh, "front", "imported:8080", "db-0:8080")
@@ -83,8 +73,8 @@ def check_gateway(mesh: Mesh) -> None:
     expect(mesh, "other", address, "refused")
 
 
-def check_ports(mesh: Mesh) -> None:
-    """a policy admits replicas at every port, and no other pod at any"""
+def test_policy_covers_every_port(mesh):
+    """A policy admits replicas at every port, and no other pod at any."""
     sign(mesh, "apply -f -", policy("db", "db", "front"))
     for port, denial in {8080: "403", 5432: "refused", 9090: "403"}.items():
         expect(mesh, "outside", f"db-1.peers:{port}", "refused")
@@ -101,8 +91,8 @@ def check_ports(mesh: Mesh) -> None:
     mesh.run("kubectl -n shop annotate pod db-1 starling.mesh/open-ports-")
 
 
-def check_masquerading(mesh: Mesh) -> None:
-    """a NodePort, a hostPort and an export do not lead around the policy, also after a firewall reload, and probes pass"""
+def test_masquerading_does_not_bypass_the_policy(mesh):
+    """A NodePort, a hostPort and an export do not lead around the policy, also after a firewall reload, and probes pass."""
     node = mesh.get("pod -n shop db-0")["status"]["hostIP"]
     for port in (NODE_PORT, HOST_PORT):
         for client in ("outside", "other"):
@@ -128,8 +118,8 @@ def check_masquerading(mesh: Mesh) -> None:
     mesh.run("kubectl -n shop delete service side && kubectl -n shop wait pod db-0 db-1 --for=condition=Ready")
 
 
-def check_pod_without_service(mesh: Mesh) -> None:
-    """a pod without a Service has the default and the policies of its account, and is no service for any version"""
+def test_pod_without_service_has_the_policies_of_its_account(mesh):
+    """A pod without a Service has the default and the policies of its account, and is no service for any version."""
     worker = f"{ip_of(mesh, 'worker')}:9090"
     sign(mesh, "policy default deny")
     expect(mesh, "outside", worker, "refused")
@@ -139,16 +129,13 @@ def check_pod_without_service(mesh: Mesh) -> None:
     assert json.loads(mesh.run("starling why worker.shop --from front.shop --port 9090 -o json"))["allowed"]
     expect(mesh, "outside", "imported:8080", "403")
 
-    shutil.copy(subprocess.check_output([ROOT / "tests/compat/released", RELEASED], text=True).strip(), mesh.files / "released")
-    mesh.until("! kill $(cat /run/starling.pid)", "vm2")
-    mesh.run(f"setsid {mesh.files}/released agent >>/var/log/starling.log 2>&1 &", "vm2")
+    downgrade_vm2(mesh)
     for vm in ("vm1", "vm2"):
         mesh.until("starling services | grep db.shop", vm)
         assert "worker" not in mesh.run("starling services", vm)
 
 
-def check_restart(mesh: Mesh) -> None:
-    """calls to undeclared ports stay in the mesh while the agents are replaced"""
+def test_undeclared_ports_stay_meshed_while_agents_are_replaced(mesh):
     urls = " ".join(f"http://{ip_of(mesh, name)}:9090/" for name in ("db-0", "worker"))
     loop = f"until [ -e /stop ]; do wget -qO- {urls}; sleep 0.1; done; echo stopped"
     mesh.run(f"kubectl -n shop exec front -- sh -c '({loop}) >/calls 2>&1 &'")
@@ -159,8 +146,8 @@ def check_restart(mesh: Mesh) -> None:
     assert results == {"db-0:9090", "worker:9090", "stopped"}, results
 
 
-def check_end_of_pod(mesh: Mesh) -> None:
-    """an unready or terminating pod is reached, its idle connections end, and its address passes to a pod outside the mesh"""
+def test_pod_is_reached_until_it_ends(mesh):
+    """An unready or terminating pod is reached, its idle connections end, and its address passes to a pod outside the mesh."""
     ip = ip_of(mesh, "db-1")
     mesh.run("kubectl -n shop exec db-1 -- rm /8080/ready && kubectl -n shop wait pod db-1 --for=condition=Ready=false")
     mesh.run(f"kubectl -n shop exec -i front -- sh -c 'cat >/idle.py; /usr/bin/python3 /idle.py {ip} >/idle 2>&1 &'", stdin=IDLE_CLIENT)
@@ -177,10 +164,3 @@ def check_end_of_pod(mesh: Mesh) -> None:
     mesh.run(f"printf {ip_address(ip) - 1} >/var/lib/cni/networks/pods/last_reserved_ip.0", "node2")
     mesh.apply(server("successor", OUTSIDE, nodeName="node2"))
     expect(mesh, "other", f"{ip}:9090", "successor:9090")
-
-
-def part(mesh: Mesh) -> None:
-    join(mesh)
-    for check in (create_pods, check_plan, check_gateway, check_ports, check_masquerading, check_pod_without_service, check_restart, check_end_of_pod):
-        with step(str(check.__doc__)):
-            check(mesh)

@@ -1,17 +1,15 @@
-"""Pods as named instances with several ports. The checks run in order, and each docstring is the title of its step."""
+"""Pods as named instances with several ports: DNS, aliases, policies and the blast radius."""
 
 import json
-import shutil
-import subprocess
 
-from mesh import ROOT, Manifest, Mesh, app, pod, service, wait
+import pytest
+from manifests import DB_PORTS, OUTSIDE, app, pod, server, service
+from mesh import Mesh
+from steps import downgrade_vm2, expect, join, responses, sign, wait_for_states
 
-RELEASED = "eefd3dbb"
-# Each port responds with the name of the pod and its own number.
-SERVER = """for port in 5432 8080 9090; do mkdir /$port; echo $HOSTNAME:$port >/$port/index.html; httpd -p $port -h /$port; done
-    touch /8080/ready /8080/public; sleep 10000"""
+pytestmark = pytest.mark.sequential
+
 ORDERS = {"orders-0": "node1", "orders-1": "node1", "orders-2": "node1", "orders-3": "node2"}
-DB_PORTS = {"http": 8080, "tcp-sql": 5432}
 POLICIES = """
 apiVersion: starling/v1
 kind: AuthorizationPolicy
@@ -35,44 +33,17 @@ kind: HTTPRoute
 metadata: { name: orders, namespace: shop }
 spec: { parentRefs: [{ group: "", kind: Service, name: orders }], rules: [{ backendRefs: [{ name: orders-v2, port: 8080 }] }] }
 """
-OUTSIDE = {"starling.mesh/inject": "disabled"}
-
-
-def server(name: str, labels: dict[str, str], **spec: str) -> Manifest:
-    manifest = pod(name, "shop", SERVER, labels, **spec)
-    probe = {"httpGet": {"path": "/ready", "port": 8080}, "periodSeconds": 1, "failureThreshold": 1, "timeoutSeconds": 5}
-    manifest["spec"]["containers"][0]["readinessProbe"] = probe
-    return manifest
-
-
-def responses(mesh: Mesh, client: str, host: str, count: int = 8) -> set[str]:
-    """The distinct results of some calls from a pod: a body, an HTTP status, or `refused`."""
-    script = f"for i in $(seq {count}); do wget -T 5 -qO- http://{host}/ 2>/error || grep -o 'HTTP/1.1 ...' /error || echo refused; done"
-    return set(mesh.run(f"kubectl -n shop exec -i {client} -c main -- sh", stdin=script).replace("HTTP/1.1 ", "").split())
-
-
-def expect(mesh: Mesh, client: str, host: str, *expected: str) -> None:
-    try:
-        wait(f"{expected} from {host} for {client}", lambda: responses(mesh, client, host) == set(expected))
-    except TimeoutError as error:
-        error.add_note(f"got {responses(mesh, client, host)}")
-        raise
 
 
 def expect_warning(mesh: Mesh, text: str) -> None:
     mesh.until(f"(kubectl -n starling exec {mesh.node_agent('node1')} -- starling check || :) | grep '{text}'")
 
 
-def wait_for_states(mesh: Mesh, name: str, *states: str) -> None:
-    wait(f"{name} is {states}", lambda: sorted(one["state"] for one in mesh.endpoints(name)) == sorted(states), 180)
+def test_pods_and_vms_call_each_other(mesh):
+    join(mesh)
 
 
-def sign(mesh: Mesh, command: str, documents: str = "") -> None:
-    mesh.run(f"starling {command} --dir {mesh.files}/ca", stdin=documents)
-
-
-def check_counts(mesh: Mesh) -> None:
-    """problems and the blast radius count pods, not nodes"""
+def test_problems_and_blast_radius_count_pods_not_nodes(mesh):
     mesh.apply(*(server(name, {"app": "orders", "pod": name}, nodeName=node) for name, node in ORDERS.items()))
     mesh.run("kubectl -n shop delete deployment orders --cascade=foreground")
     wait_for_states(mesh, "orders.shop", *["ready"] * 4)
@@ -86,8 +57,8 @@ def check_counts(mesh: Mesh) -> None:
         mesh.run(f"starling endpoints orders.shop | grep 'unhealthy.*{name}' && kubectl -n shop exec {name} -- touch /8080/ready")
 
 
-def check_names(mesh: Mesh) -> None:
-    """each port of each pod of a StatefulSet is reached by name, also while the pod is not ready"""
+def test_each_port_of_each_pod_is_reached_by_name(mesh):
+    """Each port of each pod of a StatefulSet is reached by name, also while the pod is not ready."""
     labels = {"app": "db"}
     template = {"metadata": {"labels": labels}, "spec": server("db", labels, serviceAccountName="db")["spec"]}
     spec = {"replicas": 2, "serviceName": "db-headless", "podManagementPolicy": "Parallel", "selector": {"matchLabels": labels}, "template": template}
@@ -120,8 +91,8 @@ def check_names(mesh: Mesh) -> None:
     expect(mesh, "db-0", "db-1.db.shop.mesh:5432", "db-1:5432")
 
 
-def check_dns(mesh: Mesh) -> None:
-    """a pod gets SRV records and the names of the cluster, over UDP and TCP"""
+def test_pod_resolves_srv_records_and_cluster_names(mesh):
+    """A pod gets SRV records and the names of the cluster, over UDP and TCP."""
     for transport in ("+notcp", "+tcp"):
         dig = f"kubectl -n shop exec front -- /usr/bin/dig {transport}"
         records = mesh.run(f"{dig} +short SRV _tcp-sql._tcp._instances.db.shop.mesh").splitlines()
@@ -130,8 +101,7 @@ def check_dns(mesh: Mesh) -> None:
         assert mesh.run(f"{dig} +short db.shop.svc.cluster.local") == mesh.get("service db -n shop")["spec"]["clusterIP"]
 
 
-def check_border(mesh: Mesh) -> None:
-    """imports, exports and sidecars have instance names and all ports"""
+def test_imports_exports_and_sidecars_have_instance_names_and_all_ports(mesh):
     imported = service("second", "shop", None, **DB_PORTS)
     imported["metadata"]["annotations"] = {"starling.mesh/import": "db-1.db.shop"}
     exported = service("legacy", "shop", OUTSIDE, **DB_PORTS)
@@ -152,8 +122,8 @@ def check_border(mesh: Mesh) -> None:
     mesh.run("kubectl -n shop delete pod cache-0 client")
 
 
-def check_settings(mesh: Mesh) -> None:
-    """a Service outranks an alias, session affinity holds, and `starling check` reports what the mesh does not follow"""
+def test_service_settings_apply_or_are_reported(mesh):
+    """A Service outranks an alias, session affinity holds, and `starling check` reports what the mesh does not follow."""
     mesh.apply(service("solo", "shop", {"pod": "orders-0"}, http=8080, tcp=5432))
     expect(mesh, "other", "solo-tcp.shop.mesh", "orders-0:5432")
 
@@ -172,8 +142,8 @@ def check_settings(mesh: Mesh) -> None:
         assert only.endswith(f":{port}"), only
 
 
-def check_policies(mesh: Mesh) -> None:
-    """a policy covers all ports, names and routes of its pods, and an alias keeps its own policy"""
+def test_policy_covers_all_ports_names_and_routes(mesh):
+    """A policy covers all ports, names and routes of its pods, and an alias keeps its own policy."""
     expect(mesh, "outside", "db:5432", "db-0:5432", "db-1:5432")
     sign(mesh, "apply -f -", POLICIES)
     for host in ("db", "db-headless", "db-0.db-headless"):
@@ -196,8 +166,8 @@ def check_policies(mesh: Mesh) -> None:
         assert responses(mesh, "other", f"{host}.shop.mesh") == {"403"}, host
 
 
-def check_inserted_port(mesh: Mesh) -> None:
-    """a new first port moves no calls and opens no port, also in an upgraded mesh and for a released caller"""
+def test_inserted_port_moves_no_calls(mesh):
+    """A new first port moves no calls and opens no port, also in an upgraded mesh and for a released caller."""
     sign(mesh, "policy ports audit")
     patch = [{"op": "add", "path": "/spec/ports/0", "value": {"name": "metrics", "port": 9090}}]
     mesh.run(f"kubectl -n shop patch service orders --type=json -p '{json.dumps(patch)}'")
@@ -210,13 +180,7 @@ def check_inserted_port(mesh: Mesh) -> None:
     assert responses(mesh, "other", "orders-http.shop.mesh") == {"403"}
 
     sign(mesh, "delete -f -", ROUTE)
-    released = subprocess.check_output([ROOT / "tests/compat/released", RELEASED], text=True).strip()
-    shutil.copy(released, mesh.files / "released")
-    mesh.until("! kill $(cat /run/starling.pid)", "vm2")
-    mesh.run(f"setsid {mesh.files}/released agent >>/var/log/starling.log 2>&1 &", "vm2")
+    downgrade_vm2(mesh)
     mesh.until("curl -sf http://orders.shop.mesh/public", "vm2")
     for proxy in ("", "--proxy 127.0.0.1:4140"):
         mesh.run(f"for i in $(seq 20); do curl -sSf {proxy} http://orders.shop.mesh/public; done", "vm2")
-
-
-CHECKS = [check_counts, check_names, check_dns, check_border, check_settings, check_policies, check_inserted_port]

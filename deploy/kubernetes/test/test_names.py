@@ -1,13 +1,14 @@
-"""Calls to ordinary Service names. The checks run in order, and each docstring is the title of its step."""
+"""Calls to ordinary Service names: partly meshed Services, wait loops, and labelling under load."""
 
 import json
 from typing import Any
 
-from instances import OUTSIDE, expect, responses, server, sign
-from load import log_of
-from mesh import Manifest, Mesh, app, pod, service, wait
-from pod_ips import annotated, policy
-from steps import check_of, join, step
+import pytest
+from manifests import OUTSIDE, Manifest, annotated, app, pod, policy, server, service
+from mesh import Mesh, wait
+from steps import check_of, expect, join, log_of, responses, sign
+
+pytestmark = pytest.mark.sequential
 
 FRONT = "kubectl -n shop exec front --"
 WEB = {"app": "web"}
@@ -29,8 +30,11 @@ def redirects(mesh: Mesh, name: str, namespace: str = "shop") -> bool:
     return f"{mesh.get(f'service -n {namespace} {name}')['spec']['clusterIP']} . " in sets
 
 
-def create_pods(mesh: Mesh) -> None:
-    """two meshed servers and one outside the mesh, and only Services with meshed pods are redirected"""
+def test_pods_and_vms_call_each_other(mesh):
+    join(mesh)
+
+
+def test_only_services_with_meshed_pods_are_redirected(mesh):
     mesh.run("kubectl -n shop delete deployment orders; kubectl -n shop create serviceaccount front; kubectl create namespace late")
     mesh.apply(
         server("web-1", WEB | {"pod": "web-1"}, nodeName="node1"),
@@ -51,8 +55,8 @@ def create_pods(mesh: Mesh) -> None:
     assert "cluster IPs and pod IPs" in check_of(mesh, "node1")
 
 
-def check_partly_meshed(mesh: Mesh) -> None:
-    """a partly meshed Service reaches all its pods under a policy, which rejects direct calls from here on"""
+def test_partly_meshed_service_reaches_all_pods(mesh):
+    """A partly meshed Service reaches all its pods under a policy, which rejects direct calls from here on."""
     sign(mesh, "apply -f -", policy("web", "front"))
     sign(mesh, "apply -f -", policy("greeter", "front"))
     expect(mesh, "plain", "second:8080", "refused")
@@ -62,8 +66,8 @@ def check_partly_meshed(mesh: Mesh) -> None:
     mesh.until("starling edges | grep front.shop | grep web.shop")
 
 
-def check_applications(mesh: Mesh) -> None:
-    """any Host header, a server that speaks first, a pod's own Service, local traffic and session affinity work"""
+def test_services_behave_as_without_the_mesh(mesh):
+    """Any Host header, a server that speaks first, a pod's own Service, local traffic and session affinity work."""
     assert mesh.run(f"{FRONT} wget -qO- --header 'Host: web.mesh' http://second:8080/") == "web-2:8080"
     mesh.until(f"{FRONT} sh -c 'sleep 1 | nc greeter 2525' | grep hello")
 
@@ -76,8 +80,8 @@ def check_applications(mesh: Mesh) -> None:
     wait("one pod", lambda: responses(mesh, "front", "sticky:8080", 20) in ({"web-1:8080"}, {"web-2:8080"}, {"plain:8080"}))
 
 
-def check_wait_loop(mesh: Mesh) -> None:
-    """`nc -z` waits for a ready pod, unless the Service publishes the others"""
+def test_wait_loop_ends_with_a_ready_pod(mesh):
+    """`nc -z` waits for a ready pod, unless the Service publishes the others."""
     mesh.apply(service_with("early", {"pod": "web-2"}, publishNotReadyAddresses=True))
     mesh.run("kubectl -n shop exec web-2 -- rm /8080/ready")
     mesh.until(f"{FRONT} sh -c '! nc second 8080 -e true'")
@@ -87,8 +91,8 @@ def check_wait_loop(mesh: Mesh) -> None:
     assert mesh.run(f"kubectl -n shop exec web-2 -- touch /8080/ready & {loop}") == "web-2:8080"
 
 
-def check_without_selector(mesh: Mesh) -> None:
-    """a route's parent is routed, and an import carries the caller's identity"""
+def test_services_without_selector_go_through_the_mesh(mesh):
+    """A route's parent is routed, and an import carries the caller's identity."""
     spec = {"parentRefs": [{"group": "", "kind": "Service", "name": "parent"}], "rules": [{"backendRefs": [{"name": "second", "port": 8080}]}]}
     route = {"apiVersion": "gateway.networking.k8s.io/v1", "kind": "HTTPRoute", "metadata": {"name": "parent", "namespace": "shop"}, "spec": spec}
     mesh.apply(service_with("parent", None), annotated(service_with("imported", None), "import", "second.shop"))
@@ -99,8 +103,8 @@ def check_without_selector(mesh: Mesh) -> None:
     expect(mesh, "plain", "imported:8080", "403")
 
 
-def check_labelling(mesh: Mesh) -> None:
-    """labelling and unlabelling a namespace fails no request, and ends no TCP connection"""
+def test_labelling_and_unlabelling_fail_no_call(mesh):
+    """Labelling and unlabelling a namespace fails no request, and ends no TCP connection."""
     sign(mesh, "delete AuthorizationPolicy shop/greeter")
     mesh.apply(pod("echo", "late", "", {"app": "echo"}, nodeName="node2", **app("serve")), service("echo", "late", {"app": "echo"}, http=8080, tcp=8082))
     ip = wait("an address", lambda: mesh.get("pod -n late echo")["status"].get("podIP"))
@@ -140,15 +144,8 @@ def check_labelling(mesh: Mesh) -> None:
     assert not failed, failed
 
 
-def check_flushed_set(mesh: Mesh) -> None:
-    """a flushed set is restored, and the chart refuses a wrong value"""
+def test_flushed_set_is_restored(mesh):
+    """A flushed set is restored, and the chart refuses a wrong value."""
     mesh.run("for netns in /run/netns/*; do nsenter --net=$netns nft flush set inet starling-pod services || :; done", "node1")
     expect(mesh, "front", "second:8080", "web-2:8080")
     assert "must be true, false or auto" in mesh.attempt("helm template deploy/kubernetes/chart --set nodeAgent.captureAddresses=off").stderr
-
-
-def part(mesh: Mesh) -> None:
-    join(mesh)
-    for check in (create_pods, check_partly_meshed, check_applications, check_wait_loop, check_without_selector, check_labelling, check_flushed_set):
-        with step(str(check.__doc__)):
-            check(mesh)

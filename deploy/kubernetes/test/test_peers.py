@@ -1,11 +1,14 @@
-"""Programs that learn their peers from the addresses of connections, and headless Services. Each docstring is the title of its step."""
+"""Programs that learn their peers from the addresses of connections, and headless Services."""
 
 import json
 
-from instances import expect, responses, server, sign, wait_for_states
-from mesh import Manifest, Mesh, app, pod, service, wait
-from pod_ips import ip_of, policy
-from steps import NODES, ROLLOUT, join, step
+import pytest
+from cluster import NODES
+from manifests import Manifest, app, pod, policy, server, service
+from mesh import Mesh, wait
+from steps import ROLLOUT, expect, ip_of, join, responses, sign, wait_for_states
+
+pytestmark = pytest.mark.sequential
 
 # Responds with the address of its client. Each port serves one connection at a time, and keeps it alive.
 PEER_SERVER = """
@@ -41,8 +44,12 @@ def redis(mesh: Mesh, name: str, command: str) -> str:
     return mesh.run(f"kubectl -n shop exec {name} -- /usr/bin/redis-cli {command}")
 
 
-def create_pods(mesh: Mesh) -> None:
-    """a server that reports its peers, replicas behind a headless Service, and clients"""
+def test_pods_and_vms_call_each_other(mesh):
+    join(mesh)
+
+
+def test_pods_start(mesh):
+    """A server that reports its peers, replicas behind a headless Service, and clients."""
     mesh.run("kubectl -n shop delete deployment orders; for name in redis front other; do kubectl -n shop create serviceaccount $name; done")
     mesh.apply(
         pod("peer", "shop", "", {"app": "peer"}, nodeName="node1", **app(command=["/usr/bin/python3", "-c", PEER_SERVER])),
@@ -56,8 +63,8 @@ def create_pods(mesh: Mesh) -> None:
     wait_for_states(mesh, "web.shop", "ready", "ready")
 
 
-def check_source(mesh: Mesh) -> None:
-    """a protected pod sees the address of its caller, by each name and at each port"""
+def test_protected_pod_sees_the_caller_address(mesh):
+    """A protected pod sees the address of its caller, by each name and at each port."""
     sign(mesh, "apply -f -", policy("peer", *CLIENTS))
     peer = ip_of(mesh, "peer")
     mesh.until(f"! curl -sf -m 5 http://{peer}:8080/")
@@ -68,8 +75,8 @@ def check_source(mesh: Mesh) -> None:
             assert responses(mesh, client, host, 2) == {ip_of(mesh, client)}, (client, host)
 
 
-def check_single_thread(mesh: Mesh) -> None:
-    """a server with one thread serves a caller while another one keeps calling"""
+def test_server_with_one_thread_serves_two_callers(mesh):
+    """A server with one thread serves a caller while another one keeps calling."""
     loop = "until [ -e /stop ]; do wget -qO- http://peer:8080/; sleep 0.5; done"
     mesh.run(f"kubectl -n shop exec front -- sh -c '({loop}) >/calls 2>&1 &'")
     mesh.until("kubectl -n shop exec front -- grep . /calls")
@@ -78,8 +85,8 @@ def check_single_thread(mesh: Mesh) -> None:
     mesh.run("kubectl -n shop exec front -- touch /stop")
 
 
-def check_headless(mesh: Mesh) -> None:
-    """a request to a headless Service goes to the next pod if one refuses it, unless it names that pod"""
+def test_refused_request_goes_to_the_next_pod(mesh):
+    """A request to a headless Service goes to the next pod if one refuses it, unless it names that pod."""
     expect(mesh, "front", "web-0.web:9090", "web-0:9090")
     mesh.run("kubectl -n shop exec web-0 -- sh -c 'kill $(ps | awk \"/httpd -p 909[0]/ { print \\$1 }\")'")
     wait("a closed port", lambda: responses(mesh, "front", "web-0.web:9090") <= {"502", "503"})
@@ -90,8 +97,7 @@ def check_headless(mesh: Mesh) -> None:
     assert "501" in mesh.attempt(f"{call} --post-data=1").stderr, "httpd itself refuses a POST"
 
 
-def check_quota(mesh: Mesh) -> None:
-    """a quota counts the calls to a second Service and to the pod IPs"""
+def test_quota_counts_second_service_and_pod_ips(mesh):
     spec = {"service": "web", "limits": [{"requests": 0, "per": "month"}]}
     sign(mesh, "apply -f -", json.dumps({"apiVersion": "starling/v1", "kind": "Quota", "metadata": {"name": "web", "namespace": "shop"}, "spec": spec}))
 
@@ -99,8 +105,8 @@ def check_quota(mesh: Mesh) -> None:
         expect(mesh, "front", host, "429")
 
 
-def check_sentinel(mesh: Mesh) -> None:
-    """Redis Sentinel knows the replicas under a policy, also after the agents were replaced, and promotes one"""
+def test_redis_sentinel_promotes_a_replica(mesh):
+    """Redis Sentinel knows the replicas under a policy, also after the agents were replaced, and promotes one."""
     peers = headless("redis", "redis", redis=6379)
     peers["spec"]["publishNotReadyAddresses"] = True
     sign(mesh, "apply -f -", policy("redis", "redis"))
@@ -117,16 +123,15 @@ def check_sentinel(mesh: Mesh) -> None:
     wait_for_replicas()
 
     for name in REPLICAS:
-        wait("two known replicas", lambda name=name: replicas <= set(redis(mesh, name, "-p 26379 sentinel replicas main").split()))  # type: ignore[misc]
+        wait("two known replicas", lambda name=name: replicas <= set(redis(mesh, name, "-p 26379 sentinel replicas main").split()))
     redis(mesh, "redis-0", "shutdown nosave")
-    wait("a failover", lambda: redis(mesh, "redis-1", "-p 26379 sentinel get-master-addr-by-name main").split()[0] in replicas, 180)
+    wait("a failover", lambda: redis(mesh, "redis-1", "-p 26379 sentinel get-master-addr-by-name main").split()[0] in replicas, timeout=180)
 
     direct = json.loads(mesh.run(f"starling why redis.shop --from redis.shop --remote-key {mesh.files}/ca/admin.key -o json"))["direct"]
     assert not direct, direct
 
 
-def check_unlabelling(mesh: Mesh) -> None:
-    """the server sees its caller throughout the removal of the label"""
+def test_server_sees_its_caller_during_unlabelling(mesh):
     mesh.run(f"starling delete AuthorizationPolicy shop/peer --dir {mesh.files}/ca")
     mesh.until(f"curl -sf -m 5 http://{ip_of(mesh, 'peer')}:8080/")
     loop = "until [ -e /stop ]; do wget -qO- http://peer:8080/ http://peer:5432/; sleep 0.1; done; echo stopped"
@@ -140,10 +145,3 @@ def check_unlabelling(mesh: Mesh) -> None:
 
     results = set(mesh.run("kubectl -n shop exec other -- cat /calls").splitlines())
     assert results == {ip_of(mesh, "other"), "stopped"}, results
-
-
-def part(mesh: Mesh) -> None:
-    join(mesh)
-    for check in (create_pods, check_source, check_single_thread, check_headless, check_quota, check_sentinel, check_unlabelling):
-        with step(str(check.__doc__)):
-            check(mesh)

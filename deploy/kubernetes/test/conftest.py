@@ -1,0 +1,66 @@
+"""Tests of the chart and the Kubernetes guides. Each module gets a new cluster, and its tests build on each other.
+
+    .ci/pytest deploy/kubernetes/test/test_agent.py
+
+`-s` shows the measurements, and `--pdb` keeps the cluster after a failure. Several runs can share a machine.
+"""
+
+import os
+import shutil
+
+import cgroups
+import programs
+import pytest
+from mesh import Mesh
+from testnet.installing import cached
+
+REQUIRED_PROGRAMS = ("buildah", "ip", "iptables", "micromamba", "nft")
+
+
+def pytest_addoption(parser):
+    parser.addoption("--image", help="name or archive of an image with $STARLING_BIN and the tag of the chart; by default, one is built")
+    parser.addoption("--rate", type=int, default=200, help="calls a second in each direction; on two cores, 200 need a release build")
+
+
+def unmet_requirement():
+    if os.geteuid() != 0:
+        return "root"
+    if missing := [program for program in REQUIRED_PROGRAMS if not shutil.which(program)]:
+        return ", ".join(missing)
+    return cgroups.unmet_requirement()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def kubernetes_programs():
+    if requirement := unmet_requirement():
+        pytest.skip(f"the test cluster needs {requirement}")
+    cached(programs.TOOLS.name, programs.download)
+
+
+@pytest.fixture(scope="session")
+def image(pytestconfig, starling):
+    return pytestconfig.getoption("image") or programs.build_image(starling)
+
+
+@pytest.fixture(scope="module")
+def mesh(request, pytestconfig, tmp_path_factory, starling, image):
+    """A cluster that has the image. A module with `BEHIND_NAT = True` gets pods that the VMs cannot reach."""
+    logs = tmp_path_factory.mktemp(request.path.stem)
+    with Mesh(logs, starling, nat=getattr(request.module, "BEHIND_NAT", False), rate=pytestconfig.getoption("rate")) as mesh:
+        try:
+            mesh.up()
+        except Exception:
+            for section in mesh.report():
+                print(*section, sep="\n")
+            raise
+
+        mesh.load_image(image)
+        yield mesh
+
+
+@pytest.fixture(autouse=True)
+def no_failed_calls(mesh):
+    """Calls that fail under load leave the cluster usable. They are an error of the teardown, so the following tests still run."""
+    mesh.failed_calls.clear()
+    yield
+    assert not mesh.failed_calls

@@ -1,0 +1,55 @@
+"""Manifests of test pods, Services and policies."""
+
+import json
+from typing import Any
+
+from cluster import HERE
+
+Manifest = dict[str, Any]
+
+# Each port responds with the name of the pod and its own number.
+PORT_SERVER = """for port in 5432 8080 9090; do mkdir /$port; echo $HOSTNAME:$port >/$port/index.html; httpd -p $port -h /$port; done
+    touch /8080/ready /8080/public; sleep 10000"""
+DB_PORTS = {"http": 8080, "tcp-sql": 5432}
+OUTSIDE = {"starling.mesh/inject": "disabled"}
+
+
+def pod(name: str, namespace: str, script: str, labels: dict[str, str] | None = None, **spec: Any) -> Manifest:
+    """A pod with a shell."""
+    container = {"name": "main", "image": "busybox:1", "command": ["sh", "-c", script]}
+    metadata = {"name": name, "namespace": namespace, "labels": labels or {}}
+    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": {"containers": [container], "terminationGracePeriodSeconds": 1, **spec}}
+
+
+def app(*arguments: str, **fields: Any) -> Manifest:
+    """Spec of a pod that runs app.py with the Python of its node."""
+    paths = {"usr": "/usr", "lib": "/usr/lib", "lib64": "/usr/lib64", "app": str(HERE)}
+    mounts = [{"name": name, "mountPath": f"/{name}", "readOnly": True} for name in paths]
+    container = {"name": "main", "image": "busybox:1", "command": ["/usr/bin/python3", "-B", "/app/app.py", *arguments], "volumeMounts": mounts}
+    return {"containers": [container | fields], "volumes": [{"name": name, "hostPath": {"path": path}} for name, path in paths.items()]}
+
+
+def service(name: str, namespace: str, selector: dict[str, str] | None, **ports: int) -> Manifest:
+    spec = {"selector": selector, "ports": [{"name": port, "port": number} for port, number in ports.items()]}
+    return {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name, "namespace": namespace}, "spec": spec}
+
+
+def server(name: str, labels: dict[str, str], **spec: str) -> Manifest:
+    manifest = pod(name, "shop", PORT_SERVER, labels, **spec)
+    probe = {"httpGet": {"path": "/ready", "port": 8080}, "periodSeconds": 1, "failureThreshold": 1, "timeoutSeconds": 5}
+    manifest["spec"]["containers"][0]["readinessProbe"] = probe
+    return manifest
+
+
+def account(name: str, namespace: str) -> Manifest:
+    return {"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": name, "namespace": namespace}}
+
+
+def annotated(manifest: Manifest, key: str, value: str) -> Manifest:
+    manifest["metadata"]["annotations"] = {f"starling.mesh/{key}": value}
+    return manifest
+
+
+def policy(name: str, *callers: str, action: str = "Allow") -> str:
+    spec = {"services": [name], "action": action, "rules": [{"from": [{"service": f"{caller}.shop"} for caller in callers]}]}
+    return json.dumps({"apiVersion": "starling/v1", "kind": "AuthorizationPolicy", "metadata": {"name": name, "namespace": "shop"}, "spec": spec})

@@ -1,0 +1,88 @@
+"""Upgrades from the last release and back, under load, after bad upgrades that must leave its agents alone."""
+
+import json
+
+import pytest
+from load import FROM_POD, agents, finish_rollout, under_load
+from mesh import Mesh, wait
+from programs import RELEASE, build_image, released_binary
+from steps import UPGRADE, log_of
+from testnet import ROOT, attempt, run
+from upgrades import PORT_IN_USE, ROLLBACK, expect_no_handover, install
+
+pytestmark = pytest.mark.sequential
+
+# Values, and what the log or the status of the new pod says about them.
+BAD_VALUES = (
+    PORT_IN_USE,
+    ("--set-literal 'config=log.levl = 1'", "log.levl"),
+    ("""--set-literal 'config=log.access = "/missing/access.log"'""", "keeps serving"),
+    ("--set 'seeds={10.98.0.101:7999}'", "cannot join"),
+    (f"--set fingerprint={'ab' * 32}", "cannot join"),
+    ("--set cni.confDir=/etc/cni/missing.d", "cni.confDir"),
+    ("--set nodeAgent.resources.requests.memory=48Mi,nodeAgent.resources.limits.memory=48Mi", "memory limit is 48Mi"),
+    ("--set image.tag=missing", "ImagePull"),
+)
+
+
+def install_release(mesh: Mesh) -> None:
+    image = f"localhost/starling:{RELEASE}"
+    if attempt("buildah", "inspect", "--type=image", image).returncode:
+        build_image(released_binary(), "--tag", image)
+    mesh.load_image(image)
+
+    run("git", "archive", "--output", mesh.files / "chart.tar", RELEASE, "deploy/kubernetes/chart", cwd=ROOT)
+    run("tar", "-xf", "chart.tar", cwd=mesh.files)
+    # Longer than the 6 s after which its pods are not ready.
+    drain = """--set-literal 'config=defaults.drain_timeout = "15s"'"""
+    install(mesh, f"{mesh.files}/deploy/kubernetes/chart", f"--set image.tag={RELEASE} {drain}")
+
+
+def ordinary_call(mesh: Mesh) -> str:
+    return mesh.run("kubectl -n shop exec client -- wget -qO- http://echo:8080/")
+
+
+@pytest.fixture(scope="module")
+def released_revision(mesh):
+    """The Helm revision at the first use of this fixture, which precedes the upgrade."""
+    return json.loads(mesh.run("helm status starling -n starling -o json"))["version"]
+
+
+def test_last_release_installs_and_is_too_old_for_a_kubeconfig(mesh):
+    install_release(mesh)
+    refused = mesh.attempt("starling --kube status")
+    assert refused.returncode == 1 and "too old" in refused.stderr, refused
+
+
+def test_bad_upgrades_stop_at_the_first_node(mesh):
+    with under_load(mesh, may_bypass=True):
+        for values, cause in BAD_VALUES:
+            expect_no_handover(mesh, values, cause)
+
+
+@pytest.mark.usefixtures("released_revision")
+def test_busy_upgrade_takes_one_node_at_a_time(mesh):
+    with under_load(mesh, from_pod=f"{FROM_POD} session=db-tcp.shop.mesh.", may_bypass=True):
+        mesh.run(f"{UPGRADE} --set image.tag=")
+        finish_rollout(mesh)
+
+        first, second = sorted(agents(mesh).values(), key=lambda agent: agent["metadata"]["creationTimestamp"])
+        ready = next(condition["lastTransitionTime"] for condition in first["status"]["conditions"] if condition["type"] == "Ready")
+        asked = next(line for line in log_of(mesh, second["metadata"]["name"]).splitlines() if "previous agent to drain" in line)
+        assert ready < asked.split()[3], (ready, asked)
+        assert ordinary_call(mesh) == "direct"
+
+
+def test_turning_on_address_capture_fails_no_call(mesh):
+    with under_load(mesh, may_bypass=True):
+        mesh.run(f"{UPGRADE} --set nodeAgent.captureAddresses=true,nodeAgent.minReadySeconds=1")
+        finish_rollout(mesh)
+        wait("a captured call", lambda: ordinary_call(mesh) == "meshed")
+
+
+def test_rollback_fails_no_call(mesh, released_revision):
+    with under_load(mesh, may_bypass=True):
+        mesh.run(f"{ROLLBACK} {released_revision}")
+        finish_rollout(mesh)
+        assert all(agent["spec"]["containers"][0]["image"].endswith(RELEASE) for agent in agents(mesh).values())
+        assert ordinary_call(mesh) == "direct"
