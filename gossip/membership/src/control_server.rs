@@ -217,7 +217,7 @@ impl ControlServer {
                 }
             }
             Some(control_push::Kind::GoAway(_)) => {
-                increment(counters.go_aways);
+                increment(&counters.go_aways);
                 from.on_draining();
                 if let Some(node) = peers.member_id(from.peer()) {
                     commands.send(Command::PeerStopping { node }).await?;

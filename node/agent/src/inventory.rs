@@ -1,7 +1,6 @@
 //! Lists members and instances for the service discovery of Prometheus, including those that are down.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use starling_admin::MemberState;

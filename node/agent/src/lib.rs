@@ -54,6 +54,7 @@ use containers::Containers;
 use data_plane::Shards;
 use dns::DnsServers;
 pub use dns::Programs;
+use futures_util::future::{BoxFuture, LocalBoxFuture};
 use identity::IdentityManager;
 use listeners::Listeners;
 pub use listeners::check_tls_files;
@@ -65,8 +66,7 @@ use registry::registered::Registrations;
 pub use registry::{ExternalHost, Instance, InstancePort, InstanceSource, Refusal, RefusalCause, Registry, Target};
 use reload::Reloader;
 pub use reload::{ConfigSource, ReadConfig};
-pub use futures_util::future::{BoxFuture, LocalBoxFuture};
-use starling_admin::CheckReport;
+pub use starling_admin::CheckReport;
 use starling_admin_server::MeshView;
 pub use starling_balancing::ConcurrencyLimit;
 use starling_config::{Config, ConfigError, Loaded};
@@ -126,7 +126,11 @@ impl Node {
     }
 
     /// The same for other programs than those of the host.
-    pub fn start_for(programs: Programs, loaded: &Loaded, identity: Identity) -> LocalBoxFuture<'_, Result<Self, StartError>> {
+    pub fn start_for(
+        programs: Programs,
+        loaded: &Loaded,
+        identity: Identity,
+    ) -> LocalBoxFuture<'_, Result<Self, StartError>> {
         // An `async fn` is compiled in each crate that awaits it, with all its tasks, and at that crate's optimization level.
         Box::pin(Self::assemble(programs, loaded, identity))
     }
@@ -180,12 +184,7 @@ impl Node {
         let shards = Shards::start(&config, &mut bound, &proxy, &tls, &membership, &enrollment, &stop_shards)?;
 
         let has_seeds = config.mesh.has_other_seeds();
-        spawn(services::follow_services(
-            Arc::clone(&discovery),
-            membership.clone(),
-            policies.clone(),
-            has_seeds,
-        ));
+        spawn(services::follow_services(Arc::clone(&discovery), membership.clone(), policies.clone(), has_seeds));
         spawn(node_metrics::log_tcp_fallbacks(tls.udp_reachability().subscribe()));
         spawn(link_faults::follow_link_faults(
             Arc::clone(&discovery),

@@ -11,7 +11,6 @@ mod saved_numbers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use admission::{Admitted, Entry};
 pub use admission::{Refusal, RefusalCause};

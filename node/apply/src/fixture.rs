@@ -25,7 +25,7 @@ pub(crate) fn store(documents: &[Value]) -> Store {
     let key = owner().public_key();
     let empty = Store::new("demo.example".parse().unwrap(), vec![key], None);
     let spec = json!({"term": 1, "owner": key, "recovery": key, "authorities": [], "administrators": []});
-    let draft = empty.draft_mesh(&serde_json::from_value(spec).unwrap(), clock::now_secs());
+    let draft = empty.draft_mesh(&serde_json::from_value(spec).unwrap(), clock::now_secs().cast_signed());
 
     let founded = merge_checked(&empty, &[Document::sign(draft, empty.domain(), &owner()).unwrap()]).unwrap();
     documents.iter().fold(founded, |store, document| apply(&store, document, &ChangeOptions::default()))

@@ -49,7 +49,7 @@ pub use table::Fingerprint;
 pub use virtual_ip_listeners::{ListenerChanges, MAX_LISTENERS, VirtualIpBindError, VirtualIpListeners};
 
 use crate::dns::VirtualIpRange;
-pub use crate::loopback::{has_address, is_own_address};
+pub use crate::loopback::is_own_address;
 use crate::netns::Netns;
 pub use crate::sock_diag::{PortOwner, find_port_owner};
 

@@ -59,7 +59,7 @@ pub fn may_have_address(ip: IpAddr) -> bool {
 ///
 /// # Errors
 /// If no socket can be created.
-pub fn has_address(ip: IpAddr) -> io::Result<bool> {
+fn has_address(ip: IpAddr) -> io::Result<bool> {
     let socket = match UdpSocket::bind((ip, 0)) {
         Ok(socket) => socket,
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => return Ok(false),

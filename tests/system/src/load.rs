@@ -34,6 +34,7 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 ///
 /// By default, each request resolves the name and connects, and has a timeout of 10 s.
 #[derive(Debug, Clone, Serialize, Deserialize)]
+#[allow(clippy::unsafe_derive_deserialize, reason = "the `unsafe` is that of `select!`")]
 #[must_use]
 pub struct OpenLoop {
     url: String,

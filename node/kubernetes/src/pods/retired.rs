@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use starling_host::capture::PodRules;
 use starling_host::netns::Netns;
+use starling_proto::departure::INSTANCE_TTL;
 use tokio_util::sync::DropGuard;
 
 use super::Capture;
@@ -15,8 +16,6 @@ use crate::plan::Plan;
 const ACCEPT_PERIOD: Duration = Duration::from_secs(1);
 /// Time for a last request on each HTTP connection.
 const RECONNECT_PERIOD: Duration = Duration::from_secs(3);
-/// Time for which the node serves a withdrawn pod to callers that have not switched to direct connections.
-const CALLED_PERIOD: Duration = Duration::from_secs(10);
 /// Time for the kernel to deliver the rest of the last connection.
 const LINGER_PERIOD: Duration = Duration::from_secs(5);
 
@@ -41,7 +40,7 @@ impl RetiredPods {
         let retired = netns.run_async(move || rules.retire()).await;
 
         let now = Instant::now();
-        let called_until = (return_path == ReturnPath::Ready).then_some(now + CALLED_PERIOD);
+        let called_until = (return_path == ReturnPath::Ready).then_some(now + INSTANCE_TTL);
         let pod = RetiredPod { uid, netns, serving: Some(serving), last_used: now, called_until };
         match retired {
             Ok(Ok(())) => self.0.push(pod),

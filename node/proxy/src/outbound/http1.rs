@@ -188,7 +188,7 @@ impl Connection {
         loop {
             tokio::select! {
                 biased;
-                head = self.reader.head(&limits) => return head.map(Some),
+                head = self.reader.head(limits) => return head.map(Some),
                 () = wait_for_drain(&mut drain, first_request_deadline, first_request_hold),
                     if !self.reader.has_partial_head() =>
                 {

@@ -94,7 +94,7 @@ where
     caller.activity.silent();
     let written = stream.written();
     let stream = FrameFilter::new(stream, Peer::Client, HEADER_LIST_LIMIT_FACTOR * limits.header_bytes);
-    let handshake = builder(&limits).handshake::<_, Bytes>(stream);
+    let handshake = builder(limits).handshake::<_, Bytes>(stream);
     match tokio::time::timeout(limits.header_timeout, handshake).await {
         Ok(Ok(connection)) => {
             let shared = Arc::new(Shared {
@@ -105,7 +105,7 @@ where
                 resets: ResetCounter::default(),
                 written,
             });
-            accept(connection, &shared, &limits).await;
+            accept(connection, &shared, limits).await;
         }
         Ok(Err(error)) => count(&context, &error),
         Err(_) => context.state.telemetry.on_rejected(Rejected::SlowHead),
@@ -319,7 +319,7 @@ async fn serve_request(
 fn check_head(context: &Context, parts: &mut Parts) -> Result<(), Failure> {
     let limits = &context.state.settings.load().limits;
     match InvalidFields::check(&parts.headers) {
-        Ok(()) if headers::join_cookies(&mut parts.headers).is_ok() && !is_too_large(parts, &limits) => Ok(()),
+        Ok(()) if headers::join_cookies(&mut parts.headers).is_ok() && !is_too_large(parts, limits) => Ok(()),
         Ok(()) | Err(InvalidFields::TooLarge) => {
             context.state.telemetry.on_rejected(Rejected::HeadTooLarge);
             Err(Failure::new(ErrorCode::HeaderTooLarge, Rejected::HeadTooLarge.detail()))

@@ -38,14 +38,14 @@ fn tuned_mesh_loses_no_request_in_a_rolling_restart_of_its_backends() {
 }
 
 #[test]
-fn failure_at_the_end_of_a_chain_is_retried_within_one_budget() {
+fn retries_do_not_multiply_along_a_chain_whose_last_service_fails() {
     let _cpu = crate::CPU.read();
     let storm = storm::measure(Behavior::Fail(503), true, 40, Duration::from_secs(4));
-    let [first, .., last] = storm.load;
-
     assert!(storm.failed > storm.offered / 4, "the fault had no effect: {storm}");
-    assert!(last > first, "nothing was retried: {storm}");
-    assert!(storm.passed(), "{storm}");
+
+    // Each of the nine callers may always retry once a second, which matters in a run of only seven seconds.
+    let limit = storm::MAX_AMPLIFICATION + 9.0 * 7.0 / storm.offered as f64;
+    assert!(storm.load.iter().all(|load| *load > 0.0 && *load <= limit), "{storm}");
 }
 
 #[test]
