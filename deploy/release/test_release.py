@@ -182,7 +182,7 @@ def test_image_joins_and_calls_without_root_and_read_only(a, site, network):
     assert config["User"] == "65532:65532" and site.version().startswith(config["Labels"]["org.opencontainers.image.version"])
 
     # The container shares the network of the switch, as it would that of a host.
-    podman = ["podman", "run", "--rm", "--read-only", "--cap-drop=ALL", f"--network=ns:/proc/{switch.pid}/ns/net"]
+    podman = ["podman", "run", "--rm", "--read-only", "--cap-drop=ALL", "--network=host"]
     assert switch.run(*podman, "--entrypoint=nft", image, "--version").startswith("nftables")
     assert not switch.attempt(*podman, "--entrypoint=sh", image, "-c", "echo shell").stdout
 
