@@ -23,6 +23,7 @@ use crate::backend::Backend;
 use crate::client::{call, get};
 use crate::nodes::{NodeSetup, TestMesh, TestNode, eventually, wait_for};
 use crate::peers::header;
+use crate::reports::poll;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -369,6 +370,8 @@ async fn last_host_serves_after_a_restart_only_if_it_has_received_the_policies()
         let web = TestMesh::restart(&setup);
         eventually("the policies arrive", || has_seen_seed() && !data.join("awaiting-documents").exists()).await;
         seed.stop().await.unwrap();
+        // The only instance of a service announces its stop just once, and a member that has just joined may miss that.
+        poll("the seed is removed", async || web.source.force_leave("seed-1", false).await.ok()).await;
         eventually("the seed is forgotten", || known_addresses(&data).is_empty()).await;
         web.stop().await.unwrap();
 
