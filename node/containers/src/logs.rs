@@ -20,6 +20,9 @@ use crate::protocol::{log_directory, log_file};
 const MAX_FILE: u64 = 2 << 20;
 /// Older output of a container that is new here is not copied.
 const MAX_BACKFILL: SignedDuration = SignedDuration::from_mins(1);
+/// Docker records the start of a container after its first output. The margin repeats no earlier run, because that run's
+/// file is kept for at least one interval between sweeps.
+const START_MARGIN: SignedDuration = SignedDuration::from_secs(10);
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
 /// Size of the header of a frame: stream, three zeros, and the length as a big-endian number.
 const FRAME_HEADER: usize = 8;
@@ -69,14 +72,19 @@ async fn copy(engine: Engine, container: Container) {
 }
 
 async fn copy_stream(engine: &Engine, container: &Container) -> anyhow::Result<()> {
-    let start = container.started.max(Timestamp::now() - MAX_BACKFILL);
-    let mut file = LogFile::open(log_file(&container.key()), Timestamp::from_second(start.as_second())?)?;
+    let mut file = LogFile::open(log_file(&container.key()), backfill_start(container.started, Timestamp::now())?)?;
 
     let mut stream = engine.logs(&container.id, file.resume_at).await?;
     while stream.fill().await? {
         file.append(&mut stream.buffer)?;
     }
     Ok(())
+}
+
+/// The time of the oldest output to copy, in whole seconds.
+fn backfill_start(started: Timestamp, now: Timestamp) -> Result<Timestamp, jiff::Error> {
+    let start = started.saturating_sub(START_MARGIN)?.max(now - MAX_BACKFILL);
+    Timestamp::from_second(start.as_second())
 }
 
 /// A file in the format of CRI runtimes: `TIME STREAM F|P TEXT`.
@@ -191,6 +199,18 @@ mod tests {
 
         let expected = ["stdout P long ", "stdout F line", "stderr F error", "stdout F terminal"];
         assert_eq!(fs::read_to_string(path).unwrap(), expected.map(|line| format!("{TIME} {line}\n")).concat());
+    }
+
+    #[test]
+    fn line_from_just_before_the_recorded_start_is_copied() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("a.log");
+        let started = "2026-01-02T10:00:01.02Z".parse().unwrap();
+
+        let mut file = LogFile::open(path.clone(), backfill_start(started, started).unwrap()).unwrap();
+        file.append(&mut frames(&[(1, "ready\n")])).unwrap();
+
+        assert_eq!(fs::read_to_string(path).unwrap(), format!("{TIME} stdout F ready\n"));
     }
 
     #[test]
