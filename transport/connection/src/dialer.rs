@@ -18,7 +18,7 @@ use crate::raw_connection::{RawConnection, RecvStream, SendStream};
 use crate::silence_detector::{SilenceMonitor, SilenceMonitorHandle};
 use crate::socket::Runtime;
 use crate::tcp::{Registry, TcpConnection, prepare, tls_stream};
-use crate::tls::{Expected, PeerVerification, SERVER_NAME};
+use crate::verifier::{Expected, PeerVerification, SERVER_NAME};
 use crate::{Alpn, CloseReason, Connection, Limits, PoolTarget, Tls, TransportProtocol, UdpReachability};
 use starling_proto::TransportMode;
 

@@ -8,8 +8,8 @@ use starling_identity::certificate::RefusedCertificate;
 use starling_proto::error_code::Processed;
 use starling_proto::{ErrorCode, SpiffeId};
 
-use crate::stream::MalformedStream;
-use crate::tls::RefusedPeer;
+use crate::stream_decoder::MalformedStream;
+use crate::verifier::RefusedPeer;
 
 /// The alert `certificate_revoked` (RFC 8446, section 6.2).
 const CERTIFICATE_REVOKED: u8 = 44;

@@ -13,6 +13,7 @@
 //! Each worker thread has a runtime of its own. Everything except [`Tls`] and [`Port`] belongs to one thread.
 
 mod admission;
+mod alpn;
 mod congestion;
 mod connection;
 mod connection_pool;
@@ -35,10 +36,13 @@ mod reverse;
 mod silence_detector;
 mod socket;
 mod stream;
+mod stream_decoder;
 mod tcp;
 mod tls;
+mod verifier;
 
 pub use admission::{Activity, Admission, Place};
+pub use alpn::Alpn;
 pub use connection::{Connection, ConnectionCounts, OutstandingRequest, PoolTarget};
 pub use connection_pool::ConnectionPool;
 pub use datagrams::{DatagramError, DatagramRecv, DatagramSend};
@@ -51,38 +55,10 @@ pub use listener::{Incoming, Listener, ListenerError};
 pub use port::{BindError, Port, ShardSocket};
 pub use raw_connection::TransportProtocol;
 pub use reverse::{RequestDial, ReverseDials};
-pub use stream::{Frame, MalformedStream, RecvHalf, SendHalf, Sent};
-pub use tls::{Expected, Tls, TlsError};
+pub use stream::{RecvHalf, SendHalf, Sent};
+pub use stream_decoder::{Frame, MalformedStream};
+pub use tls::{Tls, TlsError};
+pub use verifier::Expected;
 
 /// Maximum payload of one TLS record on connections over TCP, in bytes.
 pub const TLS_RECORD_PAYLOAD: usize = mux::MAX_PAYLOAD;
-
-/// Purpose of a connection, negotiated by ALPN.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Alpn {
-    /// Requests (`starling/1`).
-    Data,
-    /// Admission, join, catalog (`starling-control/1`).
-    Control,
-    /// Enrollment, the only purpose that needs no client certificate (`starling-enroll/1`).
-    Enroll,
-    /// Requests of the side that has accepted the connection (`starling-reverse/1`), see [`ReverseDials`].
-    Reverse,
-}
-
-impl Alpn {
-    pub(crate) const ALL: [Self; 4] = [Self::Data, Self::Control, Self::Enroll, Self::Reverse];
-
-    pub(crate) fn bytes(self) -> Vec<u8> {
-        match self {
-            Self::Data => b"starling/1".to_vec(),
-            Self::Control => b"starling-control/1".to_vec(),
-            Self::Enroll => b"starling-enroll/1".to_vec(),
-            Self::Reverse => b"starling-reverse/1".to_vec(),
-        }
-    }
-
-    pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        Self::ALL.into_iter().find(|alpn| alpn.bytes() == bytes)
-    }
-}

@@ -16,7 +16,7 @@ use crate::port::ShardSocket;
 use crate::raw_connection::RawConnection;
 use crate::socket::{Runtime, Socket};
 use crate::tcp::{Registry, TcpConnection, prepare, tls_stream};
-use crate::tls::PeerVerification;
+use crate::verifier::PeerVerification;
 use crate::{Admission, Alpn, BindError, Connection, Limits, Place, Port, Tls};
 
 /// Tells a client that it needs a certificate. TLS cannot: it does not know the protocol when it decides.

@@ -8,7 +8,7 @@ use starling_proto::frame::MAX_HEAD;
 use starling_proto::mesh::v1;
 
 use crate::mux::{Direction, FlowControlLimits, Mux, RecordBuffer, StreamId};
-use crate::stream::{Decoder, Frame, MalformedStream};
+use crate::stream_decoder::{Decoder, Frame, MalformedStream};
 
 /// Maximum number of concurrent streams of a peer: bidirectional, unidirectional.
 pub const STREAMS: (u32, u32) = (8, 4);

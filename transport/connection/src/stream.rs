@@ -1,8 +1,6 @@
 //! One request on a connection: a sending and a receiving half. `starling_proto::frame` describes headers and frames;
 //! raw bytes carry opaque TCP.
 
-mod decoder;
-
 use std::cell::RefCell;
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -17,9 +15,8 @@ use starling_proto::frame::{Kind, MAX_PAYLOAD, MAX_TRAILERS, header};
 use starling_proto::hop_header::{DecodeHeader, EncodeHeader, HeaderCompression};
 use starling_proto::mesh::v1;
 
-pub(crate) use self::decoder::Decoder;
-pub use self::decoder::{Frame, MalformedStream};
 use crate::raw_connection::{RecvStream, SendStream};
+use crate::stream_decoder::{Decoder, Frame, MalformedStream};
 use crate::{Connection, DatagramRecv, DatagramSend, StreamError};
 
 /// Room for dozens of header messages. The buffer is reused once the peers have acknowledged everything in it.

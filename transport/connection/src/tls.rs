@@ -1,8 +1,6 @@
 //! TLS 1.3 with mutual authentication: the settings of rustls and quinn for each handshake, with the keys of QUIC
 //! connection ids and stateless resets.
 
-mod verifier;
-
 use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
@@ -31,12 +29,10 @@ use starling_identity::trust::Role;
 use starling_proto::{NodeId, SpiffeId, clock};
 use tokio::sync::watch;
 
-pub use self::verifier::Expected;
-use self::verifier::Verifier;
-pub(crate) use self::verifier::{PeerVerification, RefusedPeer, SERVER_NAME};
 use crate::connection::{ConnectionCounts, OpenConnections};
 use crate::dial_backoff::{CertificateBackoff, UdpReachability};
 use crate::limits::Limits;
+use crate::verifier::{Expected, PeerVerification, Verifier};
 use crate::{Alpn, LinkFaults, ReverseDials, socket};
 use starling_identity::{Identity, IdentityStore};
 

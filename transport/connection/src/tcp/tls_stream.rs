@@ -18,7 +18,7 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use crate::Alpn;
 use crate::link_faults::TcpLink;
 use crate::mux::RECORD;
-use crate::tls::SERVER_NAME;
+use crate::verifier::SERVER_NAME;
 
 /// Maximum number of records in one write, so that urgent frames are not delayed.
 const MAX_BATCH: usize = 4;
@@ -283,7 +283,7 @@ mod tests {
 
     use super::*;
     use crate::Tls;
-    use crate::tls::{Expected, PeerVerification};
+    use crate::verifier::{Expected, PeerVerification};
 
     /// Client and server after the handshake.
     async fn pair(alpn: Alpn) -> [TlsStream; 2] {

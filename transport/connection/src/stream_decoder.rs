@@ -79,7 +79,7 @@ impl Decoder {
     }
 
     /// Are all bytes consumed?
-    pub(super) fn is_drained(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         self.chunk.is_empty()
     }
 
@@ -143,7 +143,7 @@ impl Decoder {
     }
 
     /// The next raw bytes, at most `max`; `None`: more are needed.
-    pub(super) fn poll_raw(&mut self, max: usize) -> Option<Bytes> {
+    pub(crate) fn poll_raw(&mut self, max: usize) -> Option<Bytes> {
         let len = self.chunk.len().min(max);
         (len > 0).then(|| self.chunk.split_to(len))
     }

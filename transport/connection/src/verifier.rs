@@ -17,7 +17,7 @@ pub(crate) const SERVER_NAME: &str = "node.mesh.invalid";
 
 /// Verifies the certificate of one peer, for one connection.
 #[derive(Debug)]
-pub(super) struct Verifier {
+pub(crate) struct Verifier {
     trust: Trust,
     role: Role,
     name: Option<SpiffeId>,
@@ -27,7 +27,7 @@ pub(super) struct Verifier {
 }
 
 impl Verifier {
-    pub(super) fn new(trust: &Trust, role: Role, expected: Expected<'_>, verdict: PeerVerification) -> Self {
+    pub(crate) fn new(trust: &Trust, role: Role, expected: Expected<'_>, verdict: PeerVerification) -> Self {
         let trust = if let Expected::Key(trust, _) = expected { trust } else { trust };
         let name = if let Expected::Node(name) = expected { Some(name.clone()) } else { None };
         let key = if let Expected::Key(_, key) = expected { Some(key) } else { None };
@@ -146,7 +146,7 @@ impl PeerVerification {
         self.0.is_post_quantum.load(Ordering::Relaxed)
     }
 
-    pub(super) fn set_post_quantum(&self) {
+    pub(crate) fn set_post_quantum(&self) {
         self.0.is_post_quantum.store(true, Ordering::Relaxed);
     }
 }
