@@ -26,10 +26,10 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::identity::IdentityManager;
+use crate::name_list::list;
 use crate::registry::{InstanceSource, Registry};
 use crate::state::State;
 use crate::{bind, certificates, node_metrics, reports, service_reports};
-pub(crate) use rules::list;
 use rules::{Facts, MemberCounts, UnavailableService, UntrustedNode};
 
 /// Enough to find a problem, and few enough for an overloaded mesh.
@@ -160,7 +160,7 @@ impl Checker {
         }
 
         let named = exposed.iter().map(|(service, port)| format!("{service} (port {port})"));
-        let found = format!("other hosts may reach {} around its policies", rules::list(&named.collect::<Vec<_>>()));
+        let found = format!("other hosts may reach {} around its policies", list(&named.collect::<Vec<_>>()));
         let ports = exposed.iter().fold(String::new(), |all, (_, port)| format!("{all} --shut {port}"));
         let command = self.state.capture.install_command();
         let hint = format!("let the program listen on 127.0.0.1, or close the port: `{command}{ports}`");
@@ -172,7 +172,7 @@ impl Checker {
         let config = self.state.config.load();
         let open = config.capture.shut.iter().filter(|port| !capture::is_shut(**port));
         let open: Vec<String> = open.map(ToString::to_string).collect();
-        let found = format!("capture.shut is not in effect for port {}", rules::list(&open));
+        let found = format!("capture.shut is not in effect for port {}", list(&open));
         (!open.is_empty()).then(|| CheckReport::warning("capture", found, self.state.capture.install_command()))
     }
 
@@ -324,7 +324,7 @@ impl Checker {
             if !clusters.has_service(&service) {
                 unavailable.push(UnavailableService {
                     service,
-                    reason: format!("its nodes are down: {}", rules::list(&Vec::from_iter(nodes))),
+                    reason: format!("its nodes are down: {}", list(&Vec::from_iter(nodes))),
                 });
             }
         }
@@ -359,7 +359,7 @@ impl Checker {
             })
             .collect();
         let reasons = reasons.filter(|reasons| !reasons.is_empty())?;
-        Some(UnavailableService { service: cluster.service().clone(), reason: rules::list(&reasons) })
+        Some(UnavailableService { service: cluster.service().clone(), reason: list(&reasons) })
     }
 }
 

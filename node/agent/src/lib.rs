@@ -17,6 +17,7 @@ mod link_faults;
 mod listeners;
 mod memory;
 mod mesh_history;
+mod name_list;
 mod node_metrics;
 mod preflight;
 mod quotas;

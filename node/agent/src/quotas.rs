@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio_util::sync::CancellationToken;
 
-use crate::check::list;
+use crate::name_list::list;
 
 /// Name of the file with the counts, in the data directory.
 const FILE: &str = "quotas";

@@ -16,7 +16,7 @@ use starling_routes::{
     Backend, FAULT_KIND, Fault, FaultAction, Filter, Route, RouteResult, RouteTable, Rule, ServiceRoutes,
 };
 
-use crate::check::list;
+use crate::name_list::list;
 
 /// The times of all faults that end by themselves.
 pub(crate) fn fault_periods(store: &Store) -> Vec<Period> {

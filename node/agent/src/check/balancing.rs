@@ -6,7 +6,7 @@ use starling_admin::{CheckReport, CheckState};
 use starling_balancing::{CircuitBreakerState, Explanation};
 use starling_history::EndpointId;
 
-use super::rules::list;
+use crate::name_list::list;
 use crate::service_reports;
 use crate::state::State;
 

@@ -7,7 +7,8 @@ use starling_admin::{CheckReport, CheckState};
 use starling_gossip::HeldKey;
 use starling_membership::{ClockSkew, ConnectivityReport, MemberProbe, ProbeErrorKind, ProbeResponse, median_offset};
 
-use super::rules::{REVOKED_HINT, list};
+use super::rules::REVOKED_HINT;
+use crate::name_list::list;
 
 /// From this clock skew on, timestamps in logs and traces no longer line up.
 const WARNING_SKEW_MS: i64 = 1_000;

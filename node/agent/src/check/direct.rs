@@ -7,7 +7,7 @@ use starling_admin::{CheckReport, CheckState, DirectCallsReport};
 use starling_policy::Policies;
 use starling_proto::DirectResult;
 
-use super::rules::list;
+use crate::name_list::list;
 
 /// Time for which a caller is reported after its last packet.
 const WINDOW: SignedDuration = SignedDuration::from_mins(10);

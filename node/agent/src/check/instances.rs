@@ -7,7 +7,7 @@ use starling_gossip::View;
 use starling_history::EndpointId;
 use starling_proto::{Endpoint, InstanceName, MeshName, POD_LABEL, Services};
 
-use super::rules::list;
+use crate::name_list::list;
 
 pub(super) fn check(view: &View) -> Vec<CheckReport> {
     let older = view.members.values().filter(|member| member.state.is_up() && !member.knows_instances());

@@ -11,7 +11,7 @@ use starling_proto::{Endpoint, ServiceName};
 use starling_proxy::ProxyState;
 use starling_routes::{Authorizer, Gap, OfferedEndpoint};
 
-use super::rules::list;
+use crate::name_list::list;
 use crate::quotas::{may_run, nodes_of};
 
 pub(super) fn check(proxy: &ProxyState, view: &View) -> Vec<CheckReport> {

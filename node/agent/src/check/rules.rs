@@ -13,6 +13,7 @@ use starling_proto::ServiceName;
 
 use super::connectivity;
 use crate::certificates::{Certificate, Finding};
+use crate::name_list::list;
 use crate::state::Faults;
 
 const DUPLICATE_KEY_HINT: &str =
@@ -467,11 +468,6 @@ pub(super) fn documents(
         line(CheckState::Failed, "this version cannot read all of", &unread, unread_hint),
     ];
     lines.into_iter().flatten().collect()
-}
-
-/// Joins the first five names, and counts the rest.
-pub(crate) fn list(names: &[String]) -> String {
-    starling_proto::short_list(names, 5)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use starling_admin::{CheckReport, TokenReport};
 use starling_proto::NodeId;
 
-use super::list;
+use crate::name_list::list;
 
 /// This happens if two enrollers admit both hosts during a partition, or if a host is set up again.
 pub(super) fn check(uses: &[TokenReport], is_up: impl Fn(NodeId) -> bool) -> Option<CheckReport> {
