@@ -5,12 +5,14 @@ import http.client
 import itertools
 import json
 from concurrent.futures import ThreadPoolExecutor
+from datetime import datetime, timedelta
 from pathlib import Path
 
 from testnet import CommandFailed, Repeating, until
 
 POSTGRES = max(Path("/usr/lib/postgresql").glob("*/bin"))
 REQUESTS_PER_SECOND = 12
+MAX_RESPONSE_TRANSIT = timedelta(seconds=0.5)
 
 
 class Shop:
@@ -78,10 +80,22 @@ class Shop:
         lines = (line for log in self.mesh.directory.glob("*-gunicorn.log") for line in log.read_text().splitlines())
         return [json.loads(line.removeprefix("span ")) for line in lines if line.startswith("span ") and line.endswith("}")]
 
-    def assert_counts(self, service, sent, unsuccessful):
+    def crossed_timeouts(self):
+        """The number of calls that timed out while their response was under way. Starling may have delivered it."""
+        spans = self.spans()
+        ends = {span["context"]["span_id"]: datetime.fromisoformat(span["end_time"]) for span in spans}
+        timeouts = {span["context"]["span_id"] for span in spans if span["status"].get("description", "").startswith("ReadTimeout")}
+
+        responses = [(span["parent_id"], ends[span["context"]["span_id"]]) for span in spans if span["parent_id"] in timeouts]
+        return len({call for call, sent in responses if sent <= ends[call] <= sent + MAX_RESPONSE_TRANSIT})
+
+    def assert_counts(self, service, sent, unsuccessful, undecided=0):
         until(f"all requests to {service} are counted", lambda: self.row(service)["requests"] >= sent)
         row = self.row(service)
-        assert (row["requests"], round((1 - row["success"]) * row["requests"])) == (sent, unsuccessful), service
+        failed = round((1 - row["success"]) * row["requests"])
+
+        message = f"{service}: Starling has counted {failed} failures of {row['requests']}, and its clients {unsuccessful} of {sent}"
+        assert row["requests"] == sent and unsuccessful - undecided <= failed <= unsuccessful, message
 
     def get(self, path):
         """Returns whether the client is content. It ends polls and event streams itself."""
@@ -112,4 +126,4 @@ class Shop:
 
         self.assert_counts("front", self.sent, self.unsuccessful)
         calls = [span["status"]["status_code"] for span in self.spans() if span["kind"] == "SpanKind.CLIENT"]
-        self.assert_counts("orders", len(calls), calls.count("ERROR"))
+        self.assert_counts("orders", len(calls), calls.count("ERROR"), self.crossed_timeouts())
