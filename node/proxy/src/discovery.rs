@@ -246,22 +246,48 @@ impl Discovery {
         &self,
         wake_on: WakeOn,
         until: Instant,
-        mut find: impl FnMut() -> Option<T>,
+        find: impl FnMut() -> Option<T>,
     ) -> Option<T> {
-        let mut services = self.subscribe();
-        loop {
-            if let Some(found) = find() {
-                return Some(found);
-            }
+        wait_for(self.subscribe(), wake_on, until.into(), find).await
+    }
+}
 
-            let next_check = match wake_on {
-                WakeOn::Catalog => until,
-                WakeOn::Connection => until.min(Instant::now() + CONNECTION_CHECK_INTERVAL),
-            };
-            let _ = tokio::time::timeout_at(next_check.into(), services.changed()).await;
-            if Instant::now() >= until {
-                return None;
-            }
+async fn wait_for<T>(
+    mut services: watch::Receiver<Arc<Services>>,
+    wake_on: WakeOn,
+    until: tokio::time::Instant,
+    mut find: impl FnMut() -> Option<T>,
+) -> Option<T> {
+    loop {
+        let now = tokio::time::Instant::now();
+        if now >= until {
+            return find();
         }
+        if let Some(found) = find() {
+            return Some(found);
+        }
+
+        let next_check = match wake_on {
+            WakeOn::Catalog => until,
+            WakeOn::Connection => until.min(now + CONNECTION_CHECK_INTERVAL),
+        };
+        let _ = tokio::time::timeout_at(next_check, services.changed()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn endpoint_that_returns_just_before_the_deadline_is_found() {
+        let services = watch::Sender::default();
+        let until = Instant::now() + Duration::from_secs(1);
+        let returns_at = until - CONNECTION_CHECK_INTERVAL / 2;
+
+        let find = || (Instant::now() >= returns_at).then_some(());
+        assert!(wait_for(services.subscribe(), WakeOn::Connection, until, find).await.is_some());
     }
 }
