@@ -358,7 +358,9 @@ impl ControlPool {
     pub(crate) async fn retry_quic(self: &Arc<Self>, max_peers: usize) {
         let mut dials = tokio::task::JoinSet::new();
         for (at, peer) in self.dialer.udp_reachability().tcp_only_peers().iter().take(max_peers) {
-            let (this, at, peer) = (Arc::clone(self), *at, peer.clone());
+            let this = Arc::clone(self);
+            let at = *at;
+            let peer = peer.clone();
             dials.spawn(async move {
                 if let Ok(connection) = this.dialer.connect_quic(at, Some(&peer), Alpn::Control, PROBE_TIMEOUT).await {
                     connection.close(ErrorCode::Cancelled, "checked");

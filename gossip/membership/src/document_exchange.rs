@@ -25,7 +25,8 @@ const MAX_MESH_DOCUMENTS: usize = 64;
 /// Gets the documents of a member that are missing here, and sends it those that it lacks.
 pub(crate) async fn exchange_documents(shared: &Shared, at: SocketAddr) -> Result<(), RequestError> {
     let store = shared.documents.load();
-    let (mut received, mut verified) = (Vec::new(), Vec::new());
+    let mut received = Vec::new();
+    let mut verified = Vec::new();
     let mut wanted = bytes::Bytes::new();
     for _ in 0..MAX_PAGES {
         let request = DocumentExchange { held: store.held(&verified), ..DocumentExchange::default() };

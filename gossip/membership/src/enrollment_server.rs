@@ -149,13 +149,16 @@ impl EnrollmentServer {
 
     /// Enrollers that are up.
     fn enrollers(&self) -> Vec<v1::NodeIdentity> {
-        let (store, view) = (self.membership.documents().load(), self.membership.view().load_full());
+        let store = self.membership.documents().load();
+        let view = self.membership.view().load_full();
         let Some(mesh) = store.mesh() else { return Vec::new() };
         let revoked = store.revocations();
         let keys = mesh.spec.enrollers().map(|(_, enroller)| enroller.gossip_key.id());
         let members = keys.filter(|key| !revoked.has_key(*key)).filter_map(|key| view.members.get(&key));
         let identity = |member: &starling_gossip::Member| {
-            let (node_id, address, generation) = (member.id, member.address, member.generation);
+            let node_id = member.id;
+            let address = member.address;
+            let generation = member.generation;
             (&MemberIdentity { node_id, address, generation, rejoin: 0, cell: 0 }).into()
         };
         members.filter(|member| member.state.is_up()).map(identity).collect()
@@ -319,7 +322,8 @@ struct IncompleteRequests(Mutex<Sizes>);
 impl IncompleteRequests {
     /// Receives a request. `None` if it is malformed, or larger than there is room for.
     async fn receive(&self, recv: &mut RecvHalf) -> Option<EnrollRequest> {
-        let (incomplete, mut bytes) = (self.begin(), BytesMut::new());
+        let incomplete = self.begin();
+        let mut bytes = BytesMut::new();
         let len = loop {
             let len = bytes.first_chunk().map_or(0, |prefix: &[u8; PREFIX]| u32::from_be_bytes(*prefix) as usize);
             if len > MAX_REQUEST {
@@ -346,7 +350,8 @@ impl IncompleteRequests {
     }
 
     fn begin(&self) -> Incomplete<'_> {
-        let (mut sizes, dropped) = (self.0.lock(), Arc::new(Notify::new()));
+        let mut sizes = self.0.lock();
+        let dropped = Arc::new(Notify::new());
         sizes.next += 1;
         let number = sizes.next;
         sizes.all.insert(number, (0, Arc::clone(&dropped)));
@@ -573,8 +578,8 @@ mod tests {
             other: Default::default(),
         };
         let member = |seed: u8, generation: u64, certificate| {
-            let (id, address) =
-                (key(seed).id(), NodeAddress { ip: [10, 0, 0, seed].into(), gossip_port: 1, quic_port: 2 });
+            let id = key(seed).id();
+            let address = NodeAddress { ip: [10, 0, 0, seed].into(), gossip_port: 1, quic_port: 2 };
             let member = Member {
                 id,
                 name: seed.to_string(),
