@@ -9,8 +9,10 @@ use starling_proto::{ErrorCode, RetryOn};
 use crate::RetryBudget;
 use crate::outcome::is_same_at_every_endpoint;
 
-/// Maximum attempts of one request, whatever the policy allows.
+/// Maximum attempts of one request that reach a program, whatever the policy allows.
 pub const MAX_ATTEMPTS: u32 = 3;
+/// Default of [`RetryPolicy::spare_retries`].
+const SPARE_RETRIES: u32 = 5;
 /// Minimum backoff before a retry that has to wait.
 pub const MIN_BACKOFF: Duration = Duration::from_millis(25);
 /// Maximum backoff.
@@ -21,6 +23,9 @@ pub const MAX_BACKOFF: Duration = Duration::from_millis(250);
 pub struct RetryPolicy {
     /// Maximum number of retries.
     pub retries: u32,
+    /// Further retries after a refused connection, at healthy endpoints that were not tried. Programs that have just crashed
+    /// look idle, so a request may meet several in a row. 0 if the user has set `retries`.
+    pub spare_retries: u32,
     /// Responses that are retried.
     pub on: RetryOn,
     /// The route declares all requests repeatable.
@@ -166,6 +171,7 @@ impl Default for RetryPolicy {
     fn default() -> Self {
         Self {
             retries: MAX_ATTEMPTS - 1,
+            spare_retries: SPARE_RETRIES,
             on: crate::route_policy::retry_on(),
             repeatable: false,
             honors_retry_after: true,
@@ -178,7 +184,7 @@ impl RetryPolicy {
     /// Sets the number of retries (`starling-retries`), up to [`MAX_ATTEMPTS`] - 1. 0 disables retries.
     #[must_use]
     pub fn with_retries(self, retries: u32) -> Self {
-        Self { retries: retries.min(MAX_ATTEMPTS - 1), ..self }
+        Self { retries: retries.min(MAX_ATTEMPTS - 1), spare_retries: 0, ..self }
     }
 
     /// Parses the value of a `starling-retries` header: one digit.

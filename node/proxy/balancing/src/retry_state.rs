@@ -1,7 +1,7 @@
 use std::time::{Duration, Instant};
 
 use rand::Rng;
-use starling_proto::{EndpointKey, ErrorCode};
+use starling_proto::{Endpoint, EndpointKey, ErrorCode};
 
 use crate::{Cluster, Deadline, FailureCause, NoRetryReason, RetryContext, RetryDecision, RetryPolicy};
 
@@ -61,11 +61,12 @@ impl RetryState {
     /// Is there another endpoint to try if the attempt at `endpoint` fails unprocessed?
     #[must_use]
     pub fn has_alternative(&self, endpoint: &EndpointKey, cluster: &Cluster) -> bool {
-        self.attempt_number < self.policy.retries
-            && cluster.candidates().any(|entry| {
-                let key = &entry.endpoint().key;
-                key != endpoint && !self.tried.contains(key)
-            })
+        self.attempt_number < self.policy.retries && self.untried(endpoint, cluster).next().is_some()
+    }
+
+    fn untried<'a>(&'a self, current: &'a EndpointKey, cluster: &'a Cluster) -> impl Iterator<Item = &'a Endpoint> {
+        let candidates = cluster.candidates().map(|entry| &**entry.endpoint());
+        candidates.filter(move |endpoint| endpoint.key != *current && !self.tried.contains(&endpoint.key))
     }
 
     /// Deadline of an attempt at `endpoint` ([`Cluster::attempt_deadline`]); `None`: no other endpoint could be tried,
@@ -96,12 +97,18 @@ impl RetryState {
         rng: &mut impl Rng,
         now: Instant,
     ) -> RetryDecision {
+        let mut policy = self.policy;
+        let untried = || self.untried(failure.endpoint, cluster);
+        if failure.cause == ErrorCode::UpstreamConnect.into() && untried().any(|endpoint| endpoint.healthy) {
+            policy.retries += policy.spare_retries;
+        }
+
         let attempt = RetryContext {
             number: self.attempt_number,
             cause: failure.cause,
             idempotent: failure.idempotent,
             body_replayable: failure.body_replayable,
-            has_alternative: self.has_alternative(failure.endpoint, cluster),
+            has_alternative: self.attempt_number < policy.retries && untried().next().is_some(),
             backoff: self.pause,
             // A response would take at least the minimum latency.
             remaining: deadline.remaining(now).saturating_sub(cluster.latency_min(now).unwrap_or_default()),
@@ -119,7 +126,7 @@ impl RetryState {
         let verdict = if is_demoted && failure.body_replayable {
             RetryDecision::Retry { after: Duration::ZERO, elsewhere: true }
         } else {
-            self.policy.decide(&attempt, cluster.budget(), rng, now)
+            policy.decide(&attempt, cluster.budget(), rng, now)
         };
 
         if let RetryDecision::Retry { after, elsewhere } = verdict {
@@ -183,6 +190,18 @@ mod tests {
         );
         assert_eq!(third, RetryDecision::GiveUp(NoRetryReason::AttemptsExhausted));
         assert!(a != b && b != c && a != c);
+    }
+
+    #[test]
+    fn request_passes_up_to_seven_crashed_programs_unless_the_user_has_set_its_retries() {
+        let retries = |endpoints, policy| {
+            let (_, failures) = fail(&cluster(endpoints, epoch()), policy, [ErrorCode::UpstreamConnect; 8]);
+            failures.iter().take_while(|(decision, _)| matches!(decision, RetryDecision::Retry { .. })).count()
+        };
+
+        assert_eq!(retries(20, RetryPolicy::default()), 7);
+        assert_eq!(retries(5, RetryPolicy::default()), 4);
+        assert_eq!(retries(20, RetryPolicy::default().with_retries(2)), 2);
     }
 
     #[test]

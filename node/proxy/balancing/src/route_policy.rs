@@ -41,6 +41,7 @@ impl From<&RouteSettings> for RoutePolicy {
             try_timeout: route.try_timeout,
             retry: RetryPolicy {
                 retries: route.retries.unwrap_or(usual.retries),
+                spare_retries: if route.retries.is_some() { 0 } else { usual.spare_retries },
                 on: route.retry_on.unwrap_or(usual.on),
                 repeatable: route.repeatable.unwrap_or(usual.repeatable),
                 honors_retry_after: route.retry_on.is_none(),
