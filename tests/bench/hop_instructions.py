@@ -20,8 +20,8 @@ REQUESTS = 1_500
 TASKS = {
     "caller": [[r"starling_proxy::outbound::listener::serve_at.*\{\{closure\}\}"]],
     "server": [
-        [r"starling_proxy::inbound::serve_streams::\{\{closure\}\}", r"starling_proxy::inbound::serve_stream::\{\{closure\}\}"],
-        [r"starling_proxy::inbound::serve::\{\{closure\}\}"],
+        [r"starling_proxy::inbound::(server::)?serve_streams::\{\{closure\}\}", r"starling_proxy::inbound::(server::)?serve_stream::\{\{closure\}\}"],
+        [r"starling_proxy::inbound::(server::)?serve::\{\{closure\}\}"],
     ],
 }
 OF_QUIC = [[r"<quinn::connection::ConnectionDriver as .*Future>::poll"], [r"<quinn::endpoint::EndpointDriver as .*Future>::poll"]]
