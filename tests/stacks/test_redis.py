@@ -1,9 +1,8 @@
 import pytest
 import redis
-from mesh import MEMBERS
+from mesh import MEMBERS, PASSWORD
 from redis.sentinel import Sentinel
 from testnet import until
-from testnet.examples import PASSWORD
 
 NAMES = [f"{member}.redis.default.mesh" for member in MEMBERS]
 OPTIONS = {"password": PASSWORD, "socket_timeout": 5, "decode_responses": True}

@@ -1,6 +1,7 @@
 """The package on fresh Debian machines with systemd, from installation to removal."""
 
 import json
+import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -9,7 +10,7 @@ from pathlib import Path
 
 import first_mesh
 import pytest
-from installation import install, issue, join, start
+from installation import copy_identity, install, issue, start
 from testnet import until
 from testnet.machines import Machine, MachineNetwork
 
@@ -73,7 +74,9 @@ def prepare(machine: Machine) -> None:
 
 
 def configure(machine: Machine, network: MachineNetwork, starling: Path) -> None:
-    join(starling, machine, network, SERVICES[machine.name], configuration(machine.name))
+    issue(starling, network, machine.name, SERVICES[machine.name])
+    copy_identity(machine, network, machine.name)
+    start(machine, network, configuration(machine.name))
 
 
 def get(machine: Machine, url: str) -> str:
@@ -112,7 +115,7 @@ def same_state(machine: Machine, before: str) -> None:
 @contextmanager
 def load(machine: Machine) -> Iterator[None]:
     """Requests while the block runs, none of which may fail."""
-    client = machine.spawn("python3", "-c", LOAD)
+    client = subprocess.Popen([*machine.prefix(), "python3", "-c", LOAD], env=machine.environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     try:
         yield
     finally:

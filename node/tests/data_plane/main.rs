@@ -43,7 +43,6 @@ mod quotas;
 mod registry;
 mod releases;
 mod reports;
-mod restarts;
 mod results;
 mod retries;
 mod route_effects;

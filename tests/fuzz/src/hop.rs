@@ -138,7 +138,6 @@ fn send(fields: &[v1::Header], sender: &mut HeaderCompression, receiver: &mut He
         no_body: false,
         content_length: Some(4),
         load,
-        tunnel: 0,
     }
     .encode_to(&mut buffer, sender);
 

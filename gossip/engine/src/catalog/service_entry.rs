@@ -47,7 +47,6 @@ pub struct PortEntry {
     pub protocol: Protocol,
     /// The health check passes.
     pub healthy: bool,
-    closed: bool,
     name: Arc<str>,
     target: Option<SocketAddr>,
     strict: bool,
@@ -86,7 +85,6 @@ impl ServiceEntry {
             protocol: record.protocol,
             target: record.target,
             healthy: record.healthy,
-            closed: record.closed,
             strict: record.strict,
             check: record.check,
             check_fails: labels.contains_key(CHECK_FAILS_LABEL),
@@ -124,7 +122,6 @@ impl ServiceEntry {
             zone: Arc::clone(&self.zone),
             labels: port.labels.clone(),
             healthy: port.healthy,
-            closed: port.closed,
             strict: port.strict,
             check: port.check,
             draining: self.draining,
@@ -147,7 +144,6 @@ impl ServiceEntry {
             port_name: Arc::default(),
             protocol: Protocol::Detect,
             healthy: true,
-            closed: false,
             further_ports: Arc::default(),
             ..default.clone()
         };
@@ -224,7 +220,6 @@ impl PortEntry {
             number,
             protocol,
             healthy: record.healthy,
-            closed: record.closed,
             name: record.name.into(),
             target: record.target.and_then(|target| target.address()),
             strict: record.strict,
