@@ -204,14 +204,33 @@ def test_health_check_of_the_engine_decides_readiness(mesh):
     engine = mesh.engines[0]
     check = ["--health-cmd=test -e /ready", "--health-interval=1s", "--health-retries=1"]
     engine.start_container("slow", {**ENABLED, "service": "slow.shop"}, NETWORK, "--expose=8080", *check, script=SERVER)
-    until("it is known", lambda: instances(mesh["a"], "slow.shop"))
-    assert instances(mesh["a"], "slow.shop") == {"slow-a": "unhealthy"}
+    if engine.program == "podman":
+        engine.host.attempt("podman", "healthcheck", "run", "slow")
+    until("it has failed its check", lambda: instances(mesh["a"], "slow.shop") == {"slow-a": "unhealthy"})
+    assert "HEALTHCHECK" in mesh["a"].run("starling", "why", "slow.shop")
 
     engine.run("exec", "slow", "touch", "/ready")
     if engine.program == "podman":
         # Without systemd, nothing else runs it.
         engine.run("healthcheck", "run", "slow")
     mesh["a"].wait_for_endpoints("slow.shop", 1)
+
+
+def test_container_before_its_first_check_is_the_last_resort(mesh):
+    engine = mesh.engines[0]
+    labels = {**ENABLED, "service": "patient.shop"}
+    check = ["--health-cmd=test -e /ready", "--health-interval=5m", "--health-start-period=5m"]
+
+    def responders():
+        return {engine.get("shop-web-1", "http://patient.shop.mesh:8080/") for _ in range(10)}
+
+    engine.start_container("unchecked", labels, NETWORK, "--expose=8080", *check, script=SERVER)
+    mesh["a"].wait_for_endpoints("patient.shop", 1)
+    (unchecked,) = until("it serves", responders, CommandFailed)
+
+    engine.start_container("plain", labels, NETWORK, "--expose=8080", script=SERVER)
+    until("the other one gets all calls", lambda: unchecked not in responders(), CommandFailed)
+    engine.remove("unchecked", "plain")
 
 
 def test_wrong_container_affects_no_other_and_check_names_the_cause(mesh):

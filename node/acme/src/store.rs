@@ -1,8 +1,5 @@
 //! The files of one authority: `account.json`, and for each name `NAME.pem`, and `NAME.order` while it is being issued.
 
-use std::fs::DirBuilder;
-use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -28,12 +25,8 @@ impl Store {
     }
 
     pub(crate) async fn write(&self, name: &str, text: String) -> anyhow::Result<()> {
-        let directory = self.0.clone();
         let path = self.path(name);
-        let write = move || -> io::Result<()> {
-            DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-            atomic_file::replace(&path, text.as_bytes(), atomic_file::PRIVATE)
-        };
+        let write = move || atomic_file::replace_private(&path, text.as_bytes());
         tokio::task::spawn_blocking(write).await?.with_context(|| self.path(name).display().to_string())
     }
 

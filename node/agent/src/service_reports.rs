@@ -11,6 +11,7 @@ use starling_admin::{
 use starling_balancing::{CircuitBreakerState, Cluster, Entry, Explanation};
 use starling_proto::{Endpoint, NodeId, Port};
 
+use crate::registry::CONTAINER_LABEL;
 use crate::state::State;
 
 /// The endpoints of all services, by the node and the address of their program.
@@ -157,6 +158,9 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
     let (state, chosen, why) = match stats.breaker {
         _ if is_flapping(state, &endpoint) => {
             (EndpointState::Unhealthy, chosen, "its node keeps failing: avoided until it is steady for 30 s".to_owned())
+        }
+        _ if !endpoint.healthy && endpoint.labels.get(CONTAINER_LABEL).is_some() => {
+            (EndpointState::Unhealthy, chosen, format!("{why}; the HEALTHCHECK of a container counts too"))
         }
         _ if !endpoint.healthy => (EndpointState::Unhealthy, chosen, why),
         _ if endpoint.draining => (EndpointState::Draining, chosen, why),

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use std::{fs, io};
 
 use starling_acme::{Authority, Renewal, Status};
 use starling_admin::{CheckReport, CheckState};
@@ -166,11 +165,8 @@ impl Sites {
         }
         self.owners.clone_from(&owners);
 
-        let directory = self.directory.clone();
-        let store = move || -> io::Result<()> {
-            fs::create_dir_all(&directory)?;
-            atomic_file::replace(&directory.join(OWNERS_FILE), &serde_json::to_vec(&owners)?, atomic_file::PRIVATE)
-        };
+        let path = self.directory.join(OWNERS_FILE);
+        let store = move || atomic_file::replace_private(&path, &serde_json::to_vec(&owners)?);
         if let Ok(Err(error)) = tokio::task::spawn_blocking(store).await {
             tracing::warn!(%error, "cannot store the owners of public names: the next agent knows only running sites");
         }

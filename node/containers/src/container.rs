@@ -58,6 +58,9 @@ pub struct Container {
     pub exposed_ports: Vec<String>,
     /// Whether it takes requests.
     pub lifecycle: Lifecycle,
+    /// It is not ready only because its health check has no result yet.
+    #[serde(default)]
+    pub is_unchecked: bool,
     /// `HostConfig.NetworkMode`, such as `bridge`, `host` or `container:ID`.
     pub network_mode: String,
     /// The networks in which it has an IPv4 address, sorted by name.
@@ -133,6 +136,11 @@ impl Container {
             networks: self.networks.iter().map(|network| network.address.trunc()).collect(),
             ..InboundRules::default()
         }
+    }
+
+    /// `docker stop --signal` may send another signal than the configured one. Signals that also have other uses do not count.
+    pub(crate) fn is_stopped_by(&self, signal: i32) -> bool {
+        [self.stop_signal, Signal::SIGTERM as i32, Signal::SIGINT as i32].contains(&signal)
     }
 
     /// Whether its main process still exists.
@@ -293,6 +301,7 @@ impl Inspection {
             labels,
             exposed_ports: config.exposed_ports.keys().cloned().collect(),
             lifecycle,
+            is_unchecked: state.status == "running" && state.health.status == "starting",
             network_mode: host_config.network_mode,
             networks: networks.collect(),
             stop_signal: signal_number(config.stop_signal.as_str().unwrap_or_default()),

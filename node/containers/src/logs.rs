@@ -27,6 +27,8 @@ const RECONNECT_INTERVAL: Duration = Duration::from_secs(2);
 /// Size of the header of a frame: stream, three zeros, and the length as a big-endian number.
 const FRAME_HEADER: usize = 8;
 const STDERR: u8 = 2;
+/// Docker splits longer lines, and gives each part the timestamp of the first.
+const MAX_PART: usize = 16 << 10;
 
 /// The running copies, by file. One copy follows a container through its restarts, so that no line is repeated.
 #[derive(Debug, Default)]
@@ -155,7 +157,7 @@ fn rotated(path: &Path) -> PathBuf {
 fn next_entry(buffer: &mut BytesMut) -> Option<(&'static str, BytesMut)> {
     if buffer.first()?.is_ascii_digit() {
         let end = buffer.iter().position(|byte| *byte == b'\n')?;
-        return Some(("stdout", buffer.split_to(end + 1)));
+        return Some(("stdout", join_parts(buffer.split_to(end + 1))));
     }
 
     let &[stream, _, _, _, length @ ..] = buffer.first_chunk::<FRAME_HEADER>()?;
@@ -166,6 +168,20 @@ fn next_entry(buffer: &mut BytesMut) -> Option<(&'static str, BytesMut)> {
 
     buffer.advance(FRAME_HEADER);
     Some((if stream == STDERR { "stderr" } else { "stdout" }, buffer.split_to(length)))
+}
+
+/// Removes the repeated timestamps from a long line of a terminal.
+fn join_parts(mut line: BytesMut) -> BytesMut {
+    let prefix_length = line.iter().position(|byte| *byte == b' ').map_or(0, |space| space + 1);
+    let mut joined = line.split_to(prefix_length);
+
+    while !line.is_empty() {
+        joined.extend_from_slice(&line.split_to(line.len().min(MAX_PART)));
+        if line.starts_with(&joined[..prefix_length]) {
+            line.advance(prefix_length);
+        }
+    }
+    joined
 }
 
 fn split_time(entry: &[u8]) -> Option<(Timestamp, &[u8])> {
@@ -203,6 +219,15 @@ mod tests {
 
         let expected = ["stdout P long ", "stdout F line", "stderr F error", "stdout F terminal"];
         assert_eq!(fs::read_to_string(path).unwrap(), expected.map(|line| format!("{TIME} {line}\n")).concat());
+    }
+
+    #[test]
+    fn long_line_of_a_terminal_has_one_timestamp() {
+        let part = "x".repeat(MAX_PART);
+        let mut buffer = BytesMut::from(&*format!("{TIME} {part}{TIME} {part}{TIME} end\n"));
+
+        let (_, line) = next_entry(&mut buffer).unwrap();
+        assert!(line == format!("{TIME} {part}{part}end\n"));
     }
 
     #[test]

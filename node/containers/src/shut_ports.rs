@@ -43,8 +43,7 @@ impl ShutPorts {
     }
 
     pub(crate) fn save(&self) -> anyhow::Result<()> {
-        fs::create_dir_all(DIRECTORY)?;
-        Ok(atomic_file::replace(&Path::new(DIRECTORY).join(FILE), &serde_json::to_vec(self)?, atomic_file::PRIVATE)?)
+        Ok(atomic_file::replace_private(&Path::new(DIRECTORY).join(FILE), &serde_json::to_vec(self)?)?)
     }
 
     /// Takes the rules that the agent wants for the running containers.

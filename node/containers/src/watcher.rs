@@ -216,7 +216,9 @@ impl Watcher {
         }
 
         let known = self.snapshot.containers.get(id);
-        if let Some(container) = known.filter(|container| event.signal() == Some(container.stop_signal)) {
+        if let Some(container) =
+            known.filter(|container| event.signal().is_some_and(|signal| container.is_stopped_by(signal)))
+        {
             self.stopping.insert(container.pid, Instant::now());
         }
         if known.is_some() || event.is_labelled() {
@@ -281,7 +283,8 @@ impl Watcher {
             return Ok(());
         };
 
-        if self.stopping.contains_key(&container.pid) && container.lifecycle == Lifecycle::Ready {
+        let takes_requests = container.lifecycle == Lifecycle::Ready || container.is_unchecked;
+        if self.stopping.contains_key(&container.pid) && takes_requests {
             container.lifecycle = Lifecycle::Stopping;
         }
         self.snapshot.containers.insert(id.to_owned(), container);

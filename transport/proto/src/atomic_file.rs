@@ -1,9 +1,9 @@
 //! Atomic file writes: readers see the old contents or the new ones, never a part.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// The mode of a file that only its owner may read.
@@ -14,6 +14,12 @@ pub const PUBLIC: u32 = 0o644;
 /// Replaces a file that has a single writer, and waits until it is on disk. The umask applies to `mode`.
 pub fn replace(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     Draft::for_single_writer(path, mode)?.replace(contents)
+}
+
+/// Like [`replace`], for a [`PRIVATE`] file. Creates the missing directories, which only their owner may enter.
+pub fn replace_private(path: &Path, contents: &[u8]) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory_of(path))?;
+    replace(path, contents, PRIVATE)
 }
 
 /// Like [`replace`], for a file that changes often and may be lost in a power cut.

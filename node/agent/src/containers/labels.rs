@@ -115,17 +115,8 @@ impl Labels {
             None if is_isolated => Vec::new(),
             None => exposed_ports(container, protocol),
         };
-        if public.is_some()
-            && label("port").is_none()
-            && ports.iter().filter(|one| one.protocol.may_be_http()).count() > 1
-        {
-            let several =
-                || invalid("public", "several ports are exposed; name them with starling.port, HTTP first".to_owned());
-            let web = ports.iter().position(|one| one.port == 80).ok_or_else(several)?;
-            ports[..=web].rotate_right(1);
-        }
-        if public.is_some() && !ports.first().is_some_and(|default| default.protocol.may_be_http()) {
-            return Err(invalid("public", "the first port must speak HTTP; name it with starling.port".to_owned()));
+        if public.is_some() {
+            put_site_first(&mut ports, label("port").is_some()).map_err(|cause| invalid("public", cause.to_owned()))?;
         }
 
         let cause = if is_isolated { "its networks have enable_icc=false" } else { "it exposes no port" };
@@ -158,6 +149,20 @@ impl Labels {
             is_replicated: flag("replicated")?.unwrap_or(false),
             without_ports,
         }))
+    }
+}
+
+/// Makes the port of a public site the default one. `is_ordered`: a label has listed the ports.
+fn put_site_first(ports: &mut [PortMapping], is_ordered: bool) -> Result<(), &'static str> {
+    if !is_ordered && ports.iter().filter(|one| one.protocol.may_be_http()).count() > 1 {
+        let web = ports.iter().position(|one| one.port == 80);
+        let web = web.ok_or("several ports are exposed; name them with starling.port, HTTP first")?;
+        ports[..=web].rotate_right(1);
+    }
+
+    match ports.first() {
+        Some(default) if default.protocol.may_be_http() => Ok(()),
+        _ => Err("the first port must speak HTTP; name it with starling.port"),
     }
 }
 

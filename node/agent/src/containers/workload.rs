@@ -156,10 +156,12 @@ fn instance(
     Ok(Some(Instance {
         labels: endpoint_labels(container, labels, default.protocol),
         readiness: match container.lifecycle {
-            Lifecycle::Ready => Readiness::Ready,
-            Lifecycle::NotReady => Readiness::NotReady,
+            Lifecycle::NotReady if !container.is_unchecked => Readiness::NotReady,
+            Lifecycle::Ready | Lifecycle::NotReady => Readiness::Ready,
             Lifecycle::Stopping => Readiness::Terminating,
         },
+        // The first check may be minutes away. Until then, the container is the last resort.
+        tier: container.is_unchecked.into(),
         further_ports: further.iter().map(port).collect(),
         ..Instance::new(labels.service.clone(), name, default_port)
     }))

@@ -135,6 +135,15 @@ async fn only_the_stop_signal_drains_a_container() {
 }
 
 #[tokio::test]
+async fn stop_with_another_terminating_signal_drains_a_container() {
+    let mut docker = Docker::start("1.44");
+    docker.next().await;
+
+    docker.emit("kill", ID, json!({ "signal": "2" }));
+    assert_eq!(docker.next().await.containers[ID].lifecycle, Lifecycle::Stopping);
+}
+
+#[tokio::test]
 async fn container_whose_event_is_lost_is_removed_by_the_next_listing() {
     let mut docker = Docker::start("1.44");
     docker.next().await;
