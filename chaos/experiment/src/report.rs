@@ -121,10 +121,15 @@ fn write_checks(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Result
 }
 
 fn write_writes(f: &mut fmt::Formatter<'_>, report: &WritesReport) -> fmt::Result {
-    let WritesReport { probe, acknowledged, lost, unknown, .. } = report;
+    let WritesReport { probe, acknowledged, lost, unknown, duplicated, .. } = report;
     writeln!(f, "<section><h2>Writes of probe {}</h2><p>{acknowledged} were acknowledged.</p>", Text(probe))?;
 
-    for (title, state, records) in [("Acknowledged and missing", " open", lost), ("Unknown outcome", "", unknown)] {
+    let lists = [
+        ("Acknowledged and missing", " open", lost),
+        ("Unknown outcome", "", unknown),
+        ("Stored more than once", "", duplicated),
+    ];
+    for (title, state, records) in lists {
         if records.is_empty() {
             writeln!(f, "<p>{title}: none</p>")?;
             continue;

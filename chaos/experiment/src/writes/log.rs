@@ -1,5 +1,8 @@
 //! Writes the values of a probe, and remembers what became of each.
 
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use parking_lot::Mutex;
 use starling_proto::clock;
 
@@ -28,13 +31,14 @@ pub(super) struct Write {
 /// The writes of one probe on all its hosts.
 #[derive(Debug)]
 pub(crate) struct WriteLog {
-    first_value: u64,
-    writes: Mutex<Vec<Write>>,
+    next_value: AtomicU64,
+    /// By value.
+    writes: Mutex<BTreeMap<u64, Write>>,
 }
 
 impl WriteLog {
     pub(crate) fn new() -> Self {
-        Self { first_value: rand::random_range(FIRST_VALUES), writes: Mutex::default() }
+        Self { next_value: rand::random_range(FIRST_VALUES).into(), writes: Mutex::default() }
     }
 
     /// Writes the next value, and returns it if the store acknowledges it.
@@ -44,31 +48,26 @@ impl WriteLog {
         host: Option<&VirtualHost>,
         workplace: &Workplace,
     ) -> Result<u64, String> {
-        let (index, value) = self.begin(host);
+        let value = self.next_value.fetch_add(1, Ordering::Relaxed);
         let mut command = workplace.shell(host, probe.write.as_deref().unwrap_or_default());
         command.env(VALUE_VARIABLE, value.to_string());
-        let result = within(probe.timeout(), run_to_end(command)).await;
 
-        let write = &mut self.writes.lock()[index];
-        write.failure = result.clone().err();
-        if result.is_ok() {
-            write.at = clock::now_millis();
-        }
+        // Until its command has ended, the outcome of a write is unknown.
+        let host = host.map(|host| host.name.clone());
+        let begun = Write { value, host, at: clock::now_millis(), failure: Some("it was cancelled".to_owned()) };
+        self.writes.lock().insert(value, begun.clone());
+
+        let result = within(probe.timeout(), run_to_end(command)).await;
+        let at = if result.is_ok() { clock::now_millis() } else { begun.at };
+        self.writes.lock().insert(value, Write { at, failure: result.clone().err(), ..begun });
         result.map(|()| value)
     }
 
     pub(super) fn writes(&self) -> Vec<Write> {
-        self.writes.lock().clone()
+        self.writes.lock().values().cloned().collect()
     }
 
-    /// Until its command has ended, the outcome of a write is unknown.
-    fn begin(&self, host: Option<&VirtualHost>) -> (usize, u64) {
-        let mut writes = self.writes.lock();
-        let index = writes.len();
-        let value = self.first_value + index as u64;
-
-        let host = host.map(|host| host.name.clone());
-        writes.push(Write { value, host, at: clock::now_millis(), failure: Some("it was cancelled".to_owned()) });
-        (index, value)
+    pub(super) fn forget_failures(&self) {
+        self.writes.lock().retain(|_, write| write.failure.is_none());
     }
 }

@@ -1,6 +1,6 @@
 //! Compares the writes of a probe with the values that the hosts have read.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -13,14 +13,20 @@ use crate::check::{Check, CheckResult};
 #[derive(Debug)]
 pub(super) struct Read {
     pub(super) host: Option<String>,
-    pub(super) values: BTreeSet<u64>,
+    /// How often each occurs.
+    pub(super) values: BTreeMap<u64, usize>,
 }
 
 impl Read {
     /// Takes each run of digits in the output of a command for a value.
     pub(super) fn parse(host: Option<String>, output: &str) -> Self {
         let numbers = output.split(|character: char| !character.is_ascii_digit());
-        Self { host, values: numbers.filter_map(|number| number.parse().ok()).collect() }
+
+        let mut values = BTreeMap::new();
+        for value in numbers.filter_map(|number| number.parse().ok()) {
+            *values.entry(value).or_default() += 1;
+        }
+        Self { host, values }
     }
 }
 
@@ -35,11 +41,13 @@ pub struct WritesReport {
     pub lost: Vec<WriteRecord>,
     /// Writes whose command has failed or timed out, oldest first. The store may have them or not.
     pub unknown: Vec<WriteRecord>,
+    /// Writes whose value a host returns more than once, oldest first.
+    pub duplicated: Vec<WriteRecord>,
     /// Hosts that could not be read, because a step has stopped or paused a service there.
     pub unread: Vec<String>,
 }
 
-/// A write that is lost, or whose outcome its client could not know.
+/// A write that is lost or duplicated, or whose outcome its client could not know.
 #[derive(Debug, Clone, Serialize)]
 pub struct WriteRecord {
     /// The value of `$CHAOS_VALUE`.
@@ -83,12 +91,13 @@ impl WritesReport {
             acknowledged: 0,
             lost: Vec::new(),
             unknown: Vec::new(),
+            duplicated: Vec::new(),
             unread: Vec::new(),
         };
         writes.sort_by_key(|write| write.at);
 
         for Write { value, host, at, failure } in writes {
-            let missing: Vec<_> = reads.iter().filter(|read| !read.values.contains(&value)).collect();
+            let missing: Vec<_> = reads.iter().filter(|read| !read.values.contains_key(&value)).collect();
             let record = WriteRecord {
                 value,
                 host,
@@ -98,6 +107,10 @@ impl WritesReport {
                 missing_on: missing.iter().filter_map(|read| read.host.clone()).collect(),
                 cause: failure.as_deref().map(without_secrets),
             };
+
+            if reads.iter().any(|read| read.values.get(&value) > Some(&1)) {
+                report.duplicated.push(record.clone());
+            }
 
             if failure.is_some() {
                 report.unknown.push(record);
@@ -111,44 +124,72 @@ impl WritesReport {
         report
     }
 
+    /// The lists of writes, each with a phrase that says what became of them.
+    pub fn lists(&self) -> [(&'static str, &[WriteRecord]); 3] {
+        [
+            ("are acknowledged and missing", &self.lost),
+            ("have an unknown outcome", &self.unknown),
+            ("are stored more than once", &self.duplicated),
+        ]
+    }
+
     /// Whether some hosts return an acknowledged write that others lack.
     pub(super) fn has_divergence(&self) -> bool {
         self.lost.iter().any(|write| write.stored)
     }
 
     pub(super) fn check(&self) -> Check {
-        let Self { acknowledged, lost, unknown, .. } = self;
-        let stored = unknown.iter().filter(|write| write.stored).count();
-        let unknown = match unknown.len() {
-            0 => String::new(),
-            count => format!("; {count} more had an unknown outcome, of which {stored} are stored"),
-        };
-
-        let unread = match &self.unread[..] {
-            [] => String::new(),
-            hosts => format!("; not read, because a step has halted a service there: {}", hosts.join(", ")),
-        };
+        let Self { acknowledged, lost, .. } = self;
+        let notes = self.notes();
 
         let Some((first, last)) = lost.first().zip(lost.last()) else {
-            return Check::passed(format!("0 of {acknowledged} acknowledged writes are missing{unknown}{unread}"));
+            return Check::passed(format!("0 of {acknowledged} acknowledged writes are missing{notes}"));
         };
         let partly = match lost.iter().filter(|write| write.stored).count() {
             0 => String::new(),
             count => format!(" ({count} only on some hosts)"),
         };
         let detail = format!(
-            "{} of {acknowledged} acknowledged writes are missing{partly}, from {:.1}s to {:.1}s{unknown}{unread}",
+            "{} of {acknowledged} acknowledged writes are missing{partly}, from {:.1}s to {:.1}s{notes}",
             lost.len(),
             first.seconds,
             last.seconds
         );
         Check::new(CheckResult::Failed, first.at(), detail)
     }
+
+    /// The findings that do not fail the check, each after a semicolon.
+    fn notes(&self) -> String {
+        let Self { unknown, duplicated, unread, .. } = self;
+        let mut notes = vec![String::new()];
+
+        if !unknown.is_empty() {
+            let stored = unknown.iter().filter(|write| write.stored).count();
+            notes.push(format!("{} more had an unknown outcome, of which {stored} are stored", unknown.len()));
+        }
+        if !duplicated.is_empty() {
+            notes.push(format!("{} values are stored more than once", duplicated.len()));
+        }
+        if !unread.is_empty() {
+            notes.push(format!("not read, because a step has halted a service there: {}", unread.join(", ")));
+        }
+        notes.join("; ")
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn value_that_one_host_returns_twice_is_reported_and_fails_nothing() {
+        let writes = [7, 8].map(|value| Write { value, host: None, at: 0, failure: None });
+        let reads = ["7 8", "7 8 7"].map(|output| Read::parse(None, output));
+
+        let check = WritesReport::new("writes", writes.into(), &reads, 0).check();
+        assert_eq!(check.result, CheckResult::Passed);
+        assert_eq!(check.detail, "0 of 2 acknowledged writes are missing; 1 values are stored more than once");
+    }
 
     #[test]
     fn lost_writes_are_listed_apart_from_those_with_an_unknown_outcome() {

@@ -43,7 +43,11 @@ impl Store<'_> {
     /// Waits until a value that is written can be read on all hosts. The error is the cause.
     pub(crate) async fn wait_until_ready(&self) -> Result<(), String> {
         let deadline = Instant::now() + self.probe.settle_time();
-        self.read_current(deadline).await.map(drop).map_err(|unsettled| unsettled.cause)
+        self.read_current(deadline).await.map_err(|unsettled| unsettled.cause)?;
+
+        // A cluster that is still forming refuses writes. They would be the first in each list.
+        self.log.forget_failures();
+        Ok(())
     }
 
     /// Looks for lost writes. `steps`: the time of each step. `zero`: the start of the run.
@@ -172,7 +176,7 @@ impl Store<'_> {
 /// Names a read that lacks a marker.
 fn stale(reads: &[Read], markers: &[u64]) -> Option<String> {
     reads.iter().find_map(|read| {
-        let missing = markers.iter().find(|marker| !read.values.contains(marker))?;
+        let missing = markers.iter().find(|marker| !read.values.contains_key(marker))?;
         Some(format!(
             "the read{} does not return the value {missing}, which was just written",
             on(read.host.as_deref())

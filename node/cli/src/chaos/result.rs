@@ -141,8 +141,8 @@ fn print_tables(format: Format, outcome: &RunOutcome) -> Result<(), Failure> {
         OUTPUT.print(format, &rows)?;
     }
 
-    for WritesReport { probe, lost, unknown, .. } in &outcome.writes {
-        for (title, records) in [("are acknowledged and missing", lost), ("have an unknown outcome", unknown)] {
+    for report @ WritesReport { probe, .. } in &outcome.writes {
+        for (title, records) in report.lists() {
             if !records.is_empty() {
                 let rest = if records.len() > max_rows {
                     format!("; the first {max_rows}, and -o wide lists all")
