@@ -14,7 +14,8 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use starling_documents::{CALLS_PATH, CERTIFICATES_PATH, Signer, TRIALS_PATH};
 use starling_history::{
-    BreakdownReport, CallersReport, EventsReport, FaultsReport, StatsReport, TimelineReport, UsageReport,
+    AttemptsReport, BreakdownReport, CallersReport, EventsReport, FaultsReport, StatsReport, TimelineReport,
+    UsageReport,
 };
 use starling_proto::ServiceName;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -308,6 +309,11 @@ impl Client {
     /// The requests to a service in the whole mesh, by any dimension but the path.
     pub async fn mesh_breakdown(&self, query: &BreakdownQuery) -> Result<BreakdownReport, ClientError> {
         self.get(&path(BREAKDOWN_PATH, query)).await
+    }
+
+    /// The attempts at each endpoint of a service in the last `seconds`.
+    pub async fn mesh_attempts(&self, service: &ServiceName, seconds: u64) -> Result<AttemptsReport, ClientError> {
+        self.get(&format!("/v1/mesh/attempts/{service}?since={seconds}")).await
     }
 
     /// The faults on all members.

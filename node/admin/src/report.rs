@@ -377,31 +377,10 @@ impl fmt::Display for ChangeReport {
     }
 }
 
-/// A service of `starling register`. The fields are keys of `[[service]]`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-#[allow(missing_docs, reason = "the reference of the configuration describes the keys")]
-pub struct Registration {
-    pub address: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub source_address: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub protocol: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub port: Option<u16>,
-    #[serde(default)]
-    pub labels: BTreeMap<String, String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub health: Option<serde_json::Value>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub port_name: Option<String>,
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub ports: BTreeMap<String, serde_json::Value>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub limit: Option<serde_json::Value>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub public: Option<String>,
-}
+/// An instance of `starling register`: the keys of its `[[service]]`, without `name` and `instance`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct Registration(pub serde_json::Map<String, serde_json::Value>);
 
 impl Registration {
     /// Maximum time for which one request waits for health checks. The admin API closes connections after 20 s.
@@ -412,7 +391,7 @@ impl Registration {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ServiceChange {
     /// Adds or replaces an instance.
-    Register(MeshName, Box<Registration>),
+    Register(MeshName, Registration),
     /// Removes a registered instance.
     Deregister(MeshName),
     /// Marks all services as draining until the agent restarts.

@@ -129,6 +129,7 @@ impl Checker {
         reports.extend(rules::documents((&store, &lost), is_relevant, &policies));
         reports.extend(tokens::check(&token_uses, |id| view.members.get(&id).is_some_and(|one| one.state.is_up())));
         reports.extend(crate::routes::check(&self.state.discovery.routes.load(), &self.state.config.load().routes));
+        reports.extend(crate::routes::check_backends(&self.state.discovery));
         reports.extend(crate::quotas::check(self.state.proxy.inbound.services.quotas()));
         reports.extend(crate::traceparent::check(&self.state.proxy, &store));
         reports.extend(protection::check(&self.state.proxy, &view));
@@ -140,16 +141,17 @@ impl Checker {
         reports.extend(self.missing_host_setup());
         reports.extend(self.unpublished_services());
         reports.extend(self.missing_namespaces());
-        reports.extend(self.state.recorder.check(&self.state.config.load()));
+        reports.extend(self.state.recorder.check(&self.state.programs.all()));
         reports
     }
 
     /// Programs that other hosts can reach directly, which bypasses their policies. Not a warning: an external firewall
     /// may block the ports.
     fn policy_bypasses(&self) -> Option<CheckReport> {
-        let (config, policies) = (self.state.config.load(), self.state.proxy.inbound.services.policies());
+        let programs = self.state.programs.all();
+        let policies = self.state.proxy.inbound.services.policies();
         let has_policy = |service: &&starling_config::Service| policies.for_service(&service.name).is_some();
-        let mut services = config.services.iter().filter(has_policy).peekable();
+        let mut services = programs.iter().filter(has_policy).peekable();
         services.peek()?;
         let open_tcp = open_ports(Transport::Tcp);
         let open_udp = open_ports(Transport::Udp);

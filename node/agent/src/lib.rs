@@ -15,6 +15,7 @@ mod identity;
 mod inventory;
 mod link_faults;
 mod listeners;
+mod local_programs;
 mod memory;
 mod mesh_history;
 mod name_list;
@@ -183,6 +184,8 @@ impl Node {
         let registry = Registry::new(&config.node, &proxy, &membership);
         let mut registrations = Registrations::load(&registry);
         registrations.apply_configuration(&config, instances).await;
+        let local_programs = local_programs::LocalPrograms::new(&proxy, &recorder);
+        local_programs.update(&config, &registrations.services(&config)).await;
         if let Some(containers) = &mut containers {
             // Before the first request of a peer, which may still know them from the last run.
             containers.offer(&registry, &config, &identity.load_full()).await;
@@ -226,7 +229,7 @@ impl Node {
         telemetry.with(node_metrics::describe);
 
         let monitors = Monitors { watchdog, clock: Arc::clone(&clock), recorder: Arc::clone(&recorder) };
-        let state = Arc::new(State::new(&config, &membership, &proxy, shards.pools, tls, monitors));
+        let state = Arc::new(State::new(&config, &membership, &proxy, local_programs, shards.pools, tls, monitors));
         state.set_listeners(bound.reports, listeners.certificates());
 
         let identity = Arc::new(IdentityManager::new(&state));

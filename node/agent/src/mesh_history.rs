@@ -217,6 +217,7 @@ impl Members for MeshHistory {
             members: members.collect(),
             services: services.collect(),
             faults: routes::injected_faults(&proxy.discovery.routes.load(), &view),
+            rules: routes::weighted_rules(&proxy.discovery),
         }
     }
 

@@ -2,6 +2,8 @@
 //! kept traces and the logs of programs.
 
 mod endpoints;
+mod mesh_changes;
+mod restarts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,15 +13,13 @@ use metrics::{counter, gauge};
 use parking_lot::Mutex;
 use prost::Message as _;
 use starling_admin::{CheckReport, CheckState};
-use starling_config::Config;
-use starling_documents::{DocumentName, Hash, MESH_KIND};
-use starling_gossip::{Member, State as GossipState, View};
+use starling_config::{Config, Service};
+use starling_gossip::{Member, View};
 use starling_history::{EndpointId, Event, EventKind, Frame, HOUR, SpanRef};
 use starling_logs::{Logs, ServiceLog, Source};
 use starling_membership::Membership;
 use starling_proto::{MeshName, ServiceName, clock};
 use starling_proxy::ProxyState;
-use starling_routes::{FAULT_KIND, Fault, RouteTable};
 use starling_store::Store;
 use starling_telemetry::Telemetry;
 use tokio::sync::oneshot;
@@ -28,6 +28,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::endpoints::EndpointWatcher;
 pub(crate) use self::endpoints::HealthChange;
+use self::mesh_changes::MeshWatcher;
+use self::restarts::Restarts;
 
 /// Eighths of `telemetry.disk` for the history, traces and log lines.
 const DISK_EIGHTHS: [u64; 3] = [1, 2, 5];
@@ -37,8 +39,6 @@ const SAVE_INTERVAL: u64 = 10;
 const TICK_OFFSET_MS: u64 = 500;
 /// Maximum time that a stop or a reload waits for the disk.
 const DISK_TIMEOUT: Duration = Duration::from_secs(2);
-/// With more changed documents at once, one event gives their number.
-const MAX_DOCUMENT_EVENTS: usize = 10;
 
 /// The recording of this node.
 pub(crate) struct Recorder {
@@ -51,11 +51,12 @@ pub(crate) struct Recorder {
     log_sources: Mutex<LogSources>,
     /// Why the health check of a local endpoint fails.
     check_failures: Mutex<BTreeMap<(ServiceName, EndpointId), String>>,
+    restarts: Mutex<Restarts<(ServiceName, EndpointId)>>,
 }
 
 #[derive(Default)]
 struct LogSources {
-    configured: Vec<ServiceLog>,
+    of_programs: Vec<ServiceLog>,
     of_containers: Vec<ServiceLog>,
     /// The last change. The next one waits for it.
     update: Option<JoinHandle<()>>,
@@ -92,18 +93,17 @@ impl Recorder {
         let open = move || {
             let directory = config.node.data_dir.join("history");
             let [history, traces, logs] = DISK_EIGHTHS.map(|eighths| config.telemetry.disk / 8 * eighths);
-            let recorder = Self {
+            Arc::new(Self {
                 node: config.node.name.clone(),
                 clock,
                 history: Store::open(&directory.join("counts"), history),
                 traces: Store::open(&directory.join("traces"), traces),
                 logs: Logs::new(&directory.join("logs"), logs, telemetry.log_exporter()),
                 telemetry,
-                log_sources: Mutex::new(LogSources { configured: service_logs(&config), ..LogSources::default() }),
+                log_sources: Mutex::default(),
                 check_failures: Mutex::default(),
-            };
-            recorder.logs.set_services(service_logs(&config));
-            Arc::new(recorder)
+                restarts: Mutex::default(),
+            })
         };
         let recorder = spawn_blocking(open).await.expect("opening does not panic");
         let text = format!("agent {} starts on host {}", env!("CARGO_PKG_VERSION"), recorder.node);
@@ -120,7 +120,7 @@ impl Recorder {
         stop: CancellationToken,
         each_tick: impl Fn(),
     ) {
-        let mut watcher = MeshWatcher::new(&membership);
+        let mut watcher = MeshWatcher::new(&membership, &proxy.discovery.routes.load());
         let mut endpoints = EndpointWatcher::default();
         // The node already serves while the stored hour is read.
         let this = Arc::clone(&self);
@@ -130,8 +130,7 @@ impl Recorder {
             let delay = Duration::from_millis(1_000 - (self.clock.now_ms() + TICK_OFFSET_MS) % 1_000);
             let is_last = stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none();
             let second = self.clock.now_ms() / 1_000;
-            watcher.record_changes(&membership, &self);
-            watcher.record_faults(&proxy.discovery.routes.load(), &self);
+            watcher.tick(&membership, &proxy.discovery.routes.load(), &self);
             self.telemetry.tick(second);
             endpoints.tick(&proxy.inbound.services.all(), second, &self);
             each_tick();
@@ -179,19 +178,19 @@ impl Recorder {
         self.telemetry.history().add_event(Event { instances: instances.join(" "), ..event });
     }
 
-    /// Follows the logs that a new configuration names. `changes`: what else it has changed.
-    pub(crate) async fn on_reload(self: &Arc<Self>, config: &Config, changes: usize) {
-        if changes > 0 {
-            let text = format!("host {} applies a changed configuration", self.node);
-            self.add_event(EventKind::Reload, &self.node, "", text);
-        }
+    pub(crate) fn on_reload(&self) {
+        let text = format!("host {} applies a changed configuration", self.node);
+        self.add_event(EventKind::Reload, &self.node, "", text);
+    }
 
-        self.log_sources.lock().configured = service_logs(config);
-        // A stalled disk delays the new sources, but not the reload.
+    /// Follows the logs that configured and registered services name.
+    pub(crate) async fn set_program_logs(self: &Arc<Self>, services: &[Service]) {
+        self.log_sources.lock().of_programs = service_logs(services);
+        // A stalled disk delays the new sources, but not the change.
         let _ = tokio::time::timeout(DISK_TIMEOUT, self.update_logs()).await;
     }
 
-    /// Follows these logs in addition to those of the configuration.
+    /// Follows these logs in addition to those of programs.
     pub(crate) async fn set_container_logs(self: &Arc<Self>, logs: Vec<ServiceLog>) {
         let has_changed = std::mem::replace(&mut self.log_sources.lock().of_containers, logs.clone()) != logs;
         if has_changed {
@@ -204,7 +203,7 @@ impl Recorder {
         let (done, finished) = oneshot::channel();
         let this = Arc::clone(self);
         let mut sources = self.log_sources.lock();
-        let logs = [&sources.configured[..], &sources.of_containers].concat();
+        let logs = [&sources.of_programs[..], &sources.of_containers].concat();
         let previous = sources.update.take();
 
         sources.update = Some(tokio::spawn(async move {
@@ -219,15 +218,15 @@ impl Recorder {
 
     /// Logs that cannot be read, and files that cannot be written or were damaged. A journal that only `cgroup`
     /// names is no warning: nobody may want it.
-    pub(crate) fn check(&self, config: &Config) -> Vec<CheckReport> {
+    pub(crate) fn check(&self, services: &[Service]) -> Vec<CheckReport> {
         let logs = self.logs.status();
         let stores =
             [self.history.status(), self.traces.status(), logs.store].into_iter().filter_map(|store| store.problem);
         let of_services = logs.problems.into_iter().map(|(service, problem)| {
-            let is_implied = |one: &starling_config::Service| {
+            let is_implied = |one: &Service| {
                 one.name.to_string() == service && one.log == one.cgroup.as_deref().and_then(Source::of_cgroup)
             };
-            let state = if config.services.iter().any(is_implied) { CheckState::Ok } else { CheckState::Warning };
+            let state = if services.iter().any(is_implied) { CheckState::Ok } else { CheckState::Warning };
             CheckReport::new("logs", state, format!("{service}: {}", problem.text), problem.hint)
         });
         of_services.chain(stores.map(|problem| CheckReport::warning("history", problem.text, problem.hint))).collect()
@@ -298,85 +297,13 @@ impl Recorder {
     }
 }
 
-fn service_logs(config: &Config) -> Vec<ServiceLog> {
-    let log = |service: &starling_config::Service| {
+fn service_logs(services: &[Service]) -> Vec<ServiceLog> {
+    let log = |service: &Service| {
         Some(ServiceLog {
             service: service.name.to_string(),
             source: service.log.clone()?,
             pattern: service.log_pattern.clone(),
         })
     };
-    config.services.iter().filter_map(log).collect()
-}
-
-/// Turns changes of members, documents and faults into events.
-struct MeshWatcher {
-    view: Arc<View>,
-    documents_hash: u64,
-    documents: BTreeMap<DocumentName, Hash>,
-    faults: Vec<Arc<Fault>>,
-}
-
-impl MeshWatcher {
-    fn new(membership: &Membership) -> Self {
-        let view = membership.view().load_full();
-        let mut watcher = Self { view, documents_hash: 0, documents: BTreeMap::new(), faults: Vec::new() };
-        watcher.changed_documents(membership);
-        watcher
-    }
-
-    fn record_changes(&mut self, membership: &Membership, recorder: &Recorder) {
-        let before = std::mem::replace(&mut self.view, membership.view().load_full());
-        for member in self.view.members.values().filter(|_| before.version != self.view.version) {
-            let (name, Some(was)) = (&member.name, before.members.get(&member.id).map(|one| one.state)) else {
-                continue;
-            };
-            let (kind, text) = match member.state {
-                GossipState::Down if was.is_up() => (EventKind::MemberDown, "stops responding"),
-                GossipState::Left if was != GossipState::Left => (EventKind::MemberLeft, "leaves the mesh"),
-                state if state.is_up() && !was.is_up() => (EventKind::MemberUp, "is back"),
-                _ => continue,
-            };
-            recorder.add_member_event(kind, member, &before, format!("host {name} {text}"));
-        }
-        match self.changed_documents(membership) {
-            texts if texts.len() > MAX_DOCUMENT_EVENTS => {
-                recorder.add_event(EventKind::Policy, "", "", format!("{} documents change", texts.len()));
-            }
-            texts => texts.into_iter().for_each(|text| recorder.add_event(EventKind::Policy, "", "", text)),
-        }
-    }
-
-    fn record_faults(&mut self, table: &RouteTable, recorder: &Recorder) {
-        let before = std::mem::replace(&mut self.faults, table.running_faults().cloned().collect());
-        for (these, others, change) in [(&before, &self.faults, "ends"), (&self.faults, &before, "is injected")] {
-            let changed = these.iter().filter(|fault| others.iter().all(|other| other.name != fault.name));
-            for fault in changed.take(MAX_DOCUMENT_EVENTS) {
-                let services: Vec<_> = fault.services.iter().map(ToString::to_string).collect();
-                let text = format!("fault {} {change}: {fault}", Fault::label(&fault.name));
-                recorder.add_event(EventKind::Fault, "", &services.join(" "), text);
-            }
-        }
-    }
-
-    /// Every member may read events, so they name a document without its content.
-    fn changed_documents(&mut self, membership: &Membership) -> Vec<String> {
-        let store = membership.documents().load();
-        if std::mem::replace(&mut self.documents_hash, store.hash()) == store.hash() {
-            return Vec::new();
-        }
-        let (before, mut texts) = (std::mem::take(&mut self.documents), Vec::new());
-        // Faults have events of their own.
-        for (document, _) in store.effective_with_mesh().filter(|(document, _)| document.name().kind != FAULT_KIND) {
-            self.documents.insert(document.name().clone(), document.hash());
-            if before.get(document.name()) != Some(&document.hash()) {
-                let name = document.name();
-                let name = if name.kind == MESH_KIND { "the Mesh document".to_owned() } else { name.to_string() };
-                texts.push(format!("{name} changes to revision {}", document.revision()));
-            }
-        }
-        let deleted = before.keys().filter(|name| !self.documents.contains_key(name));
-        texts.extend(deleted.map(|name| format!("{name} is deleted")));
-        texts
-    }
+    services.iter().filter_map(log).collect()
 }

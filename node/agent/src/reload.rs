@@ -6,12 +6,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use starling_admin::{ChangeReport, ReloadError, ReloadReport, ServiceChange};
-use starling_config::{Config, ConfigError, Egress, KeyChanges, Loaded};
+use starling_config::{Config, ConfigError, Egress, KeyChanges, Loaded, Service};
 use starling_connection::edge::EdgeClient;
 use starling_identity::{Identity, IdentityFiles};
 use starling_membership::MembershipError;
 use starling_proto::ServiceName;
-use starling_proxy::{Attestor, Settings};
 use starling_telemetry::AccessLog;
 use tracing::level_filters::LevelFilter;
 
@@ -121,6 +120,7 @@ impl Reloader {
         let mut changes = self.identity.replace_identity(identity).await?;
         drop(identity_change);
         self.apply_settings(&current, &config, &*source.set_log_level);
+        self.state.programs.update(&config, &registrations.services(&config)).await;
         if config.log.access != current.log.access {
             self.state.proxy.telemetry.replace_access_log(log);
         }
@@ -131,13 +131,15 @@ impl Reloader {
         changes.extend(self.apply_routes(&current, &config));
         let offered = registrations.apply_configuration(&config, instances).await;
         changes.extend(offered.changes);
-        changes.extend(other_service_changes(&current, &config, &offered.services));
+        changes.extend(other_service_changes(&current.services, &config.services, &offered.services));
         let mut reports = self.state.listener_reports();
         changes.extend(open.apply(listening, &mut reports).await);
         self.state.set_listeners(reports, open.certificates());
         self.state.config.store(Arc::clone(&config));
         self.state.reloads.send_replace(());
-        self.state.recorder.on_reload(&config, changes.len()).await;
+        if !changes.is_empty() {
+            self.state.recorder.on_reload();
+        }
 
         let mut warnings = self.wait_until_visible(&offered.services).await?;
         warnings.extend(loaded.warnings.iter().map(ToString::to_string));
@@ -146,15 +148,7 @@ impl Reloader {
     }
 
     fn apply_settings(&self, current: &Config, config: &Config, set_log_level: &dyn Fn(LevelFilter)) {
-        let proxy = &self.state.proxy;
         self.cluster_keys.configure(config.identity.pods.as_ref());
-
-        let attestor = if config.services == current.services {
-            Arc::clone(&proxy.settings.load().attestor)
-        } else {
-            Arc::new(Attestor::new(config, &proxy.identity.load()))
-        };
-        proxy.settings.store(Arc::new(Settings::new(config, attestor)));
 
         if config.log.level != current.log.level {
             set_log_level(config.log.level);
@@ -197,8 +191,15 @@ impl Reloader {
 
         let registrations = &mut self.changeable.lock().await.registrations;
         let config = self.state.config.load_full();
-        let Applied { changes, services, .. } = match change {
-            ServiceChange::Register(name, keys) => registrations.register(&config, name, *keys).await?,
+        let programs = &self.state.programs;
+        let before = programs.all();
+        let mut callers = programs.identified();
+
+        let Applied { mut changes, services, .. } = match change {
+            ServiceChange::Register(name, keys) => {
+                callers.push(name.service.clone());
+                registrations.register(&config, name, keys).await?
+            }
             ServiceChange::Deregister(name) => registrations.deregister(&config, name).await?,
             ServiceChange::Drain => {
                 self.state.membership.go_away("this node drains").await.map_err(stopped)?;
@@ -206,11 +207,15 @@ impl Reloader {
                 Applied { changes: self.state.offered_services().iter().map(draining).collect(), ..Applied::default() }
             }
         };
+
+        programs.update(&config, &registrations.services(&config)).await;
+        changes.extend(other_service_changes(&before, &programs.all(), &services));
         for change in &changes {
             tracing::info!("{change}");
         }
 
-        let warnings = self.wait_until_visible(&services).await?;
+        let mut warnings = self.wait_until_visible(&services).await?;
+        warnings.extend(programs.identity_warnings(callers));
         Ok(ReloadReport { changes, restart: Vec::new(), warnings })
     }
 
@@ -227,8 +232,8 @@ impl Reloader {
 }
 
 /// Changes of keys that the registry does not see, such as `user` and `log`.
-fn other_service_changes(current: &Config, config: &Config, reported: &BTreeSet<ServiceName>) -> Vec<ChangeReport> {
-    let changed = config.services.iter().filter(|service| !current.services.contains(service));
+fn other_service_changes(before: &[Service], after: &[Service], reported: &BTreeSet<ServiceName>) -> Vec<ChangeReport> {
+    let changed = after.iter().filter(|service| !before.contains(service));
     let names: BTreeSet<_> = changed.map(|service| service.name.clone()).collect();
     names.difference(reported).map(|name| ChangeReport::new("changed", format!("service {name}"))).collect()
 }

@@ -8,9 +8,9 @@ use starling_admin::CheckReport;
 use starling_dashboard::{BackendView, MAX_RULES, RuleView};
 use starling_documents::{Period, Store, TrialDocument};
 use starling_gossip::View;
-use starling_history::{BackendCount, FaultCount, InjectedFault, RouteCounts};
+use starling_history::{BackendCount, FaultCount, InjectedFault, RouteBackend, RouteCounts, RouteRule};
 use starling_membership::Trials;
-use starling_proto::{RouteSettings, ServiceName};
+use starling_proto::{RouteSettings, ServiceName, VERSION_LABEL, joined};
 use starling_proxy::Discovery;
 use starling_routes::{
     Backend, FAULT_KIND, Fault, FaultAction, Filter, Route, RouteResult, RouteTable, Rule, ServiceRoutes,
@@ -124,6 +124,59 @@ pub(crate) fn check(table: &RouteTable, local: &BTreeMap<ServiceName, RouteSetti
     findings
         .map(|(check, what, names, hint)| CheckReport::warning(check, format!("{what} {}", list(&names)), hint))
         .collect()
+}
+
+/// Warns of rules that fail all their requests although the service runs.
+pub(crate) fn check_backends(discovery: &Discovery) -> Option<CheckReport> {
+    let clusters = discovery.clusters.load();
+    let is_offered = |rule: &RouteRule| rule.parent.parse().is_ok_and(|parent| clusters.cluster(&parent).is_some());
+    let is_stranded = |rule: &RouteRule| rule.backends.iter().all(|backend| backend.service.is_none());
+
+    let rules = weighted_rules(discovery).into_iter().filter(|rule| is_stranded(rule) && is_offered(rule));
+    let mut found: Vec<_> =
+        rules.map(|rule| format!("{} ({})", rule.route, joined(rule.backends.iter().map(|one| &one.name)))).collect();
+    found.dedup();
+
+    let hint = "start that version, or give another one the weight with `starling split`";
+    (!found.is_empty())
+        .then(|| CheckReport::warning("routes", format!("routes lead to no instance: {}", list(&found)), hint))
+}
+
+/// The rules that send requests to backends, for the diagnosis. A standby counts only if it has to serve.
+pub(crate) fn weighted_rules(discovery: &Discovery) -> Vec<RouteRule> {
+    let table = discovery.routes.load();
+    let clusters = discovery.clusters.load();
+    let now = Instant::now();
+
+    let mut rules = Vec::new();
+    for (parent, routes) in table.services() {
+        let describe = |backend: &Backend| {
+            let cluster = backend.cluster(clusters.cluster(parent), &clusters, now);
+            let endpoint = cluster.and_then(|cluster| Some(cluster.entries().first()?.endpoint()));
+            let is_version = cluster.is_some_and(|cluster| cluster.version().is_some());
+            RouteBackend {
+                name: backend.to_string(),
+                service: endpoint.map(|endpoint| endpoint.key.service.to_string()),
+                version: endpoint
+                    .filter(|_| is_version)
+                    .and_then(|one| one.labels.get(VERSION_LABEL))
+                    .map(str::to_owned),
+            }
+        };
+
+        for (route, _, rule) in routes.rules() {
+            let mut backends: Vec<_> = rule.backends.iter().filter(|one| rule.share(one) > 0.0).map(describe).collect();
+            if backends.is_empty() {
+                continue;
+            }
+
+            if backends.iter().all(|backend| backend.service.is_none()) {
+                backends.extend(rule.backends.iter().filter(|backend| backend.is_standby).map(describe));
+            }
+            rules.push(RouteRule { route: route.name.to_string(), parent: parent.to_string(), backends });
+        }
+    }
+    rules
 }
 
 /// The backends and mirrors of a rule, each with its id, role and share.

@@ -92,6 +92,21 @@ fn access_lines(state: &State, query: &LogsQuery, seconds: u64, bounds: Bounds) 
     find_spans(state, &filter, has_line, bounds, access_line)
 }
 
+/// A search for the lines of a program must not take a log that nobody reads for one without errors.
+fn missing_source(state: &State, query: &LogsQuery) -> Option<ErrorResponse> {
+    let service = query.service.as_ref()?;
+    let wants_program = query.only == Some(LogKind::Program) || query.level.is_some();
+
+    let programs = state.programs.all();
+    let mut instances = programs.iter().filter(|program| program.name == *service).peekable();
+    let is_unread = instances.peek().is_some() && instances.all(|program| program.log.is_none());
+
+    (wants_program && is_unread).then(|| ErrorResponse {
+        error: format!("{service}: host {} reads no log of its program", state.config.load().node.name),
+        hint: "set `log` in its [[service]], or register it with --log".to_owned(),
+    })
+}
+
 fn program_lines(state: &State, query: &LogsQuery, seconds: u64, bounds: Bounds) -> Found<LogLine> {
     let service = query.service.as_ref().map(ToString::to_string);
     let found = state.recorder.logs.search(&starling_logs::Query {
@@ -129,6 +144,7 @@ fn program_lines(state: &State, query: &LogsQuery, seconds: u64, bounds: Bounds)
             problems.push(ErrorResponse { error: format!("{name}: {}", problem.text), hint: problem.hint });
         }
     }
+    problems.extend(missing_source(state, query));
     if bounds.after.is_none() {
         problems.extend(found.evicted_until.map(|until| evicted_lines(service.as_deref(), until)));
     }

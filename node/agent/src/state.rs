@@ -22,6 +22,7 @@ use starling_proxy::{Discovery, ProxyState};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::local_programs::LocalPrograms;
 use crate::recorder::Recorder;
 use crate::traffic_capture::CaptureStatus;
 use crate::watchdog::{Watchdog, WatchdogCounts, blocked_message};
@@ -52,6 +53,7 @@ pub(crate) struct State {
     pub(crate) config: ArcSwap<Config>,
     pub(crate) membership: Membership,
     pub(crate) proxy: Arc<ProxyState>,
+    pub(crate) programs: LocalPrograms,
     pub(crate) discovery: Arc<Discovery>,
     pub(crate) watchdog: Watchdog,
     pub(crate) clock: Arc<ClockOffset>,
@@ -95,6 +97,7 @@ impl State {
         config: &Config,
         membership: &Membership,
         proxy: &Arc<ProxyState>,
+        programs: LocalPrograms,
         pools: Vec<ConnectionPool>,
         tls: Tls,
         monitors: Monitors,
@@ -105,6 +108,7 @@ impl State {
             config: ArcSwap::from_pointee(config.clone()),
             membership: membership.clone(),
             proxy: Arc::clone(proxy),
+            programs,
             discovery: Arc::clone(&proxy.discovery),
             watchdog,
             clock,

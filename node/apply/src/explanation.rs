@@ -1,11 +1,12 @@
 //! The policies and quotas that one call meets.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use starling_documents::Store;
 use starling_policy::{Call, Decision, Reason};
 use starling_proto::{InstanceName, ServiceName};
-use starling_quota::{QUOTA_KIND, Quota};
+use starling_quota::{Limit, QUOTA_KIND, Quota};
 use starling_routes::{Arrival, Authorizer, Rule};
 
 /// The result of a call at all backends that may serve it.
@@ -18,9 +19,12 @@ pub struct Explanation {
     pub denied_by_default: BTreeSet<ServiceName>,
     /// Services of the same instance and port, whose policies apply too.
     pub inherited: BTreeSet<ServiceName>,
-    /// Names of the limits that count the call.
-    pub quotas: BTreeSet<String>,
+    /// The limits that count the call.
+    pub quotas: Limits,
 }
+
+/// Limits with the service of each, by their names.
+pub type Limits = BTreeMap<String, (ServiceName, Arc<Limit>)>;
 
 impl Explanation {
     /// `dialed` has the port that the client names, or 0. Returns `None` if no node offers it.
@@ -61,7 +65,7 @@ fn combined(arrivals: Vec<Arrival>) -> Option<Decision> {
 }
 
 /// The limits that select a call: those of the called service, of its backends, and of their siblings.
-fn limits(store: &Store, call: &Call<'_>, arrivals: &[Arrival]) -> BTreeSet<String> {
+fn limits(store: &Store, call: &Call<'_>, arrivals: &[Arrival]) -> Limits {
     let quotas: Vec<_> =
         store.effective_of(QUOTA_KIND).filter_map(|found| Quota::of_document(found.document)?.ok()).collect();
     let is_enforced = |service: &ServiceName| {
@@ -81,19 +85,20 @@ fn limits(store: &Store, call: &Call<'_>, arrivals: &[Arrival]) -> BTreeSet<Stri
         calls.extend(siblings.map(|sibling| Call { to: &sibling.service, target, port: sibling.number, ..*call }));
     }
 
-    let mut names = BTreeSet::new();
+    let mut limits = Limits::new();
     for quota in &quotas {
         for call in calls.iter().filter(|call| *call.to == quota.service) {
             let request = call.request();
             for limit in &quota.limits {
                 if limit.selects(request.caller, call.target.as_ref(), || request.clone()) {
                     let mode = if limit.is_audited { " (audit)" } else { "" };
-                    names.insert(format!("{}: {}{mode}", limit.quota, limit.name));
+                    let name = format!("{}: {}{mode}", limit.quota, limit.name);
+                    limits.insert(name, (quota.service.clone(), Arc::clone(limit)));
                 }
             }
         }
     }
-    names
+    limits
 }
 
 #[cfg(test)]
@@ -141,6 +146,9 @@ mod tests {
             document(QUOTA_KIND, service, &spec)
         });
 
-        assert_eq!(Vec::from_iter(explain(&quotas, "front").quotas), ["default/next: all", "default/orders: all"]);
+        assert_eq!(
+            explain(&quotas, "front").quotas.into_keys().collect::<Vec<_>>(),
+            ["default/next: all", "default/orders: all"]
+        );
     }
 }

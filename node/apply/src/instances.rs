@@ -35,6 +35,9 @@ pub struct BackendReport {
     pub instances: usize,
     /// Number of ready instances.
     pub usable: usize,
+    /// Whether an instance is ready, or only its circuit breaker is open.
+    #[serde(skip)]
+    pub is_running: bool,
     /// Share of the requests, 0 to 1.
     pub share: f64,
     /// Why it gets no requests.
@@ -150,6 +153,16 @@ impl Instances {
         self.endpoints.get(service).into_iter().flatten().filter_map(|one| Some(&**one.labels.get(VERSION_LABEL)?))
     }
 
+    /// The name of a further port in reports of the history; empty for the default port.
+    pub(crate) fn port_name(&self, service: &ServiceName, port: u16) -> String {
+        let mut further = self.endpoints.get(service).into_iter().flatten().flat_map(|default| &default.further_ports);
+        match further.find(|endpoint| endpoint.port == port && self.offered.is_further(service, port)) {
+            Some(endpoint) if endpoint.port_name.is_empty() => port.to_string(),
+            Some(endpoint) => endpoint.port_name.clone(),
+            None => String::new(),
+        }
+    }
+
     fn of_version(&self, service: &ServiceName, version: Option<&str>) -> Vec<&EndpointReport> {
         let label = version.map(|name| self.label_named(service, name).unwrap_or(name));
         let has_version =
@@ -174,6 +187,7 @@ impl Instances {
         }
 
         let usable = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready).count();
+        let is_running = usable > 0 || endpoints.iter().any(|endpoint| endpoint.state == EndpointState::Ejected);
         let left_out = match (other_ports, endpoints.first()) {
             _ if backend.weight == 0 => Some("its weight is 0".to_owned()),
             (Some(port), _) => Some(format!("the port of {service} is {port}")),
@@ -184,7 +198,7 @@ impl Instances {
         let name = backend.service.clone();
         let version = version.map(|name| self.label_named(service, name).unwrap_or(name).to_owned());
         let service = service.clone();
-        BackendReport { name, service, version, instances: endpoints.len(), usable, share, left_out }
+        BackendReport { name, service, version, instances: endpoints.len(), usable, is_running, share, left_out }
     }
 
     /// The backends of a rule, each with the share that it gets now from this caller.

@@ -1,6 +1,7 @@
 //! Checks documents against a running mesh, and publishes them. The CLI and the Kubernetes controller share
 //! this crate, which prints nothing.
 
+mod canary;
 mod explanation;
 #[cfg(test)]
 mod fixture;
@@ -14,7 +15,8 @@ mod route_effect;
 mod split;
 mod stores;
 
-pub use explanation::Explanation;
+pub use canary::{Canary, InstanceSet};
+pub use explanation::{Explanation, Limits};
 pub use instances::{BackendReport, Instances};
 pub use preview::{authorizer, check_rights, table_of};
 pub use publish::{PublishError, merge_checked, publish, send};

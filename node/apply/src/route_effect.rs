@@ -158,7 +158,7 @@ impl<'e> RouteEffect<'e> {
                     "{backend} cannot take its {}: {}; the result would be {}",
                     share(rule.share(backend)),
                     report.left_out.as_deref().unwrap_or_default(),
-                    destination(Some(self.instances), service, *port, rule, scope.caller()),
+                    describe_shares(rule, scope.caller(), |index| reports[index].usable > 0),
                 );
                 problems.push(Problem::new(&backend.key, cause, self.hint_for_absent(service, backend)));
             }
@@ -179,7 +179,7 @@ impl<'e> RouteEffect<'e> {
         problems
     }
 
-    /// The backends that get a larger share than in the previous version of the route, although none of their instances can serve.
+    /// The backends that get a larger share than in the previous version of the route, although none of their instances runs.
     pub(crate) fn raised_in_vain(self, route: &Route, previous: &Route) -> Vec<Problem> {
         let share_in = |rule: &Rule, backend: &Backend| -> f64 {
             rule.backends.iter().filter(|one| one.service == backend.service).map(|one| rule.share(one)).sum()
@@ -190,7 +190,7 @@ impl<'e> RouteEffect<'e> {
             for (rule, before) in route.rules.iter().zip(&previous.rules) {
                 let reports = self.instances.shares(&scope.service, scope.port, rule, Some(scope.caller()));
                 for (backend, report) in rule.backends.iter().zip(reports) {
-                    if report.instances > 0 && report.usable == 0 && share_in(rule, backend) > share_in(before, backend)
+                    if report.instances > 0 && !report.is_running && share_in(rule, backend) > share_in(before, backend)
                     {
                         let why = report.left_out.unwrap_or_default();
                         let cause = format!("{backend} cannot take its {}: {why}", share(rule.share(backend)));
@@ -242,7 +242,8 @@ pub fn parent_port(route: &Route, service: &ServiceName) -> u16 {
     route.parents.iter().find(|parent| parent.service == *service).and_then(|parent| parent.port).unwrap_or(0)
 }
 
-/// The filters of a rule, and the share that each backend gets now. Without `instances`, all backends count as usable.
+/// The filters of a rule and the share of each backend, followed by what prevents that for now. Without `instances`, all backends
+/// count as usable.
 pub fn destination(
     instances: Option<&Instances>,
     service: &ServiceName,
@@ -250,9 +251,23 @@ pub fn destination(
     rule: &Rule,
     caller: &ServiceName,
 ) -> String {
-    let reports = instances.map(|instances| instances.shares(service, port, rule, Some(caller)));
-    let can_serve = |index: usize| reports.as_ref().is_none_or(|reports| reports[index].usable > 0);
+    let lasting = describe_shares(rule, caller, |_| true);
+    let Some(instances) = instances else { return lasting };
 
+    let reports = instances.shares(service, port, rule, Some(caller));
+    let now = describe_shares(rule, caller, |index| reports[index].usable > 0);
+    if now == lasting {
+        return lasting;
+    }
+
+    let unusable =
+        rule.backends.iter().zip(&reports).filter(|(backend, one)| rule.share(backend) > 0.0 && one.usable == 0);
+    let reasons = unusable.map(|(backend, one)| format!("{backend}: {}", one.left_out.as_deref().unwrap_or_default()));
+    format!("{lasting}; for now {now} ({})", joined(reasons))
+}
+
+/// `can_serve` gets the index of a backend.
+fn describe_shares(rule: &Rule, caller: &ServiceName, can_serve: impl Fn(usize) -> bool + Copy) -> String {
     let mut parts = Vec::new();
     for (index, fraction) in rule.effective_shares(Some(caller), can_serve).into_iter().enumerate() {
         if fraction > 0.0 {

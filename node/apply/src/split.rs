@@ -21,14 +21,26 @@ const DEFAULT_PORT: u16 = 80;
 #[derive(Debug, Clone)]
 pub struct Assignment {
     /// As the user wrote it.
-    version: String,
+    pub(crate) version: String,
     /// As it appears in the name of a backend.
     pub name: String,
     weight: u32,
+    /// The weight is a percentage, and the backends that are not named share the rest.
+    is_percent: bool,
 }
 
 impl Assignment {
-    fn names(&self, backend: &Backend, parent: &ServiceName) -> bool {
+    /// A weight relative to those of the other backends.
+    pub fn weight(version: &str, weight: u32) -> Self {
+        Self { version: version.to_owned(), name: version_name(version), weight, is_percent: false }
+    }
+
+    /// A percentage of the requests.
+    pub fn percent(version: &str, percent: u32) -> Self {
+        Self { is_percent: true, ..Self::weight(version, percent) }
+    }
+
+    pub(crate) fn names(&self, backend: &Backend, parent: &ServiceName) -> bool {
         [Some(backend.service.name()), backend.version_label(parent)].contains(&Some(&self.name))
     }
 }
@@ -38,8 +50,10 @@ impl FromStr for Assignment {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (version, weight) = text.split_once('=').ok_or("write VERSION=WEIGHT, such as v2=5")?;
-        let weight = weight.parse().map_err(|_| "a weight is a whole number, relative to the others: v1=95 v2=5")?;
-        Ok(Self { version: version.to_owned(), name: version_name(version), weight })
+        let number = weight.strip_suffix('%').unwrap_or(weight).parse();
+        let number = number
+            .map_err(|_| "a weight is a whole number, relative to the others or in percent: v1=95 v2=5, or v2=5%")?;
+        Ok(if weight.ends_with('%') { Self::percent(version, number) } else { Self::weight(version, number) })
     }
 }
 
@@ -58,8 +72,8 @@ pub struct Split<'s> {
     pub document: Value,
     /// Index of the rule.
     pub index: usize,
-    service: &'s ServiceName,
-    weights: &'s [Assignment],
+    pub(crate) service: &'s ServiceName,
+    pub(crate) weights: &'s [Assignment],
     previous: Option<&'s Route>,
 }
 
@@ -87,8 +101,51 @@ impl<'s> Split<'s> {
         };
 
         let mut split = Self { document, index: index.unwrap_or(0), service, weights, previous };
+        if split.is_in_percent() {
+            split.share_remainder()?;
+        }
         split.set_weights(instances);
         Ok(split)
+    }
+
+    fn is_in_percent(&self) -> bool {
+        self.weights.iter().any(|one| one.is_percent)
+    }
+
+    /// The rule before the change, unless it is new.
+    pub(crate) fn previous_rule(&self) -> Option<&'s Rule> {
+        self.previous?.rules.get(self.index)
+    }
+
+    /// Divides what the percentages leave among the other backends, in the ratio of their weights.
+    fn share_remainder(&mut self) -> Result<(), Refusal> {
+        let invalid = |message: String, hint| Err(Refusal::new(RefusalKind::Invalid, message, hint));
+        if !self.weights.iter().all(|one| one.is_percent) {
+            return invalid("weights and percentages are mixed".to_owned(), "write % after all numbers, or after none");
+        }
+
+        let named: u64 = self.weights.iter().map(|one| u64::from(one.weight)).sum();
+        let Some(remainder) = 100_u64.checked_sub(named) else {
+            return invalid(format!("the percentages add up to {named}"), "");
+        };
+
+        let is_other = |rule: &Rule, backend: &Backend| {
+            rule.share(backend) > 0.0 && !self.weights.iter().any(|one| one.names(backend, self.service))
+        };
+        let others: Vec<_> = self.previous_rule().map_or_else(Vec::new, |rule| {
+            rule.backends.iter().enumerate().filter(|(_, backend)| is_other(rule, backend)).collect()
+        });
+        if others.is_empty() && remainder > 0 {
+            return invalid(format!("no backend would get the other {remainder}%"), "name the other version too");
+        }
+
+        let total: u64 = others.iter().map(|(_, backend)| u64::from(backend.weight)).sum();
+        for (at, backend) in others {
+            let weight = (remainder * u64::from(backend.weight) + total / 2) / total;
+            self.document["spec"]["rules"][self.index]["backendRefs"][at]["weight"] =
+                json!(weight.max(remainder.min(1)));
+        }
+        Ok(())
     }
 
     fn set_weights(&mut self, instances: Option<&Instances>) {
@@ -156,7 +213,7 @@ impl<'s> Split<'s> {
         let rule = &route.rules[self.index];
         let finding = |backend: &'r Backend| match self.weights.iter().find(|one| one.names(backend, self.service)) {
             Some(assigned) if backend.is_standby && assigned.weight > 0 => Some(Unweighted::Standby(backend)),
-            None if rule.share(backend) > 0.0 => Some(Unweighted::Unnamed(backend)),
+            None if rule.share(backend) > 0.0 && !self.is_in_percent() => Some(Unweighted::Unnamed(backend)),
             _ => None,
         };
         rule.backends.iter().filter_map(finding).collect()
@@ -198,7 +255,7 @@ impl<'s> Split<'s> {
 
     /// Refuses weight 0 for a version that nobody knows while a backend keeps its share: that is a misspelled rollback.
     fn check_rollback(&self, instances: &Instances) -> Result<(), Refusal> {
-        let Some(before) = self.previous.and_then(|route| route.rules.get(self.index)) else { return Ok(()) };
+        let Some(before) = self.previous_rule() else { return Ok(()) };
         let Self { service, weights, .. } = self;
 
         let is_unknown = |one: &&Assignment| {

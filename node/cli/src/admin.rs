@@ -11,7 +11,7 @@ use starling_identity::ca::{self, CaError, MeshChange};
 use starling_manifest::services_of_allow;
 use starling_policy::KIND;
 
-use crate::args::{Global, path};
+use crate::args::{CaDirectory, Global, path};
 use crate::documents::sign::{KnownArguments, OutArguments};
 use crate::failure::{Exit, Failure};
 use crate::output::{Listing, column, print_result, wide_column};
@@ -76,9 +76,8 @@ pub(super) struct RemoveArguments {
 /// The owner's key. Only it may sign the `Mesh` document.
 #[derive(Debug, Args)]
 pub(super) struct OwnerArguments {
-    /// Directory that `ca init` created
-    #[arg(long, value_name = "DIR", value_parser = path())]
-    pub(super) dir: PathBuf,
+    #[command(flatten)]
+    pub(super) dir: CaDirectory,
     #[command(flatten)]
     pub(super) known: KnownArguments,
     #[command(flatten)]
@@ -192,7 +191,7 @@ impl OwnerArguments {
         global: &Global,
         change: impl FnOnce(&mut MeshSpec) -> Result<(), CaError>,
     ) -> Result<MeshChange, Failure> {
-        let administrator = ca::Administrator::open(&self.dir)?;
+        let administrator = ca::Administrator::open(self.dir.path(global)?)?;
         let known = self.known.read(global, administrator.trust_domain()).await?;
         Ok(ca::change_mesh(&administrator, known, change)?)
     }
@@ -205,7 +204,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
         let hint = "omit --namespace: a thief has all rights of the key";
         return Err(Failure::new(Exit::Usage, "a stolen key is removed as a whole", hint));
     }
-    let administrator = ca::Administrator::open(&owner.dir)?;
+    let administrator = ca::Administrator::open(owner.dir.path(global)?)?;
     let known = owner.known.read(global, administrator.trust_domain()).await?;
     let (store, recovery_key) = ca::open_store(&administrator, known.clone())?;
     crate::documents::sign::show_recovery_key(recovery_key.as_ref());

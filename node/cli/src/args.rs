@@ -9,37 +9,45 @@ use clap::builder::{PathBufValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
 use starling_admin::{Client, SharedSigner};
 use starling_config::{Sources, default, suggest};
-use starling_identity::SigningKey;
+use starling_identity::{SigningKey, ca};
 use starling_kubernetes::access::ClusterTunnel;
-use starling_proto::{ServiceName, duration};
+use starling_proto::{ServiceName, atomic_file, duration};
 
 use crate::cluster_access::ClusterArguments;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Graph};
 
+const HEADING: &str = "Global options";
+
 /// Options of every command.
 #[derive(Debug, Clone, Args)]
 pub(super) struct Global {
     /// Admin socket of the agent
-    #[arg(long, global = true, env = "STARLING_ADMIN", value_name = "PATH", default_value = default::ADMIN_SOCKET, value_parser = path())]
+    #[arg(long, global = true, help_heading = HEADING, env = "STARLING_ADMIN", value_name = "PATH", default_value = default::ADMIN_SOCKET, value_parser = path())]
     pub(super) admin: PathBuf,
     /// Set if `--admin` or its variable is given.
     #[arg(skip)]
     pub(super) is_admin_named: bool,
-    /// Read from this node instead, through the agent of this host; needs --remote-key
-    #[arg(long, global = true, value_name = "NODE", requires = "remote_key")]
+    /// Read from this node instead, through the agent of this host; needs --key
+    #[arg(long, global = true, help_heading = HEADING, value_name = "NODE")]
     pub(super) remote: Option<String>,
-    /// Private key of an administrator who may read other nodes, such as an auditor
-    #[arg(long, global = true, env = "STARLING_REMOTE_KEY", value_name = "FILE", value_parser = private_key)]
+    /// Private key of an administrator, which signs changes and reads other nodes
+    #[arg(long = "key", global = true, help_heading = HEADING, value_name = "FILE", value_parser = path())]
+    pub(super) key_file: Option<PathBuf>,
+    /// The content of that file. It is read once, because it may be a pipe.
+    #[arg(skip)]
+    pub(super) key: Option<PrivateKey>,
+    /// Like --key, but it only reads other nodes
+    #[arg(long, global = true, help_heading = HEADING, env = "STARLING_REMOTE_KEY", value_name = "FILE", value_parser = private_key)]
     pub(super) remote_key: Option<PrivateKey>,
     /// Output format
-    #[arg(short, long, global = true, value_parser = format(), default_value = "table")]
+    #[arg(short, long, global = true, help_heading = HEADING, value_parser = format(), default_value = "table")]
     pub(super) output: Format,
     /// Set if `--output` names a graph format.
     #[arg(skip)]
     pub(super) graph: Option<Graph>,
     /// Maximum time to wait for the agent
-    #[arg(long, global = true, value_parser = duration, default_value = "10s")]
+    #[arg(long, global = true, help_heading = HEADING, value_parser = duration, default_value = "10s")]
     pub(super) timeout: Duration,
     #[command(flatten)]
     pub(super) cluster: ClusterArguments,
@@ -49,6 +57,21 @@ pub(super) struct Global {
 }
 
 impl Global {
+    /// Reads the file of `--key`. For reading other nodes, `--remote-key` outranks it if that `is_flag`, and not just a variable.
+    pub(super) fn read_key(&mut self, is_flag: bool) -> Result<(), Failure> {
+        if let Some(file) = &self.key_file {
+            self.key = Some(PrivateKey(Arc::new(SigningKey::read(file)?)));
+            if !is_flag {
+                self.remote_key.clone_from(&self.key);
+            }
+        }
+
+        if self.remote.is_some() && self.remote_key.is_none() {
+            return Err(Failure::new(Exit::Usage, "--remote needs the key of an administrator", "add --key FILE"));
+        }
+        Ok(())
+    }
+
     pub(super) fn client(&self) -> Client {
         let local = self.agent_client();
         match (&self.remote, &self.remote_key) {
@@ -93,6 +116,29 @@ impl fmt::Debug for PrivateKey {
 
 fn private_key(file: &str) -> Result<PrivateKey, String> {
     SigningKey::read(Path::new(file)).map(|key| PrivateKey(Arc::new(key))).map_err(|error| error.to_string())
+}
+
+/// The CA directory, for a change that only the owner may sign.
+#[derive(Debug, Args)]
+pub(super) struct CaDirectory {
+    /// Directory that `ca init` created; its admin.key signs
+    #[arg(long, value_name = "DIR", value_parser = path())]
+    dir: Option<PathBuf>,
+}
+
+impl CaDirectory {
+    pub(super) fn at(dir: &Path) -> Self {
+        Self { dir: Some(dir.to_owned()) }
+    }
+
+    /// That of `--dir`, or the one whose key `--key` names.
+    pub(super) fn path<'p>(&'p self, global: &'p Global) -> Result<&'p Path, Failure> {
+        let owner_key = global.key_file.as_deref().filter(|file| file.ends_with(ca::name::ADMIN_KEY));
+        self.dir.as_deref().or(owner_key.map(atomic_file::directory_of)).ok_or_else(|| {
+            let hint = "name the CA directory with --dir DIR, or its key with --key DIR/admin.key";
+            Failure::new(Exit::Usage, "only the owner of the mesh may sign this change", hint)
+        })
+    }
 }
 
 /// The main file of a configuration.

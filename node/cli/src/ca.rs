@@ -287,10 +287,10 @@ fn read_secret(prompt: &str) -> Result<Zeroizing<String>, Failure> {
 
 pub(super) async fn rotate(global: &Global, owner: &OwnerArguments) -> Result<(), Failure> {
     let documents = {
-        let administrator = ca::Administrator::open(&owner.dir)?;
+        let administrator = ca::Administrator::open(owner.dir.path(global)?)?;
         owner.known.read(global, administrator.trust_domain()).await?
     };
-    let (name, change) = ca::rotate(&owner.dir, documents)?;
+    let (name, change) = ca::rotate(owner.dir.path(global)?, documents)?;
     if !owner.out.is_given() && agent_documents(global).await?.is_none() {
         show_recovery_key(change.recovery_key.as_ref());
         eprintln!(
@@ -308,7 +308,7 @@ pub(super) async fn rotate(global: &Global, owner: &OwnerArguments) -> Result<()
 
 pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Failure> {
     let RemoveArguments { name, owner, since } = arguments;
-    let administrator = Arc::new(ca::Administrator::open(&owner.dir)?);
+    let administrator = Arc::new(ca::Administrator::open(owner.dir.path(global)?)?);
     let known = owner.known.read(global, administrator.trust_domain()).await?;
     let (store, recovery_key) = ca::open_store(&administrator, known)?;
     show_recovery_key(recovery_key.as_ref());
@@ -325,7 +325,7 @@ pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Resu
     let keep: Vec<_> = seen.issued_by(name, *since, &stolen).collect();
     let hashes: Vec<Hash> = keep.iter().filter_map(|one| one.sha256.parse().ok()).collect();
     let change = ca::remove(
-        &owner.dir,
+        owner.dir.path(global)?,
         &RemoveRequest { name: name.clone(), keep: hashes },
         store.documents().cloned().collect(),
     )?;

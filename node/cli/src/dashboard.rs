@@ -77,7 +77,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     write_stdout(&format!("{address}\n"))?;
     eprintln!("The address works once. Ctrl-C ends the dashboard.");
     if global.remote_key.is_none() {
-        eprintln!("note: traces and logs are those of this host; --remote-key adds the others");
+        eprintln!("note: traces and logs are those of this host; --key adds the others");
     }
     let _redirect = (!arguments.no_open)
         .then(|| open_browser(&address).inspect_err(|error| eprintln!("note: {error}; open the address yourself")));
@@ -248,7 +248,7 @@ fn documents(store: &Store) -> Vec<Value> {
             "kind": name.kind,
             "name": if name.namespace.is_empty() { name.name.clone() } else { format!("{}/{}", name.namespace, name.name) },
             "revision": document.revision(),
-            "signer": signer(store, document),
+            "signer": store.signer_name(document.signer()),
             "at": document.signed_at(),
             "conflicts": conflicts,
             "effect": effect(&name.kind, &spec(document)),
@@ -256,15 +256,6 @@ fn documents(store: &Store) -> Vec<Value> {
         })
     };
     all.into_iter().take(MAX_ROWS).map(describe).collect()
-}
-
-fn signer(store: &Store, document: &Document) -> String {
-    let (key, mesh) = (document.signer(), store.mesh().map(|mesh| &mesh.spec));
-    match mesh.and_then(|mesh| mesh.administrators.iter().find(|one| one.key == key)) {
-        _ if mesh.is_some_and(|mesh| mesh.owner == key) => "owner".to_owned(),
-        Some(administrator) => administrator.name.clone(),
-        None => key.to_string(),
-    }
 }
 
 fn effect(kind: &str, spec: &Value) -> String {

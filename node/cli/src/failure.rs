@@ -21,7 +21,7 @@ pub(super) enum Exit {
     Unreachable = 3,
     NotFound = 4,
     Denied = 5,
-    /// An experiment could not be carried out, so it says nothing about the services.
+    /// An experiment could not be carried out, or a release had too little evidence. That says nothing about the services.
     NotTested = 6,
     TimedOut = 124,
     HungUp = 129,

@@ -15,7 +15,7 @@ use starling_membership::key_rotation::{SignedStatement, Step, StepError};
 use starling_proto::mesh::v1::{KeyringState, SignedKeyring};
 use tokio::time::Instant;
 
-use crate::args::{Global, duration, path};
+use crate::args::{CaDirectory, Global, duration, path};
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, column, print_document, print_result, wide_column, write_stdout};
 
@@ -46,9 +46,8 @@ pub(super) enum Verb {
 /// The CA directory that signs a change, and the destination of the change.
 #[derive(Debug, Args)]
 pub(super) struct SigningArguments {
-    /// Directory that `ca init` created; its admin.key signs the change
-    #[arg(long, value_name = "DIR", value_parser = path())]
-    dir: PathBuf,
+    #[command(flatten)]
+    dir: CaDirectory,
     /// Write the signed change to a file instead, for `keyring apply` on any node; the file is secret
     #[arg(long, value_name = "FILE", value_parser = path())]
     out: Option<PathBuf>,
@@ -90,7 +89,7 @@ pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
 /// Rotates the group key without printing a result.
 pub(super) async fn rotate_key(global: &Global, dir: &Path) -> Result<(), Failure> {
     let wait = WaitArguments { wait: Duration::from_secs(30) };
-    rotate_all(global, &SigningArguments { dir: dir.to_owned(), out: None, wait }).await.map(drop)
+    rotate_all(global, &SigningArguments { dir: CaDirectory::at(dir), out: None, wait }).await.map(drop)
 }
 
 const LISTING: Listing<KeyReportLine> = Listing {
@@ -144,7 +143,7 @@ impl From<StepError> for Failure {
 
 /// Runs one step of a rotation.
 async fn step(global: &Global, signing: &SigningArguments, step: Step, force: bool) -> Result<(), Failure> {
-    let administrator = open(signing)?;
+    let administrator = open(global, signing)?;
     if let Some(out) = &signing.out {
         return write_step(global, &administrator, step, out);
     }
@@ -160,7 +159,7 @@ async fn rotate(global: &Global, signing: &SigningArguments) -> Result<(), Failu
 
 /// Runs the remaining steps of a rotation.
 async fn rotate_all(global: &Global, signing: &SigningArguments) -> Result<Option<KeyringReport>, Failure> {
-    let administrator = open(signing)?;
+    let administrator = open(global, signing)?;
     if signing.out.is_some() {
         let hint = "write the steps one by one, and apply each after all members have the previous one";
         return Err(Failure::new(Exit::Failed, "a whole rotation needs an agent", hint));
@@ -185,8 +184,8 @@ async fn apply(global: &Global, file: &Path, wait: WaitArguments) -> Result<(), 
     print_keyring(global, &report, None)
 }
 
-fn open(signing: &SigningArguments) -> Result<Administrator, Failure> {
-    Ok(Administrator::open(&signing.dir).map_err(StepError::from)?)
+fn open(global: &Global, signing: &SigningArguments) -> Result<Administrator, Failure> {
+    Ok(Administrator::open(signing.dir.path(global)?).map_err(StepError::from)?)
 }
 
 /// The statement in effect. If the directory has a newer one than the mesh, publishes it first.

@@ -57,7 +57,7 @@ use std::sync::Arc;
 use args::Global;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
+use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use failure::{Exit, Failure};
 use output::{Format, Graph, print_document, write_stdout};
@@ -71,7 +71,7 @@ use starling_kubernetes::cni::NodeDirs;
 #[derive(Debug, Parser)]
 #[command(name = "starling", version, about = "A service mesh without a control plane", propagate_version = true)]
 #[command(
-    after_help = "Exit codes: 0 ok, 1 failed, 2 usage, 3 agent unreachable, 4 not found, 5 denied, 6 experiment not carried out, 124 timed out"
+    after_help = "Exit codes: 0 ok, 1 failed, 2 usage, 3 agent unreachable, 4 not found, 5 denied, 6 not tested, 124 timed out"
 )]
 struct Cli {
     #[command(flatten)]
@@ -118,7 +118,7 @@ enum Verb {
     Get(documents::get::GetArguments),
     /// Sign the documents of a file and publish them
     Apply(documents::apply::ApplyArguments),
-    /// Send a share of the requests for a service to each of its versions
+    /// Send a share of the requests for a service to each of its versions, or release one in guarded steps
     Split(split::Arguments),
     /// Inject delays, failures and network partitions, for a limited time
     #[command(subcommand)]
@@ -135,10 +135,11 @@ enum Verb {
     Diff(documents::file::FileArguments),
     /// Show the known versions of a document
     History {
-        /// Kind, such as Revocation
+        /// Kind, such as Revocation; or a service, for its route
+        #[arg(value_name = "KIND|SERVICE")]
         kind: String,
         /// Name, or NAMESPACE/NAME
-        name: String,
+        name: Option<String>,
     },
     /// Show which calls of the last hour new policies would deny or allow, routes would send elsewhere, and quotas would refuse
     Plan(plan::Arguments),
@@ -189,7 +190,7 @@ enum Verb {
     Top(observe::top::TopArguments),
     /// Show who calls whom, with which identity, and whether encrypted
     Edges(observe::edges::EdgesArguments),
-    /// List starts, stops, members that went down, policy changes and circuit breakers
+    /// List starts, restarts, members that went down, changes of policies and weights, and circuit breakers
     Events(observe::events::EventsArguments),
     /// Show the requests to a service as they happen
     Tap(observe::tap::TapArguments),
@@ -238,13 +239,14 @@ pub fn run() -> ExitCode {
         eprintln!("warning: a core file of this process would contain its keys: {error}");
     }
 
-    let cli = parse();
+    let (mut cli, matches) = parse();
     if !matches!(cli.verb, Verb::Agent(_)) {
         runtime::unblock_signals();
     }
 
     let could_use_cluster = cli.global.tunnel.is_none() && !cli.global.is_admin_named && !cli.verb.is_local();
-    match dispatch(cli) {
+    let key = cli.global.read_key(matches.value_source("remote_key") == Some(ValueSource::CommandLine));
+    match key.and_then(|()| dispatch(cli)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) if failure.is_broken_pipe() => ExitCode::SUCCESS,
         Err(failure) => {
@@ -258,7 +260,7 @@ pub fn run() -> ExitCode {
 }
 
 /// Exits after a usage error. Only `edges` takes a graph format.
-fn parse() -> Cli {
+fn parse() -> (Cli, ArgMatches) {
     let arguments = starling_kubernetes::cni::script_arguments().unwrap_or_else(|| std::env::args_os().collect());
     let matches = help::grouped(Cli::command()).try_get_matches_from(arguments).unwrap_or_else(|error| {
         // The message quotes the argument, which may be a token in the wrong place.
@@ -283,7 +285,7 @@ fn parse() -> Cli {
         let options = cli.global.cluster.options(cli.global.timeout);
         cli.global.tunnel = Some(Arc::new(ClusterTunnel::new(options, |agent| eprintln!("using {agent}"))));
     }
-    cli
+    (cli, matches)
 }
 
 fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
@@ -318,7 +320,7 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Undo(arguments) => block_on(trial::undo(&global, &arguments)),
         Verb::Convert(arguments) => documents::convert::convert_file(&arguments),
         Verb::Diff(arguments) => block_on(documents::diff::diff(&global, &arguments)),
-        Verb::History { kind, name } => block_on(documents::history::history(&global, &kind, &name)),
+        Verb::History { kind, name } => block_on(documents::history::history(&global, &kind, name.as_deref())),
         Verb::Plan(arguments) => block_on(plan::run(&global, &arguments)),
         Verb::Policy(verb) => block_on(policy::run(&global, verb)),
         Verb::Admin(verb) => block_on(admin::run(&global, verb)),

@@ -4,8 +4,9 @@ mod label;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::time::Duration;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use jiff::Timestamp;
 use serde::Serialize;
 use starling_admin::{CallReport, CallsReport, DirectCallReport, MemberReport};
@@ -19,6 +20,7 @@ use crate::args::{Global, path};
 use crate::documents::file::read;
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
+use crate::observe::mesh::since;
 use crate::output::{Format, Listing, ago, column, sanitize};
 use crate::policy::{DefaultName, PortsMode};
 use crate::protection::Proposal;
@@ -28,7 +30,7 @@ use crate::trial::print_trials;
 use crate::{direct, quota};
 
 #[derive(Debug, Args)]
-#[group(required = true, multiple = true)]
+#[command(group = ArgGroup::new("change").args(["file", "default", "ports", "label"]).required(true).multiple(true))]
 pub(super) struct Arguments {
     /// File with policies, routes or quotas in YAML or JSON; `-` reads stdin
     #[arg(short, long, value_name = "FILE", value_parser = path())]
@@ -40,8 +42,11 @@ pub(super) struct Arguments {
     #[arg(long, value_name = "MODE")]
     ports: Option<PortsMode>,
     /// Preview the label starling.mesh/inject=enabled on this Kubernetes namespace; needs --kube
-    #[arg(long, value_name = "NAMESPACE", conflicts_with_all = ["file", "default", "ports"])]
+    #[arg(long, value_name = "NAMESPACE", conflicts_with_all = ["file", "default", "ports", "since"])]
     label: Option<String>,
+    /// Try policies and routes only on the calls of this period [default: 1h]
+    #[arg(long, value_name = "DURATION", value_parser = since)]
+    since: Option<u64>,
 }
 
 /// A call whose decision would change.
@@ -112,7 +117,8 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let has_others = arguments.default.is_some()
         || arguments.ports.is_some()
         || manifests.iter().any(|manifest| manifest.quota().is_none());
-    let mut missing = if has_others { plan_decisions(global, &store, &proposal).await? } else { Vec::new() };
+    let mut missing =
+        if has_others { plan_decisions(global, &store, &proposal, arguments.since).await? } else { Vec::new() };
     tests?;
 
     if has_quotas {
@@ -129,7 +135,12 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 }
 
 /// Prints the calls that policies or routes would decide differently. Returns the nodes that did not respond.
-async fn plan_decisions(global: &Global, store: &Store, proposal: &Proposal<'_>) -> Result<Vec<String>, Failure> {
+async fn plan_decisions(
+    global: &Global,
+    store: &Store,
+    proposal: &Proposal<'_>,
+    since: Option<u64>,
+) -> Result<Vec<String>, Failure> {
     let Proposal { manifests, before, after, .. } = proposal;
 
     let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(store, None)?))).collect();
@@ -141,8 +152,13 @@ async fn plan_decisions(global: &Global, store: &Store, proposal: &Proposal<'_>)
     }
 
     let (reports, missing) = reports(global).await?;
-    let direct_calls = direct::merge(&reports);
-    let calls = merge(reports);
+    let mut direct_calls = direct::merge(&reports);
+    let mut calls = merge(reports);
+    if let Some(seconds) = since {
+        let start = Timestamp::now() - Duration::from_secs(seconds);
+        direct_calls.retain(|call| call.open || call.last >= start);
+        calls.retain(|call| call.last >= start);
+    }
 
     let mut changes = compare(before, after, &calls);
     changes.extend(direct_calls.iter().filter_map(|call| compare_direct(before.policies(), after.policies(), call)));
@@ -189,7 +205,7 @@ async fn reports(global: &Global) -> Result<(Vec<(String, CallsReport)>, Vec<Str
     let local = global.client();
     let (mut reports, mut missing) = (vec![("this node".to_owned(), local.calls().await?)], Vec::new());
     match &global.remote_key {
-        None => eprintln!("calls to services of this node only; --remote-key queries all nodes"),
+        None => eprintln!("calls to services of this node only; --key queries all nodes"),
         Some(_) if global.remote.is_some() => {}
         Some(key) => {
             let others = local.members().await?.into_iter().filter(|member| !member.this && is_up(member));

@@ -108,7 +108,7 @@ async fn set_default(
     default: DefaultAction,
     (trial, force): (&TrialArguments, bool),
 ) -> Result<(), Failure> {
-    let signing = Signing::of_authority(global, &owner.dir, &owner.known).await?;
+    let signing = Signing::of_authority(global, owner.dir.path(global)?, &owner.known).await?;
     let name = MeshDocument::name();
     trial.check(global, (&signing, &owner.known), std::slice::from_ref(&name)).await?;
 
@@ -130,7 +130,7 @@ async fn set_default(
 /// `starling policy ports`.
 async fn set_ports(global: &Global, owner: &OwnerArguments, mode: PortsMode) -> Result<(), Failure> {
     if mode == PortsMode::Enforce {
-        let signing = Signing::of_authority(global, &owner.dir, &owner.known).await?;
+        let signing = Signing::of_authority(global, owner.dir.path(global)?, &owner.known).await?;
         let before = Policies::of_store(&signing.present);
         direct::warn_of_change(global, &signing.signer, &before, &before.clone().with_all_ports(true)).await;
     }

@@ -3,15 +3,18 @@
 mod plan;
 mod review;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
+use http::HeaderMap;
 use serde::Serialize;
 use starling_admin::Client;
-use starling_apply::store_with_trials;
+use starling_apply::{Limits, store_with_trials};
 use starling_history::{KeyView, LimitView, Missing, NodeView};
+use starling_policy::Call;
 use starling_proto::{ServiceName, duration, joined};
-use starling_quota::{QUOTA_KIND, Quota};
+use starling_quota::{Attribute, QUOTA_KIND, Quota, QuotaBody};
 
 pub(super) use self::plan::plan;
 pub(super) use self::review::review;
@@ -103,6 +106,13 @@ pub(super) async fn usage(global: &Global, arguments: &UsageArguments) -> Result
     if matches!(global.output, Format::Json | Format::Yaml) {
         print_document(global.output, &report)?;
     } else {
+        let values = override_values(&client, service).await.unwrap_or_default();
+        for key in report.limits.iter_mut().flat_map(|limit| &mut limit.keys) {
+            if let (Some(value), Format::Table | Format::Wide) = (values.get(&key.name), global.output) {
+                key.name = format!("{} {value}", key.name);
+            }
+        }
+
         let (mut key_rows, mut node_rows) = (Vec::new(), Vec::new());
         for limit in &mut report.limits {
             let (mut keys, nodes) = (std::mem::take(&mut limit.keys), std::mem::take(&mut limit.nodes));
@@ -149,4 +159,44 @@ async fn keys_of_value(client: &Client, service: &ServiceName, value: &str) -> R
         return Err(Failure::new(Exit::NotFound, message, "--caller NAME selects a calling service"));
     }
     Ok(keys)
+}
+
+/// The values that the overrides of a service's limits list, by the names under which they are counted.
+async fn override_values(client: &Client, service: &ServiceName) -> Option<BTreeMap<String, String>> {
+    let store = store_with_trials(&client.signed_documents().await.ok()?).ok()?;
+
+    let mut values = BTreeMap::new();
+    for found in store.effective_of(QUOTA_KIND) {
+        let Some(Ok(quota)) = Quota::of_document(found.document) else { continue };
+        let body: QuotaBody = serde_json::from_slice(found.document.body()?).ok()?;
+
+        for (index, limit) in quota.limits.iter().enumerate().filter(|_| quota.service == *service) {
+            let overrides = body.spec["limits"][index]["overrides"].as_array().into_iter().flatten();
+            let listed = overrides.filter_map(|one| one["values"].as_array()).flatten().filter_map(|one| one.as_str());
+            values.extend(listed.filter_map(|value| Some((limit.key_name(value)?, value.to_owned()))));
+        }
+    }
+    Some(values)
+}
+
+/// The names of those limits that have nothing left for this call.
+pub(super) async fn used_up(client: &Client, limits: &Limits, call: &Call<'_>, headers: &HeaderMap) -> Vec<String> {
+    let value = |attribute: &Attribute| match attribute {
+        Attribute::Method => Some(call.method.as_bytes()),
+        Attribute::Path => Some(call.target),
+        Attribute::Header(name) => Some(headers.get(name).map_or(&[][..], |value| value.as_bytes())),
+        _ => None,
+    };
+
+    let mut names = Vec::new();
+    for (name, (service, limit)) in limits.iter().filter(|(_, (_, limit))| limit.is_amount() && !limit.is_audited) {
+        let Some(counter) = limit.counter_name(call.from, value) else { continue };
+        let report = client.usage(service, std::slice::from_ref(&counter)).await.unwrap_or_default();
+
+        let views = report.limits.iter().filter(|view| view.quota == limit.quota && view.name == limit.name);
+        if views.flat_map(|view| &view.keys).any(|key| key.name == counter && key.left == Some(0)) {
+            names.push(name.clone());
+        }
+    }
+    names
 }

@@ -1,10 +1,9 @@
 //! `starling register`, `deregister` and `drain`: change the services of the running agent without its configuration.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use starling_admin::{ClientError, Registration, ServiceChange};
 use starling_config::probe_keys;
 use starling_proto::{InstanceName, MeshName, ServiceName};
@@ -57,6 +56,18 @@ pub(super) struct Arguments {
     /// Label of the endpoint, such as version=v2; repeatable
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = label)]
     labels: Vec<(String, String)>,
+    /// User that the program runs as; its calls then have the identity of this service
+    #[arg(long, value_name = "NAME|ID")]
+    user: Option<String>,
+    /// Control group of the program, such as /system.slice/orders.service; it identifies its calls, and its journal is read
+    #[arg(long, value_name = "PATH")]
+    cgroup: Option<String>,
+    /// Log of the program, such as journal:orders.service or '/var/log/orders/*.log'
+    #[arg(long, value_name = "SOURCE")]
+    log: Option<String>,
+    /// Any other key of [[service]], such as weight=50 or route.timeout=2s; repeatable
+    #[arg(long = "set", value_name = "KEY=VALUE", value_parser = label)]
+    other_keys: Vec<(String, String)>,
     /// Host name for an ingress with acme to serve, such as shop.example.com; repeatable
     #[arg(long, value_name = "HOST")]
     public: Vec<String>,
@@ -111,7 +122,6 @@ fn named_port(text: &str) -> Result<(String, Value), String> {
 }
 
 impl Arguments {
-    /// Has only the keys that are given, because older agents refuse the others.
     fn health_check(&self) -> Option<Value> {
         let mut check = probe_keys(self.health.as_ref()?);
         if self.health_strict {
@@ -129,24 +139,50 @@ impl Arguments {
         Some(check)
     }
 
+    /// Has only the keys that are given, because older agents refuse the others.
     fn into_change(self) -> Result<ServiceChange, Failure> {
-        let health = self.health_check();
-        let limit = self.limit.as_deref().map(number_or_text);
-        let public = (!self.public.is_empty()).then(|| self.public.join(","));
-        let Self { name, address, source_address, protocol, port, port_name, named_ports, labels, .. } = self;
-
-        let mut ports = BTreeMap::new();
-        for (name, keys) in named_ports {
-            if ports.insert(name.clone(), keys).is_some() {
+        let mut ports = Map::new();
+        for (name, keys) in &self.named_ports {
+            if ports.insert(name.clone(), keys.clone()).is_some() {
                 return Err(Failure::new(Exit::Usage, format!("two ports are called '{name}'"), "rename one of them"));
             }
         }
 
-        let labels = labels.into_iter().collect();
-        let registration =
-            Registration { address, source_address, protocol, port, labels, health, port_name, ports, limit, public };
-        Ok(ServiceChange::Register(name.into(), registration.into()))
+        let labels: Map<_, _> = self.labels.iter().map(|(key, value)| (key.clone(), json!(value))).collect();
+        let options = [
+            ("address", json!(self.address)),
+            ("source_address", json!(self.source_address)),
+            ("protocol", json!(self.protocol)),
+            ("port", json!(self.port)),
+            ("port_name", json!(self.port_name)),
+            ("ports", json!((!ports.is_empty()).then_some(ports))),
+            ("labels", json!(labels)),
+            ("user", json!(self.user.as_deref().map(number_or_text))),
+            ("cgroup", json!(self.cgroup)),
+            ("log", json!(self.log)),
+            ("public", json!((!self.public.is_empty()).then(|| self.public.join(",")))),
+            ("limit", json!(self.limit.as_deref().map(number_or_text))),
+            ("health", json!(self.health_check())),
+        ];
+
+        let given = options.into_iter().filter(|(_, value)| !value.is_null());
+        let mut keys = given.map(|(key, value)| (key.to_owned(), value)).collect();
+        for (path, text) in &self.other_keys {
+            let twice = || Failure::new(Exit::Usage, format!("'{path}' is given twice"), "");
+            set_key(&mut keys, path, text).ok_or_else(twice)?;
+        }
+        Ok(ServiceChange::Register(self.name.into(), Registration(keys)))
     }
+}
+
+/// Sets a key such as `route.retries`; `None` if it has a value already. Text that is no JSON counts as a string.
+fn set_key(table: &mut Map<String, Value>, path: &str, text: &str) -> Option<()> {
+    if let Some((section, rest)) = path.split_once('.') {
+        return set_key(table.entry(section).or_insert_with(|| json!({})).as_object_mut()?, rest, text);
+    }
+
+    let value = serde_json::from_str(text).unwrap_or_else(|_| json!(text));
+    table.insert(path.to_owned(), value).is_none().then_some(())
 }
 
 pub(super) async fn register(global: &Global, arguments: Arguments) -> Result<(), Failure> {

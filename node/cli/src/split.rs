@@ -1,16 +1,20 @@
 //! `starling split`: sets the weights of the versions of a service, in a new route or in the one that it has.
 
+mod canary;
+
 use clap::Args;
-use serde_json::json;
+use serde_json::{Value, json};
 use starling_apply::managed::check_unmanaged;
 use starling_apply::{Assignment, Instances, MemberVersions, Split, Unweighted, destination, parent_port, table_of};
 use starling_documents::Refusal;
-use starling_proto::{ServiceName, joined};
-use starling_routes::{AFFINITY, KEEP_VERSION, Route, Rule, SPLIT_BY};
+use starling_history::{HOUR, UNKNOWN};
+use starling_proto::{ServiceName, SplitBy, SplitKey, joined};
+use starling_routes::{AFFINITY, KEEP_VERSION, Route, RouteTable, Rule, SPLIT_BY, USER_COOKIE};
 
 use crate::args::{Global, service};
-use crate::documents::apply::{ChangeArguments, sign_and_publish};
+use crate::documents::apply::{ChangeArguments, Changed, sign_and_publish};
 use crate::documents::file::manifest_of;
+use crate::documents::sign::Signing;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, print_document, sanitize};
 use crate::protection::Proposal;
@@ -20,8 +24,9 @@ pub(super) struct Arguments {
     /// Service, such as orders, or orders.shop for the namespace shop
     #[arg(value_parser = service)]
     service: ServiceName,
-    /// Weights, such as v1=95 v2=5 or 1.4.2=0 1.5.0=100. Backends that are not named keep theirs
-    #[arg(required = true, value_name = "VERSION=WEIGHT")]
+    /// Percentages such as 1.5.0=5%, and the other backends share the rest; or relative weights such as v1=95 v2=5, and the
+    /// others keep theirs
+    #[arg(required_unless_present = "canary", value_name = "VERSION=WEIGHT")]
     weights: Vec<Assignment>,
     /// Keep each user at one version, by keys such as header:x-user-id or cookie:session; the mesh sets
     /// cookie:starling-user itself
@@ -35,10 +40,20 @@ pub(super) struct Arguments {
     rule: Option<String>,
     #[command(flatten)]
     change: ChangeArguments,
+    #[command(flatten)]
+    guard: canary::Arguments,
 }
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
-    let Arguments { service, weights, by, affinity, rule, change } = arguments;
+    let Arguments { service, weights, rule, change, guard, .. } = arguments;
+    if let Some(version) = &guard.canary {
+        let target = canary::Target { service, rule: rule.as_deref(), version, change };
+        let commit = async |signing: &Signing, weights: &[Assignment]| {
+            set_weights(global, arguments, signing, weights).await.map(drop)
+        };
+        return Box::pin(canary::run(global, guard, target, commit)).await;
+    }
+
     for (at, one) in weights.iter().enumerate() {
         if weights[..at].iter().any(|other| other.name == one.name) {
             return Err(Failure::new(Exit::Usage, format!("{} is named twice", one.name), ""));
@@ -46,6 +61,28 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     }
 
     let signing = change.signer.open(global).await?;
+    let (document, changed) = set_weights(global, arguments, &signing, weights).await?;
+
+    if matches!(global.output, Format::Json | Format::Yaml) && changed.is_permanent() {
+        return print_document(global.output, &document);
+    }
+    if matches!(global.output, Format::Table | Format::Wide) {
+        print_document(Format::Yaml, &document)?;
+        // Only a change that is not yet final needs more words.
+        if changed.is_permanent() {
+            return Ok(());
+        }
+    }
+    changed.report(global, &signing, change).await
+}
+
+/// Checks, signs and publishes the route with these weights, and returns it as a manifest.
+async fn set_weights(
+    global: &Global,
+    Arguments { service, by, affinity, rule, change, .. }: &Arguments,
+    signing: &Signing,
+    weights: &[Assignment],
+) -> Result<(Value, Changed), Failure> {
     let table = table_of(&signing.present);
     let instances = Instances::load(&global.client(), [].into_iter()).await;
     let mut split = Split::new(&signing.present, &table, instances.as_ref(), service, rule.as_deref(), weights)?;
@@ -73,23 +110,42 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 
     let Split { document, index, .. } = split;
     let proposal = Proposal::load(global, Some(&signing.present), &manifests).await;
-    let changed = sign_and_publish(global, &signing, &proposal, change, Some(index)).await?;
+    let changed = sign_and_publish(global, signing, &proposal, change, Some(index)).await?;
     // With an agent, the effect has been printed.
     if instances.is_none() {
         eprintln!("{}: rule {}: {}", route.name, index + 1, sanitize(&describe(&route.rules[index])));
     }
+    if by.is_some() && sets_user_cookie(&route) {
+        warn_of_inner_callers(global, &table, service).await;
+    }
+    Ok((document, changed))
+}
 
-    if matches!(global.output, Format::Json | Format::Yaml) && changed.is_permanent() {
-        return print_document(global.output, &document);
+fn sets_user_cookie(route: &Route) -> bool {
+    let mut keys = route.split_by.iter().flat_map(SplitBy::keys);
+    keys.any(|key| matches!(key, SplitKey::Cookie(name) if name == USER_COOKIE))
+}
+
+/// The cookie of the mesh reaches a browser only in a response of the service that the browser calls.
+async fn warn_of_inner_callers(global: &Global, table: &RouteTable, service: &ServiceName) {
+    let calls = global.client().mesh_stats(HOUR).await.unwrap_or_default().calls;
+    let has_cookie = |service: &str| {
+        let routes = service.parse().ok().and_then(|service| table.service(&service));
+        routes.is_some_and(|routes| routes.routes().iter().any(|route| sets_user_cookie(route)))
+    };
+    if calls.iter().any(|call| call.ingress && has_cookie(&call.destination)) {
+        return;
     }
-    if matches!(global.output, Format::Table | Format::Wide) {
-        print_document(Format::Yaml, &document)?;
-        // Only a change that is not yet final needs more words.
-        if changed.is_permanent() {
-            return Ok(());
-        }
+
+    let inner = calls.iter().filter(|call| !call.ingress && call.destination == service.to_string());
+    let callers = joined(inner.map(|call| &call.source).filter(|source| *source != UNKNOWN));
+    if !callers.is_empty() {
+        eprintln!(
+            "warning: the cookie {USER_COOKIE} goes to {}, and browsers get it only if it is passed on\n  hint: let the mesh set it \
+             at the service that browsers call: `starling split FRONT FRONT=100% --by cookie:{USER_COOKIE}`",
+            sanitize(&callers)
+        );
     }
-    changed.report(global, &signing, change).await
 }
 
 /// Warns otherwise: an older member would ignore a route with [`KEEP_VERSION`].
@@ -118,7 +174,10 @@ fn warn_of_unweighted(split: &Split<'_>, route: &Route, describe: impl Fn(&Rule)
                 return Err(Failure::new(Exit::Usage, format!("{backend} is the standby, and gets no share"), hint));
             }
             Unweighted::Unnamed(backend) => {
-                eprintln!("warning: {backend} is not named, and keeps its weight of {}", backend.weight);
+                eprintln!(
+                    "warning: {backend} is not named, and keeps its weight of {}\n  hint: with a % sign, a number is the share itself",
+                    backend.weight
+                );
             }
         }
     }

@@ -19,7 +19,7 @@ use starling_proto::{clock, joined};
 use tokio::time::Instant;
 
 use crate::args::{Global, duration};
-use crate::documents::name::document_name;
+use crate::documents::name::{document_name, kind_of, routes_of};
 use crate::documents::sign::{KnownArguments, OutArguments, Published, SignerArguments, Signing};
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
@@ -53,7 +53,8 @@ pub(super) struct TrialArguments {
 /// Selects the trials for `confirm` and `undo`.
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Kind of the document; without it, all trials of the last command
+    /// Kind of the document, or a service for its routes; without it, all trials of the last command
+    #[arg(value_name = "KIND|SERVICE")]
     kind: Option<String>,
     /// Names, or NAMESPACE/NAME
     names: Vec<String>,
@@ -226,8 +227,9 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
 
 /// `starling undo`: restores the previous version, also after a confirmation or a split.
 pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
-    let Arguments { names, signer, out, force, .. } = arguments;
+    let Arguments { signer, out, force, .. } = arguments;
     let signing = signer.open(global).await?;
+    let names = arguments.named(&signing.present);
     let is_confirmed = |one: &TrialDocument| one.trial.result == Some(TrialResult::Confirmed);
     let is_revertible =
         |one: &TrialDocument| signing.author().is_running(one) || (is_confirmed(one) && !names.is_empty());
@@ -263,6 +265,18 @@ pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), F
 }
 
 impl Arguments {
+    /// The named documents. For a service, that is the route that a trial or a split has changed last.
+    fn named(&self, store: &Store) -> Vec<DocumentName> {
+        let Some(word) = &self.kind else { return Vec::new() };
+        if !self.names.is_empty() {
+            return self.names.iter().map(|name| document_name(word, name)).collect();
+        }
+
+        let changed =
+            |route: &DocumentName| store.trial_of(route).map(|one| (is_running(store, &one), one.document.signed_at()));
+        routes_of(store, word).into_iter().max_by_key(changed).into_iter().collect()
+    }
+
     /// The record of a split, if that was the last change that this key has signed.
     fn last_split(&self, signing: &Signing) -> Option<TrialDocument> {
         let key = signing.signer.public_key();
@@ -271,7 +285,7 @@ impl Arguments {
 
         let is_later = |other: &Document| other.signer() == key && other.signed_at() > last.document.signed_at();
         let is_split = last.trial.is_record() && last.trial.result == Some(TrialResult::Confirmed);
-        let is_of_kind = self.kind.as_ref().is_none_or(|kind| last.tried.kind.eq_ignore_ascii_case(kind));
+        let is_of_kind = self.kind.as_ref().is_none_or(|kind| last.tried.kind.eq_ignore_ascii_case(kind_of(kind)));
         (is_split && is_of_kind && !signing.present.documents().any(is_later)).then_some(last)
     }
 
@@ -281,15 +295,20 @@ impl Arguments {
         signing: &Signing,
         is_selected: impl Fn(&TrialDocument) -> bool,
     ) -> Result<Vec<TrialDocument>, Failure> {
-        let Self { kind, names, .. } = self;
-        let kind = kind.as_deref().unwrap_or_default();
+        let kind = kind_of(self.kind.as_deref().unwrap_or_default());
+        let names = self.named(&signing.present);
         if !names.is_empty() {
-            let find = |name: &String| {
-                let name = document_name(kind, name);
-                let trial = signing.present.trial_of(&name);
-                let (exit, what) = match trial.as_ref().map(|one| one.trial.result) {
+            let find = |name: &DocumentName| {
+                let trial = signing.present.trial_of(name);
+                let (exit, what) = match trial.as_ref().map(|one| (one.trial.result, one.trial.is_record())) {
                     None => (Exit::NotFound, "is not on trial"),
-                    Some(Some(TrialResult::Confirmed)) => (Exit::Denied, "is not on trial any more: it was confirmed"),
+                    Some((Some(TrialResult::TakenBack), true)) => (
+                        Exit::Denied,
+                        "has no split left to undo: only the last one is kept; `starling split` sets any weights",
+                    ),
+                    Some((Some(TrialResult::Confirmed), _)) => {
+                        (Exit::Denied, "is not on trial any more: it was confirmed")
+                    }
                     Some(_) => {
                         (Exit::Denied, "is not on trial any more: the trial is over, or a newer version ended it")
                     }
@@ -306,7 +325,7 @@ impl Arguments {
             None if kind.is_empty() => Err(Failure::new(
                 Exit::NotFound,
                 "nothing is on trial",
-                "`undo KIND NAME` reverts a split or a confirmed change",
+                "`undo SERVICE` reverts its last split, once; `undo KIND NAME` also reverts a confirmed change",
             )),
             None => {
                 let message = format!("nothing of the kind '{}' is on trial", kind.escape_default());

@@ -12,13 +12,13 @@ use starling_proto::{MeshName, POD_LABEL, POD_SUFFIX, Protocol, ServiceName, joi
 use starling_routes::{Request, RouteTable, ServiceRoutes};
 
 use crate::args::{Global, service};
-use crate::direct;
 use crate::documents::sign::agent_documents;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, column, print_document, print_pairs, print_result, write_stdout};
 use crate::routes::{self, BACKENDS, RULES, RouteReport};
 use crate::services::{look_up, print_endpoints};
 use crate::trial::print_trials;
+use crate::{direct, quota};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -132,12 +132,12 @@ async fn explain_request(
     let authorizer = authorizer(store, &[], offered_ports::load(&global.client()).await?);
     let port = authorizer.port(to, arguments.port.unwrap_or(0));
 
+    let headers: HeaderMap = arguments.headers.iter().cloned().collect();
     let mut rule = None;
     let mut route = None;
     if let Some(((method, path), routes)) = http.zip(routes)
         && instance.is_none()
     {
-        let headers: HeaderMap = arguments.headers.iter().cloned().collect();
         let name = format!("{to}.{}", default::DNS_SUFFIX);
         let is_grpc = headers.get(header::CONTENT_TYPE).map_or_else(
             || method == "POST" && authorizer.offered().protocol(to, port) == Some(Protocol::Grpc),
@@ -169,13 +169,16 @@ async fn explain_request(
 
     let verdict = if allowed { "allowed" } else { "denied" };
     let mut value = json!({ "allowed": allowed, "reason": reason, "audited": audited });
+    let used_up = quota::used_up(&global.client(), &quotas, &call, &headers).await;
     if !quotas.is_empty() {
-        value["quotas"] = json!(quotas);
+        value["quotas"] = json!(quotas.keys().collect::<Vec<_>>());
+        value["used_up"] = json!(used_up);
     }
     if routes.is_some() {
         (value["route"], value["faults"]) = (json!(route), json!(faults));
     }
-    let mut rows = vec![("request", verdict.to_owned()), ("because", reason)];
+    let result = if allowed && !used_up.is_empty() { "allowed, but over a quota: it gets 429" } else { verdict };
+    let mut rows = vec![("request", result.to_owned()), ("because", reason)];
     rows.extend(
         audited.map(|audited| ("audit", format!("would be {}: {audited}", if allowed { "denied" } else { "allowed" }))),
     );
@@ -197,7 +200,9 @@ async fn explain_request(
         rows.push(("inherits", format!("the policies of {}: same instance and port", joined(&inherited))));
     }
     rows.extend(route.iter().flat_map(RouteReport::rows).chain(faults.into_iter().map(|fault| ("fault", fault))));
-    rows.extend(quotas.into_iter().map(|limit| ("quota", limit)));
+    for limit in quotas.into_keys() {
+        rows.push(("quota", if used_up.contains(&limit) { format!("{limit} (used up)") } else { limit }));
+    }
 
     let mut direct_calls = Vec::new();
     if has_pods(global, to).await {
@@ -205,7 +210,7 @@ async fn explain_request(
         value["direct"] = json!(direct_calls);
 
         if authorizer.policies().protects(to, None) {
-            let hint = if global.remote_key.is_none() { "; --remote-key lists those on all nodes" } else { "" };
+            let hint = if global.remote_key.is_none() { "; --key lists those on all nodes" } else { "" };
             rows.push((
                 "direct",
                 format!("captured pods refuse connections around the mesh, even from allowed callers{hint}"),

@@ -87,6 +87,31 @@ pub fn read_service(keys: &serde_json::Value, running: &Config) -> Result<Servic
     config.services.pop().filter(|_| problems.is_empty()).ok_or_else(|| describe(problems))
 }
 
+impl Service {
+    /// Checks that its user and control groups exist on this host.
+    ///
+    /// # Errors
+    /// Key, cause and hint of the first one that is missing.
+    pub fn check_host(&self) -> Result<(), String> {
+        self.host_problems().first().map_or(Ok(()), |(key, cause, hint)| Err(format!("{key}: {cause}; {hint}")))
+    }
+
+    fn host_problems(&self) -> Vec<(&'static str, String, &'static str)> {
+        let mut problems = Vec::new();
+        if let Some(user @ User::Name(name)) = &self.user
+            && user.uid().is_none()
+        {
+            problems.push(("user", format!("this host has no user '{name}'"), "create the user, or write a user ID"));
+        }
+
+        if self.cgroup.is_some() && control_groups().is_none() {
+            let cause = "this host has no control groups of version 2 (cgroup2) mounted".to_owned();
+            problems.push(("cgroup", cause, "mount it, or identify programs by user, listener or namespace"));
+        }
+        problems
+    }
+}
+
 impl Loaded {
     /// Writes the warnings to the log.
     pub fn log_warnings(&self) {
@@ -198,17 +223,8 @@ impl Loaded {
     pub fn check_host(&mut self) -> Result<(), ConfigError> {
         let mut problems: Vec<ConfigProblem> = Vec::new();
         for (index, service) in self.config.services.iter().enumerate() {
-            if let Some(user @ User::Name(name)) = &service.user
-                && user.uid().is_none()
-            {
-                let cause = format!("this host has no user '{name}'");
-                let key = self.key(&format!("service[{index}].user"));
-                problems.push(key.problem(cause, "create the user, or write a user ID"));
-            }
-            if service.cgroup.is_some() && control_groups().is_none() {
-                let key = self.key(&format!("service[{index}].cgroup"));
-                let hint = "mount it, or identify programs by user, listener or namespace";
-                problems.push(key.problem("this host has no control groups of version 2 (cgroup2) mounted", hint));
+            for (key, cause, hint) in service.host_problems() {
+                problems.push(self.key(&format!("service[{index}].{key}")).problem(cause, hint));
             }
         }
         for (index, namespace) in self.config.capture.namespaces.iter().enumerate() {

@@ -8,7 +8,7 @@ use std::os::fd::AsFd;
 use std::path::PathBuf;
 
 use parking_lot::Mutex;
-use starling_config::Config;
+use starling_config::{Config, Service};
 use starling_host::netns::Netns;
 use starling_host::sock_diag::{SocketOwner, Tuple, control_groups, is_within};
 use starling_host::{capture, sock_diag};
@@ -38,6 +38,16 @@ struct ServiceSelector {
     group: Option<PathBuf>,
 }
 
+const fn has_selector(service: &Service) -> bool {
+    service.user.is_some() || service.cgroup.is_some()
+}
+
+/// Clients on other hosts would get the default identity too.
+fn has_anonymous_clients(config: &Config) -> bool {
+    config.ingresses.iter().any(|ingress| ingress.source.is_none())
+        || config.listeners.iter().any(|listener| listener.source.is_none() && !listener.address.ip().is_loopback())
+}
+
 /// The name that all of them have: copies of a service count once.
 fn only_service<'s>(mut services: impl Iterator<Item = &'s ServiceName>) -> Option<ServiceName> {
     let first = services.next()?;
@@ -53,26 +63,35 @@ fn service_of_pod(identity: &Identity) -> Option<ServiceName> {
 }
 
 impl Attestor {
-    /// Selectors for the services in a configuration.
-    pub fn new(config: &Config, identity: &Identity) -> Self {
+    /// Selectors for the services of a configuration, and for those of `starling register`.
+    pub fn new(config: &Config, registered: &[Service], identity: &Identity) -> Self {
+        let configured = &config.services;
         let root = control_groups().unwrap_or_default();
         let group = |path: &PathBuf| root.join(path.strip_prefix("/").unwrap_or(path));
-        let has_selector = |service: &&starling_config::Service| service.user.is_some() || service.cgroup.is_some();
-        let selectors = config.services.iter().filter(has_selector).map(|service| ServiceSelector {
-            service: service.name.clone(),
-            // A user that was deleted since the start matches nothing: no socket belongs to the highest user ID.
-            uid: service.user.as_ref().map(|user| user.uid().unwrap_or(u32::MAX)),
-            group: service.cgroup.as_ref().map(group),
-        });
-        // On a node with one service, every caller belongs to it. With several services, the caller is unknown.
-        let default_service = if config.services.iter().any(|service| has_selector(&service)) {
+        let selectors =
+            configured.iter().chain(registered).filter(|one| has_selector(one)).map(|service| ServiceSelector {
+                service: service.name.clone(),
+                // A user that was deleted since the start matches nothing: no socket belongs to the highest user ID.
+                uid: service.user.as_ref().map(|user| user.uid().unwrap_or(u32::MAX)),
+                group: service.cgroup.as_ref().map(group),
+            });
+
+        // On a node with one service, every caller belongs to it. A registration never takes that identity from a configured one.
+        let default_service = if configured.iter().any(has_selector) {
             None
-        } else if config.services.is_empty() {
-            service_of_pod(identity)
+        } else if configured.is_empty() {
+            let unselected =
+                registered.iter().filter(|service| !has_selector(service) && !has_anonymous_clients(config));
+            service_of_pod(identity).or_else(|| only_service(unselected.map(|service| &service.name)))
         } else {
-            only_service(config.services.iter().map(|service| &service.name))
+            only_service(configured.iter().map(|service| &service.name))
         };
         Self { selectors: selectors.collect(), default_service, groups: Mutex::default() }
+    }
+
+    /// Whether a program of this node can call as this service.
+    pub fn can_identify(&self, service: &ServiceName) -> bool {
+        self.default_service.as_ref() == Some(service) || self.selectors.iter().any(|one| one.service == *service)
     }
 
     /// Service of callers that cannot be identified.

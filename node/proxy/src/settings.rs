@@ -23,7 +23,7 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// The attestor outlives a reload that leaves the services unchanged.
+    /// The settings of a configuration.
     pub fn new(config: &Config, attestor: Arc<Attestor>) -> Self {
         let mut expected: Vec<_> = config.listeners.iter().map(|listener| listener.service.clone()).collect();
         for ingress in &config.ingresses {

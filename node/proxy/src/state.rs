@@ -71,7 +71,7 @@ impl ProxyState {
         telemetry: Arc<Telemetry>,
         drain: DrainWatch,
     ) -> Self {
-        let attestor = Arc::new(Attestor::new(config, &identity.load()));
+        let attestor = Arc::new(Attestor::new(config, &[], &identity.load()));
         let passthrough_counts = Arc::new(PassthroughCounts::default());
         telemetry.on_render({
             let passthrough_counts = Arc::clone(&passthrough_counts);

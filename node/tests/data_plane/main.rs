@@ -24,6 +24,7 @@ mod entry_points;
 mod errors;
 mod faults;
 mod grpc;
+mod guarded_releases;
 mod headers;
 mod health;
 mod hedging;

@@ -254,6 +254,12 @@ async fn tenants_have_their_plans_by_host_name_and_see_what_is_left() {
     let pro = usage(&web, " --value pro.example").await["keys"][0].take();
     let exempt = usage(&web, " --value own.example").await["keys"][0].take();
     assert_eq!(json!([pro["requests"], pro["left"], exempt["used"], exempt["unlimited"]]), json!([3, 0, 1, true]));
+    assert!(web.starling("usage orders").await.stdout.contains(" pro.example "));
+
+    for (host, is_used_up) in [("pro.example", true), ("own.example", false), ("new.example", false)] {
+        let why = web.starling(&format!("why orders GET / -H host:{host}")).await.succeeds();
+        assert_eq!(why.stdout.contains("it gets 429"), is_used_up, "{why:?}");
+    }
 }
 
 #[tokio::test]

@@ -52,6 +52,17 @@ async fn cookie_of_the_mesh_keeps_the_version_of_the_first_request() {
 }
 
 #[tokio::test]
+async fn response_for_shared_caches_gets_no_cookie() {
+    let public =
+        Backend::http(|_| Response::builder().header("cache-control", "max-age=60, Public").body(full("")).unwrap())
+            .await;
+    let (mesh, [_one, _two, web]) = versions([public.address; 2], "").await;
+    mesh.signed(&web, "split orders v1=50 v2=50 --by cookie:starling-user").await.succeeds();
+
+    assert_eq!(web.call(get("/")).await.header("set-cookie"), None);
+}
+
+#[tokio::test]
 async fn session_keeps_the_version_that_created_it_also_with_a_new_id() {
     let (mesh, [_one, _two, web]) =
         versions([with_sessions("v1").await.address, with_sessions("v2").await.address], "").await;

@@ -63,7 +63,10 @@ async fn split_to_an_absent_version_fails_and_names_the_versions() {
     refused.fails(5, "the versions of orders are: v1, v2");
 
     let forced = mesh.signed(&web, "split orders v0=95 v2=5 --force").await.succeeds();
-    assert!(forced.stderr.contains("effect: orders, all requests: orders-v2 100%"), "{forced:?}");
+    assert!(
+        forced.stderr.contains("effect: orders, all requests: orders-v0 95%, orders-v2 5%; for now orders-v2 100%"),
+        "{forced:?}"
+    );
     assert!(web.starling("why orders").await.succeeds().stdout.contains("orders-v2 100%"));
 }
 
@@ -222,7 +225,8 @@ fn step() -> impl Strategy<Value = Step> {
 /// Checks the line of the effect that concerns the caller.
 async fn assert_distributed_as_printed(web: &TestNode, output: &CommandOutput, steps: &[Step]) {
     let effect = output.stderr.lines().rfind(|line| line.starts_with("effect")).expect("the effect is printed");
-    let printed = effect.rsplit(": ").next().unwrap().split(" (").next().unwrap();
+    let destination = effect.split_once("requests: ").unwrap().1;
+    let printed = destination.rsplit("; for now ").next().unwrap().split(" (").next().unwrap();
 
     if printed.starts_with("no usable instance") || printed == "500 no-backend" {
         assert!(web.call(get("/")).await.status.is_server_error(), "{effect} after {steps:#?}");

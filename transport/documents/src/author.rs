@@ -109,22 +109,7 @@ impl Author<'_> {
         }
 
         if let Some(terms) = &options.trial {
-            if name.namespace.is_empty() && name.kind != MESH_KIND {
-                let message = format!("{name} cannot be tried: its denials would end with the trial");
-                return Err(Refusal::new(RefusalKind::Invalid, message, "omit --for"));
-            }
-
-            let trial = Trial {
-                kind: name.kind.clone(),
-                name: name.name.clone(),
-                content,
-                covers: before.covered(),
-                hosts: terms.hosts.clone(),
-                until: terms.until,
-                seconds: terms.seconds,
-                result: None,
-            };
-            return Ok(ChangeOutcome::Signed(vec![self.sign_trial(name, &trial)?]));
+            return Ok(ChangeOutcome::Signed(vec![self.begin_trial(name, content, terms)?]));
         }
 
         let signed = match last {
@@ -140,6 +125,31 @@ impl Author<'_> {
             _ => vec![self.sign_content(name, content)?],
         };
         Ok(ChangeOutcome::Signed(signed))
+    }
+
+    /// Signs a trial, which replaces any other of that document.
+    pub fn begin_trial(
+        &self,
+        name: &DocumentName,
+        content: Option<Value>,
+        terms: &TrialTerms,
+    ) -> Result<Document, Refusal> {
+        if name.namespace.is_empty() && name.kind != MESH_KIND {
+            let message = format!("{name} cannot be tried: its denials would end with the trial");
+            return Err(Refusal::new(RefusalKind::Invalid, message, "omit --for"));
+        }
+
+        let trial = Trial {
+            kind: name.kind.clone(),
+            name: name.name.clone(),
+            content,
+            covers: self.present.ordinary(name).covered(),
+            hosts: terms.hosts.clone(),
+            until: terms.until,
+            seconds: terms.seconds,
+            result: None,
+        };
+        self.sign_trial(name, &trial)
     }
 
     /// Signs a [record](Trial::is_record) of the content that a new permanent version replaces, for [`Self::undo`].
@@ -190,7 +200,7 @@ impl Author<'_> {
     }
 
     /// Signs a permanent version. For the `Mesh` document, `content` is its `authorization`.
-    fn sign_content(&self, name: &DocumentName, content: Option<Value>) -> Result<Document, Refusal> {
+    pub fn sign_content(&self, name: &DocumentName, content: Option<Value>) -> Result<Document, Refusal> {
         let Some(mesh) = self.store.mesh().filter(|_| name.kind == MESH_KIND) else {
             let body = content.map(|content| serde_json::to_vec(&content)).transpose().map_err(Refusal::failed)?;
             return self.sign(name.clone(), body);

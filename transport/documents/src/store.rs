@@ -85,6 +85,17 @@ impl Store {
         self.mesh().map_or_else(|| self.mesh.may_begin(key), |mesh| mesh.spec.may_read(key, path))
     }
 
+    /// `owner`, the name of an administrator, or else the key itself.
+    #[must_use]
+    pub fn signer_name(&self, key: PublicKey) -> String {
+        let mesh = self.mesh().map(|mesh| &mesh.spec);
+        match mesh.and_then(|mesh| mesh.administrators.iter().find(|one| one.key == key)) {
+            _ if mesh.is_some_and(|mesh| mesh.owner == key) => "owner".to_owned(),
+            Some(administrator) => administrator.name.clone(),
+            None => key.to_string(),
+        }
+    }
+
     /// The namespaces whose calls this key may read. `None` for the owner and auditors, who read all.
     #[must_use]
     pub fn readable_namespaces(&self, key: PublicKey) -> Option<Vec<String>> {

@@ -1,6 +1,6 @@
 //! The history of the whole mesh, as any member may see it: asks all members, merges their reports, and shares the result.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +11,9 @@ use prost::Message as _;
 use starling_admin::FanOut;
 use starling_dashboard::{Charts, PageQuery, RuleView, Selection, View, add_counts};
 use starling_history::{
-    BreakdownReport, CallersReport, Catalog, Dimension, FaultsReport, HOUR, MemberState, Mesh, Missing, MissingReason,
-    Query, QuotaQuery, Report, Response, SeriesQuery, TimelineQuery, TimelineReport, UsageReport,
+    AttemptsReport, BreakdownReport, CallersReport, Catalog, Dimension, FaultsReport, HOUR, MINUTE, MemberState, Mesh,
+    Missing, MissingReason, Query, QuotaQuery, Report, Response, SeriesQuery, TimelineQuery, TimelineReport,
+    UsageReport,
 };
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -136,6 +137,21 @@ impl MeshView {
         let ttl = *self.page_ttl.lock();
         let (responses, missing) = &*self.breakdowns.get((service.to_owned(), window), ttl, ask).await;
         BreakdownReport::of_responses(by, responses, missing.clone())
+    }
+
+    /// The attempts at each endpoint of a service in the last `seconds`, at most a minute. Only its nodes are asked.
+    pub async fn attempts(&self, service: &str, seconds: u64) -> AttemptsReport {
+        let mut catalog = self.members.catalog();
+        catalog.services.retain(|name, _| name == service);
+        let nodes: BTreeSet<_> =
+            catalog.services.values().flat_map(|one| one.endpoints.keys()).map(|id| &id.node).collect();
+        catalog.members.retain(|name, _| nodes.contains(name));
+
+        // Any local program can ask for any service.
+        let _turn = self.other_periods.lock().await;
+        let window = seconds.clamp(1, MINUTE);
+        let (responses, missing) = self.ask_members(&catalog, Query { window, ..Query::default() }).await;
+        Mesh::new(catalog, self.members.now(), window, responses, missing).attempts(service)
     }
 
     /// The faults on one member, or on all.

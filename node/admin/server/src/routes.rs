@@ -158,6 +158,9 @@ pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) 
         let (services, nodes): (Vec<_>, Vec<_>) = (values("service"), values("node"));
         Json(view().timeline(TimelineQuery { since: since.unwrap_or(LIVE_SECONDS), services }, &nodes).await)
     };
+    let attempts = |State(view): View, Path(service): Path<String>, Query(SinceQuery { since })| async move {
+        Json(view().attempts(&service, since.unwrap_or(LIVE_SECONDS)).await)
+    };
     let breakdown = |State(view): View, Query(BreakdownQuery { service, by, since })| async move {
         if by == Dimension::Path {
             return error_response(
@@ -173,6 +176,7 @@ pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) 
     let routes = routes.route("/v1/mesh/timeline", get(timeline)).route(BREAKDOWN_PATH, get(breakdown));
     let callers = |State(view): View, Path(service): Path<String>| async move { Json(view().callers(&service).await) };
     let routes = routes.route("/v1/mesh/callers/{service}", get(callers));
+    let routes = routes.route("/v1/mesh/attempts/{service}", get(attempts));
     routes.route("/v1/mesh/events", get(events)).route("/v1/mesh/faults", get(faults)).with_state(Arc::new(view))
 }
 
@@ -374,7 +378,7 @@ fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/ports /v1/pods /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/breakdown /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/requests /v1/paths /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
+    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/ports /v1/pods /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/breakdown /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/mesh/attempts/SERVICE /v1/requests /v1/paths /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
     error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 

@@ -1,10 +1,11 @@
-//! Records the health, the readiness and the traffic of each local endpoint.
+//! Records the health, the readiness, the restarts and the traffic of each local endpoint.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use starling_history::{EndpointId, EventKind, Instance, Query};
-use starling_proto::ServiceName;
+use starling_host::sock_diag::{Transport, receivers};
+use starling_proto::{Protocol, ServiceName};
 use starling_proxy::inbound::{LocalEndpoint, Readiness};
 
 use super::Recorder;
@@ -45,6 +46,7 @@ impl Recorder {
     pub(crate) fn report_endpoint(&self, endpoint: &LocalEndpoint, query: &Query) -> Instance {
         let key = self.key(endpoint);
         let check_failure = self.check_failures.lock().get(&key).cloned().unwrap_or_default();
+        let restarts = self.restarts.lock().count(&key);
 
         let (service, id) = key;
         Instance {
@@ -58,6 +60,21 @@ impl Recorder {
             is_unready: endpoint.readiness == Readiness::NotReady,
             traffic: endpoint.traffic.get().map(|traffic| Box::new(traffic.report(query))),
             is_strict: endpoint.is_strict(),
+            is_external: !endpoint.application.is_local(),
+            restarts,
+        }
+    }
+
+    fn record_restarts(&self, endpoints: &[Arc<LocalEndpoint>], second: u64) {
+        let programs = endpoints.iter().filter(|one| one.application.is_local() && one.protocol != Protocol::Udp);
+        let programs: Vec<_> = programs.filter_map(|one| Some((self.key(one), one.application.address()?))).collect();
+        let listeners = if programs.is_empty() { Vec::new() } else { receivers(Transport::Tcp) };
+
+        let due = self.restarts.lock().update(programs, &listeners, second);
+        for ((service, id), count) in due.into_iter().filter(|((_, id), _)| id.port.is_empty()) {
+            let times = if count > 1 { format!(" {count} times") } else { String::new() };
+            let text = format!("{service} on host {id} has restarted{times}");
+            self.add_endpoint_event(EventKind::Restart, &service, &id, text);
         }
     }
 
@@ -88,6 +105,8 @@ impl EndpointWatcher {
         for traffic in endpoints.iter().filter_map(|endpoint| endpoint.traffic.get()) {
             traffic.tick(second);
         }
+
+        recorder.record_restarts(endpoints, second);
 
         let mut offered = BTreeSet::new();
         for endpoint in endpoints {

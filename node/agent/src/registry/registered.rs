@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use starling_admin::{Registration, ReloadError};
-use starling_config::Config;
+use starling_config::{Config, Service};
 use starling_proto::{InstanceName, MeshName, atomic_file};
 use tokio::time::Instant;
 
@@ -77,7 +77,7 @@ impl Registrations {
         keys: Registration,
     ) -> Result<Applied, ReloadError> {
         let name = without_default_instance(config, name);
-        read(&self.registry, config, &name, &keys)?;
+        read(&self.registry, config, &name, &keys)?.check_host().map_err(ReloadError::Refused)?;
 
         let mut all = self.all.clone();
         all.insert(name, keys);
@@ -104,9 +104,18 @@ impl Registrations {
         Ok(self.registry.apply(&self.update(config, &self.all), |_| true).await)
     }
 
+    /// The valid registrations, as the tables of a configuration.
+    pub(crate) fn services(&self, config: &Config) -> Vec<Service> {
+        self.valid(config, &self.all)
+    }
+
+    fn valid(&self, config: &Config, all: &BTreeMap<MeshName, Registration>) -> Vec<Service> {
+        all.iter().filter_map(|(name, keys)| read(&self.registry, config, name, keys).ok()).collect()
+    }
+
     fn update(&self, config: &Config, all: &BTreeMap<MeshName, Registration>) -> Update {
-        let valid = all.iter().filter_map(|(name, keys)| read(&self.registry, config, name, keys).ok());
-        [(InstanceSource::Registration, valid.collect())].into()
+        let instance = |service: &Service| Instance::of_service(service, &config.node.name);
+        [(InstanceSource::Registration, self.valid(config, all).iter().map(instance).collect())].into()
     }
 
     fn store(&mut self, all: BTreeMap<MeshName, Registration>) -> Result<(), ReloadError> {
@@ -133,7 +142,7 @@ pub(crate) async fn check_replacement(
     name: &MeshName,
     keys: &Registration,
 ) -> Result<(), ReloadError> {
-    let new = read(registry, config, name, keys)?;
+    let new = Instance::of_service(&read(registry, config, name, keys)?, &config.node.name);
     let running = registry.serving_before(&new);
     if running.is_empty() {
         return Ok(());
@@ -160,7 +169,7 @@ pub(crate) async fn check_replacement(
 }
 
 /// Applies the rules of `[[service]]`.
-fn read(registry: &Registry, config: &Config, name: &MeshName, keys: &Registration) -> Result<Instance, ReloadError> {
+fn read(registry: &Registry, config: &Config, name: &MeshName, keys: &Registration) -> Result<Service, ReloadError> {
     refuse_configured(config, name)?;
     let MeshName { service, instance } = name;
     if !registry.proxy.identity.load().services().matches(service) {
@@ -169,11 +178,15 @@ fn read(registry: &Registry, config: &Config, name: &MeshName, keys: &Registrati
         )));
     }
 
-    let mut keys = serde_json::to_value(keys).unwrap_or_default();
-    keys["name"] = service.to_string().into();
-    let mut service = starling_config::read_service(&keys, config).map_err(ReloadError::Refused)?;
-    service.instance.clone_from(instance);
-    Ok(Instance::of_service(&service, &config.node.name))
+    let Registration(mut keys) = keys.clone();
+    keys.retain(|_, value| !value.is_null());
+    if let Some(key) = ["name", "instance", "hosts_entry"].into_iter().find(|key| keys.contains_key(*key)) {
+        return Err(ReloadError::Refused(format!("{key}: only a [[service]] of the configuration has this key")));
+    }
+
+    keys.insert("name".to_owned(), service.to_string().into());
+    let service = starling_config::read_service(&keys.into(), config).map_err(ReloadError::Refused)?;
+    Ok(Service { instance: instance.clone(), ..service })
 }
 
 fn without_default_instance(config: &Config, mut name: MeshName) -> MeshName {

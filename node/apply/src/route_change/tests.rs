@@ -25,10 +25,11 @@ fn causes(change: &RouteChange, intended: Option<usize>) -> String {
 }
 
 #[test]
-fn effect_has_the_shares_of_the_backends_with_instances() {
+fn effect_has_the_weights_and_then_the_shares_of_the_backends_with_instances() {
     let change = change(&[], &route(&[rule("orders-v1=3 orders-v2=1 orders-v3=4")]));
 
-    let expected = "orders, all requests: orders-v1 75%, orders-v2 25% (HTTPRoute default/orders rule 1)";
+    let expected = "orders, all requests: orders-v1 37.5%, orders-v2 12.5%, orders-v3 50%; \
+                    for now orders-v1 75%, orders-v2 25% (orders-v3: it has no instance) (HTTPRoute default/orders rule 1)";
     assert_eq!(change.common_effect(), [expected]);
     assert!(change.effect_by_host().is_empty());
 }
@@ -96,6 +97,19 @@ fn share_of_an_unhealthy_version_may_fall_but_not_rise() {
 
     assert_eq!(causes_of("orders-v1=3 orders-v2=1"), "");
     assert!(causes_of("orders-v1=1 orders-v2=3").contains("cannot take its 75%: unhealthy on a"));
+}
+
+#[test]
+fn open_breaker_neither_hides_a_share_nor_blocks_a_change() {
+    let mut change = change(&[route(&[rule("orders-v1=9 orders-v2=1")])], &route(&[rule("orders-v1=4 orders-v2=1")]));
+    change.instances.endpoints.get_mut(&orders()).unwrap()[1].state = EndpointState::Ejected;
+
+    let effect = change.common_effect().remove(0);
+    assert!(
+        effect.contains("orders-v1 80%, orders-v2 20%; for now orders-v1 100% (orders-v2: ejected on a"),
+        "{effect}"
+    );
+    assert_eq!(causes(&change, None), "");
 }
 
 #[test]

@@ -46,6 +46,17 @@ fn rule_that_splits_is_changed_rather_than_the_default_rule() {
 }
 
 #[test]
+fn other_backends_share_what_percentages_leave() {
+    let after = |weights| weights_after(&[rule("orders-v1=3 orders-v2=1")], None, weights).map_err(|one| one.message);
+
+    assert_eq!(after("v2=100%").unwrap(), ["orders-v1=0, orders-v2=100"]);
+    assert_eq!(after("1.5.0=20%").unwrap(), ["orders-v1=60, orders-v2=20, orders-1-5-0=20"]);
+    assert_eq!(after("v1=5% v2=5%").unwrap_err(), "no backend would get the other 90%");
+    assert_eq!(after("v1=99% v2=5%").unwrap_err(), "the percentages add up to 104");
+    assert_eq!(after("v1=95 v2=5%").unwrap_err(), "weights and percentages are mixed");
+}
+
+#[test]
 fn route_without_a_default_rule_gets_one() {
     let rules = [rule_at("/a", "orders-v1=1")];
     assert_eq!(weights_after(&rules, None, "v2=3").unwrap(), ["orders-v1=1", "orders-v2=3"]);

@@ -26,7 +26,7 @@ impl Target {
     /// Virtual hosts, if the command runs on one. Otherwise those of the working directory, unless a key or an agent is named.
     pub(super) fn find(global: &Global, signer: Option<&SignerArguments>) -> Result<Self, Failure> {
         global.local_client()?;
-        let signer = signer.filter(|signer| signer.is_given());
+        let signer = signer.filter(|signer| signer.is_given(global));
         let is_own = |hosts: &VirtualHosts| {
             hosts.current().is_some() && hosts.all().iter().any(|host| host.socket() == global.admin)
         };

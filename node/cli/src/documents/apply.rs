@@ -40,7 +40,7 @@ pub(crate) struct ChangeArguments {
 }
 
 pub(crate) async fn apply(global: &Global, ApplyArguments { file, change }: &ApplyArguments) -> Result<(), Failure> {
-    if !change.signer.is_given() {
+    if !change.signer.is_given(global) {
         return apply_signed(global, &file.file, change.force).await;
     }
     let manifests = read(&file.file)?;

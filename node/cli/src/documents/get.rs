@@ -8,6 +8,7 @@ use starling_documents::{DocumentName, MESH_KIND};
 use starling_manifest::to_manifest;
 
 use crate::args::Global;
+use crate::documents::name::kind_of;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, ago, column, print_document, wide_column, write_stdout};
 use crate::revoke;
@@ -41,7 +42,7 @@ const DOCUMENTS: Listing<DocumentReport> = Listing {
 
 pub(crate) async fn get(global: &Global, arguments: &GetArguments) -> Result<(), Failure> {
     let GetArguments { kind, name, signed } = arguments;
-    let is_kind = |one: &str| kind == "all" || one.eq_ignore_ascii_case(kind);
+    let is_kind = |one: &str| kind == "all" || one.eq_ignore_ascii_case(kind_of(kind));
     if *signed {
         let store = store_of(&global.client().signed_documents().await?)?;
         let chosen = store.documents().filter(|one| one.name().kind == MESH_KIND || is_kind(&one.name().kind));

@@ -2,11 +2,12 @@
 
 use serde::Serialize;
 use starling_apply::store_of;
+use starling_proto::joined;
 
 use crate::args::Global;
-use crate::documents::name::known_name;
+use crate::documents::name::{known_name, routes_of};
 use crate::failure::{Exit, Failure};
-use crate::output::{Listing, column};
+use crate::output::{Listing, column, wide_column};
 
 /// A version of a document. Each signer's last one is kept.
 #[derive(Debug, Serialize)]
@@ -15,6 +16,7 @@ struct Version {
     state: &'static str,
     signed_at: jiff::Timestamp,
     signer: String,
+    signer_name: String,
 }
 
 const HISTORY: Listing<Version> = Listing {
@@ -22,21 +24,34 @@ const HISTORY: Listing<Version> = Listing {
         column("REVISION", |one| one.revision.to_string()),
         column("STATE", |one| one.state.to_owned()),
         column("SIGNED", |one| one.signed_at.to_string()),
-        column("SIGNER", |one| one.signer.clone()),
+        column("SIGNER", |one| one.signer_name.clone()),
+        wide_column("KEY", |one| one.signer.clone()),
     ],
     name: |one| one.revision.to_string(),
     empty: "no version",
 };
 
-pub(crate) async fn history(global: &Global, kind: &str, name: &str) -> Result<(), Failure> {
+/// Without a `name`, `kind` is a service.
+pub(crate) async fn history(global: &Global, kind: &str, name: Option<&str>) -> Result<(), Failure> {
     let store = store_of(&global.client().signed_documents().await?)?;
-    let name = known_name(&store, kind, name);
+    let name = match (name, &Vec::from_iter(routes_of(&store, kind))[..]) {
+        (Some(name), _) => known_name(&store, kind, name),
+        (None, [route]) => route.clone(),
+        (None, routes) => {
+            let found =
+                if routes.is_empty() { "no route".to_owned() } else { format!("the routes {}", joined(routes)) };
+            let message = format!("'{}' has {found}", kind.escape_default());
+            return Err(Failure::new(Exit::Usage, message, "name the document: KIND NAME"));
+        }
+    };
+
     let in_effect = store.effective(&name).map(|found| found.document.hash());
     let mut versions: Vec<Version> = store
         .versions(&name)
         .map(|document| Version {
             revision: document.revision(),
             signer: document.signer().to_string(),
+            signer_name: store.signer_name(document.signer()),
             signed_at: jiff::Timestamp::from_second(document.signed_at()).unwrap_or_default(),
             state: match document.body() {
                 _ if Some(document.hash()) != in_effect => "replaced",
@@ -49,5 +64,12 @@ pub(crate) async fn history(global: &Global, kind: &str, name: &str) -> Result<(
         return Err(Failure::new(Exit::NotFound, format!("there is no {name}"), "`starling get KIND` lists all"));
     }
     versions.sort_by_key(|version| std::cmp::Reverse(version.revision));
-    HISTORY.print(global.output, &versions)
+    HISTORY.print(global.output, &versions)?;
+
+    if versions[0].revision > versions.len() as u64 {
+        eprintln!(
+            "note: nodes keep only the last revision of each signer; `starling events` lists the changes of the last hour"
+        );
+    }
+    Ok(())
 }

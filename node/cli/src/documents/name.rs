@@ -1,10 +1,26 @@
 //! Document names as they are written on the command line.
 
+use std::collections::BTreeSet;
+
+use starling_apply::table_of;
 use starling_documents::{DocumentName, MESH_KIND, REVOCATION_KIND, Store, TRIAL_KIND};
 use starling_manifest::has_namespace;
 use starling_policy::KIND;
 use starling_quota::QUOTA_KIND;
-use starling_routes::{FAULT_KIND, GRPC_ROUTE, HTTP_ROUTE};
+use starling_routes::{FAULT_KIND, GRPC_ROUTE, HTTP_ROUTE, ServiceRoutes};
+
+use crate::args;
+
+const KINDS: [&str; 8] = [KIND, REVOCATION_KIND, MESH_KIND, TRIAL_KIND, HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND, QUOTA_KIND];
+
+/// The kind that a word means, in any case and also in the plural; else the word itself.
+pub(crate) fn kind_of(word: &str) -> &str {
+    let is_meant = |kind: &&str| {
+        let plural = kind.strip_suffix('y').map_or_else(|| format!("{kind}s"), |stem| format!("{stem}ies"));
+        word.eq_ignore_ascii_case(kind) || word.eq_ignore_ascii_case(&plural)
+    };
+    KINDS.into_iter().find(is_meant).unwrap_or(word)
+}
 
 /// As [`document_name`], but also finds a fault of links, which has no namespace.
 pub(crate) fn known_name(store: &Store, kind: &str, name: &str) -> DocumentName {
@@ -13,11 +29,29 @@ pub(crate) fn known_name(store: &Store, kind: &str, name: &str) -> DocumentName 
 }
 
 pub(crate) fn document_name(kind: &str, name: &str) -> DocumentName {
-    let known = [KIND, REVOCATION_KIND, MESH_KIND, TRIAL_KIND, HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND, QUOTA_KIND]
-        .into_iter()
-        .find(|known| known.eq_ignore_ascii_case(kind));
-    let kind = known.unwrap_or(kind);
+    let kind = kind_of(kind);
     let (namespace, name) =
         name.split_once('/').unwrap_or((if has_namespace(kind) || kind == TRIAL_KIND { "default" } else { "" }, name));
     DocumentName { kind: kind.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() }
+}
+
+/// The routes of a service, including those that only a trial has. Empty if the word is the name of a kind.
+pub(crate) fn routes_of(store: &Store, word: &str) -> BTreeSet<DocumentName> {
+    let is_kind = KINDS.iter().any(|kind| kind.eq_ignore_ascii_case(word));
+    let Some(service) = args::service(word).ok().filter(|_| !is_kind) else { return BTreeSet::new() };
+
+    let tables = [table_of(store), table_of(&store.with_trials(|_| true))];
+    let routes = tables.iter().filter_map(|table| table.service(&service)).flat_map(ServiceRoutes::routes);
+    routes.map(|route| route.name.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kind_may_be_in_the_plural() {
+        let words = ["quotas", "httproute", "authorizationpolicies", "Later"];
+        assert_eq!(words.map(kind_of), ["Quota", "HTTPRoute", "AuthorizationPolicy", "Later"]);
+    }
 }

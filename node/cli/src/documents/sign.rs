@@ -9,13 +9,12 @@ use serde_json::{Value, json};
 use starling_admin::{ClientError, DocumentsReport, SharedSigner};
 use starling_apply::{RouteChange, check_mesh, merge_checked, present, store_of, store_of_file, verified_documents};
 use starling_documents::{Author, Document, DocumentName, MESH_KIND, Store};
-use starling_identity::SigningKey;
 use starling_identity::ca::{self, Administrator, CaError, MeshChange, RecoveryKey};
 use starling_proto::{TrustDomain, atomic_file, clock, text_file};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use crate::args::{Global, path};
+use crate::args::{Global, PrivateKey, path};
 use crate::failure::{Exit, Failure};
 use crate::output::print_result;
 
@@ -25,15 +24,12 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a file with signed documents, in bytes.
 pub(crate) const MAX_FILE: u64 = 256 << 20;
 
-/// The key that signs.
+/// The key that signs, unless that is the global `--key`.
 #[derive(Debug, Clone, Default, Args)]
 pub(crate) struct SignerArguments {
     /// Directory that `ca init` created; its admin.key signs
-    #[arg(long, value_name = "DIR", value_parser = path(), conflicts_with = "key")]
+    #[arg(long, value_name = "DIR", value_parser = path(), conflicts_with = "key_file")]
     dir: Option<PathBuf>,
-    /// Private key of an administrator, which signs
-    #[arg(long, value_name = "FILE", value_parser = path())]
-    key: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) known: KnownArguments,
 }
@@ -83,11 +79,10 @@ impl SignerArguments {
         if let Some(dir) = &self.dir {
             return Signing::of_authority(global, dir, &self.known).await;
         }
-        let key = self.key.as_deref().ok_or_else(|| {
+        let PrivateKey(signer) = global.key.clone().ok_or_else(|| {
             let hint = "--dir DIR signs with the key of the authority, --key FILE with that of an administrator";
             Failure::new(Exit::Usage, "no signing key is given", hint)
         })?;
-        let signer = SigningKey::read(key)?;
         let store = match (&self.known.documents, agent_documents(global).await?) {
             (Some(file), _) => store_of_file(&read_text(file, MAX_FILE)?, file)?,
             (None, Some(report)) => store_of(&report)?,
@@ -97,11 +92,11 @@ impl SignerArguments {
                 return Err(Failure::new(Exit::Unreachable, "the documents of the mesh are not known here", hint));
             }
         };
-        Ok(Signing { signer: Arc::new(signer), present: store.clone(), store, dir: None })
+        Ok(Signing { signer, present: store.clone(), store, dir: None })
     }
 
-    pub(crate) const fn is_given(&self) -> bool {
-        self.dir.is_some() || self.key.is_some()
+    pub(crate) const fn is_given(&self, global: &Global) -> bool {
+        self.dir.is_some() || global.key.is_some()
     }
 }
 

@@ -24,6 +24,7 @@ const ROWS: Listing<BreakdownRow> = Listing {
         column("RETRIES", |row| row.traffic.retries.to_string()),
         column("P50", |row| millis(row.traffic.p50)),
         column("P99", |row| millis(row.traffic.p99)),
+        column("4XX", |row| row.traffic.client_errors.to_string()),
         wide_column("P95", |row| millis(row.traffic.p95)),
         wide_column("RPS", |row| format!("{:.1}", row.traffic.rate)),
         wide_column("STREAMS", |row| row.traffic.streams.to_string()),

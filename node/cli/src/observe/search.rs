@@ -1,4 +1,4 @@
-//! Parts that `tap`, `logs` and `trace` share. Searching other hosts needs `--remote-key`.
+//! Parts that `tap`, `logs` and `trace` share. Searching other hosts needs `--key`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -54,7 +54,7 @@ impl Warnings {
         warn_of_missing(&new);
         self.missing.clone_from(&found.missing);
         let others = counted(found.need_key, "other host");
-        let key = (found.need_key > 0).then(|| format!("note: only this host is searched; --remote-key adds {others}"));
+        let key = (found.need_key > 0).then(|| format!("note: only this host is searched; --key adds {others}"));
         let problems = found
             .problems
             .iter()

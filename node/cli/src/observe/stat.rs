@@ -1,6 +1,6 @@
 //! `starling stat`: request rate, success rate and latency of this node, or of the whole mesh.
 
-use clap::{ArgGroup, Args};
+use clap::Args;
 use starling_admin::RouteStatReport;
 use starling_admin_server::LIVE_SECONDS;
 use starling_history::Dimension;
@@ -14,7 +14,6 @@ use crate::output::{Format, Listing, column, filter_by_names, millis, percent, s
 use crate::services::is_named;
 
 #[derive(Debug, Args)]
-#[command(group = ArgGroup::new("whole_mesh").args(["mesh", "by"]).multiple(true))]
 pub(crate) struct StatArguments {
     /// Show only requests to or from these services
     #[arg(value_name = "SERVICE")]
@@ -25,8 +24,8 @@ pub(crate) struct StatArguments {
     /// Ask all members, and group the requests to one service
     #[arg(long, value_name = "DIMENSION", value_parser = dimension())]
     by: Option<Dimension>,
-    /// Length of the period of --mesh and --by, up to 1h [default: 30s]
-    #[arg(long, value_name = "DURATION", value_parser = since, requires = "whole_mesh")]
+    /// Length of the period, up to 1h; implies --mesh [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = since)]
     since: Option<u64>,
 }
 
@@ -60,7 +59,7 @@ pub(crate) async fn stat(global: &Global, arguments: &StatArguments) -> Result<(
     if let Some(by) = arguments.by {
         return breakdown(global, &arguments.services, by, arguments.since).await;
     }
-    if arguments.mesh {
+    if arguments.mesh || arguments.since.is_some() {
         return stat_of_mesh(global, &arguments.services, arguments.since).await;
     }
     let routes = global.client().routes().await?;

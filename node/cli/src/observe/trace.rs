@@ -27,19 +27,19 @@ const START_HINT: &str = "hint: further calls appear only if the program receive
                           `starling policy traceparent start` adds that header to requests without one";
 
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("what").required(true).multiple(false)))]
+#[command(group(ArgGroup::new("what").required(true).multiple(true)))]
 pub(crate) struct TraceArguments {
-    /// Trace id, as `tap`, `logs` and the header traceparent have it
-    #[arg(group = "what", value_parser = trace_id)]
-    id: Option<String>,
+    /// Trace id, as `tap`, `logs` and the header traceparent have it; with --slow or --failed, the called service
+    #[arg(group = "what", value_name = "ID|SERVICE")]
+    subject: Option<String>,
     /// List slow requests
-    #[arg(long, group = "what")]
+    #[arg(long, group = "what", conflicts_with = "failed")]
     slow: bool,
     /// List failed requests
     #[arg(long, group = "what")]
     failed: bool,
     /// List only calls of this service
-    #[arg(long, conflicts_with = "id", value_parser = service)]
+    #[arg(long, conflicts_with = "subject", value_parser = service)]
     service: Option<ServiceName>,
     /// Length of the period of the list, up to 1h
     #[arg(long, value_name = "DURATION", value_parser = since, default_value = "1h")]
@@ -96,14 +96,21 @@ pub(crate) async fn find_trace(
 
 pub(crate) async fn trace(global: &Global, arguments: TraceArguments) -> Result<(), Failure> {
     let (search, only) = (mesh_search(global), global.remote.as_deref());
-    let Some(id) = arguments.id else {
+    let usage = |cause: String| {
+        Failure::new(Exit::Usage, cause, "write `trace ID`, `trace SERVICE --failed` or `trace SERVICE --slow`")
+    };
+    let (id, service) = match &arguments.subject {
+        Some(subject) if arguments.slow || arguments.failed => match trace_id(subject) {
+            Ok(_) => return Err(usage("a trace id selects one request, not a list".to_owned())),
+            Err(_) => (None, Some(service(subject).map_err(usage)?)),
+        },
+        Some(subject) => (Some(trace_id(subject).map_err(usage)?), None),
+        None => (None, arguments.service),
+    };
+
+    let Some(id) = id else {
         let kind = Some(if arguments.slow { SpanKind::Slow } else { SpanKind::Failed });
-        let query = RequestsQuery {
-            service: arguments.service,
-            kind,
-            since: Some(arguments.since),
-            ..RequestsQuery::default()
-        };
+        let query = RequestsQuery { service, kind, since: Some(arguments.since), ..RequestsQuery::default() };
         let found = list_traces(&search, query, only, arguments.limit).await?;
         Warnings::default().check(global, &found)?;
         return TRACES.print(global.output, &found.items);

@@ -17,7 +17,7 @@ mod services;
 mod symptoms;
 #[cfg(test)]
 mod tests;
-mod text;
+mod versions;
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;

@@ -4,7 +4,10 @@
 //! [`Report`]s into a [`Mesh`], from which it derives statistics and [`MeshProblem`]s.
 //! [`Span`]s are single requests, of which a [`Trace`] is made.
 
+mod attempts;
 mod breakdown;
+mod canary;
+mod comparison;
 pub mod counts;
 mod diagnosis;
 mod endpoint_id;
@@ -16,12 +19,16 @@ mod quotas;
 mod span;
 mod states;
 pub mod testing;
+mod text;
 mod timeline;
 mod traffic_stats;
 mod waterfall;
 mod windows;
 
+pub use attempts::{AttemptsReport, EndpointAttempts};
 pub use breakdown::{BreakdownReport, BreakdownRow, Breakdowns, Dimension, NO_BREAKDOWNS};
+pub use canary::{CanaryJudge, Criteria, Verdict};
+pub use comparison::Tolerance;
 pub use counts::Counts;
 pub use diagnosis::Diagnosis;
 pub use diagnosis::problem::{Cause, Evidence, FAILING_SHARE, Finding, MeshProblem, Severity, Step};
@@ -29,7 +36,8 @@ pub use endpoint_id::EndpointId;
 pub use faults::{FaultState, FaultsReport};
 pub use mesh::{
     Call, CallStats, Catalog, Endpoint, EventReport, EventsReport, InjectedFault, Member, MemberState, Mesh, Missing,
-    MissingReason, NodeState, Program, Response, Service, StatsReport, Traffic, add_unreported,
+    MissingReason, NodeState, Program, Response, RouteBackend, RouteRule, Service, StatsReport, Traffic,
+    add_unreported,
 };
 pub use message::{
     ALL, BackendCount, Ejection, Event, EventKind, FailedAttempts, FaultCount, Frame, HangingCalls, Instance,
@@ -45,4 +53,4 @@ pub use span::{
 pub use timeline::{MAX_HANGING_GROUPS, NodeTimeline, TimelineReport};
 pub use traffic_stats::TrafficStats;
 pub use waterfall::{ClockCorrection, Trace, TraceRow, TraceSummary};
-pub use windows::{BUCKET, HOUR};
+pub use windows::{BUCKET, HOUR, MINUTE};

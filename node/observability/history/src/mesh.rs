@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use starling_proto::Protocol;
 
-pub use self::catalog::{Catalog, Endpoint, InjectedFault, Member, MemberState, Service};
+pub use self::catalog::{Catalog, Endpoint, InjectedFault, Member, MemberState, RouteBackend, RouteRule, Service};
 use self::traffic::complete_released_route;
 pub use self::traffic::{Traffic, add_unreported};
 use crate::diagnosis::Diagnosis;
@@ -138,6 +138,11 @@ pub struct Program {
 }
 
 impl Program {
+    /// Nodes that name no instances count no client errors either.
+    pub(crate) const fn is_comparable(&self) -> bool {
+        !self.is_shared && !self.instance.name.is_empty()
+    }
+
     fn add(&mut self, traffic: &Traffic, hangs_since: u64) {
         self.traffic.add(traffic);
         if hangs_since > 0 {

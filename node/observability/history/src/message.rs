@@ -504,6 +504,12 @@ pub struct Instance {
     /// Its node enforces the health check.
     #[prost(bool, tag = "10")]
     pub is_strict: bool,
+    /// It is an egress, and `address` is that of the external server.
+    #[prost(bool, tag = "11")]
+    pub is_external: bool,
+    /// Restarts of its program since the start of the agent.
+    #[prost(uint64, tag = "12")]
+    pub restarts: u64,
 }
 
 impl Instance {
@@ -558,6 +564,8 @@ labels! {
         Healthy = "healthy",
         /// A program responds, but does not pass its strict health check.
         Standby = "standby",
+        /// A program has opened its port again.
+        Restart = "restart",
         /// A circuit breaker opened.
         Breaker = "breaker",
         /// A member is down.
@@ -568,6 +576,8 @@ labels! {
         MemberLeft = "member-left",
         /// A signed document changed.
         Policy = "policy",
+        /// The weights of a route changed.
+        Split = "split",
         /// An injected fault began or ended.
         Fault = "fault",
     }
@@ -636,8 +646,8 @@ impl Event {
 
     /// Whether every node records it, so that none needs to report it.
     pub(crate) fn is_seen_by_all(&self) -> bool {
-        use EventKind::{Fault, MemberDown, MemberLeft, MemberUp, Policy};
-        [MemberDown, MemberUp, MemberLeft, Policy, Fault].into_iter().any(|kind| self.is(kind))
+        use EventKind::{Fault, MemberDown, MemberLeft, MemberUp, Policy, Split};
+        [MemberDown, MemberUp, MemberLeft, Policy, Split, Fault].into_iter().any(|kind| self.is(kind))
     }
 }
 

@@ -51,6 +51,8 @@ pub struct Simulation {
     pub(crate) limit: u32,
     /// Reports name no instances or ports.
     pub(crate) is_released: bool,
+    /// The address of the external server of each egress.
+    pub(crate) egresses: BTreeMap<String, String>,
     /// By the node that reports them.
     pub(crate) ejections: BTreeMap<String, Vec<Ejection>>,
     /// The overdue TCP connections of each route to a service.
@@ -83,6 +85,7 @@ impl Simulation {
             check_failure: "",
             limit: 24,
             is_released: false,
+            egresses: BTreeMap::new(),
             ejections: BTreeMap::new(),
             overdue: BTreeMap::new(),
             pending: BTreeMap::new(),
@@ -184,6 +187,8 @@ impl Simulation {
                     service: name.clone(),
                     name: if self.is_released { String::new() } else { id.instance.to_string() },
                     port: id.port.clone(),
+                    is_external: self.egresses.contains_key(name),
+                    address: self.egresses.get(name).cloned().unwrap_or_default(),
                     limit: self.limit,
                     check_failure: self.check_failure.to_owned(),
                     ..Instance::default()

@@ -8,7 +8,7 @@ use crate::Counts;
 const MAX_NAMES: usize = 3;
 
 /// `host a`, `hosts a, b, c and 2 more`; empty without names.
-pub(super) fn hosts(names: impl Iterator<Item = impl ToString>) -> String {
+pub(crate) fn hosts(names: impl Iterator<Item = impl ToString>) -> String {
     let names: Vec<_> = names.map(|name| name.to_string()).collect();
     match names.len() {
         0 => String::new(),
@@ -17,18 +17,18 @@ pub(super) fn hosts(names: impl Iterator<Item = impl ToString>) -> String {
     }
 }
 
-pub(super) fn percent(share: f64) -> String {
+pub(crate) fn percent(share: f64) -> String {
     format!("{:.*} %", usize::from(share < 0.0995), share * 100.0)
 }
 
-pub(super) fn latency(time: Duration) -> String {
+pub(crate) fn latency(time: Duration) -> String {
     match time.as_secs_f64() {
         seconds if seconds >= 1.0 => format!("{seconds:.1} s"),
         seconds => format!("{:.*} ms", usize::from(seconds < 0.01), seconds * 1e3),
     }
 }
 
-pub(super) fn duration(seconds: u64) -> String {
+pub(crate) fn duration(seconds: u64) -> String {
     match seconds {
         ..90 => format!("{seconds} s"),
         90..5_400 => format!("{} min", seconds / 60),
@@ -36,6 +36,6 @@ pub(super) fn duration(seconds: u64) -> String {
     }
 }
 
-pub(super) const fn calls_noun(counts: &Counts) -> &'static str {
+pub(crate) const fn calls_noun(counts: &Counts) -> &'static str {
     if counts.connections > counts.requests { "connections" } else { "requests" }
 }

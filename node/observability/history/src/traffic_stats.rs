@@ -17,6 +17,9 @@ pub struct TrafficStats {
     pub open: u64,
     /// Responses that had status 5xx or broke off, and connections that reached no program.
     pub failed: u64,
+    /// Responses of the program with status 4xx, or with a gRPC status that is no server error.
+    #[serde(default)]
+    pub client_errors: u64,
     /// Calls that a policy refused.
     pub refused: u64,
     /// Requests that the client gave up while it waited for the response.
@@ -59,6 +62,7 @@ impl TrafficStats {
             connections: counts.connections,
             open: 0,
             failed: counts.failures(),
+            client_errors: counts.client_errors,
             refused: counts.refused(),
             abandoned: counts.abandoned,
             timed_out: counts.timed_out,

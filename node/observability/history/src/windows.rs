@@ -5,6 +5,6 @@ pub const HOUR: u64 = 3_600;
 /// Length of a bucket, in seconds.
 pub const BUCKET: u64 = 10;
 /// Number of single seconds that are kept.
-pub(crate) const MINUTE: u64 = 60;
+pub const MINUTE: u64 = 60;
 /// Length of [`RouteReport::recent`](crate::RouteReport::recent), in seconds.
 pub(crate) const RECENT: u64 = 10;

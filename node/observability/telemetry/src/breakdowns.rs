@@ -11,7 +11,7 @@ use parking_lot::{Mutex, MutexGuard};
 use starling_history::{Breakdowns, Counts, Dimension, EndpointId, OTHER};
 use starling_proto::{Endpoint, VERSION_LABEL};
 
-use crate::call_result::CallResult;
+use crate::call_result::{self, CallResult};
 use crate::record::{METHODS, method_class};
 use crate::request_log::{BUFFER_INDEX, MAX_BUFFERS};
 use crate::{Edge, RequestRecord, path_group};
@@ -169,7 +169,7 @@ fn count(counts: &mut Counts, record: &RequestRecord, result: CallResult) {
     }
 
     match result {
-        CallResult::Served => {}
+        CallResult::Served => counts.client_errors += u64::from(call_result::status(record) >= 400),
         CallResult::Stream => counts.streams += 1,
         CallResult::Abandoned => counts.abandoned += 1,
         CallResult::Failed | CallResult::Refused => {

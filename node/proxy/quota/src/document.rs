@@ -264,6 +264,24 @@ impl Limit {
         is_single.then(|| key::name(self.key(|_| value.as_bytes()), ""))
     }
 
+    /// The name in `starling usage` of the counter for a request; `None` if one of its attributes is not known.
+    pub fn counter_name<'v>(
+        &'v self,
+        caller: Option<&'v ServiceName>,
+        value: impl Fn(&Attribute) -> Option<&'v [u8]>,
+    ) -> Option<String> {
+        if self.is_by_caller() {
+            return caller.map(ToString::to_string);
+        }
+
+        let value = |attribute: &Attribute| match attribute {
+            Attribute::Caller => Some(caller?.path().as_bytes()),
+            _ => value(attribute),
+        };
+        let is_known = self.by.iter().all(|attribute| value(attribute).is_some());
+        is_known.then(|| key::name(self.key(|attribute| value(attribute).unwrap_or_default()), ""))
+    }
+
     /// The key of a request, from its value for each attribute. A missing value is empty.
     pub(crate) fn key<'v>(&'v self, mut value: impl FnMut(&'v Attribute) -> &'v [u8]) -> u64 {
         if self.by.is_empty() {

@@ -32,7 +32,7 @@ pub use offered_ports::{OfferedEndpoint, OfferedPorts, resolve_port};
 pub use rights::Rights;
 pub use route::{
     AFFINITY, ANNOTATION_PREFIX, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, KEEP_VERSION, Parent, Route, RouteBody,
-    SPLIT_BY,
+    SPLIT_BY, USER_COOKIE,
 };
 pub use rule::{
     Backend, BackendCounts, Choice, ChoiceError, ChoiceOptions, MAX_BACKENDS, RouteResult, Rule, StickyKey,

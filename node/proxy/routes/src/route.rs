@@ -26,6 +26,8 @@ pub const GATEWAY_API_GROUP: &str = "gateway.networking.k8s.io";
 pub const ANNOTATION_PREFIX: &str = "starling.mesh/";
 /// Annotation with the keys that keep a user at a backend.
 pub const SPLIT_BY: &str = "starling.mesh/split-by";
+/// The cookie that the mesh sets itself if [`SPLIT_BY`] names it.
+pub const USER_COOKIE: &str = "starling-user";
 /// Annotation with the name of the release whose version is kept along a call chain.
 pub const AFFINITY: &str = "starling.mesh/affinity";
 /// Annotation that keeps a user at one version from the first request on, and across the routes of a release.

@@ -125,10 +125,10 @@ fn paths_traces_and_log_lines_of_other_hosts_need_an_auditor() {
     let searches: [&[&str]; 4] =
         [&["logs", "orders"], &["logs", "--trace", TRACE], &["trace", "--failed"], &["trace", TRACE]];
     for search in searches {
-        let allowed = run(search, &["--remote-key", &auditor]);
+        let allowed = run(search, &["--key", &auditor]);
         assert!(allowed.expect_success("an auditor searches").contains("/fail/private"), "{allowed:?}");
         let (without, refused) = (run(search, &[]), run(search, &["--remote-key", &editor]));
-        assert!(without.stdout.is_empty() && without.stderr.contains("--remote-key adds 2 other hosts"), "{without:?}");
+        assert!(without.stdout.is_empty() && without.stderr.contains("--key adds 2 other hosts"), "{without:?}");
         assert_eq!((refused.status.code(), &*refused.stdout), (Some(5), ""), "{refused:?}");
     }
 

@@ -61,6 +61,9 @@ fn invalid_registration_is_refused_with_its_cause() {
         (&["register", "orders", "--address", "0.0.0.0:8080"], "did you mean \"127.0.0.1:8080\""),
         (&["register", "orders", "--address", "127.0.0.1:4191"], "is admin.listen of this node"),
         (&["register", "orders", "--address", "127.0.0.1:8080", "--health", "healthz"], "is not a path"),
+        (&["register", "orders", "--address", "127.0.0.1:8080", "--user", "no-such"], "has no user 'no-such'"),
+        (&["register", "orders", "--address", "127.0.0.1:8080", "--set", "route.retrys=1"], "unknown key"),
+        (&["register", "orders", "--address", "127.0.0.1:8080", "--set", "hosts_entry=true"], "only a [[service]]"),
         (&["deregister", "stock"], "a service of the configuration"),
         (&["deregister", "orders"], "is not registered"),
     ];

@@ -5,13 +5,13 @@ use std::time::Duration;
 use starling_proto::ErrorCode;
 
 use super::Diagnosis;
-use super::dependencies::{Harm, SUFFICIENT_DELAY};
+use super::dependencies::{Harm, MAIN_CAUSE_PERCENT, SUFFICIENT_DELAY};
 use super::endpoints::ServiceHealth;
 use super::problem::{Cause, Evidence, Finding, Symptom};
 use super::symptoms::{ONSET_SECONDS, main_error, tcp_delay};
-use super::text::hosts;
 use crate::mesh::Call;
 use crate::node_history::MIN_SLOWDOWN;
+use crate::text::hosts;
 use crate::{Counts, EndpointId};
 
 /// A lost endpoint may have overloaded the others if it was lost at most this many seconds before.
@@ -74,8 +74,7 @@ impl Diagnosis<'_> {
 
     fn cause_of_failures(&self, health: &ServiceHealth<'_>, since: u64) -> Finding {
         let Some(code) = main_error(&health.traffic.recent) else {
-            let dependency = self.dependency(health, &Harm::of_failures(health.traffic, since));
-            return dependency.unwrap_or_else(|| self.program_errors(health, since));
+            return self.cause_of_program_errors(health, since);
         };
 
         let plain = |kind, text: &str| Finding::in_traces(kind, since, text, health.name);
@@ -86,6 +85,12 @@ impl Diagnosis<'_> {
                 return injected.unwrap_or_else(|| plain(Cause::InjectedFault, "a fault was injected"));
             }
             ErrorCode::NoBackend => return plain(Cause::Mesh, "a rule of its route has no usable backend"),
+            ErrorCode::NoEndpoint | ErrorCode::NoSuchService
+                if recent_loss(health, since).is_none()
+                    && let Some(route) = self.route_to_nowhere(health.name, since) =>
+            {
+                return route;
+            }
             ErrorCode::NoSuchService if health.service.endpoints.is_empty() => {
                 return plain(Cause::Mesh, "no host offers it");
             }
@@ -106,6 +111,21 @@ impl Diagnosis<'_> {
         }
     }
 
+    /// Names the larger cause first, if the program and a service that it calls both fail.
+    fn cause_of_program_errors(&self, health: &ServiceHealth<'_>, since: u64) -> Finding {
+        let Some(called) = self.dependency(health, &Harm::of_failures(health.traffic, since)) else {
+            return self.program_errors(health, since);
+        };
+
+        let explains = called.dependency.as_ref().and_then(|dependency| dependency.explains);
+        if explains.is_none_or(|part| part >= MAIN_CAUSE_PERCENT) {
+            return called;
+        }
+
+        let own = self.program_errors(health, since);
+        Finding { text: format!("{}; {}", own.text, called.text), ..own }
+    }
+
     fn program_errors(&self, health: &ServiceHealth<'_>, since: u64) -> Finding {
         // Whether a 404 or a 429 is the fault of the server, of the client, or of neither, only the programs know.
         let failures = health.traffic.recent.failures();
@@ -121,9 +141,7 @@ impl Diagnosis<'_> {
         }
 
         let failing = self.endpoints_with(health, Counts::program_failures);
-        let place = if failing.is_empty() { String::new() } else { format!(" on {}", hosts(failing.iter())) };
-
-        let text = format!("its program{place} responds with errors");
+        let text = format!("{} responds with errors", self.server(health.name, &hosts(failing.iter())));
         let evidence = Evidence::Logs { service: health.name.to_owned(), node: None };
         self.with_doubt(health, Finding::new(Cause::ProgramErrors, since, text, evidence))
     }
@@ -132,7 +150,7 @@ impl Diagnosis<'_> {
         self.cause_of_waiting(health, since).unwrap_or_else(|| {
             let late = self.endpoints_with(health, |counts| counts.cancelled);
             if !late.is_empty() && self.has_unaffected_endpoint(health, |counts| counts.cancelled) {
-                let text = format!("its program on {} responds too late", hosts(late.iter()));
+                let text = format!("{} responds too late", self.server(health.name, &hosts(late.iter())));
                 return Finding::in_traces(Cause::ProgramSlow, since, text, health.name);
             }
 
@@ -163,7 +181,7 @@ impl Diagnosis<'_> {
     fn place_of_slowness(&self, health: &ServiceHealth<'_>, since: u64) -> Option<Finding> {
         let slow = self.slow_programs(health);
         if !slow.is_empty() {
-            return Some(self.with_doubt(health, slow_program(health, &hosts(slow.iter()), since)));
+            return Some(self.with_doubt(health, self.slow_program(health, &hosts(slow.iter()), since)));
         }
 
         let mut up = health.service.endpoints.keys().filter(|id| !self.outages.contains_key(&*id.node));
@@ -202,7 +220,12 @@ impl Diagnosis<'_> {
 
         // A connection pooler is as slow as the database behind it.
         let dependency = self.dependency(health, &Harm::of_tcp_delay(delay(health.traffic), since));
-        Some(dependency.unwrap_or_else(|| slow_program(health, &slow, since)))
+        Some(dependency.unwrap_or_else(|| self.slow_program(health, &slow, since)))
+    }
+
+    fn slow_program(&self, health: &ServiceHealth<'_>, hosts: &str, since: u64) -> Finding {
+        let text = format!("{} responds slowly", self.server(health.name, hosts));
+        Finding::new(Cause::ProgramSlow, since, text, Evidence::Logs { service: health.name.to_owned(), node: None })
     }
 
     /// Admits that the cause may lie in a call that the agents cannot judge, unless other endpoints are fine.
@@ -250,11 +273,6 @@ impl Diagnosis<'_> {
 
 fn recent_loss<'h>(health: &'h ServiceHealth<'_>, since: u64) -> Option<&'h Finding> {
     health.faults.iter().find(|fault| fault.kind.is_loss() && fault.at + OVERLOAD_DELAY >= since)
-}
-
-fn slow_program(health: &ServiceHealth<'_>, hosts: &str, since: u64) -> Finding {
-    let evidence = Evidence::Logs { service: health.name.to_owned(), node: None };
-    Finding::new(Cause::ProgramSlow, since, format!("its program on {hosts} responds slowly"), evidence)
 }
 
 fn between_hosts(health: &ServiceHealth<'_>, since: u64) -> Finding {

@@ -1,5 +1,6 @@
 //! Finds the called service that explains the trouble of its caller. It must fit in kind, in size and in time.
 
+use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::Diagnosis;
@@ -13,6 +14,10 @@ use crate::windows::RECENT;
 
 /// A called service must account for at least one of this many parts of the harm.
 const MIN_PART: u32 = 4;
+/// A called service that explains fewer of the failures, in percent, is not their main cause.
+pub(super) const MAIN_CAUSE_PERCENT: u64 = 50;
+/// From this percentage on, the remainder is not worth a mention.
+const WHOLE_CAUSE_PERCENT: u64 = 80;
 /// A smaller delay of a TCP server explains nothing.
 const MIN_TCP_DELAY: Duration = Duration::from_millis(300);
 /// A larger delay may explain anything: requests that queue for a worker wait much longer than the calls that block it.
@@ -71,9 +76,18 @@ impl Harm {
     fn explained_by(&self, count: u64, run: Option<Run>, traffic: &Traffic) -> Option<u64> {
         let run = run.filter(|run| count > 0 && (run.is_active || run.last + MAX_LAG >= self.last_failure))?;
 
-        // A caller that backs off, or that lost its connection pool, makes few calls.
-        let is_outage = count.saturating_mul(2) >= traffic.recent.calls() && run.first + ONSET_SECONDS >= self.since;
-        (is_outage || self.is_matched_by(count)).then_some(run.first)
+        (self.is_outage(count, run.first, traffic) || self.is_matched_by(count)).then_some(run.first)
+    }
+
+    /// A caller that backs off, or that lost its connection pool, makes few calls.
+    const fn is_outage(&self, count: u64, since: u64, traffic: &Traffic) -> bool {
+        count.saturating_mul(2) >= traffic.recent.calls() && since + ONSET_SECONDS >= self.since
+    }
+
+    /// See [`Dependency::explains`].
+    fn part_explained_by(&self, count: u64, since: u64, traffic: &Traffic) -> Option<u64> {
+        let is_countable = self.last_failure != 0 && !self.is_outage(count, since, traffic);
+        count.saturating_mul(100).checked_div(self.requests).filter(|_| is_countable).map(|part| part.min(100))
     }
 
     fn is_explained_by_tcp(&self, tcp: &TcpDelay) -> bool {
@@ -105,6 +119,14 @@ struct Trouble {
     symptom: Option<Symptom>,
     since: u64,
     text: &'static str,
+    /// See [`Dependency::explains`].
+    explains: Option<u64>,
+}
+
+impl Trouble {
+    const fn uncounted(symptom: Symptom, since: u64, text: &'static str) -> Self {
+        Self { symptom: Some(symptom), since, text, explains: None }
+    }
 }
 
 impl<'m> Diagnosis<'m> {
@@ -113,16 +135,23 @@ impl<'m> Diagnosis<'m> {
         let troubles = self.calls_of(health).filter_map(|(pair, call)| {
             Some((pair, self.failure(pair, call, harm).or_else(|| self.delay(pair, call, harm))?))
         });
-        let (pair, Trouble { symptom, since, text }) = troubles.min_by_key(|(_, trouble)| {
+        let (pair, Trouble { symptom, since, text, explains }) = troubles.min_by_key(|(_, trouble)| {
             let is_unlike = harm.last_failure == 0 && trouble.symptom <= Some(Symptom::Failures);
-            (is_unlike, trouble.symptom, trouble.since.abs_diff(harm.since))
+            let part = trouble.explains.unwrap_or(WHOLE_CAUSE_PERCENT).min(WHOLE_CAUSE_PERCENT);
+            (is_unlike, Reverse(part), trouble.symptom, trouble.since.abs_diff(harm.since))
         })?;
 
         let service = pair.destination.clone();
         let caller = if pair.source == UNKNOWN { "a program on its host" } else { "it" };
-        let text = format!("{caller} calls {service}, {text}");
+        let text = match explains {
+            Some(part) if part < WHOLE_CAUSE_PERCENT => {
+                format!("{caller} calls {service}, {text}; that explains at most {part} % of the failures")
+            }
+            _ => format!("{caller} calls {service}, {text}"),
+        };
+
         let finding = Finding::new(Cause::Dependency, since, text, Evidence::Service(service.clone()));
-        Some(Finding { dependency: Some(Dependency { service, symptom, since }), ..finding })
+        Some(Finding { dependency: Some(Dependency { service, symptom, since, explains }), ..finding })
     }
 
     /// Includes the TCP connections of unknown callers on its hosts. Their requests may be those of its own clients.
@@ -147,21 +176,21 @@ impl<'m> Diagnosis<'m> {
 
         for (count, run, symptom, text) in counted {
             if let Some(since) = harm.explained_by(count, run, traffic) {
-                return Some(Trouble { symptom, since, text });
+                return Some(Trouble { symptom, since, text, explains: harm.part_explained_by(count, since, traffic) });
             }
         }
 
         let since = self.health(&pair.destination)?.out_since()?;
         let is_related = traffic.last + ONSET_SECONDS >= harm.since && since + ONSET_SECONDS >= harm.since;
-        is_related.then_some(Trouble { symptom: Some(Symptom::NoEndpoint), since, text: "which has no endpoint left" })
+        is_related.then_some(Trouble::uncounted(Symptom::NoEndpoint, since, "which has no endpoint left"))
     }
 
     fn delay(&self, pair: &Pair, call: &Call, harm: &Harm) -> Option<Trouble> {
         let needed = (harm.delay? / MIN_PART).min(SUFFICIENT_DELAY);
         let traffic = &call.traffic;
         let now = self.mesh.now;
-        let silent = |since| Trouble { symptom: Some(Symptom::Silence), since, text: "which does not respond" };
-        let slow = |symptom, since| Trouble { symptom: Some(symptom), since, text: "which is slow" };
+        let silent = |since| Trouble::uncounted(Symptom::Silence, since, "which does not respond");
+        let slow = |symptom, since| Trouble::uncounted(symptom, since, "which is slow");
 
         if traffic.open > 0
             && let Some(hang) = self.health(&pair.destination)?.fault(Cause::ProgramHangs)

@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 
 use super::Diagnosis;
 use super::problem::{Cause, Evidence, Finding, MeshProblem, Severity};
-use super::text::{calls_noun, duration};
 use crate::message::Run;
 use crate::node_history::INCIDENT_SECONDS;
+use crate::text::{calls_noun, duration};
 use crate::windows::RECENT;
 
 /// Maximum number of incidents of one service: the largest.
@@ -41,6 +41,7 @@ impl Diagnosis<'_> {
                     steps: vec![end.step()],
                     cause: end.text,
                     evidence: Evidence::Service(name.clone()),
+                    harm: 0,
                     is_masked: false,
                     dependency: None,
                 });

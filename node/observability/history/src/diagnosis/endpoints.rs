@@ -8,10 +8,10 @@ use starling_proto::ErrorCode;
 use super::Diagnosis;
 use super::problem::{Cause, Evidence, Finding};
 use super::symptoms::{active, is_failing, main_error, slow_since};
-use super::text::hosts;
 use crate::EndpointId;
 use crate::mesh::{Endpoint, Program, Service, Traffic};
 use crate::message::{EventKind, FailedAttempts};
+use crate::text::hosts;
 use crate::windows::{HOUR, MINUTE};
 
 /// Connections to a node that responds must fail for this long to count as a partition, in seconds. A restart is shorter.
@@ -124,7 +124,7 @@ impl<'m> Diagnosis<'m> {
         for port in ports.values_mut() {
             port.faults.sort_by_key(|fault| (fault.kind, fault.at));
             port.explain_missing_primary(name);
-            name_all_hosts(name, &mut port.faults);
+            self.name_all_hosts(name, &mut port.faults);
         }
         ports.into_values().collect()
     }
@@ -142,7 +142,8 @@ impl<'m> Diagnosis<'m> {
         let program = self.mesh.program(service, id);
         let in_program = |kind, at, text: &str| {
             let evidence = Evidence::Logs { service: service.to_owned(), node: Some(node.to_owned()) };
-            let fault = Finding::new(kind, at, format!("its program on host {id} {text}"), evidence);
+            let fault =
+                Finding::new(kind, at, format!("{} {text}", self.server(service, &format!("host {id}"))), evidence);
             Finding { program: Some((id.clone(), text.to_owned())), ..fault }
         };
         if let Some(since) = program.and_then(|program| program.hangs_since) {
@@ -264,16 +265,29 @@ impl<'m> Diagnosis<'m> {
         });
         lasts.then(|| self.or_injected(Finding::new(Cause::Partition, at, text, evidence), failed[0].0, node))
     }
-}
 
-/// Lets the first fault name all hosts whose programs do the same.
-fn name_all_hosts(service: &str, faults: &mut [Finding]) {
-    let Some((_, text)) = faults.first().and_then(|first| first.program.clone()) else { return };
-    let same = faults.iter().filter_map(|fault| fault.program.as_ref()).filter(|(_, other)| *other == text);
-    let endpoints: BTreeSet<_> = same.map(|(id, _)| id).collect();
-    if endpoints.len() > 1 {
-        faults[0].text = format!("its program on {} {text}", hosts(endpoints.into_iter()));
-        faults[0].evidence = Evidence::Logs { service: service.to_owned(), node: None };
+    /// Lets the first fault name all hosts whose programs do the same.
+    fn name_all_hosts(&self, service: &str, faults: &mut [Finding]) {
+        let Some((_, text)) = faults.first().and_then(|first| first.program.clone()) else { return };
+        let same = faults.iter().filter_map(|fault| fault.program.as_ref()).filter(|(_, other)| *other == text);
+        let endpoints: BTreeSet<_> = same.map(|(id, _)| id).collect();
+
+        if endpoints.len() > 1 {
+            faults[0].text = format!("{} {text}", self.server(service, &hosts(endpoints.into_iter())));
+            faults[0].evidence = Evidence::Logs { service: service.to_owned(), node: None };
+        }
+    }
+
+    /// Such as `its program on host b`. The hosts of an egress only pass calls on. `hosts` may be empty.
+    pub(super) fn server(&self, service: &str, hosts: &str) -> String {
+        let mut endpoints = self.mesh.catalog.services.get(service).into_iter().flat_map(|one| one.endpoints.keys());
+        let program = endpoints.find_map(|id| self.mesh.program(service, id));
+
+        let (server, preposition) = match program.filter(|program| program.instance.is_external) {
+            Some(egress) => (format!("its external server {}", egress.instance.address), "behind"),
+            None => ("its program".to_owned(), "on"),
+        };
+        if hosts.is_empty() { server } else { format!("{server} {preposition} {hosts}") }
     }
 }
 

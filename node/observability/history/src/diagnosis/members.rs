@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::Diagnosis;
 use super::problem::{Cause, Evidence, Finding, MeshProblem, Severity};
-use super::text::{duration, hosts};
 use crate::mesh::{Member, MemberState, Mesh};
+use crate::text::{duration, hosts};
 
 /// Members that went down within this many seconds count as one outage.
 const OUTAGE_SECONDS: u64 = 15;
@@ -34,6 +34,7 @@ impl<'m> Diagnosis<'m> {
             steps: vec![fault.step()],
             cause: fault.text,
             evidence: fault.evidence,
+            harm: 0,
             is_masked: true,
             dependency: None,
         };

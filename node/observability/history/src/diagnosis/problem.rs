@@ -8,6 +8,8 @@ use crate::EndpointId;
 pub(crate) const DEGRADED_SHARE: f64 = 0.001;
 /// Share of failed calls from which a service is failing.
 pub const FAILING_SHARE: f64 = 0.01;
+/// This many slow requests do as much harm as one that is lost.
+pub(super) const SLOW_REQUESTS_PER_LOSS: u64 = 4;
 
 /// Something that needs attention. Its headline is "{subject} {effect} since {since}: {cause}".
 #[derive(Debug, Clone, PartialEq)]
@@ -30,6 +32,8 @@ pub struct MeshProblem {
     pub steps: Vec<Step>,
     /// Where to look for details.
     pub evidence: Evidence,
+    /// The recent calls that it has made fail, time out or be refused, and a part of those that it has slowed down.
+    pub(super) harm: u64,
     /// Callers do not notice it.
     pub(super) is_masked: bool,
     /// The called service whose problem causes this one.
@@ -192,4 +196,6 @@ pub(super) struct Dependency {
     /// `None` if it is healthy, but the calls are refused.
     pub(super) symptom: Option<Symptom>,
     pub(super) since: u64,
+    /// The part of the caller's failures that it explains at most, in percent; `None` if they cannot be counted.
+    pub(super) explains: Option<u64>,
 }

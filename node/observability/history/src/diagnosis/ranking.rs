@@ -13,17 +13,21 @@ const MAX_STEPS: usize = 6;
 const MAX_DEPTH: usize = 16;
 
 impl Diagnosis<'_> {
-    /// A cause ranks as high as its worst consequence, which becomes one of its steps.
+    /// A cause ranks as high as its worst consequence, which becomes one of its steps. Failures come before all other problems, and
+    /// among both, those that harm the most requests.
     pub(super) fn rank(&self, mut problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
         let causes = direct_causes(&problems);
 
         let mut ranks: Vec<Severity> = problems.iter().map(|problem| problem.severity).collect();
+        let mut harms: Vec<u64> = problems.iter().map(|problem| problem.harm).collect();
         let mut reach = vec![0; problems.len()];
         let mut consequences = Vec::new();
         for (index, problem) in problems.iter().enumerate() {
             let chain = std::iter::successors(causes[index], |cause| causes[*cause]).take(MAX_DEPTH);
             for (depth, cause) in chain.take_while(|cause| *cause != index).enumerate() {
                 ranks[cause] = ranks[cause].max(problem.severity);
+                // Each service of a chain counts the same requests.
+                harms[cause] = harms[cause].max(problem.harm);
                 reach[cause] += 1;
                 let text = format!("{} {}", problem.subject, problem.effect);
                 consequences.push((depth, cause, Step { at: problem.since, text, evidence: problem.evidence.clone() }));
@@ -57,7 +61,11 @@ impl Diagnosis<'_> {
             let tier = [Cause::ProgramErrors, Cause::Dependency].map(|kind| problem.kind >= kind);
             // A fault that callers have long stopped noticing must not hide a new problem.
             let is_settled = problem.is_masked && problem.since + ONSET_SECONDS < self.mesh.now;
-            (Reverse(rank), is_settled, tier, Reverse(reach[*index]), Reverse(weight))
+            // Callers that have given up on a lost service send it few requests.
+            let is_outage = rank == Severity::Failing && problem.kind.is_loss();
+
+            let class = (rank == Severity::Failing, rank > Severity::Ok, !is_settled, is_outage);
+            (Reverse((class, harms[*index], rank)), tier, Reverse(reach[*index]), Reverse(weight))
         });
         ranked.into_iter().map(|(_, problem)| problem).collect()
     }

@@ -5,9 +5,9 @@ use starling_proto::ErrorCode;
 use super::Diagnosis;
 use super::problem::{Cause, Evidence, MeshProblem, Severity, Step};
 use super::symptoms::active;
-use super::text::percent;
 use crate::mesh::Call;
 use crate::message::{Pair, UNKNOWN};
+use crate::text::percent;
 
 impl Diagnosis<'_> {
     pub(super) fn refusals(&self) -> impl Iterator<Item = MeshProblem> {
@@ -44,6 +44,7 @@ fn by_policy(pair: &Pair, call: &Call) -> Option<MeshProblem> {
         cause,
         steps,
         evidence: Evidence::Policy,
+        harm: recent.refused(),
         is_masked: false,
         dependency: None,
     })
@@ -72,6 +73,7 @@ fn by_quota(pair: &Pair, call: &Call) -> Option<MeshProblem> {
         },
         steps: vec![Step { at: run.first, text, evidence: evidence.clone() }],
         evidence,
+        harm: refused,
         is_masked: false,
         dependency: None,
     })

@@ -5,10 +5,13 @@ use std::time::Duration;
 
 use super::Diagnosis;
 use super::endpoints::ServiceHealth;
-use super::problem::{Cause, Dependency, Evidence, FAILING_SHARE, Finding, MeshProblem, Severity, Step, Symptom};
+use super::problem::{
+    Cause, Dependency, Evidence, FAILING_SHARE, Finding, MeshProblem, SLOW_REQUESTS_PER_LOSS, Severity, Step, Symptom,
+};
 use super::symptoms::{failing_since, slow_since, timeouts_since};
-use super::text::{calls_noun, latency, percent};
+use super::versions::WorseVersion;
 use crate::mesh::Traffic;
+use crate::text::{calls_noun, latency, percent};
 use crate::windows::RECENT;
 
 /// The first half of a headline.
@@ -16,18 +19,19 @@ struct Effect {
     severity: Severity,
     text: String,
     since: u64,
-    is_masked: bool,
+    /// See [`MeshProblem::harm`]. `None` if callers do not notice the problem.
+    harm: Option<u64>,
 }
 
 impl Diagnosis<'_> {
     pub(super) fn of_services(&self) -> Vec<MeshProblem> {
-        let names = self.mesh.catalog.services.keys();
-        let mut problems: BTreeMap<String, MeshProblem> =
-            names.filter_map(|name| Some((name.clone(), self.of_service(name)?))).collect();
+        let mut versions = self.worse_versions();
+        let of_service = |name: &String| Some((name.clone(), self.of_service(name, versions.remove(&**name))?));
+        let mut problems: BTreeMap<_, _> = self.mesh.catalog.services.keys().filter_map(of_service).collect();
 
         // A symptom that would be no problem by itself becomes one if a caller suffers from it.
         let mut dependencies: Vec<_> = problems.values().filter_map(|problem| problem.dependency.clone()).collect();
-        while let Some(Dependency { service, symptom, since }) = dependencies.pop() {
+        while let Some(Dependency { service, symptom, since, .. }) = dependencies.pop() {
             if problems.get(&service).is_none_or(|problem| problem.is_masked)
                 && let Some((health, symptom)) = self.health(&service).zip(symptom)
             {
@@ -40,7 +44,7 @@ impl Diagnosis<'_> {
         problems.into_values().collect()
     }
 
-    fn of_service(&self, name: &str) -> Option<MeshProblem> {
+    fn of_service(&self, name: &str, version: Option<WorseVersion>) -> Option<MeshProblem> {
         let health = self.health(name)?;
         let traffic = health.traffic;
 
@@ -55,7 +59,27 @@ impl Diagnosis<'_> {
 
         let problem =
             symptoms.into_iter().find_map(|(symptom, since)| Some(self.with_symptom(&health, symptom, since?)));
-        problem.or_else(|| self.with_masked_fault(&health))
+
+        match (problem, version) {
+            (Some(problem), Some(version)) => {
+                Some(MeshProblem { cause: format!("{}; {}", problem.cause, version.cause.text), ..problem })
+            }
+            (None, Some(version)) => Some(self.with_worse_version(&health, version)),
+            (problem, None) => problem.or_else(|| self.with_masked_fault(&health)),
+        }
+    }
+
+    /// The share of the version is too small for a symptom, or retries hide it.
+    fn with_worse_version(&self, health: &ServiceHealth<'_>, version: WorseVersion) -> MeshProblem {
+        let WorseVersion { effect, mut cause, harm } = version;
+        if let Some(fault) = health.fault(cause.kind) {
+            let known = self.cause_of_fault(health, fault);
+            cause = Finding { text: format!("{}; {}", known.text, cause.text), ..known };
+        }
+
+        let effect =
+            Effect { severity: Severity::Degraded, text: effect.to_owned(), since: cause.at, harm: Some(harm) };
+        problem(health, effect, cause)
     }
 
     fn with_symptom(&self, health: &ServiceHealth<'_>, symptom: Symptom, since: u64) -> MeshProblem {
@@ -78,7 +102,8 @@ impl Diagnosis<'_> {
             Symptom::SlowTcp => (Severity::Degraded, tcp_slowness(traffic)),
         };
 
-        problem(health, Effect { severity, text, since, is_masked: false }, self.cause(health, symptom, since))
+        let harm = traffic.recent.losses().saturating_add(traffic.recent.slow / SLOW_REQUESTS_PER_LOSS);
+        problem(health, Effect { severity, text, since, harm: Some(harm) }, self.cause(health, symptom, since))
     }
 
     /// An endpoint has a fault, and callers do not notice it.
@@ -92,14 +117,15 @@ impl Diagnosis<'_> {
             _ => health.worst_port.remainder(),
         };
 
-        let effect = Effect { severity: Severity::Degraded, text, since: fault.at, is_masked: true };
+        let effect = Effect { severity: Severity::Degraded, text, since: fault.at, harm: None };
         Some(problem(health, effect, self.cause_of_fault(health, fault)))
     }
 }
 
 fn problem(health: &ServiceHealth<'_>, effect: Effect, cause: Finding) -> MeshProblem {
     let ServiceHealth { name, traffic, faults, worst_port, .. } = health;
-    let Effect { severity, text, since, is_masked } = effect;
+    let Effect { severity, text, since, harm } = effect;
+    let is_masked = harm.is_none();
     let evidence = Evidence::Service((*name).to_owned());
 
     let mut steps = vec![cause.step()];
@@ -125,6 +151,7 @@ fn problem(health: &ServiceHealth<'_>, effect: Effect, cause: Finding) -> MeshPr
         cause: cause.text,
         steps,
         evidence,
+        harm: harm.unwrap_or(0),
         is_masked,
         dependency: cause.dependency,
     }

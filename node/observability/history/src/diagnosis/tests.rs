@@ -1,7 +1,10 @@
 use starling_proto::ErrorCode;
 
 use crate::testing::{Simulation, errors, requests};
-use crate::{Cause, Counts, Ejection, Endpoint, EventKind, Evidence, InjectedFault, MemberState, MeshProblem, UNKNOWN};
+use crate::{
+    Cause, Counts, Ejection, Endpoint, EndpointId, EventKind, Evidence, InjectedFault, MemberState, MeshProblem,
+    RouteBackend, RouteRule, UNKNOWN,
+};
 
 /// `front` on a calls `orders` on b and c, which calls `db` on d. It has run for a minute without a fault.
 fn shop() -> Simulation {
@@ -650,4 +653,119 @@ fn minor_slowdown_does_not_hide_a_later_one() {
     mesh.run(10, |mesh| mesh.call("a", "front", "b", "orders", &requests(20, 500)));
 
     assert!(headline(&mesh).starts_with("orders is slow"));
+}
+
+/// The shop, with v1 of `orders` on b and v2 on c. Each of `rules` lists the versions that share its requests.
+fn shop_with_versions(rules: &[&[&str]]) -> Simulation {
+    let mut mesh = shop();
+    let versions = [("b", "v1"), ("c", "v2")].map(|(node, version)| (EndpointId::of_node(node), version.to_owned()));
+    mesh.catalog.services.get_mut("orders").unwrap().versions = versions.into();
+
+    let backend = |version: &&str| RouteBackend {
+        name: format!("orders-{version}"),
+        service: ["v1", "v2"].contains(version).then(|| "orders".to_owned()),
+        version: Some((*version).to_owned()),
+    };
+    let rule = |versions: &&[&str]| RouteRule {
+        route: "HTTPRoute default/orders".to_owned(),
+        parent: "orders".to_owned(),
+        backends: versions.iter().map(backend).collect(),
+    };
+    mesh.catalog.rules = rules.iter().map(rule).collect();
+    mesh
+}
+
+/// The headline after a time in which v2 has got these requests, and v1 many more.
+fn headline_of_canary(rules: &[&[&str]], canary: &Counts) -> String {
+    let mut mesh = shop_with_versions(rules);
+    mesh.run(30, only_b);
+    mesh.run(30, |mesh| {
+        only_b(mesh);
+        only_b(mesh);
+        mesh.call("a", "front", "c", "orders", canary);
+    });
+    let during = headline(&mesh);
+
+    mesh.run(10, healthy);
+    assert_eq!(headline(&mesh), "", "after {during}");
+    during
+}
+
+#[test]
+fn small_canary_is_compared_with_the_version_that_shares_its_requests() {
+    let slow = requests(1, 2_000);
+    let not_found = Counts { client_errors: 1, ..requests(1, 5) };
+
+    for rules in [&[][..], &[&["v1", "v2"][..]]] {
+        let headline = headline_of_canary(rules, &slow);
+        assert!(headline.starts_with("orders has a slow version: "), "{headline}");
+        assert!(headline.ends_with("v2 is slower than v1 (p50 2.0 s against 5.0 ms)"), "{headline}");
+
+        assert_eq!(
+            headline_of_canary(rules, &not_found),
+            "orders has a version that rejects requests: v2 responds with 4xx more often than v1 (100 % against 0.0 %)"
+        );
+        assert_eq!(headline_of_canary(rules, &requests(1, 9)), "");
+    }
+}
+
+#[test]
+fn versions_of_different_rules_are_not_compared() {
+    assert_eq!(headline_of_canary(&[&["v1"], &["v2"]], &Counts { client_errors: 1, ..requests(1, 5) }), "");
+}
+
+#[test]
+fn failures_name_the_version_after_the_host() {
+    assert_eq!(
+        headline_of_canary(&[], &program_errors(1)),
+        "orders fails 2.4 % of requests: its program on host c responds with errors; \
+         v2 fails more often than v1 (100 % against 0.0 %)"
+    );
+}
+
+#[test]
+fn route_to_a_version_without_instances_is_named() {
+    let fault = |mesh: &mut Simulation| mesh.sent("a", "front", "orders", errors(20, ErrorCode::NoEndpoint));
+    let headline = "orders fails 100 % of requests: HTTPRoute default/orders leads to orders-v0, which has no instance";
+    check(shop_with_versions(&[&["v0"]]), fault, (Cause::Mesh, headline), |_| ());
+}
+
+#[test]
+fn slow_egress_is_not_blamed_on_a_program() {
+    let mut mesh = shop();
+    mesh.egresses.insert("db".to_owned(), "db.example.com:443".to_owned());
+    mesh.run(10, |mesh| mesh.call("b", "orders", "d", "db", &requests(20, 400)));
+
+    assert!(headline(&mesh).ends_with(": its external server db.example.com:443 behind host d responds slowly"));
+}
+
+#[test]
+fn slowdown_and_quota_rank_by_their_requests() {
+    for (refused, subject) in [(1, "db"), (50, "front")] {
+        let mut mesh = shop();
+        mesh.run(10, |mesh| {
+            mesh.call("a", "front", "b", "orders", &errors(refused, ErrorCode::Quota));
+            mesh.call("b", "orders", "d", "db", &requests(20, 1_800));
+        });
+
+        assert_eq!(mesh.merged().problems[0].subject, subject);
+    }
+}
+
+#[test]
+fn called_service_takes_only_its_part_of_the_blame() {
+    let problems = |failing_calls| {
+        let mut mesh = shop();
+        mesh.run(10, |mesh| {
+            mesh.call("a", "front", "b", "orders", &Counts { failed: 60, ..requests(100, 5) });
+            mesh.call("b", "orders", "d", "db", &Counts { failed: failing_calls, ..requests(100, 2) });
+        });
+        mesh.merged().problems
+    };
+
+    assert_eq!(
+        problems(20)[0].cause,
+        "its program on host b responds with errors; it calls db, which fails; that explains at most 33 % of the failures"
+    );
+    assert_eq!(problems(40)[1].cause, "it calls db, which fails; that explains at most 66 % of the failures");
 }

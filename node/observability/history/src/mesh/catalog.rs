@@ -1,4 +1,4 @@
-//! What the node that asks knows without a query: members, services and injected faults.
+//! What the node that asks knows without a query: members, services, routes and injected faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +22,30 @@ pub struct Catalog {
     pub services: BTreeMap<String, Service>,
     /// The faults that are injected now.
     pub faults: Vec<InjectedFault>,
+    /// The rules of all routes, once for each parent.
+    pub rules: Vec<RouteRule>,
+}
+
+/// Where a rule of a route sends the requests for a service.
+#[derive(Debug, Clone, Default)]
+pub struct RouteRule {
+    /// Kind, namespace and name of the route.
+    pub route: String,
+    /// The called service.
+    pub parent: String,
+    /// Those with a weight.
+    pub backends: Vec<RouteBackend>,
+}
+
+/// A backend of a [`RouteRule`].
+#[derive(Debug, Clone, Default)]
+pub struct RouteBackend {
+    /// Its name in the route.
+    pub name: String,
+    /// The service that its instances offer; `None` if it has none.
+    pub service: Option<String>,
+    /// Their label `version`, if it selects them.
+    pub version: Option<String>,
 }
 
 /// A running fault of `starling chaos`.

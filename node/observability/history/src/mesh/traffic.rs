@@ -66,7 +66,7 @@ impl Traffic {
         }
     }
 
-    pub(super) fn add(&mut self, other: &Self) {
+    pub(crate) fn add(&mut self, other: &Self) {
         self.recent.add(&other.recent);
         self.window.add(&other.window);
         self.open = self.open.saturating_add(other.open);

@@ -1,17 +1,15 @@
 //! The key that keeps a user at a version, and the cookies that keep a key of the mesh for later requests.
 
-use http::header::{HeaderMap, HeaderValue, SET_COOKIE};
+use http::header::{CACHE_CONTROL, HeaderMap, HeaderValue, SET_COOKIE};
 use rand::RngExt;
 use starling_balancing::KeyHash;
 use starling_proto::{SplitBy, SplitKey};
-use starling_routes::Route;
+use starling_routes::{Route, USER_COOKIE};
 
 use crate::outbound::call::Call;
 use crate::outbound::session;
 
-/// The cookie that the mesh sets if `split-by` names it.
-const USER_COOKIE: &str = "starling-user";
-/// It lasts for a year.
+/// The cookie lasts for a year.
 const USER_COOKIE_ATTRIBUTES: &str = "Path=/; Max-Age=31536000; HttpOnly; SameSite=Lax";
 /// Prefix of the cookie with the hash of a session's first key, before the name of the application's cookie.
 const KEY_COOKIE_PREFIX: &str = "starling-key-";
@@ -78,6 +76,7 @@ pub(super) fn set_cookies(route: &Route, sent: Option<UserKey>, new_key: u128, r
     for name in cookie_names(route) {
         if name == USER_COOKIE {
             if sent.is_none()
+                && !is_for_shared_caches(response)
                 && let Ok(cookie) =
                     HeaderValue::try_from(format!("{USER_COOKIE}={}; {USER_COOKIE_ATTRIBUTES}", text(new_key)))
             {
@@ -87,6 +86,13 @@ pub(super) fn set_cookies(route: &Route, sent: Option<UserKey>, new_key: u128, r
             session::set_cookie_beside(name, response, || format!("{KEY_COOKIE_PREFIX}{name}={hash:016x}"));
         }
     }
+}
+
+/// A cache would give its cookie to all users, or stop storing the response.
+fn is_for_shared_caches(response: &HeaderMap) -> bool {
+    let values = response.get_all(CACHE_CONTROL).into_iter().filter_map(|value| value.to_str().ok());
+    let mut directives = values.flat_map(|value| value.split(',')).filter_map(|directive| directive.split('=').next());
+    directives.any(|name| ["public", "s-maxage"].iter().any(|shared| name.trim().eq_ignore_ascii_case(shared)))
 }
 
 fn cookie_names(route: &Route) -> impl Iterator<Item = &str> {

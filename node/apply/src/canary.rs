@@ -1,0 +1,178 @@
+//! Finds the backends that a guarded release compares, and the weights to which it falls back.
+
+use std::collections::BTreeSet;
+
+use starling_documents::{Refusal, RefusalKind};
+use starling_proto::{ServiceName, joined};
+use starling_routes::{Backend, Route};
+
+use crate::instances::{BackendReport, Instances};
+use crate::route_effect::parent_port;
+use crate::split::{Assignment, Split};
+
+/// The start of a guarded release.
+#[derive(Debug)]
+pub struct Canary {
+    /// The new version.
+    pub new: InstanceSet,
+    /// The backends that it replaces. Empty if it has all requests already.
+    pub old: Vec<InstanceSet>,
+    /// Its share before the release, 0 to 1.
+    pub share: f64,
+    /// The weights to make permanent first. They hold whenever no step runs.
+    pub fallback: Vec<Assignment>,
+}
+
+/// The endpoints that a backend stands for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InstanceSet {
+    /// The service that they offer.
+    pub service: ServiceName,
+    /// Their label `version`; `None` for all instances.
+    pub version: Option<String>,
+    /// The name of a further port; empty for the default port.
+    pub port: String,
+}
+
+impl InstanceSet {
+    /// Its version, or else its service.
+    pub fn name(&self) -> String {
+        self.version.clone().unwrap_or_else(|| self.service.to_string())
+    }
+}
+
+impl Canary {
+    /// `split` gives some weight to the new version, and names no other. `route` is its parsed document.
+    pub fn new(split: &Split<'_>, route: &Route, instances: &Instances) -> Result<Self, Refusal> {
+        let service = split.service;
+        let assignment = &split.weights[0];
+        let rule = &route.rules[split.index];
+        let called = parent_port(route, service);
+        let is_new = |backend: &&Backend| assignment.names(backend, service);
+
+        let instance_set = |backend: &Backend| {
+            let BackendReport { service: serving, version, .. } = instances.backend(service, called, backend, 0.0);
+            let port = instances.offered.backend_port(backend, service, called).unwrap_or(0);
+            InstanceSet { port: instances.port_name(&serving, port), service: serving, version }
+        };
+
+        let backend = rule.backends.iter().find(is_new).expect("the split has added it");
+        check_running(&instances.backend(service, called, backend, 0.0), service, instances)?;
+        let new = instance_set(backend);
+
+        let before = split.previous_rule().and_then(|rule| Some((rule, rule.backends.iter().find(is_new)?)));
+        let (weight, share) = before.map_or((0, 0.0), |(rule, backend)| (backend.weight, rule.share(backend)));
+        let others = rule.backends.iter().filter(|backend| !is_new(backend) && rule.share(backend) > 0.0);
+        let old: Vec<_> = others.clone().map(instance_set).collect();
+
+        let has_all_versions = old.iter().any(|set| set.service == new.service && set.version.is_none());
+        let is_unsplit = has_all_versions || (old.is_empty() && weight == 0);
+        if !is_unsplit {
+            let kept = others.map(|backend| Assignment::weight(backend.service.name(), backend.weight));
+            let fallback = kept.chain([Assignment::weight(&assignment.version, weight)]).collect();
+            return Ok(Self { new, old, share, fallback });
+        }
+
+        let old = current_version(service, &new, instances)?;
+        let name = old.version.as_deref().unwrap_or(service.name());
+        let fallback = vec![Assignment::percent(name, 100), Assignment::percent(&assignment.version, 0)];
+        Ok(Self { new, old: vec![old], share: 0.0, fallback })
+    }
+}
+
+fn check_running(canary: &BackendReport, service: &ServiceName, instances: &Instances) -> Result<(), Refusal> {
+    if canary.is_running {
+        return Ok(());
+    }
+
+    let versions: BTreeSet<_> = instances.versions(service).collect();
+    let (kind, hint) = match canary.instances {
+        0 if !instances.is_offered(service) => (RefusalKind::NotFound, instances.nearest(service)),
+        0 => (RefusalKind::NotFound, format!("start it first; the versions of {service} are: {}", joined(versions))),
+        _ => (RefusalKind::Denied, "start it first".to_owned()),
+    };
+    let reason = canary.left_out.as_deref().unwrap_or_default();
+    Err(Refusal::new(kind, format!("{} cannot take requests: {reason}", canary.name), hint))
+}
+
+/// The instances that serve while no route tells the versions apart.
+fn current_version(service: &ServiceName, new: &InstanceSet, instances: &Instances) -> Result<InstanceSet, Refusal> {
+    if new.service != *service {
+        return Ok(InstanceSet { service: service.clone(), version: None, port: String::new() });
+    }
+
+    let refuse = |message: String, hint: &str| Err(Refusal::new(RefusalKind::Denied, message, hint));
+    if instances.versions(service).count() < instances.endpoints.get(service).map_or(0, Vec::len) {
+        let hint = "a route could not select it; give each instance the label version";
+        return refuse(format!("an instance of {service} has no version"), hint);
+    }
+
+    let others: BTreeSet<_> = instances.versions(service).filter(|one| Some(*one) != new.version.as_deref()).collect();
+    match Vec::from_iter(others)[..] {
+        [old] => Ok(InstanceSet { version: Some(old.to_owned()), ..new.clone() }),
+        [] => refuse(format!("{service} has no other version to compare it with"), "start the old version"),
+        ref several => {
+            let hint = format!("choose the old one first: `starling split {service} VERSION=100%`");
+            refuse(format!("{service} has several other versions: {}", joined(several)), &hint)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::Value;
+    use starling_manifest::Manifest;
+
+    use super::*;
+    use crate::fixture::{instances, orders, route, rule, store};
+    use crate::preview::table_of;
+
+    /// The old versions for the canary v2, and the weights of the fallback. The error is the message.
+    fn start(documents: &[Value], versions: &[&str]) -> Result<(String, String), String> {
+        let store = store(documents);
+        let table = table_of(&store);
+        let service = orders();
+        let instances = instances(versions);
+        let with_weights = |weights: &[Assignment], inspect: &mut dyn FnMut(&Split<'_>, &Route)| {
+            let split = Split::new(&store, &table, Some(&instances), &service, None, weights).unwrap();
+            inspect(&split, &Manifest::of_value(&split.document).unwrap().route(&store, None).unwrap());
+        };
+
+        let mut canary = None;
+        with_weights(&[Assignment::weight("v2", 1)], &mut |split, route| {
+            canary = Some(Canary::new(split, route, &instances));
+        });
+        let canary = canary.unwrap().map_err(|refusal| refusal.message)?;
+
+        let mut weights = String::new();
+        with_weights(&canary.fallback, &mut |_, route| {
+            weights = joined(route.rules[0].backends.iter().map(|backend| format!("{backend}={}", backend.weight)));
+        });
+        Ok((joined(canary.old.iter().map(InstanceSet::name)), weights))
+    }
+
+    #[test]
+    fn fallback_gives_the_canary_no_more_than_a_split_has() {
+        for (before, old, fallback) in [
+            (None, "v1", "orders-v1=100, orders-v2=0"),
+            (Some("orders=1"), "v1", "orders=0, orders-v1=100, orders-v2=0"),
+            (Some("orders-v1=7"), "v1", "orders-v1=7, orders-v2=0"),
+            (Some("orders-v1=80 orders-v2=20"), "v1", "orders-v1=80, orders-v2=20"),
+            (Some("orders-v1=0 orders-v2=100"), "", "orders-v1=0, orders-v2=100"),
+        ] {
+            let documents = Vec::from_iter(before.map(|weights| route(&[rule(weights)])));
+            assert_eq!(start(&documents, &["v1", "v2"]), Ok((old.to_owned(), fallback.to_owned())));
+        }
+    }
+
+    #[test]
+    fn release_needs_the_canary_and_one_old_version() {
+        for (versions, message) in [
+            (&["v1"][..], "orders-v2 cannot take requests: it has no instance"),
+            (&["v2"], "orders has no other version to compare it with"),
+            (&["v0", "v1", "v2"], "orders has several other versions: v0, v1"),
+        ] {
+            assert_eq!(start(&[], versions), Err(message.to_owned()));
+        }
+    }
+}

@@ -1,0 +1,143 @@
+//! Sets the share of the canary. Each step is a short trial that the command keeps extending, so that all nodes return to the
+//! permanent weights soon after the command has died.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use starling_apply::{Assignment, Instances, Split, destination, parent_port, store_with_trials, table_of};
+use starling_documents::{Document, DocumentName, Hash, TrialDocument, TrialTerms};
+use starling_proto::clock;
+use tokio::time::Instant;
+
+use super::Target;
+use crate::args::Global;
+use crate::documents::file::manifest_of;
+use crate::documents::sign::{OutArguments, Signing};
+use crate::failure::{Exit, Failure};
+use crate::route_change;
+
+const TRIAL_TIME: Duration = Duration::from_secs(30);
+/// Leaves time for a restart of the agent, and for slow members.
+const EXTENSION_INTERVAL: Duration = Duration::from_secs(8);
+
+/// One rule of a route.
+pub(super) struct Weights<'t> {
+    global: &'t Global,
+    target: Target<'t>,
+    route: DocumentName,
+    index: usize,
+    /// The trials that this command has signed, whether or not they have arrived.
+    own_trials: BTreeSet<Hash>,
+    /// When the last one that has arrived was signed.
+    extended: Instant,
+}
+
+impl<'t> Weights<'t> {
+    pub(super) fn new(global: &'t Global, target: Target<'t>, route: DocumentName, index: usize) -> Self {
+        Self { global, target, route, index, own_trials: BTreeSet::new(), extended: Instant::now() }
+    }
+
+    /// Gives the canary this share on trial.
+    pub(super) async fn try_share(&mut self, percent: u32) -> Result<(), Failure> {
+        let signing = self.open_unchanged().await?;
+        let signed_at = Instant::now();
+        let terms = TrialTerms::new(TRIAL_TIME, Vec::new(), clock::now_millis());
+        let signed = [self.sign(&signing, percent, Some(terms))?];
+
+        // Older members may not find the canary, which shows only once it has a weight.
+        if self.own_trials.is_empty()
+            && let Some(change) = signing.route_change(self.global, std::slice::from_ref(&self.route), &signed).await?
+        {
+            let surprises = route_change::blocking(self.global, &change, Some(self.index)).await;
+            route_change::refuse(&surprises, self.target.change.force)?;
+        }
+
+        self.own_trials.extend(signed.iter().filter_map(TrialDocument::read).map(|trial| trial.id));
+        self.publish(&signing, &signed).await?;
+        self.extended = signed_at;
+        Ok(())
+    }
+
+    /// Does nothing unless that is due. Tolerates an absent agent for as long as the trial lasts.
+    pub(super) async fn extend_trial(&mut self, percent: u32) -> Result<(), Failure> {
+        if self.extended.elapsed() < EXTENSION_INTERVAL {
+            return Ok(());
+        }
+
+        match self.try_share(percent).await {
+            Err(failure) if failure.exit() == Exit::Unreachable && self.extended.elapsed() < TRIAL_TIME => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Replaces the trial with a permanent share, which `starling undo` can revert.
+    pub(super) async fn commit(&self, percent: u32) -> Result<(), Failure> {
+        let signing = self.open_unchanged().await?;
+        let version = self.sign(&signing, percent, None)?;
+        let record = signing.author().record_replaced(&version)?;
+        self.publish(&signing, &[version, record]).await
+    }
+
+    /// Leaves a trial of somebody else alone.
+    pub(super) async fn end_trial(&self) -> Result<(), Failure> {
+        let signing = self.target.change.signer.open(self.global).await?;
+        match self.running_trial(&signing).filter(|trial| self.own_trials.contains(&trial.id)) {
+            Some(trial) => self.publish(&signing, &signing.author().undo(trial, false)?).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Where the rule sends requests now, as the agent tells.
+    pub(super) async fn describe(&self) -> Option<String> {
+        let client = self.global.client();
+        let service = self.target.service;
+
+        let table = table_of(&store_with_trials(&client.signed_documents().await.ok()?).ok()?);
+        let route = table.routes().find(|route| route.name == self.route)?;
+        let instances = Instances::load(&client, [&**route].into_iter()).await;
+        Some(destination(
+            instances.as_ref(),
+            service,
+            parent_port(route, service),
+            route.rules.get(self.index)?,
+            service,
+        ))
+    }
+
+    fn running_trial(&self, signing: &Signing) -> Option<TrialDocument> {
+        signing.present.trial_of(&self.route).filter(|trial| signing.author().is_running(trial))
+    }
+
+    /// Fails if the last step has expired, or somebody has changed the route. Their decision stands.
+    async fn open_unchanged(&self) -> Result<Signing, Failure> {
+        // The CA directory is locked for as long as it is open.
+        let signing = self.target.change.signer.open(self.global).await?;
+
+        let running = self.running_trial(&signing);
+        if running.map_or(self.own_trials.is_empty(), |trial| self.own_trials.contains(&trial.id)) {
+            return Ok(signing);
+        }
+
+        let message = format!("another command has changed {}, or the step has expired", self.route);
+        Err(Failure::new(Exit::Denied, message, format!("`starling events {}` shows which", self.target.service)))
+    }
+
+    fn sign(&self, signing: &Signing, percent: u32, trial: Option<TrialTerms>) -> Result<Document, Failure> {
+        let store = &signing.present;
+        let table = table_of(store);
+        let rule = format!("{}/{}", self.route.name, self.index + 1);
+        let share = [Assignment::percent(self.target.version, percent)];
+        let split = Split::new(store, &table, None, self.target.service, Some(&rule), &share)?;
+
+        let body = manifest_of(&split.document)?.body(store);
+        let author = signing.author();
+        Ok(match trial {
+            Some(terms) => author.begin_trial(&self.route, Some(body), &terms)?,
+            None => author.sign_content(&self.route, Some(body))?,
+        })
+    }
+
+    async fn publish(&self, signing: &Signing, signed: &[Document]) -> Result<(), Failure> {
+        signing.publish(self.global, &OutArguments::default(), signed).await.map(drop)
+    }
+}

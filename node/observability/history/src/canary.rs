@@ -1,0 +1,179 @@
+//! Judges the steps of a guarded release (decision 98).
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::comparison::{Comparison, Criterion, Regression, Tolerance};
+use crate::{Counts, EndpointAttempts};
+
+/// The canary is unstable if each of its instances has stopped this many times as often as one of the old version.
+const MAX_STOP_RATIO: u64 = 2;
+
+/// What a canary must show in each step.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Criteria {
+    /// Minimum duration.
+    pub step_time: Duration,
+    /// Duration after which a step without a result is inconclusive.
+    pub max_step_time: Duration,
+    /// Attempts that each version must have received.
+    pub min_attempts: u64,
+    /// How much worse than the old version it may be.
+    pub tolerance: Tolerance,
+}
+
+/// The result of a step so far, with its reason.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    /// The step goes on.
+    Pending(String),
+    /// The canary may get a larger share.
+    Passed,
+    /// It is worse.
+    Failed(String),
+    /// The time is over, and the evidence is not enough.
+    Inconclusive(String),
+}
+
+/// Collects the evidence of a release. In each pair, the canary comes first and the old version second.
+#[derive(Debug)]
+pub struct CanaryJudge {
+    criteria: Criteria,
+    step: Comparison,
+    /// All steps together. Rare errors add up only here.
+    release: Comparison,
+    versions: [Version; 2],
+    is_last_step: bool,
+}
+
+/// The instances of one version.
+#[derive(Debug, Default)]
+struct Version {
+    name: String,
+    /// The restarts of each endpoint that was ready in the last report, if its node has told them.
+    ready: BTreeMap<String, Option<u64>>,
+    /// The highest number of endpoints so far.
+    size: u64,
+    /// Crashes, restarts and failed health checks in this step, and the endpoint of the last one.
+    stops: u64,
+    last_stopped: String,
+    /// A ready endpoint whose attempts are unknown.
+    unreported: Option<String>,
+}
+
+impl Version {
+    fn update(&mut self, endpoints: &[EndpointAttempts]) {
+        let restarts = |endpoint: &EndpointAttempts| endpoint.counts.is_some().then_some(endpoint.restarts);
+        let by_name: BTreeMap<_, _> = endpoints.iter().map(|endpoint| (&endpoint.name, endpoint)).collect();
+
+        for (name, before) in &self.ready {
+            let has_stopped = by_name.get(name).is_none_or(|now| {
+                !(now.is_ready || now.is_draining) || before.is_some_and(|before| now.restarts > before)
+            });
+            if has_stopped {
+                self.stops += 1;
+                self.last_stopped.clone_from(name);
+            }
+        }
+
+        let ready = || endpoints.iter().filter(|endpoint| endpoint.is_ready);
+        self.ready = ready().map(|endpoint| (endpoint.name.clone(), restarts(endpoint))).collect();
+        self.size = self.size.max(endpoints.len() as u64);
+        self.unreported = ready().find(|endpoint| endpoint.counts.is_none()).map(|endpoint| endpoint.name.clone());
+    }
+}
+
+impl CanaryJudge {
+    /// Takes the names of both versions, and their endpoints before the release.
+    pub fn new(criteria: Criteria, names: [String; 2], endpoints: &[Vec<EndpointAttempts>; 2]) -> Self {
+        let mut versions = names.map(|name| Version { name, ..Version::default() });
+        for (version, endpoints) in versions.iter_mut().zip(endpoints) {
+            version.update(endpoints);
+            // The node may not have noticed yet the restart that deployed the canary.
+            version.ready.values_mut().for_each(|restarts| *restarts = None);
+        }
+        Self { criteria, step: Comparison::default(), release: Comparison::default(), versions, is_last_step: false }
+    }
+
+    /// Of the steps before, only the errors still count.
+    pub fn begin_step(&mut self, is_last: bool) {
+        self.is_last_step = is_last;
+        self.step = Comparison::default();
+        self.versions.iter_mut().for_each(|version| version.stops = 0);
+    }
+
+    /// Adds the attempts since the last call.
+    pub fn record(&mut self, endpoints: &[Vec<EndpointAttempts>; 2]) {
+        let mut counts: [Counts; 2] = Default::default();
+        for (at, endpoints) in endpoints.iter().enumerate() {
+            self.versions[at].update(endpoints);
+            self.step.open[at] = endpoints.iter().fold(0, |sum, endpoint| endpoint.open.saturating_add(sum));
+            endpoints.iter().filter_map(|endpoint| endpoint.counts.as_ref()).for_each(|one| counts[at].add(one));
+        }
+        self.step.add(&counts);
+        self.release.add(&counts);
+    }
+
+    /// The attempts of this step.
+    pub const fn attempts(&self) -> &[Counts; 2] {
+        &self.step.totals
+    }
+
+    /// `elapsed`: the time since the step began.
+    pub fn verdict(&self, elapsed: Duration) -> Verdict {
+        let [canary, old] = &self.versions;
+        let describe = |regression: &Regression| regression.describe(&canary.name, &old.name);
+        let is_error = |one: &Regression| matches!(one.criterion, Criterion::Failures | Criterion::ClientErrors);
+
+        let mut regressions = self.step.regressions(&self.criteria.tolerance);
+        regressions.extend(self.release.regressions(&self.criteria.tolerance).into_iter().filter(is_error));
+        regressions.sort_by_key(|regression| (!regression.is_certain, regression.criterion));
+        let worst = regressions.first().filter(|regression| regression.is_certain);
+
+        // All else may wait: a program is slow while it warms up, and a shared dependency fails one health check first.
+        if let Some(worst) = worst.filter(|worst| is_error(worst)) {
+            return Verdict::Failed(describe(worst));
+        }
+        if elapsed < self.criteria.step_time {
+            return Verdict::Pending(String::new());
+        }
+        if let Some(reason) = self.instability().or_else(|| worst.map(describe)) {
+            return Verdict::Failed(reason);
+        }
+
+        // A larger share settles a doubt sooner than more time does.
+        let has_time = elapsed < self.criteria.max_step_time;
+        let doubt = regressions.first().filter(|_| has_time || self.is_last_step);
+        let doubt = doubt.map(|regression| format!("{}, which may be chance", describe(regression)));
+        match self.missing_evidence().or(doubt) {
+            None => Verdict::Passed,
+            Some(reason) if has_time => Verdict::Pending(reason),
+            Some(reason) => Verdict::Inconclusive(reason),
+        }
+    }
+
+    fn instability(&self) -> Option<String> {
+        let [canary, old] = &self.versions;
+        let name = &canary.name;
+
+        if canary.stops * old.size.max(1) > MAX_STOP_RATIO * old.stops * canary.size {
+            let host = &canary.last_stopped;
+            return Some(format!("{name} has stopped, restarted or failed its health check on host {host}"));
+        }
+        (canary.ready.is_empty() && !old.ready.is_empty()).then(|| format!("{name} has no ready instance"))
+    }
+
+    fn missing_evidence(&self) -> Option<String> {
+        let canary = &self.versions[0];
+        if let Some(host) = &canary.unreported {
+            return Some(format!("host {host} does not report the attempts of {}", canary.name));
+        }
+
+        let needed = self.criteria.min_attempts;
+        let (version, count) = self.versions.iter().zip(self.step.compared()).find(|(_, count)| *count < needed)?;
+        Some(format!("too little traffic: {count} of {needed} attempts of {} were compared", version.name))
+    }
+}

@@ -1,0 +1,182 @@
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+
+use super::*;
+
+/// The defaults of `starling split --canary`.
+const CRITERIA: Criteria = Criteria {
+    step_time: Duration::from_mins(1),
+    max_step_time: Duration::from_mins(10),
+    min_attempts: 50,
+    tolerance: Tolerance { share: 0.01, slowdown: 2.0, delay: Duration::from_millis(50) },
+};
+const STEPS: [f64; 3] = [0.05, 0.25, 0.5];
+const POLL_SECONDS: u32 = 2;
+
+/// The behaviour of a version in one poll interval.
+#[derive(Clone, Copy)]
+struct Program {
+    failures: f64,
+    client_errors: f64,
+    /// Latencies have an exponential distribution.
+    mean_millis: f64,
+    hangs: f64,
+    restarts: u64,
+    is_ready: bool,
+    is_reported: bool,
+}
+
+const HEALTHY: Program = Program {
+    failures: 0.0,
+    client_errors: 0.02,
+    mean_millis: 5.0,
+    hangs: 0.0,
+    restarts: 0,
+    is_ready: true,
+    is_reported: true,
+};
+
+/// The canary and the old version in one poll interval.
+struct Moment {
+    programs: [Program; 2],
+    /// The canary's part of the requests, if failover overrides the weights.
+    share: Option<f64>,
+}
+
+fn with_canary(canary: Program) -> Moment {
+    Moment { programs: [canary, HEALTHY], share: None }
+}
+
+/// Runs all steps at `rate` requests a second. `at` gets the seconds since the start of the release.
+fn release(seed: u64, rate: u32, at: impl Fn(u32) -> Moment) -> Verdict {
+    let mut rng = StdRng::seed_from_u64(seed);
+    let mut open = [0, 0];
+    let mut second = 0;
+    let mut poll = |share: f64, second: u32| {
+        let moment = at(second);
+        let mut counts: [Counts; 2] = Default::default();
+
+        for _ in 0..rate * POLL_SECONDS {
+            let version = usize::from(!rng.random_bool(moment.share.unwrap_or(share)));
+            let program = moment.programs[version];
+            if rng.random_bool(program.hangs) {
+                open[version] += 1;
+                continue;
+            }
+
+            let counts = &mut counts[version];
+            let has_failed = rng.random_bool(program.failures);
+            counts.requests += 1;
+            counts.failed += u64::from(has_failed);
+            counts.client_errors += u64::from(!has_failed && rng.random_bool(program.client_errors));
+            counts
+                .record_latency(Duration::from_secs_f64(-(1.0 - rng.random::<f64>()).ln() * program.mean_millis / 1e3));
+        }
+
+        [0, 1].map(|version| {
+            let Program { restarts, is_ready, is_reported, .. } = moment.programs[version];
+            let name = ["new-host", "old-host"][version].to_owned();
+            let counts = is_reported.then(|| counts[version].clone());
+            vec![EndpointAttempts { name, is_ready, restarts, open: open[version], counts, ..Default::default() }]
+        })
+    };
+
+    let mut judge = CanaryJudge::new(CRITERIA, ["v2", "v1"].map(str::to_owned), &poll(0.0, 0));
+    for (index, share) in STEPS.into_iter().enumerate() {
+        judge.begin_step(index + 1 == STEPS.len());
+        let began = second;
+        loop {
+            second += POLL_SECONDS;
+            judge.record(&poll(share, second));
+            match judge.verdict(Duration::from_secs((second - began).into())) {
+                Verdict::Pending(_) => {}
+                Verdict::Passed => break,
+                end => return end,
+            }
+        }
+    }
+    Verdict::Passed
+}
+
+#[test]
+fn identical_versions_are_promoted_in_99_of_100_releases() {
+    let busy = Program { failures: 0.005, client_errors: 0.1, mean_millis: 200.0, ..HEALTHY };
+    let broken = Program { failures: 0.4, ..HEALTHY };
+
+    for (rate, program) in [(3, HEALTHY), (3, busy), (3, broken), (30, HEALTHY), (30, busy), (30, broken)] {
+        let alike = |_| Moment { programs: [program; 2], share: None };
+        let stopped: Vec<_> =
+            (0..300).map(|seed| release(seed, rate, alike)).filter(|end| *end != Verdict::Passed).collect();
+
+        println!("{rate} a second, {} failing: {} of 300 releases were not promoted", program.failures, stopped.len());
+        assert!(stopped.len() < 3, "{stopped:#?}");
+    }
+}
+
+#[test]
+fn worse_canary_fails_with_its_reason() {
+    for (canary, reason) in [
+        (Program { failures: 1.0, ..HEALTHY }, "v2 fails more often than v1 (100 % against 0.0 %)"),
+        (Program { failures: 0.05, ..HEALTHY }, "v2 fails more often"),
+        (Program { client_errors: 0.2, ..HEALTHY }, "v2 responds with 4xx more often"),
+        (Program { mean_millis: 100.0, ..HEALTHY }, "v2 is slower than v1 (p"),
+        (Program { hangs: 0.1, ..HEALTHY }, "v2 leaves more requests unanswered"),
+    ] {
+        for (seed, rate) in (0..40).zip([3, 30].into_iter().cycle()) {
+            let end = release(seed, rate, |_| with_canary(canary));
+            assert!(
+                matches!(&end, Verdict::Failed(text) if text.starts_with(reason)),
+                "{reason}, seed {seed}: {end:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn outage_in_which_the_canary_got_most_requests_is_not_its_fault() {
+    let at = |second| match second {
+        20..40 => Moment { programs: [Program { failures: 1.0, ..HEALTHY }; 2], share: Some(0.9) },
+        _ => with_canary(HEALTHY),
+    };
+    assert_eq!(release(1, 30, at), Verdict::Passed);
+}
+
+#[test]
+fn canary_may_be_slow_while_it_warms_up() {
+    let at = |second| with_canary(Program { mean_millis: if second <= 2 { 900.0 } else { 5.0 }, ..HEALTHY });
+    assert_eq!(release(1, 300, at), Verdict::Passed);
+}
+
+#[test]
+fn canary_that_stops_fails_unless_the_old_version_stops_too() {
+    let restarting = |second| Program { restarts: u64::from(second > 70), ..HEALTHY };
+    let unhealthy = |second| Program { is_ready: !(20..30).contains(&second), ..HEALTHY };
+    let reason = "v2 has stopped, restarted or failed its health check on host new-host";
+
+    for program in [restarting, unhealthy] {
+        assert_eq!(release(1, 30, |second| with_canary(program(second))), Verdict::Failed(reason.to_owned()));
+
+        let both = |second| Moment { programs: [program(second + 4), program(second)], share: None };
+        assert_eq!(release(1, 30, both), Verdict::Passed);
+    }
+}
+
+#[test]
+fn restart_just_before_the_release_does_not_count() {
+    let at = |second| with_canary(Program { restarts: u64::from(second > 0), ..HEALTHY });
+    assert_eq!(release(1, 30, at), Verdict::Passed);
+}
+
+#[test]
+fn missing_evidence_is_inconclusive() {
+    let silent = |_| with_canary(Program { is_reported: false, ..HEALTHY });
+    let only_canary = |_| Moment { share: Some(1.0), ..with_canary(HEALTHY) };
+
+    for (end, reason) in [
+        (release(1, 0, |_| with_canary(HEALTHY)), "too little traffic: 0 of 50 attempts of v2 were compared"),
+        (release(1, 30, only_canary), "too little traffic: 0 of 50 attempts of v2 were compared"),
+        (release(1, 30, silent), "host new-host does not report the attempts of v2"),
+    ] {
+        assert_eq!(end, Verdict::Inconclusive(reason.to_owned()));
+    }
+}
