@@ -42,6 +42,7 @@ def serve(host, name, location):
             split_clients $request_id $is_unlucky {{ 40% 1; * ""; }}
             server {{
                 listen 127.0.0.1:8080;
+                proxy_hide_header x-name;
                 add_header x-name {name} always;
                 location / {{ {location} }}
             }}
@@ -120,6 +121,7 @@ def shop(running_shop):
     yield running_shop
 
     serve(running_shop.payments, "payments", SERVES)
+    serve(running_shop.old, "v1", CALLS_PAYMENTS)
     running_shop.new.attempt("starling", "deregister", "orders")
     running_shop.front.attempt("starling", "delete", "HTTPRoute", "orders", "--force", *running_shop.key)
     running_shop.front.wait_for_endpoints("orders", 1)
@@ -178,6 +180,30 @@ def test_good_canary_is_promoted_whatever_a_shared_dependency_does(shop, payment
     assert shop.weights() == "orders-v1 100%"
 
 
+def test_restart_of_its_agent_is_no_crash_of_the_canary(shop):
+    shop.deploy_canary(CALLS_PAYMENTS)
+    with shop.clients() as clients:
+        release = shop.start_release("--steps=20", "--step-time=20s", "--min-requests=20", "--tolerance=50")
+        shop.wait_for_step()
+
+        shop.new.stop("agent")
+        clients.next_results(200)
+        shop.new.start_agent()
+        assert finish(release)[1]["result"] == "promoted"
+
+
+def test_canary_keeps_serving_if_the_old_version_has_died(shop):
+    shop.deploy_canary(CALLS_PAYMENTS)
+    with shop.clients() as clients:
+        release = shop.start_release("--steps=20", "--step-time=8s", "--max-step-time=8s")
+        shop.wait_for_step()
+        shop.old.stop("nginx")
+
+        code, report = finish(release)
+        assert (code, report["reason"]) == (6, "v1 has no ready instance to compare with")
+        assert (shop.weights(), set(clients.next_results(50))) == ("orders-v1 99%, orders-v2 1%", {"v2"})
+
+
 def test_too_little_traffic_is_inconclusive(shop):
     shop.deploy_canary(CALLS_PAYMENTS)
     code, report = shop.release("--step-time=2s", "--max-step-time=4s")
@@ -226,7 +252,7 @@ def test_registered_canary_has_its_identity_and_its_log_also_after_a_restart(sho
     serve(shop.new, "v2", f"limit_req zone=trickle burst=9; {CALLS_PAYMENTS}")
     assert "calls other services as reports" in shop.new.attempt(*REGISTER).stderr
     until("payments refuses it", lambda: canary_status() == 403)
-    assert "host c reads no log" in canary_log().stderr
+    assert "host c: orders: no log of its program is read" in canary_log().stderr
 
     assert shop.new.attempt(*REGISTER, "--user=www-data", f"--log={CANARY_LOG}").stderr == ""
     assert canary_status() == 200

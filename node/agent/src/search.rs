@@ -102,7 +102,7 @@ fn missing_source(state: &State, query: &LogsQuery) -> Option<ErrorResponse> {
     let is_unread = instances.peek().is_some() && instances.all(|program| program.log.is_none());
 
     (wants_program && is_unread).then(|| ErrorResponse {
-        error: format!("{service}: host {} reads no log of its program", state.config.load().node.name),
+        error: format!("{service}: no log of its program is read"),
         hint: "set `log` in its [[service]], or register it with --log".to_owned(),
     })
 }

@@ -70,13 +70,25 @@ impl Canary {
         if !is_unsplit {
             let kept = others.map(|backend| Assignment::weight(backend.service.name(), backend.weight));
             let fallback = kept.chain([Assignment::weight(&assignment.version, weight)]).collect();
-            return Ok(Self { new, old, share, fallback });
+            return Self { new, old, share, fallback }.with_running_baseline(service, instances);
         }
 
         let old = current_version(service, &new, instances)?;
         let name = old.version.as_deref().unwrap_or(service.name());
         let fallback = vec![Assignment::percent(name, 100), Assignment::percent(&assignment.version, 0)];
-        Ok(Self { new, old: vec![old], share: 0.0, fallback })
+        Self { new, old: vec![old], share: 0.0, fallback }.with_running_baseline(service, instances)
+    }
+
+    /// Otherwise nothing could be compared, and the fallback would fail all requests.
+    fn with_running_baseline(self, service: &ServiceName, instances: &Instances) -> Result<Self, Refusal> {
+        if self.old.is_empty() || self.old.iter().any(|set| instances.runs(&set.service, set.version.as_deref())) {
+            return Ok(self);
+        }
+
+        let message =
+            format!("{} has no running instance to compare with", joined(self.old.iter().map(InstanceSet::name)));
+        let hint = format!("`starling split {service} {}=100%` releases without a comparison", self.new.name());
+        Err(Refusal::new(RefusalKind::Denied, message, hint))
     }
 }
 
@@ -89,7 +101,7 @@ fn check_running(canary: &BackendReport, service: &ServiceName, instances: &Inst
     let (kind, hint) = match canary.instances {
         0 if !instances.is_offered(service) => (RefusalKind::NotFound, instances.nearest(service)),
         0 => (RefusalKind::NotFound, format!("start it first; the versions of {service} are: {}", joined(versions))),
-        _ => (RefusalKind::Denied, "start it first".to_owned()),
+        _ => (RefusalKind::Denied, format!("`starling endpoints {}` shows its instances", canary.service)),
     };
     let reason = canary.left_out.as_deref().unwrap_or_default();
     Err(Refusal::new(kind, format!("{} cannot take requests: {reason}", canary.name), hint))
@@ -174,5 +186,8 @@ mod tests {
         ] {
             assert_eq!(start(&[], versions), Err(message.to_owned()));
         }
+
+        let stopped = start(&[route(&[rule("orders-v1=1")])], &["v2"]);
+        assert_eq!(stopped, Err("v1 has no running instance to compare with".to_owned()));
     }
 }

@@ -53,6 +53,10 @@ impl BackendReport {
     }
 }
 
+fn is_running(endpoint: &EndpointReport) -> bool {
+    matches!(endpoint.state, EndpointState::Ready | EndpointState::Ejected)
+}
+
 impl Instances {
     /// Asks the agent; `None` if none runs here.
     pub async fn load<'r>(client: &Client, routes: impl Iterator<Item = &'r Route>) -> Option<Self> {
@@ -163,6 +167,13 @@ impl Instances {
         }
     }
 
+    /// Whether an instance of the service runs that has this label `version`, or any.
+    pub(crate) fn runs(&self, service: &ServiceName, version: Option<&str>) -> bool {
+        let has_version =
+            |one: &&EndpointReport| version.is_none() || one.labels.get(VERSION_LABEL).map(String::as_str) == version;
+        self.endpoints.get(service).into_iter().flatten().filter(has_version).any(is_running)
+    }
+
     fn of_version(&self, service: &ServiceName, version: Option<&str>) -> Vec<&EndpointReport> {
         let label = version.map(|name| self.label_named(service, name).unwrap_or(name));
         let has_version =
@@ -187,7 +198,7 @@ impl Instances {
         }
 
         let usable = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready).count();
-        let is_running = usable > 0 || endpoints.iter().any(|endpoint| endpoint.state == EndpointState::Ejected);
+        let is_running = endpoints.iter().copied().any(is_running);
         let left_out = match (other_ports, endpoints.first()) {
             _ if backend.weight == 0 => Some("its weight is 0".to_owned()),
             (Some(port), _) => Some(format!("the port of {service} is {port}")),

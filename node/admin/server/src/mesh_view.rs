@@ -145,12 +145,13 @@ impl MeshView {
         catalog.services.retain(|name, _| name == service);
         let nodes: BTreeSet<_> =
             catalog.services.values().flat_map(|one| one.endpoints.keys()).map(|id| &id.node).collect();
-        catalog.members.retain(|name, _| nodes.contains(name));
+        let mut asked = catalog.clone();
+        asked.members.retain(|name, _| nodes.contains(name));
 
         // Any local program can ask for any service.
         let _turn = self.other_periods.lock().await;
         let window = seconds.clamp(1, MINUTE);
-        let (responses, missing) = self.ask_members(&catalog, Query { window, ..Query::default() }).await;
+        let (responses, missing) = self.ask_members(&asked, Query { window, ..Query::default() }).await;
         Mesh::new(catalog, self.members.now(), window, responses, missing).attempts(service)
     }
 

@@ -29,13 +29,15 @@ const HEADING: &str = "Guarded release";
 const MAX_STEP_FACTOR: u32 = 10;
 /// Latency that a canary may add, however fast the old version is.
 const TOLERATED_DELAY: Duration = Duration::from_millis(50);
+/// Callers fail over only to a backend with a weight.
+const FAILOVER_PERCENT: u32 = 1;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Args)]
 #[group(id = "guard", requires = "canary", conflicts_with_all = ["weights", "time", "out", "documents"])]
 pub(super) struct Arguments {
     /// Release this version in steps, and roll back if it does worse than the old one. Exit codes: 0 promoted, 1 rolled back,
-    /// 6 inconclusive
+    /// 6 inconclusive, others as usual
     #[arg(long, help_heading = HEADING, value_name = "VERSION")]
     pub(super) canary: Option<String>,
     /// Its shares before it gets all requests
@@ -50,7 +52,7 @@ pub(super) struct Arguments {
     /// Requests that each version must get in each step, with retries
     #[arg(long, help_heading = HEADING, value_name = "N", value_parser = clap::value_parser!(u64).range(10..), default_value_t = 50)]
     min_requests: u64,
-    /// Percentage points by which its errors, and its 4xx responses, may exceed those of the old version
+    /// Percentage points by which its errors, timeouts or 4xx responses may exceed those of the old version
     #[arg(long, help_heading = HEADING, value_name = "PERCENT", value_parser = tolerance, default_value = "1")]
     tolerance: f64,
     /// Factor by which its median and p95 may exceed those of the old version; 50 ms more always pass
@@ -120,7 +122,7 @@ pub(super) async fn run(
     let mut report = Report::new(names.clone());
 
     // An agent that cannot judge must fail before anything has changed.
-    let (mut evidence, endpoints) = Evidence::open(client, &canary).await?;
+    let mut evidence = Evidence::open(client, &canary).await?;
     commit(&signing, &canary.fallback).await?;
     drop(signing);
     if canary.old.is_empty() {
@@ -128,7 +130,7 @@ pub(super) async fn run(
     }
 
     let mut signals = ShutdownSignals::listen_with_hangup()?;
-    let mut judge = CanaryJudge::new(criteria, names, &endpoints);
+    let mut judge = CanaryJudge::new(criteria, names, evidence.baseline().await);
     let steps = async {
         let mut steps = arguments.steps_from(canary.share).into_iter().peekable();
         while let Some(percent) = steps.next() {
@@ -150,7 +152,17 @@ pub(super) async fn run(
     if let Err(outcome) = &result {
         // A version that is known to be bad also loses the share that it had before.
         let is_removed = matches!(outcome, Outcome::RolledBack(_)) && canary.share > 0.0;
-        let restored = if is_removed { weights.commit(0).await } else { weights.end_trial().await };
+        let restored = if judge.needs_canary() && (is_removed || canary.share == 0.0) {
+            eprintln!(
+                "warning: the old version is down, so the canary keeps {FAILOVER_PERCENT}% and serves in its place"
+            );
+            weights.commit(FAILOVER_PERCENT).await
+        } else if is_removed {
+            weights.commit(0).await
+        } else {
+            weights.end_trial().await
+        };
+
         if let Err(failure) = restored {
             eprintln!("warning: the step is not undone, but it expires by itself: {}", failure.message());
         }

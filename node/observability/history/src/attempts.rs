@@ -2,14 +2,19 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::mesh::{Endpoint, Mesh, Missing};
+use crate::mesh::{Endpoint, Member, MemberState, Mesh, Missing, Service};
 use crate::{Counts, EndpointId};
+
+/// Time after its start in which a member may still lack endpoints, in seconds.
+const START_SECONDS: u64 = 10;
 
 /// The response of `GET /v1/mesh/attempts/SERVICE`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttemptsReport {
     /// Each port of each instance.
     pub endpoints: Vec<EndpointAttempts>,
+    /// Members whose agent was stopped, or has just started. Their endpoints are absent for that reason alone.
+    pub restarting: Vec<String>,
     /// Nodes of the service that have not reported.
     pub missing: Vec<Missing>,
 }
@@ -19,6 +24,8 @@ pub struct AttemptsReport {
 pub struct EndpointAttempts {
     /// The [`EndpointId`] as text.
     pub name: String,
+    /// Name of its node.
+    pub node: String,
     /// See [`EndpointId::port`].
     pub port: String,
     /// Its label `version`.
@@ -38,12 +45,14 @@ pub struct EndpointAttempts {
 impl Mesh {
     /// The attempts at a service within the window.
     pub fn attempts(&self, service: &str) -> AttemptsReport {
-        let Some(offered) = self.catalog.services.get(service) else { return AttemptsReport::default() };
+        let absent = Service::default();
+        let offered = self.catalog.services.get(service).unwrap_or(&absent);
 
         let report = |(id, state): (&EndpointId, &Endpoint)| {
             let program = self.program(service, id).filter(|program| program.is_comparable());
             EndpointAttempts {
                 name: id.to_string(),
+                node: id.node.clone(),
                 port: id.port.clone(),
                 version: offered.versions.get(id).cloned(),
                 is_ready: *state == Endpoint::Ready,
@@ -53,6 +62,18 @@ impl Mesh {
                 counts: program.map(|program| program.traffic.window.clone()),
             }
         };
-        AttemptsReport { endpoints: offered.endpoints.iter().map(report).collect(), missing: self.missing.clone() }
+
+        let is_restarting = |member: &Member| match member.state {
+            MemberState::Left => true,
+            MemberState::Alive => member.since + START_SECONDS > self.now,
+            _ => false,
+        };
+        let restarting = self.catalog.members.iter().filter(|(_, member)| is_restarting(member));
+
+        AttemptsReport {
+            endpoints: offered.endpoints.iter().map(report).collect(),
+            restarting: restarting.map(|(name, _)| name.clone()).collect(),
+            missing: self.missing.clone(),
+        }
     }
 }

@@ -6,7 +6,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::comparison::{Comparison, Criterion, Regression, Tolerance};
+use crate::comparison::{Comparison, Regression, Tolerance};
 use crate::{Counts, EndpointAttempts};
 
 /// The canary is unstable if each of its instances has stopped this many times as often as one of the old version.
@@ -55,6 +55,8 @@ struct Version {
     name: String,
     /// The restarts of each endpoint that was ready in the last report, if its node has told them.
     ready: BTreeMap<String, Option<u64>>,
+    /// An endpoint is away on purpose, as during a restart of its agent.
+    is_draining: bool,
     /// The highest number of endpoints so far.
     size: u64,
     /// Crashes, restarts and failed health checks in this step, and the endpoint of the last one.
@@ -81,6 +83,7 @@ impl Version {
 
         let ready = || endpoints.iter().filter(|endpoint| endpoint.is_ready);
         self.ready = ready().map(|endpoint| (endpoint.name.clone(), restarts(endpoint))).collect();
+        self.is_draining = endpoints.iter().any(|endpoint| endpoint.is_draining);
         self.size = self.size.max(endpoints.len() as u64);
         self.unreported = ready().find(|endpoint| endpoint.counts.is_none()).map(|endpoint| endpoint.name.clone());
     }
@@ -92,8 +95,6 @@ impl CanaryJudge {
         let mut versions = names.map(|name| Version { name, ..Version::default() });
         for (version, endpoints) in versions.iter_mut().zip(endpoints) {
             version.update(endpoints);
-            // The node may not have noticed yet the restart that deployed the canary.
-            version.ready.values_mut().for_each(|restarts| *restarts = None);
         }
         Self { criteria, step: Comparison::default(), release: Comparison::default(), versions, is_last_step: false }
     }
@@ -122,19 +123,26 @@ impl CanaryJudge {
         &self.step.totals
     }
 
+    /// Whether callers are served only because they can fail over to the canary.
+    pub fn needs_canary(&self) -> bool {
+        let [canary, old] = &self.versions;
+        old.ready.is_empty() && !canary.ready.is_empty()
+    }
+
     /// `elapsed`: the time since the step began.
     pub fn verdict(&self, elapsed: Duration) -> Verdict {
         let [canary, old] = &self.versions;
         let describe = |regression: &Regression| regression.describe(&canary.name, &old.name);
-        let is_error = |one: &Regression| matches!(one.criterion, Criterion::Failures | Criterion::ClientErrors);
 
         let mut regressions = self.step.regressions(&self.criteria.tolerance);
-        regressions.extend(self.release.regressions(&self.criteria.tolerance).into_iter().filter(is_error));
+        regressions.extend(
+            self.release.regressions(&self.criteria.tolerance).into_iter().filter(|one| one.criterion.is_error()),
+        );
         regressions.sort_by_key(|regression| (!regression.is_certain, regression.criterion));
         let worst = regressions.first().filter(|regression| regression.is_certain);
 
         // All else may wait: a program is slow while it warms up, and a shared dependency fails one health check first.
-        if let Some(worst) = worst.filter(|worst| is_error(worst)) {
+        if let Some(worst) = worst.filter(|worst| worst.criterion.is_error()) {
             return Verdict::Failed(describe(worst));
         }
         if elapsed < self.criteria.step_time {
@@ -163,11 +171,18 @@ impl CanaryJudge {
             let host = &canary.last_stopped;
             return Some(format!("{name} has stopped, restarted or failed its health check on host {host}"));
         }
-        (canary.ready.is_empty() && !old.ready.is_empty()).then(|| format!("{name} has no ready instance"))
+        (canary.ready.is_empty() && !canary.is_draining && !old.ready.is_empty())
+            .then(|| format!("{name} has no ready instance"))
     }
 
     fn missing_evidence(&self) -> Option<String> {
-        let canary = &self.versions[0];
+        let [canary, old] = &self.versions;
+        if self.needs_canary() {
+            return Some(format!("{} has no ready instance to compare with", old.name));
+        }
+        if canary.ready.is_empty() && canary.is_draining {
+            return Some(format!("{} drains", canary.name));
+        }
         if let Some(host) = &canary.unreported {
             return Some(format!("host {host} does not report the attempts of {}", canary.name));
         }

@@ -18,7 +18,7 @@ const CONVINCING: f64 = 7.0;
 /// How much worse a version may be.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Tolerance {
-    /// Further share of its attempts that may fail, get 4xx or stay unanswered, 0 to 1.
+    /// Further share of its attempts that may fail, time out, get 4xx or stay unanswered, 0 to 1.
     pub share: f64,
     /// Factor on the median and on the 95th percentile of the latency.
     pub slowdown: f64,
@@ -26,14 +26,29 @@ pub struct Tolerance {
     pub delay: Duration,
 }
 
+impl Tolerance {
+    /// The highest latency that passes beside this one.
+    fn limit(&self, old: Duration) -> Duration {
+        old.mul_f64(self.slowdown).max(old + self.delay)
+    }
+}
+
 /// The ways in which a version can be worse, the most harmful first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Criterion {
     Failures,
+    Timeouts,
     ClientErrors,
     /// With the percentile.
     Latency(u8),
     Unanswered,
+}
+
+impl Criterion {
+    /// Whether callers get no useful response, as opposed to a late one.
+    pub(crate) const fn is_error(self) -> bool {
+        matches!(self, Self::Failures | Self::Timeouts | Self::ClientErrors)
+    }
 }
 
 /// A difference beyond the tolerance.
@@ -52,6 +67,7 @@ impl Regression {
         let [of_new, of_old] = &self.figures;
         let (verb, measure) = match self.criterion {
             Criterion::Failures => ("fails more often", String::new()),
+            Criterion::Timeouts => ("times out more often", String::new()),
             Criterion::ClientErrors => ("responds with 4xx more often", String::new()),
             Criterion::Latency(percentile) => ("is slower", format!("p{percentile} ")),
             Criterion::Unanswered => ("leaves more requests unanswered", String::new()),
@@ -93,8 +109,11 @@ impl Comparison {
     /// In the order of [`Criterion`].
     pub(crate) fn regressions(&self, tolerance: &Tolerance) -> Vec<Regression> {
         let failures = |counts: &Counts| counts.failed.saturating_add(counts.refused());
+        let late = tolerance.limit(self.totals[1].quantile(0.95).unwrap_or_default());
+
         let found = [
             self.by_share(Criterion::Failures, tolerance, failures),
+            self.by_share(Criterion::Timeouts, tolerance, |counts| timeouts(counts, late)),
             self.by_share(Criterion::ClientErrors, tolerance, |counts| counts.client_errors),
             self.by_latency(50, tolerance),
             self.by_latency(95, tolerance),
@@ -108,8 +127,13 @@ impl Comparison {
         Excess::of(self.periods.iter().map(|period| period.each_ref().map(|one| Tally::new(count(one), attempts(one)))))
     }
 
-    fn by_share(&self, criterion: Criterion, tolerance: &Tolerance, count: fn(&Counts) -> u64) -> Option<Regression> {
-        let excess = self.excess(count);
+    fn by_share(
+        &self,
+        criterion: Criterion,
+        tolerance: &Tolerance,
+        count: impl Fn(&Counts) -> u64,
+    ) -> Option<Regression> {
+        let excess = self.excess(&count);
         if excess.share <= tolerance.share {
             return None;
         }
@@ -122,7 +146,7 @@ impl Comparison {
         let [new, old] = self.totals.each_ref().map(|total| total.quantile(f64::from(percentile) / 100.0));
         let (new, old) = new.zip(old)?;
 
-        let limit = old.mul_f64(tolerance.slowdown).max(old + tolerance.delay);
+        let limit = tolerance.limit(old);
         if new <= limit {
             return None;
         }
@@ -147,6 +171,12 @@ impl Comparison {
 /// A request over its quota says nothing about a version.
 fn attempts(counts: &Counts) -> u64 {
     counts.requests.saturating_sub(counts.over_quota())
+}
+
+/// A serving node sees a timeout as a cancelled attempt. A lost hedge is one too, but it comes with a retry, and ends before `late`.
+fn timeouts(counts: &Counts, late: Duration) -> u64 {
+    let without_retry = counts.cancelled.saturating_sub(counts.retries);
+    without_retry.max(counts.cancelled.min(counts.latencies().slower_than(late)))
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -21,21 +21,28 @@ pub(super) struct Evidence<'c> {
     canary: &'c Canary,
     /// The end of the last poll. Nodes count in whole seconds, so each poll leaves a fraction out rather than count it twice.
     counted_until: Instant,
+    /// The result of that poll.
+    last: Endpoints,
 }
 
 impl<'c> Evidence<'c> {
-    /// Also returns the present endpoints.
-    pub(super) async fn open(client: Client, canary: &'c Canary) -> Result<(Self, Endpoints), Failure> {
-        let evidence = Self { client, canary, counted_until: Instant::now() };
+    pub(super) async fn open(client: Client, canary: &'c Canary) -> Result<Self, Failure> {
+        let mut evidence = Self { client, canary, counted_until: Instant::now(), last: Endpoints::default() };
 
         match evidence.poll(1).await {
-            Ok(endpoints) => Ok((evidence, endpoints)),
+            Ok(_) => Ok(evidence),
             Err(ClientError::NotFound(_)) => {
                 let hint = "upgrade it, or run the command on another host";
                 Err(Failure::new(Exit::Failed, "the version of this agent cannot compare versions", hint))
             }
             Err(error) => Err(error.into()),
         }
+    }
+
+    /// The endpoints before the first step. Waits one poll, so that their nodes have noticed the restart that deployed the canary.
+    pub(super) async fn baseline(&mut self) -> &Endpoints {
+        self.next().await;
+        &self.last
     }
 
     pub(super) fn skip_to_now(&mut self) {
@@ -51,7 +58,7 @@ impl<'c> Evidence<'c> {
         endpoints.inspect_err(|error| eprintln!("warning: {error}")).ok()
     }
 
-    async fn poll(&self, seconds: u64) -> Result<Endpoints, ClientError> {
+    async fn poll(&mut self, seconds: u64) -> Result<Endpoints, ClientError> {
         let Canary { new, old, .. } = self.canary;
 
         let mut reports = BTreeMap::new();
@@ -67,6 +74,25 @@ impl<'c> Evidence<'c> {
             };
             reports[&set.service].endpoints.iter().filter(is_member).cloned().collect()
         };
-        Ok([endpoints_of(new), old.iter().flat_map(endpoints_of).collect()])
+        let mut current = [endpoints_of(new), old.iter().flat_map(endpoints_of).collect()];
+
+        // A restart of an agent takes its endpoints out of the catalog, which is no crash of their programs.
+        let is_restarting = |node: &String| reports.values().any(|report| report.restarting.contains(node));
+        for (now, before) in current.iter_mut().zip(std::mem::take(&mut self.last)) {
+            for endpoint in before.into_iter().filter(|endpoint| is_restarting(&endpoint.node)) {
+                if now.iter().all(|other| other.name != endpoint.name) {
+                    now.push(EndpointAttempts {
+                        is_ready: false,
+                        is_draining: true,
+                        open: 0,
+                        counts: None,
+                        ..endpoint
+                    });
+                }
+            }
+        }
+
+        self.last.clone_from(&current);
+        Ok(current)
     }
 }

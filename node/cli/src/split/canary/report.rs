@@ -33,6 +33,8 @@ struct Row {
     version: String,
     attempts: u64,
     failed: u64,
+    /// By their callers: timeouts, and lost hedges.
+    cancelled: u64,
     client_errors: u64,
     /// In seconds.
     p50: Option<f64>,
@@ -45,6 +47,7 @@ const EVIDENCE: Listing<Row> = Listing {
         column("VERSION", |row| row.version.clone()),
         column("ATTEMPTS", |row| row.attempts.to_string()),
         column("FAILED", |row| row.failed.to_string()),
+        column("CANCELLED", |row| row.cancelled.to_string()),
         column("4XX", |row| row.client_errors.to_string()),
         column("P50", |row| millis(row.p50)),
         column("P95", |row| millis(row.p95)),
@@ -83,6 +86,7 @@ impl Report {
             row.seconds = elapsed.as_secs();
             row.attempts = counts.requests;
             row.failed = counts.failed.saturating_add(counts.refused());
+            row.cancelled = counts.cancelled;
             row.client_errors = counts.client_errors;
             row.p50 = latency(0.5);
             row.p95 = latency(0.95);
@@ -108,11 +112,12 @@ impl Report {
             Outcome::Promoted => ("promoted", format!("{canary} has passed all steps"), None),
             Outcome::Unchanged => ("unchanged", format!("{canary} has all requests already"), None),
             Outcome::RolledBack(reason) => {
-                let hint = "`starling logs` and `starling trace --failed` show its requests";
+                let hint =
+                    "with the key of an auditor, `starling logs` and `starling trace --failed` show its requests";
                 ("rolled-back", reason, failure(Exit::Failed, "is rolled back", hint))
             }
             Outcome::Inconclusive(reason) => {
-                let hint = "send more requests, or raise the first of --steps or --max-step-time";
+                let hint = "for more attempts, raise the first of --steps or --max-step-time";
                 ("inconclusive", reason, failure(Exit::NotTested, "is not promoted, for lack of evidence", hint))
             }
             Outcome::Aborted(failure) => ("aborted", failure.message().to_owned(), Some(failure)),

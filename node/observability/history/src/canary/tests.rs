@@ -2,6 +2,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 use super::*;
+use crate::testing::requests;
 
 /// The defaults of `starling split --canary`.
 const CRITERIA: Criteria = Criteria {
@@ -20,6 +21,10 @@ struct Program {
     client_errors: f64,
     /// Latencies have an exponential distribution.
     mean_millis: f64,
+    /// The caller gives up after a second.
+    timeouts: f64,
+    /// Attempts that lose against a hedge at another instance.
+    lost_hedges: f64,
     hangs: f64,
     restarts: u64,
     is_ready: bool,
@@ -30,6 +35,8 @@ const HEALTHY: Program = Program {
     failures: 0.0,
     client_errors: 0.02,
     mean_millis: 5.0,
+    timeouts: 0.0,
+    lost_hedges: 0.0,
     hangs: 0.0,
     restarts: 0,
     is_ready: true,
@@ -65,6 +72,14 @@ fn release(seed: u64, rate: u32, at: impl Fn(u32) -> Moment) -> Verdict {
             }
 
             let counts = &mut counts[version];
+            if program.timeouts > 0.0 && rng.random_bool(program.timeouts) {
+                counts.add(&Counts { cancelled: 1, ..requests(1, 1_000) });
+                continue;
+            }
+            if program.lost_hedges > 0.0 && rng.random_bool(program.lost_hedges) {
+                counts.add(&Counts { cancelled: 1, retries: 1, ..requests(1, 20) });
+            }
+
             let has_failed = rng.random_bool(program.failures);
             counts.requests += 1;
             counts.failed += u64::from(has_failed);
@@ -133,6 +148,14 @@ fn worse_canary_fails_with_its_reason() {
 }
 
 #[test]
+fn rare_timeouts_fail_a_canary_but_lost_hedges_do_not() {
+    let end = release(1, 30, |_| with_canary(Program { timeouts: 0.03, ..HEALTHY }));
+    assert!(matches!(&end, Verdict::Failed(text) if text.starts_with("v2 times out more often than v1")), "{end:?}");
+
+    assert_eq!(release(1, 30, |_| with_canary(Program { lost_hedges: 0.05, ..HEALTHY })), Verdict::Passed);
+}
+
+#[test]
 fn outage_in_which_the_canary_got_most_requests_is_not_its_fault() {
     let at = |second| match second {
         20..40 => Moment { programs: [Program { failures: 1.0, ..HEALTHY }; 2], share: Some(0.9) },
@@ -162,17 +185,21 @@ fn canary_that_stops_fails_unless_the_old_version_stops_too() {
 }
 
 #[test]
-fn restart_just_before_the_release_does_not_count() {
-    let at = |second| with_canary(Program { restarts: u64::from(second > 0), ..HEALTHY });
-    assert_eq!(release(1, 30, at), Verdict::Passed);
+fn restarts_count_from_the_first_request_on() {
+    let restarts_at = |at: u32| move |second| with_canary(Program { restarts: u64::from(second >= at), ..HEALTHY });
+
+    assert_eq!(release(1, 30, restarts_at(0)), Verdict::Passed);
+    assert!(matches!(release(1, 30, restarts_at(1)), Verdict::Failed(_)));
 }
 
 #[test]
 fn missing_evidence_is_inconclusive() {
     let silent = |_| with_canary(Program { is_reported: false, ..HEALTHY });
     let only_canary = |_| Moment { share: Some(1.0), ..with_canary(HEALTHY) };
+    let old_is_down = |_| Moment { programs: [HEALTHY, Program { is_ready: false, ..HEALTHY }], share: Some(1.0) };
 
     for (end, reason) in [
+        (release(1, 30, old_is_down), "v1 has no ready instance to compare with"),
         (release(1, 0, |_| with_canary(HEALTHY)), "too little traffic: 0 of 50 attempts of v2 were compared"),
         (release(1, 30, only_canary), "too little traffic: 0 of 50 attempts of v2 were compared"),
         (release(1, 30, silent), "host new-host does not report the attempts of v2"),

@@ -97,6 +97,7 @@ impl<'m> Diagnosis<'m> {
         let slow_requests = || counts.latencies().slower_than(MIN_SLOWDOWN);
         let (effect, kind, run, harm) = match worst.criterion {
             Criterion::Failures => ("has a failing version", Cause::ProgramErrors, *failing, counts.failed),
+            Criterion::Timeouts => ("has a slow version", Cause::ProgramSlow, *slow, counts.cancelled),
             Criterion::ClientErrors => {
                 ("has a version that rejects requests", Cause::ProgramErrors, None, counts.client_errors)
             }
