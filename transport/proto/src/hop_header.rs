@@ -162,30 +162,38 @@ fn bytes(buffer: &mut BytesMut, tag: u32, value: &[u8]) {
 fn put_headers<'a>(
     buffer: &mut BytesMut,
     tag: u32,
-    put_headers: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+    headers: impl Iterator<Item = (&'a [u8], &'a [u8])>,
     compression: &mut HeaderCompression,
 ) {
     let len = |part: &[u8]| if part.is_empty() { 0 } else { 1 + encoded_len_varint(part.len() as u64) + part.len() };
-    for (name, value) in put_headers {
-        encode_key(tag, WireType::LengthDelimited, buffer);
-        // An index is below 64, so it takes one byte, and its key another.
-        let (whole, place) = match compression.encoder.encode(name, value) {
-            HeaderEncoding::Literal => (len(name) + len(value), None),
-            HeaderEncoding::LiteralWithIndex(place) => (len(name) + len(value) + 2, Some(place)),
-            HeaderEncoding::Indexed(place) => (0, Some(place)),
+    let header_key = short_key(tag, WireType::LengthDelimited);
+    // An index is below 64, so it takes one byte, and its key another.
+    let index_key = short_key(INDEX_TAG, WireType::Varint);
+
+    for (name, value) in headers {
+        let index = match compression.encoder.encode(name, value) {
+            HeaderEncoding::Indexed(index) => {
+                buffer.put_slice(&[header_key, 2, index_key, index]);
+                continue;
+            }
+            HeaderEncoding::LiteralWithIndex(index) => Some(index),
+            HeaderEncoding::Literal => None,
         };
-        if whole > 0 {
-            encode_varint(whole as u64, buffer);
-            bytes(buffer, 1, name);
-            bytes(buffer, 2, value);
-        } else {
-            buffer.put_u8(if place.is_some() { 2 } else { 0 });
-        }
-        if let Some(place) = place {
-            encode_key(INDEX_TAG, WireType::Varint, buffer);
-            encode_varint(place.into(), buffer);
+
+        buffer.put_u8(header_key);
+        encode_varint((len(name) + len(value) + index.map_or(0, |_| 2)) as u64, buffer);
+        bytes(buffer, 1, name);
+        bytes(buffer, 2, value);
+        if let Some(index) = index {
+            buffer.put_slice(&[index_key, index]);
         }
     }
+}
+
+/// The key of a field whose tag is below 16.
+#[inline]
+fn short_key(tag: u32, kind: WireType) -> u8 {
+    u8::try_from(tag << 3 | kind as u32).expect("the tag is a small constant")
 }
 
 fn put_acknowledged(buffer: &mut BytesMut, tag: u32, compression: &mut HeaderCompression) {
@@ -344,6 +352,8 @@ impl FieldReader {
     }
 
     /// The next field of the current message: number and value.
+    #[allow(clippy::inline_always, reason = "a call returns its large result through memory, for each field")]
+    #[inline(always)]
     fn next(&mut self) -> Result<Option<(u32, FieldValue)>, DecodeError> {
         if self.at >= self.end {
             return Ok(None);
@@ -371,7 +381,18 @@ impl FieldReader {
         Ok(Some((tag, part)))
     }
 
+    #[inline]
     fn varint(&mut self) -> Result<u64, DecodeError> {
+        match self.bytes[..self.end].get(self.at) {
+            Some(&byte @ ..0x80) => {
+                self.at += 1;
+                Ok(byte.into())
+            }
+            _ => self.long_varint(),
+        }
+    }
+
+    fn long_varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0;
         for shift in (0..64).step_by(7) {
             let Some(byte) = self.bytes[..self.end].get(self.at) else { break };

@@ -32,9 +32,9 @@ pub(super) enum HeaderEncoding {
     /// In full.
     Literal,
     /// In full, to be stored at this index.
-    LiteralWithIndex(u32),
+    LiteralWithIndex(u8),
     /// By table index.
-    Indexed(u32),
+    Indexed(u8),
 }
 
 /// Table of sent headers.
@@ -43,7 +43,7 @@ pub(super) struct EncoderTable {
     hasher: RandomState,
     lines: Vec<TableEntry>,
     size: usize,
-    places: HashMap<u64, u32, RandomState>,
+    places: HashMap<u64, u8, RandomState>,
     /// Hashes of recent headers without an index; empty at first.
     recent: Vec<u64>,
     /// Index of the oldest hash.
@@ -83,7 +83,7 @@ impl EncoderTable {
             None if self.was_seen(hash) && self.has_room(name, len) => self.define(hash, name, value),
             None => return HeaderEncoding::Literal,
         };
-        let line = &self.lines[place as usize];
+        let line = &self.lines[usize::from(place)];
         if *line.name != *name || *line.value != *value {
             return HeaderEncoding::Literal;
         }
@@ -117,8 +117,8 @@ impl EncoderTable {
         fits && self.lines.iter().filter(|line| *line.name == *name).count() < MAX_ENTRIES_PER_NAME
     }
 
-    fn define(&mut self, hash: u64, name: &[u8], value: &[u8]) -> u32 {
-        let place = u32::try_from(self.lines.len()).expect("there are 64");
+    fn define(&mut self, hash: u64, name: &[u8], value: &[u8]) -> u8 {
+        let place = u8::try_from(self.lines.len()).expect("there are 64");
         self.lines.push(TableEntry { name: name.into(), value: value.into() });
         self.size += name.len() + value.len();
         self.places.insert(hash, place);
