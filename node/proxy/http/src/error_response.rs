@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use h2::Reason;
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderValue, RETRY_AFTER};
+use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
 use serde::Serialize;
 use starling_connection::{CloseReason, ConnectError, StreamError};
@@ -68,12 +68,12 @@ impl Failure {
 
     /// `Retry-After` and `grpc-status`, in the format of the hop.
     pub fn headers(&self) -> Vec<v1::Header> {
-        let header = |name: &'static str, number: u32| v1::Header {
-            name: Bytes::from_static(name.as_bytes()),
+        let header = |name: HeaderName, number: u32| v1::Header {
+            name: Bytes::copy_from_slice(name.as_ref()),
             value: number.to_string().into(),
         };
-        let retry_after = self.retry_after.map(|seconds| header(RETRY_AFTER.as_str(), seconds));
-        let grpc_status = self.grpc_status.map(|status| header(headers::GRPC_STATUS, status.into()));
+        let retry_after = self.retry_after.map(|seconds| header(RETRY_AFTER, seconds));
+        let grpc_status = self.grpc_status.map(|status| header(GRPC_STATUS, status.into()));
         retry_after.into_iter().chain(grpc_status).collect()
     }
 }

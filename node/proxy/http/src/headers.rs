@@ -35,7 +35,7 @@ pub const STARLING_PRIORITY: HeaderName = HeaderName::from_static("starling-prio
 pub const STARLING_MIRRORED: HeaderName = HeaderName::from_static("starling-mirrored");
 
 /// Status of a gRPC call, a number.
-pub const GRPC_STATUS: &str = "grpc-status";
+pub const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
 /// `Connection` for a proxy. No standard, but old clients send it.
@@ -226,7 +226,7 @@ pub fn response_from_wire(status: u32, fields: Vec<v1::Header>) -> Result<Header
 /// Reads `grpc-status` from the headers of a response: a gRPC response without a body has it there, not in trailers.
 #[must_use]
 pub fn grpc_status(fields: &[v1::Header]) -> Option<u16> {
-    let field = fields.iter().find(|field| field.name == GRPC_STATUS.as_bytes())?;
+    let field = fields.iter().find(|field| field.name == GRPC_STATUS.as_str().as_bytes())?;
     std::str::from_utf8(&field.value).ok()?.parse().ok()
 }
 

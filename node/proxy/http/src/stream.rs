@@ -142,13 +142,14 @@ impl Stream {
 
     /// Whether the connection is open, with nothing to read.
     pub fn is_idle(&self) -> bool {
-        let mut byte = BytesMut::with_capacity(1);
         match self {
             Self::Plain(stream) => {
-                stream.try_read_buf(&mut byte).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+                stream.try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
             }
             // The rest of a TLS handshake may still be unread. It is no application data.
-            Self::Layered(_) => self.poll_read(&mut Context::from_waker(Waker::noop()), &mut byte).is_pending(),
+            Self::Layered(_) => {
+                self.poll_read(&mut Context::from_waker(Waker::noop()), &mut BytesMut::with_capacity(1)).is_pending()
+            }
         }
     }
 

@@ -317,7 +317,7 @@ fn next_small_piece(body: &mut RecvStream, next_data: &mut Option<Option<Result<
 }
 
 fn grpc_status(fields: &HeaderMap) -> Option<u16> {
-    fields.get("grpc-status")?.to_str().ok()?.parse().ok()
+    fields.get(headers::GRPC_STATUS)?.to_str().ok()?.parse().ok()
 }
 
 /// Refuses the headers or trailers of a response if they are malformed or too large.

@@ -86,16 +86,17 @@ pub(super) async fn connect(
 ) -> Result<Connection, Failure> {
     let target = PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address };
     let may_run = |connection: &Connection| connection.peer().may_run(&endpoint.key.service);
-    let mut ready = context.pool.try_connection(&target);
-    if let Some(Ok(connection)) = &ready
-        && !may_run(connection)
-        && connection.age() > MIN_REPLACEMENT_AGE
-    {
+
+    let ready = match context.pool.try_connection(&target) {
+        Some(Ok(connection)) if may_run(&connection) => return Ok(connection),
         // Gossip publishes only services that the node's certificate names, so the certificate was renewed after this
         // connection was opened.
-        connection.on_draining();
-        ready = None;
-    }
+        Some(Ok(connection)) if connection.age() > MIN_REPLACEMENT_AGE => {
+            connection.on_draining();
+            None
+        }
+        ready => ready,
+    };
     let connected = if let Some(connected) = ready {
         connected
     } else {
