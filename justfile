@@ -71,7 +71,7 @@ bench *ARGS:
 bench-hop *ARGS:
     tests/bench/hop.sh {{ARGS}}
 
-# Count the instructions of a request's parts
+# Count the instructions of a request's parts, or with --load those of whole requests beside HAProxy
 instructions *ARGS:
     tests/bench/instructions {{ARGS}}
 

@@ -1,0 +1,202 @@
+#!/usr/bin/env python3
+"""Counts the instructions of one request through two proxies, at 32 connections, for Starling and for HAProxy with HTTP/2 and TLS.
+
+Each proxy has one worker thread, and writes no access log. Callgrind counts that thread in user space. Starling's main thread is left out:
+its gossip goes by time, which passes slowly under Callgrind. Prints lines for tests/bench/instructions.
+"""
+
+import argparse
+import contextlib
+import re
+import shutil
+import subprocess
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from agents import Agents, free_port, give_up, listener, offer
+
+CONNECTIONS = 32
+WARM_UP_REQUESTS = 2_000
+REQUESTS = 8_000
+START_TIMEOUT_SECS = 60
+BODY = "x" * 128
+GRPC_MESSAGE = b"\0" + len(BODY).to_bytes(4, "big") + BODY.encode()
+BROWSER_HEADERS = [
+    "user-agent: Mozilla/5.0 (X11; Linux x86_64; rv:140.0) Gecko/20100101 Firefox/140.0",
+    "accept: text/html,application/xhtml+xml,application/xml;q=0.9,*/*;q=0.8",
+    "accept-language: en-GB,en;q=0.5",
+    "accept-encoding: gzip, deflate, br, zstd",
+    "cookie: session=0123456789abcdef0123456789abcdef",
+    "referer: http://shop.example/cart",
+    "sec-fetch-mode: navigate",
+    "sec-fetch-site: same-origin",
+]
+WORKLOADS = {"small": [], "browser": BROWSER_HEADERS, "grpc": ["content-type: application/grpc", "te: trailers"]}
+
+
+@dataclass
+class Pair:
+    """The calling and the serving proxy, by the path that their profiles begin with."""
+
+    processes: dict[Path, int]
+    http_port: int
+    grpc_port: int
+    has_main_thread: bool
+
+
+@contextlib.contextmanager
+def running(*command: str | Path) -> Iterator[int]:
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) as process:
+        try:
+            yield process.pid
+        finally:
+            process.terminate()
+
+
+def callgrind(profile: Path) -> list[str]:
+    return ["valgrind", "--tool=callgrind", "--instr-atstart=no", "--separate-threads=yes", f"--callgrind-out-file={profile}"]
+
+
+@contextlib.contextmanager
+def backend(work: Path) -> Iterator[tuple[int, int]]:
+    """Runs nginx, and yields its ports for HTTP/1.1 and gRPC."""
+    http_port = free_port()
+    grpc_port = free_port()
+    (work / "message").write_bytes(GRPC_MESSAGE)
+    (work / "nginx.conf").write_text(f"""
+        daemon off;
+        master_process off;
+        pid {work}/nginx.pid;
+        events {{}}
+        http {{
+            access_log off;
+            keepalive_requests 1000000;
+            client_body_temp_path {work};
+            server {{ listen 127.0.0.1:{http_port}; return 200 "{BODY}"; }}
+            server {{
+                listen 127.0.0.1:{grpc_port} http2;
+                default_type application/grpc;
+                add_trailer grpc-status 0;
+                root {work};
+                # nginx refuses a POST to a file.
+                error_page 405 =200 $uri;
+            }}
+        }}
+    """)
+    with running("nginx", "-e", "stderr", "-c", work / "nginx.conf"):
+        yield http_port, grpc_port
+
+
+@contextlib.contextmanager
+def starling(agents: Agents, backend_ports: tuple[int, int]) -> Iterator[Pair]:
+    pair = Pair({}, free_port(), free_port(), has_main_thread=True)
+    listeners = listener(pair.http_port, "orders") + listener(pair.grpc_port, "stock")
+    offers = offer("orders", backend_ports[0]) + offer("stock", backend_ports[1], "grpc")
+
+    for name, services, tables in ("caller", ["web"], listeners), ("server", ["orders", "stock"], offers):
+        profile = agents.work / f"starling-{name}"
+        # A handshake under Callgrind may be slow enough for the fallback to TCP.
+        within = ["env", "STARLING_MESH_CARRIER=quic", "STARLING_LOG_ACCESS=off", *callgrind(profile)]
+        pair.processes[profile] = agents.start(name, services, tables, within=within).pid
+
+    yield pair
+    agents.end()
+
+
+@contextlib.contextmanager
+def haproxy(work: Path, backend_ports: tuple[int, int]) -> Iterator[Pair]:
+    pair = Pair({}, free_port(), free_port(), has_main_thread=False)
+    key = work / "hop.pem"
+    new_key = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-noenc", "-keyout", f"{key}.key"]
+    subprocess.run(["openssl", "req", "-x509", "-subj", "/CN=hop", "-out", key, *new_key], check=True, capture_output=True)
+
+    sections = {"caller": "", "server": ""}
+    for entry, target, protocol in (pair.http_port, backend_ports[0], ""), (pair.grpc_port, backend_ports[1], "proto h2"):
+        hop = f"127.0.0.1:{free_port()}"
+        sections["caller"] += f"listen {entry}\n bind 127.0.0.1:{entry} {protocol}\n server hop {hop} ssl verify none alpn h2\n"
+        sections["server"] += f"listen {entry}\n bind {hop} ssl crt {key} alpn h2\n server app 127.0.0.1:{target} {protocol}\n"
+
+    common = "global\n nbthread 1\n maxconn 200\ndefaults\n mode http\n http-reuse always\n timeout client 1m\n timeout server 1m\n timeout connect 1m\n"
+    with contextlib.ExitStack() as stack:
+        for name, text in sections.items():
+            profile = work / f"haproxy-{name}"
+            configuration = work / f"{name}.cfg"
+            configuration.write_text(common + text)
+            pair.processes[profile] = stack.enter_context(running(*callgrind(profile), "haproxy", "-db", "-f", configuration))
+        yield pair
+
+
+def send(pair: Pair, workload: str, requests: int, work: Path) -> bool:
+    """Returns whether all requests have succeeded."""
+    if workload == "grpc":
+        target = ["--data", str(work / "message"), f"http://127.0.0.1:{pair.grpc_port}/message"]
+    else:
+        target = ["--h1", f"http://127.0.0.1:{pair.http_port}/item/7"]
+
+    headers = [f"--header={header}" for header in WORKLOADS[workload]]
+    report = subprocess.run(["h2load", f"-c{CONNECTIONS}", f"-n{requests}", *headers, *target], capture_output=True, text=True, check=False).stdout
+
+    # h2load misses the status of a response without a reason phrase, as HAProxy sends it.
+    return f"({requests * len(GRPC_MESSAGE if workload == 'grpc' else BODY)}) data" in report
+
+
+def control(pair: Pair, *options: str) -> None:
+    for pid in pair.processes.values():
+        subprocess.run(["callgrind_control", *options, str(pid)], check=True, capture_output=True)
+
+
+def measure(pair: Pair, workloads: Sequence[str], work: Path, kept: Path | None) -> None:
+    for workload in workloads:
+        deadline = time.monotonic() + START_TIMEOUT_SECS
+        while not send(pair, workload, WARM_UP_REQUESTS, work):
+            if time.monotonic() > deadline:
+                give_up(f"{workload}: the requests keep failing")
+            time.sleep(1)
+
+        control(pair, "--instr=on")
+        if not send(pair, workload, REQUESTS, work):
+            give_up(f"{workload}: a request failed")
+        control(pair, "--instr=off")
+        control(pair, "--dump")
+
+        for profile in pair.processes:
+            # One file for each thread, in the order of their start.
+            files = sorted(profile.parent.glob(f"{profile.name}.*-*"))
+            workers = files[1:] if pair.has_main_thread else files
+            print(f"{workload} {profile.name}\t{sum(map(instructions, workers)) // REQUESTS}", flush=True)
+
+            if kept:
+                kept.mkdir(parents=True, exist_ok=True)
+                shutil.copy(max(workers, key=instructions), kept / f"{workload}-{profile.name}.out")
+            for file in files:
+                file.unlink()
+
+
+def instructions(profile: Path) -> int:
+    found = re.search(r"^totals: (\d+)", profile.read_text(errors="replace"), re.MULTILINE)
+    return int(found[1]) if found else 0
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("starling")
+    parser.add_argument("--workload", action="append", choices=WORKLOADS, help="repeatable; all by default")
+    parser.add_argument("--only", choices=["starling", "haproxy"])
+    parser.add_argument("--keep", type=Path, metavar="DIR", help="copy the profiles there, for callgrind_annotate")
+    options = parser.parse_args()
+    workloads = options.workload or list(WORKLOADS)
+
+    with Agents(options.starling) as agents, backend(agents.work) as ports:
+        if options.only != "haproxy":
+            with starling(agents, ports) as pair:
+                measure(pair, workloads, agents.work, options.keep)
+
+        if options.only != "starling":
+            with haproxy(agents.work, ports) as pair:
+                measure(pair, workloads, agents.work, options.keep)
+
+
+if __name__ == "__main__":
+    main()
