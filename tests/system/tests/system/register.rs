@@ -55,7 +55,7 @@ fn registered_service_serves_after_a_crash_until_it_is_deregistered() {
 #[test]
 fn invalid_registration_is_refused_with_its_cause() {
     let mesh = mesh("register-refused");
-    let cases: [(&[&str], &str); 7] = [
+    let cases: [(&[&str], &str); 10] = [
         (&["register", "payments", "--address", "127.0.0.1:8080"], "does not let this node run 'payments'"),
         (&["register", "stock", "--address", "127.0.0.1:8080"], "a service of the configuration"),
         (&["register", "orders", "--address", "0.0.0.0:8080"], "did you mean \"127.0.0.1:8080\""),
