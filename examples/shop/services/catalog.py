@@ -10,8 +10,8 @@ pool = psycopg_pool.ConnectionPool(os.environ["DATABASE_URL"], min_size=1, max_s
 
 class Catalog(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    # A head and its body are two writes: without this the second waits for an acknowledgement of the first.
-    disable_nagle_algorithm = True
+    # The head and the body leave in one write. A response that is cut between them could not be retried.
+    wbufsize = -1
 
     def do_GET(self):
         match self.path.strip("/").split("/"):
