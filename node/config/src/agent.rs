@@ -235,7 +235,7 @@ keys! {
     /// `[log]`
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Log {
-        /// Level of the log on stderr.
+        /// Level of the log on stderr. `trace` shows the same as `debug`.
         level: LevelFilter = Type::new(schema::listed(LEVELS), read_level).default("info");
         /// [Access log](../guides/observability.md#access-log): one JSON line for each request.
         access: Option<AccessLog> = Type::path("`\"stdout\"`, `\"off\"` or path", read_access_log).default("off");

@@ -169,7 +169,7 @@ where
                             Ok(()) => {}
                             Err(StreamReset::BeforeResponse) => shared.resets.on_reset(started.elapsed()),
                             Err(StreamReset::DuringResponse) => {
-                                tracing::trace!("a local client reset a stream within its answer");
+                                tracing::debug!("a local client reset a stream during its response");
                             }
                         }
                         shared.streams.fetch_sub(1, Relaxed);

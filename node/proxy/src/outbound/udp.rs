@@ -87,7 +87,7 @@ pub(crate) async fn serve(context: Arc<Context>, listener: Arc<UdpListener>) {
             Ok((datagram, peer)) => queue_datagram(&context, &listener, peer, datagram),
             Err(error) => {
                 // If a program no longer accepts datagrams, the next receive returns the error.
-                tracing::trace!(%error, "a socket of datagrams");
+                tracing::debug!(%error, "a UDP listener cannot receive");
                 if error.kind() != io::ErrorKind::ConnectionRefused {
                     tokio::time::sleep(RECEIVE_RETRY_DELAY).await;
                 }
