@@ -52,6 +52,12 @@ pub fn put_header(head: &mut BytesMut, name: &[u8], value: &[u8]) {
     }
 }
 
+/// Parses digits without a sign or spaces (RFC 9110, section 8.6).
+fn decimal(text: &[u8]) -> Option<u64> {
+    let append = |number: u64, digit: &u8| number.checked_mul(10)?.checked_add(char::from(*digit).to_digit(10)?.into());
+    if text.is_empty() { None } else { text.iter().try_fold(0, append) }
+}
+
 /// Whether this is a valid header name or method.
 pub fn is_token(bytes: &[u8]) -> bool {
     !bytes.is_empty() && bytes.iter().all(|byte| TOKEN[usize::from(*byte)])

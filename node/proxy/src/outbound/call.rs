@@ -110,7 +110,7 @@ impl<'c> Call<'c> {
     ) -> (Self, RequestObserver) {
         let started = Instant::now();
         let error_format = ErrorFormat::from_headers(&parts.headers);
-        let mut observer = caller.observe_request(&context.state.telemetry, &to.service, parts, started);
+        let mut observer = caller.observe_request(&context.state.telemetry, &to.service, parts, error_format, started);
         let hop = observer.trace_from_headers(&parts.headers, &mut *context.rng());
         let source = caller.source.as_ref().filter(|_| hop.parent.is_some());
         let inherited =

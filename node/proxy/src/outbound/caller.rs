@@ -78,9 +78,10 @@ impl Caller {
         telemetry: &Arc<Telemetry>,
         to: &ServiceName,
         parts: &Parts,
+        error_format: ErrorFormat,
         started: Instant,
     ) -> RequestObserver {
-        let protocol = match (ErrorFormat::from_headers(&parts.headers), parts.version) {
+        let protocol = match (error_format, parts.version) {
             (ErrorFormat::Grpc, _) => Protocol::Grpc,
             (ErrorFormat::Http, Version::HTTP_2) => Protocol::Http2,
             (ErrorFormat::Http, _) => Protocol::Http,

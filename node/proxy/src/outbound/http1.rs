@@ -270,7 +270,7 @@ impl Connection {
             }
             ExternalRoute::Failed(failure) => return self.fail(&failure, response_options).await,
         }
-        let expects_continue = parts.headers.contains_key(header::EXPECT);
+        let expects_continue = body.is_some() && parts.headers.contains_key(header::EXPECT);
         let requested_protocol = self.requested_protocol(&parts, body.as_ref());
         if let Some(protocol) = &requested_protocol {
             let collected = match body.take() {

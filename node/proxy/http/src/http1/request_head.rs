@@ -4,7 +4,7 @@
 use std::mem::MaybeUninit;
 
 use bytes::{Buf, Bytes, BytesMut};
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::Authority;
 use http::{Method, Request, Uri, Version};
@@ -12,8 +12,7 @@ use memchr::{memchr, memchr3, memrchr};
 use starling_config::{Limits, MAX_HEADER_FIELDS};
 use starling_proto::Rejected;
 
-use crate::headers;
-use crate::http1::{Payload, RawTarget, encode_target, range_in};
+use crate::http1::{Payload, RawTarget, decimal, encode_target, range_in};
 
 /// Head of a request, and the framing of its body.
 #[derive(Debug)]
@@ -106,17 +105,22 @@ fn parse(block: &Bytes, limits: &Limits) -> Result<Head, Rejected> {
         Ok(uri) => (uri, None),
         Err(_) => parse_raw_target(&method, &block.slice(path)).map(|(uri, raw)| (uri, Some(raw)))?,
     };
+
     let mut headers = HeaderMap::with_capacity(parsed.headers.len());
+    let mut control = ControlFields::default();
     for field in parsed.headers.iter() {
         let name = HeaderName::from_bytes(field.name.as_bytes()).map_err(|_| Rejected::BadHead)?;
-        let value = block.slice(range_in(field.value, block));
-        headers.append(name, HeaderValue::from_maybe_shared(value).map_err(|_| Rejected::BadHead)?);
+        let value = HeaderValue::from_maybe_shared(block.slice_ref(field.value)).map_err(|_| Rejected::BadHead)?;
+        control.add(&name, field.value);
+        headers.append(name, value);
     }
+
     let is_http11 = minor == 1;
-    check_host(&headers, is_http11)?;
-    let payload = framing(&headers, is_http11)?;
+    control.check_host(block, is_http11)?;
+    let payload = control.payload(is_http11)?;
+    let keeps_alive = !control.asks_to_close && (is_http11 || control.asks_to_keep_alive);
+
     let (mut parts, ()) = Request::new(()).into_parts();
-    let keeps_alive = keeps_alive(&headers, is_http11);
     parts.method = method;
     parts.uri = uri;
     parts.version = if is_http11 { Version::HTTP_11 } else { Version::HTTP_10 };
@@ -182,55 +186,92 @@ fn path_start(target: &[u8]) -> Option<usize> {
 
 /// Whether there is no user information, and the port is a number. Programs read anything else in different ways.
 fn is_host_and_port(authority: &Authority) -> bool {
-    let port = authority.as_str().strip_prefix(authority.host());
-    port.is_some_and(|port| port.bytes().skip(1).all(|byte| byte.is_ascii_digit()))
-}
+    let text = authority.as_str().as_bytes();
+    let digits = text.iter().rev().take_while(|byte| byte.is_ascii_digit()).count();
+    let host = text[..text.len() - digits].strip_suffix(b":").unwrap_or(text);
 
-fn check_host(headers: &HeaderMap, is_http11: bool) -> Result<(), Rejected> {
-    let mut hosts = headers.get_all(header::HOST).iter();
-    match (hosts.next(), hosts.next()) {
-        (None, _) if !is_http11 => Ok(()),
-        (Some(host), None) if host.is_empty() => Ok(()),
-        (Some(host), None) => {
-            let is_valid = Authority::try_from(host.as_bytes()).is_ok_and(|authority| is_host_and_port(&authority));
-            if is_valid { Ok(()) } else { Err(Rejected::BadHost) }
-        }
-        _ => Err(Rejected::BadHost),
+    match host {
+        [b'[', address @ .., b']'] => !address.contains(&b'@'),
+        [b'[', ..] => false,
+        name => !name.iter().any(|byte| matches!(byte, b':' | b'@')),
     }
 }
 
-/// Framing of the body (RFC 9112, section 6.3). Ambiguous framing is rejected.
-fn framing(headers: &HeaderMap, is_http11: bool) -> Result<Payload, Rejected> {
-    let mut lengths = headers.get_all(header::CONTENT_LENGTH).iter();
-    let length = lengths.next();
-    if lengths.next().is_some() {
+/// The headers that describe the host, the body and the connection of a request.
+#[derive(Default)]
+struct ControlFields<'b> {
+    host: Singleton<'b>,
+    content_length: Singleton<'b>,
+    transfer_encoding: Singleton<'b>,
+    asks_to_close: bool,
+    asks_to_keep_alive: bool,
+}
+
+/// A header that may occur only once.
+#[derive(Default, Clone, Copy)]
+enum Singleton<'b> {
+    #[default]
+    Missing,
+    Value(&'b [u8]),
+    Repeated,
+}
+
+impl<'b> Singleton<'b> {
+    const fn add(&mut self, value: &'b [u8]) {
+        *self = if matches!(self, Self::Missing) { Self::Value(value) } else { Self::Repeated };
+    }
+}
+
+impl<'b> ControlFields<'b> {
+    fn add(&mut self, name: &HeaderName, value: &'b [u8]) {
+        match name.as_str() {
+            "host" => self.host.add(value),
+            "content-length" => self.content_length.add(value),
+            "transfer-encoding" => self.transfer_encoding.add(value),
+            "connection" => {
+                for option in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
+                    self.asks_to_close |= option.eq_ignore_ascii_case(b"close");
+                    self.asks_to_keep_alive |= option.eq_ignore_ascii_case(b"keep-alive");
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// `block` is the whole head.
+    fn check_host(&self, block: &Bytes, is_http11: bool) -> Result<(), Rejected> {
+        let is_valid = match self.host {
+            Singleton::Missing => !is_http11,
+            Singleton::Value([]) => true,
+            Singleton::Value(host) => {
+                Authority::from_maybe_shared(block.slice_ref(host)).is_ok_and(|authority| is_host_and_port(&authority))
+            }
+            Singleton::Repeated => false,
+        };
+        if is_valid { Ok(()) } else { Err(Rejected::BadHost) }
+    }
+
+    /// Framing of the body (RFC 9112, section 6.3). Ambiguous framing is rejected.
+    fn payload(&self, is_http11: bool) -> Result<Payload, Rejected> {
+        match (self.content_length, self.transfer_encoding) {
+            (Singleton::Missing, Singleton::Missing) => Ok(Payload::Done),
+            (Singleton::Value(length), Singleton::Missing) => parse_length(length).map(Payload::with_length),
+            (Singleton::Value(_), _) => Err(Rejected::LengthAndCoding),
+            (Singleton::Repeated, _) => Err(Rejected::RepeatedLength),
+            // HTTP/1.0 has no transfer codings.
+            (Singleton::Missing, Singleton::Value(coding)) if is_http11 && coding.eq_ignore_ascii_case(b"chunked") => {
+                Ok(Payload::chunked())
+            }
+            (Singleton::Missing, _) => Err(Rejected::BadCoding),
+        }
+    }
+}
+
+fn parse_length(value: &[u8]) -> Result<u64, Rejected> {
+    if value.contains(&b',') {
         return Err(Rejected::RepeatedLength);
     }
-    let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
-    if let Some(coding) = codings.next() {
-        if length.is_some() {
-            return Err(Rejected::LengthAndCoding);
-        }
-        // HTTP/1.0 has no transfer codings.
-        if !is_http11 || codings.next().is_some() || !coding.as_bytes().eq_ignore_ascii_case(b"chunked") {
-            return Err(Rejected::BadCoding);
-        }
-        return Ok(Payload::chunked());
-    }
-    let Some(length) = length else { return Ok(Payload::Done) };
-    let text = length.to_str().map_err(|_| Rejected::BadLength)?;
-    if text.contains(',') {
-        return Err(Rejected::RepeatedLength);
-    }
-    if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(Rejected::BadLength);
-    }
-    text.parse().map(Payload::with_length).map_err(|_| Rejected::BadLength)
-}
-
-fn keeps_alive(headers: &HeaderMap, is_http11: bool) -> bool {
-    let contains = |word: &str| headers::list_contains(headers, header::CONNECTION, word);
-    !contains("close") && (is_http11 || contains("keep-alive"))
+    decimal(value).ok_or(Rejected::BadLength)
 }
 
 #[cfg(test)]
@@ -313,6 +354,12 @@ mod tests {
             ("GET / HTTP/1.0\r\n\r\n", None),
             ("GET / HTTP/1.1\r\nHost: \r\n\r\n", None),
             ("GET / HTTP/1.1\r\nHost: a@b\r\n\r\n", Some(Rejected::BadHost)),
+            ("GET / HTTP/1.1\r\nHost: 1@1\r\n\r\n", Some(Rejected::BadHost)),
+            ("GET / HTTP/1.1\r\nHost: [::1]x80\r\n\r\n", Some(Rejected::BadHost)),
+            ("GET / HTTP/1.1\r\nHost: [a]bc\r\n\r\n", Some(Rejected::BadHost)),
+            ("GET / HTTP/1.1\r\nHost: [::1]\r\n\r\n", None),
+            ("GET / HTTP/1.1\r\nHost: 10.0.0.1\r\n\r\n", None),
+            ("GET / HTTP/1.1\r\nHost: a:\r\n\r\n", None),
             ("GET / HTTP/1.1\r\nHost: a b\r\n\r\n", Some(Rejected::BadHost)),
             ("GET / HTTP/1.1\r\nHost: a:x\r\n\r\n", Some(Rejected::BadHost)),
             ("GET / HTTP/1.1\r\nHost: [::1]:8080\r\n\r\n", None),

@@ -5,7 +5,7 @@ use bytes::{Bytes, BytesMut};
 use http::StatusCode;
 
 use crate::headers::{self, MAX_RESPONSE_HEADERS};
-use crate::http1::{InvalidFraming, Payload, ReasonPhrase, range_in};
+use crate::http1::{InvalidFraming, Payload, ReasonPhrase, decimal, range_in};
 
 /// A response that is not valid HTTP/1.1 or exceeds a limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -46,6 +46,7 @@ pub struct ResponseHead {
     pub content_length: Option<u64>,
     block: Bytes,
     fields: Vec<Field>,
+    has_usual_reason: bool,
     /// Framing of the body.
     pub payload: Payload,
     /// Whether the connection can be reused after this response.
@@ -69,14 +70,14 @@ impl ResponseHead {
 
     /// The reason phrase, unless it is the usual one of the status.
     pub fn custom_reason(&self) -> Option<ReasonPhrase> {
+        if self.has_usual_reason {
+            return None;
+        }
+
         // httparse does not return a phrase with bytes outside ASCII.
         let line = self.block.trim_ascii_start().split(|byte| *byte == b'\n').next()?;
         let from_status = line.get("HTTP/1.1".len()..)?.trim_ascii_start();
         let reason = from_status.get("200".len()..)?.trim_ascii();
-
-        if self.status.canonical_reason().is_some_and(|usual| usual.as_bytes() == reason) {
-            return None;
-        }
         ReasonPhrase::new(self.block.slice_ref(reason))
     }
 
@@ -95,6 +96,7 @@ const HEAD_TOO_LARGE: InvalidResponse = InvalidResponse::HeadTooLarge(headers::M
 struct Parsed {
     len: usize,
     status: StatusCode,
+    has_usual_reason: bool,
     framing: Framing,
     fields: Vec<Field>,
     /// Values may contain line breaks.
@@ -107,7 +109,9 @@ fn parse_head(read: &mut BytesMut, to_head_request: bool) -> Result<Option<Respo
         Err(InvalidResponse::Head(_)) => parse_leniently(read)?,
         parsed => parsed?,
     };
-    let Some(Parsed { len, status, mut framing, mut fields, is_folded }) = parsed else { return Ok(None) };
+    let Some(Parsed { len, status, has_usual_reason, mut framing, mut fields, is_folded }) = parsed else {
+        return Ok(None);
+    };
     let payload = framing.payload(status, to_head_request);
     let has_unsupported_coding = framing.has_unsupported_coding && payload != Payload::Done;
     let Framing { length, keeps_alive, must_close, connection_specific, .. } = framing;
@@ -127,6 +131,7 @@ fn parse_head(read: &mut BytesMut, to_head_request: bool) -> Result<Option<Respo
         content_length: length,
         block: block.freeze(),
         fields,
+        has_usual_reason,
         payload,
         keeps_alive,
         has_unsupported_coding,
@@ -164,6 +169,9 @@ fn parse<'r>(
     let httparse::Status::Complete(len) = parse.map_err(InvalidResponse::Head)? else { return Ok(None) };
     let code = parsed.code.and_then(|code| StatusCode::from_u16(code).ok());
     let status = code.ok_or(InvalidResponse::Head(httparse::Error::Status))?;
+    let has_usual_reason =
+        status.canonical_reason().is_some_and(|usual| parsed.reason.map(str::trim_ascii) == Some(usual));
+
     let mut framing = Framing::new(parsed.version == Some(1));
     let mut fields = Vec::with_capacity(parsed.headers.len());
     let mut size = 0;
@@ -177,7 +185,7 @@ fn parse<'r>(
     if size > headers::MAX_HEADER_BYTES {
         return Err(HEAD_TOO_LARGE);
     }
-    Ok(Some(Parsed { len, status, framing, fields, is_folded: false }))
+    Ok(Some(Parsed { len, status, has_usual_reason, framing, fields, is_folded: false }))
 }
 
 /// Headers of a response that describe its body and its connection.
@@ -278,15 +286,9 @@ impl Framing {
 
 /// Parses a length, or a list that repeats the same length (RFC 9112, section 6.3).
 fn length(value: &[u8]) -> Option<u64> {
-    let mut members = value.split(|byte| *byte == b',').map(number);
+    let mut members = value.split(|byte| *byte == b',').map(|member| decimal(member.trim_ascii()));
     let first = members.next()??;
     members.all(|other| other == Some(first)).then_some(first)
-}
-
-/// Accepts digits only, without a sign or inner spaces (RFC 9110, section 8.6).
-fn number(value: &[u8]) -> Option<u64> {
-    let text = std::str::from_utf8(value.trim_ascii()).ok()?;
-    text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse().ok())?
 }
 
 #[cfg(test)]
