@@ -73,21 +73,18 @@ impl SendHalf {
     /// Sends a header message, the first part of the body (may be empty), and the end of the stream if `fin`, in one
     /// write.
     pub fn send_head_and(&mut self, head: impl EncodeHeader, mut data: Bytes, fin: bool) -> Sent<'_> {
-        let first = data.split_to(data.len().min(MAX_PAYLOAD));
+        let mut first = data.split_to(data.len().min(MAX_PAYLOAD));
         let start = encoded(|buffer| {
             buffer.put_u32(0);
             head.encode_to(buffer, &mut self.repeats.lock());
             let len = u32::try_from(buffer.len() - LENGTH_PREFIX).expect("a head is far below 4 GiB");
             buffer[..LENGTH_PREFIX].copy_from_slice(&len.to_be_bytes());
             if !first.is_empty() {
-                buffer.put_slice(&header(Kind::Data, first.len()));
+                begin_data_frame(buffer, &mut first);
             }
         });
-        if first.is_empty() {
-            self.write(&mut [start]);
-        } else {
-            self.write(&mut [start, first]);
-        }
+
+        self.write_frame(start, first);
         self.write_frames(data);
         self.finish_if(fin);
         Sent(self)
@@ -156,17 +153,17 @@ impl SendHalf {
 
     fn write_frames(&mut self, mut data: Bytes) {
         while !data.is_empty() {
-            let piece = data.split_to(data.len().min(MAX_PAYLOAD));
-            if piece.len() <= MAX_COPIED {
-                let frame = encoded(|buffer| {
-                    buffer.put_slice(&header(Kind::Data, piece.len()));
-                    buffer.put_slice(&piece);
-                });
-                self.write(&mut [frame]);
-                continue;
-            }
-            let start = encoded(|buffer| buffer.put_slice(&header(Kind::Data, piece.len())));
-            self.write(&mut [start, piece]);
+            let mut piece = data.split_to(data.len().min(MAX_PAYLOAD));
+            let start = encoded(|buffer| begin_data_frame(buffer, &mut piece));
+            self.write_frame(start, piece);
+        }
+    }
+
+    fn write_frame(&mut self, start: Bytes, payload: Bytes) {
+        if payload.is_empty() {
+            self.write(&mut [start]);
+        } else {
+            self.write(&mut [start, payload]);
         }
     }
 
@@ -381,6 +378,14 @@ impl Drop for RecvHalf {
         }
         self.stop(ErrorCode::Cancelled);
         self.connection.on_stream_closed();
+    }
+}
+
+/// Appends the header of a data frame. A small payload moves into the buffer too.
+fn begin_data_frame(buffer: &mut BytesMut, payload: &mut Bytes) {
+    buffer.put_slice(&header(Kind::Data, payload.len()));
+    if payload.len() <= MAX_COPIED {
+        buffer.put_slice(&std::mem::take(payload));
     }
 }
 
