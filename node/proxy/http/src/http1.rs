@@ -63,6 +63,11 @@ pub fn is_token(bytes: &[u8]) -> bool {
     !bytes.is_empty() && bytes.iter().all(|byte| TOKEN[usize::from(*byte)])
 }
 
+/// Whether this is a header name as HTTP/2 and the hop write it.
+pub fn is_lowercase_token(bytes: &[u8]) -> bool {
+    !bytes.is_empty() && bytes.iter().all(|byte| LOWERCASE_TOKEN[usize::from(*byte)])
+}
+
 /// Whether this is a protocol name with an optional version, as in `Upgrade` (RFC 9110, section 7.8).
 pub fn is_protocol(bytes: &[u8]) -> bool {
     bytes.splitn(2, |byte| *byte == b'/').all(is_token)
@@ -99,23 +104,20 @@ pub fn has_only_crlf_line_endings(head: &[u8]) -> bool {
 }
 
 /// Characters of a token (RFC 9110, section 5.6.2).
-const TOKEN: [bool; 256] = {
+const TOKEN: [bool; 256] = token_table(true);
+const LOWERCASE_TOKEN: [bool; 256] = token_table(false);
+
+const fn token_table(allows_uppercase: bool) -> [bool; 256] {
     let mut table = [false; 256];
-    let mut byte = 0;
-    while byte < 256 {
-        #[allow(clippy::cast_possible_truncation, reason = "below 256")]
-        let character = byte as u8;
-        table[byte] = character.is_ascii_alphanumeric();
+    let mut byte = 0_u8;
+    while byte.is_ascii() {
+        let is_symbol = matches!(byte, b'!' | b'#'..=b'\'' | b'*' | b'+' | b'-' | b'.' | b'^'..=b'`' | b'|' | b'~');
+        let is_letter = byte.is_ascii_lowercase() || (allows_uppercase && byte.is_ascii_uppercase());
+        table[byte as usize] = is_symbol || is_letter || byte.is_ascii_digit();
         byte += 1;
     }
-    let symbols = b"!#$%&'*+-.^_`|~";
-    let mut index = 0;
-    while index < symbols.len() {
-        table[symbols[index] as usize] = true;
-        index += 1;
-    }
     table
-};
+}
 
 /// Path and query as the client sent them, if [`Uri`](http::Uri) could hold them only with some characters encoded.
 /// Clients send URLs as they were typed (`?query=up{job="api"}`), and servers accept them.

@@ -5,10 +5,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE};
+use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
-use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
+use http::{HeaderName, Response, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
 use starling_balancing::{
@@ -18,7 +17,7 @@ use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::HopBody;
 use starling_http::http1::ReasonPhrase;
-use starling_http::{Failure, headers};
+use starling_http::{Failure, ResponseHeaders, headers};
 use starling_proto::{Endpoint, ErrorCode, Priority, RouteSettings, ServiceName};
 use starling_routes::baggage;
 use starling_telemetry::{BodyKind, Hop, InheritedContext, InheritedDeadline, RequestObserver};
@@ -30,7 +29,7 @@ use crate::outbound::failover::Failover;
 use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::request_body::{ReplayBody, RequestBody};
 use crate::outbound::request_head::{HeadOptions, RequestHeadBuilder};
-use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody, ResponseGuard};
+use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse, ResponseBody, ResponseGuard};
 use crate::outbound::resume;
 use crate::outbound::tcp::{OpenStream, Tunnel};
 use crate::outbound::time_limits::TimeLimits;
@@ -264,7 +263,7 @@ impl<'c> Call<'c> {
                 caller.authenticated.on_response(&endpoint);
                 let mut response = into_proxy_response(request, to, response, self.error_format);
                 if let (Some(split_by), ProxyResponse::Complete(response)) = (cluster.split_by(), &mut response) {
-                    session::set_endpoint_cookies(split_by, &endpoint, response.headers_mut());
+                    response.headers.edit(|headers| session::set_endpoint_cookies(split_by, &endpoint, headers));
                 }
                 Forwarded::Response(response)
             }
@@ -402,8 +401,8 @@ fn into_proxy_response(
     let grpc_status = headers::grpc_status(&head.headers);
     // An application may copy this header from a response that it received. It says nothing about this response.
     head.headers.retain(|field| field.name != headers::STARLING_ERROR.as_str().as_bytes() || head.over_quota);
-    let headers = headers::response_from_wire(head.status, head.headers);
-    let (Some(status), Ok(mut headers)) = (status, headers) else {
+    let headers = ResponseHeaders::take_from(&mut head, request_head.is_http2());
+    let (Some(status), Ok(headers)) = (status, headers) else {
         pick.on_outcome(Outcome::Failure, now);
         let failure = Failure::new(ErrorCode::HopProtocol, "the remote node sent an invalid HTTP response");
         return ProxyResponse::Complete(response::recorded_error(observer, to, &failure, error_format));
@@ -428,19 +427,18 @@ fn into_proxy_response(
     }
 
     let length = if head.no_body { Some(0) } else { head.has_content_length.then_some(head.content_length) };
-    observer.on_response(status, BodyKind::new(length, || Some(headers.get(CONTENT_TYPE)?.as_bytes())), now);
+    observer.on_response(status, BodyKind::new(length, || headers.get(&CONTENT_TYPE)), now);
     if let Some(status) = grpc_status {
         observer.on_grpc_status(status);
     }
     if head.has_content_length && !head.no_body {
         context.state.bulk_predictor.record(size, head.content_length);
     }
-    if head.has_content_length {
-        headers.insert(CONTENT_LENGTH, HeaderValue::from(head.content_length));
-    }
+
+    let reason = ReasonPhrase::new(head.reason);
     if let Some(mut send) = send {
         if status == StatusCode::SWITCHING_PROTOCOLS {
-            let response = new_response(status, head.reason, headers, ());
+            let response = switching_response(reason, headers);
             let drain_hold = context.state.drain.hold();
             let stream = OpenStream {
                 hop: relay::Hop::new(send, recv),
@@ -472,15 +470,15 @@ fn into_proxy_response(
         Some(whole_by) => ResponseBody::Timed(body, Box::pin(tokio::time::sleep_until(whole_by.into()))),
         None => ResponseBody::Hop(body),
     };
-    ProxyResponse::Complete(new_response(status, head.reason, headers, body))
+    ProxyResponse::Complete(ClientResponse { status, reason, headers, body })
 }
 
-fn new_response<B>(status: StatusCode, reason: Bytes, headers: HeaderMap, body: B) -> Response<B> {
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
-    *response.headers_mut() = headers;
+fn switching_response(reason: Option<ReasonPhrase>, headers: ResponseHeaders) -> Response<()> {
+    let mut response = Response::new(());
+    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
+    *response.headers_mut() = headers.into_map();
 
-    if let Some(reason) = ReasonPhrase::new(reason) {
+    if let Some(reason) = reason {
         response.extensions_mut().insert(reason);
     }
     response

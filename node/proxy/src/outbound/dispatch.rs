@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use http::header::{ALLOW, HOST, MAX_FORWARDS, PROXY_AUTHORIZATION};
 use http::request::Parts;
-use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
 use starling_proto::{Port, Protocol, Rejected};
@@ -13,7 +13,7 @@ use starling_routes::baggage;
 use crate::ingress::{ExternalRequest, Routed};
 use crate::outbound::call::{Call, Target, replayable};
 use crate::outbound::request_body::RequestBody;
-use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
+use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse};
 use crate::outbound::routed::Decision;
 use crate::outbound::{Caller, Context, Destination, ListenerRoute, response, routed, tcp};
 
@@ -34,9 +34,7 @@ pub(super) async fn dispatch(
             send(context, caller, destination, request, interim_responses).await
         }
         ListenerRoute::Ingress(connection) => match connection.route(&request, &context.state.sites) {
-            Ok(Routed::Response(response)) => {
-                ProxyResponse::Complete(response.map(|body| ResponseBody::Generated(Some(body))))
-            }
+            Ok(Routed::Response(response)) => ProxyResponse::Complete((*response).into()),
             Ok(Routed::Service(destination)) => {
                 let host = request.uri().authority().map(|named| HeaderValue::try_from(named.as_str()).ok());
                 let host = host.unwrap_or_else(|| request.headers().get(HOST).cloned());
@@ -93,18 +91,15 @@ async fn connect(context: &Arc<Context>, caller: &Caller, to: &Destination) -> P
 /// request is for the proxy itself.
 ///
 /// Only the HTTP proxy that a client has chosen (`http_proxy`) does this. All other ways into the mesh are transparent.
-pub(super) fn prepare_proxy_request(parts: &mut Parts) -> Option<Response<ResponseBody>> {
+pub(super) fn prepare_proxy_request(parts: &mut Parts) -> Option<ClientResponse> {
     let is_counted = [Method::OPTIONS, Method::TRACE].contains(&parts.method);
     let forwards = parts.headers.get(MAX_FORWARDS).filter(|_| is_counted);
     match forwards.and_then(|value| value.to_str().ok()?.parse::<u64>().ok()) {
         Some(0) => {
-            let mut response = Response::new(ResponseBody::Generated(None));
-            response.headers_mut().insert(ALLOW, HeaderValue::from_static("OPTIONS"));
             // A reflected request could show credentials to a script.
-            if parts.method == Method::TRACE {
-                *response.status_mut() = StatusCode::METHOD_NOT_ALLOWED;
-            }
-            return Some(response);
+            let status = if parts.method == Method::TRACE { StatusCode::METHOD_NOT_ALLOWED } else { StatusCode::OK };
+            let headers = HeaderMap::from_iter([(ALLOW, HeaderValue::from_static("OPTIONS"))]);
+            return Some(ClientResponse::generated(status, headers, None));
         }
         Some(forwards) => drop(parts.headers.insert(MAX_FORWARDS, (forwards - 1).into())),
         None => {}

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::request::Parts;
-use http::{Method, Request, Response, StatusCode, Version, header};
+use http::{Method, Request, StatusCode, Version, header};
 use http_body::Body;
 use http_body_util::BodyExt;
 use starling_connection::drain::{DrainHold, DrainWatch};
@@ -32,7 +32,7 @@ use crate::outbound::detect::Undetected;
 use crate::outbound::http1_reader::{HeadError, Http1Body, Reader};
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::SwitchTo;
-use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
+use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse};
 use crate::outbound::tcp::Tunnel;
 use crate::outbound::{Caller, Context, Destination, ListenerRoute, dispatch, http2, passthrough, response};
 use crate::state::ProxyState;
@@ -297,7 +297,7 @@ impl Connection {
                 // The body is not forwarded. The client may never send or complete it, and what follows would be read
                 // as a part of it (RFC 9110, section 10.1.1).
                 let may_withhold_body = expects_continue && !got_continue && self.reader.body_bytes_read() == 0;
-                let may_discard_body = may_withhold_body || response.status().as_u16() >= 400;
+                let may_discard_body = may_withhold_body || response.status.as_u16() >= 400;
                 let forwards_body = !may_discard_body || self.reader.is_body_complete();
                 let response_options =
                     ResponseOptions { keeps_alive: response_options.keeps_alive && forwards_body, ..response_options };
@@ -381,7 +381,7 @@ impl Connection {
     /// `forwards_body` is set.
     async fn send_response(
         &self,
-        response: Response<ResponseBody>,
+        response: ClientResponse,
         response_options: ResponseOptions,
         forwards_body: bool,
         drain_hold: &DrainHold,
@@ -414,7 +414,7 @@ impl Connection {
         self.send_last_response(response::error_response(failure, "", ErrorFormat::Http), response_options).await
     }
 
-    async fn send_last_response(&self, response: Response<ResponseBody>, options: ResponseOptions) -> NextStep {
+    async fn send_last_response(&self, response: ClientResponse, options: ResponseOptions) -> NextStep {
         let drain_hold = self.context.state.drain.hold();
         self.send_response(response, ResponseOptions { keeps_alive: false, ..options }, false, &drain_hold).await
     }

@@ -3,6 +3,7 @@
 //! (decision 21).
 
 use std::future::{Future, poll_fn};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -12,6 +13,7 @@ use crate::relay::{SendDataError, send_data_within};
 use bytes::Bytes;
 use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason, RecvStream, SendStream};
+use http::header::{CONTENT_LENGTH, UPGRADE};
 use http::request::Parts;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body::Body;
@@ -30,7 +32,7 @@ use tokio::time::Instant;
 use crate::outbound::detect::Undetected;
 use crate::outbound::request_body::{Http2Body, RequestBody};
 use crate::outbound::request_head::SwitchTo;
-use crate::outbound::response::{InterimResponses, ProxyResponse, ResponseBody};
+use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse, ResponseBody};
 use crate::outbound::{Caller, Context, ListenerRoute, dispatch, response};
 
 /// The announced header list size is this many times `limits.header_bytes`, because HTTP/2 adds 32 bytes for each field.
@@ -333,14 +335,14 @@ fn check_head(context: &Context, parts: &mut Parts) -> Result<(), Failure> {
 }
 
 /// Removes what would make a response malformed in HTTP/2. Strict clients end their connection after such a response.
-fn adapt(mut response: Response<ResponseBody>, is_head: bool) -> Response<ResponseBody> {
-    match response.status() {
-        StatusCode::NO_CONTENT => drop(response.headers_mut().remove(http::header::CONTENT_LENGTH)),
-        StatusCode::UPGRADE_REQUIRED => drop(response.headers_mut().remove(http::header::UPGRADE)),
+fn adapt(mut response: ClientResponse, is_head: bool) -> ClientResponse {
+    match response.status {
+        StatusCode::NO_CONTENT => drop(response.headers.edit(|headers| headers.remove(CONTENT_LENGTH))),
+        StatusCode::UPGRADE_REQUIRED => drop(response.headers.edit(|headers| headers.remove(UPGRADE))),
         _ => {}
     }
 
-    if is_head && let ResponseBody::Generated(body) = response.body_mut() {
+    if is_head && let ResponseBody::Generated(body) = &mut response.body {
         *body = None;
     }
     response
@@ -400,11 +402,8 @@ async fn wait_for_response(
             _ = poll_fn(|cx| respond.poll_reset(cx)) => return Err(StreamReset::BeforeResponse),
         };
         for interim in interim_responses.take() {
-            let mut head = Response::new(());
-            *head.status_mut() = interim.status;
-            *head.headers_mut() = interim.headers;
             // Interim responses are optional, so errors are ignored.
-            let _ = respond.send_informational(head);
+            let _ = respond.send_informational(new_head(interim.status, interim.headers));
         }
         if let Some(response) = response {
             return Ok(response);
@@ -412,20 +411,26 @@ async fn wait_for_response(
     }
 }
 
+fn new_head(status: StatusCode, headers: HeaderMap) -> Response<()> {
+    let mut head = Response::new(());
+    *head.version_mut() = Version::HTTP_2;
+    *head.status_mut() = status;
+    *head.headers_mut() = headers;
+    head
+}
+
 async fn send(
     context: &Context,
-    response: Response<ResponseBody>,
+    ClientResponse { status, headers, mut body, .. }: ClientResponse,
     error_format: ErrorFormat,
     mut respond: SendResponse<Bytes>,
     drain_hold: &DrainHold,
 ) -> Result<(), StreamReset> {
-    let (mut parts, body) = response.into_parts();
-    parts.version = Version::HTTP_2;
-    let mut body = std::pin::pin!(body);
+    let mut body = Pin::new(&mut body);
     let (deadline, is_endless) = (body.deadline(), body.size_hint().exact().is_none());
     let is_external = body.is_external();
     let is_empty = body.is_end_stream();
-    let sent = respond.send_response(Response::from_parts(parts, ()), is_empty);
+    let sent = respond.send_response(new_head(status, headers.into_map()), is_empty);
     let mut stream = sent.map_err(|_| StreamReset::BeforeResponse)?;
     if is_empty {
         return Ok(());

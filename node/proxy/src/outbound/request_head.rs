@@ -126,6 +126,10 @@ impl<'r> RequestHeadBuilder<'r> {
         self.parts.method.as_str()
     }
 
+    pub(super) fn is_http2(&self) -> bool {
+        self.parts.version == Version::HTTP_2
+    }
+
     pub(super) fn is_external(&self) -> bool {
         is_external(self.parts)
     }
@@ -179,7 +183,7 @@ impl<'r> RequestHeadBuilder<'r> {
     ) -> RequestHeaderFields<'h, impl Iterator<Item = (&'h [u8], &'h [u8])>> {
         let upgrade = self.upgrade();
         RequestHeaderFields {
-            protocol: if self.parts.version == Version::HTTP_2 { Protocol::Http2 } else { Protocol::Http },
+            protocol: if self.is_http2() { Protocol::Http2 } else { Protocol::Http },
             source: self.source,
             destination: self.to.service.path(),
             destination_port: self.to.port,

@@ -14,7 +14,8 @@ use starling_connection::OutstandingRequest;
 use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::{BodyObserver, HopBody, HopBodyError};
-use starling_http::{Failure, error_response, headers};
+use starling_http::http1::ReasonPhrase;
+use starling_http::{Failure, ResponseHeaders, error_response, headers};
 use starling_proto::Protocol;
 use starling_proto::mesh::v1;
 use starling_telemetry::RequestObserver;
@@ -28,7 +29,7 @@ use super::tcp::Tunnel;
 const MAX_QUEUED_INTERIM: usize = 8;
 
 pub(super) enum ProxyResponse {
-    Complete(Response<ResponseBody>),
+    Complete(ClientResponse),
     /// After this head, the connection or stream carries another protocol.
     Tunnel(Response<()>, Box<Tunnel>),
     /// A CONNECT request for a service of this protocol is accepted. The tunnel may carry HTTP.
@@ -38,23 +39,48 @@ pub(super) enum ProxyResponse {
 }
 
 impl ProxyResponse {
-    pub(super) fn headers_mut(&mut self) -> Option<&mut HeaderMap> {
+    pub(super) fn edit_headers(&mut self, change: impl FnOnce(&mut HeaderMap)) {
         match self {
-            Self::Complete(response) => Some(response.headers_mut()),
-            Self::Tunnel(head, _) => Some(head.headers_mut()),
-            Self::Connected(..) | Self::Reset => None,
+            Self::Complete(response) => response.headers.edit(change),
+            Self::Tunnel(head, _) => change(head.headers_mut()),
+            Self::Connected(..) | Self::Reset => {}
         }
     }
 
     /// The response for a client outside the mesh: an error response of the mesh has only its code.
     pub(super) fn without_details(mut self) -> Self {
-        if let Self::Complete(response) = &mut self
-            && matches!(response.body(), ResponseBody::Generated(Some(_)))
-        {
-            let body = error_response::remove_details(response.headers_mut());
-            *response.body_mut() = ResponseBody::Generated(Some(body));
+        if let Self::Complete(ClientResponse { headers, body: ResponseBody::Generated(Some(body)), .. }) = &mut self {
+            *body = headers.edit(error_response::remove_details);
         }
         self
+    }
+}
+
+/// A response for a client of any HTTP version.
+pub(super) struct ClientResponse {
+    pub(super) status: StatusCode,
+    /// `None`: the usual one of the status.
+    pub(super) reason: Option<ReasonPhrase>,
+    pub(super) headers: ResponseHeaders,
+    pub(super) body: ResponseBody,
+}
+
+impl ClientResponse {
+    /// A response of the mesh itself.
+    pub(super) fn generated(status: StatusCode, headers: HeaderMap, body: Option<Bytes>) -> Self {
+        Self { status, reason: None, headers: headers.into(), body: ResponseBody::Generated(body) }
+    }
+
+    /// Frees the head, which shares the buffer of its packet. A body may last for hours.
+    pub(super) fn into_body(self) -> ResponseBody {
+        self.body
+    }
+}
+
+impl From<Response<Bytes>> for ClientResponse {
+    fn from(response: Response<Bytes>) -> Self {
+        let (parts, body) = response.into_parts();
+        Self::generated(parts.status, parts.headers, Some(body))
     }
 }
 
@@ -64,13 +90,13 @@ pub(super) fn recorded_error(
     to: &Destination,
     failure: &Failure,
     error_format: ErrorFormat,
-) -> Response<ResponseBody> {
+) -> ClientResponse {
     observer.fail(failure.code, failure);
     error_response(failure, &to.service.to_string(), error_format)
 }
 
-pub(super) fn error_response(failure: &Failure, service: &str, error_format: ErrorFormat) -> Response<ResponseBody> {
-    error_response::to_response(failure, service, error_format).map(|bytes| ResponseBody::Generated(Some(bytes)))
+pub(super) fn error_response(failure: &Failure, service: &str, error_format: ErrorFormat) -> ClientResponse {
+    error_response::to_response(failure, service, error_format).into()
 }
 
 /// The body of a response. It is moved often, and therefore small.

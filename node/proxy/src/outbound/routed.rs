@@ -445,11 +445,9 @@ impl<'r> RoutedRequest<'r> {
             };
             match call.forward(target, changed.as_deref().unwrap_or(parts), body.clone(), observer).await {
                 Forwarded::Response(mut response) => {
-                    if let Some(new_key) = self.new_key
-                        && let Some(headers) = response.headers_mut()
-                    {
+                    if let Some(new_key) = self.new_key {
                         let sent = UserKey::read(call, self.route, &parts.headers);
-                        user_key::set_cookies(self.route, sent, new_key, headers);
+                        response.edit_headers(|headers| user_key::set_cookies(self.route, sent, new_key, headers));
                     }
                     modify_response(&backend.filters, &mut response);
                     return response;
@@ -490,8 +488,8 @@ fn rewrite(rewrite: &Rewrite, parts: &mut Parts) {
 
 fn modify_response(filters: &[Filter<Backend>], response: &mut ProxyResponse) {
     for filter in filters {
-        if let (Filter::ResponseHeaders(modifier), Some(headers)) = (filter, response.headers_mut()) {
-            modifier.apply(headers);
+        if let Filter::ResponseHeaders(modifier) = filter {
+            response.edit_headers(|headers| modifier.apply(headers));
         }
     }
 }

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
 use crate::relay::SendTimeout;
@@ -11,7 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::FutureExt;
 use http::header::{self, HeaderMap};
 use http::response::Parts;
-use http::{Response, StatusCode, Version};
+use http::{StatusCode, Version};
 use http_body::{Body, Frame};
 use jiff::Timestamp;
 use jiff::fmt::rfc2822::DateTimePrinter;
@@ -22,7 +22,7 @@ use starling_http::{Stream, WriteQueue};
 use tokio::time::Instant;
 
 use crate::outbound::http1_reader::Reader;
-use crate::outbound::response::{InterimResponse, ResponseBody};
+use crate::outbound::response::{ClientResponse, InterimResponse, ResponseBody};
 
 /// Maximum size of the first piece of a body that is copied behind the head, in bytes.
 const MAX_COPIED_BODY: usize = 4096;
@@ -122,20 +122,20 @@ impl<'s> Writer<'s> {
 
     pub(super) async fn send(
         &mut self,
-        response: Response<ResponseBody>,
+        response: ClientResponse,
         response_options: ResponseOptions,
         reader: &Reader,
         drain_hold: &DrainHold,
     ) -> Result<AfterResponse, SendError> {
-        let (mut parts, body) = response.into_parts();
-        let framing = body_framing(&parts, &body, response_options);
+        let framing = body_framing(&response, response_options);
         let keeps_alive = response_options.keeps_alive && framing != BodyFraming::UntilClose;
         let after = match framing {
             _ if keeps_alive => AfterResponse::Request,
             BodyFraming::UntilClose => AfterResponse::End,
             _ => AfterResponse::Close,
         };
-        let mut head = encode_head(&mut parts, &body, framing, response_options, keeps_alive);
+        let mut head = encode_head(&response, framing, response_options.version, keeps_alive);
+        let mut body = response.into_body();
         if framing == BodyFraming::None {
             self.queue.push(head.freeze());
             self.flush().await?;
@@ -146,7 +146,7 @@ impl<'s> Writer<'s> {
         }
 
         let deadline = body.deadline();
-        let mut body = pin!(body);
+        let mut body = Pin::new(&mut body);
         // Available body data is sent together with the head.
         let mut next = poll_ready_frame(body.as_mut());
         // Short data goes into the same piece, since one piece is cheaper to write than two.
@@ -271,11 +271,11 @@ fn poll_ready_frame(mut body: Pin<&mut ResponseBody>) -> Option<Next> {
     poll_fn(|cx| body.as_mut().poll_frame(cx)).now_or_never()
 }
 
-fn body_framing(parts: &Parts, body: &ResponseBody, response_options: ResponseOptions) -> BodyFraming {
-    let has_none = [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&parts.status);
+fn body_framing(response: &ClientResponse, response_options: ResponseOptions) -> BodyFraming {
+    let has_none = [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&response.status);
     if response_options.is_head || has_none {
         BodyFraming::None
-    } else if body.size_hint().exact().is_some() {
+    } else if response.body.size_hint().exact().is_some() {
         BodyFraming::Length
     } else if response_options.version == Version::HTTP_11 {
         BodyFraming::Chunked
@@ -284,41 +284,37 @@ fn body_framing(parts: &Parts, body: &ResponseBody, response_options: ResponseOp
     }
 }
 
-fn encode_head(
-    parts: &mut Parts,
-    body: &ResponseBody,
-    framing: BodyFraming,
-    response_options: ResponseOptions,
-    keeps_alive: bool,
-) -> BytesMut {
-    let mut head = status_line(parts.status, parts.extensions.get());
-    match framing {
-        BodyFraming::Length => {
-            let length = body.size_hint().exact().filter(|_| !parts.headers.contains_key(header::CONTENT_LENGTH));
-            if let Some(length) = length {
-                put_header(&mut head, b"content-length", itoa::Buffer::new().format(length).as_bytes());
-            }
-        }
+fn encode_head(response: &ClientResponse, framing: BodyFraming, version: Version, keeps_alive: bool) -> BytesMut {
+    let ClientResponse { status, reason, headers, body } = response;
+    let mut head = status_line(*status, reason.as_ref());
+    headers.put(&mut head);
+
+    let length = match framing {
+        BodyFraming::Length => body.size_hint().exact(),
         // A response to HEAD declares the length of the omitted body. A 204 response has none to declare (RFC 9110,
         // section 8.6).
-        BodyFraming::None if parts.status != StatusCode::NO_CONTENT => {}
-        _ => drop(parts.headers.remove(header::CONTENT_LENGTH)),
+        BodyFraming::None if *status != StatusCode::NO_CONTENT => headers.content_length(),
+        _ => None,
+    };
+    if let Some(length) = length {
+        put_header(&mut head, b"content-length", itoa::Buffer::new().format(length).as_bytes());
     }
-    write_headers(&mut head, &parts.headers);
     if framing == BodyFraming::Chunked {
         head.put_slice(b"transfer-encoding: chunked\r\n");
     }
-    if !parts.headers.contains_key(header::DATE) {
+
+    if headers.get(&header::DATE).is_none() {
         head.put_slice(b"date: ");
         write_date(&mut head);
         head.put_slice(CRLF);
     }
-    match (keeps_alive, response_options.version) {
+
+    match (keeps_alive, version) {
         (false, _) => head.put_slice(b"connection: close\r\n"),
         (true, Version::HTTP_10) => head.put_slice(b"connection: keep-alive\r\n"),
         (true, _) => {}
     }
-    if parts.status == StatusCode::UPGRADE_REQUIRED && parts.headers.contains_key(header::UPGRADE) {
+    if *status == StatusCode::UPGRADE_REQUIRED && headers.get(&header::UPGRADE).is_some() {
         head.put_slice(b"connection: upgrade\r\n");
     }
     head.put_slice(CRLF);

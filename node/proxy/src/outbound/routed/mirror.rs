@@ -13,7 +13,7 @@ use starling_routes::{Backend, RouteResult, remove_connection_options};
 use crate::outbound::call::{Call, Target, replayable};
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::SwitchTo;
-use crate::outbound::response::{InterimResponses, ProxyResponse};
+use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse};
 use crate::outbound::{Caller, Context, Destination};
 
 /// Maximum time for the body of the original, and then for the whole response of the mirror.
@@ -81,14 +81,13 @@ async fn exchange(
     let body = replayable(body, &mut observer);
     let target = Target { is_mirrored: true, ..Target::service(to, cluster) };
     let response = call.forward(target, &parts, body, observer).await.into_response();
-    let ProxyResponse::Complete(response) = response else { return None };
+    let ProxyResponse::Complete(ClientResponse { status, headers, mut body, .. }) = response else { return None };
 
-    let (head, mut body) = response.into_parts();
-    let mut last_fields = head.headers;
+    let mut last_fields = headers.into_map();
     while let Some(frame) = body.frame().await {
         last_fields = frame.ok()?.into_trailers().unwrap_or(last_fields);
     }
 
     let grpc_status = last_fields.get(GRPC_STATUS).and_then(|status| status.to_str().ok()?.parse().ok());
-    Some(Outcome::from_response(head.status.as_u16(), grpc_status))
+    Some(Outcome::from_response(status.as_u16(), grpc_status))
 }

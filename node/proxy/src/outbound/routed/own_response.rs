@@ -1,13 +1,13 @@
 //! Responses that a filter or a fault gives in place of a backend.
 
 use http::header::{CONTENT_LENGTH, LOCATION};
-use http::{HeaderValue, Response};
+use http::{HeaderMap, HeaderValue};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
 use starling_telemetry::RequestObserver;
 
 use crate::outbound::call::Call;
-use crate::outbound::response::{ProxyResponse, ResponseBody};
+use crate::outbound::response::{ClientResponse, ProxyResponse};
 
 pub(super) enum OwnResponse {
     Error(Failure),
@@ -26,17 +26,15 @@ impl OwnResponse {
                 observer.on_status(status);
                 let mut response = call.fail(observer, &failure);
                 if let ProxyResponse::Complete(response) = &mut response {
-                    *response.status_mut() = status;
+                    response.status = status;
                 }
                 response
             }
             Self::Redirect(status, location) => {
                 observer.on_status(status);
                 observer.on_done();
-                let mut response = Response::new(ResponseBody::Generated(None));
-                *response.status_mut() = status;
-                response.headers_mut().extend([(LOCATION, location), (CONTENT_LENGTH, 0.into())]);
-                ProxyResponse::Complete(response)
+                let headers = HeaderMap::from_iter([(LOCATION, location), (CONTENT_LENGTH, 0.into())]);
+                ProxyResponse::Complete(ClientResponse::generated(status, headers, None))
             }
             Self::Reset(failure) => {
                 observer.fail(failure.code, &failure);

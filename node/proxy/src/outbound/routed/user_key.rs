@@ -3,6 +3,7 @@
 use http::header::{CACHE_CONTROL, HeaderMap, HeaderValue, SET_COOKIE};
 use rand::RngExt;
 use starling_balancing::KeyHash;
+use starling_http::headers::list_members;
 use starling_proto::{SplitBy, SplitKey};
 use starling_routes::{Route, USER_COOKIE};
 
@@ -90,9 +91,8 @@ pub(super) fn set_cookies(route: &Route, sent: Option<UserKey>, new_key: u128, r
 
 /// A cache would give its cookie to all users, or stop storing the response.
 fn is_for_shared_caches(response: &HeaderMap) -> bool {
-    let values = response.get_all(CACHE_CONTROL).into_iter().filter_map(|value| value.to_str().ok());
-    let mut directives = values.flat_map(|value| value.split(',')).filter_map(|directive| directive.split('=').next());
-    directives.any(|name| ["public", "s-maxage"].iter().any(|shared| name.trim().eq_ignore_ascii_case(shared)))
+    let mut names = list_members(response, CACHE_CONTROL).filter_map(|directive| directive.split('=').next());
+    names.any(|name| ["public", "s-maxage"].iter().any(|shared| name.trim().eq_ignore_ascii_case(shared)))
 }
 
 fn cookie_names(route: &Route) -> impl Iterator<Item = &str> {
