@@ -28,6 +28,7 @@ mod routed;
 mod select;
 mod session;
 mod socks5;
+mod stage;
 mod switchover;
 mod tcp;
 mod tcp_delay;
@@ -46,6 +47,7 @@ pub use listener_config::{ListenerConfig, ListenerKind, ListenerRoute, LiveListe
 use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+pub(crate) use stage::Stage;
 use starling_connection::{Admission, Connection, ConnectionPool, PoolTarget, TransportProtocol};
 use starling_proto::mesh::v1;
 use tokio::sync::Semaphore;

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::outbound::udp::UdpListener;
-use crate::outbound::{Destination, LiveListener, udp};
+use crate::outbound::{Destination, LiveListener, Stage, udp};
 use crate::state::ProxyState;
 use crate::{inbound, outbound};
 
@@ -240,16 +240,17 @@ fn listen(context: &Arc<outbound::Context>, (socket, live): BoundListener) {
     let clients = if live.load().is_ingress() { &context.external_clients } else { &context.local_clients };
     let serve = move |context: Arc<outbound::Context>, stream: TcpStream, activity| {
         let live = live.clone();
-        async move {
+        Stage::new(async move {
             if let Some(local) = exposed_address
                 && !live.load().is_ingress()
                 && !stream.peer_addr().is_ok_and(|peer| container_bridge::admits(local, peer.ip()))
             {
-                return context.state.telemetry.on_rejected(Rejected::OutsideBridge);
+                context.state.telemetry.on_rejected(Rejected::OutsideBridge);
+                return Stage::END;
             }
 
-            outbound::listener::serve(context, stream, &live, activity).await;
-        }
+            outbound::listener::serve(context, stream, &live, activity).await
+        })
     };
     tokio::spawn(outbound::listener::accept(Arc::clone(context), socket, stop, clients.clone(), serve));
 }
@@ -269,7 +270,7 @@ async fn serve_vips(context: Arc<outbound::Context>, mut vips: mpsc::Receiver<Vi
                 let activity = place.activity().clone();
                 activity.busy();
                 let serving = outbound::listener::serve_vip(Arc::clone(&context), stream, vip, activity);
-                outbound::listener::serve_at(Some(place), &context, serving);
+                outbound::listener::serve_at(Some(place), &context, Stage::new(serving));
             }
             Err(error) => tracing::warn!(%error, "a connection to {vip} is lost"),
         }

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use futures_util::future::BoxFuture;
 use starling_http::Stream;
 use starling_proto::Protocol;
 use tokio::time::{Instant, timeout_at};
@@ -19,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use self::first_line::{Detected, MAX_REQUEST_LINE};
 use self::guard::{Guard, OnRequestLine};
 use self::speculation::{Greeting, Speculation};
-use crate::outbound::{Caller, Context, Destination, ListenerRoute, http1, outage};
+use crate::outbound::{Caller, Context, Destination, ListenerRoute, Stage, http1, outage};
 
 /// Time for the rest of a first line that may belong to another protocol, whose client would wait for a response.
 const FIRST_LINE_TIMEOUT: Duration = Duration::from_millis(50);
@@ -43,45 +42,44 @@ impl Undetected {
     }
 
     /// Serves the connection until it ends. `buffered`: bytes that were read from it before.
-    // Boxed, because the HTTP servers call this for their CONNECT requests.
-    pub(super) fn serve(self, stream: Stream, buffered: Bytes) -> BoxFuture<'static, ()> {
-        Box::pin(self.detect_and_serve(stream, buffered.into()))
+    pub(super) fn serve(self, stream: Stream, buffered: Bytes) -> Stage {
+        Stage::new(self.choose_server(stream, buffered.into()))
     }
 
-    async fn detect_and_serve(self, stream: Stream, mut buffered: BytesMut) {
+    async fn choose_server(self, stream: Stream, mut buffered: BytesMut) -> Stage {
         let mut speculation = Speculation::new(&self.context, &self.caller, &self.to);
         let Some(detected) = self.detect(&stream, &mut buffered, &mut speculation).await else {
-            return stream.shutdown_write();
+            stream.shutdown_write();
+            return Stage::END;
         };
 
         if detected == Detected::Http {
             drop(speculation);
-            return Box::pin(http1::serve(self.context, stream, buffered.freeze(), self.route, self.caller)).await;
+            return Stage::new(http1::serve(self.context, stream, buffered.freeze(), self.route, self.caller));
         }
 
         let opened = tokio::select! {
             biased;
-            opened = speculation.into_tunnel() => opened,
-            () = outage::abandoned(&self.context, &self.to, &stream) => return stream.abort(),
+            opened = speculation.into_tunnel() => Some(opened),
+            () = outage::abandoned(&self.context, &self.to, &stream) => None,
         };
 
         match opened {
-            Ok(tunnel) => {
+            Some(Ok(tunnel)) => {
                 let is_in_doubt = self.protocol.may_be_http() && !buffered.is_empty();
                 let action = if self.is_strict() { OnRequestLine::Reset } else { OnRequestLine::Watch };
                 let mut guard = if is_in_doubt { Guard::Undecided(Vec::new(), action) } else { Guard::Opaque };
-                if guard.inspect(&buffered).is_err() {
-                    return stream.abort();
+                if guard.inspect(&buffered).is_ok() {
+                    return tunnel.relay(stream, buffered.freeze(), guard);
                 }
-
-                Box::pin(tunnel.relay_guarded(stream, buffered.freeze(), guard)).await;
             }
-            // TCP has no other way to report an error.
-            Err((mut observer, failure)) => {
-                observer.fail(failure.code, &failure);
-                stream.abort();
-            }
+            Some(Err((mut observer, failure))) => observer.fail(failure.code, &failure),
+            None => {}
         }
+
+        // TCP has no other way to report an error.
+        stream.abort();
+        Stage::END
     }
 
     /// The side that sends first decides. `None` if the connection has ended.

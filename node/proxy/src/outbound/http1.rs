@@ -29,12 +29,13 @@ use self::writer::{AfterResponse, ResponseOptions, SendError, Writer};
 use crate::MAX_REPLAY_BYTES;
 use crate::non_http_clients::NonHttpBehavior;
 use crate::outbound::detect::Undetected;
+use crate::outbound::detect::guard::Guard;
 use crate::outbound::http1_reader::{HeadError, Http1Body, Reader};
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::SwitchTo;
 use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse};
 use crate::outbound::tcp::Tunnel;
-use crate::outbound::{Caller, Context, Destination, ListenerRoute, dispatch, http2, passthrough, response};
+use crate::outbound::{Caller, Context, Destination, ListenerRoute, Stage, dispatch, http2, passthrough, response};
 use crate::state::ProxyState;
 
 /// Time that a stopping node waits for another request on an open connection. The next response announces the close; to
@@ -76,6 +77,11 @@ enum NextStep {
     Close,
     /// The connection is closed or broken.
     Gone,
+    /// No HTTP/1 follows.
+    Switch(Switch),
+}
+
+enum Switch {
     /// Relay another protocol.
     Tunnel(Box<Tunnel>),
     /// Serve a CONNECT tunnel that may carry HTTP.
@@ -94,7 +100,7 @@ pub(super) async fn serve(
     buffered: Bytes,
     route: ListenerRoute,
     caller: Caller,
-) {
+) -> Stage {
     // Delays the stop of the node until the first request, which is about to arrive. Later, an idle connection delays
     // nothing.
     let mut first_request_hold = Some(context.state.drain.hold());
@@ -127,42 +133,22 @@ pub(super) async fn serve(
                 }
                 NextStep::Gone
             }
-            Err(HeadError::Http2) => NextStep::Http2,
+            Err(HeadError::Http2) => NextStep::Switch(Switch::Http2),
             Err(HeadError::Rejected(why)) => connection.reject(why, &drain_hold).await,
         };
+        drop(drain_hold);
+
         match next {
             NextStep::Request => {}
             NextStep::Close => {
-                drop(drain_hold);
-                return connection.close().await;
+                connection.close().await;
+                return Stage::END;
             }
-            NextStep::Gone => return connection.reader.cancel_body(),
-            NextStep::Tunnel(tunnel) => {
-                drop(drain_hold);
-                if let Some((stream, buffered)) = connection.into_stream() {
-                    tunnel.relay(stream, buffered).await;
-                }
-                return;
+            NextStep::Gone => {
+                connection.reader.cancel_body();
+                return Stage::END;
             }
-            NextStep::Connected(tunnel) => {
-                drop(drain_hold);
-                if let Some((stream, buffered)) = connection.into_stream() {
-                    tunnel.serve(stream, buffered).await;
-                }
-                return;
-            }
-            NextStep::External(dialed) => {
-                drop(drain_hold);
-                let context = Arc::clone(&connection.context);
-                if let Some((Stream::Plain(stream), buffered)) = connection.into_stream() {
-                    passthrough::relay_buffered(&context, stream, buffered, dialed).await;
-                }
-                return;
-            }
-            NextStep::Http2 => {
-                drop(drain_hold);
-                return Box::pin(connection.switch_to_http2()).await;
-            }
+            NextStep::Switch(switch) => return connection.switch(switch),
         }
     }
 }
@@ -307,7 +293,7 @@ impl Connection {
                 let (parts, ()) = head.into_parts();
                 let protocol = requested_protocol.unwrap_or_default();
                 match self.writer().send_switch(&parts, &protocol).await {
-                    Ok(()) => NextStep::Tunnel(tunnel),
+                    Ok(()) => NextStep::Switch(Switch::Tunnel(tunnel)),
                     Err(_) => NextStep::Gone,
                 }
             }
@@ -315,7 +301,7 @@ impl Connection {
                 let tunnel = Undetected::local(Arc::clone(&self.context), self.caller.clone(), to, protocol);
                 let tunnel = Box::new(tunnel);
                 match self.writer().send_raw(Bytes::from_static(ESTABLISHED)).await {
-                    Ok(()) => NextStep::Connected(tunnel),
+                    Ok(()) => NextStep::Switch(Switch::Connected(tunnel)),
                     Err(_) => NextStep::Gone,
                 }
             }
@@ -411,7 +397,8 @@ impl Connection {
 
     /// Sends an error response, and closes the connection.
     async fn fail(&self, failure: &Failure, response_options: ResponseOptions) -> NextStep {
-        self.send_last_response(response::error_response(failure, "", ErrorFormat::Http), response_options).await
+        let response = response::error_response(failure, "", ErrorFormat::Http);
+        Box::pin(self.send_last_response(response, response_options)).await
     }
 
     async fn send_last_response(&self, response: ClientResponse, options: ResponseOptions) -> NextStep {
@@ -430,7 +417,7 @@ impl Connection {
     ) -> NextStep {
         if parts.method == Method::CONNECT {
             return if self.writer().send_raw(Bytes::from_static(ESTABLISHED)).await.is_ok() {
-                NextStep::External(dialed)
+                NextStep::Switch(Switch::External(dialed))
             } else {
                 NextStep::Gone
             };
@@ -468,7 +455,7 @@ impl Connection {
             () = sending => return NextStep::Gone,
         };
         match after {
-            Ok(AfterExternal::Tunnel) => NextStep::External(dialed),
+            Ok(AfterExternal::Tunnel) => NextStep::Switch(Switch::External(dialed)),
             Ok(AfterExternal::Request) => NextStep::Request,
             Ok(AfterExternal::Close) => NextStep::Close,
             Err(_) => {
@@ -495,17 +482,22 @@ impl Connection {
         }
     }
 
-    /// The stream, and the bytes that were read from it before. `None` while a task still reads it.
-    fn into_stream(self) -> Option<(Stream, Bytes)> {
-        let buffered = self.reader.take_buffered();
-        drop(self.reader);
-        Some((Arc::into_inner(self.stream)?, buffered))
-    }
+    /// Passes the stream on, with the bytes that were read from it before.
+    fn switch(self, switch: Switch) -> Stage {
+        let Self { context, caller, route, stream, reader } = self;
+        let buffered = reader.take_buffered();
+        drop(reader);
 
-    async fn switch_to_http2(self) {
-        let (context, route, caller) = (Arc::clone(&self.context), self.route.clone(), self.caller.clone());
-        let Some((stream, buffered)) = self.into_stream() else { return };
-        http2::serve_stream(context, stream, buffered, route, caller).await;
+        match (switch, Arc::into_inner(stream)) {
+            (Switch::Tunnel(tunnel), Some(stream)) => tunnel.relay(stream, buffered, Guard::Opaque),
+            (Switch::Connected(tunnel), Some(stream)) => tunnel.serve(stream, buffered),
+            (Switch::External(dialed), Some(Stream::Plain(stream))) => {
+                passthrough::relay(&context, stream, buffered, dialed)
+            }
+            (Switch::Http2, Some(stream)) => http2::serve_stream(context, stream, buffered, route, caller),
+            // A task still reads the stream, or it is not plain TCP.
+            _ => Stage::END,
+        }
     }
 
     /// Lingering close: the client receives the last response, even if it is still sending.

@@ -33,7 +33,7 @@ use crate::outbound::detect::Undetected;
 use crate::outbound::request_body::{Http2Body, RequestBody};
 use crate::outbound::request_head::SwitchTo;
 use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse, ResponseBody};
-use crate::outbound::{Caller, Context, ListenerRoute, dispatch, response};
+use crate::outbound::{Caller, Context, ListenerRoute, Stage, dispatch, response};
 
 /// The announced header list size is this many times `limits.header_bytes`, because HTTP/2 adds 32 bytes for each field.
 const HEADER_LIST_LIMIT_FACTOR: usize = 4;
@@ -74,32 +74,34 @@ struct Shared {
 }
 
 /// Serves one connection. `buffered`: bytes that were read from it before.
-pub(super) async fn serve_stream(
+pub(super) fn serve_stream(
     context: Arc<Context>,
     stream: Stream,
     buffered: Bytes,
     route: ListenerRoute,
     caller: Caller,
-) {
+) -> Stage {
     let caller = Caller { is_plain_tcp: false, ..caller };
     match stream {
-        Stream::Plain(stream) => serve(context, Rewind::new(buffered, stream), route, caller).await,
-        Stream::Layered(stream) => serve(context, Rewind::new(buffered, stream.into_inner()), route, caller).await,
+        Stream::Plain(stream) => Stage::new(handshake(context, Rewind::new(buffered, stream), route, caller)),
+        Stream::Layered(stream) => {
+            Stage::new(handshake(context, Rewind::new(buffered, stream.into_inner()), route, caller))
+        }
     }
 }
 
-/// Serves one connection until it ends or, when the node stops, until its current requests have their responses.
-async fn serve<S>(context: Arc<Context>, stream: Rewind<S>, route: ListenerRoute, caller: Caller)
+async fn handshake<S>(context: Arc<Context>, stream: Rewind<S>, route: ListenerRoute, caller: Caller) -> Stage
 where
-    S: AsyncRead + AsyncWrite + Unpin,
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let limits = &context.state.settings.load_full().limits;
+    let settings = context.state.settings.load_full();
+    let limits = &settings.limits;
     caller.activity.silent();
     let written = stream.written();
     let stream = FrameFilter::new(stream, Peer::Client, HEADER_LIST_LIMIT_FACTOR * limits.header_bytes);
     let handshake = builder(limits).handshake::<_, Bytes>(stream);
     match tokio::time::timeout(limits.header_timeout, handshake).await {
-        Ok(Ok(connection)) => {
+        Ok(Ok(mut connection)) => {
             let shared = Arc::new(Shared {
                 context,
                 caller,
@@ -108,11 +110,12 @@ where
                 resets: ResetCounter::default(),
                 written,
             });
-            accept(connection, &shared, limits).await;
+            return Stage::last(async move { accept(&mut connection, &shared, &settings.limits).await });
         }
         Ok(Err(error)) => count(&context, &error),
         Err(_) => context.state.telemetry.on_rejected(Rejected::SlowHead),
     }
+    Stage::END
 }
 
 fn builder(limits: &Limits) -> Builder {
@@ -130,7 +133,8 @@ fn builder(limits: &Limits) -> Builder {
     builder
 }
 
-async fn accept<S>(mut connection: Connection<S, Bytes>, shared: &Arc<Shared>, limits: &Limits)
+/// Serves a connection until it ends or, when the node stops, until its current requests have their responses.
+async fn accept<S>(connection: &mut Connection<S, Bytes>, shared: &Arc<Shared>, limits: &Limits)
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -295,7 +299,7 @@ async fn serve_request(
                 let reset_reason = if is_upgrade { Reason::CANCEL } else { Reason::CONNECT_ERROR };
                 // The tunnel has its own drain hold.
                 let _released = drain_hold.release();
-                tunnel.relay_http2(recv, stream, reset_reason).await;
+                Box::pin(tunnel.relay_http2(recv, stream, reset_reason)).await;
             }
             Ok(())
         }
@@ -306,7 +310,7 @@ async fn serve_request(
             // Each tunnel is a connection of its own, whose silence says nothing about the other streams.
             let caller = Caller { activity: Activity::default(), authenticated: Arc::default(), ..caller.clone() };
             let tunnel = Undetected::local(Arc::clone(context), caller, to, protocol);
-            tunnel.serve(Http2Tunnel::new(recv, send).into(), Bytes::new()).await;
+            tunnel.serve(Http2Tunnel::new(recv, send).into(), Bytes::new()).run().await;
             Ok(())
         }
         (ProxyResponse::Reset, _) => {

@@ -23,8 +23,8 @@ use crate::outbound::cluster_ip::{self, Selected};
 use crate::outbound::destination::Target;
 use crate::outbound::detect::Undetected;
 use crate::outbound::{
-    Caller, Context, Destination, ListenerConfig, ListenerKind, ListenerRoute, LiveListener, http1, http2, passthrough,
-    resume, socks5,
+    Caller, Context, Destination, ListenerConfig, ListenerKind, ListenerRoute, LiveListener, Stage, http1, http2,
+    passthrough, resume, socks5,
 };
 use crate::parking::Parked;
 
@@ -78,15 +78,13 @@ fn backlog(listener: &std::net::TcpListener) -> impl Iterator<Item = TcpStream> 
 }
 
 /// Accepts connections until `stop` or the end of the node, and passes each to `serve_connection`.
-pub(crate) async fn accept<F>(
+pub(crate) async fn accept(
     context: Arc<Context>,
     listener: std::net::TcpListener,
     stop: CancellationToken,
     clients: Admission<IpAddr>,
-    serve_connection: impl Fn(Arc<Context>, TcpStream, Activity) -> F,
-) where
-    F: Future<Output = ()> + Send + 'static,
-{
+    serve_connection: impl Fn(Arc<Context>, TcpStream, Activity) -> Stage,
+) {
     capture::save_source_ports(&listener);
     let listener = match TcpListener::from_std(listener) {
         Ok(listener) => listener,
@@ -105,14 +103,12 @@ pub(crate) async fn accept<F>(
 }
 
 /// Pauses while `clients` has no place.
-async fn accept_while_serving<F>(
+async fn accept_while_serving(
     context: &Arc<Context>,
     listener: &TcpListener,
     clients: &Admission<IpAddr>,
-    serve_connection: impl Fn(Arc<Context>, TcpStream, Activity) -> F,
-) where
-    F: Future<Output = ()> + Send + 'static,
-{
+    serve_connection: impl Fn(Arc<Context>, TcpStream, Activity) -> Stage,
+) {
     let mut drain = context.state.drain.clone();
     while let Some((stream, peer)) = next_connection(listener, &mut drain).await {
         dial::keep_alive(&stream, peer.ip());
@@ -136,17 +132,11 @@ async fn accept_while_serving<F>(
 }
 
 /// Serves a connection until it ends, or loses its place to another one.
-pub(crate) fn serve_at(
-    place: Option<Place<IpAddr>>,
-    context: &Arc<Context>,
-    connection: impl Future<Output = ()> + Send + 'static,
-) {
+pub(crate) fn serve_at(place: Option<Place<IpAddr>>, context: &Arc<Context>, connection: Stage) {
     let telemetry = Arc::clone(&context.state.telemetry);
-    // Boxed, because the runtime copies a spawned future about ten times.
-    let connection = Box::pin(connection);
     tokio::spawn(async move {
-        let Some(place) = place else { return connection.await };
-        if place.run(connection).await.is_none() {
+        let Some(place) = place else { return connection.run().await };
+        if place.run(connection.run()).await.is_none() {
             telemetry.on_rejected(Rejected::Displaced);
         }
     });
@@ -155,10 +145,11 @@ pub(crate) fn serve_at(
 /// Continues a connection of the previous process, even if there is no place for it.
 pub(crate) fn restore(context: &Arc<Context>, connection: Parked) {
     let place = context.local_clients.try_enter(Ipv4Addr::LOCALHOST.into()).inspect(|place| place.activity().busy());
-    serve_at(place, context, resume::restore(Arc::clone(context), connection, context.state.parking.ticket()));
+    let restoring = resume::restore(Arc::clone(context), connection, context.state.parking.ticket());
+    serve_at(place, context, Stage::last(restoring));
 }
 
-pub(crate) async fn serve(context: Arc<Context>, stream: TcpStream, live: &LiveListener, activity: Activity) {
+pub(crate) async fn serve(context: Arc<Context>, stream: TcpStream, live: &LiveListener, activity: Activity) -> Stage {
     let listener = ListenerConfig::clone(&live.load());
     match &listener.kind {
         ListenerKind::Route(route) => {
@@ -169,25 +160,33 @@ pub(crate) async fn serve(context: Arc<Context>, stream: TcpStream, live: &LiveL
                 }
                 route => route.clone(),
             };
-            serve_route(context, stream, route, caller).await;
+            serve_route(context, stream, route, caller).await
         }
         ListenerKind::Socks5 => {
             let caller = Caller::from_stream(&context, &stream, &listener, activity);
-            socks5::serve(context, stream, &listener, caller).await;
+            Stage::last(socks5::serve(context, stream, caller))
         }
         ListenerKind::Captured | ListenerKind::Container { .. } => match capture::original_destination(&stream) {
             Ok(destination) => {
                 dial::enable_redirect_keepalive(&stream);
-                serve_address(context, stream, destination, &listener, Some(live.stop()), activity).await;
+                serve_address(context, stream, destination, &listener, Some(live.stop()), activity).await
             }
-            Err(error) => tracing::debug!(%error, "a connection to the capture port was not redirected"),
+            Err(error) => {
+                tracing::debug!(%error, "a connection to the capture port was not redirected");
+                Stage::END
+            }
         },
     }
 }
 
 /// Serves a connection to a virtual IP.
-pub(crate) async fn serve_vip(context: Arc<Context>, stream: TcpStream, vip: SocketAddrV4, activity: Activity) {
-    serve_address(context, stream, vip.into(), &ListenerConfig::new(ListenerKind::Captured), None, activity).await;
+pub(crate) async fn serve_vip(
+    context: Arc<Context>,
+    stream: TcpStream,
+    vip: SocketAddrV4,
+    activity: Activity,
+) -> Stage {
+    serve_address(context, stream, vip.into(), &ListenerConfig::new(ListenerKind::Captured), None, activity).await
 }
 
 /// Serves a connection whose original destination is `to`. `released`: the calling pod has left the mesh.
@@ -198,13 +197,16 @@ async fn serve_address(
     listener: &ListenerConfig,
     released: Option<&CancellationToken>,
     activity: Activity,
-) {
+) -> Stage {
     let target = if let Some(port) = context.state.discovery.cluster_ips.find(to) {
         let client = stream.peer_addr().ok().map(|peer| peer.ip());
         match Box::pin(cluster_ip::select(&context, &port, listener, client)).await {
             Some(Selected::Mesh(destination)) => Target::Service(destination),
-            Some(Selected::Direct(dialed)) => return Box::pin(passthrough::relay(&context, stream, dialed)).await,
-            None => return passthrough::reset(&stream),
+            Some(Selected::Direct(dialed)) => return passthrough::relay(&context, stream, Bytes::new(), dialed),
+            None => {
+                passthrough::reset(&stream);
+                return Stage::END;
+            }
         }
     } else {
         Target::resolve(&context, to, listener.source.as_ref())
@@ -217,28 +219,33 @@ async fn serve_address(
             }
 
             let caller = Caller::from_stream(&context, &stream, listener, activity);
-            serve_route(context, stream, ListenerRoute::Service { destination, protocol: None }, caller).await;
+            return serve_route(context, stream, ListenerRoute::Service { destination, protocol: None }, caller).await;
         }
         Target::Probe => drop(capture::answer_probe(stream).await),
         Target::UnassignedVip => {}
         Target::External(_) if matches!(listener.kind, ListenerKind::Container { .. }) => passthrough::reset(&stream),
-        Target::External(address) => passthrough::serve(&context, stream, address, listener.netns.as_ref()).await,
+        Target::External(address) => {
+            return passthrough::serve(&context, stream, address, listener.netns.as_ref()).await;
+        }
     }
+    Stage::END
 }
 
-async fn serve_route(context: Arc<Context>, stream: TcpStream, route: ListenerRoute, caller: Caller) {
+async fn serve_route(context: Arc<Context>, stream: TcpStream, route: ListenerRoute, caller: Caller) -> Stage {
     match &route {
         ListenerRoute::Service { destination, protocol } => {
             if let Some(protocol) = tunnel_protocol(&context, destination, *protocol).await {
                 let tunnel = Undetected::local(context, caller, destination.clone(), protocol);
-                return tunnel.serve(stream.into(), Bytes::new()).await;
+                return tunnel.serve(stream.into(), Bytes::new());
             }
         }
-        ListenerRoute::Ingress(connection) => return serve_ingress(context, stream, connection.clone(), caller).await,
+        ListenerRoute::Ingress(connection) => {
+            return Stage::new(serve_ingress(context, stream, connection.clone(), caller));
+        }
         ListenerRoute::Proxy => {}
     }
 
-    http1::serve(context, stream.into(), Bytes::new(), route, caller).await;
+    Stage::new(http1::serve(context, stream.into(), Bytes::new(), route, caller))
 }
 
 /// The protocol to expect at a listener or virtual IP; `None` if its clients must speak HTTP.
@@ -264,7 +271,12 @@ fn is_served_by_pods(context: &Context, to: &Destination) -> bool {
 }
 
 /// Serves a connection of a client outside the mesh, after its TLS handshake if the ingress has TLS.
-async fn serve_ingress(context: Arc<Context>, stream: TcpStream, connection: IngressConnection, caller: Caller) {
+async fn serve_ingress(
+    context: Arc<Context>,
+    stream: TcpStream,
+    connection: IngressConnection,
+    caller: Caller,
+) -> Stage {
     let ingress = Arc::clone(connection.ingress());
     let caller = Caller { traceparent: ingress.traceparent, is_plain_tcp: ingress.tls.is_none(), ..caller };
     let route = ListenerRoute::Ingress(connection);
@@ -287,9 +299,9 @@ async fn serve_ingress(context: Arc<Context>, stream: TcpStream, connection: Ing
                     tls.accept(stream).await
                 }
             };
-            let Some(stream) = Box::pin(accept_tls(&context, handshake, &caller)).await else { return };
+            let Some(stream) = Box::pin(accept_tls(&context, handshake, &caller)).await else { return Stage::END };
             if stream.is_http2() {
-                return Box::pin(http2::serve_stream(context, stream.into(), Bytes::new(), route, caller)).await;
+                return http2::serve_stream(context, stream.into(), Bytes::new(), route, caller);
             }
             stream.into()
         }
@@ -297,9 +309,9 @@ async fn serve_ingress(context: Arc<Context>, stream: TcpStream, connection: Ing
 
     match service {
         Some((to, protocol)) => {
-            Undetected { context, caller, route, to: to.clone(), protocol }.serve(stream, Bytes::new()).await;
+            Undetected { context, caller, route, to: to.clone(), protocol }.serve(stream, Bytes::new())
         }
-        None => http1::serve(context, stream, Bytes::new(), route, caller).await,
+        None => Stage::new(http1::serve(context, stream, Bytes::new(), route, caller)),
     }
 }
 

@@ -14,7 +14,7 @@ use starling_host::dial::OutgoingConnection;
 use starling_host::netns::Netns;
 use tokio::net::TcpStream;
 
-use crate::outbound::Context;
+use crate::outbound::{Context, Stage};
 use crate::relay::direct;
 
 /// Why a connection was not passed through.
@@ -44,7 +44,7 @@ pub(super) async fn connect(
 }
 
 /// Relays a captured connection. If that fails the connection is reset, since TCP has no other way to report an error.
-pub(super) async fn serve(context: &Context, stream: TcpStream, to: SocketAddr, netns: Option<&Arc<Netns>>) {
+pub(super) async fn serve(context: &Context, stream: TcpStream, to: SocketAddr, netns: Option<&Arc<Netns>>) -> Stage {
     let is_looped = netns.is_none() && stream.peer_addr().is_ok_and(dial::is_own_connection);
     // A client that connected to the capture port itself was not redirected, so it has no other destination.
     let is_direct = stream.local_addr().is_ok_and(|local| local == to);
@@ -56,27 +56,23 @@ pub(super) async fn serve(context: &Context, stream: TcpStream, to: SocketAddr, 
                  that the agent runs as, or give the agent CAP_NET_ADMIN"
             );
         }
-        return reset(&stream);
+        reset(&stream);
+        return Stage::END;
     }
+
     match connect(context, &[to], netns).await {
-        Ok(dialed) => relay(context, stream, dialed).await,
-        Err(PassthroughError::Forbidden) => reset(&stream),
-        Err(PassthroughError::Failed(error)) => {
-            tracing::debug!(%to, %error, "a connection beyond the mesh failed");
-            reset(&stream);
-        }
+        Ok(dialed) => return relay(context, stream, Bytes::new(), dialed),
+        Err(PassthroughError::Forbidden) => {}
+        Err(PassthroughError::Failed(error)) => tracing::debug!(%to, %error, "a connection beyond the mesh failed"),
     }
+    reset(&stream);
+    Stage::END
 }
 
-/// Relays bytes until both directions have ended.
-pub(super) async fn relay(context: &Context, stream: TcpStream, dialed: OutgoingConnection) {
-    relay_buffered(context, stream, Bytes::new(), dialed).await;
-}
-
-/// As [`relay`], after `buffered`, which was read from `stream` before.
-pub(super) async fn relay_buffered(context: &Context, stream: TcpStream, buffered: Bytes, dialed: OutgoingConnection) {
+/// Relays `buffered`, which was read from `stream` before, and then all bytes until both directions have ended.
+pub(super) fn relay(context: &Context, stream: TcpStream, buffered: Bytes, dialed: OutgoingConnection) -> Stage {
     let ends = [(stream.into(), Bytes::new()), (dialed.stream.into(), buffered)];
-    Box::pin(direct::relay(ends, context.state.parking.ticket(), context.state.drain.clone())).await;
+    Stage::last(direct::relay(ends, context.state.parking.ticket(), context.state.drain.clone()))
 }
 
 /// Makes the kernel reset the connection (RST) when it is closed.

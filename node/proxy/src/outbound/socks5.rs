@@ -4,14 +4,16 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use starling_http::socks5::{HandshakeError, Host, Reply, read_request, send_reply};
 use starling_proto::{Protocol, Rejected};
 use tokio::net::TcpStream;
 
 use crate::outbound::destination::ProxyTarget;
 use crate::outbound::detect::Undetected;
+use crate::outbound::detect::guard::Guard;
 use crate::outbound::passthrough::PassthroughError;
-use crate::outbound::{Caller, Context, Destination, ListenerConfig, destination, passthrough, tcp};
+use crate::outbound::{Caller, Context, Destination, destination, passthrough, tcp};
 
 /// Maximum time for a client to send its request.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -19,7 +21,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Reported to the client if there is no local address.
 const UNSPECIFIED_ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-pub(super) async fn serve(context: Arc<Context>, mut stream: TcpStream, listener: &ListenerConfig, caller: Caller) {
+pub(super) async fn serve(context: Arc<Context>, mut stream: TcpStream, caller: Caller) {
     caller.activity.silent();
     let request = tokio::time::timeout(HANDSHAKE_TIMEOUT, read_request(&mut stream)).await;
     caller.activity.busy();
@@ -38,11 +40,11 @@ pub(super) async fn serve(context: Arc<Context>, mut stream: TcpStream, listener
     match destination::resolve_host(&context, &host, request.port).await {
         Some(ProxyTarget::Service(destination)) => to_service(context, stream, destination, caller).await,
         Some(ProxyTarget::External(addresses)) => {
-            match passthrough::connect(&context, &addresses, listener.netns.as_ref()).await {
+            match passthrough::connect(&context, &addresses, caller.netns.as_ref()).await {
                 Ok(dialed) => {
                     let bound = dialed.stream.local_addr().unwrap_or(UNSPECIFIED_ADDRESS);
                     if send_reply(&mut stream, Reply::Succeeded, bound).await.is_ok() {
-                        passthrough::relay(&context, stream, dialed).await;
+                        passthrough::relay(&context, stream, Bytes::new(), dialed).run().await;
                     }
                 }
                 Err(PassthroughError::Forbidden) => reject(&mut stream, Reply::NotAllowed).await,
@@ -62,14 +64,14 @@ async fn to_service(context: Arc<Context>, mut stream: TcpStream, to: Destinatio
     if protocol.may_be_http() {
         // Later failures get an HTTP error response.
         if send_reply(&mut stream, Reply::Succeeded, UNSPECIFIED_ADDRESS).await.is_ok() {
-            Undetected::local(context, caller, to, protocol).serve(stream.into(), bytes::Bytes::new()).await;
+            Undetected::local(context, caller, to, protocol).serve(stream.into(), Bytes::new()).run().await;
         }
         return;
     }
-    match tcp::open(&context, &caller, &to, Protocol::Tcp).await {
+    match Box::pin(tcp::open(&context, &caller, &to, Protocol::Tcp)).await {
         Ok(tunnel) => {
             if send_reply(&mut stream, Reply::Succeeded, UNSPECIFIED_ADDRESS).await.is_ok() {
-                tunnel.relay(stream.into(), bytes::Bytes::new()).await;
+                tunnel.relay(stream.into(), Bytes::new(), Guard::Opaque).run().await;
             }
         }
         Err((mut observer, failure)) => {

@@ -30,7 +30,7 @@ use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::resume::{self, PausedClient};
 use crate::outbound::select::ReconnectWait;
 use crate::outbound::tcp_delay::{Delayed, TcpFaults};
-use crate::outbound::{Caller, Context, Destination, select, session, switchover};
+use crate::outbound::{Caller, Context, Destination, Stage, select, session, switchover};
 
 /// Maximum time that an application has to close a connection that was discarded unused.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -442,22 +442,17 @@ impl Tunnel {
         }
     }
 
-    /// Relays `buffered`, which was read from `stream` before, and then all that follows.
-    pub(super) async fn relay(self, stream: Stream, buffered: Bytes) {
-        self.relay_guarded(stream, buffered, Guard::Opaque).await;
-    }
-
-    /// The same with a guard, which has seen `buffered`.
-    pub(super) async fn relay_guarded(self, stream: Stream, buffered: Bytes, mut guard: Guard) {
-        let context = Arc::clone(&self.context);
-        let paused = {
+    /// Relays `buffered`, which was read from `stream` before and which `guard` has seen, and then all that follows.
+    pub(super) fn relay(self, stream: Stream, buffered: Bytes, mut guard: Guard) -> Stage {
+        Stage::new(async move {
+            let context = Arc::clone(&self.context);
             let (source, sink) = stream_ends(&stream);
-            Box::pin(self.relay_between((guard.watch(source), sink), stream.plain(), buffered)).await
-        };
 
-        if let Some(paused) = paused {
-            Box::pin(paused.resume(&context, stream, guard)).await;
-        }
+            match self.relay_between((guard.watch(source), sink), stream.plain(), buffered).await {
+                Some(paused) => Stage::last(async move { paused.resume(&context, stream, guard).await }),
+                None => Stage::END,
+            }
+        })
     }
 
     /// Relays an HTTP/2 stream. It is reset with `reset_reason` if the service fails.

@@ -78,9 +78,14 @@ impl Handover {
     /// Performs the handover when the relay has transferred enough. Never returns: poll it together with the transfer.
     pub(super) async fn run(self, successors: Successors, on_move: OnMove<'_>, counts: &ByteCounts) -> Infallible {
         match self {
-            Self::Client(client) => run_client(*client, successors, on_move, counts).await,
+            Self::Client(client) => {
+                wait_for_bulk_rate(counts).await;
+                // Boxed: most relays never get here.
+                Box::pin(run_client(*client, successors, on_move, counts)).await;
+            }
             Self::Server { handovers, caller, relay } => {
-                run_server(&handovers, (caller, relay), successors, on_move, counts).await;
+                wait_for_bytes(counts, MIN_RELAYED_BY_SERVER).await;
+                Box::pin(run_server(&handovers, (caller, relay), successors, on_move, counts)).await;
             }
         }
         pending().await
@@ -88,11 +93,9 @@ impl Handover {
 }
 
 async fn run_client(client: HandoverClient, successors: Successors, on_move: OnMove<'_>, counts: &ByteCounts) {
-    wait_for_bulk_rate(counts).await;
     let HandoverClient { handovers, pool, telemetry, target, head } = client;
     let Some(_permit) = handovers.acquire() else { return };
-    // Boxed: most relays never need it.
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, Box::pin(request_handover(&pool, &target, head))).await;
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, request_handover(&pool, &target, head)).await;
     let Ok(Some((connection, send, mut recv))) = response else { return };
     recv.mark_as_tunnel();
     telemetry.on_handed_over();
@@ -126,7 +129,6 @@ async fn run_server(
     on_move: OnMove<'_>,
     counts: &ByteCounts,
 ) {
-    wait_for_bytes(counts, MIN_RELAYED_BY_SERVER).await;
     let Some((mut send, mut recv)) = handovers.wait_for_stream(relay).await else { return };
     let Some(_permit) = handovers.acquire() else { return };
     let agreement = async {
