@@ -7,13 +7,16 @@
 
 use std::future::{Future, poll_fn};
 use std::ops::ControlFlow;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use futures_util::FutureExt;
+use futures_util::future::Either;
+use smallvec::SmallVec;
 use starling_balancing::{
     Availability, Cluster, Entry, FailedAttempt, FailureCause, Outcome, Pick, RetryDecision, RetryState, Session,
 };
@@ -34,7 +37,7 @@ const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Maximum wait for capacity before one attempt. Half of the remaining time is a further limit.
 const MAX_CAPACITY_WAIT: Duration = Duration::from_secs(1);
 
-type AttemptResult = Result<AttemptResponse, AttemptError>;
+type AttemptResult = Result<Box<AttemptResponse>, AttemptError>;
 
 /// The end of the attempts without a response.
 pub(super) enum NoResponse {
@@ -101,7 +104,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
     }
 
     /// Sends the request until a response can be returned, or nothing more can be tried.
-    pub(super) async fn run(&mut self) -> Result<AttemptResponse, NoResponse> {
+    pub(super) async fn run(&mut self) -> Result<Box<AttemptResponse>, NoResponse> {
         let request = self.request;
         if switchover::is_pending(&self.cluster) {
             let until = switchover::end_of_wait(request.time_limits.own_deadline().at());
@@ -109,67 +112,79 @@ impl<'r, 'c> Attempts<'r, 'c> {
                 Box::pin(switchover::wait_for_healthy(&request.context.state.discovery, &self.cluster, until)).await?;
         }
 
-        let mut running = Running(Vec::new());
-        // A response that reports a failure, while another attempt may still bring a better one.
-        let mut failed: Option<AttemptResponse> = None;
         loop {
-            let attempt = self.begin()?;
-            running.start(attempt.number, self.latest.clone(), || request.attempt(attempt));
-            let mut next_check = self.first_check();
-            let mut hang_check = self.next_hang_check();
-            let result = loop {
-                let is_hang_check_next = hang_check.is_some_and(|at| next_check.is_none_or(|next| at < next));
-                let wake_at = if is_hang_check_next { hang_check } else { next_check };
-                let event = tokio::select! {
-                    biased;
-                    event = running.next(&request.silent_attempts) => event,
-                    () = select::sleep_until(wake_at) => Event::IsSlow,
-                };
-                match event {
-                    Event::Ended(Ok(response)) if !response.is_failure(self.retry_state.policy(), self.is_probe()) => {
-                        return Ok(response);
-                    }
-                    Event::Ended(result) => {
-                        // A response tells the client more than an error of the mesh.
-                        let result = if let Some(response) = failed.take() { result.or(Ok(response)) } else { result };
-                        if running.0.is_empty() {
-                            break result;
-                        }
-                        if let Ok(response) = result {
-                            failed = Some(response);
-                            let now = Instant::now();
-                            next_check = Some((now + self.started.elapsed()).max(self.slow_at.unwrap_or(now)));
-                        }
-                    }
-                    Event::IsSlow if is_hang_check_next => {
-                        let leaves =
-                            |failover: Failover| failover.leaves(request.context, &self.cluster, running.entries());
-                        if self.may_resend() && self.failover.is_some_and(leaves) && (request.has_other_backend)() {
-                            return Err(NoResponse::FailOver);
-                        }
-                        hang_check = self.next_hang_check();
-                    }
-                    Event::IsSilent => {
-                        if let Some(attempt) = self.begin_beside(&running, Duplicate::Silence) {
-                            running.start(attempt.number, self.latest.clone(), || request.attempt(attempt));
-                        }
-                    }
-                    Event::IsSlow => {
-                        next_check = self.next_check();
-                        let is_overdue = self.slow_at.is_some_and(|slow_at| Instant::now() >= slow_at);
-                        let reason = if is_overdue { Duplicate::TryTimeout } else { Duplicate::Hedge };
-                        if let Some(attempt) = self.begin_beside(&running, reason) {
-                            running.start(attempt.number, self.latest.clone(), || request.attempt(attempt));
-                        } else if let Some(response) = failed.take() {
-                            break Ok(response);
-                        }
-                    }
-                }
+            let result = match self.run_round().await? {
+                Round::Served(response) => return Ok(response),
+                Round::Failed(result) => result,
             };
-            drop(running.0.drain(..));
+
             request.silent_attempts.store(0, Relaxed);
             if let ControlFlow::Break(result) = self.prepare_retry(result).await {
                 return result;
+            }
+        }
+    }
+
+    /// Runs one attempt, and those that start beside it.
+    async fn run_round(&mut self) -> Result<Round, NoResponse> {
+        let request = self.request;
+        let attempt = self.begin()?;
+        let number = attempt.number;
+        let first = pin!(request.attempt(attempt));
+        let mut running = Running::new(number, self.latest.clone(), first);
+
+        // A response that reports a failure, while another attempt may still bring a better one.
+        let mut failed = None;
+        let mut next_check = self.first_check();
+        let mut hang_check = self.next_hang_check();
+        loop {
+            let is_hang_check_next = hang_check.is_some_and(|at| next_check.is_none_or(|next| at < next));
+            let wake_at = if is_hang_check_next { hang_check } else { next_check };
+            let event = tokio::select! {
+                biased;
+                event = running.next(&request.silent_attempts) => event,
+                () = select::sleep_until(wake_at) => Event::IsSlow,
+            };
+
+            match event {
+                Event::Ended(Ok(response)) if !response.is_failure(self.retry_state.policy(), self.is_probe()) => {
+                    return Ok(Round::Served(response));
+                }
+                Event::Ended(result) => {
+                    // A response tells the client more than an error of the mesh.
+                    let result = if let Some(response) = failed.take() { result.or(Ok(response)) } else { result };
+                    if running.0.is_empty() {
+                        return Ok(Round::Failed(result));
+                    }
+                    if let Ok(response) = result {
+                        failed = Some(response);
+                        let now = Instant::now();
+                        next_check = Some((now + self.started.elapsed()).max(self.slow_at.unwrap_or(now)));
+                    }
+                }
+                Event::IsSlow if is_hang_check_next => {
+                    let leaves =
+                        |failover: Failover| failover.leaves(request.context, &self.cluster, running.entries());
+                    if self.may_resend() && self.failover.is_some_and(leaves) && (request.has_other_backend)() {
+                        return Err(NoResponse::FailOver);
+                    }
+                    hang_check = self.next_hang_check();
+                }
+                Event::IsSilent => {
+                    if let Some(attempt) = self.begin_beside(&running, Duplicate::Silence) {
+                        running.add(attempt.number, self.latest.clone(), request.attempt(attempt));
+                    }
+                }
+                Event::IsSlow => {
+                    next_check = self.next_check();
+                    let is_overdue = self.slow_at.is_some_and(|slow_at| Instant::now() >= slow_at);
+                    let reason = if is_overdue { Duplicate::TryTimeout } else { Duplicate::Hedge };
+                    if let Some(attempt) = self.begin_beside(&running, reason) {
+                        running.add(attempt.number, self.latest.clone(), request.attempt(attempt));
+                    } else if let Some(response) = failed.take() {
+                        return Ok(Round::Failed(Ok(response)));
+                    }
+                }
             }
         }
     }
@@ -255,7 +270,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
     /// allow it.
     fn begin_beside(
         &mut self,
-        running: &Running<impl Future<Output = AttemptResult>>,
+        running: &Running<'_, impl Future<Output = AttemptResult>>,
         reason: Duplicate,
     ) -> Option<Attempt> {
         let request = self.request;
@@ -312,7 +327,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
 
     /// Waits before the next attempt, after the last one has failed. Breaks with the result for the client if there is
     /// no next one.
-    async fn prepare_retry(&mut self, result: AttemptResult) -> ControlFlow<Result<AttemptResponse, NoResponse>> {
+    async fn prepare_retry(&mut self, result: AttemptResult) -> ControlFlow<Result<Box<AttemptResponse>, NoResponse>> {
         // A PUT that a paused host completes after its retry would overwrite later writes.
         if result.as_ref().is_err_and(|error| error.may_resume) {
             self.is_repeatable = self.is_safe;
@@ -472,7 +487,13 @@ async fn sleep(time: Duration) {
     }
 }
 
-#[allow(clippy::large_enum_variant, reason = "short-lived, and usually the large variant")]
+/// The result of attempts that ran at the same time.
+enum Round {
+    Served(Box<AttemptResponse>),
+    /// The response that reports a failure, or the error of the last attempt.
+    Failed(AttemptResult),
+}
+
 enum Event {
     Ended(AttemptResult),
     /// The running attempts take long.
@@ -489,19 +510,23 @@ enum Duplicate {
     Hedge,
 }
 
-/// Attempts that run at the same time.
-struct Running<F>(Vec<RunningAttempt<F>>);
+/// Attempts that run at the same time. Most requests have only one, which needs no allocation.
+struct Running<'p, F>(SmallVec<[RunningAttempt<'p, F>; 1]>);
 
-struct RunningAttempt<F> {
+struct RunningAttempt<'p, F> {
     number: u32,
     /// Only kept for requests that may have parallel attempts.
     entry: Option<Entry>,
-    result: Pin<Box<F>>,
+    result: Either<Pin<&'p mut F>, Pin<Box<F>>>,
 }
 
-impl<F: Future<Output = AttemptResult>> Running<F> {
-    fn start(&mut self, number: u32, entry: Option<Entry>, attempt: impl FnOnce() -> F) {
-        self.0.push(RunningAttempt { number, entry, result: crate::pin_in_place(attempt) });
+impl<'p, F: Future<Output = AttemptResult>> Running<'p, F> {
+    fn new(number: u32, entry: Option<Entry>, first: Pin<&'p mut F>) -> Self {
+        Self([RunningAttempt { number, entry, result: Either::Left(first) }].into())
+    }
+
+    fn add(&mut self, number: u32, entry: Option<Entry>, attempt: F) {
+        self.0.push(RunningAttempt { number, entry, result: Either::Right(Box::pin(attempt)) });
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {
@@ -511,7 +536,7 @@ impl<F: Future<Output = AttemptResult>> Running<F> {
     async fn next(&mut self, silent_attempts: &AtomicU32) -> Event {
         poll_fn(|cx| {
             for at in 0..self.0.len() {
-                if let Poll::Ready(result) = self.0[at].result.as_mut().poll(cx) {
+                if let Poll::Ready(result) = self.0[at].result.poll_unpin(cx) {
                     drop(self.0.swap_remove(at));
                     return Poll::Ready(Event::Ended(result));
                 }

@@ -261,7 +261,7 @@ impl<'c> Call<'c> {
             Ok(response) => {
                 let (cluster, endpoint) = (attempts.into_cluster(), Arc::clone(response.pick.endpoint()));
                 caller.authenticated.on_response(&endpoint);
-                let mut response = into_proxy_response(request, to, response, self.error_format);
+                let mut response = into_proxy_response(request, to, *response, self.error_format);
                 if let (Some(split_by), ProxyResponse::Complete(response)) = (cluster.split_by(), &mut response) {
                     response.headers.edit(|headers| session::set_endpoint_cookies(split_by, &endpoint, headers));
                 }

@@ -95,7 +95,7 @@ impl OutboundRequest<'_> {
     }
 
     /// Sends the request to an endpoint, and waits for the response head.
-    pub(super) async fn attempt(&self, attempt: Attempt) -> Result<AttemptResponse, AttemptError> {
+    pub(super) async fn attempt(&self, attempt: Attempt) -> Result<Box<AttemptResponse>, AttemptError> {
         let Attempt { cluster, pick, number, is_hedge, has_alternative, on_loss } = attempt;
         let context = self.context;
         let endpoint = Arc::clone(pick.endpoint());
@@ -140,7 +140,7 @@ impl OutboundRequest<'_> {
                 }
                 let pick = pending.responded();
                 select::record_load(context, self.head.source(), &cluster, &pick, &head);
-                return Ok(AttemptResponse { is_hedge, head, recv, send, remaining_body, pick, outstanding });
+                return Ok(Box::new(AttemptResponse { is_hedge, head, recv, send, remaining_body, pick, outstanding }));
             }
             Ok(ResponseStart { head, .. }) => {
                 select::record_load(context, self.head.source(), &cluster, pending.pick(), &head);
@@ -311,7 +311,7 @@ pub(super) struct AttemptError {
     pub(super) may_resume: bool,
 }
 
-/// The response head of an attempt, and the streams for the rest.
+/// The response head of an attempt, and the streams for the rest. It is moved often, and therefore boxed.
 pub(super) struct AttemptResponse {
     /// The attempt ran beside another one.
     pub(super) is_hedge: bool,
