@@ -34,7 +34,7 @@ fn parse(mut edge: Edge) -> Edge {
 // A request, written for the application.
 #[library_benchmark]
 #[bench::get((Edge::default(), read()))]
-fn forward((edge, head): (Edge, starling_proto::mesh::v1::StreamHeader)) -> Bytes {
+fn forward((edge, head): (Edge, starling_proto::mesh::v1::StreamHeader)) -> bytes::BytesMut {
     black_box(edge.forward(&head))
 }
 

@@ -49,7 +49,7 @@ impl Edge {
     /// # Panics
     /// If the head is invalid.
     #[must_use]
-    pub fn forward(&self, head: &v1::StreamHeader) -> Bytes {
+    pub fn forward(&self, head: &v1::StreamHeader) -> BytesMut {
         let head = RequestEncoder {
             head,
             source: None,

@@ -13,6 +13,7 @@ use starling_balancing::HealthCheckPolicy;
 use starling_config::{Health, Probe, SourceAddress};
 use starling_host::dial;
 use starling_host::sock_diag::{self, Transport};
+use starling_http::http1::put_header;
 use starling_proto::Protocol;
 
 use super::application::{Application, Resolver};
@@ -209,13 +210,13 @@ async fn http1(
     path: &str,
 ) -> Result<StatusCode, String> {
     let host = host(health, application);
-    let mut head = format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n").into_bytes();
+    let mut head = BytesMut::from(format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n").as_str());
     for (name, value) in &headers(health) {
-        head.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
+        put_header(&mut head, name.as_ref(), value.as_bytes());
     }
     head.extend(b"connection: close\r\n\r\n");
 
-    let request = RequestWriter::<LocalBody>::new(head.into(), None);
+    let request = RequestWriter::<LocalBody>::new(head, None);
     // Opens a new connection: one from the pool would not show whether the application still accepts connections.
     let exchange = Http1Pool::default()
         .send(application, resolver, ConnectionUser::Anybody, true, request, ResponseExpectation::default())

@@ -29,7 +29,7 @@ pub(super) async fn exchange(
     inbound: &InboundRequest,
     (limit_permit, in_flight): (ConcurrencyPermit, &InFlight),
     send: &mut SendHalf,
-    recv: RecvHalf,
+    mut recv: RecvHalf,
     observer: &mut RequestObserver,
 ) -> Result<ExchangeResult, ExchangeFailure> {
     let head = &inbound.head;
@@ -41,8 +41,7 @@ pub(super) async fn exchange(
     let (body, recv) = if head.no_body {
         (None, Some(recv))
     } else if allows_switch {
-        let (length, mut recv) = (head.content_length, recv);
-        head_bytes = with_body(head_bytes, length, &mut recv).await.map_err(ExchangeFailure::BeforeResponse)?;
+        append_body(&mut head_bytes, head.content_length, &mut recv).await.map_err(ExchangeFailure::BeforeResponse)?;
         (None, Some(recv))
     } else {
         (Some(receive_body(head, recv, notice.clone(), observer)), None)
@@ -52,7 +51,12 @@ pub(super) async fn exchange(
         0 => ConnectionUser::Anybody,
         number => ConnectionUser::Client(number),
     };
-    let mut exchange = match inbound.connected(send, pin!(send_request(inbound, user, writer, expected))).await {
+
+    let context = &inbound.context;
+    let is_repeatable = str::from_utf8(&head.method).is_ok_and(is_idempotent);
+    let sending =
+        context.http1_pool.send(inbound.application(), &context.resolver, user, is_repeatable, writer, expected);
+    let mut exchange = match inbound.connected(send, pin!(sending)).await {
         Ok(exchange) => exchange,
         Err(failure) => return Err(before_response(limit_permit, failure)),
     };
@@ -60,7 +64,7 @@ pub(super) async fn exchange(
         Ok(head) => head,
         Err(failure) => return Err(before_response(limit_permit, failure)),
     };
-    if is_repeatable(inbound) && exchange.may_precede_request(&head, inbound.started) {
+    if is_repeatable && exchange.may_precede_request(&head, inbound.started) {
         let detail = format!("{} closed an idle connection when the request arrived", inbound.endpoint.application);
         return Err(before_response(limit_permit, Failure::new(ErrorCode::UpstreamRefused, detail)));
     }
@@ -86,15 +90,14 @@ pub(super) async fn exchange(
         })
     };
     if user != ConnectionUser::Anybody || !authenticates_connection() {
-        let timeout = inbound.context.state.settings.load().limits.body_timeout;
-        inbound.context.http1_pool.put_back(inbound.application(), user, exchange, timeout).await;
+        let timeout = context.state.settings.load().limits.body_timeout;
+        context.http1_pool.put_back(inbound.application(), user, exchange, timeout).await;
     }
     Ok(ExchangeResult::Complete)
 }
 
 /// Appends the body of a request that may switch protocols. What follows on its stream belongs to the other protocol.
-async fn with_body(head: Bytes, length: u64, recv: &mut RecvHalf) -> Result<Bytes, Failure> {
-    let mut request = BytesMut::from(head);
+async fn append_body(request: &mut BytesMut, length: u64, recv: &mut RecvHalf) -> Result<(), Failure> {
     let end = request.len() as u64 + length;
     while (request.len() as u64) < end {
         match recv.recv_frame().await? {
@@ -102,25 +105,10 @@ async fn with_body(head: Bytes, length: u64, recv: &mut RecvHalf) -> Result<Byte
             _ => return Err(Failure::new(ErrorCode::HopProtocol, "the body does not have its declared length")),
         }
     }
-    Ok(request.freeze())
+    Ok(())
 }
 
-async fn send_request(
-    inbound: &InboundRequest,
-    user: ConnectionUser,
-    writer: RequestWriter,
-    expected: ResponseExpectation,
-) -> Result<Exchange, LocalError> {
-    let context = &inbound.context;
-    let is_repeatable = is_repeatable(inbound);
-    context.http1_pool.send(inbound.application(), &context.resolver, user, is_repeatable, writer, expected).await
-}
-
-fn is_repeatable(inbound: &InboundRequest) -> bool {
-    std::str::from_utf8(&inbound.head.method).is_ok_and(is_idempotent)
-}
-
-fn encode_head(inbound: &InboundRequest, observer: &mut RequestObserver) -> Result<Bytes, Failure> {
+fn encode_head(inbound: &InboundRequest, observer: &mut RequestObserver) -> Result<BytesMut, Failure> {
     let head = &inbound.head;
     let traceparent = inbound.begin_span(observer);
     let is_local = inbound.endpoint.application.is_local();

@@ -291,7 +291,7 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
 /// Writes a request to an application: its head, then its body as it arrives over the hop.
 pub(crate) struct RequestWriter<B = LocalBody> {
     /// Unwritten part of the head of a request without a body.
-    head: Bytes,
+    head: BytesMut,
     written: u64,
     /// State of a request with a body.
     body_state: Option<Box<BodyState<B>>>,
@@ -312,12 +312,12 @@ enum BodyFraming {
 
 impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> RequestWriter<B> {
     /// Creates a writer for an encoded head and an optional body with its declared length.
-    pub(crate) fn new(head: Bytes, body: Option<(B, Option<u64>)>) -> Self {
+    pub(crate) fn new(head: BytesMut, body: Option<(B, Option<u64>)>) -> Self {
         let Some((body, length)) = body else { return Self { head, written: 0, body_state: None } };
         let body = Some((body, length.map_or(BodyFraming::Chunked, BodyFraming::Length)));
         let mut body_state = Box::new(BodyState { queue: WriteQueue::default(), body });
-        body_state.queue.push(head);
-        Self { head: Bytes::new(), written: 0, body_state: Some(body_state) }
+        body_state.queue.push(head.freeze());
+        Self { head: BytesMut::new(), written: 0, body_state: Some(body_state) }
     }
 
     /// Writes what is available, without waiting.
@@ -364,7 +364,7 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> RequestWriter<B> {
     }
 
     fn discard(&mut self) {
-        (self.head, self.body_state) = (Bytes::new(), None);
+        (self.head, self.body_state) = (BytesMut::new(), None);
     }
 
     fn poll_write(&mut self, cx: &mut Context<'_>, connection: &LocalConnection) -> Poll<Result<(), ExchangeError>> {
@@ -376,7 +376,9 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> RequestWriter<B> {
                 None if !self.head.is_empty() => {
                     match ready!(connection.stream.poll_write(cx, &[IoSlice::new(&self.head)])) {
                         Ok(0) => Err(io::ErrorKind::WriteZero.into()),
-                        written => written.inspect(|len| self.head.advance(*len)),
+                        // The buffer is freed at once, so that the next request can reuse it.
+                        Ok(length) if length == self.head.len() => Ok(std::mem::take(&mut self.head).len()),
+                        written => written.inspect(|length| self.head.advance(*length)),
                     }
                 }
                 _ => return connection.stream.poll_flush(cx).map_err(ExchangeError::Write),
@@ -468,14 +470,14 @@ mod tests {
     const OK: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
 
     fn get() -> RequestWriter<TestBody> {
-        RequestWriter::new(Bytes::from_static(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n"), None)
+        RequestWriter::new(BytesMut::from("GET / HTTP/1.1\r\nhost: x\r\n\r\n"), None)
     }
 
     fn post(length: Option<u64>, pieces: impl IntoIterator<Item = &'static str>) -> RequestWriter<TestBody> {
         let frames: Vec<_> =
             pieces.into_iter().map(|piece| Ok(Frame::data(Bytes::from_static(piece.as_bytes())))).collect();
         RequestWriter::new(
-            Bytes::from_static(b"POST / HTTP/1.1\r\nhost: x\r\n\r\n"),
+            BytesMut::from("POST / HTTP/1.1\r\nhost: x\r\n\r\n"),
             Some((BodyExt::boxed(StreamBody::new(stream::iter(frames))), length)),
         )
     }
@@ -591,7 +593,7 @@ mod tests {
         };
         let early = stream::once(ready(Ok(Frame::data(Bytes::from_static(b"up")))));
         let slow = BodyExt::boxed(StreamBody::new(early.chain(stream::once(late))));
-        let slow = RequestWriter::new(Bytes::from_static(b"POST / HTTP/1.1\r\n\r\n"), Some((slow, Some(6))));
+        let slow = RequestWriter::new(BytesMut::from("POST / HTTP/1.1\r\n\r\n"), Some((slow, Some(6))));
         let (_, mut exchange) = send_request(&pool, &address, slow).await.unwrap();
         assert_eq!(body(&mut exchange).await.unwrap(), b"ok");
         response_read.send(()).unwrap();
@@ -699,7 +701,7 @@ mod tests {
             Ok::<_, HopBodyError>(Frame::data(Bytes::from_static(b"up")))
         };
         let slow = BodyExt::boxed(StreamBody::new(stream::once(late).chain(stream::pending())));
-        let slow = RequestWriter::new(Bytes::from_static(b"POST / HTTP/1.1\r\n\r\n"), Some((slow, Some(6))));
+        let slow = RequestWriter::new(BytesMut::from("POST / HTTP/1.1\r\n\r\n"), Some((slow, Some(6))));
         let (_, mut exchange) = send_request(&Http1Pool::default(), &address, slow).await.unwrap();
         assert_eq!(exchange.piece().await.unwrap(), Piece::Data(Bytes::from_static(b"half")));
         reset.send(()).unwrap();

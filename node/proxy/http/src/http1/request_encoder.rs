@@ -47,7 +47,7 @@ const MAX_ADDED_BYTES: usize = 256;
 
 impl RequestEncoder<'_> {
     /// Encodes the head. Framing headers of the peer are rejected: the framing follows from the fields of the hop.
-    pub fn encode(&self) -> Result<Bytes, InvalidRequest> {
+    pub fn encode(&self) -> Result<BytesMut, InvalidRequest> {
         let head = self.head;
         check(head)?;
         let header_bytes: usize = head.headers.iter().map(|field| field.name.len() + field.value.len() + 4).sum();
@@ -122,7 +122,7 @@ impl RequestEncoder<'_> {
             put_header(&mut buffer, b"upgrade", &head.upgrade);
         }
         buffer.put_slice(b"\r\n");
-        Ok(buffer.freeze())
+        Ok(buffer)
     }
 }
 
