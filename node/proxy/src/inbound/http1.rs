@@ -68,11 +68,13 @@ pub(super) async fn exchange(
         let detail = format!("{} closed an idle connection when the request arrived", inbound.endpoint.application);
         return Err(before_response(limit_permit, Failure::new(ErrorCode::UpstreamRefused, detail)));
     }
-    inbound.on_response(limit_permit, in_flight, Outcome::from_http_status(head.status.as_u16()));
+
+    let now = Instant::now();
+    inbound.on_response(limit_permit, in_flight, Outcome::from_http_status(head.status.as_u16()), now);
 
     let content_type =
         || head.lines().find(|(name, _)| name.eq_ignore_ascii_case(b"content-type")).map(|(_, value)| value);
-    observer.on_response(head.status, BodyKind::new(head.content_length, content_type), Instant::now());
+    observer.on_response(head.status, BodyKind::new(head.content_length, content_type), now);
 
     if head.status == StatusCode::SWITCHING_PROTOCOLS
         && let Some(recv) = recv

@@ -83,11 +83,12 @@ pub(super) async fn exchange(
 
     let length = response.headers().get(header::CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
     let body_kind = BodyKind::new(length, || Some(response.headers().get(header::CONTENT_TYPE)?.as_bytes()));
-    observer.on_response(response.status(), body_kind, Instant::now());
+    let now = Instant::now();
+    observer.on_response(response.status(), body_kind, now);
 
     // A gRPC response without a body has its status in the headers.
     let grpc_status = grpc_status(response.headers());
-    inbound.on_response(limit_permit, in_flight, Outcome::from_response(response.status().as_u16(), grpc_status));
+    inbound.on_response(limit_permit, in_flight, Outcome::from_response(response.status().as_u16(), grpc_status), now);
     if let Some(status) = grpc_status {
         observer.on_grpc_status(status);
     }

@@ -159,8 +159,13 @@ impl InboundRequest {
     }
 
     /// Call it when the response has begun.
-    pub(crate) fn on_response(&self, limit_permit: ConcurrencyPermit, in_flight: &InFlight, outcome: Outcome) {
-        let now = Instant::now();
+    pub(crate) fn on_response(
+        &self,
+        limit_permit: ConcurrencyPermit,
+        in_flight: &InFlight,
+        outcome: Outcome,
+        now: Instant,
+    ) {
         limit_permit.on_response(now);
         if outcome == Outcome::Success {
             in_flight.on_response(now - self.started, now);

@@ -129,13 +129,13 @@ impl<'r, 'c> Attempts<'r, 'c> {
     async fn run_round(&mut self) -> Result<Round, NoResponse> {
         let request = self.request;
         let attempt = self.begin()?;
-        let number = attempt.number;
+        let Attempt { number, started, .. } = attempt;
         let first = pin!(request.attempt(attempt));
         let mut running = Running::new(number, self.latest.clone(), first);
 
         // A response that reports a failure, while another attempt may still bring a better one.
         let mut failed = None;
-        let mut next_check = self.first_check();
+        let mut next_check = self.first_check(started);
         let mut hang_check = self.next_hang_check();
         loop {
             let is_hang_check_next = hang_check.is_some_and(|at| next_check.is_none_or(|next| at < next));
@@ -191,16 +191,17 @@ impl<'r, 'c> Attempts<'r, 'c> {
 
     /// Chooses the endpoint of an attempt while no other is running.
     fn begin(&mut self) -> Result<Attempt, Failure> {
-        if self.request.time_limits.deadline().is_expired(Instant::now()) {
+        let now = Instant::now();
+        if self.request.time_limits.deadline().is_expired(now) {
             return Err(Failure::new(ErrorCode::Deadline, "the deadline has passed"));
         }
         let may_probe = self.is_repeatable && self.retry_state.policy().allows_retries();
         let (context, excluded) = (self.request.context, self.retry_state.excluded());
-        let pick = select::pick(context, &self.cluster, self.session.as_ref(), excluded, may_probe)?;
-        Ok(self.attempt(pick, false))
+        let pick = select::pick(context, &self.cluster, self.session.as_ref(), excluded, may_probe, now)?;
+        Ok(self.attempt(pick, false, now))
     }
 
-    fn attempt(&mut self, mut pick: Pick, is_hedge: bool) -> Attempt {
+    fn attempt(&mut self, mut pick: Pick, is_hedge: bool, started: Instant) -> Attempt {
         if self.request.size.is_large_upload() {
             pick.exempt_from_stall_detection();
         }
@@ -215,7 +216,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             Some(_) if self.request.to.pin.is_some() => OnLoss::Move,
             _ => OnLoss::MoveIfPossible,
         };
-        Attempt { cluster: Arc::clone(&self.cluster), pick, number, is_hedge, has_alternative, on_loss }
+        Attempt { cluster: Arc::clone(&self.cluster), pick, number, started, is_hedge, has_alternative, on_loss }
     }
 
     /// Whether another endpoint could get the request after the attempt with this number.
@@ -224,17 +225,17 @@ impl<'r, 'c> Attempts<'r, 'c> {
     }
 
     /// When to check for the first time whether another attempt is to start beside the one that begins now.
-    fn first_check(&mut self) -> Option<Instant> {
+    fn first_check(&mut self, now: Instant) -> Option<Instant> {
         if !self.may_run_twice || !self.may_follow(self.retry_state.attempt_number()) {
             return None;
         }
         let request = self.request;
         let try_timeout = request.context.state.settings.load().defaults.try_timeout;
         if request.time_limits.attempt_timeout.is_none() {
-            self.slow_at = self.cluster.attempt_deadline(request.time_limits.deadline(), try_timeout, Instant::now());
+            self.slow_at = self.cluster.attempt_deadline(request.time_limits.deadline(), try_timeout, now);
         }
         let is_hedged = self.cluster.policy().hedge && self.retry_state.attempt_number() == 0;
-        let hedge_at = is_hedged.then(|| self.cluster.hedge_delay()).flatten().map(|delay| Instant::now() + delay);
+        let hedge_at = is_hedged.then(|| self.cluster.hedge_delay()).flatten().map(|delay| now + delay);
         hedge_at.into_iter().chain(self.slow_at).min()
     }
 
@@ -300,7 +301,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             return None;
         }
 
-        let pick = || select::pick(request.context, &self.cluster, None, &excluded, false).ok();
+        let pick = || select::pick(request.context, &self.cluster, None, &excluded, false, now).ok();
         let pick = match reason {
             Duplicate::Silence if self.cluster.budget().withdraw_for_transport_failure(now) => pick()?,
             Duplicate::TryTimeout if self.cluster.budget().withdraw(now) => pick()?,
@@ -313,7 +314,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         let latest = latest.endpoint().key.clone();
         self.retry_state.on_parallel_attempt(latest);
         self.record_retry();
-        Some(self.attempt(pick, true))
+        Some(self.attempt(pick, true, now))
     }
 
     /// A request without a deadline is a long poll or an event stream if its endpoint responds to others. A `try_timeout`

@@ -62,6 +62,7 @@ pub(super) struct Attempt {
     pub(super) pick: Pick,
     /// 0 is the first.
     pub(super) number: u32,
+    pub(super) started: Instant,
     /// It runs beside another attempt.
     pub(super) is_hedge: bool,
     /// Another endpoint can be tried if this one cannot be reached.
@@ -96,10 +97,10 @@ impl OutboundRequest<'_> {
 
     /// Sends the request to an endpoint, and waits for the response head.
     pub(super) async fn attempt(&self, attempt: Attempt) -> Result<Box<AttemptResponse>, AttemptError> {
-        let Attempt { cluster, pick, number, is_hedge, has_alternative, on_loss } = attempt;
+        let Attempt { cluster, pick, number, started, is_hedge, has_alternative, on_loss } = attempt;
         let context = self.context;
         let endpoint = Arc::clone(pick.endpoint());
-        let pending = PendingAttempt::new(pick, &cluster, self.time_limits.deadline(), &self.has_response);
+        let pending = PendingAttempt::new(pick, &cluster, started, self.time_limits.deadline(), &self.has_response);
         let connect_timeout = || self.time_limits.deadline().connect_timeout(has_alternative, Instant::now());
         let error = |failure: Failure| {
             self.observer.lock().on_attempt_failed(&endpoint, failure.code);
@@ -133,17 +134,19 @@ impl OutboundRequest<'_> {
             },
             Err(failure) => Err(failure),
         };
+
+        let now = Instant::now();
         let failure = match result {
             Ok(ResponseStart { head, recv, send, remaining_body }) if head.error.is_empty() => {
                 if head.over_quota {
                     self.charges.on_failed(ErrorCode::Quota);
                 }
-                let pick = pending.responded();
-                select::record_load(context, self.head.source(), &cluster, &pick, &head);
+                let pick = pending.responded(now);
+                select::record_load(context, self.head.source(), &cluster, &pick, &head, now);
                 return Ok(Box::new(AttemptResponse { is_hedge, head, recv, send, remaining_body, pick, outstanding }));
             }
             Ok(ResponseStart { head, .. }) => {
-                select::record_load(context, self.head.source(), &cluster, pending.pick(), &head);
+                select::record_load(context, self.head.source(), &cluster, pending.pick(), &head, now);
                 // Reported for the primary connection, so that the pool learns that the peer drains.
                 select::remote_failure(&primary, head)
             }
@@ -357,7 +360,7 @@ pub(super) type BodyTransfer = Pin<Box<dyn Future<Output = Result<(), SendBodyEr
 /// A running attempt. If it is dropped, its endpoint is recorded as not having responded so far.
 struct PendingAttempt<'r> {
     pick: Option<Pick>,
-    cluster: Arc<Cluster>,
+    cluster: &'r Cluster,
     started: Instant,
     has_deadline: bool,
     /// Whether any attempt of the request has received a response.
@@ -365,17 +368,23 @@ struct PendingAttempt<'r> {
 }
 
 impl<'r> PendingAttempt<'r> {
-    fn new(pick: Pick, cluster: &Arc<Cluster>, deadline: Deadline, has_response: &'r AtomicBool) -> Self {
+    fn new(
+        pick: Pick,
+        cluster: &'r Cluster,
+        started: Instant,
+        deadline: Deadline,
+        has_response: &'r AtomicBool,
+    ) -> Self {
         let has_deadline = deadline.at().is_some();
-        Self { pick: Some(pick), cluster: Arc::clone(cluster), started: Instant::now(), has_deadline, has_response }
+        Self { pick: Some(pick), cluster, started, has_deadline, has_response }
     }
 
     const fn pick(&self) -> &Pick {
         self.pick.as_ref().expect("it is taken at the end")
     }
 
-    fn responded(mut self) -> Pick {
-        self.cluster.on_response(self.started.elapsed(), Instant::now());
+    fn responded(mut self, now: Instant) -> Pick {
+        self.cluster.on_response(now - self.started, now);
         self.has_response.store(true, Relaxed);
         self.pick.take().expect("it is taken once")
     }
@@ -425,10 +434,10 @@ mod tests {
         let other_request = AtomicBool::new(false);
         let deadline = Deadline::default_from(now);
         let pick = || cluster.pick(&[], |_| false, &mut rand::rng(), now).unwrap();
-        let attempt = |has_response| PendingAttempt::new(pick(), cluster, deadline, has_response);
+        let attempt = |has_response| PendingAttempt::new(pick(), cluster, now, deadline, has_response);
         let [first, second, other] = [&has_response, &has_response, &other_request].map(attempt);
         assert_eq!(first.abandoned_outcome(), Outcome::TimedOut);
-        drop(second.responded());
+        drop(second.responded(now));
         assert_eq!([first.abandoned_outcome(), other.abandoned_outcome()], [Outcome::LostHedge, Outcome::TimedOut]);
     }
 }

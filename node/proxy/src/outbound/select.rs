@@ -35,8 +35,8 @@ pub(super) fn pick(
     session: Option<&Session>,
     exclude: &[EndpointKey],
     may_probe: bool,
+    now: Instant,
 ) -> Result<Pick, Failure> {
-    let now = Instant::now();
     let options = PickOptions { exclude, may_probe };
     let is_unreachable = |endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now);
     if let Some(pick) = session.and_then(|session| cluster.pick_for_session(session, options, is_unreachable, now)) {
@@ -161,9 +161,15 @@ pub(super) fn remote_failure(connection: &Connection, head: v1::ResponseHead) ->
 
 /// Records the load report in a response: the load of the endpoint, and the retries further down the call chain.
 /// `source`: path of the calling service.
-pub(super) fn record_load(context: &Context, source: &str, cluster: &Cluster, pick: &Pick, head: &v1::ResponseHead) {
+pub(super) fn record_load(
+    context: &Context,
+    source: &str,
+    cluster: &Cluster,
+    pick: &Pick,
+    head: &v1::ResponseHead,
+    now: Instant,
+) {
     let Some(load) = &head.load else { return };
-    let now = Instant::now();
     // An endpoint whose program is down has little load, which must not attract requests.
     if head.error.is_empty() {
         pick.on_load(load, now);

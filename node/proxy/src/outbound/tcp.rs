@@ -152,7 +152,7 @@ impl Opener {
             }
 
             let (session, excluded) = (self.session.as_ref(), self.retry_state.excluded());
-            let mut pick = select::pick(&self.context, &cluster, session, excluded, true)?;
+            let mut pick = select::pick(&self.context, &cluster, session, excluded, true, Instant::now())?;
             match self.attempt(&cluster, pick.endpoint(), observer).await {
                 Ok((hop, end)) => {
                     pick.on_outcome(Outcome::Success, Instant::now());
