@@ -7,6 +7,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::hash::{Hash, Hasher};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -29,7 +30,19 @@ pub struct ContextPropagation {
 
 /// Trace IDs come from clients: the hasher is seeded randomly, against collision attacks.
 type Partition = HashMap<Key, ActiveRequests, RandomState>;
-type Key = (TraceId, ServiceName);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Key {
+    trace: TraceId,
+    service: ServiceName,
+}
+
+/// A trace passes only a few services of one node, so hashing their names would not spread the keys.
+impl Hash for Key {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        hasher.write_u128(u128::from_ne_bytes(self.trace.to_bytes()));
+    }
+}
 
 /// Requests of one trace to one service.
 #[derive(Debug)]
@@ -126,7 +139,7 @@ impl ContextPropagation {
             depth: head.depth.saturating_add(1),
             versions,
         };
-        let key = (trace, service.clone());
+        let key = Key { trace, service: service.clone() };
         match self.partition(trace).entry(key.clone()) {
             Entry::Vacant(entry) => {
                 let end = inherited_context.deadline.as_ref().map(|deadline| Arc::clone(&deadline.end));
@@ -143,7 +156,9 @@ impl ContextPropagation {
     /// Returns what a request of this trace inherits that `service` sends; `None` if the service is not processing a
     /// request of the trace.
     pub fn inherited(&self, trace: TraceId, service: &ServiceName) -> Option<InheritedContext> {
-        self.partition(trace).get(&(trace, service.clone())).map(|active| active.inherited_context.clone())
+        self.partition(trace)
+            .get(&Key { trace, service: service.clone() })
+            .map(|active| active.inherited_context.clone())
     }
 
     fn partition(&self, trace: TraceId) -> MutexGuard<'_, Partition> {
@@ -177,7 +192,7 @@ impl InheritedContext {
 impl ServedRequest {
     /// The response has begun: it may take longer than the deadline.
     pub fn on_response(&self, now: Instant) {
-        if let Some(active) = self.context_propagation.partition(self.key.0).get_mut(&self.key) {
+        if let Some(active) = self.context_propagation.partition(self.key.trace).get_mut(&self.key) {
             active.inherited_context.deadline = None;
             active.notify_children(ParentEnd::Answered(now));
         }
@@ -186,7 +201,7 @@ impl ServedRequest {
 
 impl Drop for ServedRequest {
     fn drop(&mut self) {
-        let mut partition = self.context_propagation.partition(self.key.0);
+        let mut partition = self.context_propagation.partition(self.key.trace);
         if let Some(active) = partition.get_mut(&self.key) {
             active.requests -= 1;
             if active.requests == 0 {
