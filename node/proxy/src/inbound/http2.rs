@@ -24,7 +24,7 @@ use starling_http::http2::{InvalidFields, is_flood};
 use starling_proto::ErrorCode;
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
 use starling_proto::mesh::v1;
-use starling_telemetry::{BodyKind, RequestObserver};
+use starling_telemetry::{BodyKind, RequestObserver, TRACEPARENT};
 
 use self::body_writer::{BodyWriter, Upload, has_refused_trailers};
 use crate::inbound::http2_sharing::{MAX_SHARED_FIELD_BYTES, Sharing};
@@ -411,7 +411,7 @@ fn request(
         let mut traceparent = HeaderValue::from_bytes(&traceparent).map_err(|_| invalid("the trace"))?;
         // The value is unique: it must not replace reusable entries in the compression table of HPACK.
         traceparent.set_sensitive(true);
-        headers.insert("traceparent", traceparent);
+        headers.insert(TRACEPARENT, traceparent);
     }
     // The bytes of a tunnel would exceed the declared length.
     if head.has_content_length && !allows_switch {

@@ -328,7 +328,8 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
     let is_fallback =
         is_http2 && !inbound.head.upgrade.is_empty() && Box::pin(http2::cannot_upgrade(inbound, &send)).await;
     let result = if is_http2 && !is_fallback {
-        Box::pin(http2::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer)).await
+        crate::pin_in_place(|| http2::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer))
+            .await
     } else {
         http1::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer).await
     };

@@ -3,7 +3,7 @@
 //! (decision 21).
 
 use std::future::{Future, poll_fn};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -139,6 +139,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let mut drain = shared.context.state.drain.clone();
+    let mut closing = pin!(drain.closing());
+    let mut removed = pin!(shared.route.removed());
     let (mut is_draining, mut idle) = (false, Duration::ZERO);
     let (mut written, mut is_flushing) = (0, false);
     let mut opened = 0;
@@ -168,7 +170,7 @@ where
                     shared.caller.activity.busy();
                     let (shared, drain_hold) = (Arc::clone(shared), shared.context.state.drain.hold());
                     // Boxed, because the runtime copies a spawned future about ten times.
-                    tokio::spawn(Box::pin(async move {
+                    tokio::spawn(crate::pin_in_place(|| async move {
                         let Shared { context, caller, route, .. } = &*shared;
                         let started = Instant::now();
                         match serve_request(context, caller, route, request, respond, &drain_hold).await {
@@ -184,11 +186,11 @@ where
                 Some(Err(error)) => return count(&shared.context, &error),
                 None => return,
             },
-            () = shared.route.removed(), if !is_draining => {
+            () = &mut removed, if !is_draining => {
                 is_draining = true;
                 connection.graceful_shutdown();
             }
-            () = drain.closing(), if !is_draining => {
+            () = &mut closing, if !is_draining => {
                 is_draining = true;
                 connection.graceful_shutdown();
                 // The last responses may still be in transit. The node does not wait for a client that neither reads

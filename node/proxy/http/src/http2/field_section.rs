@@ -5,7 +5,7 @@ use http::{HeaderMap, HeaderName, Method, StatusCode};
 use super::hpack::{BlockError, field_size, put_literal};
 use crate::error_response::ErrorFormat;
 use crate::headers::{MAX_RESPONSE_HEADERS, is_hop_by_hop};
-use crate::http1::{is_token, is_value};
+use crate::http1::{is_lowercase_token, is_value};
 
 /// The field that carries [`InvalidFields`] through `h2`. A peer that sends it fails only its own message.
 static MARKER: HeaderName = HeaderName::from_static("starling-invalid-fields");
@@ -143,7 +143,7 @@ impl FieldSection {
         }
 
         self.closed_pseudo_headers = u8::MAX;
-        if !is_token(name) || name.iter().any(u8::is_ascii_uppercase) {
+        if !is_lowercase_token(name) {
             return Err(InvalidFields::Name);
         }
         if is_hop_by_hop(name) && !(name == b"te" && value == b"trailers") {
