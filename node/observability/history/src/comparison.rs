@@ -108,11 +108,10 @@ impl Comparison {
 
     /// In the order of [`Criterion`].
     pub(crate) fn regressions(&self, tolerance: &Tolerance) -> Vec<Regression> {
-        let failures = |counts: &Counts| counts.failed.saturating_add(counts.refused());
         let late = tolerance.limit(self.totals[1].quantile(0.95).unwrap_or_default());
 
         let found = [
-            self.by_share(Criterion::Failures, tolerance, failures),
+            self.by_share(Criterion::Failures, tolerance, Counts::failed_or_refused),
             self.by_share(Criterion::Timeouts, tolerance, |counts| timeouts(counts, late)),
             self.by_share(Criterion::ClientErrors, tolerance, |counts| counts.client_errors),
             self.by_latency(50, tolerance),

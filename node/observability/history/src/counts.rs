@@ -211,6 +211,11 @@ impl Counts {
         self.error(ErrorCode::Denied).saturating_add(self.error(ErrorCode::Refused))
     }
 
+    /// Calls that count against a version in a release: failures, and refusals by a policy.
+    pub fn failed_or_refused(&self) -> u64 {
+        self.failed.saturating_add(self.refused())
+    }
+
     /// Calls that a quota refused.
     pub fn over_quota(&self) -> u64 {
         self.error(ErrorCode::Quota)

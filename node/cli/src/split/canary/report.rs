@@ -85,7 +85,7 @@ impl Report {
             let latency = |quantile| counts.quantile(quantile).map(|latency| latency.as_secs_f64());
             row.seconds = elapsed.as_secs();
             row.attempts = counts.requests;
-            row.failed = counts.failed.saturating_add(counts.refused());
+            row.failed = counts.failed_or_refused();
             row.cancelled = counts.cancelled;
             row.client_errors = counts.client_errors;
             row.p50 = latency(0.5);
