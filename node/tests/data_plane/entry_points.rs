@@ -90,6 +90,19 @@ async fn connect_to_an_unreachable_target_returns_an_error_code() {
 }
 
 #[tokio::test]
+async fn early_data_of_a_refused_connect_is_no_request() {
+    let backend = Backend::fixed("hello").await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
+    let connect = "CONNECT nobody.mesh:80 HTTP/1.1\r\nhost: nobody.mesh:80\r\n\r\n";
+    let early_data = "POST http://orders.mesh/ HTTP/1.1\r\nhost: orders.mesh\r\nconnection: close\r\n\r\n";
+
+    let received = exchange(web.proxy(), [connect, early_data].concat()).await;
+
+    assert!(received.starts_with("HTTP/1.1 503 "), "{received}");
+    assert_eq!(received.matches("HTTP/1.1 ").count(), 1, "{received}");
+}
+
+#[tokio::test]
 async fn proxy_forwards_to_external_hosts_unchanged() {
     let backend = Backend::fixed("outside").await;
     let mesh = TestMesh::new();

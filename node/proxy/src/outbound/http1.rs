@@ -237,10 +237,12 @@ impl Connection {
     ) -> NextStep {
         let Head { mut parts, keeps_alive, .. } = head;
         let is_closing = drain_hold.is_draining() || self.route.is_removed();
+        // What follows a refused CONNECT may be data for its tunnel, which must not pass for a request (RFC 9931).
+        let is_connect = parts.method == Method::CONNECT;
         let response_options = ResponseOptions {
             is_head: parts.method == Method::HEAD,
             version: parts.version,
-            keeps_alive: keeps_alive && !is_closing,
+            keeps_alive: keeps_alive && !is_closing && !is_connect,
         };
         let state = &self.context.state;
         let route = if matches!(self.route, ListenerRoute::Proxy) {
