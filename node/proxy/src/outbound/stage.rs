@@ -48,7 +48,7 @@ mod tests {
 
         // Unlike an async block, this future keeps its state after it has completed.
         let first = Stage::new(poll_fn(move |_| {
-            let _held = &state;
+            assert_eq!(Arc::strong_count(&state), 1);
             Poll::Ready(next.take().unwrap())
         }));
         first.run().await;
