@@ -58,6 +58,8 @@ pub const MAX_HEADER_BYTES: usize = 64 * 1024;
 
 /// Maximum number of response headers: what the hop accepts, minus the fields that the mesh adds.
 pub(crate) const MAX_RESPONSE_HEADERS: usize = 1_000;
+/// The longest name that [`HeaderName`] accepts, in bytes.
+pub(crate) const MAX_NAME_LENGTH: usize = (1 << 16) - 1;
 
 /// Common values of `Connection`, which name headers that are never forwarded.
 const COMMON_CONNECTION_OPTIONS: [&str; 5] = ["keep-alive", "close", "upgrade", "te", "transfer-encoding"];
@@ -145,10 +147,15 @@ pub fn join_cookies(headers: &mut HeaderMap) -> Result<(), TooManyCookies> {
     Ok(())
 }
 
-/// Members of the comma-separated lists in all fields of this name (RFC 9110, section 5.6.1).
+/// Members of a comma-separated list (RFC 9110, section 5.6.1).
+pub(crate) fn split_list(value: &[u8]) -> impl Iterator<Item = &[u8]> {
+    value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii)
+}
+
+/// Members of the lists in all fields of this name.
 pub fn list_members(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
-    let members = headers.get_all(name).into_iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
-    members.filter_map(|member| std::str::from_utf8(member.trim_ascii()).ok())
+    let members = headers.get_all(name).into_iter().flat_map(|value| split_list(value.as_bytes()));
+    members.filter_map(|member| std::str::from_utf8(member).ok())
 }
 
 /// Whether a comma-separated list contains `word`, ignoring case.

@@ -4,11 +4,8 @@ use bytes::BytesMut;
 use http::header::{CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue};
 use starling_proto::mesh::v1;
 
-use crate::headers::{self, InvalidHeader};
+use crate::headers::{self, InvalidHeader, MAX_NAME_LENGTH};
 use crate::http1::{is_lowercase_token, is_value, put_header};
-
-/// [`HeaderName`] has a higher limit, in bytes.
-const MAX_PLAIN_NAME_LENGTH: usize = 1024;
 
 /// Valid headers of a response. They keep the format of the hop until something needs a map: HTTP/2, or a change.
 #[derive(Debug)]
@@ -100,7 +97,7 @@ impl ResponseHeaders {
 fn is_plain(v1::Header { name, value }: &v1::Header) -> bool {
     let is_end_to_end = name != "content-length" && !headers::is_hop_by_hop(name);
     let is_trimmed = value.trim_ascii().len() == value.len();
-    is_end_to_end && is_trimmed && name.len() <= MAX_PLAIN_NAME_LENGTH && is_lowercase_token(name) && is_value(value)
+    is_end_to_end && is_trimmed && name.len() <= MAX_NAME_LENGTH && is_lowercase_token(name) && is_value(value)
 }
 
 fn with_length(mut headers: HeaderMap, content_length: Option<u64>) -> HeaderMap {

@@ -12,6 +12,7 @@ use memchr::{memchr, memchr3, memrchr};
 use starling_config::{Limits, MAX_HEADER_FIELDS};
 use starling_proto::Rejected;
 
+use crate::headers;
 use crate::http1::{Payload, RawTarget, decimal, encode_target, range_in};
 
 /// Head of a request, and the framing of its body.
@@ -229,7 +230,7 @@ impl<'b> ControlFields<'b> {
             "content-length" => self.content_length.add(value),
             "transfer-encoding" => self.transfer_encoding.add(value),
             "connection" => {
-                for option in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
+                for option in headers::split_list(value) {
                     self.asks_to_close |= option.eq_ignore_ascii_case(b"close");
                     self.asks_to_keep_alive |= option.eq_ignore_ascii_case(b"keep-alive");
                 }

@@ -240,7 +240,7 @@ impl Framing {
     }
 
     fn on_transfer_encoding(&mut self, value: &[u8]) {
-        for coding in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
+        for coding in headers::split_list(value) {
             // Older servers send `identity` for no coding (RFC 2616, section 3.6).
             if self.chunked.is_none() && (coding.is_empty() || coding.eq_ignore_ascii_case(b"identity")) {
                 continue;
@@ -253,7 +253,7 @@ impl Framing {
     }
 
     fn on_connection(&mut self, value: &[u8]) {
-        for option in value.split(|byte| *byte == b',').map(<[u8]>::trim_ascii) {
+        for option in headers::split_list(value) {
             if option.eq_ignore_ascii_case(b"close") {
                 self.must_close = true;
             } else if option.eq_ignore_ascii_case(b"keep-alive") {
@@ -286,7 +286,7 @@ impl Framing {
 
 /// Parses a length, or a list that repeats the same length (RFC 9112, section 6.3).
 fn length(value: &[u8]) -> Option<u64> {
-    let mut members = value.split(|byte| *byte == b',').map(|member| decimal(member.trim_ascii()));
+    let mut members = headers::split_list(value).map(decimal);
     let first = members.next()??;
     members.all(|other| other == Some(first)).then_some(first)
 }

@@ -4,13 +4,11 @@ use http::{HeaderMap, HeaderName, Method, StatusCode};
 
 use super::hpack::{BlockError, field_size, put_literal};
 use crate::error_response::ErrorFormat;
-use crate::headers::{MAX_RESPONSE_HEADERS, is_hop_by_hop};
+use crate::headers::{MAX_NAME_LENGTH, MAX_RESPONSE_HEADERS, is_hop_by_hop};
 use crate::http1::{is_lowercase_token, is_value};
 
 /// The field that carries [`InvalidFields`] through `h2`. A peer that sends it fails only its own message.
 static MARKER: HeaderName = HeaderName::from_static("starling-invalid-fields");
-/// The longest name that [`HeaderName`] accepts, in bytes.
-const MAX_NAME_LENGTH: usize = (1 << 16) - 1;
 
 /// The other side of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
