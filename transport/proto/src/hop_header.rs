@@ -148,25 +148,17 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for ResponseHead
 #[inline]
 fn number(buffer: &mut BytesMut, tag: u32, value: u64) {
     if value != 0 {
-        key_and_varint(buffer, tag, WireType::Varint, value);
+        encode_key(tag, WireType::Varint, buffer);
+        encode_varint(value, buffer);
     }
 }
 
 #[inline]
 fn bytes(buffer: &mut BytesMut, tag: u32, value: &[u8]) {
     if !value.is_empty() {
-        key_and_varint(buffer, tag, WireType::LengthDelimited, value.len() as u64);
+        encode_key(tag, WireType::LengthDelimited, buffer);
+        encode_varint(value.len() as u64, buffer);
         buffer.put_slice(value);
-    }
-}
-
-#[inline]
-fn key_and_varint(buffer: &mut BytesMut, tag: u32, kind: WireType, value: u64) {
-    if let (..16, Ok(value @ ..0x80)) = (tag, u8::try_from(value)) {
-        buffer.extend_from_slice(&[short_key(tag, kind), value]);
-    } else {
-        encode_key(tag, kind, buffer);
-        encode_varint(value, buffer);
     }
 }
 
