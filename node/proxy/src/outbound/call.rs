@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use http::header::{AUTHORIZATION, CONTENT_TYPE};
 use http::request::Parts;
-use http::{HeaderName, Response, StatusCode};
+use http::{HeaderName, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
 use starling_balancing::{
@@ -29,7 +29,9 @@ use crate::outbound::failover::Failover;
 use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::request_body::{ReplayBody, RequestBody};
 use crate::outbound::request_head::{HeadOptions, RequestHeadBuilder};
-use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse, ResponseBody, ResponseGuard};
+use crate::outbound::response::{
+    ClientHead, ClientResponse, InterimResponses, ProxyResponse, ResponseBody, ResponseGuard,
+};
 use crate::outbound::resume;
 use crate::outbound::tcp::{OpenStream, Tunnel};
 use crate::outbound::time_limits::TimeLimits;
@@ -263,7 +265,7 @@ impl<'c> Call<'c> {
                 caller.authenticated.on_response(&endpoint);
                 let mut response = into_proxy_response(request, to, *response, self.error_format);
                 if let (Some(split_by), ProxyResponse::Complete(response)) = (cluster.split_by(), &mut response) {
-                    response.headers.edit(|headers| session::set_endpoint_cookies(split_by, &endpoint, headers));
+                    response.head.headers.edit(|headers| session::set_endpoint_cookies(split_by, &endpoint, headers));
                 }
                 Forwarded::Response(response)
             }
@@ -435,10 +437,9 @@ fn into_proxy_response(
         context.state.bulk_predictor.record(size, head.content_length);
     }
 
-    let reason = ReasonPhrase::new(head.reason);
+    let client_head = ClientHead { status, reason: ReasonPhrase::new(head.reason), headers };
     if let Some(mut send) = send {
         if status == StatusCode::SWITCHING_PROTOCOLS {
-            let response = switching_response(reason, headers);
             let drain_hold = context.state.drain.hold();
             let stream = OpenStream {
                 hop: relay::Hop::new(send, recv),
@@ -448,7 +449,7 @@ fn into_proxy_response(
             };
             let tunnel =
                 Tunnel { context: Arc::clone(context), stream, observer, drain_hold, opener: None, faults: None };
-            return ProxyResponse::Tunnel(response, Box::new(tunnel));
+            return ProxyResponse::Tunnel(client_head, Box::new(tunnel));
         }
         // The upgrade was declined, so nothing follows the request.
         let _ = send.finish();
@@ -470,16 +471,5 @@ fn into_proxy_response(
         Some(whole_by) => ResponseBody::Timed(body, Box::pin(tokio::time::sleep_until(whole_by.into()))),
         None => ResponseBody::Hop(body),
     };
-    ProxyResponse::Complete(ClientResponse { status, reason, headers, body })
-}
-
-fn switching_response(reason: Option<ReasonPhrase>, headers: ResponseHeaders) -> Response<()> {
-    let mut response = Response::new(());
-    *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
-    *response.headers_mut() = headers.into_map();
-
-    if let Some(reason) = reason {
-        response.extensions_mut().insert(reason);
-    }
-    response
+    ProxyResponse::Complete(ClientResponse { head: client_head, body })
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use http::header::{ALLOW, HOST, MAX_FORWARDS, PROXY_AUTHORIZATION};
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
 use starling_proto::{Port, Protocol, Rejected};
@@ -13,7 +13,7 @@ use starling_routes::baggage;
 use crate::ingress::{ExternalRequest, Routed};
 use crate::outbound::call::{Call, Target, replayable};
 use crate::outbound::request_body::RequestBody;
-use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse};
+use crate::outbound::response::{ClientHead, ClientResponse, InterimResponses, ProxyResponse};
 use crate::outbound::routed::Decision;
 use crate::outbound::{Caller, Context, Destination, ListenerRoute, response, routed, tcp};
 
@@ -80,7 +80,7 @@ async fn connect(context: &Arc<Context>, caller: &Caller, to: &Destination) -> P
     }
 
     match tcp::open(context, caller, to, Protocol::Tcp).await {
-        Ok(tunnel) => ProxyResponse::Tunnel(Response::new(()), Box::new(tunnel)),
+        Ok(tunnel) => ProxyResponse::Tunnel(ClientHead::new(StatusCode::OK, HeaderMap::new()), Box::new(tunnel)),
         Err((observer, failure)) => {
             ProxyResponse::Complete(response::recorded_error(observer, to, &failure, ErrorFormat::Http))
         }

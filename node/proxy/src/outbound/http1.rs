@@ -285,16 +285,15 @@ impl Connection {
                 // The body is not forwarded. The client may never send or complete it, and what follows would be read
                 // as a part of it (RFC 9110, section 10.1.1).
                 let may_withhold_body = expects_continue && !got_continue && self.reader.body_bytes_read() == 0;
-                let may_discard_body = may_withhold_body || response.status.as_u16() >= 400;
+                let may_discard_body = may_withhold_body || response.head.status.as_u16() >= 400;
                 let forwards_body = !may_discard_body || self.reader.is_body_complete();
                 let response_options =
                     ResponseOptions { keeps_alive: response_options.keeps_alive && forwards_body, ..response_options };
                 self.send_response(response, response_options, forwards_body, drain_hold).await
             }
             ProxyResponse::Tunnel(head, tunnel) => {
-                let (parts, ()) = head.into_parts();
                 let protocol = requested_protocol.unwrap_or_default();
-                match self.writer().send_switch(&parts, &protocol).await {
+                match self.writer().send_switch(&head, &protocol).await {
                     Ok(()) => NextStep::Switch(Switch::Tunnel(tunnel)),
                     Err(_) => NextStep::Gone,
                 }

@@ -32,7 +32,7 @@ use tokio::time::Instant;
 use crate::outbound::detect::Undetected;
 use crate::outbound::request_body::{Http2Body, RequestBody};
 use crate::outbound::request_head::SwitchTo;
-use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse, ResponseBody};
+use crate::outbound::response::{ClientHead, ClientResponse, InterimResponses, ProxyResponse, ResponseBody};
 use crate::outbound::{Caller, Context, ListenerRoute, Stage, dispatch, response};
 
 /// The announced header list size is this many times `limits.header_bytes`, because HTTP/2 adds 32 bytes for each field.
@@ -342,9 +342,10 @@ fn check_head(context: &Context, parts: &mut Parts) -> Result<(), Failure> {
 
 /// Removes what would make a response malformed in HTTP/2. Strict clients end their connection after such a response.
 fn adapt(mut response: ClientResponse, is_head: bool) -> ClientResponse {
-    match response.status {
-        StatusCode::NO_CONTENT => drop(response.headers.edit(|headers| headers.remove(CONTENT_LENGTH))),
-        StatusCode::UPGRADE_REQUIRED => drop(response.headers.edit(|headers| headers.remove(UPGRADE))),
+    let head = &mut response.head;
+    match head.status {
+        StatusCode::NO_CONTENT => drop(head.headers.edit(|headers| headers.remove(CONTENT_LENGTH))),
+        StatusCode::UPGRADE_REQUIRED => drop(head.headers.edit(|headers| headers.remove(UPGRADE))),
         _ => {}
     }
 
@@ -379,14 +380,14 @@ fn to_http1_upgrade(parts: &mut Parts) -> HeaderMap {
 }
 
 /// Converts the head of a response that opens a tunnel to HTTP/2.
-fn tunnel_head(mut head: Response<()>, request_headers: &HeaderMap, is_upgrade: bool) -> Result<Response<()>, Failure> {
+fn tunnel_head(head: ClientHead, request_headers: &HeaderMap, is_upgrade: bool) -> Result<Response<()>, Failure> {
+    let mut headers = head.headers.into_map();
     let is_websocket = request_headers.contains_key(http::header::SEC_WEBSOCKET_KEY);
-    if is_upgrade && is_websocket && !headers::is_websocket_accepted(request_headers, head.headers_mut()) {
+    if is_upgrade && is_websocket && !headers::is_websocket_accepted(request_headers, &mut headers) {
         let what = "the application's Sec-WebSocket-Accept does not fit the key (RFC 6455, section 4.1)";
         return Err(Failure::new(ErrorCode::UpstreamProtocol, what));
     }
-    *head.status_mut() = StatusCode::OK;
-    Ok(head)
+    Ok(new_head(StatusCode::OK, headers))
 }
 
 /// Waits for the response, and forwards interim responses.
@@ -427,7 +428,7 @@ fn new_head(status: StatusCode, headers: HeaderMap) -> Response<()> {
 
 async fn send(
     context: &Context,
-    ClientResponse { status, headers, mut body, .. }: ClientResponse,
+    ClientResponse { head, mut body }: ClientResponse,
     error_format: ErrorFormat,
     mut respond: SendResponse<Bytes>,
     drain_hold: &DrainHold,
@@ -436,7 +437,7 @@ async fn send(
     let (deadline, is_endless) = (body.deadline(), body.size_hint().exact().is_none());
     let is_external = body.is_external();
     let is_empty = body.is_end_stream();
-    let sent = respond.send_response(new_head(status, headers.into_map()), is_empty);
+    let sent = respond.send_response(new_head(head.status, head.headers.into_map()), is_empty);
     let mut stream = sent.map_err(|_| StreamReset::BeforeResponse)?;
     if is_empty {
         return Ok(());

@@ -31,7 +31,7 @@ const MAX_QUEUED_INTERIM: usize = 8;
 pub(super) enum ProxyResponse {
     Complete(ClientResponse),
     /// After this head, the connection or stream carries another protocol.
-    Tunnel(Response<()>, Box<Tunnel>),
+    Tunnel(ClientHead, Box<Tunnel>),
     /// A CONNECT request for a service of this protocol is accepted. The tunnel may carry HTTP.
     Connected(Destination, Protocol),
     /// A fault resets the connection or the HTTP/2 stream.
@@ -41,34 +41,43 @@ pub(super) enum ProxyResponse {
 impl ProxyResponse {
     pub(super) fn edit_headers(&mut self, change: impl FnOnce(&mut HeaderMap)) {
         match self {
-            Self::Complete(response) => response.headers.edit(change),
-            Self::Tunnel(head, _) => change(head.headers_mut()),
+            Self::Complete(ClientResponse { head, .. }) | Self::Tunnel(head, _) => head.headers.edit(change),
             Self::Connected(..) | Self::Reset => {}
         }
     }
 
     /// The response for a client outside the mesh: an error response of the mesh has only its code.
     pub(super) fn without_details(mut self) -> Self {
-        if let Self::Complete(ClientResponse { headers, body: ResponseBody::Generated(Some(body)), .. }) = &mut self {
-            *body = headers.edit(error_response::remove_details);
+        if let Self::Complete(ClientResponse { head, body: ResponseBody::Generated(Some(body)), .. }) = &mut self {
+            *body = head.headers.edit(error_response::remove_details);
         }
         self
     }
 }
 
-/// A response for a client of any HTTP version.
-pub(super) struct ClientResponse {
+/// The head of a response for a client of any HTTP version.
+pub(super) struct ClientHead {
     pub(super) status: StatusCode,
     /// `None`: the usual one of the status.
     pub(super) reason: Option<ReasonPhrase>,
     pub(super) headers: ResponseHeaders,
+}
+
+impl ClientHead {
+    pub(super) fn new(status: StatusCode, headers: HeaderMap) -> Self {
+        Self { status, reason: None, headers: headers.into() }
+    }
+}
+
+pub(super) struct ClientResponse {
+    pub(super) head: ClientHead,
     pub(super) body: ResponseBody,
 }
 
 impl ClientResponse {
     /// A response of the mesh itself.
     pub(super) fn generated(status: StatusCode, headers: HeaderMap, body: Option<Bytes>) -> Self {
-        Self { status, reason: None, headers: headers.into(), body: ResponseBody::Generated(body) }
+        Self { head: ClientHead::new(status, headers), body: ResponseBody::Generated(body) }
     }
 
     /// Frees the head, which shares the buffer of its packet. A body may last for hours.

@@ -10,7 +10,6 @@ use crate::relay::SendTimeout;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::FutureExt;
 use http::header::{self, HeaderMap};
-use http::response::Parts;
 use http::{StatusCode, Version};
 use http_body::{Body, Frame};
 use jiff::Timestamp;
@@ -22,7 +21,7 @@ use starling_http::{Stream, WriteQueue};
 use tokio::time::Instant;
 
 use crate::outbound::http1_reader::Reader;
-use crate::outbound::response::{ClientResponse, InterimResponse, ResponseBody};
+use crate::outbound::response::{ClientHead, ClientResponse, InterimResponse, ResponseBody};
 
 /// Maximum size of the first piece of a body that is copied behind the head, in bytes.
 const MAX_COPIED_BODY: usize = 4096;
@@ -108,10 +107,10 @@ impl<'s> Writer<'s> {
     }
 
     /// Sends a response that switches to `protocol` or, after CONNECT, to any protocol. No HTTP/1 follows it.
-    pub(super) async fn send_switch(&mut self, parts: &Parts, protocol: &[u8]) -> io::Result<()> {
-        let mut head = status_line(parts.status, parts.extensions.get());
-        write_headers(&mut head, &parts.headers);
-        if parts.status == StatusCode::SWITCHING_PROTOCOLS {
+    pub(super) async fn send_switch(&mut self, response: &ClientHead, protocol: &[u8]) -> io::Result<()> {
+        let mut head = status_line(response.status, response.reason.as_ref());
+        response.headers.put(&mut head);
+        if response.status == StatusCode::SWITCHING_PROTOCOLS {
             put_header(&mut head, b"connection", b"upgrade");
             put_header(&mut head, b"upgrade", protocol);
         }
@@ -272,7 +271,7 @@ fn poll_ready_frame(mut body: Pin<&mut ResponseBody>) -> Option<Next> {
 }
 
 fn body_framing(response: &ClientResponse, response_options: ResponseOptions) -> BodyFraming {
-    let has_none = [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&response.status);
+    let has_none = [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&response.head.status);
     if response_options.is_head || has_none {
         BodyFraming::None
     } else if response.body.size_hint().exact().is_some() {
@@ -285,7 +284,7 @@ fn body_framing(response: &ClientResponse, response_options: ResponseOptions) ->
 }
 
 fn encode_head(response: &ClientResponse, framing: BodyFraming, version: Version, keeps_alive: bool) -> BytesMut {
-    let ClientResponse { status, reason, headers, body } = response;
+    let ClientResponse { head: ClientHead { status, reason, headers }, body } = response;
     let mut head = status_line(*status, reason.as_ref());
     headers.put(&mut head);
 

@@ -81,13 +81,13 @@ async fn exchange(
     let body = replayable(body, &mut observer);
     let target = Target { is_mirrored: true, ..Target::service(to, cluster) };
     let response = call.forward(target, &parts, body, observer).await.into_response();
-    let ProxyResponse::Complete(ClientResponse { status, headers, mut body, .. }) = response else { return None };
+    let ProxyResponse::Complete(ClientResponse { head, mut body }) = response else { return None };
 
-    let mut last_fields = headers.into_map();
+    let mut last_fields = head.headers.into_map();
     while let Some(frame) = body.frame().await {
         last_fields = frame.ok()?.into_trailers().unwrap_or(last_fields);
     }
 
     let grpc_status = last_fields.get(GRPC_STATUS).and_then(|status| status.to_str().ok()?.parse().ok());
-    Some(Outcome::from_response(status.as_u16(), grpc_status))
+    Some(Outcome::from_response(head.status.as_u16(), grpc_status))
 }

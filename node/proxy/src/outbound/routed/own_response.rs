@@ -26,7 +26,7 @@ impl OwnResponse {
                 observer.on_status(status);
                 let mut response = call.fail(observer, &failure);
                 if let ProxyResponse::Complete(response) = &mut response {
-                    response.status = status;
+                    response.head.status = status;
                 }
                 response
             }
