@@ -96,7 +96,8 @@ def http2(pair, address, options):
 def grpc(messages):
     def test(pair, address, options):
         host = "10.77.0.2" if pair.peer.name == "direct" else "127.0.0.1"
-        address = {"starling": "127.0.0.1:8083", "baseline": "127.0.0.1:8083", "direct": f"{host}:{GRPC_PORT}"}.get(pair.peer.name, address)
+        if not pair.peer.conf:
+            address = f"{host}:{GRPC_PORT}" if pair.peer.name == "direct" else "127.0.0.1:8083"
         program = os.environ.get("BENCH_GRPC")
         if not program or pair.peer.conf not in ("", *GRPC_PROXIES):
             return {"contended": False}

@@ -4,7 +4,7 @@
 # Everything is on, as a user would run it: access log to a file, metrics, trace context, spans sampled at 1% and sent
 # to a collector. Needs root (network namespaces). peers/setup.sh installs the other proxies and the load generators.
 #   STARLING_BIN=...                  a build of starling; default: the profile-guided build (deploy/release/build)
-#   BASELINE_BIN=...                  another build of starling to compare with
+#   BASELINE_BIN=...                  other builds of starling to compare with, separated by commas
 #   CARRIER=auto                      what the hop runs over: auto, quic, tcp
 #   EXPORT=off                        no access log and no spans: the defaults of Starling, and what the peers do
 #   VS=haproxy-h2                     the peers to compare with; empty: none
@@ -56,9 +56,10 @@ node() {
 a=$(node a 10.77.0.1 web)
 b=$(node b 10.77.0.2 backend backend-tcp iperf grpc)
 pairs=(--starling "$a" "$b")
-if [ -n "${BASELINE_BIN:-}" ]; then
-  pairs+=(--baseline "${a/" $starling "/" $BASELINE_BIN "}" "${b/" $starling "/" $BASELINE_BIN "}")
-fi
+IFS=, read -ra baselines <<<"${BASELINE_BIN:-}"
+for baseline in "${baselines[@]}"; do
+  pairs+=(--baseline "${a/" $starling "/" $baseline "}" "${b/" $starling "/" $baseline "}")
+done
 if [[ $* == *grpc* && -z ${BENCH_GRPC:-} ]]; then
   cargo build --release --locked --quiet -p starling-bench-grpc
   BENCH_GRPC=$(cargo metadata --format-version 1 --no-deps | jq -r .target_directory)/release/starling-bench-grpc

@@ -28,6 +28,7 @@ MEASURES = {
 }
 COUNTS = {"errors": "errors", "contended": "rounds contended", "failed": "rounds failed"}
 SETTLE_SECS = 1
+MIN_ROUNDS_FOR_QUARTILES = 5
 
 
 @dataclasses.dataclass
@@ -41,7 +42,7 @@ def parse_arguments(description: str) -> argparse.Namespace:
     known = {peer.name: peer for peer in PEERS}
     parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--starling", nargs=2, metavar=("A", "B"), help="commands that start the two nodes")
-    parser.add_argument("--baseline", nargs=2, metavar=("A", "B"), help="the same for another build, to compare with")
+    parser.add_argument("--baseline", nargs=2, action="append", default=[], metavar=("A", "B"), help="the same for another build; repeatable")
     parser.add_argument("--vs", default="", metavar="PEER,...", help=f"any of {', '.join(known)}")
     parser.add_argument("--control", action="store_true", help="run the last peer twice, to show the noise")
     parser.add_argument("--tests", default="sat,low,rate,conn,connop,bulk,bulkr", help="default: %(default)s")
@@ -61,9 +62,8 @@ def parse_arguments(description: str) -> argparse.Namespace:
     if unknown := names.keys() - known.keys():
         parser.error(f"unknown peers: {', '.join(unknown)}; choose from {', '.join(known)}")
 
-    options.peers = [known[name] for name in names]
-    if options.baseline:
-        options.peers.insert(0, Peer("baseline", *options.baseline))
+    baselines = [Peer(f"baseline-{number}", *commands) for number, commands in enumerate(options.baseline, 1)]
+    options.peers = baselines + [known[name] for name in names]
     if options.starling:
         options.peers.insert(0, Peer("starling", *options.starling))
     if not options.peers:
@@ -113,8 +113,12 @@ def run_peer(peer: Peer, options: argparse.Namespace) -> list[Result]:
     return results
 
 
+def rounds(results: list[Result], test: str, key: str, peer: str) -> list[float]:
+    return [result.metrics[key] for result in results if result.test == test and result.peer == peer and key in result.metrics]
+
+
 def summarize(results: list[Result], test: str, key: str, peer: str) -> float | None:
-    values = [result.metrics[key] for result in results if result.test == test and result.peer == peer and key in result.metrics]
+    values = rounds(results, test, key, peer)
     if not values:
         return None
     return sum(values) if key in COUNTS else statistics.median(values)
@@ -125,6 +129,13 @@ def cell(value: float | None, reference: float | None = None) -> str:
         return "-"
     text = f"{value:,.0f}" if abs(value) >= 100 else f"{value:.3g}"
     return f"{text} ({reference / value:.2f})" if reference and value else text
+
+
+def quartiles(values: list[float]) -> str:
+    if len(values) < MIN_ROUNDS_FOR_QUARTILES:
+        return "-"
+    lower, _, upper = statistics.quantiles(values, method="inclusive")
+    return f"{cell(lower)} to {cell(upper)}"
 
 
 def table(results: list[Result], peers: list[str]) -> Iterator[list[str]]:
@@ -139,6 +150,10 @@ def table(results: list[Result], peers: list[str]) -> Iterator[list[str]]:
                 continue
             reference = values[0] if key in MEASURES else None
             yield [test, label, cell(values[0]), *(cell(value, reference) for value in values[1:])]
+
+            samples = [rounds(results, test, key, peer) for peer in peers]
+            if key.startswith("pair_") and any(len(sample) >= MIN_ROUNDS_FOR_QUARTILES for sample in samples):
+                yield [test, f"{label}, quartiles", *map(quartiles, samples)]
 
             direct = summarize(results, test, key, "direct")
             if direct and test in ("rate", "rate1k") and key in ("p50", "p99", "p999"):
