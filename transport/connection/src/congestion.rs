@@ -1,85 +1,240 @@
-//! CUBIC, with an exception for the probes of a silent connection.
+//! Congestion control of QUIC connections: CUBIC, with two additions.
 //!
-//! An outage fills the congestion window. quinn then sends nothing, not even acknowledgements, until its probe timeout, which
-//! doubles without a limit. A connection would stay silent for up to twice the length of the outage.
+//! **On a long path, each stream that is sending has a window** (decision 99). Without the mesh, these streams would be TCP
+//! connections, and a lost packet would slow down only one of them. quinn does not tell whose packet was acknowledged or lost.
+//! But it serves the streams in turn, so their windows take turns too.
+//!
+//! **Probes of a silent connection may exceed the window.** An outage fills it. quinn then sends nothing, not even
+//! acknowledgements, until its probe timeout, which doubles without a limit. A connection would stay silent for up to twice the
+//! length of the outage.
 
 use std::any::Any;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
+use crate::long_path::PathLength;
+
+/// Delay that a peer may add to an acknowledgement (RFC 9000, section 18.2: `max_ack_delay`).
+pub(crate) const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
 /// Room beyond the bytes in flight, in packets. quinn sends one less: two, as for a probe timeout (RFC 9002, section 6.2.4).
 const PROBE_ROOM: u64 = 3;
+/// Maximum number of windows of a connection. Further streams share them.
+const MAX_FLOWS: usize = 256;
+/// Acknowledged bytes include packet headers, so a write counts for one byte more in this many.
+const OVERHEAD_DIVISOR: u64 = 16;
+/// Maximum backlog of a flow in bytes, above any window of a stream. It bounds the error of that estimate.
+const MAX_BACKLOG: u64 = 2 << 20;
 
-/// Lets the next transmission of this connection exceed the congestion window.
-pub(crate) fn allow_probe(connection: &quinn::Connection) {
-    if let Ok(controller) = connection.congestion_state().into_any().downcast::<ProbingCubic>() {
-        controller.is_probe_due.store(true, Relaxed);
+/// The part of a connection's congestion control that other tasks use.
+#[derive(Debug, Default)]
+pub(crate) struct Congestion {
+    is_probe_due: AtomicBool,
+    is_long_path: AtomicBool,
+    /// Each has the window with the same index.
+    flows: Mutex<Vec<Flow>>,
+}
+
+/// A stream with unacknowledged data. Without any, the flow is free for the next stream.
+#[derive(Debug, Clone, Copy)]
+struct Flow {
+    stream: u64,
+    /// Estimate of the bytes that are written and not acknowledged.
+    backlog: u64,
+}
+
+impl Congestion {
+    /// That of the current path of a connection.
+    pub(crate) fn of(connection: &quinn::Connection) -> Arc<Self> {
+        let controller = connection.congestion_state().into_any().downcast::<StreamCubic>();
+        controller.map(|controller| controller.shared).unwrap_or_default()
+    }
+
+    /// Lets the next transmission exceed the window.
+    pub(crate) fn allow_probe(&self) {
+        self.is_probe_due.store(true, Relaxed);
+    }
+
+    pub(crate) fn is_long_path(&self) -> bool {
+        self.is_long_path.load(Relaxed)
+    }
+
+    /// A stream has passed bytes to quinn.
+    pub(crate) fn on_written(&self, stream: u64, bytes: u64) {
+        if !self.is_long_path() {
+            return;
+        }
+
+        let mut flows = self.flows.lock();
+        let own = flows.iter().position(|flow| flow.stream == stream && flow.backlog > 0);
+        let least_busy = || (0..flows.len()).min_by_key(|index| flows[*index].backlog);
+        let reusable = || least_busy().filter(|index| flows[*index].backlog == 0 || flows.len() == MAX_FLOWS);
+        let index = own.or_else(reusable).unwrap_or(flows.len());
+        if index == flows.len() {
+            flows.push(Flow { stream, backlog: 0 });
+        }
+
+        let backlog = flows[index].backlog + bytes + bytes / OVERHEAD_DIVISOR;
+        flows[index] = Flow { stream, backlog: backlog.min(MAX_BACKLOG) };
     }
 }
 
-pub(crate) struct ProbingCubicFactory;
+pub(crate) struct StreamCubicFactory;
 
-impl ControllerFactory for ProbingCubicFactory {
+impl ControllerFactory for StreamCubicFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        let cubic = Arc::new(CubicConfig::default()).build(now, mtu);
-        Box::new(ProbingCubic { cubic, mtu, in_flight: 0, is_probe_due: Arc::default() })
+        Box::new(StreamCubic::new(now, mtu))
     }
 }
 
-struct ProbingCubic {
-    cubic: Box<dyn Controller>,
+struct StreamCubic {
+    /// The window of each flow. The first one also serves a connection without flows.
+    windows: Vec<Box<dyn Controller>>,
+    /// The flow that had the last turn.
+    turn: usize,
+    path: PathLength,
     mtu: u16,
     /// Bytes in flight at the last acknowledgement, plus those sent since.
     in_flight: u64,
     /// Shared with clones, since quinn gives out only those.
-    is_probe_due: Arc<AtomicBool>,
+    shared: Arc<Congestion>,
 }
 
-impl Controller for ProbingCubic {
+impl StreamCubic {
+    fn new(now: Instant, mtu: u16) -> Self {
+        Self {
+            windows: vec![cubic(now, mtu)],
+            turn: 0,
+            path: PathLength::default(),
+            mtu,
+            in_flight: 0,
+            shared: Arc::default(),
+        }
+    }
+
+    /// The sum of the windows of all busy flows.
+    fn total_window(&self) -> u64 {
+        let flows = self.shared.flows.lock();
+        let window =
+            |index: usize| self.windows.get(index).map_or_else(|| self.initial_window(), |cubic| cubic.window());
+        let busy = || flows.iter().enumerate().filter(|(_, flow)| flow.backlog > 0);
+
+        // A stream with little data must not lend its window to a bulk transfer. But quinn paces by the window, so one that
+        // just fits the data would spread it over a whole round trip.
+        let sum: u64 = busy().map(|(index, flow)| window(index).min(2 * flow.backlog)).sum();
+        sum.max(window(busy().next().map_or(0, |(index, _)| index)))
+    }
+
+    /// Gives the turn to the next busy flow, and returns its index.
+    fn next_turn(&mut self, flows: &[Flow], now: Instant) -> Option<usize> {
+        let mut indices = (1..=flows.len()).map(|step| (self.turn + step) % flows.len());
+        self.turn = indices.find(|index| flows[*index].backlog > 0)?;
+
+        while self.windows.len() <= self.turn {
+            self.windows.push(cubic(now, self.mtu));
+        }
+        Some(self.turn)
+    }
+
+    /// Deducts acknowledged bytes from the flows. Returns the one whose turn it was, and its backlog before.
+    fn deduct(&mut self, mut bytes: u64, now: Instant) -> Option<(usize, u64)> {
+        let shared = Arc::clone(&self.shared);
+        let mut flows = shared.flows.lock();
+
+        // A packet may carry several small streams.
+        let mut first = None;
+        while bytes > 0
+            && let Some(index) = self.next_turn(&flows, now)
+        {
+            let backlog = flows[index].backlog;
+            first.get_or_insert((index, backlog));
+            flows[index].backlog = backlog.saturating_sub(bytes);
+            bytes = bytes.saturating_sub(backlog);
+        }
+        first
+    }
+}
+
+fn cubic(now: Instant, mtu: u16) -> Box<dyn Controller> {
+    Arc::new(CubicConfig::default()).build(now, mtu)
+}
+
+impl Controller for StreamCubic {
     fn window(&self) -> u64 {
-        let window = self.cubic.window();
-        if self.is_probe_due.load(Relaxed) {
+        let window = if self.shared.is_long_path() { self.total_window() } else { self.windows[0].window() };
+
+        if self.shared.is_probe_due.load(Relaxed) {
             window.max(self.in_flight + PROBE_ROOM * u64::from(self.mtu))
         } else {
             window
         }
     }
 
-    fn on_sent(&mut self, now: Instant, bytes: u64, last_packet_number: u64) {
+    fn on_sent(&mut self, _: Instant, bytes: u64, _: u64) {
         self.in_flight += bytes;
-        self.is_probe_due.store(false, Relaxed);
-        self.cubic.on_sent(now, bytes, last_packet_number);
+        self.shared.is_probe_due.store(false, Relaxed);
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
-        self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
+        // The last sample shows a new route at once, but includes the peer's delay.
+        self.path.on_rtt(rtt.min(), rtt.get().max(rtt.conservative().saturating_sub(MAX_ACK_DELAY)), now);
+        let is_long_path = self.path.is_long();
+        if is_long_path != self.shared.is_long_path() {
+            self.shared.flows.lock().clear();
+            self.shared.is_long_path.store(is_long_path, Relaxed);
+        }
+
+        let Some((index, backlog)) = is_long_path.then(|| self.deduct(bytes, now)).flatten() else {
+            return self.windows[0].on_ack(now, sent, bytes, app_limited, rtt);
+        };
+        let window = &mut self.windows[index];
+        let is_unused = 2 * backlog < window.window();
+        window.on_ack(now, sent, bytes, app_limited || is_unused, rtt);
     }
 
-    fn on_end_acks(&mut self, now: Instant, in_flight: u64, app_limited: bool, largest_acked: Option<u64>) {
+    fn on_end_acks(&mut self, _: Instant, in_flight: u64, app_limited: bool, _: Option<u64>) {
         self.in_flight = in_flight;
-        self.cubic.on_end_acks(now, in_flight, app_limited, largest_acked);
+
+        // The data of a stream that was reset is never acknowledged.
+        if in_flight == 0 && app_limited && self.shared.is_long_path() {
+            self.shared.flows.lock().clear();
+        }
     }
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
-        self.cubic.on_congestion_event(now, sent, is_persistent, lost_bytes);
+        if is_persistent || !self.shared.is_long_path() {
+            return self
+                .windows
+                .iter_mut()
+                .for_each(|window| window.on_congestion_event(now, sent, is_persistent, lost_bytes));
+        }
+
+        // Each lost packet belongs to one flow. A window shrinks only once per round trip.
+        let shared = Arc::clone(&self.shared);
+        let flows = shared.flows.lock();
+        for _ in 0..lost_bytes.div_ceil(self.mtu.into()).clamp(1, MAX_FLOWS as u64) {
+            let index = self.next_turn(&flows, now).unwrap_or(0);
+            self.windows[index].on_congestion_event(now, sent, false, lost_bytes);
+        }
     }
 
     fn on_mtu_update(&mut self, mtu: u16) {
         self.mtu = mtu;
-        self.cubic.on_mtu_update(mtu);
+        self.windows.iter_mut().for_each(|window| window.on_mtu_update(mtu));
     }
 
     fn initial_window(&self) -> u64 {
-        self.cubic.initial_window()
+        self.windows[0].initial_window()
     }
 
     fn clone_box(&self) -> Box<dyn Controller> {
-        Box::new(Self { cubic: self.cubic.clone_box(), is_probe_due: Arc::clone(&self.is_probe_due), ..*self })
+        let windows = self.windows.iter().map(|window| window.clone_box()).collect();
+        Box::new(Self { windows, shared: Arc::clone(&self.shared), ..*self })
     }
 
     fn into_any(self: Box<Self>) -> Box<dyn Any> {
@@ -91,18 +246,84 @@ impl Controller for ProbingCubic {
 mod tests {
     use super::*;
 
+    const MTU: u16 = 1200;
+    const INITIAL: u64 = 12_000;
+    const MUCH: u64 = 1 << 20;
+
+    /// A connection on a long path, whose streams have written these bytes.
+    fn writing(streams: &[u64]) -> StreamCubic {
+        let controller = StreamCubic::new(Instant::now(), MTU);
+        controller.shared.is_long_path.store(true, Relaxed);
+        for (stream, bytes) in (0..).zip(streams) {
+            controller.shared.on_written(stream, *bytes);
+        }
+        controller
+    }
+
+    fn lose(controller: &mut StreamCubic, packets: u64, is_persistent: bool) {
+        let sent = Instant::now();
+        controller.on_congestion_event(sent + Duration::from_millis(80), sent, is_persistent, packets * u64::from(MTU));
+    }
+
+    #[test]
+    fn each_sending_stream_has_one_window() {
+        assert_eq!(writing(&[]).window(), INITIAL);
+        assert_eq!(writing(&[MUCH; 8]).window(), 8 * INITIAL);
+        assert_eq!(writing(&[MUCH; 1000]).window(), 256 * INITIAL);
+
+        let alone = writing(&[MUCH]);
+        alone.shared.on_written(0, MUCH);
+        assert_eq!(alone.window(), INITIAL);
+    }
+
+    #[test]
+    fn streams_share_one_window_on_a_short_path() {
+        let controller = StreamCubic::new(Instant::now(), MTU);
+        (0..8).for_each(|stream| controller.shared.on_written(stream, MUCH));
+        assert_eq!(controller.window(), INITIAL);
+    }
+
+    #[test]
+    fn lost_packet_slows_down_one_stream_and_an_outage_all() {
+        for (packets, is_persistent, expected) in
+            [(1, false, 44_400), (2, false, 40_800), (99, false, 33_600), (1, true, 9_600)]
+        {
+            let mut controller = writing(&[MUCH; 4]);
+            for _ in 0..4 {
+                controller.deduct(MTU.into(), Instant::now());
+            }
+
+            lose(&mut controller, packets, is_persistent);
+            assert_eq!(controller.window(), expected, "{packets} packets");
+        }
+    }
+
+    #[test]
+    fn small_streams_lend_no_window_to_a_bulk_transfer() {
+        let mut controller = writing(&[&[MUCH][..], &[15; 100]].concat());
+        assert_eq!(controller.window(), INITIAL + 2 * 1500);
+
+        controller.deduct(2000, Instant::now());
+        assert_eq!(controller.window(), INITIAL);
+    }
+
+    #[test]
+    fn flows_of_reset_streams_end_once_the_connection_is_idle() {
+        let mut controller = writing(&[MUCH; 8]);
+        controller.on_end_acks(Instant::now(), 0, true, None);
+        assert_eq!(controller.window(), INITIAL);
+    }
+
     #[test]
     fn probe_opens_a_full_window_for_one_transmission() {
         let now = Instant::now();
-        let mut controller = Arc::new(ProbingCubicFactory).build(now, 1200);
-        let window = controller.window();
-        controller.on_sent(now, 2 * window, 0);
+        let mut controller = Arc::new(StreamCubicFactory).build(now, MTU);
+        controller.on_sent(now, 2 * INITIAL, 0);
 
-        let clone = controller.clone_box().into_any().downcast::<ProbingCubic>().unwrap();
-        clone.is_probe_due.store(true, Relaxed);
-        assert_eq!(controller.window(), 2 * window + 3600);
+        controller.clone_box().into_any().downcast::<StreamCubic>().unwrap().shared.allow_probe();
+        assert_eq!(controller.window(), 2 * INITIAL + 3600);
 
         controller.on_sent(now, 2400, 2);
-        assert_eq!(controller.window(), window);
+        assert_eq!(controller.window(), INITIAL);
     }
 }

@@ -16,12 +16,13 @@ use starling_proto::hop_header::HeaderCompression;
 use starling_proto::{ErrorCode, NodeId, SpiffeId};
 use tokio::sync::Notify;
 
+use crate::congestion::Congestion;
 use crate::datagrams::{DatagramRecv, DatagramRouter, DatagramSend};
 use crate::limits::MIN_IDLE_TIMEOUT;
 use crate::outage::OutageState;
 use crate::raw_connection::{Observation, RawConnection, RecvStream, SendStream};
 use crate::silence_detector::SilenceMonitorHandle;
-use crate::{Alpn, CloseReason, LinkFaults, RecvHalf, SendHalf, TransportProtocol, congestion};
+use crate::{Alpn, CloseReason, LinkFaults, RecvHalf, SendHalf, TransportProtocol};
 
 /// Maximum number of stream resets by the peer before a connection is replaced; they take about 300 KiB.
 const MAX_STREAM_RESETS: usize = 4096;
@@ -45,8 +46,14 @@ impl Connection {
         monitor: Option<Arc<SilenceMonitorHandle>>,
     ) -> Self {
         open.counts.0[raw.protocol() as usize].fetch_add(1, Ordering::Relaxed);
+        let congestion = match &raw {
+            RawConnection::Quic(quic) => Some(Congestion::of(quic)),
+            RawConnection::Tcp(_) => None,
+        };
+
         let link = Arc::new(ConnectionInner {
             raw,
+            congestion,
             peer: Arc::new(peer),
             alpn,
             unused_stream: Mutex::new(None),
@@ -132,6 +139,14 @@ impl Connection {
         self.0.raw.rtt()
     }
 
+    /// Whether the peer is so far away that windows limit the throughput.
+    pub fn is_long_path(&self) -> bool {
+        match &self.0.raw {
+            RawConnection::Quic(_) => self.0.congestion.as_deref().is_some_and(Congestion::is_long_path),
+            RawConnection::Tcp(tcp) => tcp.is_long_path(),
+        }
+    }
+
     /// Identifies this connection within the process while it lives.
     pub fn id(&self) -> usize {
         self.0.raw.stable_id()
@@ -147,7 +162,7 @@ impl Connection {
             Some(stream) => stream,
             None => self.open_new().await?,
         };
-        Ok((SendHalf::new(send, Arc::clone(&self.0.repeats)), RecvHalf::new(recv, self.clone())))
+        Ok((self.send_half(send), RecvHalf::new(recv, self.clone())))
     }
 
     async fn open_new(&self) -> Result<(SendStream, RecvStream), CloseReason> {
@@ -162,6 +177,13 @@ impl Connection {
         .await
     }
 
+    fn send_half(&self, mut stream: SendStream) -> SendHalf {
+        if let SendStream::Quic(_, congestion) = &mut stream {
+            congestion.clone_from(&self.0.congestion);
+        }
+        SendHalf::new(stream, Arc::clone(&self.0.repeats))
+    }
+
     fn take_unused_stream(&self) -> Option<(SendStream, RecvStream)> {
         if !self.0.has_unused_stream.load(Ordering::Relaxed) || !self.0.has_unused_stream.swap(false, Ordering::Acquire)
         {
@@ -173,12 +195,12 @@ impl Connection {
     /// The next stream that the peer opened; `None` once the connection is closed.
     pub async fn accept(&self) -> Option<(SendHalf, RecvHalf)> {
         let (send, recv) = self.0.raw.accept_bi().await.ok()?;
-        Some((SendHalf::new(send, Arc::clone(&self.0.repeats)), RecvHalf::new(recv, self.clone())))
+        Some((self.send_half(send), RecvHalf::new(recv, self.clone())))
     }
 
     /// Opens a unidirectional stream. Older nodes allow them on control connections only.
     pub async fn open_uni(&self) -> Result<SendHalf, CloseReason> {
-        Ok(SendHalf::new(self.0.raw.open_uni().await?, Arc::clone(&self.0.repeats)))
+        Ok(self.send_half(self.0.raw.open_uni().await?))
     }
 
     /// The next unidirectional stream that the peer opened; `None` once the connection is closed.
@@ -291,6 +313,11 @@ impl Connection {
         self.0.streams.fetch_sub(1, Ordering::Relaxed);
     }
 
+    /// Number of open streams.
+    pub(crate) fn streams(&self) -> usize {
+        self.0.streams.load(Ordering::Relaxed)
+    }
+
     /// Whether programs have requests, tunnels or flows on it.
     pub(crate) fn carries_traffic(&self) -> bool {
         self.0.carries_traffic()
@@ -363,6 +390,8 @@ impl Drop for OutstandingRequest {
 /// State shared by the clones of a connection.
 pub(crate) struct ConnectionInner {
     raw: RawConnection,
+    /// `None` over TCP.
+    congestion: Option<Arc<Congestion>>,
     peer: Arc<PeerIdentity>,
     alpn: Alpn,
     /// The stream that proved that the peer accepts this node; the first request uses it.
@@ -407,7 +436,7 @@ impl ConnectionInner {
         if let RawConnection::Quic(quic) = &self.raw
             && self.silent.load(Ordering::Relaxed)
         {
-            congestion::allow_probe(quic);
+            Congestion::of(quic).allow_probe();
         }
         self.raw.probe()
     }

@@ -1,6 +1,6 @@
-//! Connection pool of one worker thread: the task that drives the state machine of [`state`], and connections for bulk
-//! transfers.
+//! Connection pool of one worker thread: the task that drives the state machine of [`state`].
 
+mod extra;
 mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +15,7 @@ use starling_proto::{ErrorCode, SpiffeId};
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
+use self::extra::ExtraConnections;
 use self::state::{Output, PoolLookup, PoolState, PooledConnection, SILENT_CLOSE_DELAY};
 use crate::dial_backoff::DialBackoff;
 use crate::{Alpn, CloseReason, ConnectError, Connection, Dialer, PoolTarget, TransportProtocol};
@@ -30,8 +31,6 @@ const MIN_PROBE_ALL_INTERVAL: Duration = Duration::from_secs(2);
 const LAST_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If TCP replaces QUIC after less silence than this, the peer was reachable all along, and UDP is blocked.
 const MAX_FALLBACK_DELAY: Duration = Duration::from_secs(1);
-/// Idle timeout of a bulk connection, and delay before the next dial after a failed or lost one.
-const BULK_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Connections of one worker thread to its peers. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -47,7 +46,7 @@ impl ConnectionPool {
             wake: Notify::new(),
             changed: Notify::new(),
             connected_peers: watch::channel(Arc::new(BTreeSet::new())).0,
-            bulk: BulkConnections::default(),
+            extra: ExtraConnections::default(),
             down_peers: Mutex::default(),
         });
 
@@ -104,19 +103,11 @@ impl ConnectionPool {
         shared.dialer.connect_tcp(target.address, Some(&target.spiffe), Alpn::Data, shared.connect_timeout()).await
     }
 
-    /// A working connection over TCP for bulk transfers to this peer. If there is none, returns `None` and dials one for
-    /// later requests. Call it on the worker thread's runtime.
-    pub fn bulk_connection(&self, target: &PoolTarget) -> Option<Connection> {
-        let shared = &self.0.shared;
-        let mut entries = shared.bulk.0.lock();
-        let Some(entry) = entries.get_mut(target) else {
-            let keeper = tokio::spawn(keep_bulk_connection(Arc::clone(shared), target.clone())).abort_handle();
-            entries.insert(target.clone(), BulkConnection { connection: None, was_asked_for: true, keeper });
-            return None;
-        };
-        entry.was_asked_for = true;
-        let works = |made: &&Connection| !made.is_silent() && !made.is_draining() && made.close_reason().is_none();
-        entry.connection.as_ref().filter(works).cloned()
+    /// A connection over TCP that suits the next stream better than `primary`, which is the pool's connection to this peer.
+    /// Dials one if that would help, and waits for it only if `primary` is a busy connection over TCP. Call it on the worker
+    /// thread's runtime, and open the stream at once.
+    pub async fn extra_connection(&self, target: &PoolTarget, primary: &Connection) -> Option<Connection> {
+        extra::connection(&self.0.shared, target, primary).await
     }
 
     /// Suspends a [dedicated](Self::dial_dedicated_tcp) connection whenever it stays silent while the peer responds on
@@ -188,6 +179,12 @@ impl ConnectionPool {
         }
     }
 
+    /// For how long no connection to the peer has worked, if the last dial got no response.
+    pub fn timed_out_for(&self, spiffe: &SpiffeId, now: Instant) -> Option<Duration> {
+        let state = self.0.shared.state.lock();
+        matches!(state.dial_error(spiffe), Some(ConnectError::Timeout(_))).then(|| state.unusable_for(spiffe, now))
+    }
+
     /// Peers with a working connection, whenever that changes.
     pub fn connected_peers(&self) -> watch::Receiver<Arc<BTreeSet<SpiffeId>>> {
         self.0.shared.connected_peers.subscribe()
@@ -204,7 +201,7 @@ impl Drop for Handle {
     fn drop(&mut self) {
         self.driver.abort();
         self.shared.state.lock().clear();
-        self.shared.bulk.clear();
+        self.shared.extra.clear();
     }
 }
 
@@ -219,7 +216,7 @@ struct Shared {
     /// A dial has ended, or a connection changed.
     changed: Notify,
     connected_peers: watch::Sender<Arc<BTreeSet<SpiffeId>>>,
-    bulk: BulkConnections,
+    extra: ExtraConnections,
     /// Peers that membership reports as down.
     down_peers: Mutex<BTreeSet<SpiffeId>>,
 }
@@ -291,7 +288,7 @@ impl Shared {
     fn renew(&self) {
         self.dialer.tls().certificate_backoff().reset_all();
         self.state.lock().handle_renewed();
-        self.bulk.renew();
+        self.extra.renew();
     }
 
     fn publish(&self) {
@@ -494,70 +491,4 @@ async fn close_unless_responsive(connection: Connection) {
 
 fn millis(timeout: Duration) -> u64 {
     u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
-}
-
-/// Additional connections over TCP for bulk transfers, which take less CPU time per byte there (docs/decisions/0030). At
-/// most one for each peer, dialed on demand.
-#[derive(Debug, Default)]
-struct BulkConnections(Mutex<BTreeMap<PoolTarget, BulkConnection>>);
-
-impl BulkConnections {
-    fn clear(&self) {
-        for entry in std::mem::take(&mut *self.0.lock()).values() {
-            entry.keeper.abort();
-        }
-    }
-
-    /// Starts no more transfers on connections that use an old certificate.
-    fn renew(&self) {
-        self.0.lock().values().filter_map(|entry| entry.connection.as_ref()).for_each(Connection::on_draining);
-    }
-}
-
-#[derive(Debug)]
-struct BulkConnection {
-    /// `None`: being dialed, or the dial failed.
-    connection: Option<Connection>,
-    /// Requested since the last check.
-    was_asked_for: bool,
-    keeper: AbortHandle,
-}
-
-/// Dials the connection, and removes it once closed or unused.
-async fn keep_bulk_connection(shared: Arc<Shared>, target: PoolTarget) {
-    let Shared { dialer, bulk, .. } = &*shared;
-    let PoolTarget { spiffe, address } = &target;
-    let made = dialer.connect_tcp(*address, Some(spiffe), Alpn::Data, shared.connect_timeout()).await.ok();
-    if let Some(entry) = bulk.0.lock().get_mut(&target) {
-        entry.connection.clone_from(&made);
-    }
-    let is_used = |connection: &Connection| {
-        let was_asked_for =
-            bulk.0.lock().get_mut(&target).is_some_and(|entry| std::mem::take(&mut entry.was_asked_for));
-        was_asked_for || connection.outstanding() > 0
-    };
-    match &made {
-        None => tokio::time::sleep(BULK_IDLE_TIMEOUT).await,
-        Some(connection) => {
-            let unused = async {
-                // Draining connections are replaced; their streams continue.
-                while !connection.is_draining() && is_used(connection) {
-                    tokio::time::sleep(BULK_IDLE_TIMEOUT).await;
-                }
-            };
-            let was_lost = tokio::select! {
-                _ = connection.closed() => true,
-                () = shared.suspend_if_unreachable(spiffe, connection) => true,
-                () = unused => false,
-            };
-            // Some paths accept connections and break them later, together with all uploads. Wait before the next dial.
-            if was_lost {
-                if let Some(entry) = bulk.0.lock().get_mut(&target) {
-                    entry.connection = None;
-                }
-                tokio::time::sleep(BULK_IDLE_TIMEOUT).await;
-            }
-        }
-    }
-    bulk.0.lock().remove(&target);
 }

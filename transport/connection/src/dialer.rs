@@ -4,6 +4,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use quinn::{Endpoint, EndpointConfig, VarInt};
@@ -29,6 +31,8 @@ const SHORT_QUIC_HEAD_START: Duration = Duration::from_millis(20);
 /// Minimum time for a second QUIC handshake after TCP has won. It gets three times as long as TCP needed, and at most the
 /// head start.
 const MIN_QUIC_RETRY: Duration = Duration::from_millis(50);
+/// A peer whose handshake over TCP takes longer is busy. The first one over QUIC may still be in its queue.
+const SLOW_HANDSHAKE: Duration = Duration::from_secs(1);
 /// Start of rustls' message for a received alert.
 const ALERT: &str = "received fatal alert";
 
@@ -85,7 +89,34 @@ impl Dialer {
         alpn: Alpn,
         timeout: Duration,
     ) -> Result<Connection, ConnectError> {
-        self.dial(Target { address, expected: expected.into(), alpn, timeout }).await
+        self.dial(Target { address, expected: expected.into(), alpn, timeout, is_listening: None }).await
+    }
+
+    /// Like [`Self::connect`], but waits up to `busy_timeout` if the peer's host accepts a TCP connection within `timeout`. The
+    /// peer is then running, and a handshake that is given up would only add to its load.
+    pub async fn connect_patiently(
+        &self,
+        address: SocketAddr,
+        expected: Option<&SpiffeId>,
+        alpn: Alpn,
+        timeout: Duration,
+        busy_timeout: Duration,
+    ) -> Result<Connection, ConnectError> {
+        let is_listening = AtomicBool::new(false);
+        let target = Target {
+            address,
+            expected: expected.into(),
+            alpn,
+            timeout: busy_timeout,
+            is_listening: Some(&is_listening),
+        };
+
+        let mut dialing = pin!(self.dial(target));
+        match tokio::time::timeout(timeout, &mut dialing).await {
+            Ok(dialed) => dialed,
+            Err(_) if is_listening.load(Relaxed) => dialing.await,
+            Err(_) => Err(ConnectError::Timeout(timeout)),
+        }
     }
 
     /// Dials without a certificate, for enrollment.
@@ -95,7 +126,7 @@ impl Dialer {
         expected: Expected<'_>,
         timeout: Duration,
     ) -> Result<Connection, ConnectError> {
-        self.dial(Target { address, expected, alpn: Alpn::Enroll, timeout }).await
+        self.dial(Target { address, expected, alpn: Alpn::Enroll, timeout, is_listening: None }).await
     }
 
     /// Dials a peer that has asked for it, and that will send requests over the connection.
@@ -122,7 +153,8 @@ impl Dialer {
         alpn: Alpn,
         timeout: Duration,
     ) -> Result<Connection, ConnectError> {
-        let made = self.over_quic(Target { address, expected: expected.into(), alpn, timeout }).await;
+        let made =
+            self.over_quic(Target { address, expected: expected.into(), alpn, timeout, is_listening: None }).await;
         if made.is_ok() {
             self.tls.udp_reachability().on_quic_connected(address);
         }
@@ -143,7 +175,7 @@ impl Dialer {
         if self.limits.mode == TransportMode::Quic {
             return Err(ConnectError::Address { address, reason: "TCP: this node uses QUIC alone".to_owned() });
         }
-        self.over_tcp(Target { address, expected: expected.into(), alpn, timeout }).await
+        self.over_tcp(Target { address, expected: expected.into(), alpn, timeout, is_listening: None }).await
     }
 
     /// Starts with QUIC and adds TCP after the head start. If TCP connects first and UDP has not failed before, QUIC gets a
@@ -187,7 +219,12 @@ impl Dialer {
                         let needed = tcp_began.elapsed();
                         let left = timeout.saturating_sub(head_start + needed);
                         let timeout = (3 * needed).clamp(MIN_QUIC_RETRY, QUIC_HEAD_START).min(left);
-                        if !was_tcp_only && let Ok(quic) = Box::pin(self.over_quic(Target { timeout, ..target })).await {
+                        let late_quic = match (was_tcp_only, needed > SLOW_HANDSHAKE) {
+                            (true, _) => None,
+                            (false, true) => tokio::time::timeout(needed.min(left) / 2, &mut quic).await.ok(),
+                            (false, false) => Some(Box::pin(self.over_quic(Target { timeout, ..target })).await),
+                        };
+                        if let Some(Ok(quic)) = late_quic {
                             paths.on_quic_connected(address);
                             return Ok(quic);
                         }
@@ -213,13 +250,19 @@ impl Dialer {
 
     async fn tcp_handshake(
         &self,
-        Target { address, expected, alpn, .. }: Target<'_>,
+        Target { address, expected, alpn, is_listening, .. }: Target<'_>,
     ) -> Result<Connection, ConnectError> {
         let faults = Arc::clone(self.tls.link_faults());
         faults.healed(address.ip()).await;
+
+        let dialed = Instant::now();
         let stream = tcp_stream(self.local, address, &self.limits)
             .await
             .map_err(|error| ConnectError::Address { address, reason: format!("TCP: {error}") })?;
+        if let Some(is_listening) = is_listening {
+            is_listening.store(true, Relaxed);
+        }
+
         let verification = PeerVerification::default();
         let began = Instant::now();
         let result = tls_stream::connect(self.tls.tcp_client(alpn, expected, &verification), stream).await;
@@ -232,6 +275,7 @@ impl Dialer {
             (Err(error), found) => return Err(tcp_handshake_error(&error, found.is_some())),
         };
         let connection = TcpConnection::start(output, address, alpn, true, &self.limits, &self.tcp_connections, faults);
+        connection.on_connected(began - dialed);
         connection.on_rtt(rtt);
         match connection.ready().await {
             Ok(()) => Ok(self.connection(RawConnection::Tcp(connection), peer, alpn)),
@@ -254,7 +298,7 @@ impl Dialer {
     }
 
     async fn over_quic(&self, target: Target<'_>) -> Result<Connection, ConnectError> {
-        let Target { address, expected, alpn, timeout } = target;
+        let Target { address, expected, alpn, timeout, .. } = target;
         let verdict = PeerVerification::default();
         let config = self.tls.client(alpn, expected, &verdict, &self.limits);
         let connecting = self
@@ -265,7 +309,7 @@ impl Dialer {
             let quic = connecting.await?;
             // The peer allows streams only after it has accepted our certificate.
             let (send, recv) = quic.open_bi().await?;
-            Ok::<_, quinn::ConnectionError>((quic, (SendStream::Quic(send), RecvStream::Quic(recv, None))))
+            Ok::<_, quinn::ConnectionError>((quic, (SendStream::Quic(send, None), RecvStream::Quic(recv, None))))
         };
         let outcome = tokio::time::timeout(timeout, handshake).await;
         let found = verdict.take();
@@ -336,6 +380,8 @@ struct Target<'t> {
     expected: Expected<'t>,
     alpn: Alpn,
     timeout: Duration,
+    /// Set once the peer's host has accepted a TCP connection.
+    is_listening: Option<&'t AtomicBool>,
 }
 
 async fn tcp_stream(local: IpAddr, address: SocketAddr, limits: &Limits) -> io::Result<TcpStream> {

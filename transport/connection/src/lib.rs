@@ -26,6 +26,7 @@ mod error;
 mod limits;
 mod link_faults;
 mod listener;
+mod long_path;
 mod mux;
 mod outage;
 mod port;

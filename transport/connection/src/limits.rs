@@ -6,7 +6,7 @@ use std::time::Duration;
 use quinn::{IdleTimeout, TransportConfig, VarInt};
 
 use crate::Alpn;
-use crate::congestion::ProbingCubicFactory;
+use crate::congestion::StreamCubicFactory;
 use starling_proto::TransportMode;
 
 /// Limits of a listener, a dialer and their connections.
@@ -35,7 +35,7 @@ pub struct Limits {
     /// Maximum number of connections of a listener.
     pub connections: usize,
     /// Maximum number of connections of one peer, with all listeners and dialers of this node. A peer opens two for each of
-    /// its worker threads, and up to 256 for large transfers.
+    /// its worker threads, or 17 on a long path, and up to 256 for large transfers.
     pub connections_each: usize,
     /// Time for which streams wait for a peer that is unreachable.
     pub outage_grace: Duration,
@@ -114,7 +114,7 @@ impl Limits {
             .receive_window(self.connection_window.into())
             .send_window(self.send_window.into())
             .initial_rtt(INITIAL_RTT)
-            .congestion_controller_factory(Arc::new(ProbingCubicFactory))
+            .congestion_controller_factory(Arc::new(StreamCubicFactory))
             .datagram_receive_buffer_size(Some(DATAGRAM_BUFFER))
             .datagram_send_buffer_size(DATAGRAM_BUFFER);
         config

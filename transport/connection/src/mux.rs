@@ -16,12 +16,11 @@ pub(crate) use self::frame::{Direction, MAX_PAYLOAD, RECORD, RecordBuffer, Strea
 use self::frame::{Frame, HEADER, ProtocolViolation, Settings};
 use self::stream::{MuxReceiver, MuxSender, ReceiverState, SenderState};
 use crate::error::code;
+use crate::long_path::{LONG_PATH_RTT, PathLength};
 use crate::{CloseReason, StreamError};
 
 /// Credit is returned once at least one in this many parts of the window is free.
 const CREDIT_FRACTION: u64 = 4;
-/// Minimum round-trip time for larger windows: on shorter paths a window of 1 MiB allows over 2 Gbit/s.
-const MIN_GROWTH_RTT: Duration = Duration::from_millis(4);
 const WRONG_WAY: ProtocolViolation = ProtocolViolation("a stream carries the wrong way");
 /// Records above this size are sent as they are, since more data would be split into small frames.
 const FULL: usize = RECORD / 4 * 3;
@@ -65,6 +64,9 @@ pub(crate) struct Mux {
     ping: Option<(u64, Instant)>,
     pings: u64,
     rtt: Duration,
+    /// The shortest round trip since the TCP handshake; unknown on accepted connections.
+    min_rtt: Option<Duration>,
+    path: PathLength,
     close_reason: Option<CloseReason>,
 }
 
@@ -97,6 +99,8 @@ impl Mux {
             ping: None,
             pings: 0,
             rtt: Duration::ZERO,
+            min_rtt: None,
+            path: PathLength::default(),
             close_reason: None,
         }
     }
@@ -118,6 +122,25 @@ impl Mux {
     /// Records a measured round-trip time (RFC 6298, section 2: weight 1/8).
     pub(crate) fn on_rtt(&mut self, measured: Duration) {
         self.rtt = if self.rtt.is_zero() { measured } else { (self.rtt * 7 + measured) / 8 };
+    }
+
+    /// Records the duration of the TCP handshake, which does not depend on how busy the peer is.
+    pub(crate) fn on_connected(&mut self, handshake: Duration, now: Instant) {
+        self.min_rtt = Some(handshake);
+        self.path.on_rtt(handshake, handshake, now);
+    }
+
+    fn on_pong(&mut self, measured: Duration, now: Instant) {
+        self.on_rtt(measured);
+
+        if let Some(shortest) = &mut self.min_rtt {
+            *shortest = measured.min(*shortest);
+            self.path.on_rtt(*shortest, measured, now);
+        }
+    }
+
+    pub(crate) const fn is_long_path(&self) -> bool {
+        self.path.is_long()
     }
 
     /// Changes since the last call.
@@ -220,8 +243,14 @@ impl Mux {
         let id = StreamId::new(self.is_dialer, direction, self.opened[kind]);
         self.opened[kind] += 1;
         let send = Some(MuxSender::new(self.initial_credit()));
-        let recv = (direction == Direction::Both)
+        let mut recv = (direction == Direction::Both)
             .then(|| MuxReceiver::new(self.bounds.first_window, self.bounds.stream_window));
+
+        // The first window would cost a large response a round trip. One stream cannot fill the memory.
+        if let Some(recv) = &mut recv {
+            recv.credit_due = self.streams.is_empty() && self.is_long_path();
+        }
+
         self.streams.insert(id, Stream::new(send, recv, false));
         Ok(Some(id))
     }
@@ -450,7 +479,7 @@ impl Mux {
             Frame::Ping(number) => self.due.pong = Some(number),
             Frame::Pong(number) => {
                 if let Some((_, sent)) = self.ping.take_if(|(known, _)| *known == number) {
-                    self.on_rtt(now.duration_since(sent));
+                    self.on_pong(now.duration_since(sent), now);
                 }
             }
             Frame::Close { code, reason } => {
@@ -463,7 +492,7 @@ impl Mux {
 
     /// On a short path the window is not the bottleneck.
     fn remaining_growth(&self) -> u64 {
-        let most = if self.rtt >= MIN_GROWTH_RTT { self.bounds.growth } else { 0 };
+        let most = if self.rtt >= LONG_PATH_RTT { self.bounds.growth } else { 0 };
         most.saturating_sub(self.grown)
     }
 

@@ -4,12 +4,14 @@ use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use quinn::{ReadError, StoppedError, VarInt, WriteError};
 
+use crate::congestion::Congestion;
 use crate::error::code;
 use crate::tcp::{self, TcpConnection};
 use crate::{CloseReason, StreamError};
@@ -100,7 +102,7 @@ impl RawConnection {
 
     pub(crate) async fn open_uni(&self) -> Result<SendStream, CloseReason> {
         Ok(match self {
-            Self::Quic(quic) => SendStream::Quic(quic.open_uni().await?),
+            Self::Quic(quic) => SendStream::Quic(quic.open_uni().await?, None),
             Self::Tcp(tcp) => SendStream::Tcp(tcp.open_uni().await?),
         })
     }
@@ -193,12 +195,13 @@ pub(crate) struct Observation {
 }
 
 fn both((send, recv): (quinn::SendStream, quinn::RecvStream)) -> (SendStream, RecvStream) {
-    (SendStream::Quic(send), RecvStream::Quic(recv, None))
+    (SendStream::Quic(send, None), RecvStream::Quic(recv, None))
 }
 
 #[derive(Debug)]
 pub(crate) enum SendStream {
-    Quic(quinn::SendStream),
+    /// The second field counts what is written.
+    Quic(quinn::SendStream, Option<Arc<Congestion>>),
     Tcp(tcp::SendStream),
 }
 
@@ -211,10 +214,13 @@ impl SendStream {
         chunks: &mut [Bytes],
     ) -> Poll<Result<usize, StreamError>> {
         match self {
-            Self::Quic(stream) => {
+            Self::Quic(stream, congestion) => {
                 // Dropping the future is safe: quinn keeps the waker with the stream.
-                let written = pin!(stream.write_chunks(chunks)).poll(cx);
-                written.map_ok(|written| written.chunks).map_err(write_error)
+                let written = ready!(pin!(stream.write_chunks(chunks)).poll(cx)).map_err(write_error)?;
+                if let Some(congestion) = congestion {
+                    congestion.on_written(stream.id().into(), written.bytes as u64);
+                }
+                Poll::Ready(Ok(written.chunks))
             }
             Self::Tcp(stream) => stream.poll_write(cx, chunks),
         }
@@ -222,21 +228,21 @@ impl SendStream {
 
     pub(crate) fn finish(&mut self) -> Result<(), StreamError> {
         match self {
-            Self::Quic(stream) => stream.finish().map_err(|_| StreamError::Closed),
+            Self::Quic(stream, _) => stream.finish().map_err(|_| StreamError::Closed),
             Self::Tcp(stream) => stream.finish(),
         }
     }
 
     pub(crate) fn reset(&mut self, number: u32) {
         match self {
-            Self::Quic(stream) => drop(stream.reset(VarInt::from_u32(number))),
+            Self::Quic(stream, _) => drop(stream.reset(VarInt::from_u32(number))),
             Self::Tcp(stream) => stream.reset(number),
         }
     }
 
     pub(crate) fn stopped(&self) -> impl Future<Output = Result<(), StreamError>> + Send + use<> {
         let stopped = match self {
-            Self::Quic(stream) => Ok(stream.stopped()),
+            Self::Quic(stream, _) => Ok(stream.stopped()),
             Self::Tcp(stream) => Err(stream.stopped()),
         };
         async {

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 
+use crate::congestion::MAX_ACK_DELAY;
 use crate::connection::ConnectionInner;
 use crate::raw_connection::Observation;
 
@@ -15,8 +16,6 @@ use crate::raw_connection::Observation;
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// Minimum time without packets that counts as silence, to tolerate busy hosts.
 const MIN_SILENCE_TIMEOUT: Duration = Duration::from_millis(200);
-/// Delay that a peer may add to an acknowledgement (RFC 9000, section 18.2: `max_ack_delay`).
-const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
 /// Probe interval of silent connections: they recover this soon after the peer is back.
 const SILENT_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which idle connections stay monitored, so that short requests do not restart it each time.

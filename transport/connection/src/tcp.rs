@@ -168,6 +168,15 @@ impl TcpConnection {
         self.with(|mux| mux.on_rtt(measured));
     }
 
+    /// Records the duration of the TCP handshake.
+    pub(crate) fn on_connected(&self, handshake: Duration) {
+        self.with(|mux| mux.on_connected(handshake, Instant::now()));
+    }
+
+    pub(crate) fn is_long_path(&self) -> bool {
+        self.with(|mux| mux.is_long_path())
+    }
+
     /// Sends a ping. Returns false if the connection is closed.
     pub(crate) fn probe(&self) -> bool {
         self.with(|mux| {

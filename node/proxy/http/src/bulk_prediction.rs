@@ -16,7 +16,7 @@ use starling_proto::ServiceName;
 use crate::headers;
 
 /// Size from which a body counts as large, in bytes.
-const MIN_LARGE_BYTES: u64 = 64 << 10;
+pub const MIN_LARGE_BYTES: u64 = 64 << 10;
 const WORD_COUNT: usize = 32;
 
 /// Stores whether the last response was large, as one bit per service, directory of the path, and names of the query

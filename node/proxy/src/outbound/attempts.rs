@@ -214,6 +214,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             _ if !self.is_safe || !self.may_resend() => OnLoss::Wait,
             None if number >= self.retry_state.policy().retries => OnLoss::Wait,
             Some(_) if self.request.to.pin.is_some() => OnLoss::Move,
+            _ if self.session.is_some() && !self.is_try_timeout_off() => OnLoss::MoveSession,
             _ => OnLoss::MoveIfPossible,
         };
         Attempt { cluster: Arc::clone(&self.cluster), pick, number, started, is_hedge, has_alternative, on_loss }

@@ -12,7 +12,7 @@ use http::header::RETRY_AFTER;
 use parking_lot::Mutex;
 use starling_balancing::{Cluster, Deadline, Outcome, Pick, RetryPolicy};
 use starling_connection::{CloseReason, Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
-use starling_http::bulk_prediction::BulkPrediction;
+use starling_http::bulk_prediction::{BulkPrediction, MIN_LARGE_BYTES};
 use starling_http::{Failure, headers};
 use starling_proto::hop_header::EncodeHeader;
 use starling_proto::mesh::v1;
@@ -77,6 +77,8 @@ pub(super) enum OnLoss {
     Wait,
     /// It ends once another endpoint or backend is reachable.
     MoveIfPossible,
+    /// The same, but already when its session has waited long enough.
+    MoveSession,
     /// Another pod of its headless Service is ready.
     Move,
 }
@@ -116,8 +118,8 @@ impl OutboundRequest<'_> {
                 return Err(error(failure));
             }
         };
-        let bulk = if self.size.prefers_tcp() { select::bulk_connection(context, &primary, &endpoint) } else { None };
-        let mut connection = bulk.unwrap_or_else(|| primary.clone());
+        let is_bulk = self.size.prefers_tcp();
+        let mut connection = select::stream_connection(context, &primary, &endpoint, is_bulk).await;
         self.observer.lock().on_attempt(&endpoint);
         let opened = select::open(context, &mut connection, &endpoint, connect_timeout).await;
         let outstanding = connection.begin_call();
@@ -141,14 +143,19 @@ impl OutboundRequest<'_> {
                 if head.over_quota {
                     self.charges.on_failed(ErrorCode::Quota);
                 }
+                // On a long path, the next large response should not have to use QUIC either.
+                if !is_bulk && !head.no_body && head.content_length >= MIN_LARGE_BYTES && primary.is_long_path() {
+                    select::stream_connection(context, &primary, &endpoint, true).now_or_never();
+                }
                 let pick = pending.responded(now);
                 select::record_load(context, self.head.source(), &cluster, &pick, &head, now);
                 return Ok(Box::new(AttemptResponse { is_hedge, head, recv, send, remaining_body, pick, outstanding }));
             }
             Ok(ResponseStart { head, .. }) => {
                 select::record_load(context, self.head.source(), &cluster, pending.pick(), &head, now);
-                // Reported for the primary connection, so that the pool learns that the peer drains.
-                select::remote_failure(&primary, head)
+                let failure = select::remote_failure(&connection, head);
+                select::note_draining(&primary, &failure);
+                failure
             }
             Err(failure) => failure,
         };
@@ -173,6 +180,9 @@ impl OutboundRequest<'_> {
             connection.silent().await;
             self.silent_attempts.fetch_or(attempt_bit(number), Relaxed);
 
+            if on_loss == OnLoss::MoveSession && outage::is_lost_for_sessions(connection) && is_reachable(false) {
+                return;
+            }
             if connection.is_suspended() {
                 if on_loss == OnLoss::Move || is_reachable(false) || (self.has_other_backend)() {
                     return;

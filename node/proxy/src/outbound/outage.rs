@@ -15,6 +15,23 @@ use tokio::io::Interest;
 use crate::discovery::{CONNECTION_CHECK_INTERVAL, WakeOn};
 use crate::outbound::{Context, Destination};
 
+/// Time for which a session waits for a silent node before it moves to another endpoint.
+pub(super) const SESSION_WAIT: Duration = Duration::from_secs(2);
+
+/// Whether a session has waited long enough for this connection.
+pub(super) fn is_lost_for_sessions(connection: &Connection) -> bool {
+    connection.is_suspended() || connection.silent_for() >= SESSION_WAIT
+}
+
+/// Returns when [`is_lost_for_sessions`] holds.
+pub(super) async fn lost_for_sessions(connection: &Connection) {
+    connection.silent().await;
+    while !is_lost_for_sessions(connection) {
+        tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
+        connection.silent().await;
+    }
+}
+
 /// Waits while `awaited` returns an unreachable endpoint, with the deadline that the call has there. Returns whether it has
 /// waited.
 ///
@@ -195,7 +212,7 @@ fn can_serve(endpoint: &Endpoint, to: &Destination, version: Option<&str>) -> bo
 }
 
 /// Whether the endpoint's node is connected. If not, it is dialed.
-fn try_connect(context: &Context, endpoint: &Endpoint) -> bool {
+pub(super) fn try_connect(context: &Context, endpoint: &Endpoint) -> bool {
     let target = PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address };
     matches!(context.pool.try_connection(&target), Some(Ok(_)))
 }

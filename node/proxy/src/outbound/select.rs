@@ -13,7 +13,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode};
 
 use crate::discovery::WakeOn;
-use crate::outbound::{Caller, Context, Destination, switchover};
+use crate::outbound::{Caller, Context, Destination, outage, switchover};
 
 /// Minimum age of a connection before it is replaced because its certificate does not name the service.
 const MIN_REPLACEMENT_AGE: Duration = Duration::from_secs(1);
@@ -26,7 +26,7 @@ const START_PERIOD: Duration = Duration::from_secs(10);
 const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Chooses an endpoint. Those whose connection is silent, or whose node was unreachable just now, are avoided while there are
-/// others. A session waits for its endpoint instead, since the others do not know it.
+/// others. A session waits for its endpoint instead, since the others do not know it, but only for some seconds.
 ///
 /// `may_probe`: the request can be retried if it fails, so it is preferred to test an endpoint that failed before.
 pub(super) fn pick(
@@ -38,8 +38,7 @@ pub(super) fn pick(
     now: Instant,
 ) -> Result<Pick, Failure> {
     let options = PickOptions { exclude, may_probe };
-    let is_unreachable = |endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now);
-    if let Some(pick) = session.and_then(|session| cluster.pick_for_session(session, options, is_unreachable, now)) {
+    if let Some(pick) = session.and_then(|session| pick_for_session(context, cluster, session, options, now)) {
         return Ok(pick);
     }
 
@@ -54,6 +53,28 @@ pub(super) fn pick(
     };
     let picked = cluster.pick(options, reachability, &mut context.rng(), now);
     picked.map_err(|error| Failure::new(error.code(), error.to_string()))
+}
+
+/// When many hosts fail together, membership and circuit breakers take long to find them all.
+fn pick_for_session(
+    context: &Context,
+    cluster: &Cluster,
+    session: &Session,
+    options: PickOptions<'_>,
+    now: Instant,
+) -> Option<Pick> {
+    let is_unreachable = |endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now);
+    let pick = cluster.pick_for_session(session, options, is_unreachable, now)?;
+
+    // The node is dialed again, so that the session can return.
+    let endpoint = pick.endpoint();
+    let is_lost = context.pool.timed_out_for(&endpoint.spiffe, now) >= Some(outage::SESSION_WAIT);
+    if !is_lost || outage::try_connect(context, endpoint) {
+        return Some(pick);
+    }
+
+    let exclude = [options.exclude, std::slice::from_ref(&endpoint.key)].concat();
+    cluster.pick_for_session(session, PickOptions { exclude: &exclude, ..options }, is_unreachable, now)
 }
 
 /// Applies the limits of a confined container or the network policies of a pod. Returns the `caller_pod` of the stream header.
@@ -140,23 +161,35 @@ pub(super) async fn open(
     })
 }
 
-/// The TCP connection for bulk transfers to an endpoint that is connected over QUIC, if there is one.
-pub(super) fn bulk_connection(context: &Context, connection: &Connection, endpoint: &Endpoint) -> Option<Connection> {
-    if connection.protocol() != TransportProtocol::Quic {
-        return None;
+/// The connection for the next stream to an endpoint. `is_bulk`: the stream is expected to carry much data.
+pub(super) async fn stream_connection(
+    context: &Context,
+    primary: &Connection,
+    endpoint: &Endpoint,
+    is_bulk: bool,
+) -> Connection {
+    if !is_bulk && (primary.protocol() == TransportProtocol::Quic || !primary.is_long_path()) {
+        return primary.clone();
     }
+
     let target = PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address };
-    context.pool.bulk_connection(&target).filter(|connection| connection.peer().may_run(&endpoint.key.service))
+    let extra = Box::pin(context.pool.extra_connection(&target, primary)).await;
+    extra.filter(|connection| connection.peer().may_run(&endpoint.key.service)).unwrap_or_else(|| primary.clone())
 }
 
 /// The failure that a remote node reports instead of a response. A draining node gets no more requests from now on,
 /// long before gossip announces it.
 pub(super) fn remote_failure(connection: &Connection, head: v1::ResponseHead) -> Failure {
     let failure = Failure::from_head(head);
+    note_draining(connection, &failure);
+    failure
+}
+
+/// Starts no more streams on a connection whose node has refused one because it drains.
+pub(super) fn note_draining(connection: &Connection, failure: &Failure) {
     if failure.code == ErrorCode::Draining {
         connection.on_draining();
     }
-    failure
 }
 
 /// Records the load report in a response: the load of the endpoint, and the retries further down the call chain.

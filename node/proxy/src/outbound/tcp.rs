@@ -193,8 +193,9 @@ impl Opener {
 
         let has_alternative = session.is_none() && retry_state.has_alternative(&endpoint.key, cluster);
         let connect_timeout = || deadline.connect_timeout(has_alternative, Instant::now());
-        let mut connection = select::connect(context, connect_timeout, endpoint).await?;
-        head.caller_pod = select::check_egress(context, caller, to, &connection, endpoint)?;
+        let primary = select::connect(context, connect_timeout, endpoint).await?;
+        head.caller_pod = select::check_egress(context, caller, to, &primary, endpoint)?;
+        let mut connection = select::stream_connection(context, &primary, endpoint, false).await;
         observer.on_attempt(endpoint);
 
         let defaults = &context.state.settings.load_full().defaults;
@@ -207,11 +208,13 @@ impl Opener {
         let leave = async {
             // Other endpoints do not know the session.
             if session.is_some() {
-                connection.suspended().await;
+                outage::lost_for_sessions(&connection).await;
             }
             outage_wait.leave(context, to, &connection).await;
         };
-        let (hop, tunnel) = open_stream(&head, &connection, stream, endpoint, until.or(last_moment), leave).await?;
+        let (hop, tunnel) = open_stream(&head, &connection, stream, endpoint, until.or(last_moment), leave)
+            .await
+            .inspect_err(|failure| select::note_draining(&primary, failure))?;
 
         let handover = context.handover(&connection, endpoint.address, &head);
         Ok((Hop { handover, ..hop }, resume::client_end(tunnel, head, caller, endpoint)))

@@ -198,6 +198,7 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
                 self.retired.extend(peer.clear());
             }
             peer.plan_quic_upgrade(now);
+            peer.unusable_since = (!peer.is_usable()).then(|| peer.unusable_since.unwrap_or(now));
         }
         self.peers.retain(|_, peer| peer.warm || !peer.is_blank() || now < peer.used + IDLE_TIMEOUT);
         outputs.extend(self.retired.drain(..).map(|number| Output::Retire { number }));
@@ -258,6 +259,12 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
     /// Why the last dial failed, if no connection works.
     pub(crate) fn dial_error(&self, spiffe: &SpiffeId) -> Option<&E> {
         self.peers.get(spiffe).filter(|peer| !peer.is_usable())?.dial_error.as_ref()
+    }
+
+    /// Time since the last connection to this peer worked.
+    pub(crate) fn unusable_for(&self, spiffe: &SpiffeId, now: Instant) -> Duration {
+        let since = self.peers.get(spiffe).and_then(|peer| peer.unusable_since);
+        since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
     }
 
     pub(crate) fn is_restarting(&self, spiffe: &SpiffeId, now: Instant) -> bool {
@@ -328,6 +335,8 @@ struct Peer<L, E> {
     dial: Dial<E>,
     /// Kept until a dial succeeds.
     dial_error: Option<E>,
+    /// Since when no connection works.
+    unusable_since: Option<Instant>,
     /// Replacement of a TCP fallback by QUIC.
     quic_upgrade: QuicUpgrade,
     quic_failures: u32,
@@ -350,6 +359,7 @@ impl<L: PooledConnection, E> Peer<L, E> {
             used: now,
             dial: Dial::Idle,
             dial_error: None,
+            unusable_since: None,
             quic_upgrade: QuicUpgrade::Idle,
             quic_failures: 0,
             failures: 0,

@@ -236,6 +236,24 @@ fn stream_that_nobody_reads_has_a_small_window() {
 }
 
 #[test]
+fn only_a_stream_that_is_alone_on_a_long_path_starts_with_its_whole_window() {
+    for (handshake_ms, expected) in [(80, [1000, 100, 100]), (1, [100; 3])] {
+        let mut bench = Bench::with(FlowControlLimits { first_window: 100, ..BOUNDS });
+        bench.ends[0].on_connected(Duration::from_millis(handshake_ms), bench.now);
+
+        let unread_response = |_| {
+            let id = bench.stream();
+            let mut all = [Bytes::from(vec![0; 4000])];
+            while bench.ends[1].poll_write(&mut cx(), id, &mut all).is_ready() {
+                bench.remove_if_done();
+            }
+            4000 - all[0].len()
+        };
+        assert_eq!(std::array::from_fn(unread_response), expected);
+    }
+}
+
+#[test]
 fn total_growth_of_windows_is_limited() {
     let mut bench =
         Bench::with(FlowControlLimits { first_window: 10, stream_window: 500, stream_window_max: 4000, ..BOUNDS });

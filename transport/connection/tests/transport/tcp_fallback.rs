@@ -244,3 +244,19 @@ async fn closing_listener_notifies_tcp_peers() {
     soon("all know", listener.wait_idle()).await;
     assert_eq!(listener.open_connections(), 0);
 }
+
+#[tokio::test]
+async fn patient_dial_waits_longer_only_for_a_host_that_accepts_connections() {
+    let (timeout, busy_timeout) = (Duration::from_secs(2), Duration::from_secs(3));
+    let dialer = Mesh::new().dialer("web-2");
+    let dial = |address| dialer.connect_patiently(address, None, Alpn::Control, timeout, busy_timeout);
+
+    // Nobody responds over UDP, and the second port refuses TCP.
+    let busy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+
+    let (busy, closed) = tokio::join!(dial(busy.local_addr().unwrap()), dial(closed.local_addr().unwrap()));
+    assert_eq!(busy.unwrap_err(), ConnectError::Timeout(busy_timeout));
+    assert_eq!(closed.unwrap_err(), ConnectError::Timeout(timeout));
+}
