@@ -1,8 +1,7 @@
 //! The service catalog: records that each node signs about itself and its services.
 //!
-//! Records arrive by joins, by notices, by pulls and by chitchat's anti-entropy. [`Catalog::apply`] verifies and merges
-//! them by their owner's (generation, sequence), so that order and repetition do not matter. Chitchat is only a
-//! transport; [`wire`] checks its messages first.
+//! Records arrive by joins, by notices, by pulls and by anti-entropy. [`Catalog::apply`] verifies and merges them by
+//! their owner's (generation, sequence), so that order and repetition do not matter.
 //!
 //! Merge rules:
 //! - a record of a higher generation replaces all records of its owner's lower ones;
@@ -17,9 +16,7 @@ mod service_entry;
 mod store;
 pub mod wire;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 #[cfg(any(test, feature = "raw"))]
@@ -83,7 +80,7 @@ impl Catalog {
             owner: self.owner.to_bytes(),
             generation: self.generation.0,
             key: key.to_owned(),
-            // Each signed record is set in chitchat once, in order: its version there equals its sequence.
+            // Deltas name a record by its version.
             version: sequence,
             sequence,
             withdrawn,
@@ -157,9 +154,9 @@ impl Catalog {
         self.previous.contains_key(&owner)
     }
 
-    /// Removes the records of the generation before.
-    pub(crate) fn end_previous(&mut self, owner: NodeId) {
-        self.previous.remove(&owner);
+    /// Removes the records of the generation before. False if there are none.
+    pub(crate) fn end_previous(&mut self, owner: NodeId) -> bool {
+        self.previous.remove(&owner).is_some()
     }
 
     /// Equal on two nodes (but for hash collisions) if and only if they have the same records.
@@ -175,13 +172,52 @@ impl Catalog {
     /// The record that describes a node.
     pub fn node_record(&self, owner: NodeId) -> Option<&NodeRecord> {
         let mut generations = [&self.nodes, &self.previous].into_iter().filter_map(|nodes| nodes.get(&owner));
-        generations.find(|values| values.get(NODE_KEY).is_some())?.description.as_ref()
+        generations.find_map(|values| values.description.as_ref())
     }
 
     /// Generation and sequence of a record.
     pub fn sequence(&self, owner: NodeId, key: &str) -> Option<(Generation, u64)> {
         let values = self.nodes.get(&owner)?;
         values.get(key).map(|record| (values.generation, record.sequence))
+    }
+
+    /// The generation of a node's records, and the sequence up to which none is missing here.
+    pub fn progress(&self, owner: NodeId) -> Option<(Generation, u64)> {
+        self.nodes.get(&owner).map(|values| (values.generation, values.synced))
+    }
+
+    /// A delta has delivered all records of a node with a sequence above `after` and up to `last`. False if earlier ones are
+    /// missing.
+    pub(crate) fn on_delta(&mut self, owner: NodeId, generation: Generation, after: u64, last: u64) -> bool {
+        let Some(values) = self.nodes.get_mut(&owner).filter(|values| values.generation == generation) else {
+            return true;
+        };
+
+        let is_contiguous = after <= values.synced;
+        if is_contiguous {
+            values.advance(last);
+        }
+        is_contiguous
+    }
+
+    /// The owner's hash has shown that none of its records is missing.
+    pub(crate) fn mark_complete(&mut self, owner: NodeId) {
+        if let Some(values) = self.nodes.get_mut(&owner) {
+            values.synced = values.highest;
+        }
+    }
+
+    /// The records of a node above a sequence and up to its [progress](Self::progress), sorted by sequence.
+    pub fn records_after(&self, owner: NodeId, after: u64) -> Vec<&Record> {
+        let Some(values) = self.nodes.get(&owner).filter(|values| values.synced > after) else { return Vec::new() };
+        let is_in_range = |record: &&Record| record.sequence > after && record.sequence <= values.synced;
+
+        // A faulty owner may sign two records with one sequence, or another version. Receivers would refuse the whole message.
+        let mut records: Vec<_> =
+            values.records().filter(|record| record.has_valid_version).filter(is_in_range).collect();
+        records.sort_by_key(|record| record.sequence);
+        records.dedup_by_key(|record| record.sequence);
+        records
     }
 
     /// A record of one node.
@@ -201,23 +237,28 @@ impl Catalog {
 
     /// Service instances of one node.
     pub fn services_of(&self, owner: NodeId) -> impl Iterator<Item = ServiceEntry> {
-        self.contents_of(owner).filter_map(Content::into_service)
+        self.offered_by(owner).filter_map(|record| record.content().into_service())
     }
 
-    /// The records that a node offers, decoded.
-    pub(crate) fn contents_of(&self, owner: NodeId) -> impl Iterator<Item = Content> {
+    /// The records that a node offers.
+    pub(crate) fn offered_by(&self, owner: NodeId) -> impl Iterator<Item = &Record> {
         let current = self.nodes.get(&owner);
         let is_replaced = move |record: &Record| current.is_some_and(|values| values.get(record.key()).is_some());
         let previous = self.previous.get(&owner).into_iter().flat_map(NodeValues::records);
 
         let records = current.into_iter().flat_map(NodeValues::records);
         let in_use = records.chain(previous.filter(move |record| !is_replaced(record)));
-        in_use.filter(|record| !record.is_withdrawn).map(Record::content)
+        in_use.filter(|record| !record.is_withdrawn)
     }
 
     /// All records, decoded.
     pub fn values(&self) -> impl Iterator<Item = v1::SignedValue> {
         self.nodes.values().flat_map(NodeValues::records).map(Record::value)
+    }
+
+    /// All records of a node's current generation.
+    pub(crate) fn records_of(&self, owner: NodeId) -> Option<&Records> {
+        self.nodes.get(&owner).map(|values| &values.records)
     }
 
     /// The records of all other nodes.
@@ -299,12 +340,24 @@ struct NodeValues {
     withdrawn: Usage,
     /// Sum of the records' hashes: independent of the order, and updated incrementally.
     hash: u64,
+    /// The highest sequence of a record.
+    highest: u64,
+    /// No record up to this sequence is missing, unless a newer one has replaced it.
+    synced: u64,
 }
 
 impl NodeValues {
     fn new(generation: Generation) -> Self {
-        let none = Usage { count: 0, bytes: 0 };
-        Self { generation, records: Records::default(), description: None, offered: none, withdrawn: none, hash: 0 }
+        Self {
+            generation,
+            records: Records::default(),
+            description: None,
+            offered: Usage::default(),
+            withdrawn: Usage::default(),
+            hash: 0,
+            highest: 0,
+            synced: 0,
+        }
     }
 
     fn get(&self, key: &str) -> Option<&Record> {
@@ -362,8 +415,22 @@ impl NodeValues {
             self.description = if let Content::Node(description) = record.content() { Some(description) } else { None };
         }
 
+        let sequence = record.sequence;
         let previous = self.records.insert(record);
         self.deduct(previous.as_ref());
+
+        self.highest = self.highest.max(sequence);
+        if sequence == self.synced + 1 {
+            self.advance(sequence);
+        }
+    }
+
+    /// No record up to this sequence is missing. Later ones may have arrived before.
+    fn advance(&mut self, sequence: u64) {
+        self.synced = self.synced.max(sequence);
+        while self.synced < self.highest && self.records().any(|record| record.sequence == self.synced + 1) {
+            self.synced += 1;
+        }
     }
 
     fn deduct(&mut self, record: Option<&Record>) {
@@ -405,51 +472,6 @@ impl NodeValues {
         }
         self.put(record);
         Ok(Change::Changed)
-    }
-}
-
-/// While no records are missing, one round starts in this many periods.
-const PERIODS_PER_IDLE_ROUND: u32 = 20;
-
-/// Limits the anti-entropy rounds of chitchat.
-///
-/// The digest of a round names every member: 18 KB in a mesh of 250, and as much again in the response. Gossip packets
-/// already show whether records are missing. While none are, a round starts only on request, to push a change, or after
-/// `PERIODS_PER_IDLE_ROUND`.
-#[derive(Debug)]
-pub struct RoundLimiter {
-    idle_interval: Duration,
-    behind: bool,
-    requested: BTreeSet<SocketAddr>,
-    last: Option<Instant>,
-}
-
-impl RoundLimiter {
-    /// `round` is chitchat's interval. At first records count as missing.
-    #[must_use]
-    pub fn new(round: Duration) -> Self {
-        Self { idle_interval: round * PERIODS_PER_IDLE_ROUND, behind: true, requested: BTreeSet::new(), last: None }
-    }
-
-    /// Are records missing here?
-    pub const fn set_behind(&mut self, behind: bool) {
-        self.behind = behind;
-    }
-
-    /// Requests a round with this peer.
-    pub fn request(&mut self, to: SocketAddr) {
-        self.requested.insert(to);
-    }
-
-    /// May a round with this peer start?
-    pub fn allow(&mut self, to: SocketAddr, now: Instant) -> bool {
-        let requested = self.requested.remove(&to);
-        let due = self.last.is_none_or(|last| last + self.idle_interval <= now);
-        let allowed = requested || self.behind || due;
-        if allowed {
-            self.last = Some(now);
-        }
-        allowed
     }
 }
 

@@ -341,7 +341,9 @@ pub enum Input {
     Register { key: String, body: Bytes },
     /// Withdraws a catalog record of this node.
     Withdraw { key: String },
-    /// A catalog record arrived by chitchat: an encoded `mesh.v1.SignedValue`.
+    /// A member sent a message of anti-entropy over mutual TLS.
+    AntiEntropy { from: NodeId, bytes: Bytes },
+    /// A catalog record that was stored before a restart: an encoded `mesh.v1.SignedValue`.
     Value { owner: NodeId, key: String, value: Bytes },
     /// Result of a pull, without values if it failed.
     Pulled { pull: Pull, values: Vec<v1::SignedValue> },
@@ -397,8 +399,9 @@ pub enum Output {
     Keys(v1::KeyringState),
     /// The join of the peer with this name in its TLS certificate was refused: respond with this error.
     Refused { peer: SpiffeId, refusal: Refusal },
-    /// Set a value of this node in chitchat: an encoded `mesh.v1.SignedValue`.
-    Value { key: String, value: Bytes },
+    /// Send a message of anti-entropy over QUIC, which the member feeds as
+    /// [`Input::AntiEntropy`](crate::Input::AntiEntropy). Failures are not reported.
+    AntiEntropy { at: SocketAddr, bytes: Bytes },
     /// A circuit breaker of another node opened.
     BreakerTripped { by: NodeId, event: BreakerEvent },
     /// A new view. At most one per call.

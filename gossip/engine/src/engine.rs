@@ -20,8 +20,9 @@ use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeId, SpiffeId};
 
 use crate::admission::Peer;
-use crate::catalog::wire::{MemberInfo, MemberLookup};
-use crate::catalog::{Catalog, MAX_KEYS, NODE_KEY, Record, RecordError};
+use crate::anti_entropy::{AntiEntropy, AntiEntropyCounts};
+use crate::catalog::wire::Value;
+use crate::catalog::{Catalog, Change, MAX_KEYS, NODE_KEY, Record, RecordError};
 use crate::catalog_load::CatalogLoad;
 use crate::certificates::Certificates;
 use crate::context::Context;
@@ -65,6 +66,7 @@ pub struct Engine {
     renewal: Renewal,
     conflict: IdentityConflict,
     records: RecordSync,
+    anti_entropy: AntiEntropy,
     load: CatalogLoad,
     health: ServiceHealth,
     documents: DocumentSync,
@@ -95,6 +97,7 @@ impl Engine {
             renewal: Renewal::default(),
             conflict: IdentityConflict::default(),
             records: RecordSync::default(),
+            anti_entropy: AntiEntropy::new(now),
             load: CatalogLoad::default(),
             health: ServiceHealth::new(),
             documents: DocumentSync::default(),
@@ -127,6 +130,7 @@ impl Engine {
             self.flush_swim();
         }
 
+        self.anti_entropy.push_own_records(&self.cx);
         self.publisher.publish(&mut self.cx, &mut self.health, &self.detector, self.load.is_loading());
         publisher::persist(&mut self.cx);
         std::mem::take(&mut self.cx.out)
@@ -187,6 +191,7 @@ impl Engine {
             Input::WallClock(unix) => self.certificates.on_wall_clock(cx, unix),
             Input::Register { key, body } => self.register(&key, &body),
             Input::Withdraw { key } => self.withdraw(&key),
+            Input::AntiEntropy { from, bytes } => self.on_anti_entropy(from, &bytes),
             Input::Value { owner, key, value } => _ = self.on_record(owner, &key, &value),
             Input::Pulled { pull, values } => self.on_pulled(&pull, &values),
             Input::Leave { reason } => self.leave(reason),
@@ -204,6 +209,7 @@ impl Engine {
             self.renewal.next(),
             self.discovered.next(),
             self.records.next(),
+            Some(self.anti_entropy.next()),
             self.load.next(),
             self.documents.next(),
             self.certificates.next(),
@@ -221,6 +227,7 @@ impl Engine {
         }
         self.discovered.poll(&mut self.cx);
         self.records.poll(&mut self.cx);
+        self.anti_entropy.poll(&mut self.cx);
         self.poll_load();
         self.documents.poll(&mut self.cx);
         self.certificates.poll(&mut self.cx);
@@ -323,6 +330,9 @@ impl Engine {
             State::Down if before != State::Left => cx.emit(Event::MemberDown { node, name }),
             // The departure emitted its own event.
             State::Down | State::Left => {}
+        }
+        if state.is_up() && !before.is_up() {
+            self.anti_entropy.on_member_up(cx, node);
         }
         if before.is_up() != state.is_up() {
             self.departures.retire_replaced(cx, node);
@@ -444,23 +454,30 @@ impl Engine {
         replication::on_own_record(&mut self.cx, key, signed);
     }
 
-    /// An encoded record of another node arrived. False if it is refused.
-    fn on_record(&mut self, owner: NodeId, key: &str, value: &Bytes) -> bool {
+    /// An encoded record of another node arrived.
+    fn on_record(&mut self, owner: NodeId, key: &str, value: &Bytes) -> Result<Change, RecordError> {
         self.records.on_record(&mut self.cx, &self.discovered, &mut self.certificates, (owner, key), value)
     }
 
-    /// The same for a decoded record.
+    /// The same for a decoded record. False if it is refused.
     fn merge_record(&mut self, record: &v1::SignedValue) -> bool {
         let Ok(owner) = NodeId::try_from(&record.owner[..]) else {
             self.cx.reject_record(self.cx.this(), "a record without an owner".to_owned());
             return false;
         };
-        self.on_record(owner, &record.key, &record.encode_to_vec().into())
+        self.on_record(owner, &record.key, &record.encode_to_vec().into()).is_ok()
+    }
+
+    fn on_anti_entropy(&mut self, from: NodeId, bytes: &[u8]) {
+        let merge = |cx: &mut Context, owner, value: &Value| {
+            self.records.on_record(cx, &self.discovered, &mut self.certificates, (owner, &value.key), &value.encoded)
+        };
+        self.anti_entropy.on_message(&mut self.cx, from, bytes, merge);
     }
 
     fn on_pulled(&mut self, pull: &Pull, values: &[v1::SignedValue]) {
         for value in values.iter().take(MAX_KEYS) {
-            self.on_record(pull.owner, &value.key, &value.encode_to_vec().into());
+            _ = self.on_record(pull.owner, &value.key, &value.encode_to_vec().into());
         }
         if !pull.keys.is_empty() {
             return;
@@ -620,10 +637,9 @@ impl Engine {
         differing.map(|(node, peer)| (node, peer.identity.address.quic())).collect()
     }
 
-    /// Members that are up and whose records are complete here, by the hash in their last packets.
-    pub fn in_sync_members(&self) -> impl Iterator<Item = &MemberIdentity> {
-        let up = self.cx.admission.iter().map(|(_, peer)| peer).filter(|peer| peer.state.is_up());
-        up.filter(|peer| peer.has_same_records(&self.cx.catalog)).map(|peer| &peer.identity)
+    /// Counters of anti-entropy.
+    pub const fn anti_entropy_counts(&self) -> AntiEntropyCounts {
+        self.anti_entropy.counts()
     }
 
     /// The last known instances of the members that are down.
@@ -685,18 +701,6 @@ impl Engine {
             records,
             record_bytes,
         }
-    }
-}
-
-impl MemberLookup for Engine {
-    fn member_info(&self, node: NodeId) -> Option<MemberInfo> {
-        let (identity, public_key, alive) = if node == self.cx.this() {
-            (self.identity(), self.cx.local.signing_key.public_key(), true)
-        } else {
-            let peer = self.cx.admission.get(node)?;
-            (&peer.identity, peer.verified.gossip_key, peer.state.is_up())
-        };
-        Some(MemberInfo { generation: identity.generation, address: identity.address.quic(), public_key, alive })
     }
 }
 

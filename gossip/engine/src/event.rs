@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use starling_proto::{Generation, NodeAddress, NodeId, ServiceName, SpiffeId};
 
 use crate::StatementError;
+use crate::catalog::wire::WireError;
 
 /// An event to log and to count. `name` is the node name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -70,6 +71,8 @@ pub enum Event {
     },
     /// A record or member that a third party passed on was refused.
     RejectedRecord { owner: NodeId, reason: String },
+    /// A member sent an invalid message of anti-entropy.
+    RejectedMessage { name: String, error: WireError },
     /// A member accuses another of having failed a probe.
     MemberAccused {
         /// The accused member.

@@ -17,13 +17,15 @@
 //! | `failure_detector` | decides when a member is down or flapping |
 //! | `departures` | dials members that are down, lists them as left |
 //! | `own_identity` | refutes suspicions, detects copies of this node |
-//! | `replication` | spreads and pulls catalog records |
+//! | `anti_entropy` | pushes new catalog records, and compares catalogs |
+//! | `replication` | spreads catalog records by notices |
 //! | `catalog_load` | pulls the records that a join left out |
 //! | `service_health` | health of services, load of nodes |
 //! | `documents`, `keyring::exchange` | start exchanges of signed documents and of group keys |
 //! | `publisher` | builds views and snapshots |
 
 mod admission;
+mod anti_entropy;
 mod broadcast_queue;
 pub mod catalog;
 mod catalog_load;
@@ -61,6 +63,7 @@ mod scenarios;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 
+pub use anti_entropy::AntiEntropyCounts;
 pub use config::{Config, Timings};
 pub use context::{Input, Output, Pull};
 pub use credential::{ConnectedPeer, CredentialVerifier, KeyError, SigningKey, VerifiedCredential, verify};

@@ -1,5 +1,5 @@
-//! Builds the [`View`] for readers and the [`Snapshot`] for the disk. Only the endpoints of changed members are
-//! recomputed: in a large mesh something changes all the time.
+//! Builds the [`View`] for readers and the [`Snapshot`] for the disk. Only the changed services of changed members
+//! are recomputed: in a large mesh something changes all the time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -8,10 +8,11 @@ use std::sync::Arc;
 use starling_proto::{Endpoint, MemberIdentity, NodeId, Pod, PodsByNode, ServiceName, SpiffeId};
 
 use crate::admission::Peer;
-use crate::catalog::Content;
+use crate::catalog::{Content, Key, Record, RecordsByOwner};
 use crate::context::Context;
 use crate::failure_detector::FailureDetector;
 use crate::service_health::ServiceHealth;
+use crate::view::Cause;
 use crate::{Certificate, Member, Output, Services, Snapshot, SnapshotMember, State, View};
 
 /// Debug builds compare each view with one that is built from scratch, up to this number of records.
@@ -25,6 +26,42 @@ pub(crate) struct Publisher {
     links: BTreeSet<NodeId>,
     /// Members whose endpoints the last view avoids.
     flapping: BTreeSet<NodeId>,
+    /// The records from which the last view was built.
+    records: RecordsByOwner,
+}
+
+/// For each changed member, the services whose endpoints are recomputed.
+type Changes = BTreeMap<NodeId, Scope>;
+
+#[derive(Debug)]
+enum Scope {
+    All,
+    /// These services, each with the start of the keys of its records.
+    Services(BTreeMap<ServiceName, String>),
+}
+
+impl Scope {
+    fn of<'r>(records: impl Iterator<Item = &'r Record>) -> Self {
+        let service = |record: &Record| {
+            let Ok(Key::Service { service, .. }) = Key::parse(record.key()) else { return None };
+            Some((service, record.key().trim_end_matches(char::is_numeric).to_owned()))
+        };
+        Self::Services(records.filter_map(service).collect())
+    }
+
+    fn has_service(&self, service: &ServiceName) -> bool {
+        match self {
+            Self::All => true,
+            Self::Services(services) => services.contains_key(service),
+        }
+    }
+
+    fn has_record(&self, record: &Record) -> bool {
+        match self {
+            Self::All => true,
+            Self::Services(services) => services.values().any(|prefix| record.key().starts_with(prefix)),
+        }
+    }
 }
 
 /// The current endpoints and pods of some members.
@@ -45,7 +82,7 @@ impl Publisher {
             pods: Arc::default(),
             is_loading: false,
         };
-        Self { view: Arc::new(view), links: BTreeSet::new(), flapping: BTreeSet::new() }
+        Self { view: Arc::new(view), links: BTreeSet::new(), flapping: BTreeSet::new(), records: RecordsByOwner::new() }
     }
 
     pub(crate) const fn view(&self) -> &Arc<View> {
@@ -79,14 +116,16 @@ impl Publisher {
             health.prune(&cx.catalog);
 
             // The health of a flapping member's endpoints depends on the others.
-            changed.append(&mut self.flapping);
             let members = cx.admission.iter().map(|(node, _)| node);
-            self.flapping = members.filter(|node| detector.is_flapping(cx, *node)).collect();
-            changed.extend(&self.flapping);
+            let flapping = members.filter(|node| detector.is_flapping(cx, *node)).collect();
+            changed.extend(self.flapping.union(&flapping).map(|node| (*node, Cause::Other)));
+            self.flapping = flapping;
 
-            let offers = self.offers(cx, health, &changed);
-            services = self.services(offers.endpoints, &changed);
-            pods = self.pods(offers.pods);
+            let changes =
+                changed.into_iter().map(|(owner, cause)| (owner, self.take_scope(cx, owner, cause))).collect();
+            let offers = self.offers(cx, health, &changes);
+            services = self.services(offers.endpoints, &changes);
+            pods = self.pods(offers.pods, &changes);
 
             let endpoints = services.values().map(|endpoints| endpoints.len()).sum();
             cx.publish.on_services(endpoints, cx.is_overloaded(), cx.now);
@@ -94,7 +133,7 @@ impl Publisher {
         debug_assert!(
             cx.publish.has_changed()
                 || cx.catalog.sizes().0 > MAX_CROSS_CHECKED
-                || self.all_services(cx, health) == services,
+                || self.rebuild(cx, health) == (Arc::clone(&services), Arc::clone(&pods)),
             "endpoints of a member changed that was not marked as changed"
         );
 
@@ -117,21 +156,41 @@ impl Publisher {
         }
     }
 
-    /// The services, built from the records of all owners.
-    fn all_services(&self, cx: &Context, health: &ServiceHealth) -> Arc<Services> {
-        let shown = self.view.services.values().flat_map(|endpoints| endpoints.iter());
-        let members = cx.admission.iter().map(|(node, _)| node).chain([cx.this()]);
-        let owners = members.chain(shown.map(|endpoint| endpoint.key.node)).collect();
-        self.services(self.offers(cx, health, &owners).endpoints, &owners)
+    /// Compares the records of a member with those of the last view, and keeps them for the next.
+    fn take_scope(&mut self, cx: &Context, owner: NodeId, cause: Cause) -> Scope {
+        let before = self.records.remove(&owner);
+        let Some(current) = cx.catalog.records_of(owner) else { return Scope::All };
+
+        // The records of an earlier generation count too, and are not compared.
+        if cx.catalog.has_previous(owner) {
+            return Scope::All;
+        }
+        self.records.insert(owner, current.clone());
+
+        match before.filter(|_| cause == Cause::Records) {
+            Some(before) => Scope::of(current.difference(&before).chain(before.difference(current))),
+            None => Scope::All,
+        }
     }
 
-    fn offers(&self, cx: &Context, health: &ServiceHealth, owners: &BTreeSet<NodeId>) -> Offers {
+    /// The services and pods, built from the records of all owners.
+    fn rebuild(&self, cx: &Context, health: &ServiceHealth) -> (Arc<Services>, Arc<PodsByNode>) {
+        let shown = self.view.services.values().flat_map(|endpoints| endpoints.iter());
+        let members = cx.admission.iter().map(|(node, _)| node).chain([cx.this()]);
+        let owners = members.chain(shown.map(|endpoint| endpoint.key.node)).chain(self.view.pods.keys().copied());
+        let changes = owners.map(|owner| (owner, Scope::All)).collect();
+
+        let offers = self.offers(cx, health, &changes);
+        (self.services(offers.endpoints, &changes), self.pods(offers.pods, &changes))
+    }
+
+    fn offers(&self, cx: &Context, health: &ServiceHealth, changes: &Changes) -> Offers {
         let mut offers = Offers::default();
-        for &owner in owners {
+        for (&owner, scope) in changes {
             let pods = offers.pods.entry(owner).or_default();
             let Some((spiffe, address)) = self.visible(cx, owner) else { continue };
 
-            for content in cx.catalog.contents_of(owner) {
+            for content in cx.catalog.offered_by(owner).filter(|record| scope.has_record(record)).map(Record::content) {
                 let is_instance = matches!(content, Content::Service(_));
                 let (Content::Service(mut entry) | Content::Pod(mut entry)) = content else { continue };
                 if cx.admission.get(owner).is_some_and(|peer| !peer.verified.may_run(&entry.service)) {
@@ -166,12 +225,28 @@ impl Publisher {
         is_visible.then(|| (&peer.verified.spiffe, peer.identity.address.quic()))
     }
 
-    /// The services of the last view, with the endpoints that the `changed` members offer now. The same `Arc` if they are equal.
-    fn services(&self, mut offered: BTreeMap<ServiceName, Vec<Endpoint>>, changed: &BTreeSet<NodeId>) -> Arc<Services> {
+    /// The services of the last view, with the changed endpoints replaced by those `offered` now. The same `Arc` if they are equal.
+    fn services(&self, mut offered: BTreeMap<ServiceName, Vec<Endpoint>>, changes: &Changes) -> Arc<Services> {
         let before = &self.view.services;
-        let is_of_changed = |endpoint: &Endpoint| changed.contains(&endpoint.key.node);
-        for (name, _) in before.iter().filter(|(_, endpoints)| endpoints.iter().any(is_of_changed)) {
-            offered.entry(name.clone()).or_default();
+        let is_of_changed = |Endpoint { key, .. }: &Endpoint| {
+            changes.get(&key.node).is_some_and(|scope| scope.has_service(&key.service))
+        };
+
+        // A service may have lost all endpoints of a member.
+        let mut whole_members = BTreeSet::new();
+        for (owner, scope) in changes {
+            let Scope::Services(services) = scope else {
+                whole_members.insert(owner);
+                continue;
+            };
+            for name in services.keys() {
+                offered.entry(name.clone()).or_default();
+            }
+        }
+        for (name, endpoints) in before.iter().filter(|_| !whole_members.is_empty()) {
+            if endpoints.iter().any(|endpoint| whole_members.contains(&endpoint.key.node)) {
+                offered.entry(name.clone()).or_default();
+            }
         }
 
         let mut services = Arc::clone(before);
@@ -191,10 +266,13 @@ impl Publisher {
     }
 
     /// The pods of the last view, with the current ones of some members. The same `Arc` if they are equal.
-    fn pods(&self, changed: PodsByNode) -> Arc<PodsByNode> {
+    fn pods(&self, offered: PodsByNode, changes: &Changes) -> Arc<PodsByNode> {
         let mut all = Arc::clone(&self.view.pods);
-        for (owner, pods) in changed {
-            if all.get(&owner).map_or(&[][..], Vec::as_slice) == pods {
+        for (owner, mut pods) in offered {
+            let known = self.view.pods.get(&owner).map_or(&[][..], Vec::as_slice);
+            pods.extend(known.iter().filter(|pod| !changes[&owner].has_service(&pod.endpoint.key.service)).cloned());
+            pods.sort_by(|a, b| a.endpoint.key.cmp(&b.endpoint.key));
+            if known == pods {
                 continue;
             }
 

@@ -1,4 +1,4 @@
-//! Spreads signed documents between nodes, and catalog records beside chitchat's anti-entropy.
+//! Spreads signed documents between nodes, and catalog records by notices, which released nodes rely on.
 //!
 //! - A small record is broadcast in a notice.
 //! - A large one is announced by its sequence, and a node that lacks it pulls it from the sender. The announcement is
@@ -49,7 +49,7 @@ struct AnnouncedRecord {
 }
 
 impl RecordSync {
-    /// A record of another node arrived, in whatever way. False if it is refused.
+    /// A record of another node arrived, in whatever way.
     pub(crate) fn on_record(
         &mut self,
         cx: &mut Context,
@@ -57,26 +57,27 @@ impl RecordSync {
         certificates: &mut Certificates,
         (owner, key): (NodeId, &str),
         value: &Bytes,
-    ) -> bool {
+    ) -> Result<Change, RecordError> {
         if owner == cx.this() {
             // This node's own records are never taken from others.
-            return true;
+            return Ok(Change::Stale);
         }
         let admitted = cx.admission.get(owner).map(|peer| (peer.verified.gossip_key, peer.identity.generation));
         let candidate = || Some((discovered.get(owner)?.proof.as_ref()?.verified.gossip_key, Generation(0)));
         let Some((public_key, since)) = admitted.or_else(candidate) else {
             cx.counters.records_unknown += 1;
-            return true;
+            return Ok(Change::Unchanged);
         };
         let was_in_sync = cx.admission.get(owner).is_some_and(|peer| peer.has_same_records(&cx.catalog));
-        match cx.catalog.apply(owner, key, value, &public_key, since) {
+        let result = cx.catalog.apply(owner, key, value, &public_key, since);
+        match &result {
             Ok(Change::Changed) => {
                 // The record is newer than the owner's last packet. In a large mesh, the next one takes minutes.
                 if was_in_sync && let Some(peer) = cx.admission.get_mut(owner) {
                     peer.catalog_hash = 0;
                 }
 
-                cx.publish.endpoints(owner);
+                cx.publish.records(owner);
                 self.limit_previous_generation(cx, owner);
                 certificates.check_service(cx, owner, key);
                 self.forward_announcement(cx, owner, key);
@@ -87,10 +88,9 @@ impl RecordSync {
                     cx.report_violation(owner, Violation::Record);
                 }
                 cx.reject_record(owner, error.to_string());
-                return false;
             }
         }
-        true
+        result
     }
 
     /// `sender` forwarded the announcement of a record's new sequence.
@@ -182,7 +182,6 @@ pub(crate) fn on_own_record(cx: &mut Context, key: &str, signed: Result<Bytes, R
             cx.broadcast(v1::NoticeKind::RecordAnnouncement, &body);
         }
     }
-    cx.out.push(Output::Value { key: key.to_owned(), value: encoded });
     cx.publish.endpoints(cx.this());
 }
 

@@ -1,5 +1,6 @@
 //! Scenarios in a simulated mesh: what members must know and how fast, despite faults and attacks.
 
+mod anti_entropy;
 mod catalog;
 mod hostile_member;
 mod identity;
@@ -71,6 +72,12 @@ impl World {
     pub(crate) fn offer(&mut self, n: usize, name: &str) {
         let (key, body) = catalog::service(name);
         self.input(n, Input::Register { key, body });
+    }
+
+    /// The encoded record that a node has signed for a key.
+    pub(crate) fn own_record(&self, n: usize, key: &str) -> Bytes {
+        let record = self.nodes[n].engine.catalog().record(self.nodes[n].id, key).expect("it is registered");
+        prost::Message::encode_to_vec(&record).into()
     }
 
     pub(crate) fn run_for(&mut self, time: Duration) {

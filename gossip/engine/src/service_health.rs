@@ -17,8 +17,11 @@ use crate::catalog::{Catalog, Key};
 use crate::context::Context;
 use crate::notice::HealthChange;
 use crate::rate_limit::{KeyedRateLimiter, RateLimit};
-use crate::{BreakerEvent, Event, Output};
+use crate::{BreakerEvent, Event};
 
+/// A view that changes only the load waits one `load_view_interval` for this many members, but at most five.
+const MEMBERS_PER_LOAD_INTERVAL: usize = 20;
+const MAX_LOAD_INTERVALS: u32 = 5;
 /// Minimum time between two health notices of one instance. Faster changes are only in its record.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 /// A node is overloaded from this load on (0 to 100) ...
@@ -89,11 +92,10 @@ impl ServiceHealth {
             Entry::Occupied(last) if *last.get() + NOTICE_INTERVAL > cx.now => return Some((key, body)),
             last => last.insert_entry(cx.now),
         };
-        let value = cx.catalog.set(&key, body, &cx.local.signing_key).ok()?;
+        cx.catalog.set(&key, body, &cx.local.signing_key).ok()?;
         let (_, sequence) = cx.catalog.sequence(cx.this(), &key)?;
         let change = v1::HealthFlip { service: service.path().to_owned(), instance, healthy, sequence };
         cx.broadcast(v1::NoticeKind::Health, &change);
-        cx.out.push(Output::Value { key, value });
         count_unhealthy(cx);
         cx.publish.endpoints(cx.this());
         None
@@ -128,7 +130,7 @@ impl ServiceHealth {
     pub(crate) fn on_local_load(&mut self, cx: &mut Context, load: v1::LoadSummary) {
         cx.local.load = load;
         count_unhealthy(cx);
-        cx.publish.members_later(cx.now + cx.timings.load_view_interval);
+        publish_load_later(cx);
         let is_overloaded = load.overload >= if self.is_overloaded { RECOVERED_BELOW } else { OVERLOADED_FROM };
         if is_overloaded != self.is_overloaded {
             self.is_overloaded = is_overloaded;
@@ -178,15 +180,22 @@ fn count_unhealthy(cx: &mut Context) {
     cx.local.load.unhealthy = u32::try_from(failing).unwrap_or(u32::MAX);
 }
 
+/// Each view costs time for each member. And the more members there are, the less often each of them sends its load here.
+fn publish_load_later(cx: &mut Context) {
+    let intervals = u32::try_from(cx.membership.up() / MEMBERS_PER_LOAD_INTERVAL).unwrap_or(u32::MAX);
+    cx.publish.members_later(cx.now + cx.timings.load_view_interval * intervals.clamp(1, MAX_LOAD_INTERVALS));
+}
+
 /// The load in a packet of a member. The view waits for `load_view_interval`, unless the overload state changed.
 pub(crate) fn on_peer_load(cx: &mut Context, node: NodeId, load: v1::LoadSummary) {
     let Some(peer) = cx.admission.get_mut(node).filter(|peer| peer.load != load) else { return };
-    if (peer.load.overload >= OVERLOADED_FROM) == (load.overload >= OVERLOADED_FROM) {
-        cx.publish.members_later(cx.now + cx.timings.load_view_interval);
+    let before = std::mem::replace(&mut peer.load, load);
+
+    if (before.overload >= OVERLOADED_FROM) == (load.overload >= OVERLOADED_FROM) {
+        publish_load_later(cx);
     } else {
         cx.publish.members(cx.now);
     }
-    peer.load = load;
 }
 
 /// A member broadcast its overload state. Ignored if a newer packet of the member arrived.

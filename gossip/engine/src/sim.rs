@@ -2,7 +2,7 @@
 //!
 //! Real: the engines with their packets, signatures and encryption, and the schedule for seeds. Modeled: datagrams,
 //! requests over QUIC (handshakes, retransmissions, timeouts), paused processes, and what a node keeps on its disk.
-//! Absent: chitchat, TLS and the data plane.
+//! Absent: TLS and the data plane.
 
 #![allow(missing_docs, missing_debug_implementations, reason = "only tests use it")]
 
@@ -89,6 +89,8 @@ pub struct Settings {
     pub credential_size: usize,
     /// Time that a node takes to accept a connection and to answer its join.
     pub accept_time: Duration,
+    /// If false, all messages of anti-entropy are lost.
+    pub has_anti_entropy: bool,
 }
 
 /// The result of [`World::step`].
@@ -119,6 +121,7 @@ impl World {
                 certified: (&["*/*"], 1),
                 credential_size: 0,
                 accept_time: Duration::from_millis(2),
+                has_anti_entropy: true,
             },
             rng: StdRng::seed_from_u64(seed),
             trace: Trace::new(),
@@ -268,7 +271,10 @@ impl World {
             Output::Persist(snapshot) => node.snapshot = Some(snapshot),
             Output::Refused { refusal, .. } => node.refused.push(refusal),
             Output::BreakerTripped { by, event } => node.tripped.push((by, event)),
-            Output::Value { key, value } => _ = node.values.insert(key, value),
+            Output::AntiEntropy { .. } if !self.settings.has_anti_entropy => {}
+            Output::AntiEntropy { at, bytes } => {
+                self.request_at(n, at, Purpose::Message, |_| Request::AntiEntropy(bytes));
+            }
             Output::View(view) => {
                 debug_assert_eq!(*view, *node.engine.view());
                 self.trace.add(elapsed, n, 2, &view.version.to_be_bytes());
@@ -487,6 +493,10 @@ impl World {
                 Response::Documents(self.nodes[to].documents.clone())
             }
             Request::Pull { owner, keys } => Response::Pulled(self.nodes[to].engine.records_of(owner, &keys)),
+            Request::AntiEntropy(bytes) => {
+                self.input(to, Input::AntiEntropy { from: self.nodes[from].id, bytes });
+                Response::Received
+            }
         }
     }
 
@@ -538,7 +548,7 @@ impl World {
             (Response::Documents(held), _) => self.add_documents(to, held),
             (Response::Pulled(values), Purpose::Pull(pull)) => self.input(to, Input::Pulled { pull, values }),
             (Response::Pong(pong), Purpose::Ping(node)) => self.input(to, Input::Pong { node, pong: Some(pong) }),
-            (Response::Pulled(_) | Response::Pong(_), _) => {}
+            (Response::Pulled(_) | Response::Pong(_) | Response::Received, _) => {}
         }
         self.on_join_result(to, &pending, outcome);
     }
@@ -570,7 +580,7 @@ impl World {
         match pending.purpose {
             Purpose::Seed => self.on_seed_result(n, pending.to, outcome),
             Purpose::Dial => _ = self.nodes[n].joining.remove(&pending.to),
-            Purpose::Resolve | Purpose::Ping(_) | Purpose::Keys | Purpose::Documents | Purpose::Pull(_) => {}
+            _ => {}
         }
     }
 

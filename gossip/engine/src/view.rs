@@ -1,6 +1,6 @@
 //! The state that a node publishes: the [`View`] for readers, the [`Snapshot`] for its disk, and when each is due.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -211,11 +211,19 @@ pub struct SnapshotMember {
     pub generation: Generation,
 }
 
+/// Why the endpoints of a member may have changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    /// Only its records have changed, so its other services stay as they are.
+    Records,
+    Other,
+}
+
 /// When to publish the next view and the next snapshot.
 #[derive(Debug)]
 pub(crate) struct PublishSchedule {
     /// Members whose endpoints or state may have changed.
-    changed: BTreeSet<NodeId>,
+    changed: BTreeMap<NodeId, Cause>,
     /// When to publish a change that concerns only members, such as their load.
     members_due: Option<Instant>,
     /// No view with changed endpoints before this time.
@@ -231,7 +239,7 @@ pub(crate) struct PublishSchedule {
 impl PublishSchedule {
     pub(crate) fn new(this: NodeId, persist_interval: Duration, now: Instant) -> Self {
         Self {
-            changed: BTreeSet::from([this]),
+            changed: BTreeMap::from([(this, Cause::Other)]),
             members_due: None,
             services_not_before: now,
             persist_own: true,
@@ -243,13 +251,18 @@ impl PublishSchedule {
 
     /// A member changed: publish it at once.
     pub(crate) fn member(&mut self, node: NodeId, now: Instant) {
-        self.changed.insert(node);
+        self.changed.insert(node, Cause::Other);
         self.members_due = Some(now);
     }
 
     /// The endpoints of a member may have changed.
     pub(crate) fn endpoints(&mut self, node: NodeId) {
-        self.changed.insert(node);
+        self.changed.insert(node, Cause::Other);
+    }
+
+    /// Records of a member have changed.
+    pub(crate) fn records(&mut self, node: NodeId) {
+        self.changed.entry(node).or_insert(Cause::Records);
     }
 
     /// Members changed, but not their endpoints: publish them at once.
@@ -300,7 +313,7 @@ impl PublishSchedule {
     }
 
     /// Members whose endpoints are to be published now, if the delay after the last view is over.
-    pub(crate) fn take_changed(&mut self, now: Instant) -> Option<BTreeSet<NodeId>> {
+    pub(crate) fn take_changed(&mut self, now: Instant) -> Option<BTreeMap<NodeId, Cause>> {
         (self.has_changed() && self.services_not_before <= now).then(|| std::mem::take(&mut self.changed))
     }
 

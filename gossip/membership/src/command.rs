@@ -15,18 +15,40 @@ use tokio_util::sync::CancellationToken;
 
 use crate::counters::Counts;
 use crate::data_dir::DataDirError;
-use crate::replication::InboundMessage;
+
+/// Maximum number of commands that wait for the driver. Senders wait for free space.
+const MAX_QUEUED: usize = 512;
+/// The same for commands with records, which are large.
+const MAX_QUEUED_CATALOG_WORK: usize = 32;
+
+/// The commands that wait for the driver.
+pub(crate) struct CommandQueues {
+    pub(crate) urgent: mpsc::Receiver<Command>,
+    /// Commands with records. Verifying these takes milliseconds, so they have their own queue, and probes do not wait for it.
+    pub(crate) catalog: mpsc::Receiver<Command>,
+}
 
 /// Sends commands to the driver.
 #[derive(Clone)]
 pub(crate) struct Commands {
     pub(crate) queue: mpsc::Sender<Command>,
+    catalog_queue: mpsc::Sender<Command>,
     pub(crate) stop: CancellationToken,
 }
 
 impl Commands {
+    pub(crate) fn new() -> (Self, CommandQueues) {
+        let (queue, urgent) = mpsc::channel(MAX_QUEUED);
+        let (catalog_queue, catalog) = mpsc::channel(MAX_QUEUED_CATALOG_WORK);
+
+        (Self { queue, catalog_queue, stop: CancellationToken::new() }, CommandQueues { urgent, catalog })
+    }
+
     pub(crate) async fn send(&self, command: Command) -> Result<(), Ended> {
-        self.queue.send(command).await.map_err(|_| Ended)
+        let has_records = matches!(command, Command::Records(_) | Command::PeerState { .. });
+        let queue = if has_records { &self.catalog_queue } else { &self.queue };
+
+        queue.send(command).await.map_err(|_| Ended)
     }
 
     /// Sends a command and waits for the response. Also ends when the driver ends: a command that is sent at that
@@ -60,6 +82,8 @@ impl Commands {
 pub(crate) enum Command {
     /// An input for the engine that changes nothing else.
     Input(Box<Input>),
+    /// The same for an input with records of other nodes.
+    Records(Box<Input>),
     Read(Box<dyn FnOnce(&Engine) + Send>),
     Register(Box<v1::ServiceRecord>),
     Withdraw {
@@ -140,7 +164,6 @@ pub(crate) enum Command {
         state: v1::KeyringState,
         reply: oneshot::Sender<Result<(), ChangeKeysError>>,
     },
-    Chitchat(InboundMessage),
     /// The signed documents changed, and with them maybe the authorities.
     DocumentsChanged {
         hash: u64,
@@ -187,9 +210,6 @@ pub enum MembershipError {
     /// The gossip key or a group key of the identity is not valid.
     #[error("identity: {0}")]
     Key(String),
-    /// chitchat could not be started.
-    #[error("catalog: {0}")]
-    Catalog(String),
     #[error("the mesh driver has ended")]
     Stopped,
 }

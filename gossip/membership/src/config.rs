@@ -45,8 +45,6 @@ pub struct Timings {
     pub gossip: starling_gossip::Timings,
     /// Delays between attempts to join through a seed.
     pub seeds: Backoff,
-    /// Interval of anti-entropy rounds. Changes are sent earlier.
-    pub catalog_round: Duration,
     /// Time to announce that this node leaves.
     pub leave: Duration,
 }
@@ -56,7 +54,6 @@ impl Default for Timings {
         Self {
             gossip: starling_gossip::Timings::default(),
             seeds: Backoff::default(),
-            catalog_round: Duration::from_secs(3),
             // Five gossip rounds: with a fanout of three, all of 200 members are informed.
             leave: Duration::from_secs(1),
         }

@@ -28,6 +28,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// After this number of failures, one dial gets the longer timeout: the peer may be slow.
 const SLOW_DIAL_EVERY: u32 = 4;
 const SLOW_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a dial for a join, if the peer is running. In a mass start, a seed has a queue of handshakes.
+const BUSY_PEER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of concurrent dials.
 const MAX_DIALS: usize = 32;
 /// The same for reads and for reports of quotas, which go to many members at once and must not take the dials of gossip.
@@ -40,6 +42,15 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const MIN_QUIC_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Maximum delay between two attempts.
 const MAX_QUIC_RETRY_DELAY: Duration = Duration::from_mins(1);
+
+/// What a connection is needed for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum DialPurpose {
+    Gossip,
+    Join,
+    /// An operator reads other nodes, or quotas are reported.
+    Read,
+}
 
 /// The result of a dial, for the owner of the pool.
 pub(crate) enum DialEvent {
@@ -102,12 +113,11 @@ impl ControlPool {
         self.is_overloaded.load(Ordering::Relaxed)
     }
 
-    /// Returns an open connection to a QUIC address, or dials one. Concurrent calls share a dial. `is_read`: it is for an
-    /// operator who reads other nodes, or for quotas.
+    /// Returns an open connection to a QUIC address, or dials one. Concurrent calls share a dial.
     pub(crate) async fn connection(
         self: &Arc<Self>,
         at: SocketAddr,
-        is_read: bool,
+        purpose: DialPurpose,
     ) -> Result<Connection, RequestError> {
         let mut dialed = {
             let mut slots = self.slots.lock();
@@ -132,7 +142,7 @@ impl ControlPool {
                 self.rejected.begin_dial(&at, SLOW_DIAL_TIMEOUT, Instant::now()).map_err(|delay| delay.error)?;
                 let (result, dialing) = watch::channel(None);
                 slot.dialing = Some(dialing.clone());
-                self.runtime.spawn(Arc::clone(self).dial(at, is_read, result));
+                self.runtime.spawn(Arc::clone(self).dial(at, purpose, result));
                 dialing
             }
         };
@@ -149,15 +159,23 @@ impl ControlPool {
         ready.chain(self.tunnels.usable().into_keys()).collect()
     }
 
-    async fn dial(self: Arc<Self>, at: SocketAddr, is_read: bool, result: watch::Sender<Dialed>) {
-        let permits = if is_read { &self.read_dial_permits } else { &self.dial_permits };
+    async fn dial(self: Arc<Self>, at: SocketAddr, purpose: DialPurpose, result: watch::Sender<Dialed>) {
+        let permits = if purpose == DialPurpose::Read { &self.read_dial_permits } else { &self.dial_permits };
         let outcome = if let Ok(_permit) = permits.try_acquire() {
             increment(&self.counters.dials);
             let expected = self.member_index.load().expected_name_at(at).cloned();
             let failures = self.slots.lock().get(&at).map_or(0, |slot| slot.failures);
             let is_slow_dial = self.is_overloaded() || failures % SLOW_DIAL_EVERY == SLOW_DIAL_EVERY - 1;
             let timeout = if is_slow_dial { SLOW_DIAL_TIMEOUT } else { CONNECT_TIMEOUT };
-            let connecting = self.dialer.connect(at, expected.as_ref(), Alpn::Control, timeout);
+            let connecting = async {
+                if purpose == DialPurpose::Join {
+                    self.dialer
+                        .connect_patiently(at, expected.as_ref(), Alpn::Control, timeout, BUSY_PEER_TIMEOUT)
+                        .await
+                } else {
+                    self.dialer.connect(at, expected.as_ref(), Alpn::Control, timeout).await
+                }
+            };
             tokio::select! {
                 made = connecting => made.map_err(RequestError::from),
                 () = self.stop.cancelled() => Err(RequestError::Stopped),

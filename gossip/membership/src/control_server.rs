@@ -8,8 +8,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use starling_connection::{Connection, RecvHalf, SendHalf, StreamError};
-use starling_gossip::Engine;
 use starling_gossip::catalog::wire;
+use starling_gossip::{Engine, Input};
 use starling_proto::mesh::v1::{self, control_push, control_request, control_response};
 use starling_proto::{ErrorCode, NodeId, SpiffeId};
 use tokio::sync::{Semaphore, mpsc};
@@ -20,12 +20,11 @@ use crate::counters::increment;
 use crate::document_exchange::documents_response;
 use crate::enrollment::TokenUses;
 use crate::remote_read::RemoteReads;
-use crate::replication::InboundMessage;
 use crate::shared::Shared;
 
 /// Timeout of a control stream.
 const STREAM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of a one-way message in bytes: a chitchat message and its field header.
+/// Maximum size of a one-way message in bytes: a message of anti-entropy and its field header.
 const MAX_MESSAGE: usize = wire::MAX_MESSAGE + 16;
 /// Maximum size of a response to a pull, in bytes: the limit of one node's values.
 const MAX_PULL_RESPONSE: usize = 128 << 10;
@@ -213,17 +212,13 @@ impl ControlServer {
     }
 
     async fn receive_message(&self, from: &Connection, mut recv: RecvHalf) -> Result<(), RequestError> {
-        let Shared { commands, counters, member_index, peers, pool, .. } = &*self.shared;
+        let Shared { commands, counters, peers, pool, .. } = &*self.shared;
         let push: v1::ControlPush =
             recv.recv_head(MAX_MESSAGE).await.inspect_err(|error| self.on_malformed(from, error))?;
         match push.kind {
             Some(control_push::Kind::Chitchat(bytes)) => {
-                let address = member_index.load().address_of(from.peer());
-                match address {
-                    Some(address) => {
-                        let peer = from.peer().spiffe.clone();
-                        commands.send(Command::Chitchat(InboundMessage { peer, from: address, bytes })).await?;
-                    }
+                match peers.member_id(from.peer()) {
+                    Some(from) => commands.send(Command::Records(Input::AntiEntropy { from, bytes }.into())).await?,
                     // Usually the peer has accepted this node, and this node is about to accept the peer.
                     None => counters.count_rejected("chitchat", "not-admitted"),
                 }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use serde::Serialize;
+use starling_gossip::AntiEntropyCounts;
 
 /// Minimum time between two log lines with the same source and reason, so that a peer cannot fill the log.
 const LOG_INTERVAL: Duration = Duration::from_mins(1);
@@ -65,15 +66,15 @@ counters! {
     control_requests,
     /// Control streams of peers that failed or timed out.
     control_failed,
-    /// chitchat messages of peers that passed the check.
+    /// Valid anti-entropy messages of peers.
     chitchat_received,
-    /// chitchat messages sent.
+    /// Anti-entropy messages sent.
     chitchat_sent,
-    /// chitchat messages dropped because a queue was full or the peer was unreachable.
+    /// Anti-entropy messages dropped because a queue was full or the peer was unreachable.
     chitchat_dropped,
-    /// chitchat rounds skipped because no values were missing here.
+    /// Anti-entropy rounds skipped because no values were missing here.
     chitchat_rounds_saved,
-    /// Parts of chitchat messages that were left out: about unknown nodes, or not new.
+    /// Parts of anti-entropy messages that were left out: about unknown nodes, or not new.
     chitchat_skipped,
     /// New values of the catalog.
     values,
@@ -106,6 +107,14 @@ pub(super) fn increment_by(counter: &AtomicU64, count: u64) {
 }
 
 impl Counters {
+    /// Takes over the counters that the engine keeps.
+    pub(super) fn set_anti_entropy(&self, counts: AntiEntropyCounts) {
+        self.chitchat_received.store(counts.messages, Ordering::Relaxed);
+        self.values.store(counts.records, Ordering::Relaxed);
+        self.chitchat_skipped.store(counts.skipped_deltas, Ordering::Relaxed);
+        self.chitchat_rounds_saved.store(counts.skipped_rounds, Ordering::Relaxed);
+    }
+
     /// Counts rejected input that honest peers may also send, without a log line.
     pub(super) fn count_rejected(&self, source: &'static str, reason: &'static str) {
         let mut refused = self.refused.lock();

@@ -19,23 +19,21 @@ use starling_gossip::{ConnectedPeer, Engine, Event, Input, Output, Refusal, Stat
 use starling_proto::mesh::v1::{self, KeyringState};
 use starling_proto::{Generation, NodeId, ServiceName, clock};
 use tokio::net::UdpSocket;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use self::gossip_socket::GossipSocket;
 use self::persistence::Persistence;
-use crate::catalog_sync::{CatalogSync, LocalReplica};
-use crate::command::{ChangeKeysError, Command, JoinReply, MembershipError, Observations, Status};
+use crate::catalog_sync::CatalogSync;
+use crate::command::{ChangeKeysError, Command, CommandQueues, JoinReply, Observations, Status};
 use crate::config::MembershipConfig;
 use crate::control_protocol::join_state;
-use crate::counters::increment_by;
 use crate::data_dir::DataDir;
 use crate::joins::Joins;
 use crate::member_index::MemberIndex;
 use crate::previous_members::PreviousMembers;
-use crate::replication::ReceivedValue;
 use crate::shared::Shared;
 
-/// Maximum number of datagrams or values handled before other events get their turn.
+/// Maximum number of datagrams handled before other events get their turn.
 const MAX_BATCH: usize = 64;
 /// Maximum number of certificates verified before other events get their turn. Each takes some 200 microseconds.
 const MAX_CERTIFICATE_CHECKS: usize = 32;
@@ -52,7 +50,7 @@ pub(crate) struct Driver {
     zone: String,
     leave_time: Duration,
     socket: GossipSocket,
-    commands: mpsc::Receiver<Command>,
+    commands: CommandQueues,
     shared: Arc<Shared>,
     views: watch::Sender<Arc<View>>,
     tls: Tls,
@@ -69,19 +67,18 @@ pub(crate) struct Driver {
 
 impl Driver {
     /// Starts the task on the current runtime. The receiver gets each new view.
-    pub(crate) async fn start(
+    pub(crate) fn start(
         config: MembershipConfig,
         engine: Engine,
         socket: UdpSocket,
-        commands: mpsc::Receiver<Command>,
+        commands: CommandQueues,
         shared: Arc<Shared>,
         data: DataDir,
         previous_members: PreviousMembers,
-    ) -> Result<watch::Receiver<Arc<View>>, MembershipError> {
+    ) -> watch::Receiver<Arc<View>> {
         let joins = Joins::new(&config, previous_members.addresses(), &shared);
         let persistence = Persistence::start(data, &config.data_dir, previous_members, &shared);
-        let mut catalog = CatalogSync::new(&config, &shared);
-        catalog.start(LocalReplica::of(&engine)).await?;
+        let catalog = CatalogSync::new(&shared);
 
         let (views, receiver) = watch::channel(shared.view.load_full());
         let driver = Self {
@@ -103,34 +100,42 @@ impl Driver {
             sweep_at: Instant::now() + SWEEP_INTERVAL,
         };
         tokio::spawn(driver.run());
-        Ok(receiver)
+        receiver
     }
 
     /// Runs until the last handle is dropped or the node has left.
     async fn run(mut self) {
         // Callers must not wait for a response after the driver has ended.
         let _stopped = self.shared.commands.stop.clone().drop_guard();
-        self.check_certificates().await;
-        self.handle_input(Input::Tick).await;
+        self.check_certificates();
+        self.handle_input(Input::Tick);
         loop {
             let event = self.next().await;
             let began = Instant::now();
             self.shared.heartbeat.next_iteration(began);
             match event {
                 DriverEvent::Command(command) => self.handle_command(command).await,
-                DriverEvent::Datagrams => self.handle_datagrams().await,
-                DriverEvent::ReceivedValue(value) => self.handle_values(value).await,
-                DriverEvent::LocalUpdates => self.handle_local_updates().await,
+                DriverEvent::Datagrams => self.handle_datagrams(),
+                DriverEvent::CatalogWork(command) => self.handle_catalog_work(command).await,
+                DriverEvent::LocalUpdates => self.handle_local_updates(),
                 DriverEvent::Timer => {}
                 DriverEvent::Stop => return self.shared.heartbeat.end(),
             }
             if self.engine.are_documents_confirmed() {
                 self.shared.documents.confirm();
             }
-            if self.handle_timers().await {
+
+            // A probe must not time out while its response waits in the socket.
+            if began.elapsed() > MAX_BUSY_TIME {
+                tokio::task::yield_now().await;
+                self.handle_datagrams();
+            }
+
+            let timers_began = Instant::now();
+            if self.handle_timers() {
                 return self.shared.heartbeat.end();
             }
-            if began.elapsed() > MAX_BUSY_TIME {
+            if timers_began.elapsed() > MAX_BUSY_TIME {
                 tokio::task::yield_now().await;
             }
         }
@@ -141,8 +146,8 @@ impl Driver {
         self.shared.heartbeat.expect_by(due);
         tokio::select! {
             () = self.shared.commands.stop.cancelled() => DriverEvent::Stop,
-            Some(command) = self.commands.recv() => DriverEvent::Command(command),
-            value = self.catalog.next_value() => value.map_or(DriverEvent::Timer, DriverEvent::ReceivedValue),
+            Some(command) = self.commands.urgent.recv() => DriverEvent::Command(command),
+            Some(command) = self.commands.catalog.recv() => DriverEvent::CatalogWork(command),
             _ = self.socket.readable() => DriverEvent::Datagrams,
             () = self.shared.local_updates.changed() => DriverEvent::LocalUpdates,
             () = tokio::time::sleep_until(due.into()) => DriverEvent::Timer,
@@ -152,49 +157,38 @@ impl Driver {
     /// The earliest deadline.
     fn poll_timeout(&self) -> Instant {
         let leaving = self.leaving.as_ref().map(|(until, _)| *until);
-        let due = [
-            self.engine.poll_timeout(),
-            self.joins.poll_timeout(),
-            self.catalog.poll_timeout(),
-            self.persistence.poll_timeout(),
-            leaving,
-        ];
+        let due = [self.engine.poll_timeout(), self.joins.poll_timeout(), self.persistence.poll_timeout(), leaving];
         due.into_iter().flatten().fold(self.sweep_at, Instant::min)
     }
 
     /// Handles expired deadlines. Returns true once the node has left.
-    async fn handle_timers(&mut self) -> bool {
+    fn handle_timers(&mut self) -> bool {
         let now = Instant::now();
         if self.engine.poll_timeout().is_some_and(|due| due <= now) {
-            self.handle_input(Input::Tick).await;
+            self.handle_input(Input::Tick);
         }
         if let Some((_, done)) = self.leaving.take_if(|(until, _)| *until <= now) {
             done.send(()).ok();
             return true;
-        }
-        if self.catalog.poll_restart(now) {
-            self.catalog.restart(LocalReplica::of(&self.engine)).await;
         }
 
         if self.persistence.expire_previous_members(now) {
             self.joins.retain_hints(std::iter::empty());
         }
         if let Some(values) = self.persistence.take_restored_values(&self.engine.view()) {
-            self.handle_inputs(values).await;
+            self.handle_inputs(values);
         }
 
         self.joins.join_seeds(now);
-        self.catalog.compare(&self.engine, now);
-        self.catalog.start_early_rounds(now);
         if self.sweep_at <= now {
-            self.sweep(now).await;
+            self.sweep(now);
         }
         false
     }
 
-    async fn sweep(&mut self, now: Instant) {
+    fn sweep(&mut self, now: Instant) {
         self.sweep_at = now + SWEEP_INTERVAL;
-        self.check_certificates().await;
+        self.check_certificates();
 
         // A node that is alone may be the one that is cut off, and needs every address.
         let peer = self.shared.member_index.load().alive.choose(&mut rand::rng()).copied();
@@ -212,95 +206,99 @@ impl Driver {
         self.catalog.pull_outdated(&self.engine, now);
     }
 
-    async fn on_credential_renewed(&mut self, credential: Bytes) {
+    fn on_credential_renewed(&mut self, credential: Bytes) {
         self.shared.pool.on_credential_renewed();
-        self.handle_input(Input::Credential(credential)).await;
+        self.handle_input(Input::Credential(credential));
     }
 
     /// Verifies the certificates of all members again, in steps between which gossip goes on.
     async fn on_trust_changed(&mut self) {
         self.shared.pool.on_credential_renewed();
         for members in self.engine.verified_nodes().chunks(MAX_CERTIFICATE_CHECKS) {
-            self.handle_input(Input::TrustChanged { members: members.to_vec() }).await;
-            self.check_certificates().await;
+            self.handle_input(Input::TrustChanged { members: members.to_vec() });
+            self.check_certificates();
             tokio::task::yield_now().await;
-            self.handle_datagrams().await;
-            self.handle_input(Input::Tick).await;
+            self.handle_datagrams();
+            self.handle_input(Input::Tick);
         }
     }
 
     /// Marks members with expired certificates as down and closes their connections.
-    async fn check_certificates(&mut self) {
-        self.handle_input(Input::WallClock(clock::now_secs())).await;
+    fn check_certificates(&mut self) {
+        self.handle_input(Input::WallClock(clock::now_secs()));
         self.tls.close_refused(&self.engine.expired_certificates());
     }
 
     /// Passes an input to the engine and executes its outputs.
-    async fn handle_input(&mut self, input: Input) -> Option<Refusal> {
+    fn handle_input(&mut self, input: Input) -> Option<Refusal> {
         let outputs = self.engine.handle(input, Instant::now());
-        self.execute(outputs).await
+        self.execute(outputs)
     }
 
-    async fn handle_inputs(&mut self, inputs: Vec<Input>) {
+    fn handle_inputs(&mut self, inputs: Vec<Input>) {
         let outputs = self.engine.handle_all(inputs, Instant::now());
-        self.execute(outputs).await;
+        self.execute(outputs);
     }
 
-    async fn handle_datagrams(&mut self) {
+    fn handle_datagrams(&mut self) {
         let inputs = self.socket.receive(MAX_BATCH);
-        self.handle_inputs(inputs).await;
+        if !inputs.is_empty() {
+            self.handle_inputs(inputs);
+        }
     }
 
-    async fn handle_values(&mut self, first: ReceivedValue) {
-        let values = std::iter::once(first).chain(std::iter::from_fn(|| self.catalog.try_next_value())).take(MAX_BATCH);
-        let inputs: Vec<_> =
-            values.map(|ReceivedValue { owner, key, value }| Input::Value { owner, key, value }).collect();
+    /// Everything else that waits goes first.
+    async fn handle_catalog_work(&mut self, work: Command) {
+        self.handle_datagrams();
+        for _ in 0..self.commands.urgent.len() {
+            let Ok(command) = self.commands.urgent.try_recv() else { break };
+            self.handle_command(command).await;
+        }
 
-        increment_by(&self.shared.counters.values, inputs.len() as u64);
-        self.handle_inputs(inputs).await;
+        self.handle_command(work).await;
     }
 
-    async fn handle_local_updates(&mut self) {
+    fn handle_local_updates(&mut self) {
         let changes = self.shared.local_updates.take();
         for (node, up) in changes.connections {
-            self.handle_input(Input::Link { node, up }).await;
+            self.handle_input(Input::Link { node, up });
         }
         if let Some(load) = changes.load {
-            self.handle_input(Input::Load(load)).await;
+            self.handle_input(Input::Load(load));
         }
     }
 
     async fn handle_command(&mut self, command: Command) {
         match command {
-            Command::Input(input) => drop(self.handle_input(*input).await),
+            Command::Input(input) | Command::Records(input) => drop(self.handle_input(*input)),
             Command::Read(read) => read(&self.engine),
-            Command::Register(record) => self.register(*record).await,
+            Command::Register(record) => self.register(*record),
             Command::Withdraw { service, instance } => {
                 self.registered.remove(&(service.clone(), instance));
-                self.handle_input(Input::Withdraw { key: Key::service(&service, instance).to_string() }).await;
+                self.handle_input(Input::Withdraw { key: Key::service(&service, instance).to_string() });
             }
             Command::GoAway { reason, done } => {
                 // The next start uses these services until it has reached the mesh.
                 self.persistence.write_records(&self.engine);
-                self.go_away(&reason).await;
+                self.go_away(&reason);
                 done.send(()).ok();
             }
             Command::Leave { reason, done } => {
                 self.persistence.write_records(&self.engine);
-                self.handle_input(Input::Leave { reason: reason.clone() }).await;
+                self.handle_input(Input::Leave { reason: reason.clone() });
                 self.shared.peers.go_away(&reason);
                 self.leaving = Some((Instant::now() + self.leave_time, done));
             }
             Command::PeerStopping { node } => self.on_peer_stopping(node),
-            Command::PeerStopped { node } => self.on_peer_stopped(node).await,
+            Command::PeerStopped { node } => self.on_peer_stopped(node),
             Command::Status { reply } => drop(reply.send(self.status())),
             Command::PeerState { peer, state, wants_state, reply } => {
-                let outcome = self.on_peer_state(peer, *state, wants_state).await;
+                let outcome = self.on_peer_state(peer, *state, wants_state);
                 reply.send(outcome).ok();
             }
             Command::JoinFinished { at } => self.joins.on_member_finished(at),
             Command::SeedFinished { seed, outcome } => self.joins.on_seed_finished(&seed, outcome),
-            Command::Ping { from, ping, reply } => drop(reply.send(self.on_ping(from, &ping).await)),
+            Command::Ping { from, ping, reply } => drop(reply.send(self.on_ping(from, &ping))),
             Command::Observations { nodes, reply } => {
                 let last = nodes.iter().map(|node| self.engine.last_heard(*node)).collect();
                 let wrong_sources = nodes.iter().map(|node| self.engine.wrong_source(*node)).collect();
@@ -318,25 +316,24 @@ impl Driver {
                 self.forget_previous_members(&[node]);
                 done.send(()).ok();
             }
-            Command::SetCredential(credential) => self.on_credential_renewed(credential).await,
+            Command::SetCredential(credential) => self.on_credential_renewed(credential),
             Command::SetSeeds(seeds) => self.joins.replace_seeds(seeds),
-            Command::SetHealth { service, instance, healthy } => self.set_health(service, instance, healthy).await,
+            Command::SetHealth { service, instance, healthy } => self.set_health(service, instance, healthy),
             Command::ExchangeKeys { from, state, reply } => {
-                let own = self.on_keys(from, state).await;
+                let own = self.on_keys(from, state);
                 reply.map(|reply| reply.send(own));
             }
             Command::DocumentsChanged { hash, owners, changes_trust } => {
-                self.handle_input(Input::Documents { hash, owners }).await;
+                self.handle_input(Input::Documents { hash, owners });
                 if changes_trust {
                     self.on_trust_changed().await;
                 }
             }
-            Command::ChangeKeys { state, reply } => drop(reply.send(self.change_keys(state).await)),
-            Command::Chitchat(message) => self.catalog.on_message(message),
+            Command::ChangeKeys { state, reply } => drop(reply.send(self.change_keys(state))),
         }
     }
 
-    async fn register(&mut self, mut record: v1::ServiceRecord) {
+    fn register(&mut self, mut record: v1::ServiceRecord) {
         let service = match ServiceName::from_path(&record.service) {
             Ok(service) => service,
             Err(error) => {
@@ -351,13 +348,13 @@ impl Driver {
         let key = Key::service(&service, record.instance).to_string();
         let body = record.encode_to_vec().into();
         self.registered.insert((service, record.instance), record);
-        self.handle_input(Input::Register { key, body }).await;
+        self.handle_input(Input::Register { key, body });
     }
 
-    async fn go_away(&mut self, reason: &str) {
+    fn go_away(&mut self, reason: &str) {
         self.draining = true;
         for record in self.registered.values().cloned().collect::<Vec<_>>() {
-            self.register(record).await;
+            self.register(record);
         }
         self.shared.peers.go_away(reason);
     }
@@ -370,7 +367,7 @@ impl Driver {
             engine: self.engine.counters(),
             violations: self.violations(),
             sizes: self.engine.sizes(),
-            queued_commands: self.commands.len(),
+            queued_commands: self.commands.urgent.len() + self.commands.catalog.len(),
             key_revision: self.engine.key_revision(),
             key_epoch: self.engine.held_keys().first().map_or(0, |key| key.epoch),
             catalog_hash: self.engine.catalog().hash(),
@@ -386,21 +383,21 @@ impl Driver {
         violations
     }
 
-    async fn on_peer_state(&mut self, peer: ConnectedPeer, state: v1::JoinState, wants_state: bool) -> JoinReply {
+    fn on_peer_state(&mut self, peer: ConnectedPeer, state: v1::JoinState, wants_state: bool) -> JoinReply {
         let node = state.identity.as_ref().and_then(|identity| NodeId::try_from(&identity.node_id[..]).ok());
-        match self.handle_input(Input::Joined { peer, state }).await {
+        match self.handle_input(Input::Joined { peer, state }) {
             Some(refusal) => Err(v1::ControlError { code: refusal.code().to_owned(), detail: refusal.to_string() }),
             None => Ok(wants_state.then(|| Box::new(join_state(&self.engine, node)))),
         }
     }
 
     /// Responds to a ping. The response also contains the data of the connectivity check.
-    async fn on_ping(&mut self, from: Option<NodeId>, ping: &v1::Ping) -> v1::Pong {
+    fn on_ping(&mut self, from: Option<NodeId>, ping: &v1::Ping) -> v1::Pong {
         if let Some(from) = from.filter(|_| ping.suspected) {
-            self.handle_input(Input::Pinged { from, ping: ping.clone() }).await;
+            self.handle_input(Input::Pinged { from, ping: ping.clone() });
         }
         if let Some(node) = from.filter(|_| ping.nudge) {
-            self.handle_input(Input::SendHeartbeat { node }).await;
+            self.handle_input(Input::SendHeartbeat { node });
         }
         let heard = from.and_then(|node| self.engine.last_heard(node)).map(|at| at.elapsed().as_millis());
         let keys = self.engine.held_keys();
@@ -413,17 +410,18 @@ impl Driver {
         }
     }
 
-    async fn set_health(&mut self, service: ServiceName, instance: u32, healthy: bool) {
+    fn set_health(&mut self, service: ServiceName, instance: u32, healthy: bool) {
         if let Some(record) = self.registered.get_mut(&(service.clone(), instance)) {
             // A later registration must contain the same health.
             record.healthy = healthy;
         }
-        self.handle_input(Input::Health { service, instance, healthy }).await;
+        self.handle_input(Input::Health { service, instance, healthy });
     }
 
     /// Executes outputs. Returns the refusal if they refuse a join.
-    async fn execute(&mut self, outputs: Vec<Output>) -> Option<Refusal> {
+    fn execute(&mut self, outputs: Vec<Output>) -> Option<Refusal> {
         self.shared.pool.set_overloaded(self.engine.is_overloaded());
+        self.shared.counters.set_anti_entropy(self.engine.anti_entropy_counts());
 
         let mut refused = None;
         let raised = outputs.iter().rev().find_map(|output| match output {
@@ -433,7 +431,6 @@ impl Driver {
         if let Some(generation) = raised {
             // Before any packet with the new generation is sent.
             self.persistence.write_generation(generation);
-            self.catalog.restart(LocalReplica::of(&self.engine)).await;
         }
         for output in outputs {
             match output {
@@ -448,7 +445,7 @@ impl Driver {
                 Output::Dial { node, at } => self.joins.join_member(node, at),
                 Output::Ping { node, at, ping } => requests::ping(&self.shared, node, at, ping),
                 Output::Refused { refusal, .. } => refused = Some(refusal),
-                Output::Value { key, value } => self.catalog.on_local_value(&key, &value, raised.is_some()).await,
+                Output::AntiEntropy { at, bytes } => self.catalog.send(at, bytes),
                 // An error means that there are no subscribers yet.
                 Output::BreakerTripped { by, event } => drop(self.shared.breaker_events.send((by, event))),
                 Output::View(view) => self.publish(view),
@@ -472,12 +469,10 @@ impl Driver {
     }
 
     fn publish(&mut self, view: Arc<View>) {
-        let member_index = MemberIndex::new(&self.engine, &view);
+        let member_index = MemberIndex::new(&view);
         let before = self.shared.member_index.load();
-        let now = Instant::now();
         // Both lists are sorted by id.
         for (_, at) in member_index.alive.iter().filter(|entry| before.alive.binary_search(entry).is_err()) {
-            self.catalog.on_member_up(*at, now);
             self.shared.pool.reset_backoff(*at);
         }
         self.shared.member_index.store(Arc::new(member_index));
@@ -508,22 +503,21 @@ impl Driver {
         });
     }
 
-    async fn on_peer_stopped(&mut self, node: NodeId) {
+    fn on_peer_stopped(&mut self, node: NodeId) {
         let is_down = self.engine.view().members.get(&node).is_some_and(|member| member.state == State::Down);
         if is_down && self.has_announced_stop(node) {
-            self.handle_input(Input::ForceLeave { node, prune: false, reason: "it said that it stops".to_owned() })
-                .await;
+            self.handle_input(Input::ForceLeave { node, prune: false, reason: "it said that it stops".to_owned() });
         }
     }
 
-    async fn on_keys(&mut self, from: Option<NodeId>, state: KeyringState) -> KeyringState {
-        self.handle_input(Input::Keys { from, state }).await;
+    fn on_keys(&mut self, from: Option<NodeId>, state: KeyringState) -> KeyringState {
+        self.handle_input(Input::Keys { from, state });
         self.engine.keyring_state()
     }
 
-    async fn change_keys(&mut self, state: KeyringState) -> Result<(), ChangeKeysError> {
+    fn change_keys(&mut self, state: KeyringState) -> Result<(), ChangeKeysError> {
         if self.engine.check_keys(&state)? {
-            self.handle_input(Input::Keys { from: None, state }).await;
+            self.handle_input(Input::Keys { from: None, state });
         } else if self.engine.keyring_state().signed != state.signed {
             return Err(ChangeKeysError::Stale(self.engine.key_revision()));
         }
@@ -540,7 +534,7 @@ impl Driver {
 enum DriverEvent {
     Command(Command),
     Datagrams,
-    ReceivedValue(ReceivedValue),
+    CatalogWork(Command),
     LocalUpdates,
     Timer,
     Stop,

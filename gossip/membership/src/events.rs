@@ -159,6 +159,9 @@ impl EventLog {
             Event::RejectedRecord { owner, reason } => {
                 counters.on_rejected("record", "rejected", &format_args!("{reason} (of {})", owner.short()));
             }
+            Event::RejectedMessage { name, error } => {
+                counters.on_rejected("chitchat", error.reason(), &format_args!("{error} (from {name})"));
+            }
             Event::KeysRefused { from, error } => {
                 let from = from.map_or_else(|| "the operator".to_owned(), |node| node.short().clone());
                 counters.on_rejected("keys", error.code(), &format_args!("{error} (from {from})"));

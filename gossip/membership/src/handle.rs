@@ -17,7 +17,6 @@ use starling_proto::mesh::v1::{self, GroupKey, KeyringState, SignedKeyring};
 use starling_proto::{Generation, MemberIdentity, NodeId, Seed, ServiceName, clock};
 use tokio::net::UdpSocket;
 use tokio::sync::{broadcast, mpsc, watch};
-use tokio_util::sync::CancellationToken;
 
 use crate::command::{ChangeKeysError, Command, Commands, LocalUpdates, MembershipError, Status};
 use crate::config::MembershipConfig;
@@ -42,8 +41,6 @@ use crate::shared::Shared;
 /// Maximum number of breaker events of other nodes that wait for the data plane. Older ones are dropped, which only
 /// delays this node's own breakers.
 const MAX_BREAKER_EVENTS: usize = 256;
-/// Maximum number of commands that wait for the driver. Senders wait for free space.
-const MAX_QUEUED_COMMANDS: usize = 512;
 
 /// Handle of a running driver. Cheap to clone; the driver ends when the last handle is dropped.
 #[derive(Clone)]
@@ -62,9 +59,8 @@ impl Membership {
         store_generation(&data, generation)?;
 
         let now = Instant::now();
-        let (queue, command_queue) = mpsc::channel(MAX_QUEUED_COMMANDS);
+        let (commands, command_queues) = Commands::new();
         let counters = Arc::new(Counters::default());
-        let commands = Commands { queue, stop: CancellationToken::new() };
         let documents = Documents::start(&config, &counters, &commands);
         let engine = engine(&config, &stored.keys, documents::owners(&documents.load()), generation, now)?;
         let this = engine.identity().node_id;
@@ -103,8 +99,7 @@ impl Membership {
 
         let previous_members = PreviousMembers::new(stored.members, stored.records, this);
         let has_previous_members = previous_members.addresses().next().is_some();
-        let driver = Driver::start(config, engine, socket, command_queue, Arc::clone(&shared), data, previous_members);
-        let views = Box::pin(driver).await?;
+        let views = Driver::start(config, engine, socket, command_queues, Arc::clone(&shared), data, previous_members);
         tokio::spawn(handle_dial_events(dial_events, Arc::clone(&server), Arc::clone(&shared)));
 
         let tokens = TokenExchange::new(&shared, token_uses);

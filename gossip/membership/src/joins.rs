@@ -16,6 +16,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::command::Command;
 use crate::config::MembershipConfig;
+use crate::control_pool::DialPurpose;
 use crate::control_protocol::{RequestError, connected, join_state};
 use crate::counters::increment;
 use crate::document_exchange::confirm_documents;
@@ -162,7 +163,7 @@ impl Joiner {
         }
 
         // The state of a large mesh is built only for a peer that can be reached.
-        self.shared.pool.connection(at, false).await?;
+        self.shared.pool.connection(at, DialPurpose::Join).await?;
         let _exchange = self.exchanges.token();
 
         let Shared { commands, peers, .. } = &*self.shared;

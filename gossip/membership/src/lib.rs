@@ -12,7 +12,7 @@
 //! | `driver` | gossip socket, timers and commands -> `Engine::handle` -> outputs |
 //! | `control_server` | responds to the requests of peers |
 //! | `joins` | attempts to join through seeds and members |
-//! | `catalog_sync` | decides when the service catalog is replicated |
+//! | `catalog_sync` | sends messages of anti-entropy, pulls records |
 //! | `enrollment` | requests for certificates, the rules for them, and the uses of tokens |
 //! | `propagation` | asks members whether a change has reached them |
 //! | `document_exchange` | exchanges signed documents with members |
@@ -20,7 +20,6 @@
 //! | `peers` | sends requests to peers |
 //! | `control_pool`, `nat` | one control connection per peer; tunnels to members behind NAT |
 //! | `documents` | signed documents: verified, on disk, in effect |
-//! | `replication` | runs chitchat |
 //! | `trials` | changes on trial: since when, and which are over |
 //! | `key_rotation` | signed steps that replace the group key |
 //! | `data_dir` | lock, generation; members, catalog values and group keys of the last run |
@@ -53,7 +52,6 @@ mod peers;
 mod previous_members;
 mod propagation;
 mod remote_read;
-mod replication;
 mod seed_resolver;
 mod shared;
 mod trials;

@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use starling_gossip::catalog::wire::{MemberInfo, MemberLookup};
-use starling_gossip::{Engine, View};
+use starling_gossip::View;
 use starling_identity::PeerIdentity;
 use starling_proto::{NodeId, SpiffeId};
 
 #[derive(Debug, Default)]
 pub(super) struct MemberIndex {
-    by_id: BTreeMap<NodeId, MemberInfo>,
+    /// QUIC addresses.
+    by_id: BTreeMap<NodeId, SocketAddr>,
     by_name: BTreeMap<SpiffeId, NodeId>,
     /// Members by QUIC address. `None` if the member at this address is not up.
     pub(super) by_address: BTreeMap<SocketAddr, Option<SpiffeId>>,
@@ -26,22 +26,22 @@ pub(super) struct MemberIndex {
 pub(super) type SharedMemberIndex = Arc<ArcSwap<MemberIndex>>;
 
 impl MemberIndex {
-    pub(super) fn new(engine: &Engine, view: &View) -> Self {
+    pub(super) fn new(view: &View) -> Self {
         let mut member_index = Self::default();
         for (id, member) in &view.members {
-            let Some(info) = engine.member_info(*id) else { continue };
+            let address = member.address.quic();
             let up = member.state.is_up();
             // A member that is down keeps its name and address only until another member uses them.
             if up || !member_index.by_name.contains_key(&member.spiffe) {
                 member_index.by_name.insert(member.spiffe.clone(), *id);
             }
-            if up || !member_index.by_address.contains_key(&info.address) {
-                member_index.by_address.insert(info.address, up.then(|| member.spiffe.clone()));
+            if up || !member_index.by_address.contains_key(&address) {
+                member_index.by_address.insert(address, up.then(|| member.spiffe.clone()));
             }
             if up && *id != view.this {
-                member_index.alive.push((*id, info.address));
+                member_index.alive.push((*id, address));
             }
-            member_index.by_id.insert(*id, info);
+            member_index.by_id.insert(*id, address);
             member_index.gossip_addresses.insert(*id, member.address.gossip());
             if up {
                 let owner = member_index.by_gossip_address.entry(member.address.gossip());
@@ -54,15 +54,15 @@ impl MemberIndex {
         member_index
     }
 
-    /// The member at the other end of a connection. Only certificates of older versions name no key.
-    pub(super) fn of_peer(&self, peer: &PeerIdentity) -> Option<(NodeId, &MemberInfo)> {
+    /// The member at the other end of a connection, with its QUIC address. Only certificates of older versions name no key.
+    pub(super) fn of_peer(&self, peer: &PeerIdentity) -> Option<(NodeId, SocketAddr)> {
         let id = peer.key.or_else(|| self.by_name.get(&peer.spiffe).copied())?;
-        Some((id, self.by_id.get(&id)?))
+        Some((id, *self.by_id.get(&id)?))
     }
 
     /// The QUIC address that a peer advertises.
     pub(super) fn address_of(&self, peer: &PeerIdentity) -> Option<SocketAddr> {
-        self.of_peer(peer).map(|(_, member)| member.address)
+        self.of_peer(peer).map(|(_, address)| address)
     }
 
     pub(super) fn gossip_address(&self, node: NodeId) -> Option<SocketAddr> {
@@ -77,11 +77,5 @@ impl MemberIndex {
     /// its address now.
     pub(super) fn expected_name_at(&self, address: SocketAddr) -> Option<&SpiffeId> {
         self.by_address.get(&address)?.as_ref()
-    }
-}
-
-impl MemberLookup for MemberIndex {
-    fn member_info(&self, node: NodeId) -> Option<MemberInfo> {
-        self.by_id.get(&node).cloned()
     }
 }

@@ -53,8 +53,8 @@ impl Tunnels {
     /// The member at the other end, and whether it connects from another IP address than it advertises.
     fn member(&self, connection: &Connection) -> Option<(NodeId, bool)> {
         let members = self.members.load();
-        let (node, member) = members.of_peer(connection.peer())?;
-        Some((node, connection.remote_address().ip().to_canonical() != member.address.ip()))
+        let (node, address) = members.of_peer(connection.peer())?;
+        Some((node, connection.remote_address().ip().to_canonical() != address.ip()))
     }
 
     /// A peer has sent a request.
@@ -90,8 +90,7 @@ impl Tunnels {
     /// Asks the member with this QUIC address to open a connection for requests. Returns false unless it is behind NAT.
     pub(crate) fn request_dial_back(&self, at: SocketAddr) -> bool {
         let (open, members) = (self.open.lock(), self.members.load());
-        let is_at =
-            |tunnel: &&Tunnel| members.of_peer(tunnel.connection.peer()).is_some_and(|(_, one)| one.address == at);
+        let is_at = |tunnel: &&Tunnel| members.address_of(tunnel.connection.peer()) == Some(at);
         let tunnel = open.values().filter(|tunnel| tunnel.is_translated).find(is_at);
         tunnel.inspect(|tunnel| self.push(&tunnel.connection, control_push::Kind::DialBack(v1::DialBack {}))).is_some()
     }
@@ -251,7 +250,7 @@ mod tests {
 
         // As after timeouts on all connections. No other task runs until the next request has chosen its connection, so
         // the pod cannot help by joining again.
-        pool.forget(&pool.connection(advertised.quic(), false).await.unwrap());
+        pool.forget(&pool.connection(advertised.quic(), crate::control_pool::DialPurpose::Gossip).await.unwrap());
         pool.forget(&tunnel);
         assert!(pool.addresses().is_empty());
 

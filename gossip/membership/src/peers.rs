@@ -12,7 +12,7 @@ use starling_proto::mesh::v1::{self, control_request, control_response};
 use tokio::runtime::Handle;
 
 use crate::command::{Command, Commands};
-use crate::control_pool::ControlPool;
+use crate::control_pool::{ControlPool, DialPurpose};
 use crate::control_protocol::{MAX_RESPONSE, RESPONSE_TIMEOUT, RequestError, TRANSFER_TIMEOUT, UNKNOWN_REQUEST};
 use crate::member_index::SharedMemberIndex;
 use crate::remote_read::RemoteReadError;
@@ -120,9 +120,12 @@ impl Peers {
         at: SocketAddr,
         kind: control_request::Kind,
     ) -> Result<(Arc<PeerIdentity>, control_response::Kind), RequestError> {
-        let is_read = matches!(kind, control_request::Kind::RemoteRead(_) | control_request::Kind::History(_));
+        let purpose = match kind {
+            control_request::Kind::RemoteRead(_) | control_request::Kind::History(_) => DialPurpose::Read,
+            _ => DialPurpose::Gossip,
+        };
         let request = v1::ControlRequest { kind: Some(kind) };
-        let connection = self.pool.connection(at, is_read).await?;
+        let connection = self.pool.connection(at, purpose).await?;
         match self.request_on(&connection, &request).await {
             Ok(response) => Ok((Arc::clone(connection.peer()), response)),
             // The peer may have restarted since the connection was last used. All requests are idempotent.
@@ -131,7 +134,7 @@ impl Peers {
                 | RequestError::CloseReason(_)
                 | RequestError::Stream(StreamError::ConnectionLost(_)),
             ) => {
-                let connection = self.pool.connection(at, is_read).await?;
+                let connection = self.pool.connection(at, purpose).await?;
                 let response = self.request_on(&connection, &request).await?;
                 Ok((Arc::clone(connection.peer()), response))
             }
@@ -170,7 +173,11 @@ impl Peers {
 
     /// Sends a one-way message.
     pub(crate) async fn push(&self, at: SocketAddr, push: &v1::ControlPush) -> Result<(), RequestError> {
-        let connection = self.pool.connection(at, matches!(push.kind, Some(v1::control_push::Kind::Quotas(_)))).await?;
+        let purpose = match push.kind {
+            Some(v1::control_push::Kind::Quotas(_)) => DialPurpose::Read,
+            _ => DialPurpose::Gossip,
+        };
+        let connection = self.pool.connection(at, purpose).await?;
         let sending = async {
             let mut send = connection.open_uni().await?;
             send.send_head(push).await?;

@@ -15,6 +15,7 @@ use starling_proto::NodeId;
 use tokio::sync::{Semaphore, oneshot};
 
 use crate::command::{Command, Ended};
+use crate::control_pool::DialPurpose;
 use crate::control_protocol::{RequestError, UNKNOWN_REQUEST};
 use crate::document_exchange::exchange_documents;
 use crate::shared::Shared;
@@ -102,7 +103,7 @@ impl Propagation {
         let _permit = self.permits.acquire().await;
 
         // Dial as an operator's read, so that gossip keeps its own dial slots.
-        pool.connection(address, true).await?;
+        pool.connection(address, DialPurpose::Read).await?;
 
         let input = match subject {
             Subject::Keys { .. } => {

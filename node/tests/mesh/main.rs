@@ -113,7 +113,7 @@ async fn changed_or_withdrawn_record_reaches_all_nodes() {
 }
 
 #[tokio::test]
-async fn record_too_large_for_gossip_travels_by_chitchat() {
+async fn record_too_large_for_gossip_travels_by_anti_entropy() {
     let (_fleet, [a, b, c]) = Fleet::of(["a", "b", "c"]);
     wait_for_all_alive(&[&a, &b, &c]).await;
     let label = "x".repeat(3_000);
@@ -123,10 +123,6 @@ async fn record_too_large_for_gossip_travels_by_chitchat() {
         web.is_some_and(|endpoints| endpoints[0].labels.get("note") == Some(&*label))
     })
     .await;
-    // A node also pulls a record when it learns of a new version, and the pull may be faster.
-    for node in [&b, &c] {
-        eventually("the record arrives by chitchat", || node.membership.counts().values > 0).await;
-    }
 }
 
 #[tokio::test]
@@ -227,7 +223,7 @@ async fn node_with_reset_clock_and_disk_starts_above_its_last_generation() {
         b.generation.0 > 4_000_000_001 && b.state == State::Alive
     })
     .await;
-    // The new records count, also over chitchat. Those of the old generation do not.
+    // The new records count, also in deltas. Those of the old generation do not.
     b.offer_with_label("large", &"x".repeat(3_000)).await;
     a.wait_for_view("its services", |view| {
         offers(view, "orders") == 1 && offers(view, "large") == 1 && offers(view, "web") == 0

@@ -1,18 +1,14 @@
-//! The service catalog: forged records, invalid ones that their owner signed, and the messages of chitchat.
+//! The service catalog: forged records, invalid ones that their owner signed, and the messages of anti-entropy.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use chitchat::{ChitchatMessage, Deserializable};
 use prost::Message;
-use starling_gossip::catalog::wire::{
-    self, Context, MemberInfo, MemberLookup, Replica, ReplicaId, Sanitized, WireError,
-};
+use starling_gossip::catalog::wire::{self, ReplicaId};
 use starling_gossip::catalog::{self, Catalog, MAX_NODE, MAX_RECORDS, MAX_WITHDRAWN, text};
 use starling_gossip::raw;
+use starling_proto::Generation;
 use starling_proto::mesh::v1;
-use starling_proto::{Generation, NodeId};
 
 use crate::gossip::{GENERATION, HONEST_CATALOG, catalog, id, identity, key};
 use crate::target::{Run, SEPARATOR, Target};
@@ -116,42 +112,12 @@ const MAGIC: [u8; 2] = 45_139_u16.to_le_bytes();
 
 pub(crate) const CHITCHAT: Target = Target {
     name: "chitchat",
-    // A delta is read up to 512 KiB, kept, and written anew; a message has at most 66 KiB.
+    // Deltas are decompressed up to 512 KiB, and decoded; a message has at most 66 KiB.
     max_memory: 4 << 20,
     max_messages: 1,
     seeds: chitchat_seeds,
     start: chitchat_runner,
 };
-
-/// A node that knows members 1 and 2, and holds the first value of 2.
-struct Table;
-
-impl MemberLookup for Table {
-    fn member_info(&self, node: NodeId) -> Option<MemberInfo> {
-        let n = (1..4).find(|n| id(*n) == node)?;
-        let identity = identity(n);
-        Some(MemberInfo {
-            generation: identity.generation,
-            address: identity.address.quic(),
-            public_key: key(n).public_key(),
-            alive: n != 3,
-        })
-    }
-}
-
-impl Replica for Table {
-    fn ids(&self) -> usize {
-        2
-    }
-
-    fn max_version(&self, replica: &ReplicaId) -> Option<u64> {
-        (*replica == self::replica(2)).then_some(1)
-    }
-
-    fn sizes(&self, replica: &ReplicaId) -> BTreeMap<String, usize> {
-        if *replica == self::replica(2) { BTreeMap::from([("k0".to_owned(), 200)]) } else { BTreeMap::new() }
-    }
-}
 
 fn replica(n: u8) -> ReplicaId {
     ReplicaId { node: id(n), generation: GENERATION.into(), address: identity(n).address.quic() }
@@ -240,12 +206,6 @@ fn chitchat_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-fn sanitize_message(message: &[u8]) -> Result<Sanitized, WireError> {
-    let this = replica(9);
-    let context = Context { this: &this, cluster: CLUSTER, members: &Table, replica: &Table, heartbeat: 77 };
-    wire::sanitize(message, &context)
-}
-
 fn chitchat_runner() -> Run {
     Box::new(|input| {
         let Some((kind, bytes)) = input.split_first() else { return false };
@@ -253,12 +213,14 @@ fn chitchat_runner() -> Run {
             0 => bytes.to_vec(),
             kind => ack(bytes, kind == 2),
         };
-        let answer = sanitize_message(&message);
-        if let Ok(checked) = &answer {
-            let again = sanitize_message(&checked.bytes).expect("what was written is good");
-            assert_eq!(again.bytes, checked.bytes, "what was checked stays as it is");
-            assert!(ChitchatMessage::deserialize(&mut &checked.bytes[..]).is_ok(), "chitchat reads what was written");
-        }
-        answer.is_ok()
+        let Ok(decoded) = wire::decode(&message, CLUSTER) else { return false };
+
+        let values = decoded.deltas.iter().flat_map(|delta| &delta.values);
+        assert!(values.count() <= wire::MAX_VALUES);
+        assert!(decoded.deltas.iter().all(|delta| delta.values.is_sorted_by(|one, next| one.version < next.version)));
+
+        let again = wire::decode(&wire::syn_ack(&decoded.digest), CLUSTER).expect("what was written is valid");
+        assert_eq!(again.digest, decoded.digest);
+        true
     })
 }

@@ -228,7 +228,7 @@ fn node(bytes: Bytes) -> Result<NodeRecord, RecordError> {
     })
 }
 
-/// Text form of records for chitchat, whose values are strings: an encoded `SignedValue` in base64.
+/// Text form of records in deltas, whose values are strings: an encoded `SignedValue` in base64.
 pub mod text {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD_NO_PAD;

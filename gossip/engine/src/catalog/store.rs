@@ -1,7 +1,6 @@
 //! Records in memory. Every node holds those of all others, so they stay encoded, and are decoded when they are read.
 
-use std::collections::BTreeMap;
-use std::ops::Range;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use aws_lc_rs::digest;
@@ -21,9 +20,12 @@ pub struct Record {
     pub(super) hash: u64,
     pub(super) sequence: u64,
     pub(super) is_withdrawn: bool,
+    /// Its version equals its sequence, as in every record of a correct node.
+    pub(super) has_valid_version: bool,
     encoded: Arc<[u8]>,
     /// Position of the key in the encoding.
-    key: Range<usize>,
+    key_start: u16,
+    key_len: u16,
 }
 
 impl Record {
@@ -43,8 +45,10 @@ impl Record {
             hash: u64::from_be_bytes(hash),
             sequence: value.sequence,
             is_withdrawn: value.withdrawn,
+            has_valid_version: value.version == value.sequence,
             encoded,
-            key: key_start..key_start + value.key.len(),
+            key_start: key_start.try_into().unwrap_or_default(),
+            key_len: value.key.len().try_into().unwrap_or_default(),
         }
     }
 
@@ -55,7 +59,13 @@ impl Record {
     }
 
     fn key_bytes(&self) -> &[u8] {
-        &self.encoded[self.key.clone()]
+        &self.encoded[self.key_start.into()..][..self.key_len.into()]
+    }
+
+    /// Its number among the changes of its owner.
+    #[must_use]
+    pub const fn sequence(&self) -> u64 {
+        self.sequence
     }
 
     /// The encoded `SignedValue`.
@@ -115,6 +125,12 @@ impl Records {
     /// All records.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = &Record> {
         self.0.iter()
+    }
+
+    /// The records that `other` lacks, or has in another version.
+    pub(crate) fn difference(&self, other: &Self) -> impl Iterator<Item = &Record> {
+        let hashes: BTreeSet<u64> = other.iter().map(|record| record.hash).collect();
+        self.iter().filter(move |record| !hashes.contains(&record.hash))
     }
 
     fn position(&self, key: &str) -> Result<usize, usize> {

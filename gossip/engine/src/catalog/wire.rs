@@ -1,15 +1,7 @@
-//! Checks messages of chitchat 0.11.2 before chitchat processes them.
+//! Messages of anti-entropy, in the format of chitchat 0.11.2, which released nodes run.
 //!
-//! Chitchat trusts its peers: versions, tombstones, garbage collection versions and heartbeats are unsigned, a crafted
-//! delta triggers an `assert!`, a heartbeat of `u64::MAX` freezes a node, and the size of a decompressed delta is
-//! unlimited. [`sanitize`] therefore decodes a message and *writes a new one* with only the valid parts:
-//!
-//! - content that an honest node never sends makes the whole message invalid ([`WireError`]);
-//! - content that an honest node may send but this node can not use (an unknown node, a known version, an exceeded
-//!   quota) is removed and counted in [`Skipped`].
-//!
-//! Heartbeats are replaced: that of a live member by [`Context::heartbeat`], all others by 1. foca decides about
-//! liveness; chitchat's failure detector only selects peers.
+//! [`decode`] refuses what no honest node sends: tombstones, collection marks, versions that do not rise, duplicates. It
+//! verifies no signatures. Heartbeats are ignored, because SWIM decides which members are alive.
 //!
 //! The format (little-endian numbers; text is a u16 length and UTF-8):
 //!
@@ -23,76 +15,184 @@
 //!           2 SetMaxVersion: u64
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use starling_proto::{Generation, NodeId};
+use bytes::Bytes;
+use starling_proto::NodeId;
 
+use super::Record;
 use super::record::text::{self, TextError};
-use super::record::{self, MAX_KEYS, MAX_NODE, MAX_NODE_WITHDRAWN, RecordError};
+use super::record::{MAX_KEY, RecordError};
 
 const MAGIC: u16 = 45_139;
 const PROTOCOL: u8 = 0;
 /// Maximum size of a message, in bytes: chitchat uses up to 65,507 and adds its header and the cluster's name.
 pub const MAX_MESSAGE: usize = 66 * 1024;
-/// Maximum size of a decompressed delta, in bytes. The rest arrives with the next round.
+/// Maximum size of decompressed deltas, in bytes. The rest arrives with the next round.
 pub const MAX_DELTA: usize = 512 * 1024;
 /// Maximum size of a decompressed block, in bytes, as in chitchat 0.11.2.
 pub const MAX_BLOCK: usize = 16 * 1024;
-/// Maximum number of ids in chitchat, former generations included. Keeps its digest below 60 KB; above 65 KB it would
-/// compute a negative size for its delta.
+/// Maximum number of ids in a digest, which keeps it below 60 KB.
 pub const MAX_IDS: usize = 700;
-/// Heartbeat of nodes that are not alive. It never increases.
-const INACTIVE_HEARTBEAT: u64 = 1;
+/// Maximum number of records in a message; they are verified in some 12 ms. The rest arrives with the next round.
+pub const MAX_VALUES: usize = 256;
+/// Maximum size of the operation that begins a delta, in bytes.
+const NODE_LEN: usize = 78;
+/// Size of a record's operation without its key and text, in bytes.
+const VALUE_LEN: usize = 14;
+/// An Ack takes further records while its operations are shorter than this. The largest record then still fits.
+const FULL_LEN: usize = 64 * 1024 - NODE_LEN - VALUE_LEN - MAX_KEY - text::MAX_TEXT;
+
+const KIND_SYN: u8 = 0;
+const KIND_SYN_ACK: u8 = 1;
+const KIND_ACK: u8 = 2;
 const OPERATION_NODE: u8 = 0;
 const OPERATION_KEY_VALUE: u8 = 1;
 const OPERATION_SET_MAX_VERSION: u8 = 2;
 const STATUS_SET: u8 = 0;
-/// Maximum length of all texts of one node in chitchat.
-const MAX_NODE_TEXT: usize = ((MAX_NODE + MAX_NODE_WITHDRAWN) * 4).div_ceil(3) + 3 * MAX_KEYS;
 const BLOCK_END: u8 = 0;
 const BLOCK_ZSTD: u8 = 1;
 const BLOCK_PLAIN: u8 = 2;
 /// Magic number of a zstd frame (RFC 8878, section 3.1.1). The library also accepts legacy formats.
 const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
-/// A message that is safe for chitchat.
+/// For each owner, the version up to which a node has its records. Sorted by id.
+pub type Digest = Vec<(ReplicaId, u64)>;
+
+/// A decoded message.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Message {
+    /// It starts a round, so the sender expects a digest in return.
+    pub is_syn: bool,
+    /// What the sender has; empty in an Ack.
+    pub digest: Digest,
+    /// Records for the receiver.
+    pub deltas: Vec<Delta>,
+    /// It has reached a limit, so the sender may have more records.
+    pub is_full: bool,
+}
+
+/// All current records of one owner that have a version above `after`, up to the last of `values`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Sanitized {
-    /// The encoded message.
-    pub bytes: Vec<u8>,
-    /// Content that was removed.
-    pub skipped: Skipped,
+pub struct Delta {
+    /// The owner.
+    pub id: ReplicaId,
+    /// The highest version that the receiver is assumed to have.
+    pub after: u64,
+    /// Sorted by version.
+    pub values: Vec<Value>,
 }
 
-/// A Syn with these ids and their highest versions.
-pub fn syn(cluster: &str, mut held: Vec<(ReplicaId, u64)>) -> Vec<u8> {
-    held.sort_unstable();
-    held.truncate(usize::from(u16::MAX));
-    let mut message = MAGIC.to_le_bytes().to_vec();
-    message.extend_from_slice(&[PROTOCOL, 0]);
-    message.extend_from_slice(&u16::try_from(held.len()).unwrap_or(u16::MAX).to_le_bytes());
-    for (id, max_version) in held {
-        id.write(&mut message);
-        for number in [0, 0, max_version] {
-            message.extend_from_slice(&u64::to_le_bytes(number));
-        }
-    }
+/// A record in a delta, not verified.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Value {
+    /// The key that the sender claims.
+    pub key: String,
+    /// The version that the sender claims.
+    pub version: u64,
+    /// An encoded `SignedValue`.
+    pub encoded: Bytes,
+}
+
+/// Encodes the message that starts a round.
+pub fn syn(cluster: &str, digest: &Digest) -> Bytes {
+    let mut message = header(KIND_SYN);
+    put_digest(&mut message, digest);
     put_text(&mut message, cluster);
-    message
+    message.into()
 }
 
-/// A Syn starts a round.
-pub fn is_syn(message: &[u8]) -> bool {
-    message.get(3) == Some(&0)
+/// Encodes the response to a Syn. Records follow in an Ack, where they have more room.
+pub fn syn_ack(digest: &Digest) -> Bytes {
+    let mut message = header(KIND_SYN_ACK);
+    put_digest(&mut message, digest);
+    message.push(BLOCK_END);
+    message.into()
 }
 
-/// Checks a message of an admitted peer and writes the one for chitchat.
-pub fn sanitize(bytes: &[u8], context: &Context<'_>) -> Result<Sanitized, WireError> {
+/// Collects the deltas of an Ack.
+#[derive(Debug, Default)]
+pub struct Ack {
+    /// The encoded operations of each owner.
+    deltas: Vec<(NodeId, Vec<u8>)>,
+    len: usize,
+    values: usize,
+}
+
+impl Ack {
+    /// Whether it takes no more records.
+    pub const fn is_full(&self) -> bool {
+        self.len >= FULL_LEN || self.values >= MAX_VALUES
+    }
+
+    /// Adds the delta of an owner, as far as it fits. `records` are sorted by version. Returns how many were added.
+    pub fn add(&mut self, id: &ReplicaId, after: u64, records: &[&Record]) -> usize {
+        if self.is_full() || records.is_empty() {
+            return 0;
+        }
+
+        let mut operations = vec![OPERATION_NODE];
+        id.write(&mut operations);
+        operations.extend_from_slice(&[0; 8]);
+        operations.extend_from_slice(&after.to_le_bytes());
+
+        let earlier_len = self.len;
+        let earlier_values = self.values;
+        for record in records {
+            operations.push(OPERATION_KEY_VALUE);
+            put_text(&mut operations, record.key());
+            put_text(&mut operations, &text::encode(record.encoded()));
+            operations.extend_from_slice(&record.sequence().to_le_bytes());
+            operations.push(STATUS_SET);
+
+            self.len = earlier_len + operations.len();
+            self.values += 1;
+            if self.is_full() {
+                break;
+            }
+        }
+
+        self.deltas.push((id.node, operations));
+        self.values - earlier_values
+    }
+
+    /// Encodes it for a node, without that node's own records. `None` if no others are left.
+    pub fn encode_for(&self, receiver: NodeId) -> Option<Bytes> {
+        let deltas = self.deltas.iter().filter(|(owner, _)| *owner != receiver);
+        let operations = deltas.map(|(_, operations)| &operations[..]).collect::<Vec<_>>().concat();
+        if operations.is_empty() {
+            return None;
+        }
+
+        let mut message = header(KIND_ACK);
+        pack(&operations, &mut message);
+        Some(message.into())
+    }
+}
+
+fn header(kind: u8) -> Vec<u8> {
+    [&MAGIC.to_le_bytes()[..], &[PROTOCOL, kind]].concat()
+}
+
+fn put_digest(output: &mut Vec<u8>, digest: &Digest) {
+    let count = u16::try_from(digest.len()).unwrap_or(u16::MAX);
+    output.extend_from_slice(&count.to_le_bytes());
+
+    for (id, version) in &digest[..count.into()] {
+        id.write(output);
+        // The heartbeat and the collection mark.
+        output.extend_from_slice(&[0; 16]);
+        output.extend_from_slice(&version.to_le_bytes());
+    }
+}
+
+/// Decodes a message of a node in the mesh with the name `cluster`.
+pub fn decode(bytes: &[u8], cluster: &str) -> Result<Message, WireError> {
     if bytes.len() > MAX_MESSAGE {
         return Err(WireError::TooLarge(bytes.len()));
     }
+
     let mut input = Cursor::new(bytes);
     if input.u16("the magic number")? != MAGIC {
         return Err(WireError::Magic);
@@ -101,105 +201,120 @@ pub fn sanitize(bytes: &[u8], context: &Context<'_>) -> Result<Sanitized, WireEr
     if protocol != PROTOCOL {
         return Err(WireError::Protocol(protocol));
     }
-    let kind = input.u8("the kind")?;
-    let mut output = bytes[..4].to_vec();
-    let mut skipped = Skipped::default();
-    match kind {
-        0 => {
-            check_digest(&mut input, &mut output, context, &mut skipped)?;
-            let cluster = input.text("the cluster's name")?;
-            if cluster != context.cluster {
-                return Err(WireError::Cluster);
-            }
-            put_text(&mut output, cluster);
-            input.end()?;
-        }
-        1 => {
-            check_digest(&mut input, &mut output, context, &mut skipped)?;
-            check_delta(&mut input, &mut output, context, &mut skipped)?;
-        }
-        2 => check_delta(&mut input, &mut output, context, &mut skipped)?,
+
+    let digest = match input.u8("the kind")? {
+        KIND_SYN => return read_syn(input, cluster),
+        KIND_SYN_ACK => read_digest(&mut input)?,
+        KIND_ACK => Digest::new(),
         other => return Err(WireError::Kind(other)),
+    };
+    let unpacked = unpack(&mut input)?;
+    let deltas = read_deltas(&unpacked)?;
+
+    let values: usize = deltas.iter().map(|delta| delta.values.len()).sum();
+    let is_full = unpacked.cut || values == MAX_VALUES || bytes.len() >= FULL_LEN;
+    Ok(Message { is_syn: false, digest, deltas, is_full })
+}
+
+fn read_syn(mut input: Cursor<'_>, cluster: &str) -> Result<Message, WireError> {
+    let digest = read_digest(&mut input)?;
+    if input.text("the cluster's name")? != cluster {
+        return Err(WireError::Cluster);
     }
-    Ok(Sanitized { bytes: output, skipped })
+
+    input.end()?;
+    Ok(Message { is_syn: true, digest, ..Message::default() })
 }
 
-/// What the catalog needs to know of a member.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MemberInfo {
-    /// Its generation.
-    pub generation: Generation,
-    /// Its QUIC address.
-    pub address: SocketAddr,
-    /// Its gossip key.
-    pub public_key: [u8; 32],
-    /// Neither down nor left.
-    pub alive: bool,
+fn read_digest(input: &mut Cursor<'_>) -> Result<Digest, WireError> {
+    let mut digest = Digest::new();
+    for _ in 0..input.u16("the digest")? {
+        let id = ReplicaId::read(input)?;
+        if digest.last().is_some_and(|(previous, _)| *previous >= id) {
+            return Err(WireError::DigestOrder);
+        }
+
+        input.u64("a heartbeat")?;
+        if input.u64("a collection mark")? != 0 {
+            return Err(WireError::Collected);
+        }
+        digest.push((id, input.u64("a highest version")?));
+    }
+    Ok(digest)
 }
 
-/// Access to the admitted members.
-pub trait MemberLookup {
-    /// An admitted member or this node itself.
-    fn member_info(&self, node: NodeId) -> Option<MemberInfo>;
+/// Reads up to [`MAX_VALUES`] records.
+fn read_deltas(unpacked: &Unpacked) -> Result<Vec<Delta>, WireError> {
+    let mut operations = Cursor::new(&unpacked.bytes);
+    let mut deltas: Vec<Delta> = Vec::new();
+    let mut ids = BTreeSet::new();
+    let mut keys = BTreeSet::new();
+    let mut values = 0;
+
+    while !operations.is_empty() && values < MAX_VALUES {
+        match read_operation(&mut operations) {
+            Ok(Operation::Node { id, after }) => {
+                if !ids.insert(id) {
+                    return Err(WireError::DuplicateNode);
+                }
+                keys.clear();
+                deltas.push(Delta { id, after, values: Vec::new() });
+            }
+            Ok(Operation::KeyValue { key, value, version }) => {
+                let delta = deltas.last_mut().ok_or(WireError::NoNode)?;
+                if version <= delta.values.last().map_or(0, |previous| previous.version) {
+                    return Err(WireError::VersionOrder);
+                }
+                if !keys.insert(key) {
+                    return Err(WireError::DuplicateKey);
+                }
+                delta.values.push(Value { key: key.to_owned(), version, encoded: text::decode(value)? });
+                values += 1;
+            }
+            // Truncated within an operation.
+            Err(WireError::Short(_)) if unpacked.cut => break,
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(deltas)
 }
 
-/// The current contents of chitchat.
-pub trait Replica {
-    /// Number of known ids.
-    fn ids(&self) -> usize;
-    /// Highest version of a known id.
-    fn max_version(&self, id: &ReplicaId) -> Option<u64>;
-    /// Keys of an id, with the lengths of their texts.
-    fn sizes(&self, id: &ReplicaId) -> BTreeMap<String, usize>;
+enum Operation<'a> {
+    Node { id: ReplicaId, after: u64 },
+    KeyValue { key: &'a str, value: &'a str, version: u64 },
 }
 
-/// State that a message is checked against.
-#[derive(Clone, Copy)]
-pub struct Context<'a> {
-    /// The id of this node.
-    pub this: &'a ReplicaId,
-    /// The name of the cluster.
-    pub cluster: &'a str,
-    /// The admitted members.
-    pub members: &'a dyn MemberLookup,
-    /// The contents of chitchat.
-    pub replica: &'a dyn Replica,
-    /// Heartbeat of all live members: at least 2, increasing with time.
-    pub heartbeat: u64,
-}
-
-impl Context<'_> {
-    /// Gossip key and liveness of a member, if this generation and address of it are admitted.
-    fn admitted(&self, id: &ReplicaId) -> Option<([u8; 32], bool)> {
-        let member = self.members.member_info(id.node)?;
-        let same = u64::from(member.generation.0) == id.generation && member.address == id.address;
-        same.then_some((member.public_key, member.alive))
+fn read_operation<'a>(operations: &mut Cursor<'a>) -> Result<Operation<'a>, WireError> {
+    match operations.u8("an operation")? {
+        OPERATION_NODE => {
+            let id = ReplicaId::read(operations)?;
+            if operations.u64("a collection mark")? != 0 {
+                return Err(WireError::Collected);
+            }
+            Ok(Operation::Node { id, after: operations.u64("a delta's first version")? })
+        }
+        OPERATION_KEY_VALUE => {
+            let key = operations.text("a key")?;
+            let value = operations.text("a value")?;
+            let version = operations.u64("a version")?;
+            if operations.u8("a status")? != STATUS_SET {
+                return Err(WireError::Tombstone);
+            }
+            Ok(Operation::KeyValue { key, value, version })
+        }
+        OPERATION_SET_MAX_VERSION => Err(WireError::MaxVersion),
+        other => Err(WireError::Operation(other)),
     }
 }
 
-/// Valid content that was removed from a message.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Skipped {
-    /// Ids that are not admitted here.
-    pub unknown: u32,
-    /// Deltas without new records, or with a gap.
-    pub stale: u32,
-    /// Deltas about this node that contain only what it sent: a delayed response.
-    pub own: u32,
-    /// Owners that exceed their quota, and ids beyond [`MAX_IDS`].
-    pub full: Vec<NodeId>,
-    /// The delta was longer than [`MAX_DELTA`].
-    pub cut: bool,
-}
-
-/// One generation of a node at one address. Ordered as in chitchat.
+/// One generation of a node at one address. Digests are sorted by it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId {
-    /// Chitchat's `node_id` is its text form.
+    /// The node.
     pub node: NodeId,
-    /// Chitchat's `generation_id`.
+    /// Its generation.
     pub generation: u64,
-    /// The QUIC address: chitchat's `gossip_advertise_addr`.
+    /// Its QUIC address.
     pub address: SocketAddr,
 }
 
@@ -235,12 +350,6 @@ impl ReplicaId {
             }
         }
         output.extend_from_slice(&self.address.port().to_le_bytes());
-    }
-}
-
-impl fmt::Display for ReplicaId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}#{}@{}", self.node.short(), self.generation, self.address)
     }
 }
 
@@ -318,225 +427,6 @@ impl WireError {
             Self::AboutOurselves => "about-ourselves",
             Self::Text(_) | Self::Record(_) => "unsigned",
         }
-    }
-}
-
-/// Copies the valid part of a digest: the highest version of each node that the sender has.
-fn check_digest(
-    input: &mut Cursor<'_>,
-    output: &mut Vec<u8>,
-    context: &Context<'_>,
-    skipped: &mut Skipped,
-) -> Result<(), WireError> {
-    let count = input.u16("the digest")?;
-    let count_at = output.len();
-    output.extend_from_slice(&[0; 2]);
-    let mut kept = 0_u16;
-    let mut ids = context.replica.ids();
-    let mut previous: Option<ReplicaId> = None;
-    for _ in 0..count {
-        let id = ReplicaId::read(input)?;
-        if previous.is_some_and(|previous| previous >= id) {
-            return Err(WireError::DigestOrder);
-        }
-        previous = Some(id);
-        input.u64("a heartbeat")?;
-        if input.u64("a collection mark")? != 0 {
-            return Err(WireError::Collected);
-        }
-        let max_version = input.u64("a highest version")?;
-        let resident = context.replica.max_version(&id).is_some();
-        let alive = context.admitted(&id).is_some_and(|(_, alive)| alive);
-        // Chitchat allocates state for every id in a digest, so new ids must be live members and are limited. A former
-        // generation that chitchat still has must stay in the digest, otherwise it would be sent again in each
-        // response.
-        if !resident {
-            if !alive {
-                skipped.unknown += 1;
-                continue;
-            }
-            if ids >= MAX_IDS {
-                skipped.full.push(id.node);
-                continue;
-            }
-            ids += 1;
-        }
-        id.write(output);
-        let heartbeat = if alive { context.heartbeat } else { INACTIVE_HEARTBEAT };
-        for number in [heartbeat, 0, max_version] {
-            output.extend_from_slice(&number.to_le_bytes());
-        }
-        kept += 1;
-    }
-    output[count_at..count_at + 2].copy_from_slice(&kept.to_le_bytes());
-    Ok(())
-}
-
-enum Operation<'a> {
-    Node { id: ReplicaId, from: u64 },
-    KeyValue { key: &'a str, value: &'a str, version: u64 },
-}
-
-/// Copies the valid part of a delta: missing records, grouped by node and ordered by version.
-fn check_delta(
-    input: &mut Cursor<'_>,
-    output: &mut Vec<u8>,
-    context: &Context<'_>,
-    skipped: &mut Skipped,
-) -> Result<(), WireError> {
-    let unpacked = unpack(input)?;
-    skipped.cut = unpacked.cut;
-    let mut operations = Cursor::new(&unpacked.bytes);
-    let mut kept = Vec::new();
-    let mut seen = BTreeSet::new();
-    let mut current: Option<NodeDelta<'_>> = None;
-    while !operations.is_empty() {
-        match read_operation(&mut operations) {
-            Ok(Operation::Node { id, from }) => {
-                if !seen.insert(id) {
-                    return Err(WireError::DuplicateNode);
-                }
-                finish(current.take(), &mut kept, skipped);
-                current = Some(NodeDelta::new(id, from, context));
-            }
-            Ok(Operation::KeyValue { key, value, version }) => {
-                let node = current.as_mut().ok_or(WireError::NoNode)?;
-                node.value(key, value, version, context)?;
-            }
-            // Truncated within an operation.
-            Err(WireError::Short(_)) if unpacked.cut => break,
-            Err(error) => return Err(error),
-        }
-    }
-    finish(current.take(), &mut kept, skipped);
-    pack(&kept, output);
-    Ok(())
-}
-
-fn read_operation<'a>(operations: &mut Cursor<'a>) -> Result<Operation<'a>, WireError> {
-    match operations.u8("an operation")? {
-        OPERATION_NODE => {
-            let id = ReplicaId::read(operations)?;
-            if operations.u64("a collection mark")? != 0 {
-                return Err(WireError::Collected);
-            }
-            Ok(Operation::Node { id, from: operations.u64("a delta's first version")? })
-        }
-        OPERATION_KEY_VALUE => {
-            let key = operations.text("a key")?;
-            let value = operations.text("a value")?;
-            let version = operations.u64("a version")?;
-            if operations.u8("a status")? != STATUS_SET {
-                return Err(WireError::Tombstone);
-            }
-            Ok(Operation::KeyValue { key, value, version })
-        }
-        OPERATION_SET_MAX_VERSION => Err(WireError::MaxVersion),
-        other => Err(WireError::Operation(other)),
-    }
-}
-
-/// What to do with the delta of one node.
-enum DeltaAction {
-    /// Keep it if it contains new records.
-    Take { public_key: [u8; 32] },
-    /// The node is not admitted.
-    Unknown,
-    /// It is about this node.
-    Own,
-    /// There is a gap to the known versions.
-    Stale,
-    /// The owner exceeds its quota.
-    Full,
-}
-
-/// The delta of one node while it is read.
-struct NodeDelta<'a> {
-    id: ReplicaId,
-    action: DeltaAction,
-    /// Highest version in chitchat.
-    known: u64,
-    /// Last version read.
-    version: u64,
-    keys: BTreeSet<&'a str>,
-    /// Text lengths of this node in chitchat, loaded on demand.
-    sizes: Option<BTreeMap<String, usize>>,
-    operations: Vec<u8>,
-    values: u32,
-}
-
-impl<'a> NodeDelta<'a> {
-    fn new(id: ReplicaId, from: u64, context: &Context<'_>) -> Self {
-        let known = context.replica.max_version(&id).unwrap_or(0);
-        let action = match context.admitted(&id) {
-            _ if id == *context.this => DeltaAction::Own,
-            None => DeltaAction::Unknown,
-            Some(_) if from > known => DeltaAction::Stale,
-            Some((public_key, _)) => DeltaAction::Take { public_key },
-        };
-        let mut operations = vec![OPERATION_NODE];
-        id.write(&mut operations);
-        for number in [0, from] {
-            operations.extend_from_slice(&u64::to_le_bytes(number));
-        }
-        Self { id, action, known, version: 0, keys: BTreeSet::new(), sizes: None, operations, values: 0 }
-    }
-
-    fn value(&mut self, key: &'a str, text: &str, version: u64, context: &Context<'_>) -> Result<(), WireError> {
-        if version <= self.version {
-            return Err(WireError::VersionOrder);
-        }
-        self.version = version;
-        if !self.keys.insert(key) {
-            return Err(WireError::DuplicateKey);
-        }
-        if matches!(self.action, DeltaAction::Own) && version > self.known {
-            return Err(WireError::AboutOurselves);
-        }
-        let DeltaAction::Take { public_key } = self.action else {
-            return Ok(());
-        };
-        if version <= self.known {
-            return Ok(());
-        }
-        let (value, canonical) = record::open(self.id.node, key, &text::decode(text)?, &public_key)?;
-        let text = text::encode(&canonical);
-        if value.version != version {
-            return Err(WireError::Version);
-        }
-        if u64::from(value.generation) != self.id.generation {
-            return Err(WireError::Generation);
-        }
-        let sizes = self.sizes.get_or_insert_with(|| context.replica.sizes(&self.id));
-        sizes.insert(key.to_owned(), text.len());
-        if sizes.len() > MAX_KEYS || sizes.values().sum::<usize>() > MAX_NODE_TEXT {
-            self.action = DeltaAction::Full;
-            return Ok(());
-        }
-        self.operations.push(OPERATION_KEY_VALUE);
-        put_text(&mut self.operations, key);
-        put_text(&mut self.operations, &text);
-        self.operations.extend_from_slice(&version.to_le_bytes());
-        self.operations.push(STATUS_SET);
-        self.values += 1;
-        Ok(())
-    }
-}
-
-/// Keeps the usable part of a node's delta, and counts the rest.
-fn finish(node: Option<NodeDelta<'_>>, kept: &mut Vec<u8>, skipped: &mut Skipped) {
-    let Some(node) = node else { return };
-    match node.action {
-        DeltaAction::Unknown => skipped.unknown += 1,
-        DeltaAction::Own => skipped.own += 1,
-        DeltaAction::Full => skipped.full.push(node.id.node),
-        DeltaAction::Stale => skipped.stale += 1,
-        DeltaAction::Take { .. } if node.values == 0 => skipped.stale += 1,
-        DeltaAction::Take { .. } => {}
-    }
-    // Records within the quota are kept: a delta may end after any of them.
-    if node.values > 0 {
-        kept.extend_from_slice(&node.operations);
     }
 }
 
@@ -637,7 +527,7 @@ impl<'a> Cursor<'a> {
     }
 }
 
-/// Writes text that was read before, so its length fits.
+/// Keys, records and names are far shorter than the limit of a length.
 fn put_text(output: &mut Vec<u8>, text: &str) {
     let len = u16::try_from(text.len()).unwrap_or(u16::MAX);
     output.extend_from_slice(&len.to_le_bytes());

@@ -11,6 +11,7 @@ use starling_proto::{Generation, MemberIdentity, NodeId};
 
 use super::Engine;
 use crate::admission::{Peer, rank};
+use crate::catalog::Change;
 use crate::departures::{self, Pruned};
 use crate::envelope::{self, Opened};
 use crate::keyring::exchange;
@@ -187,12 +188,19 @@ impl Engine {
         if generation > peer.identity.generation || peer.notices.check(generation, notice.seq).is_err() {
             return Ok(());
         }
+        // Anti-entropy is faster, so most records in notices are known. They are not worth a signature check.
+        let body = notice::parse(notice);
+        if let Ok(NoticeBody::Record { key, sequence, .. }) = &body
+            && cx.catalog.sequence(author, key) >= Some((generation, *sequence))
+        {
+            return Ok(());
+        }
         if !notice::is_signed_by(notice, &peer.verified.gossip_key) {
             // An honest member would not have forwarded it.
             cx.report_violation(sender, Violation::ForgedNotice);
             return Err(Rejection::ForgedNotice);
         }
-        let body = notice::parse(notice).inspect_err(|_| cx.report_violation(author, Violation::Notice))?;
+        let body = body.inspect_err(|_| cx.report_violation(author, Violation::Notice))?;
         if cx.admission.get_mut(author).is_some_and(|peer| peer.notices.accept(generation, notice.seq).is_ok()) {
             self.apply_notice(sender, author, notice, body);
         }
@@ -207,11 +215,10 @@ impl Engine {
                 self.records.on_announcement(cx, sender, notice, (author, key), sequence);
             }
             NoticeBody::Record { key, sequence, value } => {
-                // Nodes that already have the record do not forward it.
-                if cx.allow_rebroadcast(author) && cx.catalog.sequence(author, &key) < Some((generation, sequence)) {
-                    cx.broadcasts.add(notice.clone(), cx.now);
+                cx.rebroadcast(author, notice);
+                if self.on_record(author, &key, &value) == Ok(Change::Changed) {
+                    self.anti_entropy.on_notice(&self.cx, author, generation, sequence);
                 }
-                self.on_record(author, &key, &value);
             }
             NoticeBody::Accusation { accused, incarnation, clear } => {
                 if cx.allow_rebroadcast(author) && self.detector.on_accusation(cx, author, &accused, incarnation, clear)

@@ -25,8 +25,8 @@ const CONTACT_SPACING: Duration = Duration::from_millis(2);
 const MAX_STATE_RECORDS: usize = 160 << 10;
 /// The same for a receiver that takes its catalog for complete without those that it has to pull.
 const MAX_STATE_RECORDS_FOR_OLDER: usize = 5 << 20;
-/// Records of a state that are verified at once, in about 100 ms. Those of further owners are pulled.
-const MAX_MERGED_RECORDS: usize = 2_000;
+/// Records of a state that are verified at once, in some 20 ms. Those of further owners are pulled.
+const MAX_MERGED_RECORDS: usize = 400;
 /// Credentials in bytes; 1 KiB each as a rule, at most 16 KiB.
 const MAX_STATE_CREDENTIALS: usize = 1 << 20;
 /// Credentials in one response to `mesh.v1.Resolve`, in bytes.

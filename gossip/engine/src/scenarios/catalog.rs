@@ -104,7 +104,7 @@ fn views_are_batched_when_many_records_arrive() {
     for n in 0..240 {
         let (key, body) = service(&format!("s{n}"));
         world.input(0, Input::Register { key: key.clone(), body });
-        let value = world.nodes[0].values[&key].clone();
+        let value = world.own_record(0, &key);
         world.input(1, Input::Value { owner, key, value });
     }
     world.expect_within(secs(1), |world| world.nodes[1].engine.view().services.len() == 240);
@@ -113,12 +113,12 @@ fn views_are_batched_when_many_records_arrive() {
 }
 
 #[test]
-fn record_from_chitchat_is_verified() {
+fn stored_record_is_verified() {
     let mut world = World::mesh(2, 2);
     let (key, body) = service("orders");
     world.cut(&[0], &[1]);
     world.input(1, Input::Register { key: key.clone(), body });
-    let value = world.nodes[1].values[&key].clone();
+    let value = world.own_record(1, &key);
     let owner = world.nodes[1].id;
     let wrong = world.nodes[0].id;
     world.input(0, Input::Value { owner: wrong, key: key.clone(), value: value.clone() });
@@ -507,7 +507,7 @@ fn offering(seed: u64, size: usize) -> World {
 /// Delivers the record to all nodes, as anti-entropy does.
 fn spread_record(world: &mut World, owner: usize) {
     let key = "svc/default/orders/0".to_owned();
-    let (id, value) = (world.nodes[owner].id, world.nodes[owner].values[&key].clone());
+    let (id, value) = (world.nodes[owner].id, world.own_record(owner, &key));
     for n in (0..world.nodes.len()).filter(|n| *n != owner) {
         world.input(n, Input::Value { owner: id, key: key.clone(), value: value.clone() });
     }
@@ -568,10 +568,10 @@ fn health_notices_are_limited_to_one_per_second() {
 #[test]
 fn unchanged_health_sends_no_notice() {
     let mut world = offering(5, 2);
-    let before = world.nodes[1].values.len();
+    let before = world.nodes[1].engine.catalog().hash();
     flip(&mut world, 1, true);
     world.input(1, Input::Health { service: "nothing".parse().unwrap(), instance: 0, healthy: false });
-    assert_eq!(world.nodes[1].values.len(), before);
+    assert_eq!(world.nodes[1].engine.catalog().hash(), before);
     assert_eq!(healthy(&world, "orders"), [Some(true), Some(true)]);
 }
 

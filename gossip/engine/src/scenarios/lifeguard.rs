@@ -420,14 +420,16 @@ fn deaf_or_suspended_member_makes_no_other_member_flapping() {
 
 #[test]
 fn members_are_not_avoided_when_many_are_flapping() {
-    let mut world = World::mesh(1, 9);
-    world.set_ingress_loss(&[5, 6, 7, 8], 0.8);
     let mut most = 0;
-    for _ in 0..90 {
-        world.run_for(secs(1));
-        for n in 0..5 {
-            assert!(flapping(&world, n).len() <= 3, "{:?}", flapping(&world, n));
-            most = most.max(world.nodes[n].engine.sizes().flapping);
+    for seed in FLAPPING_SEEDS {
+        let mut world = World::mesh(seed, 9);
+        world.set_ingress_loss(&[5, 6, 7, 8], 0.8);
+        for _ in 0..90 {
+            world.run_for(secs(1));
+            for n in 0..5 {
+                assert!(flapping(&world, n).len() <= 3, "seed {seed}: {:?}", flapping(&world, n));
+                most = most.max(world.nodes[n].engine.sizes().flapping);
+            }
         }
     }
     assert!(most > 3, "{most}");

@@ -91,6 +91,8 @@ pub(super) enum Purpose {
     Keys,
     Documents,
     Pull(crate::Pull),
+    /// A one-way message.
+    Message,
 }
 
 pub(super) enum Request {
@@ -100,6 +102,7 @@ pub(super) enum Request {
     Keys(v1::KeyringState),
     Documents(BTreeSet<u64>),
     Pull { owner: NodeId, keys: Vec<String> },
+    AntiEntropy(Bytes),
 }
 
 pub(super) enum Response {
@@ -110,6 +113,8 @@ pub(super) enum Response {
     Keys(v1::KeyringState),
     Documents(BTreeSet<u64>),
     Pulled(Vec<v1::SignedValue>),
+    /// The acknowledgement of a one-way message.
+    Received,
 }
 
 impl Request {
@@ -121,6 +126,7 @@ impl Request {
             Self::Keys(state) => state.encoded_len(),
             Self::Documents(held) => held.len() * 8,
             Self::Pull { keys, .. } => 18 + keys.iter().map(|key| key.len() + 2).sum::<usize>(),
+            Self::AntiEntropy(bytes) => bytes.len(),
         }
     }
 }
@@ -130,6 +136,7 @@ impl Response {
         match self {
             Self::Joined(state) => state.encoded_len(),
             Self::Refused => 100,
+            Self::Received => 0,
             Self::Resolved(members) => members.iter().map(Message::encoded_len).sum(),
             Self::Pong(pong) => pong.encoded_len(),
             Self::Keys(state) => state.encoded_len(),

@@ -69,7 +69,6 @@ pub struct Node {
     pub events: Vec<(Duration, Event)>,
     pub refused: Vec<Refusal>,
     pub tripped: Vec<(NodeId, BreakerEvent)>,
-    pub values: BTreeMap<String, Bytes>,
 }
 
 /// What a node sent.
@@ -114,7 +113,6 @@ impl Node {
             events: Vec::new(),
             refused: Vec::new(),
             tripped: Vec::new(),
-            values: BTreeMap::new(),
         }
     }
 
