@@ -60,6 +60,10 @@ pub fn may_have_address(ip: IpAddr) -> bool {
 /// # Errors
 /// If no socket can be created.
 fn has_address(ip: IpAddr) -> io::Result<bool> {
+    if matches!(ip, IpAddr::V4(ip) if ip.is_loopback()) {
+        return Ok(true);
+    }
+
     let socket = match UdpSocket::bind((ip, 0)) {
         Ok(socket) => socket,
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => return Ok(false),

@@ -374,7 +374,8 @@ async fn keep_connected(context: Arc<outbound::Context>, mut directories: watch:
         let now = Instant::now();
         if ticked {
             let clusters = context.state.discovery.clusters.load();
-            let called = clusters.in_use().filter(|cluster| cluster.all_ports().any(|port| port.budget().is_used(now)));
+            let called =
+                clusters.recently_used().filter(|cluster| cluster.all_ports().any(|port| port.budget().is_used(now)));
             used.extend(called.map(|cluster| (cluster.service().clone(), now)));
         }
         // Otherwise an idle connection to a node that may be down would appear alive until its idle timeout.

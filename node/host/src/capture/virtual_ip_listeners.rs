@@ -1,3 +1,4 @@
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, SocketAddrV4, TcpListener};
@@ -121,7 +122,7 @@ impl VirtualIpListeners {
     pub fn update(&mut self, wanted: &BTreeSet<SocketAddrV4>) -> ListenerChanges {
         let mut scans = 0;
         let reserved = std::mem::take(&mut self.reserved);
-        let in_use = if reserved.is_empty() { BTreeSet::new() } else { sock_diag::ports_in_use(Transport::Tcp) };
+        let in_use = LazyCell::new(|| sock_diag::ports_in_use(Transport::Tcp));
         let mut inherited = std::mem::take(&mut self.inherited);
         let changes = self.update_with(wanted, &mut |address, before| {
             if let Some(listener) = inherited.remove(&address) {

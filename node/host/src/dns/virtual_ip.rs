@@ -39,6 +39,9 @@ const USE_INTERVAL: Duration = Duration::from_hours(1);
 /// Minimum interval between disk writes.
 const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
 
+/// The same for each service, since the whole table is written.
+const PERSIST_INTERVAL_PER_SERVICE: Duration = Duration::from_millis(2);
+
 /// Maximum size of the file in bytes; a full table takes up to 6 MB.
 const MAX_FILE: u64 = 8 << 20;
 
@@ -278,7 +281,8 @@ impl VirtualIpTable {
                 Err(error) => tracing::error!(%error, "saving the addresses of services broke off"),
             }
 
-            stop.run_until_cancelled(tokio::time::sleep(PERSIST_INTERVAL)).await;
+            let by_size = PERSIST_INTERVAL_PER_SERVICE * u32::try_from(self.len()).unwrap_or(u32::MAX);
+            stop.run_until_cancelled(tokio::time::sleep(PERSIST_INTERVAL.max(by_size))).await;
         }
     }
 }

@@ -325,6 +325,12 @@ impl Clusters {
         self.by_service.values().filter_map(|slot| slot.cluster.get())
     }
 
+    /// The clusters that were asked for within about an hour. A small mesh has many others.
+    pub fn recently_used(&self) -> impl Iterator<Item = &Arc<Cluster>> {
+        let slots = self.by_service.values().filter(|slot| slot.idle_sweeps.load(Relaxed) < MAX_IDLE_SWEEPS);
+        slots.filter_map(|slot| slot.cluster.get())
+    }
+
     /// The cluster of a service, for a report. The service does not count as used, and a new cluster is not kept.
     #[must_use]
     pub fn peek(&self, service: &ServiceName) -> Option<Arc<Cluster>> {
