@@ -34,6 +34,10 @@ def encode(head: list[str], body: str = "") -> bytes:
     return "\r\n".join([*head, "", body]).encode()
 
 
+def encode_with_body(head: list[str], size: int) -> bytes:
+    return encode([*head, f"Content-Length: {size}"], "{}".ljust(size))
+
+
 def encode_request(request: Request, traceparent: str | None) -> bytes:
     head = [f"{request.method} /{request.traffic}?id={request.id} HTTP/1.1", f"Host: {AUTHORITY}"]
     if request.sends_deadline:
@@ -41,7 +45,7 @@ def encode_request(request: Request, traceparent: str | None) -> bytes:
     if traceparent:
         head.append(f"traceparent: {traceparent}")
 
-    return encode(head) if request.method == "GET" else encode([*head, "Content-Length: 2"], "{}")
+    return encode(head) if request.method == "GET" else encode_with_body(head, request.size)
 
 
 class HttpChannel:
@@ -100,7 +104,7 @@ async def respond(reader: StreamReader, writer: StreamWriter, handler: Handler, 
             head.append("Retry-After: 30")
 
         if not response.stream_seconds:
-            writer.write(encode([*head, "Content-Length: 2"], "{}"))
+            writer.write(encode_with_body(head, response.size))
             return
 
         writer.write(encode([*head, "Content-Type: text/event-stream", "Transfer-Encoding: chunked"]))

@@ -1,5 +1,6 @@
 """The input that a trial gives to its clients and backends."""
 
+import math
 import pickle
 from dataclasses import dataclass
 from enum import Enum, StrEnum, auto
@@ -27,10 +28,21 @@ class Server(Enum):
 
 
 @dataclass(frozen=True)
+class Link:
+    """Connects the caller with the instances."""
+
+    round_trip: float  # Seconds.
+    loss: float = 0  # Share of the packets in each direction.
+    bits_per_second: float = math.inf
+    is_backup: bool = False  # Until the clients start, the route is short and loses nothing.
+
+
+@dataclass(frozen=True)
 class Response:
     delay: float  # Seconds of work before the headers.
     status: int = 200
     stream_seconds: float = 0
+    size: int = 2
 
 
 @dataclass(frozen=True)
@@ -40,6 +52,7 @@ class Request:
     method: str
     timeout: float
     sends_deadline: bool
+    size: int  # Of its body.
     response: Response
     response_by_instance: dict[str, Response]
     background: "Request | None"  # The backend sends this request in the same trace, and does not wait for it.
@@ -60,6 +73,7 @@ class Plan:
     workers: int
     instance_addresses: list[str]
     clients: list[Client]
+    link: Link | None
 
     def requests(self) -> dict[int, Request]:
         foreground = [request for client in self.clients for request in client.requests]

@@ -6,7 +6,8 @@ from pathlib import Path
 
 from testnet import Host, until
 
-from .plan import BACKEND_PORTS, HAPROXY_PORT, SERVICE, Plan, Route, Server
+from . import link
+from .plan import AUTHORITY, BACKEND_PORTS, HAPROXY_PORT, SERVICE, Plan, Route, Server
 
 
 def start_module(host: Host, module: str) -> None:
@@ -31,13 +32,38 @@ def start_agent(host: Host) -> None:
     host.start("agent", "nice", "--adjustment=-10", "starling", "agent")
 
 
-def declare_service(host: Host, server: Server, settings: str) -> None:
+def move_behind_link(host: Host) -> None:
+    """Replaces the host's connection to the switch by the link of the plan."""
+    near, far = link.DEVICES
+    start_module(host.switch, "link")
+    until("the link is ready", lambda: far in host.switch.run("ip", "link"))
+
+    host.ip("link delete eth0")
+    host.switch.ip(f"link set {near} master lan txqueuelen 10000 up", f"link set {far} netns {host.pid}")
+    host.ip(f"link set {far} name eth0", f"address add {host.address}/24 dev eth0", "link set eth0 txqueuelen 10000 up")
+
+
+def use_cubic(host: Host) -> None:
+    """QUIC uses CUBIC, whatever the default of the machine."""
+    host.run("sh", "-c", "ip route change $(ip route show dev eth0) dev eth0 congctl cubic")
+
+
+def connect_agents(caller: Host) -> None:
+    """Each worker thread connects to a service as soon as one of them has called it. The backend does not know this request."""
+    caller.attempt("curl", "--max-time", "5", f"http://{AUTHORITY}/")
+
+
+def set_carrier(host: Host, carrier: str) -> None:
+    host.write("/etc/starling/conf.d/carrier.toml", f'mesh.carrier = "{carrier}"')
+
+
+def declare_service(host: Host, protocol: str, settings: str) -> None:
     host.write("/etc/starling/conf.d/service.toml", f"""
         [[service]]
         name = "{SERVICE}"
         address = "127.0.0.1:{BACKEND_PORTS[Route.STARLING]}"
         port = 80
-        protocol = "{"grpc" if server is Server.GRPC else "http"}"
+        protocol = "{protocol}"
         {settings}
     """)
 

@@ -10,8 +10,8 @@ from .plan import Route
 from .rules import missed_aims
 from .stats import Comparison
 
-LEGEND = "Triples are direct/HAProxy/Starling. Counts are sums over the seeds, and p99 is their median."
-COLUMNS = ["workload", "class", "requests", "failed", "p99 (ms)", "repeated", "runs by instance", "worse than HAProxy (seeds)"]
+LEGEND = "Triples are direct/HAProxy/Starling. Counts are sums over the seeds, and times are their median."
+COLUMNS = ["workload", "class", "requests", "failed", "median (ms)", "p99 (ms)", "repeated", "runs by instance", "worse than HAProxy (seeds)"]
 
 
 @dataclass(frozen=True)
@@ -33,6 +33,7 @@ def cells(seeds: list[Comparison]) -> list[str]:
     return [
         str(sum(stats.requests for stats in starling)),
         slashed(sum(seed[route].failed for seed in seeds) for route in Route),
+        slashed(median(seed[route].median_ms for seed in seeds) for route in Route),
         slashed(median(seed[route].p99_ms for seed in seeds) for route in Route),
         str(sum(stats.repeated for stats in starling)),
         " ".join(str(sum(stats.runs[instance] for stats in starling)) for instance in starling[0].runs),

@@ -10,6 +10,9 @@ from .traffic import Traffic
 MIN_HEALTHY_SHARE = 1 / 2
 MAX_BROKEN_SHARE = 1 / 3
 
+# Of three equal transfers on one link, the fastest needs less than half the time of another only with over two thirds of the link.
+MIN_COMPETING_TIME = 1 / 2
+
 # Smaller differences from HAProxy are noise, or the cost of a debug build.
 ERROR_RATE_MARGIN = 0.01
 P99_FACTOR = 1.5
@@ -39,6 +42,8 @@ def violations(traffic: Traffic, comparison: Comparison) -> Iterator[str]:
         yield f"{describe_failures(starling)}, although another instance was available"
     if starling.repeated and not traffic.may_repeat:
         yield f"{starling.repeated} of {starling.requests} requests ran more than once"
+    if traffic.competes and starling.median_ms < MIN_COMPETING_TIME * direct.median_ms:
+        yield f"a transfer took {starling.median_ms} ms, and a direct one beside it {direct.median_ms} ms"
 
     share = starling.requests / len(starling.runs)
     for instance, runs in starling.runs.items():

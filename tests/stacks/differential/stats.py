@@ -4,6 +4,7 @@ import math
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import median
 
 from .journal import Journal, Outcome, Run
 from .plan import Plan, Route
@@ -21,6 +22,7 @@ class Stats:
     repeated: int  # Requests that ran more than once.
     runs: dict[str, int]  # By instance.
     p99_ms: int  # Until the response headers, or else until the failure.
+    median_ms: int  # Until the end of the response.
 
 
 Comparison = dict[Route, Stats]
@@ -37,6 +39,7 @@ def summarize(outcomes: list[Outcome], runs: list[Run], instances: list[str]) ->
         repeated=sum(count > 1 for count in Counter(run.request for run in runs).values()),
         runs={instance: sum(run.instance == instance for run in runs) for instance in instances},
         p99_ms=round(1000 * latencies[math.ceil(0.99 * len(latencies)) - 1]),
+        median_ms=round(1000 * median(outcome.seconds for outcome in outcomes)),
     )
 
 

@@ -52,6 +52,8 @@ class Traffic:
     sends_deadline: bool = False  # Declares the timeout to the mesh. gRPC always does.
     status: int = 200
     stream: Duration = 0
+    request_size: int = 2  # Bytes, over HTTP/1.1 only.
+    response_size: int = 2
     response_by_instance: dict[str, Response] = field(default_factory=dict)
     background: "Traffic | None" = None
 
@@ -60,6 +62,7 @@ class Traffic:
     may_repeat: bool = False  # An error or a silent host justifies another attempt.
     balanced: bool = False  # Every instance must get its share.
     avoids: str | None = None  # This instance must get far less than its share.
+    competes: bool = False  # The routes compete for a link, and the mesh must not take much more than its share.
 
 
 def generate(classes: Sequence[Traffic], callers: Sequence[str], seed: int) -> Iterator[Client]:
@@ -76,7 +79,8 @@ def generate(classes: Sequence[Traffic], callers: Sequence[str], seed: int) -> I
             method=traffic.method,
             timeout=traffic.timeout,
             sends_deadline=traffic.sends_deadline,
-            response=Response(sample(traffic.work), traffic.status, sample(traffic.stream)),
+            size=traffic.request_size,
+            response=Response(sample(traffic.work), traffic.status, sample(traffic.stream), traffic.response_size),
             response_by_instance=traffic.response_by_instance,
             background=request(traffic.background) if traffic.background else None,
         )

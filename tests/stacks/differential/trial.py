@@ -20,19 +20,29 @@ def set_up(mesh: Mesh, workload: Workload, seed: int) -> Plan:
     instances: list[MeshHost] = [mesh.add(name, [SERVICE]) for name in workload.instance_hosts()]
 
     clients = list(generate(workload.traffic, workload.caller_hosts(), seed))
-    plan = Plan(workload.server, workload.workers, [host.address for host in instances], clients)
+    plan = Plan(workload.server, workload.workers, [host.address for host in instances], clients, workload.link)
     plan.save(mesh.directory)
 
+    if workload.link:
+        (caller,) = callers
+        programs.move_behind_link(caller)
+        for host in [caller, *instances]:
+            programs.use_cubic(host)
+
     for host in instances:
-        programs.declare_service(host, workload.server, workload.settings)
+        programs.declare_service(host, workload.protocol(), workload.settings)
         programs.start_backend(host)
     for host in callers + instances:
+        programs.set_carrier(host, workload.carrier)
         programs.start_agent(host)
 
     instances_call = any(traffic.background for traffic in workload.traffic)
     for host in callers + instances if instances_call else callers:
         programs.start_haproxy(host, plan)
         host.wait_for_endpoints(SERVICE, len(instances))
+
+    if workload.link and workload.link.is_backup:
+        programs.connect_agents(callers[0])
 
     for host in callers:
         programs.start_module(host, "caller")
@@ -44,6 +54,8 @@ def play(mesh: Mesh, workload: Workload, plan: Plan) -> None:
     callers = [mesh[name].programs["caller"] for name in workload.caller_hosts()]
     for caller in callers:
         caller.send_signal(START_SIGNAL)
+    if workload.link:
+        mesh.switch.programs["link"].send_signal(START_SIGNAL)
     start = time.monotonic()
 
     for fault in workload.faults:

@@ -1,11 +1,12 @@
 """The workloads. Instances run on the hosts b, c, d and so on. Times are in seconds."""
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from . import faults
 from .faults import Condition, Fault
-from .plan import Response, Server
+from .plan import Link, Response, Server
 from .traffic import Traffic, at, log_uniform, poisson, steady, uniform
 
 GET = "GET"
@@ -26,6 +27,12 @@ class Workload:
     callers: int = 1
     server: Server = Server.HTTP
     settings: str = ""  # Further keys of [[service]].
+    link: Link | None = None  # Needs a single caller.
+    carrier: str = "auto"
+    is_opaque: bool = False  # The mesh carries connections instead of requests.
+
+    def protocol(self) -> str:
+        return "tcp" if self.is_opaque else "grpc" if self.server is Server.GRPC else "http"
 
     def instance_hosts(self) -> list[str]:
         return list("bcdefgh"[: self.instances])
@@ -107,6 +114,23 @@ def batch() -> Workload:
 
 ERROR = Response(0.005, status=500)
 HANG = Response(FOREVER)
+
+def distant(*traffic: Traffic, loss: float = 0, bits_per_second: float = math.inf) -> Workload:
+    """The instance is 80 ms away."""
+    return Workload(traffic, link=Link(0.08, loss, bits_per_second))
+
+
+def api(rate: float = 20) -> Traffic:
+    """4.8 Mbit/s by default: three times what one congestion window carries at 1 % loss."""
+    return Traffic("api", GET, poisson(rate, 1, 26), 0, response_size=30_000, timeout=10)
+
+
+def downloads(start: float = 1) -> Traffic:
+    """Each takes about 5 s at 1 % loss, and 35 s if all share a window."""
+    return Traffic("get", GET, at(start, clients=8), 0, requests_per_client=2, response_size=1_000_000, timeout=25)
+
+
+TINY = Traffic("tiny", POST, steady(2, 0, 26), 0, timeout=10)
 
 WORKLOADS = {
     # An instance or its host breaks, and recovers.
@@ -270,5 +294,31 @@ WORKLOADS = {
             Traffic("after", POST, poisson(12, 20, 30), uniform(0.4, 0.8), timeout=10, balanced=True),
         ],
         instances=3, workers=4,
+    ),
+
+    # The instance is far away.
+    "wan-small": distant(Traffic("post", POST, poisson(10, 0, 15), 0, response_size=1000, timeout=10), loss=0.01),
+    "wan-clean": distant(api()),
+    "wan-little-loss": distant(api(), loss=0.001),
+    "wan-lossy": distant(api(), TINY, loss=0.01),
+    "wan-lossy-opaque": replace(distant(api(), TINY, loss=0.01), is_opaque=True),
+    "wan-lossy-tcp": replace(distant(api(), TINY, loss=0.01), carrier="tcp"),
+    "wan-lossy-opaque-tcp": replace(distant(api(), TINY, loss=0.01), is_opaque=True, carrier="tcp"),
+    "wan-lossy-uploads": distant(Traffic("post", POST, poisson(20, 1, 26), 0, request_size=30_000, timeout=10), loss=0.01),
+    "wan-one-download": distant(Traffic("get", GET, at(1), 0, requests_per_client=2, response_size=3_000_000, timeout=45), loss=0.01),
+    "wan-downloads": distant(downloads(), loss=0.01),
+    "wan-downloads-tcp": replace(distant(downloads(), loss=0.01), carrier="tcp"),
+    "wan-rerouted": Workload(
+        [TINY, downloads(start=5)],
+        link=Link(0.08, 0.01, is_backup=True),
+    ),
+    "wan-large": distant(
+        Traffic("get", GET, at(1), 0, requests_per_client=40, response_size=500_000),
+        Traffic("post", POST, at(12), 0, requests_per_client=40, request_size=500_000),
+    ),
+    "wan-limited": distant(
+        Traffic("bulk", GET, at(1), 0, response_size=5_000_000, timeout=60, competes=True),
+        Traffic("tiny", POST, steady(10, 0, 20), 0, timeout=20),
+        bits_per_second=5e6,
     ),
 }

@@ -133,8 +133,14 @@ impl Fleet {
         let spin = || self.mesh.host(0).spawn(Program::new("timeout").args([&seconds, "sha256sum", "/dev/zero"]));
         let mut competitors: Vec<Process> = (0..busy).map(|_| spin()).collect();
 
+        // Running agents would take the CPU from this process, and the last one would start minutes after the first.
+        for number in 0..self.nodes {
+            self.mesh.start_agent(number);
+            self.mesh.agent(number).stop();
+        }
+
         let report = StepReport::of("all start at once", || {
-            (0..self.nodes).for_each(|number| self.mesh.start_agent(number));
+            (0..self.nodes).for_each(|number| self.mesh.agent(number).cont());
             let has_formed = self.wait_until_whole();
             let cpu = self.mesh.mean(usage::cpu_seconds);
             (has_formed, format!("{cpu:.2} s of CPU for each agent; {}", self.verdicts()))

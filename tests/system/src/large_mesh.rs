@@ -1,28 +1,31 @@
-//! Measures real agents in a mesh of simulated members with many pods: a join, requests, a new generation and a restart.
+//! Measures real agents in a mesh of simulated members with many pods: a join, requests, churn, a new generation and a restart.
 
+mod anti_entropy;
+mod churn;
 mod lookups;
 mod peers;
 
 use std::fmt;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use rand::SeedableRng;
 use rand::rngs::StdRng;
 use rand::seq::index;
+use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use serde_json::Value;
+use starling_gossip::catalog::MAX_WITHDRAWN;
 use starling_identity::Identity;
 use starling_launcher::{Mesh, Node, NodeConfig, Process, QUIC_PORT, free_address, loopback_address, wait_until};
-use starling_proto::POD_LABEL;
-use starling_proto::VERSION_LABEL;
-use starling_proto::mesh::v1;
 
+pub use self::churn::ChurnReport;
+use self::churn::{Churn, TRACKED_SERVICES, tracked_service};
 pub use self::lookups::LookupReport;
 use self::lookups::{Lookups, NXDOMAIN, response_code};
-use self::peers::{PeerPlan, Peers};
+use self::peers::{PeerPlan, Peers, pod};
 use crate::loopback::Services;
 use crate::{OpenLoop, binary, usage};
 
@@ -59,6 +62,9 @@ pub struct LargeMeshOptions {
     /// Duration of the requests, in seconds.
     #[arg(long, default_value_t = 20)]
     pub seconds: u64,
+    /// Pods that are replaced each second, such as `10,100`. Each rate lasts for `--seconds`, while requests go on.
+    #[arg(long, value_delimiter = ',', value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub churn: Vec<u32>,
     /// Skip the idle periods: `--seconds` before the requests, and twice that after the restart.
     #[arg(long)]
     pub skip_idle: bool,
@@ -74,6 +80,8 @@ pub struct LargeMeshReport {
     pub instances: usize,
     /// The steps in their order.
     pub steps: Vec<StepReport>,
+    /// One for each rate of `--churn`.
+    pub churn: Vec<ChurnReport>,
     /// Requests that failed.
     pub failed_requests: u64,
     /// Nodes that the agent connected to for its requests.
@@ -120,6 +128,11 @@ impl fmt::Display for LargeMeshReport {
             writeln!(f, "| {slowest_ms} | {nxdomain} | {servfail} |")?;
         }
 
+        if !self.churn.is_empty() {
+            writeln!(f, "\n{}", ChurnReport::TABLE_HEADER)?;
+            self.churn.iter().try_for_each(|report| writeln!(f, "{report}"))?;
+        }
+
         let Self { instances, failed_requests, connected_nodes, services_with_gauges, declared_down, .. } = self;
         writeln!(
             f,
@@ -142,6 +155,7 @@ pub fn measure(options: &LargeMeshOptions) -> anyhow::Result<LargeMeshReport> {
     let plans = plan_peers(&mesh, options)?;
     let seed = plans[0].ip;
     let catalog = Catalog::of(&plans);
+    let mut churn = Churn::new(&plans);
     let (_runtime, peers) = Services::start(|| Peers::start(plans));
     let peers = peers?;
 
@@ -169,6 +183,33 @@ pub fn measure(options: &LargeMeshOptions) -> anyhow::Result<LargeMeshReport> {
     anyhow::ensure!(agent.node.command(&["why", unused]).output()?.status.success(), "starling why {unused} failed");
     let services_with_gauges = agent.node.get("/metrics")?.matches("\nstarling_endpoints{").count();
 
+    let mut churn_reports = Vec::new();
+    if !options.churn.is_empty() {
+        let all_listeners = [listeners, add_tracked_listeners(&mut config)].concat();
+        agent.reload(&config)?;
+
+        peers.push_changes_to((config.ip(), QUIC_PORT).into());
+        let endpoints = catalog.endpoints + u64::from(TRACKED_SERVICES);
+        churn.start_tracked_services(&peers);
+        agent.wait_for_endpoints(endpoints);
+
+        for &rate in &options.churn {
+            steps.push(agent.step("churn", |agent| {
+                thread::scope(|scope| {
+                    let requests = scope.spawn(|| send_requests(&all_listeners, options));
+                    churn_reports.push(churn.run(
+                        &peers,
+                        rate,
+                        Duration::from_secs(options.seconds),
+                        agent.process.pid(),
+                    ));
+                    failed_requests += requests.join().expect("the load has ended");
+                });
+            }));
+            agent.wait_for_endpoints(endpoints);
+        }
+    }
+
     let program = free_address(config.ip())?;
     let mut crowded = config.clone();
     for number in 0..WITHDRAWN_SERVICES {
@@ -188,8 +229,15 @@ pub fn measure(options: &LargeMeshOptions) -> anyhow::Result<LargeMeshReport> {
     }
     declared_down += agent.stop() + second.stop();
 
-    let instances = catalog.instances;
-    Ok(LargeMeshReport { instances, steps, failed_requests, connected_nodes, services_with_gauges, declared_down })
+    Ok(LargeMeshReport {
+        instances: catalog.instances,
+        steps,
+        churn: churn_reports,
+        failed_requests,
+        connected_nodes,
+        services_with_gauges,
+        declared_down,
+    })
 }
 
 /// What the simulated members offer.
@@ -224,38 +272,12 @@ fn plan_peers(mesh: &Mesh, options: &LargeMeshOptions) -> anyhow::Result<Vec<Pee
 
         let services = index::sample(&mut rng, options.services, options.pods.into());
         let records = services.iter().zip(&mut pod_ips).map(|(service, ip)| pod(service, ip, options.ports)).collect();
-        Ok(PeerPlan { identity: Identity::load(&mesh.path(&name))?, ip: loopback_address()?, records })
+
+        // Nodes that have had churn for long take their next generations at different times.
+        let withdrawn = if options.churn.is_empty() { 0 } else { rng.random_range(0..MAX_WITHDRAWN) };
+        Ok(PeerPlan { identity: Identity::load(&mesh.path(&name))?, ip: loopback_address()?, records, withdrawn })
     };
     (AGENTS..options.nodes.into()).map(plan).collect()
-}
-
-/// The record of a pod, as a node agent writes it.
-fn pod(service: usize, ip: Ipv4Addr, ports: u8) -> v1::ServiceRecord {
-    let service = format!("storefront-{service:05}");
-    let name = format!("{service}-7d9f8b6c5d-{:05x}", u32::from(ip) & 0xf_ffff);
-    let target = |port| Some(SocketAddr::from((ip, port)).into());
-
-    let further = [("grpc", 9_090), ("metrics", 9_091)].map(|(name, port)| v1::PortRecord {
-        name: name.to_owned(),
-        port: port.into(),
-        protocol: v1::Protocol::Http.into(),
-        target: target(port),
-        healthy: true,
-        ..Default::default()
-    });
-    v1::ServiceRecord {
-        service: format!("ns/default/svc/{service}"),
-        port: 80,
-        port_name: "http".to_owned(),
-        protocol: v1::Protocol::Http.into(),
-        target: target(8_080),
-        labels: [(POD_LABEL.to_owned(), name), (VERSION_LABEL.to_owned(), "1.4.2".to_owned())].into(),
-        zone: "eu-central-1a".to_owned(),
-        healthy: true,
-        ports: further.into_iter().take(usize::from(ports) - 1).collect(),
-        pod: Some(v1::PodRecord { cluster: 1, ip: ip.into(), ..Default::default() }),
-        ..Default::default()
-    }
 }
 
 fn agent_config(mesh: &Mesh, name: &str, seed: Ipv4Addr) -> anyhow::Result<NodeConfig> {
@@ -265,6 +287,15 @@ fn agent_config(mesh: &Mesh, name: &str, seed: Ipv4Addr) -> anyhow::Result<NodeC
     config.seeds(&[(seed, QUIC_PORT).into()]).may_run("*");
     config.set("dns.listen", dns.to_string()).set("dns.vip_range", "127.77.0.0/16");
     Ok(config)
+}
+
+fn add_tracked_listeners(config: &mut NodeConfig) -> Vec<SocketAddr> {
+    let add = |number| {
+        let address = SocketAddr::from((config.ip(), FIRST_LISTENER_PORT - 1 - number));
+        config.listener(&address.to_string(), &tracked_service(number));
+        address
+    };
+    (0..TRACKED_SERVICES).map(add).collect()
 }
 
 /// Returns the number of requests that failed.
@@ -319,7 +350,7 @@ impl<'a> Agent<'a> {
     }
 
     fn idle(&mut self, step: &'static str, seconds: u64) -> StepReport {
-        self.step(step, |_| std::thread::sleep(Duration::from_secs(seconds)))
+        self.step(step, |_| thread::sleep(Duration::from_secs(seconds)))
     }
 
     fn wait_until_complete(&self) {
@@ -327,6 +358,10 @@ impl<'a> Agent<'a> {
             response_code(self.dns(), "unknown") == Some(NXDOMAIN)
                 && self.status()["services"]["endpoints"].as_u64() >= Some(self.catalog.endpoints)
         });
+    }
+
+    fn wait_for_endpoints(&self, count: u64) {
+        wait_until(STEP_TIMEOUT, "the agent has all changes", || self.status()["services"]["endpoints"] == count);
     }
 
     fn reload(&self, config: &NodeConfig) -> anyhow::Result<()> {

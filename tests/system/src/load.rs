@@ -42,6 +42,7 @@ pub struct OpenLoop {
     timeout: Duration,
     keep_alive: Option<Duration>,
     expects_echo: bool,
+    has_users: bool,
     start: Option<SystemTime>,
 }
 
@@ -58,7 +59,15 @@ impl OpenLoop {
 
     fn with_arrivals(url: &str, arrivals: Arrivals) -> Self {
         let url = url.to_owned();
-        Self { url, arrivals, timeout: DEFAULT_TIMEOUT, keep_alive: None, expects_echo: false, start: None }
+        Self {
+            url,
+            arrivals,
+            timeout: DEFAULT_TIMEOUT,
+            keep_alive: None,
+            expects_echo: false,
+            has_users: false,
+            start: None,
+        }
     }
 
     /// Reuses connections.
@@ -69,6 +78,11 @@ impl OpenLoop {
     /// Reuses a connection only this soon after its last request.
     pub(crate) fn keep_alive_for(self, limit: Duration) -> Self {
         Self { keep_alive: Some(limit), ..self }
+    }
+
+    /// Sends each request as another user, named in the header `x-user`.
+    pub fn of_many_users(self) -> Self {
+        Self { has_users: true, ..self }
     }
 
     /// The timeout counts from the scheduled time of a request.
@@ -168,6 +182,9 @@ impl OpenLoop {
         let url: Uri = url.parse().map_err(Failure::broken)?;
 
         let mut request = get(&url);
+        if self.has_users {
+            request = request.header("x-user", number);
+        }
         if self.keep_alive.is_none() {
             request = request.header(header::CONNECTION, "close");
         }

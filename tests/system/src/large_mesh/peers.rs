@@ -2,10 +2,11 @@
 //!
 //! They know only the real agents, and send them as many packets as the members of a whole mesh would. Each responds to pulls
 //! with the records of all, and to every request with status 200. The first responds to joins as a released node does, with
-//! megabytes of records. They ignore chitchat.
+//! megabytes of records. Anti-entropy treats them as one catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::ops::RangeFrom;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,15 +18,21 @@ use starling_gossip::catalog::Key;
 use starling_gossip::{ConnectedPeer, Engine, Input, Output, Timings};
 use starling_identity::{Identity, PeerIdentity};
 use starling_launcher::{GOSSIP_PORT, QUIC_PORT};
-use starling_proto::mesh::v1::{self, control_request, control_response};
-use starling_proto::{Generation, NodeId, ServiceName, clock};
+use starling_proto::mesh::v1::{self, control_push, control_request, control_response};
+use starling_proto::{Generation, NodeId, POD_LABEL, ServiceName, VERSION_LABEL, clock};
 use tokio::net::UdpSocket;
+use tokio::runtime::Handle;
 
+use super::anti_entropy;
 use crate::bare_engine;
 
 const MAX_MESSAGE: usize = 8 << 20;
 /// Bytes of records in the join state of a released node.
 const MAX_STATE_RECORDS: usize = 5 << 20;
+/// Instance numbers of the pods that were replaced before the start.
+const EARLIER_INSTANCES: RangeFrom<u32> = 60_000..;
+/// The first request to each instance of these services is timed.
+pub(super) const TRACKED_PREFIX: &str = "tracked-";
 /// Timers are checked this often.
 const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -34,18 +41,24 @@ pub(super) struct PeerPlan {
     pub(super) identity: Identity,
     pub(super) ip: Ipv4Addr,
     pub(super) records: Vec<v1::ServiceRecord>,
+    /// Number of records that it has withdrawn.
+    pub(super) withdrawn: usize,
 }
 
 /// All simulated members.
 pub(super) struct Peers {
-    members: BTreeMap<NodeId, Peer>,
+    pub(super) members: BTreeMap<NodeId, Peer>,
     first: NodeId,
     /// The members that have accepted a connection for requests.
     connected: Mutex<BTreeSet<NodeId>>,
+    /// When each instance of a tracked service got its first request.
+    first_requests: Mutex<BTreeMap<u32, Instant>>,
+    runtime: Handle,
 }
 
-struct Peer {
-    engine: Mutex<Engine>,
+pub(super) struct Peer {
+    pub(super) engine: Mutex<Engine>,
+    pub(super) tls: Tls,
     socket: UdpSocket,
 }
 
@@ -58,18 +71,28 @@ impl Peers {
         let first = plans[0].identity.node_id();
         let mut members = BTreeMap::new();
         let mut listeners = Vec::new();
-        for PeerPlan { identity, ip, records } in plans {
+        for PeerPlan { identity, ip, records, withdrawn } in plans {
             let mut engine = bare_engine(&identity, ip.into(), generation, timings.clone())?;
-            engine.handle_all(records.iter().map(registration).collect::<anyhow::Result<Vec<_>>>()?, Instant::now());
+            let earlier = records.iter().cycle().zip(EARLIER_INSTANCES).take(withdrawn);
+            let earlier = earlier.map(|(record, instance)| v1::ServiceRecord { instance, ..record.clone() });
+            let history = earlier.flat_map(|record| [registration(&record), withdrawal(&record)]);
+            engine.handle_all(history.chain(records.iter().map(registration)), Instant::now());
 
             let socket = UdpSocket::bind((ip, GOSSIP_PORT)).await?;
-            members.insert(identity.node_id(), Peer { engine: engine.into(), socket });
+            let tls = Tls::try_new(&identity)?;
+            let listener = Listener::bind((ip, QUIC_PORT).into(), &tls, &Limits::default())?;
 
-            let listener = Listener::bind((ip, QUIC_PORT).into(), &Tls::try_new(&identity)?, &Limits::default())?;
+            members.insert(identity.node_id(), Peer { engine: engine.into(), tls, socket });
             listeners.push((identity.node_id(), listener));
         }
 
-        let peers = Arc::new(Self { members, first, connected: Mutex::default() });
+        let peers = Arc::new(Self {
+            members,
+            first,
+            connected: Mutex::default(),
+            first_requests: Mutex::default(),
+            runtime: Handle::current(),
+        });
         for (node, listener) in listeners {
             tokio::spawn(Arc::clone(&peers).gossip(node));
             tokio::spawn(Arc::clone(&peers).accept(node, listener));
@@ -80,6 +103,24 @@ impl Peers {
     /// The number of members that agents have connected to for requests.
     pub(super) fn connected(&self) -> usize {
         self.connected.lock().len()
+    }
+
+    /// Sends all changes from now on to the agent at this address, until it stops.
+    pub(super) fn push_changes_to(self: &Arc<Self>, agent: SocketAddr) {
+        self.runtime.spawn(anti_entropy::push_changes(Arc::clone(self), anti_entropy::digest(self), agent));
+    }
+
+    pub(super) fn register(&self, node: NodeId, record: &v1::ServiceRecord) {
+        self.members[&node].handle(registration(record));
+    }
+
+    pub(super) fn withdraw(&self, node: NodeId, record: &v1::ServiceRecord) {
+        self.members[&node].handle(withdrawal(record));
+    }
+
+    /// When an instance of a tracked service got its first request.
+    pub(super) fn first_request(&self, instance: u32) -> Option<Instant> {
+        self.first_requests.lock().get(&instance).copied()
     }
 
     async fn gossip(self: Arc<Self>, node: NodeId) {
@@ -106,14 +147,14 @@ impl Peers {
                 Incoming::Control(connection) => drop(tokio::spawn(Arc::clone(&self).serve_control(node, connection))),
                 Incoming::Data(connection) => {
                     self.connected.lock().insert(node);
-                    tokio::spawn(serve_requests(connection));
+                    tokio::spawn(Arc::clone(&self).serve_requests(connection));
                 }
                 Incoming::Enroll(_) => {}
             }
         }
     }
 
-    async fn serve_control(self: Arc<Self>, node: NodeId, connection: Connection) {
+    pub(super) async fn serve_control(self: Arc<Self>, node: NodeId, connection: Connection) {
         loop {
             tokio::select! {
                 Some((mut send, mut recv)) = connection.accept() => {
@@ -123,10 +164,32 @@ impl Peers {
                         let _ = send.finish();
                     }
                 }
-                Some(mut recv) = connection.accept_uni() => drop(recv.recv_head::<v1::ControlPush>(MAX_MESSAGE).await),
+                Some(mut recv) = connection.accept_uni() => {
+                    let push = recv.recv_head::<v1::ControlPush>(MAX_MESSAGE).await;
+                    if let Ok(v1::ControlPush { kind: Some(control_push::Kind::Chitchat(message)) }) = push {
+                        let _ = anti_entropy::respond(&self, &connection, &message).await;
+                    }
+                }
                 else => return,
             }
         }
+    }
+
+    async fn serve_requests(self: Arc<Self>, connection: Connection) {
+        while let Some((send, recv)) = connection.accept().await {
+            tokio::spawn(Arc::clone(&self).respond_with_ok(send, recv));
+        }
+    }
+
+    async fn respond_with_ok(self: Arc<Self>, mut send: SendHalf, mut recv: RecvHalf) -> anyhow::Result<()> {
+        let header = recv.recv_head::<v1::StreamHeader>(MAX_MESSAGE).await?;
+        if header.destination.contains(TRACKED_PREFIX) {
+            self.first_requests.lock().entry(header.instance).or_insert_with(Instant::now);
+        }
+
+        let head = v1::ResponseHead { status: 200, no_body: true, has_content_length: true, ..Default::default() };
+        send.send_head(&head).await?;
+        Ok(send.finish()?)
     }
 
     fn respond(&self, node: NodeId, from: &PeerIdentity, request: v1::ControlRequest) -> control_response::Kind {
@@ -186,9 +249,45 @@ impl Peer {
     }
 }
 
-fn registration(record: &v1::ServiceRecord) -> anyhow::Result<Input> {
-    let key = Key::service(&ServiceName::from_path(&record.service)?, record.instance).to_string();
-    Ok(Input::Register { key, body: record.encode_to_vec().into() })
+/// The record of a pod, as a node agent writes it.
+pub(super) fn pod(service: usize, ip: Ipv4Addr, ports: u8) -> v1::ServiceRecord {
+    let service = format!("storefront-{service:05}");
+    let name = format!("{service}-7d9f8b6c5d-{:05x}", u32::from(ip) & 0xf_ffff);
+    let target = |port| Some(SocketAddr::from((ip, port)).into());
+
+    let further = [("grpc", 9_090), ("metrics", 9_091)].map(|(name, port)| v1::PortRecord {
+        name: name.to_owned(),
+        port: port.into(),
+        protocol: v1::Protocol::Http.into(),
+        target: target(port),
+        healthy: true,
+        ..Default::default()
+    });
+    v1::ServiceRecord {
+        service: format!("ns/default/svc/{service}"),
+        port: 80,
+        port_name: "http".to_owned(),
+        protocol: v1::Protocol::Http.into(),
+        target: target(8_080),
+        labels: [(POD_LABEL.to_owned(), name), (VERSION_LABEL.to_owned(), "1.4.2".to_owned())].into(),
+        zone: "eu-central-1a".to_owned(),
+        healthy: true,
+        ports: further.into_iter().take(usize::from(ports) - 1).collect(),
+        pod: Some(v1::PodRecord { cluster: 1, ip: ip.into(), ..Default::default() }),
+        ..Default::default()
+    }
+}
+
+fn key(record: &v1::ServiceRecord) -> String {
+    Key::service(&ServiceName::from_path(&record.service).expect("the name is valid"), record.instance).to_string()
+}
+
+fn registration(record: &v1::ServiceRecord) -> Input {
+    Input::Register { key: key(record), body: record.encode_to_vec().into() }
+}
+
+fn withdrawal(record: &v1::ServiceRecord) -> Input {
+    Input::Withdraw { key: key(record) }
 }
 
 /// A member would spread its packets over all others.
@@ -201,17 +300,4 @@ fn timings(members: u32) -> Timings {
         transmissions: 1,
         ..usual
     }
-}
-
-async fn serve_requests(connection: Connection) {
-    while let Some((send, recv)) = connection.accept().await {
-        tokio::spawn(respond_with_ok(send, recv));
-    }
-}
-
-async fn respond_with_ok(mut send: SendHalf, mut recv: RecvHalf) -> anyhow::Result<()> {
-    recv.recv_head::<v1::StreamHeader>(MAX_MESSAGE).await?;
-    send.send_head(&v1::ResponseHead { status: 200, no_body: true, has_content_length: true, ..Default::default() })
-        .await?;
-    Ok(send.finish()?)
 }

@@ -3,7 +3,7 @@
 use starling_testbed::large_mesh::{self, LargeMeshOptions};
 
 #[test]
-fn agent_in_a_large_mesh_denies_no_service_and_keeps_state_only_for_those_it_uses() {
+fn agent_in_a_large_mesh_denies_no_service_follows_churn_and_keeps_state_only_for_those_it_uses() {
     let _cpu = crate::CPU.write();
     let options = LargeMeshOptions {
         nodes: 72,
@@ -13,6 +13,7 @@ fn agent_in_a_large_mesh_denies_no_service_and_keeps_state_only_for_those_it_use
         used: 2,
         rate: 20,
         seconds: 2,
+        churn: vec![100],
         skip_idle: true,
         json: false,
     };

@@ -21,6 +21,7 @@ mod hosts_entry;
 mod identity;
 mod instance_names;
 mod large_mesh;
+mod mass_failure;
 mod mesh;
 mod names;
 mod nat;
