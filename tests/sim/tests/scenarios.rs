@@ -102,7 +102,9 @@ fn split_mesh_merges_within_ten_seconds() {
 fn idle_mesh_sends_little_and_does_not_dial_members() {
     let report = simulate("idle", &scenario("about = 'idle'\nnodes = 40\nseeds = 3\nquiet = '130s'\nlength = '1s'"), 1);
     assert!(figure(&report, "idle.bytes.gossip") <= 1_000.0, "{report}");
-    assert!(figure(&report, "idle.bytes.control") < 1.0, "{report}");
+
+    // One round of anti-entropy a minute. A join would cost several times as much.
+    assert!(figure(&report, "idle.bytes.control") <= 400.0, "{report}");
 }
 
 #[test]
