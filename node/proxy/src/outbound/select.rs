@@ -299,9 +299,10 @@ fn is_caused_by_restart(context: &Context, endpoint: &EndpointKey, error: ErrorC
 fn reachable(context: &Context, earlier: &Cluster) -> Option<Arc<Cluster>> {
     let clusters = context.state.discovery.clusters.load();
     let cluster = Arc::clone(clusters.successor(earlier, Instant::now())?);
-    let is_reached = cluster.candidates().map(Entry::endpoint).filter(|endpoint| !endpoint.draining).any(|endpoint| {
-        let target = PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address };
-        matches!(context.pool.try_connection(&target), Some(Ok(_)))
-    });
+    let is_reached = cluster
+        .candidates()
+        .map(Entry::endpoint)
+        .filter(|endpoint| !endpoint.draining)
+        .any(|endpoint| outage::try_connect(context, endpoint));
     is_reached.then_some(cluster)
 }
