@@ -507,7 +507,9 @@ fn offering(seed: u64, size: usize) -> World {
 /// Delivers the record to all nodes, as anti-entropy does.
 fn spread_record(world: &mut World, owner: usize) {
     let key = "svc/default/orders/0".to_owned();
-    let (id, value) = (world.nodes[owner].id, world.own_record(owner, &key));
+    let id = world.nodes[owner].id;
+    let value = world.own_record(owner, &key);
+
     for n in (0..world.nodes.len()).filter(|n| *n != owner) {
         world.input(n, Input::Value { owner: id, key: key.clone(), value: value.clone() });
     }

@@ -247,7 +247,8 @@ async fn closing_listener_notifies_tcp_peers() {
 
 #[tokio::test]
 async fn patient_dial_waits_longer_only_for_a_host_that_accepts_connections() {
-    let (timeout, busy_timeout) = (Duration::from_secs(2), Duration::from_secs(3));
+    let timeout = Duration::from_secs(2);
+    let busy_timeout = Duration::from_secs(3);
     let dialer = Mesh::new().dialer("web-2");
     let dial = |address| dialer.connect_patiently(address, None, Alpn::Control, timeout, busy_timeout);
 
