@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use quinn::ConnectionError;
+use quinn::{ConnectionError, TransportErrorCode};
 use starling_identity::certificate::RefusedCertificate;
 use starling_proto::error_code::Processed;
 use starling_proto::{ErrorCode, SpiffeId};
@@ -93,7 +93,11 @@ impl ConnectError {
         match error {
             ConnectionError::TimedOut => Self::Timeout(timeout),
             ConnectionError::ConnectionClosed(close) => {
-                if close.error_code == quinn::TransportErrorCode::CONNECTION_REFUSED {
+                // A listener that is too slow for a handshake drops it, which quinn sends as an application error.
+                if matches!(
+                    close.error_code,
+                    TransportErrorCode::CONNECTION_REFUSED | TransportErrorCode::APPLICATION_ERROR
+                ) {
                     return Self::Busy;
                 }
                 let words = String::from_utf8_lossy(&close.reason).into_owned();
@@ -215,5 +219,18 @@ pub(crate) fn code(number: u64) -> ErrorCode {
         // The stream was dropped without a code.
         0 => ErrorCode::Cancelled,
         other => ErrorCode::from_number(other).unwrap_or(ErrorCode::HopProtocol),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn handshake_that_a_busy_peer_drops_is_no_refusal() {
+        let error_code = TransportErrorCode::APPLICATION_ERROR;
+        let close = quinn::ConnectionClose { error_code, frame_type: None, reason: bytes::Bytes::new() };
+        let error = ConnectError::in_handshake(ConnectionError::ConnectionClosed(close), Duration::ZERO);
+        assert_eq!(error, ConnectError::Busy);
     }
 }
