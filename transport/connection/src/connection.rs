@@ -28,7 +28,9 @@ use crate::{Alpn, CloseReason, LinkFaults, RecvHalf, SendHalf, TransportProtocol
 const MAX_STREAM_RESETS: usize = 4096;
 /// Interval of the probes of [`Connection::responds_within`].
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval at which [`Connection::suspended`] checks a silent connection.
+/// Minimum duration of [`Connection::falls_silent`]. Packets that were under way at its start prove nothing.
+const MIN_PROBE_TIME: Duration = Duration::from_millis(900);
+/// Interval at which [`Connection::lost`] checks a silent connection.
 const SUSPENSION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A connection to a peer with a valid certificate. Cheap to clone. It closes when the last clone and the last half of
@@ -279,6 +281,21 @@ impl Connection {
         }
     }
 
+    /// Watches the connection as if a request were outstanding, until the peer responds or it is silent. How long that takes
+    /// depends on the round-trip time.
+    pub(crate) async fn falls_silent(&self) -> bool {
+        let _outstanding = self.begin_request();
+        let received = || self.0.observe().map(|seen| seen.received);
+
+        let before = received();
+        while tokio::time::timeout(MIN_PROBE_TIME, self.silent()).await.is_err() {
+            if before.is_none() || received() != before {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Gives up on a silent connection. It is closed unless it has streams, which continue if it recovers within
     /// [`Limits::outage_grace`](crate::Limits::outage_grace).
     pub(crate) fn suspend(&self) {
@@ -291,13 +308,23 @@ impl Connection {
         self.0.outage.lock().is_suspended()
     }
 
-    /// Waits until the connection is [suspended](Self::is_suspended).
-    pub async fn suspended(&self) {
+    /// Whether it is [suspended](Self::is_suspended), or has been silent for `patience`.
+    pub fn is_lost(&self, patience: Duration) -> bool {
+        self.is_suspended() || self.silent_for() >= patience
+    }
+
+    /// Waits until the connection [is lost](Self::is_lost).
+    pub async fn lost(&self, patience: Duration) {
         self.silent().await;
-        while !self.is_suspended() {
+        while !self.is_lost(patience) {
             tokio::time::sleep(SUSPENSION_CHECK_INTERVAL).await;
             self.silent().await;
         }
+    }
+
+    /// Waits until the connection is [suspended](Self::is_suspended).
+    pub async fn suspended(&self) {
+        self.lost(Duration::MAX).await;
     }
 
     /// Time since it became [silent](Self::is_silent); zero if it is not.

@@ -22,8 +22,6 @@ use crate::{Alpn, CloseReason, ConnectError, Connection, Dialer, PoolTarget, Tra
 
 /// Maximum number of concurrent dials.
 const MAX_CONCURRENT_DIALS: usize = 32;
-/// Time within which silence is detected reliably.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(900);
 /// Minimum interval at which all peers are probed. On an overloaded host, probes can cause further silence.
 const MIN_PROBE_ALL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time in which a connection that may lead nowhere must respond, before it is closed with its tunnels. A busy thread of the peer
@@ -179,10 +177,9 @@ impl ConnectionPool {
         }
     }
 
-    /// For how long no connection to the peer has worked, if the last dial got no response.
-    pub fn timed_out_for(&self, spiffe: &SpiffeId, now: Instant) -> Option<Duration> {
-        let state = self.0.shared.state.lock();
-        matches!(state.dial_error(spiffe), Some(ConnectError::Timeout(_))).then(|| state.unusable_for(spiffe, now))
+    /// Time since the last connection to this peer worked.
+    pub fn unusable_for(&self, spiffe: &SpiffeId, now: Instant) -> Duration {
+        self.0.shared.state.lock().unusable_for(spiffe, now)
     }
 
     /// Peers with a working connection, whenever that changes.
@@ -248,10 +245,9 @@ impl Shared {
 
     fn suspend_silent(&self, spiffe: &SpiffeId) {
         for connection in self.state.lock().connections(spiffe) {
-            let outstanding = connection.begin_request();
             tokio::spawn(async move {
-                if tokio::time::timeout(PROBE_TIMEOUT, outstanding.connection().silent()).await.is_ok() {
-                    outstanding.connection().suspend();
+                if connection.falls_silent().await {
+                    connection.suspend();
                 }
             });
         }
@@ -259,10 +255,7 @@ impl Shared {
 
     fn probe(&self, spiffe: &SpiffeId) {
         for connection in self.state.lock().responsive_connections(spiffe) {
-            let outstanding = connection.begin_request();
-            tokio::spawn(async move {
-                let _ = tokio::time::timeout(PROBE_TIMEOUT, outstanding.connection().silent()).await;
-            });
+            tokio::spawn(async move { connection.falls_silent().await });
         }
     }
 

@@ -273,12 +273,13 @@ impl Cluster {
     /// The endpoint of a session. For a key, all callers choose the same one by weighted rendezvous hashing, and few
     /// sessions move when endpoints come or go. `None` if the endpoint of the session cannot be used.
     ///
-    /// A session waits for its own endpoint until that has failed. Any replacement must be reachable.
+    /// A session waits for its own endpoint until that has failed or `is_lost`. Any replacement must be reachable.
     pub fn pick_for_session<'a>(
         &self,
         session: &Session,
         options: impl Into<PickOptions<'a>>,
         is_unreachable: impl Fn(&Endpoint) -> bool,
+        is_lost: impl FnOnce(&Endpoint) -> bool,
         now: Instant,
     ) -> Option<Pick> {
         let now = self.refresh_summary(now);
@@ -289,7 +290,7 @@ impl Cluster {
         let pick = |entry: &Entry, probe| Pick::new(entry.clone(), self.timeline, now, 0, probe);
 
         let own = session.choose(ready.iter())?;
-        if !exclude.contains(&own.endpoint().key) {
+        if !exclude.contains(&own.endpoint().key) && !is_lost(own.endpoint()) {
             let breaker = own.stats().breaker();
             if breaker.is_closed() || (breaker.keeps_sessions(now) && !is_unreachable(own.endpoint())) {
                 return Some(pick(own, None));

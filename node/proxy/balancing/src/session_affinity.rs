@@ -86,7 +86,7 @@ mod tests {
     }
 
     fn places(cluster: &Cluster, exclude: &[EndpointKey]) -> Vec<EndpointKey> {
-        let pick = |session| cluster.pick_for_session(&session, exclude, |_| false, epoch()).unwrap();
+        let pick = |session| cluster.pick_for_session(&session, exclude, |_| false, |_| false, epoch()).unwrap();
         keys().map(|session| pick(session).endpoint().key.clone()).collect()
     }
 
@@ -112,7 +112,7 @@ mod tests {
         let session = keys().next().unwrap();
         let send = |seconds, outcome| {
             let now = start + std::time::Duration::from_secs(seconds);
-            let pick = cluster.pick_for_session(&session, &[], |_| false, now).unwrap();
+            let pick = cluster.pick_for_session(&session, &[], |_| false, |_| false, now).unwrap();
             let place = node(pick.endpoint());
             pick.finish(outcome, now);
             place
@@ -130,7 +130,7 @@ mod tests {
         let now = epoch();
         let cluster = cluster(9, now);
         let place = |session: &Session, exclude: &[EndpointKey]| {
-            let pick = cluster.pick_for_session(session, exclude, |endpoint| node(endpoint) != 9, now);
+            let pick = cluster.pick_for_session(session, exclude, |endpoint| node(endpoint) != 9, |_| false, now);
             pick.map(|pick| node(pick.endpoint()))
         };
 
@@ -138,6 +138,9 @@ mod tests {
             let own_node = usize::from(own.node.as_bytes()[0]);
             assert_eq!(place(&session, &[]), Some(own_node));
             assert_eq!(place(&session, &[own]), (own_node != 9).then_some(9));
+
+            let is_lost = |endpoint: &Endpoint| node(endpoint) != 9;
+            assert_eq!(node(cluster.pick_for_session(&session, &[], is_lost, is_lost, now).unwrap().endpoint()), 9);
         }
 
         for dead in (1..9).cycle().take(8 * 5) {
@@ -152,7 +155,7 @@ mod tests {
         let cluster = cluster(3, epoch());
         for entry in cluster.entries() {
             let session = Session::Endpoint(endpoint_tag(entry.endpoint()));
-            let pick = |exclude| cluster.pick_for_session(&session, exclude, |_| false, epoch());
+            let pick = |exclude| cluster.pick_for_session(&session, exclude, |_| false, |_| false, epoch());
             let key = entry.endpoint().key.clone();
             assert_eq!(pick(&[][..]).unwrap().endpoint().key, key);
             assert!(pick(&[key][..]).is_none());

@@ -175,16 +175,17 @@ impl OutboundRequest<'_> {
             let is_wanted = |endpoint: &Endpoint| (endpoint.spiffe == connection.peer().spiffe) == on_same_node;
             outage::is_reachable(self.context, self.to, cluster.version(), is_wanted)
         };
+        let patience = if on_loss == OnLoss::MoveSession { outage::SESSION_WAIT } else { Duration::MAX };
 
         while self.body.as_ref().is_none_or(ReplayBody::is_replayable) {
             connection.silent().await;
             self.silent_attempts.fetch_or(attempt_bit(number), Relaxed);
 
-            if on_loss == OnLoss::MoveSession && outage::is_lost_for_sessions(connection) && is_reachable(false) {
+            if connection.is_lost(patience) && is_reachable(false) {
                 return;
             }
             if connection.is_suspended() {
-                if on_loss == OnLoss::Move || is_reachable(false) || (self.has_other_backend)() {
+                if on_loss == OnLoss::Move || (self.has_other_backend)() {
                     return;
                 }
 

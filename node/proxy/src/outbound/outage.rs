@@ -18,20 +18,6 @@ use crate::outbound::{Context, Destination};
 /// Time for which a session waits for a silent node before it moves to another endpoint.
 pub(super) const SESSION_WAIT: Duration = Duration::from_secs(2);
 
-/// Whether a session has waited long enough for this connection.
-pub(super) fn is_lost_for_sessions(connection: &Connection) -> bool {
-    connection.is_suspended() || connection.silent_for() >= SESSION_WAIT
-}
-
-/// Returns when [`is_lost_for_sessions`] holds.
-pub(super) async fn lost_for_sessions(connection: &Connection) {
-    connection.silent().await;
-    while !is_lost_for_sessions(connection) {
-        tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
-        connection.silent().await;
-    }
-}
-
 /// Waits while `awaited` returns an unreachable endpoint, with the deadline that the call has there. Returns whether it has
 /// waited.
 ///

@@ -64,17 +64,13 @@ fn pick_for_session(
     now: Instant,
 ) -> Option<Pick> {
     let is_unreachable = |endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now);
-    let pick = cluster.pick_for_session(session, options, is_unreachable, now)?;
-
-    // The node is dialed again, so that the session can return.
-    let endpoint = pick.endpoint();
-    let is_lost = context.pool.timed_out_for(&endpoint.spiffe, now) >= Some(outage::SESSION_WAIT);
-    if !is_lost || outage::try_connect(context, endpoint) {
-        return Some(pick);
-    }
-
-    let exclude = [options.exclude, std::slice::from_ref(&endpoint.key)].concat();
-    cluster.pick_for_session(session, PickOptions { exclude: &exclude, ..options }, is_unreachable, now)
+    let is_lost = |endpoint: &Endpoint| {
+        // The node is dialed again, so that the session can return.
+        context.pool.is_cut_off(&endpoint.spiffe)
+            && context.pool.unusable_for(&endpoint.spiffe, now) >= outage::SESSION_WAIT
+            && !outage::try_connect(context, endpoint)
+    };
+    cluster.pick_for_session(session, options, is_unreachable, is_lost, now)
 }
 
 /// Applies the limits of a confined container or the network policies of a pod. Returns the `caller_pod` of the stream header.

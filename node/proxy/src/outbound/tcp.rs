@@ -208,7 +208,7 @@ impl Opener {
         let leave = async {
             // Other endpoints do not know the session.
             if session.is_some() {
-                outage::lost_for_sessions(&connection).await;
+                connection.lost(outage::SESSION_WAIT).await;
             }
             outage_wait.leave(context, to, &connection).await;
         };

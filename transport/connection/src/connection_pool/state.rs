@@ -202,21 +202,17 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
         }
         self.peers.retain(|_, peer| peer.warm || !peer.is_blank() || now < peer.used + IDLE_TIMEOUT);
         outputs.extend(self.retired.drain(..).map(|number| Output::Retire { number }));
-        // Peers with waiting requests come first.
-        for wanted in [true, false] {
-            for (spiffe, peer) in &mut self.peers {
-                if self.dialing >= self.max_dials {
-                    return outputs;
-                }
-                if peer.wanted == wanted && peer.needs_dial(now) {
-                    let (number, address) = (self.next, peer.address);
-                    peer.begin_dial(now);
-                    self.next += 1;
-                    self.dialing += 1;
-                    outputs.push(Output::Dial { number, spiffe: spiffe.clone(), address });
-                }
-            }
+
+        // Dials to dead peers hold their slots until they time out, so the peers that failed most often come last.
+        let mut due: Vec<_> = self.peers.iter_mut().filter(|(_, peer)| peer.needs_dial(now)).collect();
+        due.sort_by_key(|(_, peer)| (!peer.wanted, peer.failures));
+        for (spiffe, peer) in due.into_iter().take(self.max_dials.saturating_sub(self.dialing)) {
+            outputs.push(Output::Dial { number: self.next, spiffe: spiffe.clone(), address: peer.address });
+            peer.begin_dial(now);
+            self.next += 1;
+            self.dialing += 1;
         }
+
         for (spiffe, peer) in &mut self.peers {
             if self.dialing >= self.max_dials {
                 break;

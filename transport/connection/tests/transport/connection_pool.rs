@@ -39,6 +39,20 @@ async fn warm_peers_are_connected_before_the_first_request() {
 }
 
 #[tokio::test]
+async fn probe_finds_a_distant_peer_that_has_vanished() {
+    let mesh = Mesh::new();
+    let (relay, target) = node(&mesh, "web-1").await;
+    relay.set_round_trip_time(Duration::from_millis(250));
+    let pool = ConnectionPool::start(Arc::new(mesh.dialer("web-9")), Duration::from_secs(10));
+    let connection = soon("a connection", pool.connection(&target)).await.unwrap();
+    assert_eq!(ask(&connection).await.unwrap(), b"here");
+
+    relay.cut();
+    pool.probe(&target.spiffe);
+    soon("silence", connection.silent()).await;
+}
+
+#[tokio::test]
 async fn concurrent_requests_share_one_connection() {
     let mesh = Mesh::new();
     let (_relay, target) = node(&mesh, "web-1").await;

@@ -1,8 +1,9 @@
 //! A UDP network between two loopback sockets that can be cut, restored and readdressed.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tokio::net::UdpSocket;
 use tokio::task::AbortHandle;
@@ -22,6 +23,8 @@ struct State {
     mute: AtomicBool,
     /// Drops the client's packets.
     deaf: AtomicBool,
+    /// Delay of the server's packets.
+    delay: OnceLock<Duration>,
     /// Which of its sockets it speaks to the server from.
     front: AtomicUsize,
 }
@@ -41,7 +44,7 @@ impl Relay {
         .await;
         let near = near.unwrap();
         near.set_nonblocking(true).unwrap();
-        let near = UdpSocket::from_std(near).unwrap();
+        let near = Arc::new(UdpSocket::from_std(near).unwrap());
         let far = [UdpSocket::bind("127.0.0.1:0").await.unwrap(), UdpSocket::bind("127.0.0.1:0").await.unwrap()];
         let address = near.local_addr().unwrap();
         let state = Arc::new(State::default());
@@ -69,6 +72,10 @@ impl Relay {
         self.state.deaf.store(true, Ordering::Relaxed);
     }
 
+    pub(crate) fn set_round_trip_time(&self, rtt: Duration) {
+        self.state.delay.set(rtt).unwrap();
+    }
+
     pub(crate) fn heal(&self) {
         self.state.mute.store(false, Ordering::Relaxed);
         self.state.deaf.store(false, Ordering::Relaxed);
@@ -86,7 +93,7 @@ impl Drop for Relay {
     }
 }
 
-async fn run(near: UdpSocket, far: [UdpSocket; 2], server: SocketAddr, state: Arc<State>) {
+async fn run(near: Arc<UdpSocket>, far: [UdpSocket; 2], server: SocketAddr, state: Arc<State>) {
     let mut client = None;
     let (mut up, mut down, mut other) = ([0; 2048], [0; 2048], [0; 2048]);
     loop {
@@ -104,10 +111,14 @@ async fn run(near: UdpSocket, far: [UdpSocket; 2], server: SocketAddr, state: Ar
     }
 }
 
-async fn deliver(near: &UdpSocket, client: Option<SocketAddr>, bytes: &[u8], state: &State) {
-    if let Some(client) = client
-        && !state.mute.load(Ordering::Relaxed)
-    {
-        let _ = near.send_to(bytes, client).await;
-    }
+async fn deliver(near: &Arc<UdpSocket>, client: Option<SocketAddr>, bytes: &[u8], state: &State) {
+    let Some(client) = client.filter(|_| !state.mute.load(Ordering::Relaxed)) else { return };
+    let Some(&delay) = state.delay.get() else { return drop(near.send_to(bytes, client).await) };
+
+    let near = Arc::clone(near);
+    let bytes = bytes.to_vec();
+    tokio::spawn(async move {
+        tokio::time::sleep(delay).await;
+        near.send_to(&bytes, client).await
+    });
 }

@@ -127,6 +127,19 @@ fn waiting_requests_share_one_dial() {
 }
 
 #[test]
+fn dead_peers_do_not_keep_others_from_being_dialed() {
+    let mut bench = Bench::new();
+    bench.warm(&[0, 1, 2, 3]);
+    assert_eq!(bench.outputs().len(), MAX_DIALS);
+    for dead in 0..MAX_DIALS {
+        bench.machine.handle_failed(&peer(dead), "no answer", MIDDLE, bench.now);
+    }
+
+    bench.pass(MAX_BACKOFF);
+    assert!(matches!(&bench.outputs()[0], Output::Dial { spiffe, .. } if *spiffe == peer(3)));
+}
+
+#[test]
 fn requests_fail_at_once_during_backoff() {
     let mut bench = Bench::with_warm_peer();
     for wait in [100, 200, 400, 800, 1000, 1000] {
