@@ -24,7 +24,6 @@ use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, Membersh
 use starling_proto::{Port, Protocol};
 use starling_proxy::inbound::{HealthState, Readiness, Resolver};
 use tokio::task::JoinSet;
-use tokio_util::sync::CancellationToken;
 
 use crate::identity::IdentityManager;
 use crate::name_list::list;
@@ -206,7 +205,7 @@ impl Checker {
     }
 
     /// Keeps the `starling_check` gauges current. Runs until `stop`.
-    pub(crate) async fn run_periodically(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run_periodically(self: Arc<Self>) {
         // Unlike a reload, a restart with a changed configuration runs no `capture install`.
         if !self.missing_host_setup().is_empty() {
             traffic_capture::request_rules();
@@ -214,10 +213,7 @@ impl Checker {
 
         let mut delay = FIRST_CHECK_DELAY;
         loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = tokio::time::sleep(delay) => {}
-            }
+            tokio::time::sleep(delay).await;
             delay = CHECK_INTERVAL;
             let reports = self.check_with(MAX_PERIODIC_PROBED_MEMBERS).await;
             self.publish_check(&reports);

@@ -248,12 +248,11 @@ impl Node {
         spawn(enrollment.keep_uses_equal());
         spawn(Arc::clone(&identity).run(stop.clone()));
         spawn(certificates::log_warnings(Arc::clone(&state), Arc::clone(&identity), stop.clone()));
-        spawn(Arc::clone(&checker).run_periodically(stop.clone()));
 
         let history = MeshHistory::new(&state, &identity);
         membership.serve_history(history.reader());
         let mesh_view = Arc::new(MeshView::new(history));
-        let admin_api = Arc::new(AdminApi::new(&state, &identity, checker, &reloader, &mesh_view));
+        let admin_api = Arc::new(AdminApi::new(&state, &identity, Arc::clone(&checker), &reloader, &mesh_view));
         membership.serve_admin(admin_api.remote_reader());
 
         let keep_current = Arc::clone(&state).keep_current(stop.clone());
@@ -262,7 +261,9 @@ impl Node {
         let save_quotas = quotas::keep_saved(quotas, config.node.data_dir.clone(), stop.clone());
         let save_vips = vips.keep_persisted(stop.clone());
         let save_hits = fault_hits::FaultHits::restore(discovery, &config.node.data_dir).keep_saved(stop.clone());
-        let background = async { _ = tokio::join!(keep_current, record, save_quotas, save_vips, save_hits) };
+        // In a large mesh a check takes long enough to stall gossip.
+        let check = stop.clone().run_until_cancelled_owned(checker.run_periodically());
+        let background = async { _ = tokio::join!(keep_current, record, save_quotas, save_vips, save_hits, check) };
         let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api), exporter, background, stop.clone());
         let admin = admin.map_err(|error| StartError::System(format!("the admin thread: {error}")))?;
 

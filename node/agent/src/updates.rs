@@ -109,6 +109,7 @@ pub(crate) async fn publish_load(proxy: Arc<ProxyState>, membership: Membership)
     let mut published = v1::LoadSummary::default();
     let mut host = HostLoad::default();
     let mut ticks = tokio::time::interval(LOAD_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         proxy.downstream_retries.remove_ended(&proxy.discovery.clusters.load(), Instant::now());
@@ -266,8 +267,9 @@ impl HostLoad {
     }
 
     fn feed(&mut self, now: Option<CpuTicks>) -> u32 {
-        if let (Some(before), Some(now)) = (self.before, now) {
-            let all = now.all.saturating_sub(before.all).max(1);
+        // A sample of no time would count as idle.
+        if let Some((before, now)) = self.before.zip(now).filter(|(before, now)| now.all > before.all) {
+            let all = now.all - before.all;
             let busy = now.busy.saturating_sub(before.busy).saturating_mul(1_000) / all;
             let busy = u32::try_from(busy).unwrap_or(u32::MAX).min(1_000);
             self.average = (self.average * (CPU_SMOOTHING - 1) + busy) / CPU_SMOOTHING;
@@ -329,6 +331,7 @@ mod tests {
         let before = *published.last().unwrap();
         assert_eq!(feed(&mut load, 950), before);
         assert_eq!(load.feed(None), before);
+        assert_eq!(load.feed(load.before), before);
     }
 
     #[test]

@@ -153,7 +153,11 @@ impl VirtualIpTable {
         let is_used = |vip: &Vip| {
             vip.is_resolvable(now) && vip.used_at.is_some_and(|at| now < at.saturating_add(IN_USE.as_secs()))
         };
-        vips.iter().filter(|(_, vip)| is_used(vip)).map(|(name, _)| name).collect()
+
+        let services =
+            vips.of_service.iter().filter(|(_, vip)| is_used(vip)).map(|(service, _)| service.clone().into());
+        let instances = vips.of_instance.iter().filter(|(_, vip)| is_used(vip)).map(|(name, _)| name.clone());
+        services.chain(instances).collect()
     }
 
     /// Range of the addresses.
