@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, BufWriter, ErrorKind, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -14,6 +14,17 @@ pub const PUBLIC: u32 = 0o644;
 /// Replaces a file that has a single writer, and waits until it is on disk. The umask applies to `mode`.
 pub fn replace(path: &Path, contents: &[u8], mode: u32) -> io::Result<()> {
     Draft::for_single_writer(path, mode)?.replace(contents)
+}
+
+/// Like [`replace`], for contents that are too large to be joined in memory.
+pub fn replace_in_parts(path: &Path, parts: impl IntoIterator<Item = impl AsRef<[u8]>>, mode: u32) -> io::Result<()> {
+    let draft = Draft::for_single_writer(path, mode)?;
+
+    let mut writer = BufWriter::new(draft.file());
+    parts.into_iter().try_for_each(|part| writer.write_all(part.as_ref()))?;
+    writer.into_inner()?;
+
+    draft.replace(&[])
 }
 
 /// Like [`replace`], for a [`PRIVATE`] file. Creates the missing directories, which only their owner may enter.

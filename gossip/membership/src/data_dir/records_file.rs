@@ -95,10 +95,11 @@ impl RecordsFile {
 
     fn rewrite(&mut self) -> io::Result<()> {
         self.file = None;
-        let bytes: Vec<u8> = changes(&RecordsByOwner::new(), &self.written).flatten().collect();
-        atomic_file::replace(&self.path, &bytes, atomic_file::PUBLIC)?;
-        self.file = Some(OpenOptions::new().append(true).open(&self.path)?);
-        self.length = bytes.len() as u64;
+        atomic_file::replace_in_parts(&self.path, changes(&RecordsByOwner::new(), &self.written), atomic_file::PUBLIC)?;
+
+        let file = OpenOptions::new().append(true).open(&self.path)?;
+        self.length = file.metadata()?.len();
+        self.file = Some(file);
         Ok(())
     }
 }
