@@ -3,7 +3,7 @@
 //! - A **push** passes new records on to a few members, which do the same.
 //! - A **round** repairs what pushes have missed: two members exchange digests, and send each other what is missing.
 
-mod push;
+pub(crate) mod push;
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -139,17 +139,35 @@ impl AntiEntropy {
         send(cx, node, syn);
     }
 
-    /// Handles a message of a member.
-    pub(crate) fn on_message(&mut self, cx: &mut Context, from: NodeId, bytes: &[u8], merge: impl Merge) {
-        let Some(name) = cx.admission.get(from).map(crate::admission::Peer::name) else { return };
+    /// Handles a message of a member. Returns the nodes in its digest that are no members here.
+    pub(crate) fn on_message(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        bytes: &[u8],
+        merge: impl Merge,
+    ) -> Vec<NodeId> {
+        let Some(peer) = cx.admission.get(from).map(|peer| peer.verified.spiffe.clone()) else { return Vec::new() };
 
         match self.handle(cx, from, bytes, merge) {
-            Ok(()) => self.counts.messages += 1,
-            Err(error) => cx.emit(Event::RejectedMessage { name, error }),
+            Ok(digest) => {
+                self.counts.messages += 1;
+                digest.iter().map(|(id, _)| id.node).filter(|node| replica(cx, *node).is_none()).collect()
+            }
+            Err(error) => {
+                cx.emit(Event::RejectedMessage { name: peer.node().to_owned(), error });
+                Vec::new()
+            }
         }
     }
 
-    fn handle(&mut self, cx: &mut Context, from: NodeId, bytes: &[u8], mut merge: impl Merge) -> Result<(), WireError> {
+    fn handle(
+        &mut self,
+        cx: &mut Context,
+        from: NodeId,
+        bytes: &[u8],
+        mut merge: impl Merge,
+    ) -> Result<Digest, WireError> {
         let message = wire::decode(bytes, cx.local.spiffe.trust_domain().as_str())?;
 
         let mut has_progressed = false;
@@ -171,7 +189,7 @@ impl AntiEntropy {
         if message.is_full && has_progressed && self.partner == Some(from) {
             self.start_round(cx, from);
         }
-        Ok(())
+        Ok(message.digest)
     }
 
     fn apply(

@@ -6,9 +6,11 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use rand::seq::IteratorRandom;
 use starling_proto::NodeId;
 
 use crate::admission::Peer;
+use crate::anti_entropy::push;
 use crate::certificates::Certificates;
 use crate::context::Context;
 use crate::discovery::DiscoveredNodes;
@@ -139,7 +141,8 @@ impl CatalogLoad {
                 self.owners.iter_mut().filter(|(node, owner)| owner.stage == Stage::Queued && is_known(**node));
             let Some((&node, owner)) = queued.min_by_key(|(_, owner)| owner.attempts) else { return };
 
-            Pull::start(cx, owner.member_to_ask(cx, node), node, Vec::new());
+            let member = owner.member_to_ask(cx, node);
+            Pull::start(cx, member, node, Vec::new());
             owner.stage = Stage::Pulling { until: cx.now + PULL_TIMEOUT };
             owner.attempts += 1;
         }
@@ -152,7 +155,16 @@ impl Owner {
     }
 
     /// The source and the owner take turns. The source comes first, because a connection to it exists.
-    fn member_to_ask(&self, cx: &Context, node: NodeId) -> NodeId {
+    ///
+    /// An overloaded node is probably part of a mass start, in which the seeds are the source of all nodes and are needed for
+    /// joins. It asks the members to which it pushes instead.
+    fn member_to_ask(&self, cx: &mut Context, node: NodeId) -> NodeId {
+        if cx.is_overloaded()
+            && let Some(member) = push::receivers(cx).into_iter().choose(&mut cx.rng)
+        {
+            return member;
+        }
+
         let is_alive = |member| cx.admission.get(member).is_some_and(|peer| peer.state == State::Alive);
         let is_turn_of_source = self.attempts.is_multiple_of(2) && is_alive(self.source);
         if is_turn_of_source || !is_alive(node) { self.source } else { node }

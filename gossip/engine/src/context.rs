@@ -40,8 +40,8 @@ pub(crate) struct Context {
     pub(crate) now: Instant,
     /// Unix seconds that the driver set last, and when.
     wall_clock: Option<(u64, Instant)>,
-    /// When a timer was last handled late.
-    pub(crate) stalled_at: Option<Instant>,
+    /// The last two times that a timer was handled late, the latest first.
+    stalls: [Option<Instant>; 2],
     pub(crate) rng: StdRng,
     pub(crate) admission: Admission,
     pub(crate) membership: Membership,
@@ -104,7 +104,7 @@ impl Context {
             counters: Counters::default(),
             out: Vec::new(),
             wall_clock: None,
-            stalled_at: None,
+            stalls: [None; 2],
             timings,
             lifeguard,
             now,
@@ -121,8 +121,17 @@ impl Context {
         self.lifeguard == Lifeguard::On
     }
 
+    pub(crate) const fn on_stalled(&mut self) {
+        self.stalls = [Some(self.now), self.stalls[0]];
+    }
+
     pub(crate) fn is_overloaded(&self) -> bool {
-        self.stalled_at.is_some_and(|at| self.now < at + OVERLOAD_PERIOD)
+        self.recent_stalls() > 0
+    }
+
+    /// Number of late timers within [`OVERLOAD_PERIOD`], up to two.
+    pub(crate) fn recent_stalls(&self) -> usize {
+        self.stalls.iter().flatten().filter(|at| self.now < **at + OVERLOAD_PERIOD).count()
     }
 
     pub(crate) const fn set_wall_clock(&mut self, unix: u64) {

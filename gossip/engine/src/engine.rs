@@ -472,7 +472,16 @@ impl Engine {
         let merge = |cx: &mut Context, owner, value: &Value| {
             self.records.on_record(cx, &self.discovered, &mut self.certificates, (owner, &value.key), &value.encoded)
         };
-        self.anti_entropy.on_message(&mut self.cx, from, bytes, merge);
+        let unknown_nodes = self.anti_entropy.on_message(&mut self.cx, from, bytes, merge);
+        self.look_up(from, unknown_nodes);
+    }
+
+    /// Asks a member for the credentials of nodes that it has named, unless they are being contacted already.
+    fn look_up(&mut self, named_by: NodeId, mut nodes: Vec<NodeId>) {
+        nodes.retain(|node| self.discovered.get(*node).is_none());
+        if !nodes.is_empty() {
+            self.certificates.request(&mut self.cx, named_by, nodes);
+        }
     }
 
     fn on_pulled(&mut self, pull: &Pull, values: &[v1::SignedValue]) {

@@ -108,7 +108,7 @@ impl FailureDetector {
     pub(crate) fn catch_up(&mut self, cx: &mut Context) {
         if let Some(pause) = cx.membership.catch_up(cx.now) {
             cx.counters.liveness.stalls += 1;
-            cx.stalled_at = Some(cx.now);
+            cx.on_stalled();
             self.suspects.values_mut().for_each(|(_, suspicion)| suspicion.shift(pause));
             self.down_reports.values_mut().for_each(|report| report.confirmation.shift(pause));
         }

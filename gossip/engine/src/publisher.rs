@@ -15,8 +15,9 @@ use crate::service_health::ServiceHealth;
 use crate::view::Cause;
 use crate::{Certificate, Member, Output, Services, Snapshot, SnapshotMember, State, View};
 
-/// Debug builds compare each view with one that is built from scratch, up to this number of records.
+/// Debug builds compare each view with one that is built from scratch, up to these numbers of records and members.
 const MAX_CROSS_CHECKED: usize = 500;
+const MAX_CROSS_CHECKED_MEMBERS: usize = 64;
 
 /// The last view, and the connections that keep the endpoints of down members in it.
 #[derive(Debug)]
@@ -128,11 +129,12 @@ impl Publisher {
             pods = self.pods(offers.pods, &changes);
 
             let endpoints = services.values().map(|endpoints| endpoints.len()).sum();
-            cx.publish.on_services(endpoints, cx.is_overloaded(), cx.now);
+            cx.publish.on_services(endpoints, cx.recent_stalls(), cx.now);
         }
         debug_assert!(
             cx.publish.has_changed()
                 || cx.catalog.sizes().0 > MAX_CROSS_CHECKED
+                || self.view.members.len() > MAX_CROSS_CHECKED_MEMBERS
                 || self.rebuild(cx, health) == (Arc::clone(&services), Arc::clone(&pods)),
             "endpoints of a member changed that was not marked as changed"
         );

@@ -39,6 +39,32 @@ impl World {
         world
     }
 
+    /// A mesh of 500 nodes with equal catalogs. `prepare` is called for each node before it joins.
+    pub(crate) fn large_mesh(prepare: impl Fn(&mut Self, usize)) -> Self {
+        let mut world = Self::new(1);
+
+        // Forming the mesh with pushes would take most of the test's time.
+        world.settings.has_anti_entropy = false;
+        for n in 0..500 {
+            world.add(&format!("n{n}"));
+            prepare(&mut world, n);
+            if n > 0 {
+                world.dial(n, 0);
+            }
+        }
+
+        // Comparing all lists after each event would take longer than the events.
+        while !world.all_alive() {
+            assert!(world.now < world.start + secs(10), "the mesh has not formed");
+            world.run_for(Duration::from_millis(500));
+        }
+
+        world.level();
+        world.settings.has_anti_entropy = true;
+        world.run_for(secs(1));
+        world
+    }
+
     /// Adds nodes which all join by the first.
     pub(crate) fn add_mesh(&mut self, size: usize) {
         for n in 0..size {

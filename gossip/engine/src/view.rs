@@ -10,7 +10,7 @@ use starling_proto::{Generation, NodeAddress, NodeId, PodsByNode, ServicePattern
 
 /// Changes of members within this time are persisted together.
 const PERSIST_DELAY: Duration = Duration::from_millis(500);
-/// An overloaded node waits so many times longer. Its views would otherwise take the time that gossip needs.
+/// A node that stalls repeatedly waits so many times longer. Its views would otherwise take the time that gossip needs.
 const OVERLOAD_DELAY_FACTOR: u32 = 6;
 /// From this number of endpoints on, views with changed endpoints are delayed: each costs every node some microseconds
 /// per endpoint.
@@ -318,10 +318,10 @@ impl PublishSchedule {
     }
 
     /// A view with this many endpoints was published: delays the next one.
-    pub(crate) fn on_services(&mut self, endpoints: usize, is_overloaded: bool, now: Instant) {
+    pub(crate) fn on_services(&mut self, endpoints: usize, recent_stalls: usize, now: Instant) {
         let endpoints = u32::try_from(endpoints).unwrap_or(u32::MAX);
         if endpoints >= MANY_ENDPOINTS {
-            let factor = if is_overloaded { OVERLOAD_DELAY_FACTOR } else { 1 };
+            let factor = if recent_stalls > 1 { OVERLOAD_DELAY_FACTOR } else { 1 };
             self.services_not_before = now + MAX_VIEW_DELAY.min(DELAY_PER_ENDPOINT * endpoints) * factor;
         }
     }
@@ -337,16 +337,16 @@ mod tests {
 
     #[test]
     #[allow(clippy::disallowed_methods, reason = "any origin will do")]
-    fn overloaded_node_delays_only_the_views_of_a_large_mesh() {
+    fn only_repeated_stalls_delay_the_views_of_a_large_mesh() {
         let now = Instant::now();
-        let delay = |endpoints, is_overloaded| {
+        let delay = |endpoints, stalls| {
             let mut schedule = PublishSchedule::new(NodeId::from_public_key(b"node"), Duration::ZERO, now);
-            schedule.on_services(endpoints, is_overloaded, now);
+            schedule.on_services(endpoints, stalls, now);
             schedule.next().unwrap() - now
         };
 
-        assert_eq!(delay(99, true), Duration::ZERO);
-        assert_eq!(delay(55_000, false), Duration::from_millis(500));
-        assert_eq!(delay(55_000, true), Duration::from_secs(3));
+        assert_eq!(delay(99, 2), Duration::ZERO);
+        assert_eq!(delay(55_000, 1), Duration::from_millis(500));
+        assert_eq!(delay(55_000, 2), Duration::from_secs(3));
     }
 }

@@ -25,7 +25,31 @@ const MAX_QUEUED_CATALOG_WORK: usize = 32;
 pub(crate) struct CommandQueues {
     pub(crate) urgent: mpsc::Receiver<Command>,
     /// Commands with records. Verifying these takes milliseconds, so they have their own queue, and probes do not wait for it.
-    pub(crate) catalog: mpsc::Receiver<Command>,
+    catalog: mpsc::Receiver<Command>,
+    /// Joins take as long. They go before other records, because a node is outside the mesh until its join has a response.
+    joins: mpsc::Receiver<Command>,
+}
+
+impl CommandQueues {
+    /// Waits for a command.
+    pub(crate) async fn next(&mut self) -> Option<Command> {
+        let with_records = async {
+            tokio::select! {
+                biased;
+                join = self.joins.recv() => join,
+                records = self.catalog.recv() => records,
+            }
+        };
+
+        tokio::select! {
+            command = self.urgent.recv() => command,
+            command = with_records => command,
+        }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.urgent.len() + self.catalog.len() + self.joins.len()
+    }
 }
 
 /// Sends commands to the driver.
@@ -33,6 +57,7 @@ pub(crate) struct CommandQueues {
 pub(crate) struct Commands {
     pub(crate) queue: mpsc::Sender<Command>,
     catalog_queue: mpsc::Sender<Command>,
+    join_queue: mpsc::Sender<Command>,
     pub(crate) stop: CancellationToken,
 }
 
@@ -40,13 +65,18 @@ impl Commands {
     pub(crate) fn new() -> (Self, CommandQueues) {
         let (queue, urgent) = mpsc::channel(MAX_QUEUED);
         let (catalog_queue, catalog) = mpsc::channel(MAX_QUEUED_CATALOG_WORK);
+        let (join_queue, joins) = mpsc::channel(MAX_QUEUED_CATALOG_WORK);
 
-        (Self { queue, catalog_queue, stop: CancellationToken::new() }, CommandQueues { urgent, catalog })
+        let commands = Self { queue, catalog_queue, join_queue, stop: CancellationToken::new() };
+        (commands, CommandQueues { urgent, catalog, joins })
     }
 
     pub(crate) async fn send(&self, command: Command) -> Result<(), Ended> {
-        let has_records = matches!(command, Command::Records(_) | Command::PeerState { .. });
-        let queue = if has_records { &self.catalog_queue } else { &self.queue };
+        let queue = match command {
+            Command::Records(_) => &self.catalog_queue,
+            Command::PeerState { .. } => &self.join_queue,
+            _ => &self.queue,
+        };
 
         queue.send(command).await.map_err(|_| Ended)
     }

@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use prost::Message;
 use starling_connection::{Connection, RecvHalf, SendHalf, StreamError};
 use starling_gossip::catalog::wire;
-use starling_gossip::{Engine, Input};
+use starling_gossip::{Engine, Input, Refusal};
 use starling_proto::mesh::v1::{self, control_push, control_request, control_response};
 use starling_proto::{ErrorCode, NodeId, SpiffeId};
 use tokio::sync::{Semaphore, mpsc};
@@ -33,6 +33,8 @@ const MAX_RESOLVE: usize = 512;
 /// Maximum number of requests served at a time, in total and per connection. Each may hold a state of several MB.
 const MAX_REQUESTS: usize = 16;
 const MAX_REQUESTS_PER_CONNECTION: usize = 2;
+/// Maximum number of joins among them. Further ones are refused: in a longer queue they would time out, and waste the work.
+const MAX_JOINS: usize = 6;
 /// Maximum number of one-way messages received at a time, in total and per connection. Each has at most 66 KiB.
 const MAX_MESSAGES: usize = 128;
 const MAX_MESSAGES_PER_CONNECTION: usize = 8;
@@ -48,6 +50,7 @@ pub type ChallengeReceiver = Box<dyn Fn(&str, v1::AcmeChallenge) -> Result<(), &
 pub(crate) struct ControlServer {
     connections: Mutex<InboundConnections<Connection>>,
     request_permits: Semaphore,
+    join_permits: Semaphore,
     message_permits: Semaphore,
     remote_reads: RemoteReads,
     pub(crate) challenge_receiver: OnceLock<ChallengeReceiver>,
@@ -62,6 +65,7 @@ impl ControlServer {
         Arc::new(Self {
             connections: Mutex::default(),
             request_permits: Semaphore::new(MAX_REQUESTS),
+            join_permits: Semaphore::new(MAX_JOINS),
             message_permits: Semaphore::new(MAX_MESSAGES),
             remote_reads: RemoteReads::default(),
             challenge_receiver: OnceLock::new(),
@@ -157,16 +161,7 @@ impl ControlServer {
             recv.recv_head(MAX_RESPONSE).await.inspect_err(|error| self.on_malformed(from, error))?;
         let member = peers.member_id(from.peer());
         let kind = match request.kind {
-            Some(control_request::Kind::Join(state)) => {
-                let (peer, state) = (connected(from.peer()), Box::new(state));
-                let received = |reply| Command::PeerState { peer, state, wants_state: true, reply };
-                let outcome = commands.ask(received).await?;
-                pool.adopt_inbound(from);
-                match outcome {
-                    Ok(state) => state.map(|state| control_response::Kind::Join(*state)),
-                    Err(error) => Some(control_response::Kind::Error(error)),
-                }
-            }
+            Some(control_request::Kind::Join(state)) => self.respond_to_join(from, state).await?,
             Some(_) if member.is_none() => Some(error_response(NOT_ADMITTED, "join first")),
             Some(control_request::Kind::Resolve(resolve)) => {
                 let ids = resolve.node_ids.iter().take(MAX_RESOLVE);
@@ -209,6 +204,26 @@ impl ControlServer {
         send.send_head(&v1::ControlResponse { kind }).await?;
         send.finish()?;
         Ok(())
+    }
+
+    async fn respond_to_join(
+        &self,
+        from: &Connection,
+        state: v1::JoinState,
+    ) -> Result<Option<control_response::Kind>, RequestError> {
+        let Ok(_permit) = self.join_permits.try_acquire() else {
+            return Ok(Some(error_response(Refusal::TooOften.code(), "too many nodes join at once")));
+        };
+
+        let peer = connected(from.peer());
+        let received = |reply| Command::PeerState { peer, state: Box::new(state), wants_state: true, reply };
+        let outcome = self.shared.commands.ask(received).await?;
+        self.shared.pool.adopt_inbound(from);
+
+        Ok(match outcome {
+            Ok(state) => state.map(|state| control_response::Kind::Join(*state)),
+            Err(error) => Some(control_response::Kind::Error(error)),
+        })
     }
 
     async fn receive_message(&self, from: &Connection, mut recv: RecvHalf) -> Result<(), RequestError> {

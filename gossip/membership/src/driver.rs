@@ -114,9 +114,11 @@ impl Driver {
             let began = Instant::now();
             self.shared.heartbeat.next_iteration(began);
             match event {
+                DriverEvent::Command(work @ (Command::Records(_) | Command::PeerState { .. })) => {
+                    self.handle_catalog_work(work).await;
+                }
                 DriverEvent::Command(command) => self.handle_command(command).await,
                 DriverEvent::Datagrams => self.handle_datagrams(),
-                DriverEvent::CatalogWork(command) => self.handle_catalog_work(command).await,
                 DriverEvent::LocalUpdates => self.handle_local_updates(),
                 DriverEvent::Timer => {}
                 DriverEvent::Stop => return self.shared.heartbeat.end(),
@@ -146,8 +148,7 @@ impl Driver {
         self.shared.heartbeat.expect_by(due);
         tokio::select! {
             () = self.shared.commands.stop.cancelled() => DriverEvent::Stop,
-            Some(command) = self.commands.urgent.recv() => DriverEvent::Command(command),
-            Some(command) = self.commands.catalog.recv() => DriverEvent::CatalogWork(command),
+            Some(command) = self.commands.next() => DriverEvent::Command(command),
             _ = self.socket.readable() => DriverEvent::Datagrams,
             () = self.shared.local_updates.changed() => DriverEvent::LocalUpdates,
             () = tokio::time::sleep_until(due.into()) => DriverEvent::Timer,
@@ -367,7 +368,7 @@ impl Driver {
             engine: self.engine.counters(),
             violations: self.violations(),
             sizes: self.engine.sizes(),
-            queued_commands: self.commands.urgent.len() + self.commands.catalog.len(),
+            queued_commands: self.commands.len(),
             key_revision: self.engine.key_revision(),
             key_epoch: self.engine.held_keys().first().map_or(0, |key| key.epoch),
             catalog_hash: self.engine.catalog().hash(),
@@ -534,7 +535,6 @@ impl Driver {
 enum DriverEvent {
     Command(Command),
     Datagrams,
-    CatalogWork(Command),
     LocalUpdates,
     Timer,
     Stop,

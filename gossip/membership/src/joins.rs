@@ -210,6 +210,7 @@ impl Joiner {
                 Err(error) => {
                     self.on_seed_failed(seed, at, &error);
                     match error {
+                        RequestError::Response(busy) if busy.code == "too-often" => SeedOutcome::Unreachable,
                         RequestError::Response(_) | RequestError::RefusedHere(_) => SeedOutcome::Refused,
                         _ if self.shared.member_index.load().by_address.contains_key(&at) => SeedOutcome::MemberDown,
                         _ => SeedOutcome::Unreachable,

@@ -7,16 +7,14 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use starling_gossip::View;
 use starling_identity::PeerIdentity;
-use starling_proto::{NodeId, SpiffeId};
+use starling_proto::{NodeAddress, NodeId, SpiffeId};
 
 #[derive(Debug, Default)]
 pub(super) struct MemberIndex {
-    /// QUIC addresses.
-    by_id: BTreeMap<NodeId, SocketAddr>,
+    by_id: BTreeMap<NodeId, NodeAddress>,
     by_name: BTreeMap<SpiffeId, NodeId>,
     /// Members by QUIC address. `None` if the member at this address is not up.
     pub(super) by_address: BTreeMap<SocketAddr, Option<SpiffeId>>,
-    gossip_addresses: BTreeMap<NodeId, SocketAddr>,
     /// Members by gossip address. `None` if two that are up claim it.
     by_gossip_address: BTreeMap<SocketAddr, Option<NodeId>>,
     /// Live members except this node, with their QUIC addresses, sorted by id.
@@ -41,15 +39,14 @@ impl MemberIndex {
             if up && *id != view.this {
                 member_index.alive.push((*id, address));
             }
-            member_index.by_id.insert(*id, address);
-            member_index.gossip_addresses.insert(*id, member.address.gossip());
+            member_index.by_id.insert(*id, member.address);
             if up {
                 let owner = member_index.by_gossip_address.entry(member.address.gossip());
                 owner.and_modify(|owner| *owner = None).or_insert(Some(*id));
             }
         }
-        for (id, address) in &member_index.gossip_addresses {
-            member_index.by_gossip_address.entry(*address).or_insert(Some(*id));
+        for (id, address) in &member_index.by_id {
+            member_index.by_gossip_address.entry(address.gossip()).or_insert(Some(*id));
         }
         member_index
     }
@@ -57,7 +54,7 @@ impl MemberIndex {
     /// The member at the other end of a connection, with its QUIC address. Only certificates of older versions name no key.
     pub(super) fn of_peer(&self, peer: &PeerIdentity) -> Option<(NodeId, SocketAddr)> {
         let id = peer.key.or_else(|| self.by_name.get(&peer.spiffe).copied())?;
-        Some((id, *self.by_id.get(&id)?))
+        Some((id, self.by_id.get(&id)?.quic()))
     }
 
     /// The QUIC address that a peer advertises.
@@ -66,7 +63,7 @@ impl MemberIndex {
     }
 
     pub(super) fn gossip_address(&self, node: NodeId) -> Option<SocketAddr> {
-        self.gossip_addresses.get(&node).copied()
+        self.by_id.get(&node).map(NodeAddress::gossip)
     }
 
     pub(super) fn at_gossip_address(&self, address: SocketAddr) -> Option<NodeId> {

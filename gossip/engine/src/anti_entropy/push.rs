@@ -95,7 +95,7 @@ impl PushQueue {
 }
 
 /// The members that get the pushes of this node.
-pub(super) fn receivers(cx: &Context) -> BTreeSet<NodeId> {
+pub(crate) fn receivers(cx: &Context) -> BTreeSet<NodeId> {
     let alive = || cx.admission.iter().filter(|(_, peer)| peer.state == State::Alive).map(|(node, _)| node);
     if alive().count() < SMALL_MESH {
         return alive().collect();

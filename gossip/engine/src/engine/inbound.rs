@@ -287,15 +287,11 @@ impl Engine {
         for identity in filtered.incarnation_jumps {
             self.detector.ping(cx, identity);
         }
-        let mut ids = filtered.unknown_nodes;
-        ids.retain(|id| self.discovered.get(*id).is_none());
-        if !ids.is_empty() {
-            self.certificates.request(cx, sender, ids);
-        }
         for identity in filtered.newer_identities {
             let at = cx.now + CONTACT_JITTER.mul_f64(cx.rng.random_range(0.0..1.0));
             self.discovered.discover(cx, sender, identity, None, at);
         }
+        self.look_up(sender, filtered.unknown_nodes);
     }
 }
 

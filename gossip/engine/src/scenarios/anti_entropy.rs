@@ -27,15 +27,16 @@ fn settled_mesh(size: usize) -> World {
 }
 
 /// Changes 400 records a second, as 100 replaced pods do. Returns the time within which 99 % of them reach all nodes.
-fn churn(world: &mut World, seconds: u32) -> Duration {
+fn churn(world: &mut World, lasts: Duration) -> Duration {
     const STEP: Duration = Duration::from_millis(10);
 
     let mut spreading: Vec<(usize, String, Instant)> = Vec::new();
     let mut delays = Vec::new();
-    for step in 0..(seconds + 5) * 100 {
-        for change in (0..4).filter(|_| step < seconds * 100) {
+    let end = world.now + lasts;
+    while world.now < end || (!spreading.is_empty() && world.now < end + secs(5)) {
+        for _ in 0..if world.now < end { 4 } else { 0 } {
             let owner = world.rng.random_range(0..world.nodes.len());
-            let (key, body) = service(&format!("s{step}-{change}"));
+            let (key, body) = service(&format!("s{}", spreading.len() + delays.len()));
             world.input(owner, Input::Register { key: key.clone(), body });
             spreading.push((owner, key, world.now));
         }
@@ -54,25 +55,15 @@ fn churn(world: &mut World, seconds: u32) -> Duration {
 
 #[test]
 fn four_hundred_changes_a_second_spread_within_a_second() {
-    let delay = churn(&mut settled_mesh(30), 2);
+    let delay = churn(&mut settled_mesh(30), secs(2));
     assert!(delay <= secs(1), "{delay:?}");
 }
 
 #[test]
 #[ignore = "takes minutes; `.ci/extended sim` runs it"]
 fn churn_reaches_five_hundred_members_within_three_seconds() {
-    let mut world = World::new(1);
-    for n in 0..500 {
-        world.add(&format!("n{n}"));
-        world.dial(n, n.saturating_sub(1) / 8);
-        world.run_for(Duration::from_millis(20));
-    }
-    while !(world.all_alive() && catalogs_are_equal(&world)) {
-        assert!(world.now < world.start + secs(120), "the mesh has not formed");
-        world.run_for(secs(1));
-    }
-
-    let delay = churn(&mut world, 3);
+    let mut world = World::large_mesh(|_, _| {});
+    let delay = churn(&mut world, Duration::from_millis(500));
     println!("99 % of the changes reach all nodes within {delay:?}");
     assert!(delay <= secs(3));
 }
@@ -89,6 +80,21 @@ fn rounds_deliver_what_was_missed_in_a_short_outage() {
 
     world.settings.has_anti_entropy = true;
     world.expect_within(secs(5), catalogs_are_equal);
+}
+
+#[test]
+fn rounds_introduce_members_that_missed_each_other() {
+    let mut world = settled_mesh(10);
+    let [first, second] = ["first", "second"].map(|name| world.add(name));
+    world.cut(&[first], &[second]);
+    world.dial(first, 0);
+    world.dial(second, 0);
+    world.run_for(secs(40));
+    assert_eq!(world.sees(first, second), None);
+
+    world.heal();
+    world.offer(0, "orders");
+    world.expect_within(secs(4), World::all_alive);
 }
 
 #[test]

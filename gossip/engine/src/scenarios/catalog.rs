@@ -704,21 +704,7 @@ fn new_document_reaches_all_members_within_two_seconds() {
 #[test]
 #[ignore = "takes minutes without optimization"]
 fn new_document_reaches_five_hundred_members_within_two_seconds() {
-    let mut world = World::new(1);
-    for n in 0..500 {
-        world.add(&format!("n{n}"));
-        world.add_documents(n, BTreeSet::from([FIRST]));
-        if n > 0 {
-            world.dial(n, 0);
-        }
-    }
-    // Comparing all lists after each event would take longer than the events.
-    let is_joined = (0..20).any(|_| {
-        world.run_for(Duration::from_millis(500));
-        world.all_alive()
-    });
-    assert!(is_joined, "no mesh");
-    world.run_for(secs(1));
+    let mut world = World::large_mesh(|world, n| world.add_documents(n, BTreeSet::from([FIRST])));
     world.add_documents(0, BTreeSet::from([NEWS]));
     let took = world.run_until(secs(5), |world| all_have(world, &[NEWS]));
     assert!(took.is_some_and(|took| took < secs(2)), "{took:?}");
