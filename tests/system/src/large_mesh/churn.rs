@@ -117,7 +117,9 @@ impl Churn {
 
         for quarter in 1..=MEMORY_SAMPLES {
             while began.elapsed() < duration * quarter / MEMORY_SAMPLES {
-                while Duration::from_secs(replaced) / rate < began.elapsed() {
+                // A slow machine would never catch up with a running clock.
+                let elapsed = began.elapsed();
+                while Duration::from_secs(replaced) / rate < elapsed {
                     self.begin_replacement(peers);
                     replaced += 1;
                 }
