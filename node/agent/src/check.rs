@@ -204,7 +204,7 @@ impl Checker {
         }
     }
 
-    /// Keeps the `starling_check` gauges current. Runs until `stop`.
+    /// Keeps the `starling_check` gauges current. Never returns.
     pub(crate) async fn run_periodically(self: Arc<Self>) {
         // Unlike a reload, a restart with a changed configuration runs no `capture install`.
         if !self.missing_host_setup().is_empty() {
