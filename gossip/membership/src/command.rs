@@ -30,9 +30,15 @@ pub(crate) struct CommandQueues {
     joins: mpsc::Receiver<Command>,
 }
 
+/// A command, by the queue that it waited in.
+pub(crate) enum Queued {
+    Urgent(Command),
+    WithRecords(Command),
+}
+
 impl CommandQueues {
     /// Waits for a command.
-    pub(crate) async fn next(&mut self) -> Option<Command> {
+    pub(crate) async fn next(&mut self) -> Option<Queued> {
         let with_records = async {
             tokio::select! {
                 biased;
@@ -42,8 +48,8 @@ impl CommandQueues {
         };
 
         tokio::select! {
-            command = self.urgent.recv() => command,
-            command = with_records => command,
+            command = self.urgent.recv() => command.map(Queued::Urgent),
+            command = with_records => command.map(Queued::WithRecords),
         }
     }
 

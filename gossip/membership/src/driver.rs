@@ -24,7 +24,7 @@ use tokio::sync::{oneshot, watch};
 use self::gossip_socket::GossipSocket;
 use self::persistence::Persistence;
 use crate::catalog_sync::CatalogSync;
-use crate::command::{ChangeKeysError, Command, CommandQueues, JoinReply, Observations, Status};
+use crate::command::{ChangeKeysError, Command, CommandQueues, JoinReply, Observations, Queued, Status};
 use crate::config::MembershipConfig;
 use crate::control_protocol::join_state;
 use crate::data_dir::DataDir;
@@ -114,10 +114,8 @@ impl Driver {
             let began = Instant::now();
             self.shared.heartbeat.next_iteration(began);
             match event {
-                DriverEvent::Command(work @ (Command::Records(_) | Command::PeerState { .. })) => {
-                    self.handle_catalog_work(work).await;
-                }
-                DriverEvent::Command(command) => self.handle_command(command).await,
+                DriverEvent::Command(Queued::WithRecords(work)) => self.handle_catalog_work(work).await,
+                DriverEvent::Command(Queued::Urgent(command)) => self.handle_command(command).await,
                 DriverEvent::Datagrams => self.handle_datagrams(),
                 DriverEvent::LocalUpdates => self.handle_local_updates(),
                 DriverEvent::Timer => {}
@@ -533,7 +531,7 @@ impl Driver {
 
 /// An event that the driver waits for.
 enum DriverEvent {
-    Command(Command),
+    Command(Queued),
     Datagrams,
     LocalUpdates,
     Timer,

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use rand::RngExt;
 use starling_connection::ConnectError;
-use starling_gossip::{SeedOutcome, Seeds};
+use starling_gossip::{Refusal as JoinRefusal, SeedOutcome, Seeds};
 use starling_identity::{Refusal, RefusedCertificate};
 use starling_proto::mesh::v1::{self, control_request, control_response};
 use starling_proto::{NodeId, Seed};
@@ -203,14 +203,14 @@ impl Joiner {
                     SeedOutcome::Joined
                 }
                 // The seed is this node.
-                Err(RequestError::Response(error)) if error.code == "self" => {
+                Err(error) if is_refused_for(&error, &JoinRefusal::Ourselves) => {
                     self.shared.join_attempts.on_member_up(at);
                     SeedOutcome::AlreadyMember
                 }
                 Err(error) => {
                     self.on_seed_failed(seed, at, &error);
                     match error {
-                        RequestError::Response(busy) if busy.code == "too-often" => SeedOutcome::Unreachable,
+                        _ if is_refused_for(&error, &JoinRefusal::TooOften) => SeedOutcome::Unreachable,
                         RequestError::Response(_) | RequestError::RefusedHere(_) => SeedOutcome::Refused,
                         _ if self.shared.member_index.load().by_address.contains_key(&at) => SeedOutcome::MemberDown,
                         _ => SeedOutcome::Unreachable,
@@ -280,12 +280,17 @@ impl Joiner {
     }
 }
 
+fn is_refused_for(error: &RequestError, reason: &JoinRefusal) -> bool {
+    matches!(error, RequestError::Response(response) if response.code == reason.code())
+}
+
 /// The refusal, if one of the two nodes refuses the other. Temporary errors such as an overloaded peer are not
 /// refusals.
 fn refusal(error: &RequestError) -> Option<JoinOutcome> {
     match error {
-        // "self": the peer has this node's key and started later. The peer is wrong, not this node.
-        RequestError::Response(response) if matches!(&*response.code, "too-often" | "self") => None,
+        _ if is_refused_for(error, &JoinRefusal::TooOften) => None,
+        // The peer has this node's key and started later. The peer is wrong, not this node.
+        _ if is_refused_for(error, &JoinRefusal::Ourselves) => None,
         RequestError::Response(response) => Some(JoinOutcome::Refused(response.detail.clone())),
         RequestError::Connect(ConnectError::Untrusted(refused)) => Some(JoinOutcome::Untrusted(refused.clone())),
         RequestError::Connect(

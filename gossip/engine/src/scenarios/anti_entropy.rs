@@ -34,7 +34,8 @@ fn churn(world: &mut World, lasts: Duration) -> Duration {
     let mut delays = Vec::new();
     let end = world.now + lasts;
     while world.now < end || (!spreading.is_empty() && world.now < end + secs(5)) {
-        for _ in 0..if world.now < end { 4 } else { 0 } {
+        let changes = if world.now < end { 4 } else { 0 };
+        for _ in 0..changes {
             let owner = world.rng.random_range(0..world.nodes.len());
             let (key, body) = service(&format!("s{}", spreading.len() + delays.len()));
             world.input(owner, Input::Register { key: key.clone(), body });
