@@ -149,15 +149,12 @@ impl VirtualIpTable {
 
     /// Names whose addresses local programs used within the last week.
     pub fn in_use(&self, now: SystemTime) -> BTreeSet<MeshName> {
-        let (now, vips) = (unix(now), self.vips.load());
+        let now = unix(now);
         let is_used = |vip: &Vip| {
             vip.is_resolvable(now) && vip.used_at.is_some_and(|at| now < at.saturating_add(IN_USE.as_secs()))
         };
 
-        let services =
-            vips.of_service.iter().filter(|(_, vip)| is_used(vip)).map(|(service, _)| service.clone().into());
-        let instances = vips.of_instance.iter().filter(|(_, vip)| is_used(vip)).map(|(name, _)| name.clone());
-        services.chain(instances).collect()
+        self.vips.load().matching(is_used).map(|(name, _)| name).collect()
     }
 
     /// Range of the addresses.
@@ -319,8 +316,16 @@ impl Vips {
     }
 
     fn iter(&self) -> impl Iterator<Item = (MeshName, &Vip)> {
-        let services = self.of_service.iter().map(|(service, vip)| (MeshName::from(service.clone()), vip));
-        services.chain(self.of_instance.iter().map(|(name, vip)| (name.clone(), vip)))
+        self.matching(|_| true)
+    }
+
+    /// Copies only the names of the entries that match.
+    fn matching(&self, is_match: impl Fn(&Vip) -> bool + Copy) -> impl Iterator<Item = (MeshName, &Vip)> {
+        let services = self.of_service.iter().filter(move |(_, vip)| is_match(vip));
+        let instances = self.of_instance.iter().filter(move |(_, vip)| is_match(vip));
+
+        let services = services.map(|(service, vip)| (MeshName::from(service.clone()), vip));
+        services.chain(instances.map(|(name, vip)| (name.clone(), vip)))
     }
 
     fn insert(&mut self, name: MeshName, vip: Vip) {
