@@ -107,7 +107,8 @@ impl PolicyIndex {
     pub fn quota_siblings<'s>(&self, service: &ServiceName, siblings: &'s [ServedPort]) -> Vec<&'s ServedPort> {
         let mut found: Vec<&ServedPort> = Vec::new();
         for sibling in siblings.iter().filter(|sibling| sibling.service != *service) {
-            let is_known = found.iter().any(|other| other.service == sibling.service);
+            // Siblings are sorted by service.
+            let is_known = found.last().is_some_and(|other| other.service == sibling.service);
             if !is_known && !self.policies.allows_separately(service, &sibling.service, false) {
                 found.push(sibling);
             }
@@ -190,9 +191,9 @@ impl PolicyIndex {
         with_audited: bool,
     ) -> Vec<(&'p ServiceName, Terms)> {
         let as_called = |alias: &'p ServedPort| (&alias.service, Terms { port: Some(alias.number), ..Terms::OWN });
+        let opaque: Vec<_> = siblings.iter().filter(|sibling| sibling.is_opaque()).collect();
         let inherited = |sibling: &'p ServedPort, scope| {
-            let is_opaque =
-                sibling.is_opaque() || siblings.iter().any(|other| other.is_opaque() && sibling.is_alias_of(other));
+            let is_opaque = sibling.is_opaque() || opaque.iter().any(|other| sibling.is_alias_of(other));
             (&sibling.service, Terms { scope, port: Some(sibling.number), is_opaque })
         };
 
@@ -224,6 +225,10 @@ impl PolicyIndex {
         siblings: &'p [ServedPort],
         with_audited: bool,
     ) -> Option<&'p ServedPort> {
+        if port.is_default() {
+            return None;
+        }
+
         let alias = siblings.iter().find(|sibling| sibling.is_alias_of(port))?;
         self.policies.allows_separately(&alias.service, &port.service, with_audited).then_some(alias)
     }
