@@ -128,6 +128,7 @@ pub(crate) enum Command {
     },
     GoAway {
         reason: String,
+        drain: v1::Drain,
         done: oneshot::Sender<()>,
     },
     Leave {

@@ -58,7 +58,7 @@ pub(crate) struct Driver {
     catalog: CatalogSync,
     persistence: Persistence,
     registered: BTreeMap<(ServiceName, u32), v1::ServiceRecord>,
-    draining: bool,
+    drain: v1::Drain,
     leaving: Option<(Instant, oneshot::Sender<()>)>,
     /// Members that announced that they stop, with their generation.
     stopping_members: BTreeMap<NodeId, Generation>,
@@ -94,7 +94,7 @@ impl Driver {
             catalog,
             persistence,
             registered: BTreeMap::new(),
-            draining: false,
+            drain: v1::Drain::None,
             leaving: None,
             stopping_members: BTreeMap::new(),
             sweep_at: Instant::now() + SWEEP_INTERVAL,
@@ -276,10 +276,10 @@ impl Driver {
                 self.registered.remove(&(service.clone(), instance));
                 self.handle_input(Input::Withdraw { key: Key::service(&service, instance).to_string() });
             }
-            Command::GoAway { reason, done } => {
+            Command::GoAway { reason, drain, done } => {
                 // The next start uses these services until it has reached the mesh.
                 self.persistence.write_records(&self.engine);
-                self.go_away(&reason);
+                self.go_away(&reason, drain);
                 done.send(()).ok();
             }
             Command::Leave { reason, done } => {
@@ -343,15 +343,19 @@ impl Driver {
         if record.zone.is_empty() {
             record.zone.clone_from(&self.zone);
         }
-        record.draining |= self.draining;
+        if record.drain() == v1::Drain::None {
+            record.set_drain(self.drain);
+        }
         let key = Key::service(&service, record.instance).to_string();
         let body = record.encode_to_vec().into();
         self.registered.insert((service, record.instance), record);
         self.handle_input(Input::Register { key, body });
     }
 
-    fn go_away(&mut self, reason: &str) {
-        self.draining = true;
+    fn go_away(&mut self, reason: &str, drain: v1::Drain) {
+        if self.drain == v1::Drain::None {
+            self.drain = drain;
+        }
         for record in self.registered.values().cloned().collect::<Vec<_>>() {
             self.register(record);
         }

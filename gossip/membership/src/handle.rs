@@ -309,8 +309,8 @@ impl Membership {
     }
 
     /// Announces that this node drains: its services receive no new requests.
-    pub async fn go_away(&self, reason: &str) -> Result<(), MembershipError> {
-        Ok(self.shared().commands.ask(|done| Command::GoAway { reason: reason.to_owned(), done }).await?)
+    pub async fn go_away(&self, reason: &str, drain: v1::Drain) -> Result<(), MembershipError> {
+        Ok(self.shared().commands.ask(|done| Command::GoAway { reason: reason.to_owned(), drain, done }).await?)
     }
 
     /// Leaves the mesh. Returns after other members had time to distribute it ([`crate::Timings::leave`]).

@@ -83,6 +83,7 @@ use starling_identity::{Identity, IdentityFiles, IdentityStore};
 use starling_membership::{
     EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig, MembershipError,
 };
+use starling_proto::mesh::v1::Drain;
 use starling_proxy::inbound::LocalServices;
 pub use starling_proxy::inbound::Readiness;
 pub use starling_proxy::parking::FORMAT_VERSION as PARCEL_VERSION;
@@ -350,7 +351,8 @@ impl Node {
             proxy.parking.plan();
         }
 
-        let _ = membership.go_away(STOP_REASON).await;
+        let announced = if successor == Successor::Unknown { Drain::Leaving } else { Drain::Restarting };
+        let _ = membership.go_away(STOP_REASON, announced).await;
         drain.start();
         if matches!(successor, Successor::Expected | Successor::Waiting) {
             tokio::time::sleep(MIN_RESTART_DRAIN.min(timeout)).await;

@@ -11,6 +11,7 @@ use starling_connection::edge::EdgeClient;
 use starling_identity::{Identity, IdentityFiles};
 use starling_membership::MembershipError;
 use starling_proto::ServiceName;
+use starling_proto::mesh::v1::Drain;
 use starling_telemetry::AccessLog;
 use tracing::level_filters::LevelFilter;
 
@@ -202,7 +203,7 @@ impl Reloader {
             }
             ServiceChange::Deregister(name) => registrations.deregister(&config, name).await?,
             ServiceChange::Drain => {
-                self.state.membership.go_away("this node drains").await.map_err(stopped)?;
+                self.state.membership.go_away("this node drains", Drain::Leaving).await.map_err(stopped)?;
                 let draining = |name| ChangeReport::new("draining", format!("service {name}"));
                 Applied { changes: self.state.offered_services().iter().map(draining).collect(), ..Applied::default() }
             }

@@ -151,6 +151,19 @@ impl Departures {
             .map(move |departed| port_or_default(&departed.endpoint, port))
     }
 
+    /// The endpoints of a port that have left within `period` because their agent restarts.
+    pub(crate) fn restarted(
+        &self,
+        service: &ServiceName,
+        port: u16,
+        period: Duration,
+        now: Instant,
+    ) -> impl Iterator<Item = &Endpoint> {
+        self.within(service, period, now)
+            .filter(|departed| departed.endpoint.restarting)
+            .map(move |departed| port_or_default(&departed.endpoint, port))
+    }
+
     pub(crate) fn has_down(&self) -> bool {
         self.instances.values().flatten().any(|departed| departed.reason == Reason::NodeDown)
     }

@@ -261,6 +261,11 @@ impl Discovery {
         down.find(|endpoint| is_meant(endpoint) && is_usable(endpoint)).cloned()
     }
 
+    /// See [`Departures::restarted`].
+    pub(crate) fn restarted_endpoints(&self, to: &Destination, period: Duration) -> Vec<Endpoint> {
+        self.departures.lock().restarted(&to.service, to.port, period, Instant::now()).cloned().collect()
+    }
+
     /// See [`Departures::drained_at`].
     pub(crate) fn drained_at(&self, address: SocketAddr) -> Vec<Endpoint> {
         self.departures.lock().drained_at(address, Instant::now())

@@ -27,6 +27,7 @@ mod resume;
 mod routed;
 mod select;
 mod session;
+mod session_wait;
 mod socks5;
 mod stage;
 mod switchover;

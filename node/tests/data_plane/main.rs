@@ -52,6 +52,7 @@ mod route_effects;
 mod routed_protection;
 mod routes;
 mod routing;
+mod sessions;
 mod shared_connections;
 mod shutdown;
 mod source_address;

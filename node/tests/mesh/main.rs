@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 
 use starling_gossip::State;
 use starling_membership::MembershipError;
+use starling_proto::mesh::v1::Drain;
 use starling_proto::{NodeAddress, Seed};
 
 use fleet::{
@@ -106,7 +107,7 @@ async fn changed_or_withdrawn_record_reaches_all_nodes() {
     let draining = |view: &starling_gossip::View| {
         view.services.get(&"web".parse().unwrap()).is_some_and(|endpoints| endpoints[0].draining)
     };
-    a.membership.go_away("test").await.unwrap();
+    a.membership.go_away("test", Drain::Leaving).await.unwrap();
     wait_for_views(&[&b, &c], "web drains", draining).await;
     a.membership.withdraw(&"web".parse().unwrap(), 0).await.unwrap();
     wait_for_views(&[&b, &c], "web gone", |view| offers(view, "web") == 0).await;

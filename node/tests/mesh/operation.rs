@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use starling_agent::watchdog::Watchdog;
 use starling_gossip::{HeldKey, Liveness, State};
 use starling_membership::{DiagnosticKind, Heartbeat};
+use starling_proto::mesh::v1::Drain;
 
 use super::fleet::DEADLINE;
 use crate::fleet;
@@ -98,7 +99,7 @@ async fn unhealthy_state_reaches_all_nodes_and_survives_a_new_record() {
         wait_for_views(&[&a, &b], "its health", |view| healthy(view) == Some(ok)).await;
     }
     // The drain writes the record again.
-    b.membership.go_away("test").await.unwrap();
+    b.membership.go_away("test", Drain::Leaving).await.unwrap();
     a.wait_for_view("draining and unhealthy", |view| {
         view.services.get(&service).is_some_and(|endpoints| endpoints[0].draining && !endpoints[0].healthy)
     })

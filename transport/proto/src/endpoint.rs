@@ -169,6 +169,8 @@ pub struct Endpoint {
     pub check: u32,
     /// It is draining: new requests should use other endpoints.
     pub draining: bool,
+    /// It is draining only because its agent restarts, so it keeps its sessions.
+    pub restarting: bool,
     /// Relative capacity; default 100.
     pub weight: u32,
     /// Failover tier: lower ones are used first.

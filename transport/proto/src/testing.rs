@@ -23,6 +23,7 @@ pub fn endpoint(service: &str, n: u8) -> Endpoint {
         strict: false,
         check: 0,
         draining: false,
+        restarting: false,
         weight: 100,
         tier: 0,
         route: Arc::default(),

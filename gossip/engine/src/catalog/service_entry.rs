@@ -28,6 +28,8 @@ pub struct ServiceEntry {
     pub zone: Arc<str>,
     /// The owner wants no new requests.
     pub draining: bool,
+    /// It drains only because its agent restarts.
+    pub restarting: bool,
     /// Relative capacity, 1 to 10,000; 100 is the default.
     pub weight: u32,
     /// Failover priority: lower tiers are used first.
@@ -100,7 +102,8 @@ impl ServiceEntry {
             instance,
             name,
             zone: record.zone.into(),
-            draining: record.draining,
+            draining: record.drain != i32::from(v1::Drain::None),
+            restarting: record.drain == i32::from(v1::Drain::Restarting),
             weight: if record.weight == 0 { DEFAULT_WEIGHT } else { record.weight },
             tier,
             further_ports: read_further_ports(record.ports, instance, &default_port)?,
@@ -128,6 +131,7 @@ impl ServiceEntry {
             strict: port.strict,
             check: port.check,
             draining: self.draining,
+            restarting: self.restarting,
             weight: self.weight,
             tier: self.tier,
             route: Arc::clone(&port.route),

@@ -48,7 +48,7 @@ pub(super) fn build(
         name: if instance.has_default_name(&node.name) { String::new() } else { instance.name.to_string() },
         labels,
         zone: node.zone.clone(),
-        draining: instance.readiness == Readiness::Terminating,
+        drain: if instance.readiness == Readiness::Terminating { v1::Drain::Leaving } else { v1::Drain::None }.into(),
         weight: instance.weight,
         tier: instance.tier.into(),
         port: default.port,
@@ -82,7 +82,9 @@ fn port_record(port: &InstancePort, health: PortHealth, closed: bool) -> v1::Por
 
 /// Bytes of the signed record while the instance is healthy and drains.
 pub(super) fn size(instance: &Instance, number: u32, node: &Node) -> usize {
-    let record =
-        v1::ServiceRecord { draining: true, ..build(instance, number, node, |_| PortHealth::Healthy, |_| false) };
+    let record = v1::ServiceRecord {
+        drain: v1::Drain::Leaving.into(),
+        ..build(instance, number, node, |_| PortHealth::Healthy, |_| false)
+    };
     signed_size(&Key::service(&instance.service, number), record.encode_to_vec().into())
 }

@@ -289,7 +289,7 @@ impl Cluster {
         let exclude = options.exclude;
         let pick = |entry: &Entry, probe| Pick::new(entry.clone(), self.timeline, now, 0, probe);
 
-        let own = session.choose(ready.iter())?;
+        let own = session.choose(self.session_holders(), |entry| entry.endpoint())?;
         if !exclude.contains(&own.endpoint().key) && !is_lost(own.endpoint()) {
             let breaker = own.stats().breaker();
             if breaker.is_closed() || (breaker.keeps_sessions(now) && !is_unreachable(own.endpoint())) {
@@ -311,7 +311,19 @@ impl Cluster {
                 && !exclude.contains(&endpoint.key)
                 && !is_unreachable(endpoint)
         });
-        session.choose(usable).map(|entry| pick(entry, None))
+        session.choose(usable, |entry| entry.endpoint()).map(|entry| pick(entry, None))
+    }
+
+    /// The endpoint to which a session belongs, whatever the state of its connection and its circuit breaker.
+    /// `restarted` endpoints count until their instance is ready again.
+    pub fn endpoint_of_session<'e>(&'e self, session: &Session, restarted: &'e [Endpoint]) -> Option<&'e Endpoint> {
+        let holders = self.session_holders().map(|entry| &**entry.endpoint());
+        let missing = restarted.iter().filter(|old| holders.clone().all(|holder| holder.instance != old.instance));
+        session.choose(holders.clone().chain(missing), |endpoint| endpoint)
+    }
+
+    fn session_holders(&self) -> impl Iterator<Item = &Entry> + Clone {
+        self.entries.iter().filter(|entry| entry.holds_sessions())
     }
 
     /// Counts a connection that is open already for the load of its endpoint.

@@ -25,6 +25,11 @@ pub struct Entry {
     is_ready: bool,
 }
 
+/// See [`Entry::cost_factor`].
+pub(crate) fn cost_factor(endpoint: &Endpoint) -> f64 {
+    100.0 / f64::from(endpoint.weight.max(1))
+}
+
 impl Entry {
     pub(crate) fn new(
         endpoint: &Endpoint,
@@ -32,7 +37,7 @@ impl Entry {
         timeline: Timeline,
         peers: &Arc<ServiceBaseline>,
     ) -> Self {
-        let scale = 100.0 / f64::from(endpoint.weight.max(1));
+        let scale = cost_factor(endpoint);
         match previous {
             Some(same) if *same.endpoint == *endpoint => same.clone(),
             Some(changed) => {
@@ -67,6 +72,11 @@ impl Entry {
     pub(crate) fn update_readiness(&mut self, ignores_checks: bool) {
         let Endpoint { healthy, draining, .. } = *self.endpoint;
         self.is_ready = !draining && (healthy || (ignores_checks && self.endpoint.responds()));
+    }
+
+    /// Whether it is ready, or would be if its agent did not restart.
+    pub(crate) fn holds_sessions(&self) -> bool {
+        self.is_ready || (self.endpoint.restarting && self.endpoint.healthy)
     }
 
     /// The entry for calls that must reach this endpoint.

@@ -2,28 +2,40 @@
 
 use starling_proto::Endpoint;
 
-use crate::Entry;
+use crate::entry::cost_factor;
 
 /// What binds a request to an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Session {
-    /// It began at the endpoint with this [tag](endpoint_tag).
-    Endpoint(u64),
+    /// It began at one endpoint.
+    Endpoint {
+        /// The [tag](endpoint_tag) of that endpoint.
+        tag: u64,
+        /// Chooses the replacement, because the program there may adopt the session without setting its cookie again.
+        key: Option<Vec<u8>>,
+    },
     /// The value of one of its [`SplitKey`](starling_proto::SplitKey)s.
     Key(Vec<u8>),
 }
 
 impl Session {
     /// The endpoint of the session among these; `None` if it is not among them.
-    pub(crate) fn choose<'c>(&self, mut usable: impl Iterator<Item = &'c Entry>) -> Option<&'c Entry> {
-        match self {
-            Self::Endpoint(tag) => usable.find(|entry| endpoint_tag(entry.endpoint()) == *tag),
-            Self::Key(key) => {
-                let key = KeyHash::of(key);
-                let distance = |entry: &Entry| key.distance(name(entry.endpoint())) * entry.cost_factor();
-                usable.min_by(|a, b| distance(a).total_cmp(&distance(b)))
-            }
-        }
+    pub(crate) fn choose<'c, T>(
+        &self,
+        usable: impl Iterator<Item = &'c T> + Clone,
+        endpoint: impl Fn(&T) -> &Endpoint,
+    ) -> Option<&'c T> {
+        let key = match self {
+            Self::Endpoint { tag, key } => match usable.clone().find(|one| endpoint_tag(endpoint(one)) == *tag) {
+                Some(own) => return Some(own),
+                None => key.as_ref()?,
+            },
+            Self::Key(key) => key,
+        };
+
+        let key = KeyHash::of(key);
+        let distance = |one: &T| key.distance(name(endpoint(one))) * cost_factor(endpoint(one));
+        usable.min_by(|a, b| distance(a).total_cmp(&distance(b)))
     }
 }
 
@@ -154,7 +166,7 @@ mod tests {
     fn session_returns_to_the_endpoint_where_it_began() {
         let cluster = cluster(3, epoch());
         for entry in cluster.entries() {
-            let session = Session::Endpoint(endpoint_tag(entry.endpoint()));
+            let session = Session::Endpoint { tag: endpoint_tag(entry.endpoint()), key: None };
             let pick = |exclude| cluster.pick_for_session(&session, exclude, |_| false, |_| false, epoch());
             let key = entry.endpoint().key.clone();
             assert_eq!(pick(&[][..]).unwrap().endpoint().key, key);

@@ -28,6 +28,7 @@ use crate::outbound::exchange::{Attempt, AttemptError, AttemptResponse, OnLoss, 
 use crate::outbound::failover::{Failover, HANG_CHECK_INTERVAL, ignores_health_checks, try_timeout};
 use crate::outbound::request_body::ReplayBody;
 use crate::outbound::select::ReconnectWait;
+use crate::outbound::session_wait::SessionWait;
 use crate::outbound::{outage, select, switchover};
 
 /// Maximum interval between checks whether another attempt may start beside the running ones.
@@ -38,6 +39,14 @@ const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_CAPACITY_WAIT: Duration = Duration::from_secs(1);
 
 type AttemptResult = Result<Box<AttemptResponse>, AttemptError>;
+
+fn session_wait<'c>(
+    request: &'c OutboundRequest<'_>,
+    session: Option<&'c Session>,
+    started: Instant,
+) -> Option<SessionWait<'c>> {
+    SessionWait::new(request.context, request.to, session, started, request.time_limits.deadline().at())
+}
 
 /// The end of the attempts without a response.
 pub(super) enum NoResponse {
@@ -110,6 +119,9 @@ impl<'r, 'c> Attempts<'r, 'c> {
             let until = switchover::end_of_wait(request.time_limits.own_deadline().at());
             self.cluster =
                 Box::pin(switchover::wait_for_healthy(&request.context.state.discovery, &self.cluster, until)).await?;
+        }
+        if let Some(session_wait) = session_wait(request, self.session.as_ref(), self.started) {
+            session_wait.wait(&mut self.cluster).await;
         }
 
         loop {
@@ -335,6 +347,14 @@ impl<'r, 'c> Attempts<'r, 'c> {
             self.is_repeatable = self.is_safe;
         }
 
+        if let Err(AttemptError { failure, .. }) = &result
+            && self.is_unsent(failure)
+            && let Some(session_wait) = session_wait(self.request, self.session.as_ref(), self.started)
+            && Box::pin(session_wait.wait_after(failure.code, &mut self.cluster)).await
+        {
+            return ControlFlow::Continue(());
+        }
+
         let may_fail_over = self.may_fail_over(&result);
         if may_fail_over && (self.is_probe() || !self.has_untried_endpoint(&result)) {
             if let Ok(response) = result {
@@ -383,9 +403,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
     /// Waits while all endpoints are unreachable, and then takes the current ones. Returns whether there was an outage: the
     /// attempts that failed in it do not count.
     async fn wait_out_outage(&mut self, failure: &Failure) -> Result<bool, NoResponse> {
-        let OutboundRequest { context, to, has_other_backend, time_limits, body, .. } = self.request;
-        let is_unsent =
-            failure.code.processed() == Processed::No && body.as_ref().is_none_or(ReplayBody::is_replayable);
+        let OutboundRequest { context, to, has_other_backend, time_limits, .. } = self.request;
 
         // Another backend may return first. Each such move follows a wait, so the grace period ends them.
         let mut is_waiting = false;
@@ -395,7 +413,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             fails_over = std::mem::replace(&mut is_waiting, true) && has_other_backend();
             (!fails_over).then(|| (endpoint, time_limits.deadline().at()))
         };
-        let has_waited = is_unsent && outage::wait_while(context, self.started, awaited).await?;
+        let has_waited = self.is_unsent(failure) && outage::wait_while(context, self.started, awaited).await?;
         if fails_over {
             return Err(NoResponse::FailOver);
         }
@@ -407,6 +425,10 @@ impl<'r, 'c> Attempts<'r, 'c> {
             self.retry_state = RetryState::new(*self.retry_state.policy());
         }
         Ok(has_waited)
+    }
+
+    fn is_unsent(&self, failure: &Failure) -> bool {
+        failure.code.processed() == Processed::No && self.request.body.as_ref().is_none_or(ReplayBody::is_replayable)
     }
 
     /// A failover is not charged to the retry budget: the program had no work, or the request is one of few probes.

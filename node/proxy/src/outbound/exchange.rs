@@ -24,6 +24,7 @@ use crate::outbound::charges::Charges;
 use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendBodyError, send_body};
 use crate::outbound::request_head::{RemainingMillis, RequestHeadBuilder};
 use crate::outbound::response::InterimResponses;
+use crate::outbound::session_wait::SESSION_WAIT;
 use crate::outbound::time_limits::TimeLimits;
 use crate::outbound::{Context, Destination, outage, select};
 
@@ -175,7 +176,7 @@ impl OutboundRequest<'_> {
             let is_wanted = |endpoint: &Endpoint| (endpoint.spiffe == connection.peer().spiffe) == on_same_node;
             outage::is_reachable(self.context, self.to, cluster.version(), is_wanted)
         };
-        let patience = if on_loss == OnLoss::MoveSession { outage::SESSION_WAIT } else { Duration::MAX };
+        let patience = if on_loss == OnLoss::MoveSession { SESSION_WAIT } else { Duration::MAX };
 
         while self.body.as_ref().is_none_or(ReplayBody::is_replayable) {
             connection.silent().await;

@@ -15,9 +15,6 @@ use tokio::io::Interest;
 use crate::discovery::{CONNECTION_CHECK_INTERVAL, WakeOn};
 use crate::outbound::{Context, Destination};
 
-/// Time for which a session waits for a silent node before it moves to another endpoint.
-pub(super) const SESSION_WAIT: Duration = Duration::from_secs(2);
-
 /// Waits while `awaited` returns an unreachable endpoint, with the deadline that the call has there. Returns whether it has
 /// waited.
 ///
@@ -190,7 +187,7 @@ fn candidates<'c>(cluster: &'c Cluster, to: &Destination, version: Option<&str>)
     endpoints.filter(move |endpoint| can_serve(endpoint, to, version))
 }
 
-fn can_serve(endpoint: &Endpoint, to: &Destination, version: Option<&str>) -> bool {
+pub(super) fn can_serve(endpoint: &Endpoint, to: &Destination, version: Option<&str>) -> bool {
     let has_version = version.is_none_or(|version| {
         endpoint.labels.get(VERSION_LABEL).is_some_and(|label| label == version || version_name(label) == version)
     });

@@ -13,17 +13,18 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode};
 
 use crate::discovery::WakeOn;
+use crate::outbound::session_wait::SESSION_WAIT;
 use crate::outbound::{Caller, Context, Destination, outage, switchover};
 
 /// Minimum age of a connection before it is replaced because its certificate does not name the service.
 const MIN_REPLACEMENT_AGE: Duration = Duration::from_secs(1);
 
 /// Maximum time that a request waits for a restarting node.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after the start of this node in which it may not have reached the others yet.
 const START_PERIOD: Duration = Duration::from_secs(10);
 /// Minimum time before the next attempt. It doubles each time: a node that is back may have no program yet.
-const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_millis(50);
+pub(super) const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Chooses an endpoint. Those whose connection is silent, or whose node was unreachable just now, are avoided while there are
 /// others. A session waits for its endpoint instead, since the others do not know it, but only for some seconds.
@@ -65,10 +66,12 @@ fn pick_for_session(
 ) -> Option<Pick> {
     let is_unreachable = |endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now);
     let is_lost = |endpoint: &Endpoint| {
+        let is_cut_off = || {
+            context.pool.is_cut_off(&endpoint.spiffe)
+                && context.pool.unusable_for(&endpoint.spiffe, now) >= SESSION_WAIT
+        };
         // The node is dialed again, so that the session can return.
-        context.pool.is_cut_off(&endpoint.spiffe)
-            && context.pool.unusable_for(&endpoint.spiffe, now) >= outage::SESSION_WAIT
-            && !outage::try_connect(context, endpoint)
+        (endpoint.restarting || is_cut_off()) && !outage::try_connect(context, endpoint)
     };
     cluster.pick_for_session(session, options, is_unreachable, is_lost, now)
 }

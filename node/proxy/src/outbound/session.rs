@@ -47,7 +47,7 @@ impl AuthenticatedConnection {
 
     fn session(&self) -> Option<Session> {
         let endpoint = self.endpoint.load(Relaxed);
-        (endpoint != 0).then_some(Session::Endpoint(endpoint))
+        (endpoint != 0).then_some(Session::Endpoint { tag: endpoint, key: None })
     }
 }
 
@@ -65,8 +65,11 @@ pub(super) fn of_request(
 }
 
 fn read(context: &Context, caller: &Caller, key: &SplitKey, headers: &HeaderMap) -> Option<Session> {
-    let endpoint = named_endpoint(key, headers).map(Session::Endpoint);
-    endpoint.or_else(|| Some(Session::Key(value(context, caller, key, headers)?.into_owned())))
+    let value = value(context, caller, key, headers).map(Cow::into_owned);
+    match named_endpoint(key, headers) {
+        Some(tag) => Some(Session::Endpoint { tag, key: value }),
+        None => value.map(Session::Key),
+    }
 }
 
 /// The tag of the endpoint that has set the session cookie of this key.

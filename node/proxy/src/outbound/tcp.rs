@@ -29,6 +29,7 @@ use crate::outbound::outage::{self, OutageWait};
 use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::resume::{self, PausedClient};
 use crate::outbound::select::ReconnectWait;
+use crate::outbound::session_wait::{SESSION_WAIT, SessionWait};
 use crate::outbound::tcp_delay::{Delayed, TcpFaults};
 use crate::outbound::{Caller, Context, Destination, Stage, select, session, switchover};
 
@@ -144,6 +145,10 @@ impl Opener {
 
     /// Tries one endpoint after the other until one accepts. No data is sent before that, so none is lost.
     async fn open(&mut self, mut cluster: Arc<Cluster>, observer: &mut RequestObserver) -> Result<OpenStream, Failure> {
+        if let Some(session_wait) = self.session_wait() {
+            session_wait.wait(&mut cluster).await;
+        }
+
         loop {
             if switchover::is_pending(&cluster) {
                 let until = switchover::end_of_wait(self.deadline.at());
@@ -165,6 +170,14 @@ impl Opener {
                 Err(failure) => self.prepare_retry(&mut cluster, pick, failure, observer).await?,
             }
         }
+    }
+
+    /// UDP flows do not wait: their datagrams would be stale.
+    fn session_wait(&self) -> Option<SessionWait<'_>> {
+        if self.protocol == Protocol::Udp {
+            return None;
+        }
+        SessionWait::new(&self.context, &self.to, self.session.as_ref(), self.outage_wait.started(), self.deadline.at())
     }
 
     /// Opens another stream in place of the one to `pick`, which has failed.
@@ -208,7 +221,7 @@ impl Opener {
         let leave = async {
             // Other endpoints do not know the session.
             if session.is_some() {
-                connection.lost(outage::SESSION_WAIT).await;
+                connection.lost(SESSION_WAIT).await;
             }
             outage_wait.leave(context, to, &connection).await;
         };
@@ -234,6 +247,12 @@ impl Opener {
         observer.on_attempt_failed(&endpoint, failure.code);
         // A speculative connection is charged at its first bytes.
         self.is_charged |= !self.is_speculative && may_be_charged(failure.code);
+
+        if let Some(session_wait) = self.session_wait()
+            && Box::pin(session_wait.wait_after(failure.code, cluster)).await
+        {
+            return Ok(());
+        }
 
         if outage::is_caused_by_network(failure.code) || failure.code == ErrorCode::TryTimeout {
             // Attempts that failed in an outage do not count.

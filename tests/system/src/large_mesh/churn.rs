@@ -10,7 +10,7 @@ use rand::seq::IndexedRandom;
 use rand::{RngExt, SeedableRng};
 use serde::Serialize;
 use starling_proto::NodeId;
-use starling_proto::mesh::v1::ServiceRecord;
+use starling_proto::mesh::v1::{Drain, ServiceRecord};
 
 use super::peers::{PeerPlan, Peers, TRACKED_PREFIX, pod};
 use crate::usage;
@@ -202,7 +202,7 @@ impl Churn {
     }
 
     fn drain(&mut self, peers: &Peers, mut pod: Pod, since: Instant) {
-        pod.record.draining = true;
+        pod.record.set_drain(Drain::Leaving);
         peers.register(pod.node, &pod.record);
         self.draining.push_back((since + STAGE_TIME, pod));
     }
