@@ -14,7 +14,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   hard: { pods: 1M }
   scopeSelector:
@@ -28,7 +28,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -38,7 +38,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -48,7 +48,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -58,7 +58,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -68,7 +68,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: capture-addresses
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 data:
   purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
 ---
@@ -80,7 +80,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: network-policies
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 data:
   purpose: By default, node agents enforce NetworkPolicies if this object is as old as their DaemonSet. Do not recreate it.
 ---
@@ -167,7 +167,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [namespaces], verbs: [get, list, watch] }
   - { apiGroups: [""], resources: [services], verbs: [list, watch] }
@@ -201,7 +201,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [services], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch, create, patch, delete] }
@@ -214,7 +214,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [pods, services, namespaces], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
@@ -233,7 +233,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [services, pods], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
@@ -250,7 +250,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-controller }
 subjects: [{ kind: ServiceAccount, name: starling-controller, namespace: starling }]
 ---
@@ -261,7 +261,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-gateway }
 subjects: [{ kind: ServiceAccount, name: starling-gateway, namespace: starling }]
 ---
@@ -273,7 +273,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-node }
 subjects: [{ kind: ServiceAccount, name: starling-node, namespace: starling }]
 ---
@@ -285,7 +285,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: signing-keys
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: "system:service-account-issuer-discovery" }
 subjects: [{ apiGroup: rbac.authorization.k8s.io, kind: Group, name: "system:unauthenticated" }]
 ---
@@ -296,7 +296,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-webhook }
 subjects: [{ kind: ServiceAccount, name: starling-webhook, namespace: starling }]
 ---
@@ -308,7 +308,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [secrets, configmaps], resourceNames: [starling-controller], verbs: [get, create, patch] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [create, patch] }
@@ -323,7 +323,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-network-policies], verbs: [get] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [list, watch] }
@@ -337,7 +337,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses], verbs: [get] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-network-policies], verbs: [patch] }
@@ -351,7 +351,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-controller }
 subjects: [{ kind: ServiceAccount, name: starling-controller, namespace: starling }]
 ---
@@ -363,7 +363,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-node }
 subjects: [{ kind: ServiceAccount, name: starling-node, namespace: starling }]
 ---
@@ -375,7 +375,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-webhook }
 subjects: [{ kind: ServiceAccount, name: starling-webhook, namespace: starling }]
 ---
@@ -388,7 +388,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   clusterIP: None
   selector:
@@ -403,7 +403,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   selector:
     app.kubernetes.io/name: starling
@@ -418,7 +418,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   selector:
     matchLabels:
@@ -447,7 +447,7 @@ spec:
       terminationGracePeriodSeconds: 55
       containers:
         - name: agent
-          image: "localhost/starling:0.2.0"
+          image: "localhost/starling:0.3.0"
           args:
             - k8s
             - node
@@ -507,7 +507,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   replicas: 1
   # A controller that refuses its configuration must not replace one that works.
@@ -538,7 +538,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: "localhost/starling:0.2.0"
+          image: "localhost/starling:0.3.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -583,7 +583,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   replicas: 2
   selector:
@@ -614,7 +614,7 @@ spec:
       dnsConfig: { options: [{ name: ndots, value: "1" }] }
       containers:
         - name: gateway
-          image: "localhost/starling:0.2.0"
+          image: "localhost/starling:0.3.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -637,7 +637,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   replicas: 2
   selector:
@@ -665,7 +665,7 @@ spec:
               app.kubernetes.io/component: webhook
       containers:
         - name: webhook
-          image: "localhost/starling:0.2.0"
+          image: "localhost/starling:0.3.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -678,7 +678,7 @@ spec:
           args:
             - webhook
             - --port=10250
-            - --image=localhost/starling:0.2.0
+            - --image=localhost/starling:0.3.0
             - --seed=SEEDS
             - --fingerprint=$(STARLING_IDENTITY_FINGERPRINT)
             - --suffix=mesh
@@ -699,7 +699,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 webhooks:
   - name: namespace.sidecar.starling.mesh
     admissionReviewVersions: [v1]

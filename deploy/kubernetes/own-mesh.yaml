@@ -14,7 +14,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   hard: { pods: 1M }
   scopeSelector:
@@ -28,7 +28,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -38,7 +38,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: bootstrap
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -48,7 +48,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: enroller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -58,7 +58,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -68,7 +68,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -78,7 +78,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -88,7 +88,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: capture-addresses
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 data:
   purpose: By default, node agents capture cluster IPs and pod IPs if this object is as old as their DaemonSet. Do not recreate it.
 ---
@@ -100,7 +100,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: network-policies
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 data:
   purpose: By default, node agents enforce NetworkPolicies if this object is as old as their DaemonSet. Do not recreate it.
 ---
@@ -187,7 +187,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [namespaces], verbs: [get, list, watch] }
   - { apiGroups: [""], resources: [services], verbs: [list, watch] }
@@ -221,7 +221,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [services], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch, create, patch, delete] }
@@ -234,7 +234,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [pods, services, namespaces], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
@@ -253,7 +253,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [services, pods], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
@@ -270,7 +270,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-controller }
 subjects: [{ kind: ServiceAccount, name: starling-controller, namespace: starling }]
 ---
@@ -281,7 +281,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-gateway }
 subjects: [{ kind: ServiceAccount, name: starling-gateway, namespace: starling }]
 ---
@@ -293,7 +293,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-node }
 subjects: [{ kind: ServiceAccount, name: starling-node, namespace: starling }]
 ---
@@ -304,7 +304,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: starling-webhook }
 subjects: [{ kind: ServiceAccount, name: starling-webhook, namespace: starling }]
 ---
@@ -316,7 +316,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [secrets, configmaps], resourceNames: [starling-controller], verbs: [get, create, patch] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [create, patch] }
@@ -331,7 +331,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: bootstrap
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [starling-ca, starling-enrollers], verbs: [get, create, patch] }
 ---
@@ -343,7 +343,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: enroller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [secrets], resourceNames: [starling-backup], verbs: [list, watch, create, patch] }
 ---
@@ -355,7 +355,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-network-policies], verbs: [get] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [list, watch] }
@@ -369,7 +369,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 rules:
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses], verbs: [get] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-network-policies], verbs: [patch] }
@@ -383,7 +383,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-controller }
 subjects: [{ kind: ServiceAccount, name: starling-controller, namespace: starling }]
 ---
@@ -395,7 +395,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: bootstrap
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-bootstrap }
 subjects: [{ kind: ServiceAccount, name: starling-bootstrap, namespace: starling }]
 ---
@@ -407,7 +407,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: enroller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-enroller }
 subjects: [{ kind: ServiceAccount, name: starling-enroller, namespace: starling }]
 ---
@@ -419,7 +419,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-node }
 subjects: [{ kind: ServiceAccount, name: starling-node, namespace: starling }]
 ---
@@ -431,7 +431,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 roleRef: { apiGroup: rbac.authorization.k8s.io, kind: Role, name: starling-webhook }
 subjects: [{ kind: ServiceAccount, name: starling-webhook, namespace: starling }]
 ---
@@ -443,7 +443,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: enroller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -460,7 +460,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   clusterIP: None
   selector:
@@ -475,7 +475,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   selector:
     app.kubernetes.io/name: starling
@@ -490,7 +490,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: node
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   selector:
     matchLabels:
@@ -519,7 +519,7 @@ spec:
       terminationGracePeriodSeconds: 55
       containers:
         - name: agent
-          image: "localhost/starling:0.2.0"
+          image: "localhost/starling:0.3.0"
           args:
             - k8s
             - node
@@ -579,7 +579,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: controller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   replicas: 1
   # A controller that refuses its configuration must not replace one that works.
@@ -610,7 +610,7 @@ spec:
               app.kubernetes.io/component: controller
       containers:
         - name: controller
-          image: "localhost/starling:0.2.0"
+          image: "localhost/starling:0.3.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -655,7 +655,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: gateway
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   replicas: 2
   selector:
@@ -686,7 +686,7 @@ spec:
       dnsConfig: { options: [{ name: ndots, value: "1" }] }
       containers:
         - name: gateway
-          image: "localhost/starling:0.2.0"
+          image: "localhost/starling:0.3.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -709,7 +709,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   replicas: 2
   selector:
@@ -737,7 +737,7 @@ spec:
               app.kubernetes.io/component: webhook
       containers:
         - name: webhook
-          image: "localhost/starling:0.2.0"
+          image: "localhost/starling:0.3.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -750,7 +750,7 @@ spec:
           args:
             - webhook
             - --port=10250
-            - --image=localhost/starling:0.2.0
+            - --image=localhost/starling:0.3.0
             - --seed=dns:starling-enroller-0.starling-enroller.starling.svc.cluster.local:7960,dns:starling-enroller-1.starling-enroller.starling.svc.cluster.local:7961
             - --fingerprint=$(STARLING_IDENTITY_FINGERPRINT)
             - --suffix=mesh
@@ -771,7 +771,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: enroller
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   serviceName: starling-enroller
   replicas: 2
@@ -803,7 +803,7 @@ spec:
       dnsPolicy: ClusterFirstWithHostNet
       containers:
         - name: enroller
-          image: "localhost/starling:0.2.0"
+          image: "localhost/starling:0.3.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -852,7 +852,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: bootstrap-166e7e88
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 spec:
   template:
     spec:
@@ -862,7 +862,7 @@ spec:
       restartPolicy: OnFailure
       containers:
         - name: bootstrap
-          image: "localhost/starling:0.2.0"
+          image: "localhost/starling:0.3.0"
           resources:
             requests: { cpu: 10m, memory: 48Mi }
             limits: { memory: 512Mi }
@@ -884,7 +884,7 @@ metadata:
   labels:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
-    app.kubernetes.io/version: "0.2.0"
+    app.kubernetes.io/version: "0.3.0"
 webhooks:
   - name: namespace.sidecar.starling.mesh
     admissionReviewVersions: [v1]
