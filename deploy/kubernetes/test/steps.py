@@ -21,12 +21,11 @@ TRACES = """grep -rl starling /etc/cni/net.d || :; find /opt/lib/cni /var/lib/cn
     for netns in /run/netns/*; do nsenter --net=$netns sh -c 'nft list tables; ip rule | grep fwmark' 2>/dev/null || :; done"""
 
 
-def guide(heading: str | None = None, page: str = "kubernetes") -> list[str]:
-    """The shell blocks of a guide, or of one of its sections."""
+def guide(heading: str, page: str = "kubernetes", language: str = "sh") -> list[str]:
+    """The code blocks in a section of a page. `page` is relative to docs/guides."""
     text = (ROOT / f"docs/guides/{page}.md").read_text()
-    if heading:
-        text = text.split(f"## {heading}\n")[1].split("\n## ")[0]
-    return re.findall(r"(?s)```sh\n(.*?)```", text)
+    section = text.split(f"## {heading}\n")[1].split("\n## ")[0]
+    return re.findall(rf"(?s)```{language}\n(.*?)```", section)
 
 
 def join(mesh: Mesh) -> None:

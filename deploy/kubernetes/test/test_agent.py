@@ -1,4 +1,4 @@
-"""docs/guides/kubernetes.md with node agents: calls, readiness, policies, the border, an agent that is down, and the uninstall."""
+"""The Kubernetes guides with node agents: calls, readiness, policies, imports and exports, an agent that is down, and the uninstall."""
 
 import functools
 import json
@@ -59,7 +59,7 @@ def test_job_with_calls_completes(mesh):
 
 def test_pod_outside_the_mesh_and_vm_call_each_other(mesh):
     mesh.apply(pod("legacy", "default", SERVER, {"app": "legacy"}), service("legacy", "default", {"app": "legacy"}, http=80))
-    mesh.run("".join(guide("Services across the border")))
+    mesh.run("".join(guide("Import and export Services", "kubernetes-traffic")))
     mesh.until("kubectl exec legacy -- wget -T 2 -qO- http://web/ | grep 'web on vm'")
     mesh.until("curl -sf http://legacy.mesh/ | grep legacy")
     assert not mesh.succeeds("kubectl exec legacy -- wget -qO- http://web.mesh/")
@@ -169,7 +169,7 @@ def test_check_names_pod_without_its_sidecar(mesh):
 
 def test_uninstall_leaves_nothing(mesh):
     """helm uninstall leaves nothing, and pods start and end."""
-    mesh.run(*guide("Upgrade and uninstall"))
+    mesh.run(*guide("Uninstall", "kubernetes-operations"))
     for node in NODES:
         mesh.until(f'traces=$({TRACES}); echo "$traces"; [ -z "$traces" ]', node)
         assert mesh.run(f"cat {CNI_FILE}", node) == (HERE / "node/cni/net.d/00-pods.conflist").read_text().replace("NODE", node[-1]).strip()

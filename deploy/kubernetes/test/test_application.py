@@ -182,7 +182,8 @@ def test_plan_names_direct_callers(mesh):
 
     for command in commands("policy", "Write policies with tests"):
         follow(mesh, command)
-    for command in commands("policy", "Preview the effect") + commands("kubernetes-policy", "Find direct callers")[:1]:
+    plans = commands("policy", "Preview the effect") + commands("policy", "Deny by default")[:1]
+    for command in plans + commands("kubernetes-policy", "Find direct callers")[:1]:
         output = follow(mesh, command)
         expect(output, r"allowed +denied +monitoring/prometheus +db.shop +9090 +direct tcp")
         for hint in ("label the caller", "restart it", "NodePort"):
@@ -192,7 +193,7 @@ def test_plan_names_direct_callers(mesh):
 
 def test_audit_reports_direct_callers(mesh):
     """An audit counts and logs direct callers, and `check` warns of them."""
-    apply, metrics, _ = commands("policy", "Audit")
+    apply, metrics = commands("policy", "Audit")
     expect(follow(mesh, apply), "enforcing this change blocks .*monitoring/prometheus")
     mesh.until(f"""{metrics} | grep 'src="unknown",dst="db.shop",result="would-deny"'""", "node1")
     mesh.until(f"kubectl -n starling logs {mesh.node_agent('node1')} | grep 'would be denied: direct connection to port 9090'")
@@ -221,10 +222,10 @@ def test_any_pod_gets_in_before_the_policies(mesh, ways):
 
 
 def test_default_deny_fails_no_allowed_call(mesh):
-    diff, apply, _ = commands("policy", "Enforce")
+    diff, apply = commands("policy", "Enforce")
     expect(mesh.attempt(f"cd {mesh.files}; {diff}").stdout, "Audit")
     expect(follow(mesh, apply), r"this change blocks .*orders.shop")
-    for command in commands("policy", "Deny by default"):
+    for command in commands("policy", "Deny by default")[1:]:
         keep_calling(mesh)
         expect(follow(mesh, command), r"this change blocks .* -> front.shop")
     wait("default deny", lambda: not reached(mesh, "outsider", {"front.shop:80"}))

@@ -1,4 +1,4 @@
-"""docs/guides/kubernetes-ingress.md, with Traefik and Prometheus already running in the cluster."""
+"""The guides' steps for an ingress controller and for metrics, with Traefik and Prometheus already running in the cluster."""
 
 import json
 import re
@@ -7,15 +7,15 @@ import pytest
 from manifests import account, node_program, pod, server, service
 from mesh import Mesh, wait
 from resources import expect, resource, route_definition
-from steps import install_chart
-from testnet import ROOT, run
+from steps import guide, install_chart
+from testnet import run
 from testnet.installing import INSTALL_TIMEOUT, cached
 
 pytestmark = pytest.mark.sequential
 
-GUIDE = (ROOT / "docs/guides/kubernetes-ingress.md").read_text()
-PREVIEW, LABEL, NATIVE_LB, PROTECT, STATUS, EXPOSE_METRICS = re.findall(r"(?s)```sh\n(.*?)```", GUIDE)
-(AGENT_JOB,) = re.findall(r"(?s)```yaml\n(.*?)```", GUIDE)
+PREVIEW, LABEL, NATIVE_LB, PROTECT, STATUS = guide("Use an existing ingress controller", "kubernetes-traffic")
+(EXPOSE_METRICS,) = guide("Scrape the agents", "kubernetes-operations")
+(AGENT_JOB,) = guide("Scrape the agents", "kubernetes-operations", "yaml")
 SITE = "http://10.98.0.11:30080"
 PROMETHEUS_CONFIG = f"""global: {{ scrape_interval: 2s }}
 {AGENT_JOB}

@@ -180,5 +180,5 @@ def test_disabling_node_agents_cleans_up_after_crashes(mesh):
 def test_cleanup_manifest_works_without_helm(mesh):
     mesh.run(f"{UPGRADE} --set nodeAgent.enabled=true")
     break_agents(mesh, "--set config=invalid")
-    mesh.run(guide("Without Helm", "kubernetes-nodes")[0])
+    mesh.run(guide("Uninstall without Helm", "kubernetes-operations")[0])
     expect_clean(mesh, *NODES)

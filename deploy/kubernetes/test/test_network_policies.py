@@ -89,7 +89,7 @@ def test_policies_forbid_some_calls_without_the_mesh(before):
 
 
 def test_preview_names_calls_and_policies(mesh):
-    command, _ = guide("Preview the label")
+    command, _ = guide("Label a namespace", "kubernetes-traffic")
     output = mesh.run(command)
     assert "the mesh will enforce these NetworkPolicies: cart, cart-out, db, deny-all, front" in output, output
 

@@ -26,7 +26,7 @@ def expect_status(mesh: Mesh, status: int) -> None:
 
 def test_vm_joins_the_mesh_of_the_cluster(mesh):
     """A cluster makes a mesh of its own, and a VM joins it by the notes of the chart."""
-    notes = mesh.run(*guide("A mesh of the cluster's own"))
+    notes = mesh.run(*guide("Install a standalone mesh"))
     paragraphs = [paragraph for paragraph in notes.split("NOTES:")[1].split("\n\n") if paragraph.startswith("  ")]
     export, token, label, look = (f"cd /var/tmp\n{paragraph}" for paragraph in paragraphs)
     mesh.run(export)
@@ -47,7 +47,7 @@ def test_rbac_decides_who_gets_in(mesh, laptop):
     laptop.fails("starling status --context expired", 5, "invalid or expired")
 
     mesh.run("kubectl -n starling create rolebinding viewer --clusterrole view --serviceaccount default:viewer")
-    mesh.run(guide(page="kubeconfig")[1])
+    mesh.run(*guide("Grant access", "kubernetes-operations"))
     mesh.until(laptop.command("starling status"), "vm2")
     laptop.fails("starling status --context viewer", 5, "cannot connect to pod", "forbidden")
 
@@ -58,7 +58,7 @@ def test_rbac_decides_who_gets_in(mesh, laptop):
 
 
 def test_changes_need_only_a_kubeconfig_and_a_key(mesh, laptop):
-    assert "GET /" in laptop.run(guide(page="kubeconfig")[0])
+    assert "GET /" in laptop.run(*guide("Use a kubeconfig", "kubernetes-operations"))
     expect_status(mesh, 403)
     laptop.run("starling delete -f - --dir CA", POLICY)
     expect_status(mesh, 200)
@@ -135,7 +135,8 @@ def test_mesh_returns_after_a_power_failure_of_all_nodes(mesh):
 
 
 def test_one_command_lets_kubectl_manage_policies(mesh):
-    allow, _, protect, _ = guide(page="kubernetes-resources")
+    (allow,) = guide("Allow a namespace", "kubernetes-policy")
+    (protect,) = guide("Apply policies and quotas", "kubernetes-policy")
     mesh.run(f"cd /var/tmp\n{allow}{protect}")
     assert status_of(mesh, "PUT") == "403"
     mesh.until("starling members | grep 'starling-controller.*alive'")

@@ -11,7 +11,7 @@ from steps import CNI_FILE, SERVER, guide, log_of
 
 pytestmark = pytest.mark.sequential
 
-INSTALL = guide("A mesh of the cluster's own")[0].strip() + " --set gateway.enabled=false,webhook.replicas=1"
+INSTALL = guide("Install a standalone mesh")[0].strip() + " --set gateway.enabled=false,webhook.replicas=1"
 CALLS = "while :; do wget -T 2 -qO- http://db.shop.svc.cluster.local./ 2>&1 || echo failed; sleep 0.2; done"
 STARLING = "cd /var/tmp; starling --kube"
 # The comments list certificates, which new nodes replace.

@@ -1,4 +1,4 @@
-"""Tests docs/guides/kubernetes-resources.md: routes, policies and quotas as Kubernetes resources."""
+"""Tests docs/guides/kubernetes-policy.md: routes, policies and quotas as Kubernetes resources."""
 
 import json
 import re
@@ -11,7 +11,10 @@ from steps import ORDERS, UPGRADE, guide, join, status_of
 
 pytestmark = pytest.mark.sequential
 
-ALLOW, CANARY, PROTECT, REPLACE = guide(page="kubernetes-resources")
+(ALLOW,) = guide("Allow a namespace", "kubernetes-policy")
+(CANARY,) = guide("Split traffic", "kubernetes-policy")
+(PROTECT,) = guide("Apply policies and quotas", "kubernetes-policy")
+(REPLACE,) = guide("Override a resource", "../reference/kubernetes")
 CONTROLLER = "starling.mesh/controller"
 POLICIES = "crd/authorizationpolicies.starling.mesh"
 GET_ONLY = {"to": [{"methods": ["GET"]}]}

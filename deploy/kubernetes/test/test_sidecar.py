@@ -58,7 +58,7 @@ def test_injected_pods_and_vms_call_each_other(mesh):
         mesh.run(guide("Join the mesh of your VMs")[0].splitlines()[0], vm)
     mesh.run("""kubectl create namespace shop --save-config && kubectl label namespace shop pod-security.kubernetes.io/enforce=restricted
         kubectl -n shop create quota limits --hard limits.cpu=10,limits.memory=10Gi""")
-    mesh.run(*guide("Sidecar"))
+    mesh.run(*guide("Use sidecars"))
     expect_calls(mesh)
     log = mesh.run("kubectl -n shop logs deployment/orders -c starling")
     assert "chown" not in log and "chmod" not in log, log
