@@ -306,7 +306,7 @@ impl Instances {
             {
                 let cause = format!("if the others fail, {canary} gets {:.0} times its load", 1.0 / rule.share(canary));
                 let hint =
-                    "it sheds the excess; with the annotation starling.mesh/failover: \"off\" those requests get 503";
+                    "to return 503 for those requests instead, set the annotation starling.mesh/failover: \"off\"";
                 found.push(Problem::new(&canary.key, cause, hint));
             }
         }

@@ -285,7 +285,7 @@ async fn usage_names_callers_and_nodes_and_hides_header_values() {
     let limits = "{ requests: 2, per: month, by: \"header:x-api-key\" }, { requests: 1000, per: second, by: caller }";
     let applied = mesh.apply_text(&web, &quota(limits, "")).await.succeeds();
     assert!(
-        applied.stdout.contains("1000 per second by caller over 1 node: at most 1000 in any second"),
+        applied.stdout.contains("1000 per second by caller over 1 node: at most 1000 in any second, 1000 on average"),
         "{applied:?}"
     );
     apply(&mesh, &[&orders, &web], &quota(limits, "")).await;

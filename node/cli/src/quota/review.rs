@@ -129,7 +129,7 @@ fn bound(limit: &Limit, nodes: usize) -> Option<String> {
     } else {
         let reserve = (limit.burst - limit.requests).next_multiple_of(nodes as u64) as f64;
         let second = max_per_second(limit.requests, nodes) + reserve;
-        let minute = (limit.requests as f64 * MAX_MINUTE_FACTOR + reserve / 60.0).ceil();
+        let minute = (limit.requests as f64 * MAX_MINUTE_FACTOR + reserve / 60.0).ceil().min(second);
         format!("{second:.0} in any second, {minute:.0} on average over a minute")
     };
     Some(format!("{} over {}: at most {most}", limit.name, counted(nodes, "node")))
