@@ -60,9 +60,10 @@ def update(machine: Machine, options: str = "") -> None:
     assert not any(line.startswith(("W:", "N:", "A:")) for line in output.splitlines()), output
 
 
-def follow_guide(machine: Machine, block: int, answer: str) -> None:
-    """Runs a shell block of the installation guide, and gives each command the answer as its input."""
-    commands = re.findall(r"(?s)```sh\n(.*?)```", (HERE / "../../docs/guides/install.md").read_text())[block]
+def follow_guide(machine: Machine, keyword: str, answer: str) -> None:
+    """Runs the installation guide's shell block that contains the keyword, and gives each command the answer as its input."""
+    blocks = re.findall(r"(?s)```sh\n(.*?)```", (HERE / "../../docs/guides/install.md").read_text())
+    [commands] = [block for block in blocks if keyword in block]
     for command in commands.replace("SITE", URL).replace("sudo ", "").splitlines():
         machine.shell(f"echo {answer} | ({command}\n)")
 
@@ -123,12 +124,12 @@ def test_checksums_are_complete_and_signed(site, network):
 def test_three_commands_make_a_fresh_debian_a_member(a, b, site, network):
     run(site.binary, "ca", "init", "--dir", site.ca, "--trust-domain", "release.example")
     run(site.binary, "ca", "enroller", "--dir", site.ca, "--name", "a", "--service", "*/*", "--out", network.directory / "identity")
-    follow_guide(a, 1, "y")
+    follow_guide(a, "SITE/starling.sources", "y")
     update(a)
     a.copy(network.directory / "identity", "/etc/starling/identity")
     a.shell("systemctl start starling")
     b.shell(f"! curl -fsS {URL}/starling.sh | head -c -20 | sh && test ! -e /etc/apt/sources.list.d/starling.sources")
-    follow_guide(b, 0, site.token("b"))
+    follow_guide(b, "SITE/starling.sh", site.token("b"))
     wait_for_member(a, "b")
 
 
