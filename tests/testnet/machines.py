@@ -15,7 +15,7 @@ from .podman import configure_podman
 from .waiting import MAX_WAIT_SECONDS, until
 
 NEWEST_DEBIAN = "trixie"
-PACKAGES = "systemd-sysv,systemd-resolved,libnss-resolve,dbus,adduser,iproute2,nftables,curl,python3,logrotate,redis-tools,rpm,procps"
+PACKAGES = "systemd-sysv,systemd-resolved,libnss-resolve,dbus,adduser,iproute2,nftables,curl,python3,logrotate,redis-tools,rpm,procps,sudo"
 
 
 def file_system(release: str | None, programs: Sequence[str]) -> Path:

@@ -77,7 +77,7 @@ def prepare(machine: Machine, others: list[str]) -> None:
         "caller": f"python3 /root/caller.py all {' '.join(others)}",
     }
     for unit, command in units.items():
-        # Programs stop after the agent, as docs/guides/install.md advises.
+        # Programs stop after the agent, as docs/reference/installation.md advises.
         order = "" if unit == "caller" else "[Unit]\\nBefore=starling.service\\n"
         text = f"{order}[Service]\\nExecStart=%s\\n[Install]\\nWantedBy=multi-user.target\\n"
         machine.shell(f"printf '{text}' \"{command}\" >/etc/systemd/system/{unit}.service")

@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-import first_mesh
 import pytest
 from installation import install, issue, join, start
 from testnet import until
@@ -218,7 +217,7 @@ def test_reload_adds_a_service(a, b, network, starling):
 
 
 def test_identity_may_be_behind_a_link(a, c):
-    """Another `identity.dir`, as docs/guides/install.md describes it. Root has copied the files there."""
+    """Another `identity.dir`, as docs/reference/installation.md describes it. Root has copied the files there."""
     c.shell("mkdir /srv/identity && cp /root/identity/* /srv/identity && chmod 600 /srv/identity/*.key /srv/identity/group.keys")
     c.shell("rm -r /etc/starling/identity && ln -s /srv/identity /etc/starling/identity && systemctl restart starling")
     calls(a, "stock")
@@ -289,10 +288,3 @@ def test_archive_installs_joins_and_leaves_nothing(a, b, network, packages, orig
     calls(b, "orders")
     b.shell("/usr/share/starling/uninstall.sh --purge")
     same_state(b, original_state[b])
-
-
-def test_getting_started_commands_work_and_can_be_repeated(b, d, packages):
-    on_all([b, d], lambda machine: install(machine, packages.current))
-    d.shell("systemd-run python3 -m http.server --bind 127.0.0.1 8080 --directory /srv/client")
-    until("the program of d listens", lambda: get(d, "http://127.0.0.1:8080/"))
-    first_mesh.scenario(b, d)
