@@ -58,6 +58,10 @@ dashboard *ARGS:
 # Regenerate the pictures in docs/images
 screenshots: (dashboard "--screenshots")
 
+# Render the manual as a website in target/manual, and check its links
+manual *ARGS:
+    deploy/manual/build {{ARGS}}
+
 # Build the API documentation
 doc:
     RUSTDOCFLAGS="-D warnings" cargo doc --no-deps

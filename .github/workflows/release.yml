@@ -92,6 +92,13 @@ jobs:
           chmod +x programs/*/starling
           deploy/release/publish site --url "$RELEASE_URL" --key "$RUNNER_TEMP/release.key" \
             --binary programs/amd64/starling --binary programs/arm64/starling
+      - name: Render the manual
+        if: ${{ !contains(github.ref_name, '-') }}
+        env:
+          STARLING_SOURCE_URL: ${{ github.server_url }}/${{ github.repository }}/blob/${{ github.ref_name }}
+        run: |
+          cargo install --locked mdbook@0.5.2 lychee@0.23.0
+          deploy/manual/build site/manual
       - name: Upload
         env:
           GH_TOKEN: ${{ github.token }}
