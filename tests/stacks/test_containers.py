@@ -252,7 +252,7 @@ def test_wrong_container_affects_no_other_and_check_names_the_cause(mesh):
 
 @only_podman
 def test_time_until_capture(mesh):
-    """Prints the times of docs/guides/containers.md."""
+    """Prints the times that docs/reference/containers.md describes."""
     engine = mesh.engines[0]
     # The calls overlap, because one that begins too early may wait for a second.
     script = f"until [ -s /got ]; do wget -q -O - {ORDERS} >>/got 2>/dev/null & usleep 20000; done; echo captured; sleep 3600"

@@ -338,7 +338,7 @@ impl Node {
     }
 
     /// Asks peers to prefer other nodes, finishes open requests and leaves the mesh. The node serves until then: it may
-    /// be the only instance of a service, and a new process may replace it at once (decision 32).
+    /// be the only instance of a service, and a new process may replace it at once (decision 26).
     ///
     /// Calls `set_paused` before the node stops accepting connections, and when it accepts them again.
     pub async fn stop(self, successor: Successor, set_paused: impl AsyncFn(bool)) -> Stopped {

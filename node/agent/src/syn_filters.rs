@@ -1,4 +1,4 @@
-//! Keeps the verdicts for unavailable instances in the rules of the host, and of all its pods and containers (decision 89).
+//! Keeps the verdicts for unavailable instances in the rules of the host, and of all its pods and containers (decision 6).
 
 mod verdicts;
 

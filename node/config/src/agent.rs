@@ -237,7 +237,7 @@ keys! {
     pub struct Log {
         /// Level of the log on stderr. `trace` shows the same as `debug`.
         level: LevelFilter = Type::new(schema::listed(LEVELS), read_level).default("info");
-        /// [Access log](../guides/observability.md#access-log): one JSON line for each request.
+        /// [Access log](observability.md#access-log): one JSON line for each request.
         access: Option<AccessLog> = Type::path("`\"stdout\"`, `\"off\"` or path", read_access_log).default("off");
     }
 }
@@ -246,7 +246,7 @@ keys! {
     /// `[telemetry]`
     #[derive(Debug, Clone, PartialEq)]
     pub struct Telemetry {
-        /// URL of an OTLP collector, such as `http://127.0.0.1:4318`, with or without `/v1/traces`. Without it, the [`OTEL_*` variables](../guides/prometheus-and-otlp.md#variables) apply.
+        /// URL of an OTLP collector, such as `http://127.0.0.1:4318`, with or without `/v1/traces`. Without it, the [`OTEL_*` variables](observability.md#variables) apply.
         otlp: Option<http::Uri> = Type::new("URL", otlp::url).optional("none").restart();
         /// Transport to the collector.
         otlp_protocol: otlp::OtlpProtocol = Type::new(schema::listed(otlp::PROTOCOLS.iter().map(|(word, _)| *word)), otlp::protocol).default("http/protobuf").restart();
@@ -264,7 +264,7 @@ keys! {
         otlp_interval: Duration = schema::duration().default("60s").restart();
         /// Share of requests that are traced if the client has made no sampling decision.
         sampling: f64 = Type::new("0.0 to 1.0", read::fraction).default(0.01).restart();
-        /// Paths, and query parameters of GET requests, that mark [long polls](../guides/observability.md#streams-and-long-polls). Their wait is no latency, and cancelling them is no timeout.
+        /// Paths, and query parameters of GET requests, that mark [long polls](observability.md#streams-and-long-polls). Their wait is no latency, and cancelling them is no timeout.
         long_polls: Vec<LongPoll> = schema::list("list of patterns", LongPoll::read).default(long_poll::DEFAULTS).restart();
         /// Let other members read the counts, latencies and events of this node. Paths, traces and log lines always need an auditor's key.
         share: bool = schema::boolean().default(true);

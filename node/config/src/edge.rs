@@ -50,7 +50,7 @@ keys! {
         });
         /// Proxies in front of this ingress, whose [forwarding headers](headers-and-errors.md#forwarding-headers) are kept.
         trusted: Vec<IpNet> = Type::new("list of IP addresses and networks", networks).or_empty();
-        /// Header that programs get if a request has no trace context, unless their service sets this key. See [Trace context](../guides/prometheus-and-otlp.md#trace-context).
+        /// Header that programs get if a request has no trace context, unless their service sets this key. See [Trace context](observability.md#trace-context).
         traceparent: Option<TraceparentMode> = traceparent_type().optional("that of the mesh");
         /// Calling service of the requests. The certificate must name it.
         source: Option<ServiceName> = schema::service().optional("that of the node");

@@ -57,7 +57,7 @@ keys! {
         /// Session affinity: keep the requests of a user at one endpoint, by the cookie, header or caller that this names, such as
         /// `"cookie:session"`. See [Session affinity](#session-affinity).
         split_by: Option<SplitBy> = Type::new("list of keys", read_split_by).optional("none");
-        /// Header that the program gets if a request has no trace context. See [Trace context](../guides/prometheus-and-otlp.md#trace-context).
+        /// Header that the program gets if a request has no trace context. See [Trace context](observability.md#trace-context).
         traceparent: Option<TraceparentMode> = traceparent_type().optional("that of the ingress or mesh");
         /// User that the program runs as, by name or number. See [Calling service](#calling-service).
         user: Option<User> = Type::new("string or integer", read_user).optional("none");

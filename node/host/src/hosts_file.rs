@@ -1,4 +1,4 @@
-//! The lines of `/etc/hosts` with which programs resolve their own instance name without the agent (decision 90).
+//! The lines of `/etc/hosts` with which programs resolve their own instance name without the agent (decision 6).
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, Write};

@@ -1,4 +1,4 @@
-//! Keeps the documents and the hosts of a cluster's own mesh in a Secret, for the day when all its nodes are gone (decision 93).
+//! Keeps the documents and the hosts of a cluster's own mesh in a Secret, for the day when all its nodes are gone (decision 48).
 //!
 //! The enrollers write it. A new one reads it from its mount before it starts, so it never hands out an empty mesh.
 

@@ -1,4 +1,4 @@
-//! Applies the cluster's network policies to calls through the mesh, which never cross a pod's network interface (decision 92).
+//! Applies the cluster's network policies to calls through the mesh, which never cross a pod's network interface (decision 74).
 //!
 //! [`rules`] decides like a network plugin. [`filter`] splits that decision between the calling and the serving node.
 

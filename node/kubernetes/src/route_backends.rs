@@ -1,5 +1,5 @@
 //! The Services that route resources lead to. The controller lists them in a `ConfigMap`, and node agents offer their pods
-//! even if those are outside the mesh (decision 95).
+//! even if those are outside the mesh (decision 71).
 
 use std::collections::BTreeSet;
 

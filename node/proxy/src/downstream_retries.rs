@@ -13,7 +13,7 @@ use starling_proto::ServiceName;
 /// Which services call which, as far as there are retries at the called service or below. Usually there are none: then
 /// a response costs one atomic load.
 ///
-/// Clients get these retries reported, so that one retry budget covers the whole call chain (decision 25).
+/// Clients get these retries reported, so that one retry budget covers the whole call chain (decision 7).
 #[derive(Debug, Default)]
 pub struct DownstreamRetries {
     has_retries: AtomicBool,

@@ -1,4 +1,4 @@
-//! Keeps the sockets of paused connections while this agent or its peer restarts (decision 88).
+//! Keeps the sockets of paused connections while this agent or its peer restarts (decision 26).
 //!
 //! ```text
 //! running -- pause --> paused -- this agent restarts --> in a parcel --> paused, in the next process

@@ -1,4 +1,4 @@
-//! Applies a cluster's network policies to calls through the mesh, which its network plugin never sees (decision 92).
+//! Applies a cluster's network policies to calls through the mesh, which its network plugin never sees (decision 74).
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;

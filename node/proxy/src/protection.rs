@@ -1,4 +1,4 @@
-//! The policies in effect for local instances, and the policies and quotas that follow a route to other services (decision 57).
+//! The policies in effect for local instances, and the policies and quotas that follow a route to other services (decision 39).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

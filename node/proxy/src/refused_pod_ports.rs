@@ -1,5 +1,5 @@
 //! The ports of pods that have refused a call of this node. While they stay closed, `connect()` must fail there, so that a
-//! client tries the next address of a headless Service (decision 89).
+//! client tries the next address of a headless Service (decision 6).
 
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;

@@ -1,6 +1,6 @@
 //! Congestion control of QUIC connections: CUBIC, with two additions.
 //!
-//! **On a long path, each stream that is sending has a window** (decision 99). Without the mesh, these streams would be TCP
+//! **On a long path, each stream that is sending has a window** (decision 19). Without the mesh, these streams would be TCP
 //! connections, and a lost packet would slow down only one of them. quinn does not tell whose packet was acknowledged or lost.
 //! But it serves the streams in turn, so their windows take turns too.
 //!

@@ -1,4 +1,4 @@
-//! Decides whether a peer is so far away that windows limit the throughput (decision 99).
+//! Decides whether a peer is so far away that windows limit the throughput (decision 19).
 
 use std::time::{Duration, Instant};
 

@@ -23,7 +23,7 @@ pub const CHALLENGE: usize = 32;
 
 /// What a request is bound to: it is worth nothing for another enroller or on another connection.
 ///
-/// The exporter of TLS would do the same, but rustls does not offer it for connections over TCP (docs/decisions/0038).
+/// The exporter of TLS would do the same, but rustls does not offer it for connections over TCP (docs/decisions/0005).
 #[derive(Debug, Clone, Copy)]
 pub struct Binding {
     /// Gossip key of the enroller.

@@ -1,4 +1,4 @@
-//! Pods that the mesh serves at their own address, at every TCP port (decision 70).
+//! Pods that the mesh serves at their own address, at every TCP port (decision 69).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;

@@ -1,4 +1,4 @@
-//! The process that applies the faults of links to all packets of the virtual hosts (decision 80).
+//! The process that applies the faults of links to all packets of the virtual hosts (decision 52).
 //!
 //! Without a fault, packets cross a bridge of the kernel. While a fault affects what a host sends, the kernel
 //! [diverts](diversion) that host's frames to this process, which [forwards](forwarder) them as the [links](impairments)

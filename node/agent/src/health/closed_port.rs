@@ -1,4 +1,4 @@
-//! Finds out whether a TCP port refuses connections, so that callers can refuse them, too (decision 89).
+//! Finds out whether a TCP port refuses connections, so that callers can refuse them, too (decision 6).
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! `starling split --canary`: raises the share of a version in steps, and promotes it or rolls it back (decision 98).
+//! `starling split --canary`: raises the share of a version in steps, and promotes it or rolls it back (decision 50).
 
 mod evidence;
 mod report;

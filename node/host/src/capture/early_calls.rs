@@ -1,4 +1,4 @@
-//! Lets a container call the mesh before it is captured (decision 97). Its first packets are dropped instead of rejected, so TCP
+//! Lets a container call the mesh before it is captured (decision 85). Its first packets are dropped instead of rejected, so TCP
 //! repeats them, and by then the container has its rules.
 
 use std::io;

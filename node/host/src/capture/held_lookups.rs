@@ -1,4 +1,4 @@
-//! Lets a container look up the Compose name of another host before it is captured (decision 97). The host drops the query that
+//! Lets a container look up the Compose name of another host before it is captured (decision 85). The host drops the query that
 //! the engine cannot answer, so the resolver repeats it, and by then the container has its rules.
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! The addresses of `source_address = "per-node"`, and the route that lets an unprivileged agent bind them (decision 91).
+//! The addresses of `source_address = "per-node"`, and the route that lets an unprivileged agent bind them (decision 76).
 
 use std::io;
 use std::net::{Ipv4Addr, UdpSocket};

@@ -1,4 +1,4 @@
-//! Makes `connect()` fail at some ports of virtual IPs and pod IPs, before the redirect lets it succeed (decision 89).
+//! Makes `connect()` fail at some ports of virtual IPs and pod IPs, before the redirect lets it succeed (decision 6).
 //!
 //! The agent fills the sets with datagrams, like those of [`super::registration`]. The destination of a datagram is the
 //! element, and its length selects the set. Elements expire after three seconds.

@@ -1,4 +1,4 @@
-//! A running pod keeps the protection of a Service that no longer selects it, until the pod or the policy ends (decision 94).
+//! A running pod keeps the protection of a Service that no longer selects it, until the pod or the policy ends (decision 39).
 
 use starling_proto::{Protocol, ServiceName};
 

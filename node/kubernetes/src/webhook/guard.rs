@@ -1,4 +1,4 @@
-//! Makes labelled pods wait while no replica responds, but only where the API server can reach the webhook (decision 73).
+//! Makes labelled pods wait while no replica responds, but only where the API server can reach the webhook (decision 48).
 //!
 //! The chart's entry with `failurePolicy: Fail` has no rules. A replica adds them once a probe has reached the webhook, and removes
 //! them if its probes keep failing.

@@ -1,4 +1,4 @@
-//! Judges the steps of a guarded release (decision 98).
+//! Judges the steps of a guarded release (decision 50).
 
 #[cfg(test)]
 mod tests;

@@ -1,4 +1,4 @@
-//! Finds out whether one version of a service does worse than another one (decision 98).
+//! Finds out whether one version of a service does worse than another one (decision 50).
 //!
 //! Versions are compared only within short periods. Otherwise a version would take the blame for an outage of a shared dependency,
 //! just because failover has sent it more requests in that time.

@@ -21,7 +21,7 @@ const RATE: u64 = 5_000;
 
 /// One node calls all services alike. Latencies vary by a factor of 20, 1 % of the requests fail, and 1 % are sampled.
 #[test]
-#[ignore = "a measurement of 18 million requests: docs/benchmarks.md has its command"]
+#[ignore = "a measurement of 18 million requests: tests/bench/README.md has its command"]
 fn hour_of_1500_services_at_5000_requests_a_second_stays_within_the_budget() {
     let (settings, directory) = (starling_config::Telemetry::default(), tempfile::tempdir().unwrap());
     let services: Vec<ServiceName> =

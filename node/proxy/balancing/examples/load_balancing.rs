@@ -1,4 +1,4 @@
-//! Prints the tables of docs/decisions/0022 and 0031. Run it with `--release` and one argument:
+//! Compares methods of load balancing and hedging in a simulation (decisions 22 and 7). Run it with `--release` and one argument:
 //!
 //! - `tables`: simulated p99 latency of each load-balancing policy
 //! - `hedges`: simulated p99 latency with and without hedged requests

@@ -1,4 +1,4 @@
-//! Prints the tables of docs/decisions/0024: load shedding beside Gradient2 and Vegas, in a simulation. Run it with `--release`.
+//! Compares load shedding with Gradient2 and Vegas in a simulation (decision 24). Run it with `--release`.
 
 // Simulation results need no exact conversions.
 #![allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, unreachable_pub)]

@@ -1,4 +1,4 @@
-//! The subset of a large service that this node calls (decision 84).
+//! The subset of a large service that this node calls (decision 22).
 //!
 //! Each called node costs a connection for each worker thread. A caller ranks all nodes by a hash of both names, and uses
 //! the first ones. The rank does not depend on the service, so services share connections. The subset grows with the

@@ -16,7 +16,7 @@ use crate::locality::PriorityLevel;
 use crate::{Cluster, Entry, Pick, PickError};
 
 /// Endpoints compared for each request. More find the best one sooner, but make callers with the same reports choose
-/// the same endpoint. Measured in docs/decisions/0022.
+/// the same endpoint. See decision 22.
 const SAMPLE_SIZE: usize = 6;
 /// All endpoints of a service up to this size are compared.
 const MAX_FULL_SCAN: usize = 20;

@@ -19,7 +19,7 @@ const MIN_SPREAD: f64 = 4.0;
 ///
 /// A plain average of latencies describes the load of a moment ago, and callers that follow it all choose the endpoint
 /// that was idle then. Instead, a least-squares line is fitted to recent latencies over requests in flight and
-/// evaluated at the current number. docs/decisions/0022 has the figures.
+/// evaluated at the current number. See decision 22.
 ///
 /// Shared by worker threads: reading is one atomic load, and of two concurrent samples one may be lost.
 #[derive(Debug)]

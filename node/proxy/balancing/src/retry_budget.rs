@@ -36,7 +36,7 @@ const MAX_PERMILLE: u32 = 1_000;
 /// is shared: each response reports the retries below the service that sends it ([`RetryBudget::retry_load`],
 /// `Load.retry_permille`), and a caller may use only the remainder ([`RetryBudget::on_downstream_report`]). With own
 /// retries `r` and downstream retries `b`, `(1 + r) (1 + b) <= 1 + budget`. While the downstream reports rise, this
-/// node does not retry: services closer to the failure may need the whole budget. See docs/decisions/0025.
+/// node does not retry: services closer to the failure may need the whole budget. See docs/decisions/0007.
 ///
 /// Shared by all worker threads. The budget is never exceeded: a retry is counted first and refunded if it was too
 /// many, so two threads may both be refused the last retry but never both get it.

@@ -1,5 +1,5 @@
 //! Sends large requests and responses over TCP, where a byte costs half the CPU time that it costs over QUIC (decision
-//! 30). The size of an upload is known from its length. The size of a response is predicted from the last one in the
+//! 19). The size of an upload is known from its length. The size of a response is predicted from the last one in the
 //! same directory.
 
 use std::hash::{BuildHasher, Hash, Hasher};

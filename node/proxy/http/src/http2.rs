@@ -1,4 +1,4 @@
-//! Keeps an invalid HTTP/2 message from ending its connection (decision 60).
+//! Keeps an invalid HTTP/2 message from ending its connection (decision 15).
 //!
 //! A malformed message is an error of its stream (RFC 9113, section 8.1.1), but `h2` often ends the whole connection.
 //! [`FrameFilter`] reads each header block first, and replaces an invalid one with a block that carries [`InvalidFields`].

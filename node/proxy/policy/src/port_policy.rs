@@ -1,4 +1,4 @@
-//! The policies that a call to one port must pass: those of its service, its alias and its siblings (decision 67).
+//! The policies that a call to one port must pass: those of its service, its alias and its siblings (decision 39).
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};

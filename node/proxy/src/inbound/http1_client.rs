@@ -1,6 +1,6 @@
 //! An HTTP/1.1 client for local applications (RFC 9112), specialized for proxying: heads are converted between the hop
 //! and HTTP without a map of headers, and a connection has neither a task nor a buffer of its own.
-//! `docs/decisions/0015-http1-client.md` gives the reasons.
+//! `docs/decisions/0015-http.md` gives the reasons.
 
 mod pool;
 mod pools;

@@ -1,5 +1,5 @@
 //! Protocol detection for connections that may carry anything: tunnels, an ingress with one service, and services of protocol
-//! `detect`. HTTP takes the request pipeline, and other bytes are relayed as TCP (decision 56).
+//! `detect`. HTTP takes the request pipeline, and other bytes are relayed as TCP (decision 15).
 
 mod first_line;
 pub(super) mod guard;

@@ -1,4 +1,4 @@
-//! Requests to a headless Service whose pod does not take them (decision 70).
+//! Requests to a headless Service whose pod does not take them (decision 69).
 //!
 //! A client tries the next address of a name if its connection is refused. The agent has accepted that connection, so it tries
 //! the next pod in the client's place.

@@ -1,6 +1,6 @@
 //! HTTP/1.1 server for local programs and ingress clients (RFC 9112). Ambiguous requests are refused and counted,
 //! interim responses and trailers are forwarded, a client that half-closes its connection still gets its response, and
-//! each failure gets an error response of the mesh (decision 21).
+//! each failure gets an error response of the mesh (decision 15).
 
 mod external;
 mod writer;

@@ -1,6 +1,6 @@
 //! HTTP/2 server for local programs, which use it without TLS by prior knowledge, and for ingress clients (RFC 9113).
 //! It uses `h2`, the layer below hyper, since hyper forwards neither interim responses nor the reason of a reset
-//! (decision 21).
+//! (decision 15).
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};

@@ -1,5 +1,5 @@
 //! Moves a busy relay from QUIC to a dedicated TCP connection, where bulk data takes a third of the CPU time (decision
-//! 27).
+//! 19).
 //!
 //! The client's node opens the connection and names the relay. When the server's node agrees, each side announces after
 //! how many bytes the new stream continues the old one, so that no byte is lost, repeated or reordered. Until then

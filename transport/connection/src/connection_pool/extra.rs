@@ -1,7 +1,7 @@
 //! Connections over TCP beside the primary one to a peer, dialed on demand.
 //!
-//! On a short path, bulk transfers share one, where a byte takes less CPU time than over QUIC (decision 30). On a long path they
-//! would share its congestion window, so each stream gets a connection to itself (decision 99).
+//! On a short path, bulk transfers share one, where a byte takes less CPU time than over QUIC (decision 19). On a long path they
+//! would share its congestion window, so each stream gets a connection to itself (decision 19).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! TLS over a TCP socket, with the buffered API of rustls. Unlike the streams of `tokio-rustls`, it reads and writes
-//! several records per system call (docs/decisions/0058).
+//! several records per system call (docs/decisions/0019).
 
 use std::future::Future;
 use std::io::{self, BufRead, IoSlice, Write};

@@ -20,7 +20,7 @@ async fn run_timers() {
 }
 
 /// quinn returns to the previous path with the loss timer of the abandoned one. With its debug assertions, this aborts
-/// the process (`docs/decisions/0055-quinn-debug-assertions.md`).
+/// the process (`docs/decisions/0003-quic-connections.md`).
 #[tokio::test]
 async fn connection_survives_a_failed_path_validation() {
     let mesh = Mesh::new();

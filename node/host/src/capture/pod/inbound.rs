@@ -1,4 +1,4 @@
-//! Rules that keep direct connections out of a protected pod (decision 70).
+//! Rules that keep direct connections out of a protected pod (decision 69).
 //!
 //! The agent and the kubelet connect from the node's address. So does masqueraded traffic, such as that of a `NodePort`.
 //! A packet mark does not cross into the pod, so the node flags such packets with a low TTL.

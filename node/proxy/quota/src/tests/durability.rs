@@ -92,7 +92,7 @@ fn many_keys_reach_a_new_node_within_seconds() {
 }
 
 #[test]
-#[ignore = "measures the memory of the process; docs/benchmarks.md has the command"]
+#[ignore = "measures the memory of the process; tests/bench/README.md has the command"]
 fn memory_of_a_full_table() {
     let resident_kib = || {
         let status = std::fs::read_to_string("/proc/self/status").unwrap();
