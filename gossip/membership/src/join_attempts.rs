@@ -96,6 +96,11 @@ impl JoinAttempts {
         known.retain(|(_, at), _| *at != Some(address));
     }
 
+    /// The name of a seed has addresses again.
+    pub(crate) fn on_resolved(&self, seed: String) {
+        self.known.lock().remove(&(seed, None));
+    }
+
     /// Drops failures of a seed that is no longer configured. A successful join still counts.
     pub(crate) fn on_seed_removed(&self, seed: &str) {
         let mut known = self.known.lock();
@@ -167,6 +172,16 @@ mod tests {
         join_attempts.on_member_up(at(2).unwrap());
         assert_eq!(join_attempts.current(start).len(), 1);
         assert_eq!(join_attempts.current(start + Duration::from_mins(5)), []);
+    }
+
+    #[test]
+    fn failed_lookup_is_forgotten_when_the_name_resolves() {
+        let join_attempts = JoinAttempts::default();
+        let now = Instant::now();
+        join_attempts.on_result("dns:seeds:7947".into(), None, Unreachable("no address".into()), now);
+
+        join_attempts.on_resolved("dns:seeds:7947".into());
+        assert_eq!(join_attempts.current(now), []);
     }
 
     #[test]

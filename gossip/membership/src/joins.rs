@@ -227,7 +227,10 @@ impl Joiner {
             let family = if self.resolver.family.is_ipv4() { "IPv4" } else { "IPv6" };
             let outcome = JoinOutcome::Unreachable(format!("the name has no {family} address"));
             self.shared.join_attempts.on_result(seed.to_string(), None, outcome, Instant::now());
+        } else {
+            self.shared.join_attempts.on_resolved(seed.to_string());
         }
+
         for at in addresses.iter().filter(|at| self.is_live_member_at(**at)) {
             self.shared.join_attempts.on_member_up(*at);
         }
