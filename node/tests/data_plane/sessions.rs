@@ -1,4 +1,4 @@
-//! Sessions of `split_by` while their node restarts, pauses or leaves.
+//! Sessions of `split_by` during retries and splits, and while their node restarts, pauses or leaves.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::Response;
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::{Backend, full};
+use crate::backend::{Backend, full, read_head};
 use crate::client::{call, get, post, with_headers};
 use crate::nodes::{NodeBuilder, TestMesh, TestNode, eventually, trio, wait_for};
 
@@ -134,4 +134,38 @@ async fn request_that_begins_in_a_pause_waits_two_seconds_for_its_endpoint() {
     let waited = paused_at.elapsed();
     let is_down = web.endpoints("orders").len() == 1;
     assert!(waited >= Duration::from_secs(2) || is_down, "it moved after {waited:?}");
+}
+
+#[tokio::test]
+async fn get_is_retried_at_its_own_endpoint_if_a_pooled_connection_closes() {
+    let closes_at_second_request = |name: &'static str| {
+        Backend::raw(move |mut stream| async move {
+            read_head(&mut stream).await;
+            let _ = stream.write_all(format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{name}").as_bytes()).await;
+            read_head(&mut stream).await;
+        })
+    };
+    let programs = [closes_at_second_request("1").await.address, closes_at_second_request("2").await.address];
+    let (_mesh, [_one, _two, web]) = trio(programs, "split_by = \"header:x-user\"\n", "").await;
+
+    let mut bodies = BTreeSet::new();
+    for _ in 0..3 {
+        bodies.insert(web.call(with_headers(get("/"), &[("x-user", "ann")])).await.body);
+    }
+    assert_eq!(bodies.len(), 1, "{bodies:?}");
+}
+
+#[tokio::test]
+async fn session_keeps_its_version_in_a_split_without_a_key() {
+    let mesh = TestMesh::new();
+    let web = mesh.node("web-1").with_listener("orders").start();
+    let _old = server(&mesh, "orders-1").await.with("labels = { version = \"v1\" }\n").start();
+    let _new = server(&mesh, "orders-2").await.with("labels = { version = \"v2\" }\n").start();
+    web.wait_for_endpoints("orders", 2).await;
+    let cookies = log_in(&web, "orders-1").await;
+
+    mesh.signed(&web, "split orders v1=1 v2=1000").await.succeeds();
+    for _ in 0..5 {
+        assert_eq!(served_by(web.listener("orders"), cookies.clone()).await, "orders-1");
+    }
 }

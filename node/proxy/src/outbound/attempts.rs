@@ -74,6 +74,8 @@ pub(super) struct Attempts<'r, 'c> {
     started: Instant,
     /// Binds the request to an endpoint.
     session: Option<Session>,
+    /// The next attempt may use the endpoint that has just failed.
+    retries_in_place: bool,
     /// Endpoint of the last attempt. Only kept for requests that may have parallel attempts.
     latest: Option<Entry>,
     /// From this time on, the running attempts take so long that another one starts. `None`: never.
@@ -101,6 +103,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             // Other endpoints do not know the session.
             may_run_twice: is_safe && !request.head.is_upgrade() && session.is_none(),
             session,
+            retries_in_place: false,
             request,
             cluster,
             retry_state,
@@ -208,8 +211,8 @@ impl<'r, 'c> Attempts<'r, 'c> {
             return Err(Failure::new(ErrorCode::Deadline, "the deadline has passed"));
         }
         let may_probe = self.is_repeatable && self.retry_state.policy().allows_retries();
-        let (context, excluded) = (self.request.context, self.retry_state.excluded());
-        let pick = select::pick(context, &self.cluster, self.session.as_ref(), excluded, may_probe, now)?;
+        let excluded = if std::mem::take(&mut self.retries_in_place) { &[] } else { self.retry_state.excluded() };
+        let pick = select::pick(self.request.context, &self.cluster, self.session.as_ref(), excluded, may_probe, now)?;
         Ok(self.attempt(pick, false, now))
     }
 
@@ -381,6 +384,11 @@ impl<'r, 'c> Attempts<'r, 'c> {
                 Err(end) => return ControlFlow::Break(Err(end)),
             }
         }
+
+        // The program may only have closed an idle connection, and no other one knows the session.
+        self.retries_in_place = self.session.is_some()
+            && self.retry_state.attempt_number() == 0
+            && matches!(failure.code, ErrorCode::UpstreamReset | ErrorCode::UpstreamRefused);
 
         let is_cancelled = failure.code == ErrorCode::TryTimeout && self.request.retries_timeouts;
         let cause = if is_cancelled { FailureCause::Cancelled } else { failure.code.into() };

@@ -11,7 +11,7 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Instant;
 
-use http::header::HOST;
+use http::header::{COOKIE, HOST};
 use http::request::Parts;
 use http::{HeaderValue, Uri};
 use starling_balancing::{Availability, Cluster, Clusters, KeyHash, endpoint_tag, is_idempotent};
@@ -315,7 +315,7 @@ impl<'r> RoutedRequest<'r> {
         parts: &Parts,
         now: Instant,
     ) -> Option<&[u8]> {
-        if !self.route.keeps_version {
+        if !parts.headers.contains_key(COOKIE) {
             return None;
         }
 
