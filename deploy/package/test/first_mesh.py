@@ -41,7 +41,7 @@ def steps() -> list[Step]:
 def pattern(line: str) -> str:
     """Numbers and spacing may differ from the guide, and `...` stands for any text."""
     words = (re.sub(r"\d+", r"\\d+", re.escape(word)) for word in line.split())
-    return r"\s+".join(words).replace(re.escape("..."), ".*")
+    return re.sub(r"(\\\.){3,}", ".*", r"\s+".join(words))
 
 
 def as_user(machine: Machine, commands: str) -> str:
