@@ -69,8 +69,6 @@ pub(super) struct Attempts<'r, 'c> {
     is_repeatable: bool,
     /// Its method is safe, or it is declared repeatable.
     is_safe: bool,
-    /// The request may have parallel attempts.
-    may_run_twice: bool,
     started: Instant,
     /// Binds the request to an endpoint.
     session: Option<Session>,
@@ -100,8 +98,6 @@ impl<'r, 'c> Attempts<'r, 'c> {
         Self {
             is_repeatable: policy.is_repeatable_method(method),
             is_safe,
-            // Other endpoints do not know the session.
-            may_run_twice: is_safe && !request.head.is_upgrade() && session.is_none(),
             session,
             retries_in_place: false,
             request,
@@ -220,7 +216,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         if self.request.size.is_large_upload() {
             pick.exempt_from_stall_detection();
         }
-        if self.may_run_twice {
+        if self.may_run_twice() {
             self.latest = Some(pick.entry().clone());
         }
         let number = self.retry_state.attempt_number();
@@ -242,7 +238,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
 
     /// When to check for the first time whether another attempt is to start beside the one that begins now.
     fn first_check(&mut self, now: Instant) -> Option<Instant> {
-        if !self.may_run_twice || !self.may_follow(self.retry_state.attempt_number()) {
+        if !self.may_run_twice() || !self.may_follow(self.retry_state.attempt_number()) {
             return None;
         }
         let request = self.request;
@@ -267,8 +263,14 @@ impl<'r, 'c> Attempts<'r, 'c> {
 
     /// When to check whether the request should leave a hanging backend, which may still process it.
     fn next_hang_check(&self) -> Option<Instant> {
-        let may_leave = self.may_run_twice && self.failover.is_some() && !self.is_try_timeout_off();
+        let may_leave = self.may_run_twice() && self.failover.is_some() && !self.is_try_timeout_off();
         may_leave.then(|| Instant::now() + HANG_CHECK_INTERVAL)
+    }
+
+    /// The request may have parallel attempts.
+    fn may_run_twice(&self) -> bool {
+        // Other endpoints do not know the session.
+        self.is_safe && !self.request.head.is_upgrade() && self.session.is_none()
     }
 
     fn is_try_timeout_off(&self) -> bool {
