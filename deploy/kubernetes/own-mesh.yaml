@@ -847,11 +847,11 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: starling-bootstrap-166e7e88
+  name: starling-bootstrap-36feb3af
   namespace: starling
   labels:
     app.kubernetes.io/name: starling
-    app.kubernetes.io/component: bootstrap-166e7e88
+    app.kubernetes.io/component: bootstrap-36feb3af
     app.kubernetes.io/version: "0.3.0"
 spec:
   template:
