@@ -168,6 +168,10 @@ impl Departures {
         self.instances.values().flatten().any(|departed| departed.reason == Reason::NodeDown)
     }
 
+    pub(crate) fn has_restarted(&self) -> bool {
+        self.instances.values().flatten().any(|departed| departed.endpoint.restarting)
+    }
+
     fn within(&self, service: &ServiceName, period: Duration, now: Instant) -> impl Iterator<Item = &Departed> {
         self.instances.get(service).into_iter().flatten().filter(move |departed| departed.is_within(period, now))
     }

@@ -51,6 +51,8 @@ pub struct Discovery {
     departures: Mutex<Departures>,
     /// Spares requests the lock of `departures` while all nodes are up.
     has_down_endpoints: AtomicBool,
+    /// The same for sessions, while no agent restarts.
+    has_restarted_endpoints: AtomicBool,
     is_loading: AtomicBool,
 }
 
@@ -82,6 +84,7 @@ impl Discovery {
             services: watch::Sender::default(),
             departures: Mutex::new(Departures::new(config.mesh.outage_grace)),
             has_down_endpoints: AtomicBool::new(false),
+            has_restarted_endpoints: AtomicBool::new(false),
             is_loading: AtomicBool::new(false),
         }
     }
@@ -103,6 +106,7 @@ impl Discovery {
         let mut departures = self.departures.lock();
         departures.update(&before, &services, liveness, Instant::now());
         self.has_down_endpoints.store(departures.has_down(), Relaxed);
+        self.has_restarted_endpoints.store(departures.has_restarted(), Relaxed);
         drop(departures);
 
         // Most views only change the load of members.
@@ -162,6 +166,11 @@ impl Discovery {
             return Err(failure);
         }
         Box::pin(self.wait_for_endpoint(WakeOn::Catalog, until, || known().ok())).await.ok_or(failure)
+    }
+
+    /// The endpoints that `earlier` has now, or else `earlier` itself.
+    pub(crate) fn current(&self, earlier: &Arc<Cluster>) -> Arc<Cluster> {
+        Arc::clone(self.clusters.load().successor(earlier, Instant::now()).unwrap_or(earlier))
     }
 
     fn return_deadline(&self, name: &MeshName) -> Instant {
@@ -263,6 +272,10 @@ impl Discovery {
 
     /// See [`Departures::restarted`].
     pub(crate) fn restarted_endpoints(&self, to: &Destination, period: Duration) -> Vec<Endpoint> {
+        if !self.has_restarted_endpoints.load(Relaxed) {
+            return Vec::new();
+        }
+
         self.departures.lock().restarted(&to.service, to.port, period, Instant::now()).cloned().collect()
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -96,6 +97,28 @@ async fn session_keeps_its_endpoint_while_the_agent_restarts() {
 
     let request = async || served_by(web.listener("orders"), cookies.clone()).await;
     assert_eq!(results_across_restart(own, &web, request).await, ["orders-1".into()].into());
+}
+
+#[tokio::test]
+async fn session_keeps_its_endpoint_if_all_agents_restart_together() {
+    let mesh = TestMesh::new();
+    let web = mesh.node("web-1").with_listener("orders").start();
+    let own = server(&mesh, "orders-1").await.start();
+    let other = server(&mesh, "orders-2").await.start();
+    web.wait_for_endpoints("orders", 2).await;
+    let cookies = log_in(&web, "orders-1").await;
+
+    // In this order, no node hears that `own` restarts.
+    let (web, other, own) = (web.park().await, other.park().await, own.park().await);
+    let (_other, web) = (other.resume(), web.resume());
+    web.wait_for_endpoints("orders", 2).await;
+
+    // The restart outlasts the two seconds for which a session waits for a silent node.
+    let mut request = pin!(served_by(web.listener("orders"), cookies));
+    assert_eq!(tokio::time::timeout(Duration::from_millis(2_500), &mut request).await.ok(), None);
+
+    let _own = own.resume();
+    assert_eq!(request.await, "orders-1");
 }
 
 #[tokio::test]

@@ -428,9 +428,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             return Err(NoResponse::FailOver);
         }
 
-        if let Some(current) = context.state.discovery.clusters.load().successor(&self.cluster, Instant::now()) {
-            self.cluster = Arc::clone(current);
-        }
+        self.cluster = context.state.discovery.current(&self.cluster);
         if has_waited {
             self.retry_state = RetryState::new(*self.retry_state.policy());
         }

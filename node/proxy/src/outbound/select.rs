@@ -13,8 +13,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode};
 
 use crate::discovery::WakeOn;
-use crate::outbound::session_wait::SESSION_WAIT;
-use crate::outbound::{Caller, Context, Destination, outage, switchover};
+use crate::outbound::{Caller, Context, Destination, outage, session_wait, switchover};
 
 /// Minimum age of a connection before it is replaced because its certificate does not name the service.
 const MIN_REPLACEMENT_AGE: Duration = Duration::from_secs(1);
@@ -65,14 +64,7 @@ fn pick_for_session(
     now: Instant,
 ) -> Option<Pick> {
     let is_unreachable = |endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now);
-    let is_lost = |endpoint: &Endpoint| {
-        let is_cut_off = || {
-            context.pool.is_cut_off(&endpoint.spiffe)
-                && context.pool.unusable_for(&endpoint.spiffe, now) >= SESSION_WAIT
-        };
-        // The node is dialed again, so that the session can return.
-        (endpoint.restarting || is_cut_off()) && !outage::try_connect(context, endpoint)
-    };
+    let is_lost = |endpoint: &Endpoint| session_wait::is_lost(context, endpoint, now);
     cluster.pick_for_session(session, options, is_unreachable, is_lost, now)
 }
 
@@ -286,12 +278,16 @@ fn is_caused_by_restart(context: &Context, endpoint: &EndpointKey, error: ErrorC
     match error {
         ErrorCode::Draining => true,
         ErrorCode::ConnectFailed | ErrorCode::ConnectTimeout => {
-            context.state.discovery.started.elapsed() < START_PERIOD || context.pool.is_restarting(&running.spiffe)
+            has_just_started(context, Instant::now()) || context.pool.is_restarting(&running.spiffe)
         }
         // After a reboot, the agent may be up before the program.
         ErrorCode::ConnectionLost | ErrorCode::UpstreamConnect => context.pool.is_restarting(&running.spiffe),
         _ => false,
     }
+}
+
+pub(super) fn has_just_started(context: &Context, now: Instant) -> bool {
+    now < context.state.discovery.started + START_PERIOD
 }
 
 /// The service, if a node that offers it, and does not stop, is connected.

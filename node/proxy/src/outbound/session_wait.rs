@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_balancing::{Cluster, Session};
-use starling_proto::ErrorCode;
+use starling_proto::{Endpoint, ErrorCode};
 
 use crate::discovery::WakeOn;
-use crate::outbound::select::{MIN_ATTEMPT_INTERVAL, RECONNECT_TIMEOUT};
+use crate::outbound::select::{self, MIN_ATTEMPT_INTERVAL, RECONNECT_TIMEOUT};
 use crate::outbound::{Context, Destination, outage};
 
 /// Time for which a session waits for a silent node before it moves to another endpoint.
@@ -41,9 +41,10 @@ impl<'c> SessionWait<'c> {
             return false;
         }
 
-        let is_over = || (!self.is_away(&self.current(cluster))).then_some(());
-        Box::pin(self.context.state.discovery.wait_for_endpoint(WakeOn::Connection, self.until, is_over)).await;
-        *cluster = self.current(cluster);
+        let discovery = &self.context.state.discovery;
+        let is_over = || (!self.is_away(&discovery.current(cluster))).then_some(());
+        Box::pin(discovery.wait_for_endpoint(WakeOn::Connection, self.until, is_over)).await;
+        *cluster = discovery.current(cluster);
         true
     }
 
@@ -53,7 +54,7 @@ impl<'c> SessionWait<'c> {
         let is_stopping = failure == ErrorCode::Draining && Instant::now() < self.until;
         if is_stopping {
             tokio::time::sleep(MIN_ATTEMPT_INTERVAL).await;
-            *cluster = self.current(cluster);
+            *cluster = self.context.state.discovery.current(cluster);
         } else if !outage::is_caused_by_network(failure) {
             return false;
         }
@@ -63,26 +64,34 @@ impl<'c> SessionWait<'c> {
 
     /// Whether the session's endpoint cannot be reached, but may be back in a moment.
     fn is_away(&self, cluster: &Cluster) -> bool {
-        let pool = &self.context.pool;
         let mut restarted = self.context.state.discovery.restarted_endpoints(self.to, RECONNECT_TIMEOUT);
         restarted.retain(|endpoint| outage::can_serve(endpoint, self.to, cluster.version()));
         let Some(own) = cluster.endpoint_of_session(self.session, &restarted) else { return false };
 
-        let patience = if own.restarting || pool.is_restarting(&own.spiffe) {
-            RECONNECT_TIMEOUT
-        } else if pool.is_cut_off(&own.spiffe) {
-            SESSION_WAIT
-        } else {
-            return false;
-        };
-
         let has_departed = restarted.iter().any(|departed| std::ptr::eq(departed, own));
-        pool.unusable_for(&own.spiffe, Instant::now()) < patience
+        time_left(self.context, own, Instant::now()).is_some_and(|left| !left.is_zero())
             && (has_departed || !outage::try_connect(self.context, own))
     }
+}
 
-    fn current(&self, earlier: &Arc<Cluster>) -> Arc<Cluster> {
-        let clusters = self.context.state.discovery.clusters.load();
-        Arc::clone(clusters.successor(earlier, Instant::now()).unwrap_or(earlier))
-    }
+/// Whether a session moves to another endpoint, once it has waited. The node is dialed again, so that the session can return.
+pub(super) fn is_lost(context: &Context, endpoint: &Endpoint, now: Instant) -> bool {
+    let is_given_up = endpoint.restarting || time_left(context, endpoint, now).is_some_and(|left| left.is_zero());
+    is_given_up && !outage::try_connect(context, endpoint)
+}
+
+/// How much longer sessions wait if the node of `endpoint` is not connected. `None` if it neither restarts nor is silent.
+fn time_left(context: &Context, endpoint: &Endpoint, now: Instant) -> Option<Duration> {
+    let (pool, node) = (&context.pool, &endpoint.spiffe);
+    // Both nodes may have restarted together, so that this one has missed the announcement.
+    let may_restart = || select::has_just_started(context, now) && !pool.is_silent(node);
+
+    let patience = if endpoint.restarting || pool.is_restarting(node) || may_restart() {
+        RECONNECT_TIMEOUT
+    } else if pool.is_cut_off(node) {
+        SESSION_WAIT
+    } else {
+        return None;
+    };
+    Some(patience.saturating_sub(pool.unusable_for(node, now)))
 }

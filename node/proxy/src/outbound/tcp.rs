@@ -264,9 +264,7 @@ impl Opener {
             }
 
             // Another endpoint may have become the primary during the attempt.
-            if let Some(current) = context.state.discovery.clusters.load().successor(cluster, Instant::now()) {
-                *cluster = Arc::clone(current);
-            }
+            *cluster = context.state.discovery.current(cluster);
         }
 
         // The application has received no data, or the route allows it to be processed twice.
