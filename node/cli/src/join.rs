@@ -11,7 +11,7 @@ use clap::Args;
 use jiff::Timestamp;
 use rand::seq::IteratorRandom;
 use serde_json::json;
-use starling_config::default::IDENTITY_DIR;
+use starling_config::default::{self, IDENTITY_DIR};
 use starling_config::{Config, Host};
 use starling_documents::{Hash, Store};
 use starling_identity::{Identity, IdentityFiles, JoinToken, ca};
@@ -169,7 +169,10 @@ async fn next_step(global: &Global, key: NodeId) -> &'static str {
     match global.client().identity().await {
         Ok(running) if running.id == key => "nothing: the running agent uses the new certificate within seconds",
         Ok(_) => "restart the agent, which runs with another key: `systemctl restart starling`",
-        Err(_) => "start the agent: `systemctl start starling`, or `starling agent`",
+        Err(_) if Path::new(default::FILE).exists() => {
+            "start the agent: `systemctl start starling`, or `starling agent`"
+        }
+        Err(_) => "create /etc/starling/starling.toml, which may be empty, and run `starling agent`",
     }
 }
 

@@ -55,9 +55,10 @@ pub enum Secret {
     No,
 }
 
-/// Creates a private directory if missing.
+/// Creates a private directory if missing. Its parents get the usual mode: `/etc/starling` also holds the configuration.
 pub(crate) fn directory(path: &Path) -> Result<(), FileError> {
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    let made = path.parent().map_or(Ok(()), fs::create_dir_all);
+    let made = made.and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(path));
     made.map_err(|error| FileError::new("make", path, error))
 }
 
@@ -148,4 +149,19 @@ pub fn check_permissions(dir: &Path) -> Vec<FileWarning> {
         }
     }
     warnings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_new_directory_is_private() {
+        let root = tempfile::tempdir().unwrap();
+        let mode = |path| fs::metadata(root.path().join(path)).unwrap().mode() & 0o777;
+        fs::create_dir(root.path().join("usual")).unwrap();
+
+        directory(&root.path().join("starling/identity")).unwrap();
+        assert_eq!((mode("starling"), mode("starling/identity")), (mode("usual"), 0o700));
+    }
 }
