@@ -107,7 +107,9 @@ fn hint(target: &DirectTarget, caller: &DirectCaller, origin: Origin) -> String 
         Origin::UncapturedAddress => {
             "label the caller and let it call the mesh name (or set nodeAgent.captureAddresses), or"
         }
-        Origin::Unknown => "for a NodePort, a load balancer or a host,",
+        Origin::Unknown => {
+            "label the caller if it is a new pod, whose name follows in seconds; for a NodePort, a load balancer or a host,"
+        }
     };
     format!("{start} add the port to the called pod's annotation starling.mesh/open-ports")
 }

@@ -10,8 +10,8 @@ use tokio::task::JoinSet;
 use crate::api::{Cluster, POD};
 
 const MAX_CONCURRENT_LOOKUPS: usize = 2;
-/// Delay of the second lookup. A new pod can connect before the kubelet has reported its address.
-const CONFIRM_DELAY: Duration = Duration::from_secs(15);
+/// Delays of the lookups after the first. A new pod can connect before the kubelet has reported its address.
+const CONFIRM_DELAYS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(12)];
 /// Age at which the name of an active caller is looked up again, because addresses are reused.
 const MAX_AGE: Duration = Duration::from_mins(10);
 
@@ -25,16 +25,13 @@ pub(super) struct PodNames {
 struct Entry {
     name: Option<String>,
     asked: Option<Instant>,
-    is_confirmed: bool,
+    confirmations: usize,
 }
 
 impl Entry {
     fn is_due(&self, is_active: bool) -> bool {
-        match self.asked {
-            None => true,
-            Some(at) if self.is_confirmed => is_active && at.elapsed() >= MAX_AGE,
-            Some(at) => at.elapsed() >= CONFIRM_DELAY,
-        }
+        let delay = CONFIRM_DELAYS.get(self.confirmations).or(is_active.then_some(&MAX_AGE));
+        self.asked.is_none_or(|at| delay.is_some_and(|delay| at.elapsed() >= *delay))
     }
 }
 
@@ -60,7 +57,7 @@ impl PodNames {
         for &address in addresses {
             let entry = self.known.entry(address).or_default();
             if self.lookups.len() < MAX_CONCURRENT_LOOKUPS && entry.is_due(active.contains(&address)) {
-                entry.is_confirmed = entry.asked.replace(Instant::now()).is_some();
+                entry.confirmations += usize::from(entry.asked.replace(Instant::now()).is_some());
 
                 let cluster = self.cluster.clone();
                 self.lookups.spawn(async move { (address, look_up(&cluster, address).await) });
@@ -77,4 +74,18 @@ async fn look_up(cluster: &Cluster, address: IpAddr) -> Option<String> {
 
     let newest = pods.items.into_iter().map(|pod| pod.metadata).max_by_key(|pod| pod.creation_timestamp.clone())?;
     Some(format!("{}/{}", newest.namespace?, newest.name?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_caller_is_looked_up_again_within_seconds() {
+        let is_due = |confirmations, seconds| {
+            let asked = Instant::now().checked_sub(Duration::from_secs(seconds));
+            Entry { name: None, asked, confirmations }.is_due(false)
+        };
+        assert_eq!([is_due(0, 3), is_due(1, 3), is_due(1, 12), is_due(2, 12)], [true, false, true, false]);
+    }
 }
