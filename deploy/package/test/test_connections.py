@@ -15,6 +15,8 @@ PORT = 7000
 # The grace period is longer than any wait of a test, so no expected reset is due to its end.
 COMMON = 'outage_grace = "10m"\n'
 SERVICE = f'[[service]]\nname = "db"\naddress = "127.0.0.1:{PORT}"\nprotocol = "tcp"\n'
+CHILD_OF_AGENT = """trap 'echo interrupted; exit' INT
+    echo $$ | tee $(find /sys/fs/cgroup -path '*/starling.service/cgroup.procs') >/dev/null && echo started && read"""
 
 Connection = namedtuple("Connection", ["client", "server"])
 
@@ -79,6 +81,16 @@ def test_connection_survives_restarts(network, connection, side):
 
         assert_open(*connection)
         assert paused_connections(network[side], "resumed") == 1
+
+
+def test_restart_does_not_interrupt_a_child_of_the_agent(network, listener):
+    """The agent reacts to the signal by asking the installed binary whether it can resume connections."""
+    machine = network["client"]
+    child = machine.spawn("bash", "-c", CHILD_OF_AGENT)
+    assert child.stdout.readline() == "started\n"
+
+    machine.shell("systemctl restart starling")
+    assert child.stdout.read() == ""
 
 
 @either_agent
