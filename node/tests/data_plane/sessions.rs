@@ -109,8 +109,12 @@ async fn session_keeps_its_endpoint_if_all_agents_restart_together() {
     let cookies = log_in(&web, "orders-1").await;
 
     // In this order, no node hears that `own` restarts.
-    let (web, other, own) = (web.park().await, other.park().await, own.park().await);
-    let (_other, web) = (other.resume(), web.resume());
+    let web = web.park().await;
+    let other = other.park().await;
+    let own = own.park().await;
+
+    let _other = other.resume();
+    let web = web.resume();
     web.wait_for_endpoints("orders", 2).await;
 
     // The restart outlasts the two seconds for which a session waits for a silent node.

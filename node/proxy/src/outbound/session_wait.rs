@@ -82,7 +82,9 @@ pub(super) fn is_lost(context: &Context, endpoint: &Endpoint, now: Instant) -> b
 
 /// How much longer sessions wait if the node of `endpoint` is not connected. `None` if it neither restarts nor is silent.
 fn time_left(context: &Context, endpoint: &Endpoint, now: Instant) -> Option<Duration> {
-    let (pool, node) = (&context.pool, &endpoint.spiffe);
+    let pool = &context.pool;
+    let node = &endpoint.spiffe;
+
     // Both nodes may have restarted together, so that this one has missed the announcement.
     let may_restart = || select::has_just_started(context, now) && !pool.is_silent(node);
 
