@@ -188,8 +188,10 @@ impl<'a> Run<'a> {
                 let peer = starling_gossip::sim::peer(&self.world.nodes[other].name);
                 self.world.input(n, Input::Joined { peer, state: state.clone() });
             }
+
+            // Each join publishes a view of all members. Those of all nodes would not fit into memory.
+            self.record_views();
         }
-        self.record_views();
     }
 
     pub(super) fn run_to(&mut self, end: Duration) {
