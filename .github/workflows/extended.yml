@@ -14,9 +14,25 @@ permissions:
   contents: read
 
 jobs:
-  extended:
+  groups:
     runs-on: ubuntu-24.04
-    # The checks run one after another, without a cache. GitHub allows at most six hours.
+    outputs:
+      names: ${{ steps.list.outputs.names }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - id: list
+        run: echo "names=$(.ci/extended --list | jq -Rnc '[inputs | split(":")[0]] | unique')" >>"$GITHUB_OUTPUT"
+
+  # One job for each group of checks, because GitHub ends a job after six hours.
+  extended:
+    needs: groups
+    strategy:
+      fail-fast: false
+      matrix:
+        group: ${{ fromJSON(needs.groups.outputs.names) }}
+    runs-on: ubuntu-24.04
     timeout-minutes: 360
     steps:
       - uses: actions/checkout@v4
@@ -27,4 +43,5 @@ jobs:
       - uses: ./.github/actions/run-as-root
         with:
           script: .ci/extended
+          check: ${{ matrix.group }}
           strict: ${{ inputs.strict }}

@@ -5,6 +5,8 @@ inputs:
   script:
     description: The script to run.
     required: true
+  check:
+    description: A check or group of checks of the script. By default, all run.
   strict:
     description: With `true`, a skipped check fails the script.
 
@@ -26,5 +28,6 @@ runs:
     - shell: bash
       env:
         SCRIPT: ${{ inputs.script }}
+        CHECK: ${{ inputs.check }}
         STRICT: ${{ inputs.strict }}
-      run: sudo env CI=true CI_STRICT="$STRICT" CARGO_INCREMENTAL=0 PATH="$PATH" RUSTUP_HOME="$(rustup show home)" "$SCRIPT"
+      run: sudo env CI=true CI_STRICT="$STRICT" CARGO_INCREMENTAL=0 PATH="$PATH" RUSTUP_HOME="$(rustup show home)" "$SCRIPT" ${CHECK:+"$CHECK"}
