@@ -124,7 +124,9 @@ impl Calls<'_> {
             Check::new(CheckResult::Failed, deadline.min(period.end), format!("calls failed until the end: {cause}"))
         };
 
-        if series.unfinished(period).failed > 0 {
+        // The healing or the next step may fail a call that is in flight, although the service has long recovered.
+        let grace = series.stall_time(&(deadline..period.end));
+        if series.unfinished(period, grace).failed > 0 {
             return never(UNFINISHED);
         }
 
@@ -134,12 +136,17 @@ impl Calls<'_> {
             return Check::new(CheckResult::Failed, deadline.min(period.end), detail);
         }
 
-        let Some((last, cause)) = series.failures(period).next_back() else { return Check::passed("no call failed") };
+        let Some((last, cause)) = series.last_failure(period, grace) else {
+            let all_failed = self.figures.failed == self.figures.calls;
+            return if all_failed { never(UNFINISHED) } else { Check::passed("no call failed") };
+        };
 
         let end = last + series.width;
-        if series.figures(&(end..period.end)).calls == 0 {
+        let rest = series.figures(&(end..period.end));
+        if rest.failed == rest.calls {
             return never(&cause);
         }
+
         let detail = format!("the last call failed after {:.1}s: {cause}", seconds(period.start, end));
         Check::failed_at((end > deadline).then_some(deadline), detail)
     }
@@ -163,5 +170,37 @@ impl fmt::Display for Requirement {
             Limit::Recovery(limit) => write!(f, "recovery within {}", duration::format_compound(limit))?,
         }
         self.after.map_or(Ok(()), |after| write!(f, " after {}", duration::format_compound(after)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_history::Counts;
+
+    use super::*;
+
+    fn recovery(series: &CallSeries, step: &Range<u64>) -> CheckResult {
+        Requirement { limit: Limit::Recovery(Duration::from_secs(2)), after: None }.check(series, step, 0).result
+    }
+
+    #[test]
+    fn call_to_a_service_that_fails_only_after_the_step_undoes_a_recovery_only_if_it_was_stalled() {
+        let with_timeout_after = |latency: u64| {
+            let mut series = CallSeries::of_service();
+            series.add(5_000, &Counts::of_request(Duration::from_millis(20), false));
+            series.add(11_000, &Counts::of_request(Duration::from_millis(latency), true));
+            recovery(&series, &(0..10_000))
+        };
+
+        assert_eq!(with_timeout_after(2_500), CheckResult::Passed);
+        assert_eq!(with_timeout_after(4_000), CheckResult::Failed);
+    }
+
+    #[test]
+    fn recovery_needs_a_success_also_if_all_attempts_fail_only_after_the_step() {
+        let mut series = CallSeries::of_probe();
+        series.add_attempt(9_500, Duration::from_secs(1), Some("timeout".to_owned()));
+
+        assert_eq!(recovery(&series, &(0..10_000)), CheckResult::Failed);
     }
 }

@@ -55,6 +55,8 @@ struct Slot {
     failure: Option<String>,
     /// The time at which the first successful attempt of a probe has ended.
     first_success: Option<u64>,
+    /// The time at which the first failed attempt of a probe has ended.
+    first_failure: Option<u64>,
     /// The longest latency of a call that is known to have succeeded.
     slowest_success: Duration,
 }
@@ -117,9 +119,11 @@ impl CallSeries {
         let slot = self.slots.entry(start / self.width * self.width).or_default();
         slot.counts.add(&Counts::of_request(latency, failure.is_some()));
 
-        let success = failure.is_none().then(|| start + whole_millis(latency));
-        slot.first_success = slot.first_success.into_iter().chain(success).min();
-        if success.is_some() {
+        let end = start + whole_millis(latency);
+        let first_end = if failure.is_some() { &mut slot.first_failure } else { &mut slot.first_success };
+        *first_end = Some(first_end.map_or(end, |first| first.min(end)));
+
+        if failure.is_none() {
             slot.slowest_success = slot.slowest_success.max(latency);
         }
         slot.failure = slot.failure.take().or(failure);
@@ -142,16 +146,22 @@ impl CallSeries {
     /// Like [`Self::figures`], with the calls that were under way at the end of the period. Those that were stalled have
     /// failed, even if they succeeded later.
     pub fn figures_of_step(&self, period: &Range<u64>) -> Figures {
-        self.figures_with(period, self.unfinished(period))
+        self.figures_with(period, self.unfinished(period, Duration::ZERO))
     }
 
-    /// What the calls that were under way at the end of a period add to its slots.
-    pub(crate) fn unfinished(&self, period: &Range<u64>) -> Counts {
+    /// How long a call must have waited at the end of a period to be stalled.
+    pub(crate) fn stall_time(&self, period: &Range<u64>) -> Duration {
         let slowest = self.served_slots(period).map(|(_, slot)| slot.slowest_success).max().unwrap_or_default();
-        let stall = MIN_STALL.max(slowest * STALL_FACTOR);
+        MIN_STALL.max(slowest * STALL_FACTOR)
+    }
+
+    /// What the calls that were under way at the end of a period add to its slots. Those that began within `grace` of the end
+    /// count only if they have never ended.
+    pub(crate) fn unfinished(&self, period: &Range<u64>, grace: Duration) -> Counts {
+        let stall = self.stall_time(period);
 
         if self.counts_at_end {
-            return self.ended_later(period, stall);
+            return self.ended_later(period, stall, grace);
         }
         let early = period.start..period.end.saturating_sub(whole_millis(stall));
         let stalled = self.within(&early).filter(|(_, slot)| slot.first_success > Some(period.end));
@@ -159,7 +169,7 @@ impl CallSeries {
     }
 
     /// The calls that began before the end of a period, and ended after it or never. Their latency tells when they began.
-    fn ended_later(&self, period: &Range<u64>, stall: Duration) -> Counts {
+    fn ended_later(&self, period: &Range<u64>, stall: Duration, grace: Duration) -> Counts {
         let mut sum = Counts::default();
         if period.end < period.start + self.width {
             return sum;
@@ -167,7 +177,7 @@ impl CallSeries {
 
         for (start, slot) in self.slots.range(self.starts_within(period).end..) {
             let since_end = Duration::from_millis(start + self.width - period.end);
-            let mut calls = slot.counts.slower_than(since_end);
+            let mut calls = slot.counts.slower_than(since_end + grace);
             calls.failed = calls.failed.max(slot.counts.slower_than(since_end + stall).requests);
             sum.add(&calls);
         }
@@ -226,6 +236,14 @@ impl CallSeries {
             let other = if slot.counts.failures() > 0 { "status 5xx of the program" } else { "the caller gave up" };
             (start, slot.failure.clone().or_else(of_mesh).unwrap_or_else(|| other.to_owned()))
         })
+    }
+
+    /// The last of [`Self::failures`], without the attempts that began within `grace` of the period's end and failed after it.
+    pub(crate) fn last_failure(&self, period: &Range<u64>, grace: Duration) -> Option<(u64, String)> {
+        let grace_start = period.end.saturating_sub(whole_millis(grace));
+        let is_excused = |start: u64| start >= grace_start && self.slots[&start].first_failure > Some(period.end);
+
+        self.failures(period).rfind(|(start, _)| !is_excused(*start))
     }
 
     /// The start of the first slot with a call that took longer than `limit`.
