@@ -366,24 +366,6 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn attempt_that_fails_only_after_the_step_undoes_a_recovery_only_if_it_was_stalled() {
-        let expect = json!([{"probe": "page", "recovery": "2s"}]);
-        let relapse = |from: u64, latency: u64| {
-            let request = |at| match at {
-                ..500 => (5, true),
-                500 => (1_400, false),
-                _ if at < from => (5, false),
-                _ => (latency, true),
-            };
-            judged(&expect, request).checks.remove(0).detail
-        };
-
-        assert_eq!(relapse(9_700, 1_500), "the last call failed after 0.5s: status 503");
-        assert_eq!(relapse(9_700, 5), "calls failed until the end: status 503");
-        assert_eq!(relapse(8_000, 5_000), "calls failed until the end: status 503");
-    }
-
-    #[test]
     fn fault_of_links_needs_traffic_of_programs() {
         let verdict = |effect: &str, program_hits, caller: &str, active: Range<u64>| {
             let mut spec = json!({"between": [{"nodes": ["b"]}], "for": "5s"});

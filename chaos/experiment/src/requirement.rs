@@ -86,7 +86,7 @@ impl Calls<'_> {
         };
         let at = first.map_or(self.period.end, |(at, _)| at);
         let detail = format!("{}: {failed} of {calls} failed{cause}", percent(success));
-        Check::failed_at((success + 1e-9 < minimum).then_some(at), detail)
+        self.unless_silent(self.period.start, Check::failed_at((success + 1e-9 < minimum).then_some(at), detail))
     }
 
     fn check_failure(&self, minimum: f64) -> Check {
@@ -120,35 +120,49 @@ impl Calls<'_> {
     fn check_recovery(&self, limit: Duration) -> Check {
         let Self { series, period, .. } = self;
         let deadline = period.start + whole_millis(limit);
-        let never = |cause: &str| {
-            Check::new(CheckResult::Failed, deadline.min(period.end), format!("calls failed until the end: {cause}"))
-        };
+        let failed = |detail: String| Check::new(CheckResult::Failed, deadline.min(period.end), detail);
+        let never = |cause: &str| failed(format!("calls failed until the end: {cause}"));
 
         // The healing or the next step may fail a call that is in flight, although the service has long recovered.
-        let grace = series.stall_time(&(deadline..period.end));
-        if series.unfinished(period, grace).failed > 0 {
+        let grace = series.usual_stall_time(&(deadline..period.end));
+        let stall = series.stall_time(period).min(limit);
+        if series.unfinished(period, stall, grace).failed > 0 {
             return never(UNFINISHED);
         }
 
-        let slowest = series.slowest_success_after(period, deadline);
-        if slowest > limit {
-            let detail = format!("a call was blocked for {:.1}s", slowest.as_secs_f64());
-            return Check::new(CheckResult::Failed, deadline.min(period.end), detail);
-        }
+        let detail = match series.last_failure(period, grace) {
+            None if self.figures.failed == self.figures.calls => return never(UNFINISHED),
+            None => "no call failed".to_owned(),
+            Some((last, cause)) => {
+                let end = last + series.width;
+                let rest = series.figures(&(end..period.end));
+                if rest.failed == rest.calls {
+                    return never(&cause);
+                }
 
-        let Some((last, cause)) = series.last_failure(period, grace) else {
-            let all_failed = self.figures.failed == self.figures.calls;
-            return if all_failed { never(UNFINISHED) } else { Check::passed("no call failed") };
+                let detail = format!("the last call failed after {:.1}s: {cause}", seconds(period.start, end));
+                if end > deadline {
+                    return failed(detail);
+                }
+                detail
+            }
         };
 
-        let end = last + series.width;
-        let rest = series.figures(&(end..period.end));
-        if rest.failed == rest.calls {
-            return never(&cause);
+        let wait = series.longest_wait(period, deadline);
+        if wait > limit {
+            return failed(format!("a call was blocked for {:.1}s", wait.as_secs_f64()));
         }
 
-        let detail = format!("the last call failed after {:.1}s: {cause}", seconds(period.start, end));
-        Check::failed_at((end > deadline).then_some(deadline), detail)
+        self.unless_silent(deadline, Check::passed(detail))
+    }
+
+    /// The kernel accepts connections for a frozen program, so they prove nothing if it sends no data after `start`.
+    fn unless_silent(&self, start: u64, check: Check) -> Check {
+        if check.result == CheckResult::Passed && self.series.is_silent(&(start..self.period.end)) {
+            let cause = "the service accepted connections, but sent nothing: check it with a probe";
+            return Check::new(CheckResult::Inconclusive, self.period.end, cause);
+        }
+        check
     }
 }
 
@@ -179,28 +193,105 @@ mod tests {
 
     use super::*;
 
-    fn recovery(series: &CallSeries, step: &Range<u64>) -> CheckResult {
-        Requirement { limit: Limit::Recovery(Duration::from_secs(2)), after: None }.check(series, step, 0).result
+    const STEP: Range<u64> = 0..20_000;
+    const RECOVERY: Limit = Limit::Recovery(Duration::from_secs(5));
+
+    fn check(limit: Limit, series: &CallSeries) -> Check {
+        Requirement { limit, after: None }.check(series, &STEP, 0)
+    }
+
+    /// The recovery of a probe with an attempt in each 100 ms. `attempt` gives its latency in milliseconds, and whether it fails.
+    fn recovery_of_probe(attempt: impl Fn(u64) -> (u64, bool)) -> Check {
+        let mut series = CallSeries::of_probe();
+        for start in STEP.step_by(100) {
+            let (latency, has_failed) = attempt(start);
+            series.add_attempt(start, Duration::from_millis(latency), has_failed.then(|| "timeout".to_owned()));
+        }
+        check(RECOVERY, &series)
+    }
+
+    /// A service with one call in each second of the step.
+    fn service(call: &Counts) -> CallSeries {
+        let mut series = CallSeries::of_service();
+        STEP.step_by(1_000).for_each(|start| series.add(start, call));
+        series
+    }
+
+    fn request(latency: u64, has_failed: bool) -> Counts {
+        Counts::of_request(Duration::from_millis(latency), has_failed)
     }
 
     #[test]
-    fn call_to_a_service_that_fails_only_after_the_step_undoes_a_recovery_only_if_it_was_stalled() {
-        let with_timeout_after = |latency: u64| {
-            let mut series = CallSeries::of_service();
-            series.add(5_000, &Counts::of_request(Duration::from_millis(20), false));
-            series.add(11_000, &Counts::of_request(Duration::from_millis(latency), true));
-            recovery(&series, &(0..10_000))
-        };
+    fn recovery_holds_if_the_next_step_fails_or_blocks_the_last_attempts() {
+        for has_failed in [true, false] {
+            for (usual, from) in [(5, 19_700), (2_000, 18_000)] {
+                let check = recovery_of_probe(|at| if at < from { (usual, false) } else { (15_000, has_failed) });
+                assert_eq!(check.result, CheckResult::Passed, "{}", check.detail);
+            }
+        }
+    }
 
-        assert_eq!(with_timeout_after(2_500), CheckResult::Passed);
-        assert_eq!(with_timeout_after(4_000), CheckResult::Failed);
+    #[test]
+    fn relapse_undoes_a_recovery_also_after_a_slow_success() {
+        for (from, latency) in [(19_700, 5), (18_000, 10_000), (13_000, 10_000)] {
+            let check = recovery_of_probe(|at| match at {
+                6_000 => (4_000, false),
+                _ if at < from => (5, false),
+                _ => (latency, true),
+            });
+            assert_eq!(check.detail, "calls failed until the end: timeout", "from {from}");
+        }
+    }
+
+    #[test]
+    fn attempt_that_blocks_for_longer_than_the_recovery_time_fails_it_whatever_its_result() {
+        for has_failed in [true, false] {
+            let check = recovery_of_probe(|at| if at < 1_000 { (8_000, has_failed) } else { (5, false) });
+            assert_eq!((check.result, &*check.detail), (CheckResult::Failed, "a call was blocked for 8.0s"));
+        }
     }
 
     #[test]
     fn recovery_needs_a_success_also_if_all_attempts_fail_only_after_the_step() {
         let mut series = CallSeries::of_probe();
-        series.add_attempt(9_500, Duration::from_secs(1), Some("timeout".to_owned()));
+        series.add_attempt(19_500, Duration::from_secs(1), Some("timeout".to_owned()));
 
-        assert_eq!(recovery(&series, &(0..10_000)), CheckResult::Failed);
+        assert_eq!(check(RECOVERY, &series).result, CheckResult::Failed);
+    }
+
+    #[test]
+    fn call_to_a_service_that_fails_after_the_step_undoes_a_recovery_if_it_may_have_been_stalled() {
+        // The call begins 0.5 to 1.5 s before the end of the step.
+        for (usual, expected) in [(1_000, CheckResult::Passed), (5, CheckResult::Failed)] {
+            let mut series = service(&request(usual, false));
+            series.add(21_000, &request(2_500, true));
+
+            assert_eq!(check(RECOVERY, &series).result, expected, "calls take {usual} ms");
+        }
+    }
+
+    #[test]
+    fn slow_success_does_not_excuse_a_call_to_a_service_that_blocks_until_the_healing() {
+        let mut series = service(&request(5, false));
+        series.add(10_000, &request(4_500, false));
+        series.add(20_000, &request(8_000, false));
+
+        assert_eq!(check(RECOVERY, &series).result, CheckResult::Failed);
+    }
+
+    #[test]
+    fn tcp_service_that_accepts_connections_but_has_stopped_responding_does_not_pass() {
+        let unanswered = Counts { connections: 1, bytes_in: 10, ..Counts::default() };
+        let answered = Counts { bytes_out: 10, response_times: Counts::pairs([(1, 1)]), ..unanswered.clone() };
+
+        let one_way = service(&unanswered);
+        let mut frozen = service(&unanswered);
+        frozen.add(30_000, &answered);
+
+        for limit in [RECOVERY, Limit::Success(0.99)] {
+            assert_eq!(check(limit, &frozen).result, CheckResult::Inconclusive);
+            assert_eq!(check(limit, &one_way).result, CheckResult::Passed);
+            assert_eq!(check(limit, &service(&answered)).result, CheckResult::Passed);
+        }
     }
 }

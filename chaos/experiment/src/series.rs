@@ -59,6 +59,8 @@ struct Slot {
     first_failure: Option<u64>,
     /// The longest latency of a call that is known to have succeeded.
     slowest_success: Duration,
+    /// The longest latency of an attempt of a probe, whatever its result.
+    slowest_attempt: Duration,
 }
 
 impl Slot {
@@ -123,6 +125,7 @@ impl CallSeries {
         let first_end = if failure.is_some() { &mut slot.first_failure } else { &mut slot.first_success };
         *first_end = Some(first_end.map_or(end, |first| first.min(end)));
 
+        slot.slowest_attempt = slot.slowest_attempt.max(latency);
         if failure.is_none() {
             slot.slowest_success = slot.slowest_success.max(latency);
         }
@@ -146,7 +149,7 @@ impl CallSeries {
     /// Like [`Self::figures`], with the calls that were under way at the end of the period. Those that were stalled have
     /// failed, even if they succeeded later.
     pub fn figures_of_step(&self, period: &Range<u64>) -> Figures {
-        self.figures_with(period, self.unfinished(period, Duration::ZERO))
+        self.figures_with(period, self.unfinished(period, self.stall_time(period), Duration::ZERO))
     }
 
     /// How long a call must have waited at the end of a period to be stalled.
@@ -155,11 +158,19 @@ impl CallSeries {
         MIN_STALL.max(slowest * STALL_FACTOR)
     }
 
-    /// What the calls that were under way at the end of a period add to its slots. Those that began within `grace` of the end
-    /// count only if they have never ended.
-    pub(crate) fn unfinished(&self, period: &Range<u64>, grace: Duration) -> Counts {
-        let stall = self.stall_time(period);
+    /// Like [`Self::stall_time`], but compared with the median latency, which a few slow calls do not raise.
+    pub(crate) fn usual_stall_time(&self, period: &Range<u64>) -> Duration {
+        let served = self.served_slots(period).filter(|(_, slot)| slot.successes() > 0);
+        let mut latencies: Vec<_> = served.map(|(_, slot)| slot.slowest_success).collect();
+        latencies.sort_unstable();
 
+        let median = latencies.get(latencies.len().saturating_sub(1) / 2).copied().unwrap_or_default();
+        MIN_STALL.max(median * STALL_FACTOR)
+    }
+
+    /// What the calls that were under way at the end of a period add to its slots. Those that had waited for `stall` have
+    /// failed. Those that began within `grace` of the end count only if they have never ended.
+    pub(crate) fn unfinished(&self, period: &Range<u64>, stall: Duration, grace: Duration) -> Counts {
         if self.counts_at_end {
             return self.ended_later(period, stall, grace);
         }
@@ -175,6 +186,8 @@ impl CallSeries {
             return sum;
         }
 
+        // A call may have begun up to a slot earlier than its latency shows, and in doubt it counts.
+        let grace = grace.saturating_sub(Duration::from_millis(self.width));
         for (start, slot) in self.slots.range(self.starts_within(period).end..) {
             let since_end = Duration::from_millis(start + self.width - period.end);
             let mut calls = slot.counts.slower_than(since_end + grace);
@@ -187,12 +200,25 @@ impl CallSeries {
         sum
     }
 
-    /// The longest latency of a successful call of a period that ended after `deadline`.
-    pub(crate) fn slowest_success_after(&self, period: &Range<u64>, deadline: u64) -> Duration {
-        let end =
-            |start: u64, slot: &Slot| start + if self.counts_at_end { 0 } else { whole_millis(slot.slowest_success) };
-        let late = self.within(period).filter(|(start, slot)| end(*start, slot) >= deadline);
-        late.map(|(_, slot)| slot.slowest_success).max().unwrap_or_default()
+    /// The longest time that a call has waited within a period. A call to a service counts if it succeeded after `deadline`.
+    pub(crate) fn longest_wait(&self, period: &Range<u64>, deadline: u64) -> Duration {
+        let wait = |(start, slot): (u64, &Slot)| {
+            if self.counts_at_end {
+                (start >= deadline).then_some(slot.slowest_success)
+            } else {
+                Some(slot.slowest_attempt.min(Duration::from_millis(period.end - start)))
+            }
+        };
+        self.within(period).filter_map(wait).max().unwrap_or_default()
+    }
+
+    /// Whether a TCP service that responds at other times has accepted connections in a period, and sent nothing.
+    pub(crate) fn is_silent(&self, period: &Range<u64>) -> bool {
+        let mut sum = Counts::default();
+        self.within(period).for_each(|(_, slot)| sum.add(&slot.counts));
+
+        let can_respond = self.slots.values().any(|slot| !slot.counts.response_times.is_empty());
+        can_respond && sum.connections > 0 && sum.requests == 0 && sum.bytes_out == 0
     }
 
     /// An attempt that waits until the period is over, and then succeeds, was not served in it.
