@@ -30,6 +30,8 @@ const MAX_STREAM_RESETS: usize = 4096;
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum duration of [`Connection::falls_silent`]. Packets that were under way at its start prove nothing.
 const MIN_PROBE_TIME: Duration = Duration::from_millis(900);
+/// A packet that the peer has sent is expected within this many round trips.
+const IN_FLIGHT_ROUND_TRIPS: u32 = 3;
 /// Interval at which [`Connection::lost`] checks a silent connection.
 const SUSPENSION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -286,6 +288,9 @@ impl Connection {
     pub(crate) async fn falls_silent(&self) -> bool {
         let _outstanding = self.begin_request();
         let received = || self.0.observe().map(|seen| seen.received);
+
+        // An acknowledgement that is already on its way may be the peer's last.
+        let _ = tokio::time::timeout(IN_FLIGHT_ROUND_TRIPS * self.rtt(), self.silent()).await;
 
         let before = received();
         while tokio::time::timeout(MIN_PROBE_TIME, self.silent()).await.is_err() {

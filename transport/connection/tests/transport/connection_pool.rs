@@ -47,6 +47,8 @@ async fn probe_finds_a_distant_peer_that_has_vanished() {
     let connection = soon("a connection", pool.connection(&target)).await.unwrap();
     assert_eq!(ask(&connection).await.unwrap(), b"here");
 
+    // The acknowledgement of this request is still on its way when the probe begins.
+    let _ = tokio::time::timeout(Duration::from_millis(100), ask(&connection)).await;
     relay.cut();
     pool.probe(&target.spiffe);
     soon("silence", connection.silent()).await;
