@@ -121,25 +121,11 @@ impl Calls<'_> {
         let Self { series, period, .. } = self;
         let deadline = period.start + whole_millis(limit);
         let failed = |detail: String| Check::new(CheckResult::Failed, deadline.min(period.end), detail);
-        let never = |cause: &str| failed(format!("calls failed until the end: {cause}"));
 
-        // The healing or the next step may fail a call that is in flight, although the service has long recovered.
-        let grace = series.usual_stall_time(&(deadline..period.end));
-        let stall = series.stall_time(period).min(limit);
-        if series.unfinished(period, stall, grace).failed > 0 {
-            return never(UNFINISHED);
-        }
-
-        let detail = match series.last_failure(period, grace) {
-            None if self.figures.failed == self.figures.calls => return never(UNFINISHED),
-            None => "no call failed".to_owned(),
-            Some((last, cause)) => {
-                let end = last + series.width;
-                let rest = series.figures(&(end..period.end));
-                if rest.failed == rest.calls {
-                    return never(&cause);
-                }
-
+        let detail = match self.end_of_failures(limit) {
+            FailuresEnd::NoFailure => "no call failed".to_owned(),
+            FailuresEnd::Never { cause } => return failed(format!("calls failed until the end: {cause}")),
+            FailuresEnd::At { end, cause } => {
                 let detail = format!("the last call failed after {:.1}s: {cause}", seconds(period.start, end));
                 if end > deadline {
                     return failed(detail);
@@ -156,6 +142,26 @@ impl Calls<'_> {
         self.unless_silent(deadline, Check::passed(detail))
     }
 
+    fn end_of_failures(&self, limit: Duration) -> FailuresEnd {
+        let Self { series, period, figures, .. } = self;
+        let unfinished = || FailuresEnd::Never { cause: UNFINISHED.to_owned() };
+
+        // The healing or the next step may fail a call that is in flight, although the service has long recovered.
+        let grace = series.usual_stall_time(&(period.start + whole_millis(limit)..period.end));
+        let stall = series.stall_time(period).min(limit);
+        if series.unfinished(period, stall, grace).failed > 0 {
+            return unfinished();
+        }
+
+        let Some((last, cause)) = series.last_failure(period, grace) else {
+            return if figures.failed == figures.calls { unfinished() } else { FailuresEnd::NoFailure };
+        };
+
+        let end = last + series.width;
+        let rest = series.figures(&(end..period.end));
+        if rest.failed == rest.calls { FailuresEnd::Never { cause } } else { FailuresEnd::At { end, cause } }
+    }
+
     /// The kernel accepts connections for a frozen program, so they prove nothing if it sends no data after `start`.
     fn unless_silent(&self, start: u64, check: Check) -> Check {
         if check.result == CheckResult::Passed && self.series.is_silent(&(start..self.period.end)) {
@@ -164,6 +170,13 @@ impl Calls<'_> {
         }
         check
     }
+}
+
+/// When the calls of a period stopped failing.
+enum FailuresEnd {
+    NoFailure,
+    At { end: u64, cause: String },
+    Never { cause: String },
 }
 
 fn seconds(from: u64, to: u64) -> f64 {

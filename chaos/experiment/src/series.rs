@@ -155,7 +155,7 @@ impl CallSeries {
     /// How long a call must have waited at the end of a period to be stalled.
     pub(crate) fn stall_time(&self, period: &Range<u64>) -> Duration {
         let slowest = self.served_slots(period).map(|(_, slot)| slot.slowest_success).max().unwrap_or_default();
-        MIN_STALL.max(slowest * STALL_FACTOR)
+        stall_time_for(slowest)
     }
 
     /// Like [`Self::stall_time`], but compared with the median latency, which a few slow calls do not raise.
@@ -165,7 +165,7 @@ impl CallSeries {
         latencies.sort_unstable();
 
         let median = latencies.get(latencies.len().saturating_sub(1) / 2).copied().unwrap_or_default();
-        MIN_STALL.max(median * STALL_FACTOR)
+        stall_time_for(median)
     }
 
     /// What the calls that were under way at the end of a period add to its slots. Those that had waited for `stall` have
@@ -214,9 +214,7 @@ impl CallSeries {
 
     /// Whether a TCP service that responds at other times has accepted connections in a period, and sent nothing.
     pub(crate) fn is_silent(&self, period: &Range<u64>) -> bool {
-        let mut sum = Counts::default();
-        self.within(period).for_each(|(_, slot)| sum.add(&slot.counts));
-
+        let sum = self.sum(period);
         let can_respond = self.slots.values().any(|slot| !slot.counts.response_times.is_empty());
         can_respond && sum.connections > 0 && sum.requests == 0 && sum.bytes_out == 0
     }
@@ -237,7 +235,7 @@ impl CallSeries {
     }
 
     fn figures_with(&self, period: &Range<u64>, mut sum: Counts) -> Figures {
-        self.within(period).for_each(|(_, slot)| sum.add(&slot.counts));
+        sum.add(&self.sum(period));
 
         // One slot is lost at the borders, unless they coincide with those of the slots.
         let phase = self.slots.keys().next().map_or(0, |start| start % self.width);
@@ -277,6 +275,12 @@ impl CallSeries {
         self.within(period).find(|(_, slot)| slot.counts.shown_quantile(1.0) > Some(limit)).map(|(start, _)| start)
     }
 
+    fn sum(&self, period: &Range<u64>) -> Counts {
+        let mut sum = Counts::default();
+        self.within(period).for_each(|(_, slot)| sum.add(&slot.counts));
+        sum
+    }
+
     fn within(&self, period: &Range<u64>) -> impl DoubleEndedIterator<Item = (u64, &Slot)> {
         self.slots.range(self.starts_within(period)).map(|(start, slot)| (*start, slot))
     }
@@ -284,6 +288,10 @@ impl CallSeries {
     fn starts_within(&self, period: &Range<u64>) -> Range<u64> {
         period.start..(period.end + 1).saturating_sub(self.width).max(period.start)
     }
+}
+
+fn stall_time_for(latency: Duration) -> Duration {
+    MIN_STALL.max(latency * STALL_FACTOR)
 }
 
 #[cfg(test)]
