@@ -28,8 +28,6 @@ use crate::{Alpn, CloseReason, LinkFaults, RecvHalf, SendHalf, TransportProtocol
 const MAX_STREAM_RESETS: usize = 4096;
 /// Interval of the probes of [`Connection::responds_within`].
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-/// Minimum duration of [`Connection::falls_silent`]. Packets that were under way at its start prove nothing.
-const MIN_PROBE_TIME: Duration = Duration::from_millis(900);
 /// A packet that the peer has sent is expected within this many round trips.
 const IN_FLIGHT_ROUND_TRIPS: u32 = 3;
 /// Interval at which [`Connection::lost`] checks a silent connection.
@@ -287,18 +285,11 @@ impl Connection {
     /// depends on the round-trip time.
     pub(crate) async fn falls_silent(&self) -> bool {
         let _outstanding = self.begin_request();
-        let received = || self.0.observe().map(|seen| seen.received);
-
-        // An acknowledgement that is already on its way may be the peer's last.
-        let _ = tokio::time::timeout(IN_FLIGHT_ROUND_TRIPS * self.rtt(), self.silent()).await;
-
-        let before = received();
-        while tokio::time::timeout(MIN_PROBE_TIME, self.silent()).await.is_err() {
-            if before.is_none() || received() != before {
-                return false;
-            }
+        tokio::select! {
+            biased;
+            () = self.silent() => true,
+            _ = self.responds_within(Duration::MAX) => false,
         }
-        true
     }
 
     /// Gives up on a silent connection. It is closed unless it has streams, which continue if it recovers within
@@ -357,10 +348,14 @@ impl Connection {
 
     /// Probes the peer until it acknowledges something. False if it does not in time, or if the connection is closed.
     pub async fn responds_within(&self, timeout: Duration) -> bool {
+        let Some(rtt) = self.0.observe().map(|seen| seen.path_rtt()) else { return false };
+
+        // An acknowledgement that is already on its way may be the peer's last.
+        tokio::time::sleep(PROBE_INTERVAL.max(IN_FLIGHT_ROUND_TRIPS * rtt)).await;
         let Some(before) = self.0.observe() else { return false };
 
         // Counts intervals, so that a stall of this thread does not use up the time.
-        let mut remaining = timeout + before.rtt;
+        let mut remaining = timeout.saturating_add(rtt);
         while !remaining.is_zero() && self.0.probe() {
             tokio::time::sleep(PROBE_INTERVAL).await;
             if self.0.observe().is_some_and(|seen| seen.received != before.received) {

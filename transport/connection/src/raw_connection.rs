@@ -20,6 +20,8 @@ use crate::{CloseReason, StreamError};
 const FULL_PACKET: usize = 1000;
 /// Maximum number of further chunks to coalesce: about 64 KiB.
 const MAX_COALESCED_CHUNKS: usize = 45;
+/// Round-trip time of the longest paths, which lead over a geostationary satellite.
+const MAX_PATH_RTT: Duration = Duration::from_millis(750);
 
 /// Protocol that a connection runs over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -192,6 +194,14 @@ pub(crate) struct Observation {
     pub(crate) outstanding: bool,
     /// Smoothed round-trip time.
     pub(crate) rtt: Duration,
+}
+
+impl Observation {
+    /// The round-trip time from which to derive timeouts. A pause of either host raises the estimate by seconds, and an idle
+    /// connection takes minutes to correct it.
+    pub(crate) fn path_rtt(&self) -> Duration {
+        self.rtt.min(MAX_PATH_RTT)
+    }
 }
 
 fn both((send, recv): (quinn::SendStream, quinn::RecvStream)) -> (SendStream, RecvStream) {

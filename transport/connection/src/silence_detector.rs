@@ -65,7 +65,7 @@ impl SilenceDetector {
     }
 
     fn decide(&mut self, seen: Observation) -> SilenceAction {
-        let silence_timeout = silence_timeout(seen.rtt);
+        let silence_timeout = silence_timeout(seen.path_rtt());
         if self.silent {
             return if self.since_probe >= SILENT_PROBE_INTERVAL { SilenceAction::Probe } else { SilenceAction::Wait };
         }
@@ -270,16 +270,26 @@ mod tests {
         assert_eq!(until_step(&mut silence, seen(6, false), 100).1, SilenceAction::Forget);
     }
 
-    #[test]
-    fn timeout_grows_with_the_round_trip_time() {
+    fn time_until_silent(rtt: Duration) -> Duration {
         let mut silence = SilenceDetector::default();
-        let far = Observation { rtt: Duration::from_millis(150), ..seen(5, true) };
-        silence.handle(far, CHECK_INTERVAL);
+        let seen = Observation { rtt, ..seen(5, true) };
+
         let mut silent_for = Duration::ZERO;
-        while silence.handle(far, CHECK_INTERVAL) != SilenceAction::FellSilent {
+        while silence.handle(seen, CHECK_INTERVAL) != SilenceAction::FellSilent {
             silent_for += CHECK_INTERVAL;
         }
-        assert!(silent_for >= Duration::from_millis(900), "{silent_for:?}");
+        silent_for
+    }
+
+    #[test]
+    fn timeout_grows_with_the_round_trip_time() {
+        assert_eq!(time_until_silent(Duration::from_millis(150)), Duration::from_millis(975));
+        assert_eq!(time_until_silent(Duration::from_millis(600)), Duration::from_millis(3_675));
+    }
+
+    #[test]
+    fn round_trip_time_from_an_earlier_pause_does_not_hide_a_lost_peer() {
+        assert_eq!(time_until_silent(Duration::from_secs(18)), Duration::from_millis(4_575));
     }
 
     #[test]
