@@ -171,10 +171,10 @@ async fn tunnel_to_the_new_process_of_a_peer_outlasts_its_stall(mode: TransportM
 #[tokio::test]
 async fn last_acknowledgement_of_a_lost_peer_is_no_response() {
     let link = Link::new(TransportMode::Quic, LONG_GRACE).await;
-    link.udp.set_round_trip_time(Duration::from_millis(200));
+    link.udp.set_round_trip_time(Duration::from_millis(400));
 
     // Each response raises the estimate of the round-trip time.
-    while link.near.rtt() < Duration::from_millis(120) {
+    while link.near.rtt() < Duration::from_millis(300) {
         let (mut near, mut far) = link.tunnel().await;
         far.0.write_raw(Bytes::from_static(b"!")).await.unwrap();
         soon("data", near.1.read_raw(1)).await.unwrap();
