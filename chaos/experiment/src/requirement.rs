@@ -307,4 +307,23 @@ mod tests {
             assert_eq!(check(limit, &service(&answered)).result, CheckResult::Passed);
         }
     }
+
+    #[test]
+    fn tcp_service_that_freezes_within_the_step_proves_nothing() {
+        let connected = Counts { connections: 1, ..Counts::default() };
+        let asked = Counts { bytes_in: 9, ..connected.clone() };
+        let answered = Counts { bytes_out: 20, response_times: Counts::pairs([(1, 1)]), ..asked.clone() };
+        let ending_with = |last: &Counts| {
+            let mut series = CallSeries::of_service();
+            for start in STEP.step_by(1_000) {
+                series.add(start, if start < 14_000 { &answered } else { last });
+            }
+            series
+        };
+
+        for limit in [RECOVERY, Limit::Success(0.99)] {
+            assert_eq!(check(limit, &ending_with(&asked)).result, CheckResult::Inconclusive);
+            assert_eq!(check(limit, &ending_with(&connected)).result, CheckResult::Passed);
+        }
+    }
 }

@@ -15,6 +15,8 @@ const PROBE_SLOT_WIDTH: u64 = 100;
 /// call that the step has served.
 const MIN_STALL: Duration = Duration::from_secs(1);
 const STALL_FACTOR: u32 = 2;
+/// A TCP service may be frozen if it has responded to nothing for this time before the end of a period, in milliseconds.
+const FINAL_SILENCE: u64 = 5_000;
 
 /// The owner of a series. Probes sort first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
@@ -212,11 +214,17 @@ impl CallSeries {
         self.within(period).filter_map(wait).max().unwrap_or_default()
     }
 
-    /// Whether a TCP service that responds at other times has accepted connections in a period, and sent nothing.
+    /// Whether a TCP service that responds at other times has accepted connections in a period and sent nothing, or has
+    /// stopped responding before its end.
     pub(crate) fn is_silent(&self, period: &Range<u64>) -> bool {
-        let sum = self.sum(period);
+        let only_accepts = |sum: &Counts| sum.connections > 0 && sum.requests == 0 && sum.bytes_out == 0;
         let can_respond = self.slots.values().any(|slot| !slot.counts.response_times.is_empty());
-        can_respond && sum.connections > 0 && sum.requests == 0 && sum.bytes_out == 0
+
+        // Connections without data may be a probe of the port, after the last real client has left.
+        let last = self.sum(&(period.end.saturating_sub(FINAL_SILENCE).max(period.start)..period.end));
+        let has_stopped = only_accepts(&last) && last.bytes_in > 0;
+
+        can_respond && (only_accepts(&self.sum(period)) || has_stopped)
     }
 
     /// An attempt that waits until the period is over, and then succeeds, was not served in it.
