@@ -60,6 +60,11 @@ impl ConnectionPool {
         self.0.shared.connect_timeout.store(millis(timeout), Ordering::Relaxed);
     }
 
+    /// The longest time that a dial takes: the timeout for each of its two round trips.
+    pub fn max_dial_time(&self) -> Duration {
+        self.0.shared.connect_timeout().saturating_mul(2)
+    }
+
     /// Keeps connections to exactly these peers open; others are closed once unused.
     pub fn set_warm_peers(&self, targets: &[PoolTarget]) {
         let targets = targets.iter().map(|target| (target.spiffe.clone(), target.address));

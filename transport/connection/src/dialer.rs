@@ -306,21 +306,19 @@ impl Dialer {
             .connect_with(config, address, SERVER_NAME)
             .map_err(|error| ConnectError::at_start(error, address))?;
         let handshake = async {
-            let quic = connecting.await?;
+            let quic = round_trip(timeout, connecting).await?;
             // The peer allows streams only after it has accepted our certificate.
-            let (send, recv) = quic.open_bi().await?;
-            Ok::<_, quinn::ConnectionError>((quic, (SendStream::Quic(send, None), RecvStream::Quic(recv, None))))
+            let (send, recv) = round_trip(timeout, quic.open_bi()).await?;
+            Ok((quic, (SendStream::Quic(send, None), RecvStream::Quic(recv, None))))
         };
-        let outcome = tokio::time::timeout(timeout, handshake).await;
-        let found = verdict.take();
-        match (outcome, found) {
-            (Ok(Ok((quic, spare))), Some(Ok(peer))) => {
+
+        match (handshake.await, verdict.take()) {
+            (Ok((quic, spare)), Some(Ok(peer))) => {
                 Ok(self.connection(RawConnection::Quic(quic), peer, alpn).with_unused_stream(spare))
             }
             (_, Some(Err(refused))) => Err(ConnectError::refused(refused)),
-            (Ok(Ok(_)), None) => Err(ConnectError::Handshake("the peer showed no certificate".to_owned())),
-            (Ok(Err(error)), _) => Err(ConnectError::in_handshake(error, timeout)),
-            (Err(_), _) => Err(ConnectError::Timeout(timeout)),
+            (Ok(_), None) => Err(ConnectError::Handshake("the peer showed no certificate".to_owned())),
+            (Err(error), _) => Err(error),
         }
     }
 
@@ -382,6 +380,16 @@ struct Target<'t> {
     timeout: Duration,
     /// Set once the peer's host has accepted a TCP connection.
     is_listening: Option<&'t AtomicBool>,
+}
+
+/// One of the two round trips of a QUIC handshake. Each gets the whole timeout: a peer that has responded is distant or busy,
+/// not gone.
+async fn round_trip<T>(
+    timeout: Duration,
+    response: impl Future<Output = Result<T, quinn::ConnectionError>>,
+) -> Result<T, ConnectError> {
+    let response = tokio::time::timeout(timeout, response).await.map_err(|_| ConnectError::Timeout(timeout))?;
+    response.map_err(|error| ConnectError::in_handshake(error, timeout))
 }
 
 async fn tcp_stream(local: IpAddr, address: SocketAddr, limits: &Limits) -> io::Result<TcpStream> {

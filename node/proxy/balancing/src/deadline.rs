@@ -8,9 +8,8 @@ use starling_proto::RouteSettings;
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(15);
 /// Below this, an attempt gets all the remaining time: a shorter one would blame endpoints for the caller's deadline.
 const MIN_TRY_TIMEOUT: Duration = Duration::from_millis(250);
-/// Maximum time to connect to a node: one round trip and one lost packet (QUIC retransmits its first packet after a
-/// second, RFC 9002 section 6.2.2).
-pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Minimum time a request waits for a connection to its last endpoint. The dial may have to wait for its turn.
+const MIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time a request waits for a connection while another endpoint could be tried: two intercontinental round
 /// trips. The dial itself continues for later requests.
 pub const FAILOVER_CONNECT_TIMEOUT: Duration = Duration::from_millis(400);
@@ -136,11 +135,12 @@ impl Deadline {
         (half >= MIN_TRY_TIMEOUT && most < RouteSettings::NO_TIMEOUT).then(|| now + half.min(most))
     }
 
-    /// Timeout for a connection: [`FAILOVER_CONNECT_TIMEOUT`] if another endpoint could be tried, else
-    /// [`CONNECT_TIMEOUT`]; never past the deadline.
+    /// Timeout for a connection: [`FAILOVER_CONNECT_TIMEOUT`] if another endpoint could be tried, else long enough for a
+    /// dial; never past the deadline.
     #[must_use]
-    pub fn connect_timeout(self, elsewhere: bool, now: Instant) -> Duration {
-        self.remaining(now).min(if elsewhere { FAILOVER_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT })
+    pub fn connect_timeout(self, elsewhere: bool, max_dial_time: Duration, now: Instant) -> Duration {
+        let timeout = if elsewhere { FAILOVER_CONNECT_TIMEOUT } else { max_dial_time.max(MIN_CONNECT_TIMEOUT) };
+        timeout.min(self.remaining(now))
     }
 }
 
@@ -250,10 +250,18 @@ mod tests {
     fn connect_timeout_is_shorter_with_an_alternative() {
         let now = epoch();
         let deadline = Deadline::default_from(now);
-        assert_eq!(deadline.connect_timeout(true, now), FAILOVER_CONNECT_TIMEOUT);
-        assert_eq!(deadline.connect_timeout(false, now), CONNECT_TIMEOUT);
-        assert_eq!(Deadline::declared(ms(100), now).connect_timeout(true, now), ms(100));
-        assert_eq!(Deadline::declared(ms(100), now).connect_timeout(false, now + ms(200)), ms(0));
+        assert_eq!(deadline.connect_timeout(true, ms(500), now), FAILOVER_CONNECT_TIMEOUT);
+        assert_eq!(deadline.connect_timeout(false, ms(500), now), MIN_CONNECT_TIMEOUT);
+        assert_eq!(Deadline::declared(ms(100), now).connect_timeout(true, ms(500), now), ms(100));
+        assert_eq!(Deadline::declared(ms(100), now).connect_timeout(false, ms(500), now + ms(200)), ms(0));
+    }
+
+    #[test]
+    fn request_without_an_alternative_waits_for_a_slow_dial() {
+        let now = epoch();
+        let deadline = Deadline::default_from(now);
+        assert_eq!(deadline.connect_timeout(false, ms(6_000), now), ms(6_000));
+        assert_eq!(deadline.connect_timeout(true, ms(6_000), now), FAILOVER_CONNECT_TIMEOUT);
     }
 
     #[test]
@@ -308,7 +316,7 @@ mod tests {
         assert!(!unlimited.cannot_finish(Some(Duration::from_hours(1)), years));
         assert_eq!(unlimited.attempt_deadline(TRY_TIMEOUT, now), Some(now + TRY_TIMEOUT));
         assert_eq!(unlimited.attempt_deadline(RouteSettings::NO_TIMEOUT, now), None);
-        assert_eq!(unlimited.connect_timeout(false, now), CONNECT_TIMEOUT);
+        assert_eq!(unlimited.connect_timeout(false, ms(500), now), MIN_CONNECT_TIMEOUT);
         let second = Deadline::undeclared(ms(1_000), now);
         assert_eq!((unlimited.earliest(second), second.earliest(unlimited)), (second, second));
     }
@@ -336,7 +344,7 @@ mod tests {
                 // The next hop's deadline is no later either, up to one millisecond.
                 prop_assert!(Deadline::from_hop(next.to_hop_millis(now), now).at() <= next.at().max(Some(now + ms(1))));
                 prop_assert!(next.attempt_deadline(TRY_TIMEOUT, now).is_none_or(|until| Some(until) <= next.at()));
-                prop_assert!(Some(now + next.connect_timeout(false, now)) <= next.at().max(Some(now)));
+                prop_assert!(Some(now + next.connect_timeout(false, ms(500), now)) <= next.at().max(Some(now)));
                 deadline = next;
             }
         }

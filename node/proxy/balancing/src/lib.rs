@@ -56,8 +56,7 @@ pub use client_throttle::ClientThrottle;
 pub use cluster::{Availability, Cluster, MAX_EJECTION_PERCENT, MIN_HEALTHY_PERCENT, PinError};
 pub use clusters::Clusters;
 pub use deadline::{
-    CONNECT_TIMEOUT, DEFAULT_DEADLINE, Deadline, FAILOVER_CONNECT_TIMEOUT, TimeoutError, parse_grpc_timeout,
-    parse_timeout,
+    DEFAULT_DEADLINE, Deadline, FAILOVER_CONNECT_TIMEOUT, TimeoutError, parse_grpc_timeout, parse_timeout,
 };
 pub use endpoint_stats::{EndpointStats, LOAD_REPORT_TTL, StatsSnapshot};
 pub use entry::{Entry, Pick, PickError};

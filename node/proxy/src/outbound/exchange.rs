@@ -104,7 +104,9 @@ impl OutboundRequest<'_> {
         let context = self.context;
         let endpoint = Arc::clone(pick.endpoint());
         let pending = PendingAttempt::new(pick, &cluster, started, self.time_limits.deadline(), &self.has_response);
-        let connect_timeout = || self.time_limits.deadline().connect_timeout(has_alternative, Instant::now());
+        let connect_timeout = || {
+            self.time_limits.deadline().connect_timeout(has_alternative, context.pool.max_dial_time(), Instant::now())
+        };
         let error = |failure: Failure| {
             self.observer.lock().on_attempt_failed(&endpoint, failure.code);
             AttemptError { endpoint: endpoint.key.clone(), failure, may_resume: false }

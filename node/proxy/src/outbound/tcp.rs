@@ -205,7 +205,8 @@ impl Opener {
         let Self { context, caller, to, session, deadline, retry_state, outage_wait, .. } = self;
 
         let has_alternative = session.is_none() && retry_state.has_alternative(&endpoint.key, cluster);
-        let connect_timeout = || deadline.connect_timeout(has_alternative, Instant::now());
+        let connect_timeout =
+            || deadline.connect_timeout(has_alternative, context.pool.max_dial_time(), Instant::now());
         let primary = select::connect(context, connect_timeout, endpoint).await?;
         head.caller_pod = select::check_egress(context, caller, to, &primary, endpoint)?;
         let mut connection = select::stream_connection(context, &primary, endpoint, false).await;

@@ -39,6 +39,17 @@ async fn warm_peers_are_connected_before_the_first_request() {
 }
 
 #[tokio::test]
+async fn peer_is_connected_if_one_round_trip_fits_the_timeout() {
+    let mesh = Mesh::new();
+    let (relay, target) = node(&mesh, "web-1").await;
+    relay.set_round_trip_time(Duration::from_secs(2));
+    let pool = ConnectionPool::start(Arc::new(mesh.dialer("web-9")), Duration::from_millis(3_900));
+
+    let connection = soon("a connection", pool.connection(&target)).await.unwrap();
+    assert_eq!(ask(&connection).await.unwrap(), b"here");
+}
+
+#[tokio::test]
 async fn probe_finds_a_distant_peer_that_has_vanished() {
     let mesh = Mesh::new();
     let (relay, target) = node(&mesh, "web-1").await;
