@@ -122,7 +122,7 @@ impl Calls<'_> {
         let deadline = period.start + whole_millis(limit);
         let failed = |detail: String| Check::new(CheckResult::Failed, deadline.min(period.end), detail);
 
-        let detail = match self.end_of_failures(limit) {
+        let detail = match self.end_of_failures(limit, deadline) {
             FailuresEnd::NoFailure => "no call failed".to_owned(),
             FailuresEnd::Never { cause } => return failed(format!("calls failed until the end: {cause}")),
             FailuresEnd::At { end, cause } => {
@@ -142,12 +142,12 @@ impl Calls<'_> {
         self.unless_silent(deadline, Check::passed(detail))
     }
 
-    fn end_of_failures(&self, limit: Duration) -> FailuresEnd {
+    fn end_of_failures(&self, limit: Duration, deadline: u64) -> FailuresEnd {
         let Self { series, period, figures, .. } = self;
         let unfinished = || FailuresEnd::Never { cause: UNFINISHED.to_owned() };
 
         // The healing or the next step may fail a call that is in flight, although the service has long recovered.
-        let grace = series.usual_stall_time(&(period.start + whole_millis(limit)..period.end));
+        let grace = series.usual_stall_time(&(deadline..period.end));
         let stall = series.stall_time(period).min(limit);
         if series.unfinished(period, stall, grace).failed > 0 {
             return unfinished();
