@@ -16,6 +16,9 @@ use crate::raw_connection::Observation;
 const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 /// Minimum time without packets that counts as silence, to tolerate busy hosts.
 const MIN_SILENCE_TIMEOUT: Duration = Duration::from_millis(200);
+/// Minimum number of unanswered probes, one for each check, that counts as silence. A busy thread checks late, and needs
+/// as long to send a probe, and again to read and to process its acknowledgement.
+const MIN_UNANSWERED_PROBES: u32 = 4;
 /// Probe interval of silent connections: they recover this soon after the peer is back.
 const SILENT_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for which idle connections stay monitored, so that short requests do not restart it each time.
@@ -31,6 +34,8 @@ struct SilenceDetector {
     packets: u64,
     /// Time without packets while some were expected.
     silent_for: Duration,
+    /// Probes in that time, before the connection counts as silent.
+    probes: u32,
     /// Time without outstanding requests.
     idle: Duration,
     since_probe: Duration,
@@ -47,14 +52,14 @@ impl SilenceDetector {
         self.idle = if seen.outstanding { Duration::ZERO } else { self.idle + elapsed };
         if self.received != Some(seen.received) || is_busy {
             self.received = Some(seen.received);
-            self.silent_for = Duration::ZERO;
+            self.restart_timeout();
             if std::mem::take(&mut self.silent) {
                 return SilenceAction::Healed;
             }
         } else if seen.outstanding || self.silent {
             self.silent_for += elapsed;
         } else {
-            self.silent_for = Duration::ZERO;
+            self.restart_timeout();
         }
         self.since_probe += elapsed;
         let step = self.decide(seen);
@@ -64,17 +69,23 @@ impl SilenceDetector {
         step
     }
 
+    const fn restart_timeout(&mut self) {
+        self.silent_for = Duration::ZERO;
+        self.probes = 0;
+    }
+
     fn decide(&mut self, seen: Observation) -> SilenceAction {
         let silence_timeout = silence_timeout(seen.path_rtt());
         if self.silent {
             return if self.since_probe >= SILENT_PROBE_INTERVAL { SilenceAction::Probe } else { SilenceAction::Wait };
         }
-        if seen.outstanding && self.silent_for >= silence_timeout {
+        if seen.outstanding && self.silent_for >= silence_timeout && self.probes >= MIN_UNANSWERED_PROBES {
             self.silent = true;
             return SilenceAction::FellSilent;
         }
         // Probe repeatedly from half the timeout on, since one probe may be lost.
         if seen.outstanding && self.silent_for >= silence_timeout / 2 {
+            self.probes += 1;
             return SilenceAction::Probe;
         }
         if self.idle >= IDLE_WATCH_TIME { SilenceAction::Forget } else { SilenceAction::Wait }
@@ -297,6 +308,20 @@ mod tests {
         let mut silence = SilenceDetector::default();
         silence.handle(seen(5, true), CHECK_INTERVAL);
         assert_eq!(silence.handle(seen(5, true), Duration::from_secs(3)), SilenceAction::Wait);
+    }
+
+    #[test]
+    fn busy_thread_sends_as_many_probes_as_an_idle_one() {
+        for elapsed in [CHECK_INTERVAL, 2 * CHECK_INTERVAL, Duration::from_secs(1)] {
+            let mut silence = SilenceDetector::default();
+
+            for received in [5, 6] {
+                let probes = std::iter::repeat_with(|| silence.handle(seen(received, true), elapsed))
+                    .take_while(|action| *action != SilenceAction::FellSilent)
+                    .filter(|action| *action == SilenceAction::Probe);
+                assert_eq!(probes.count(), 4, "a check every {elapsed:?}");
+            }
+        }
     }
 
     proptest! {
