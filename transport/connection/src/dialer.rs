@@ -218,11 +218,11 @@ impl Dialer {
                     Ok(connection) => {
                         let needed = tcp_began.elapsed();
                         let left = timeout.saturating_sub(head_start + needed);
-                        let timeout = (3 * needed).clamp(MIN_QUIC_RETRY, QUIC_HEAD_START).min(left);
+                        let retry = (3 * needed).clamp(MIN_QUIC_RETRY, QUIC_HEAD_START).min(left);
                         let late_quic = match (was_tcp_only, needed > SLOW_HANDSHAKE) {
                             (true, _) => None,
                             (false, true) => tokio::time::timeout(needed.min(left) / 2, &mut quic).await.ok(),
-                            (false, false) => Some(Box::pin(self.over_quic(Target { timeout, ..target })).await),
+                            (false, false) => tokio::time::timeout(retry, Box::pin(self.over_quic(target))).await.ok(),
                         };
                         if let Some(Ok(quic)) = late_quic {
                             paths.on_quic_connected(address);
