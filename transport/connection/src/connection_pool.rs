@@ -62,7 +62,7 @@ impl ConnectionPool {
 
     /// The longest time that a dial takes: the timeout for each of its two round trips.
     pub fn max_dial_time(&self) -> Duration {
-        self.0.shared.connect_timeout().saturating_mul(2)
+        self.0.shared.max_dial_time()
     }
 
     /// Keeps connections to exactly these peers open; others are closed once unused.
@@ -228,19 +228,19 @@ impl Shared {
         Duration::from_millis(self.connect_timeout.load(Ordering::Relaxed))
     }
 
+    fn max_dial_time(&self) -> Duration {
+        self.connect_timeout().saturating_mul(2)
+    }
+
     /// Dials a peer. One behind NAT is also asked to dial this node; the first connection counts.
-    async fn connect(
-        &self,
-        spiffe: &SpiffeId,
-        address: SocketAddr,
-        timeout: Duration,
-    ) -> Result<Connection, ConnectError> {
+    async fn connect(&self, spiffe: &SpiffeId, address: SocketAddr) -> Result<Connection, ConnectError> {
+        let timeout = self.connect_timeout();
         let direct = self.dialer.connect(address, Some(spiffe), Alpn::Data, timeout);
         let Some(reverse) = self.dialer.tls().reverse_dials().request(spiffe, address) else { return direct.await };
         let mut error = ConnectError::Timeout(timeout);
         tokio::select! {
             Some(made) = async { direct.await.map_err(|failed| error = failed).ok() } => return Ok(made),
-            Ok(Ok(made)) = tokio::time::timeout(timeout, reverse) => {
+            Ok(Ok(made)) = tokio::time::timeout(self.max_dial_time(), reverse) => {
                 return Ok(made.with_monitor(self.dialer.silence_monitor_handle()));
             }
             else => {}
@@ -370,13 +370,11 @@ impl Driver {
         match output {
             Output::Dial { number, spiffe, address } => {
                 self.tasks.spawn(async move {
-                    let timeout = shared.connect_timeout();
-                    if let Err(wait) =
-                        shared.dialer.tls().certificate_backoff().begin_dial(&spiffe, timeout, Instant::now())
-                    {
+                    let backoff = shared.dialer.tls().certificate_backoff();
+                    if let Err(wait) = backoff.begin_dial(&spiffe, shared.connect_timeout(), Instant::now()) {
                         return Event::Distrusted { spiffe, wait };
                     }
-                    let outcome = shared.connect(&spiffe, address, timeout).await;
+                    let outcome = shared.connect(&spiffe, address).await;
                     Event::Dialed { number, spiffe, outcome }
                 });
             }

@@ -3,11 +3,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use starling_connection::{ConnectError, ConnectionPool, Limits, PoolTarget};
+use starling_connection::{Alpn, ConnectError, ConnectionPool, Dialer, Limits, PoolTarget};
 use starling_proto::{ErrorCode, SpiffeId};
 use tokio::sync::watch;
 
-use crate::fixture::{Mesh, ask, soon, start_node, until};
+use crate::fixture::{CONNECT, Mesh, ask, soon, start_node, until};
 use crate::relay::Relay;
 
 async fn linked(watch: &mut watch::Receiver<Arc<BTreeSet<SpiffeId>>>, expected: &[&str]) {
@@ -50,6 +50,28 @@ async fn peer_is_connected_if_one_round_trip_fits_the_timeout() {
 }
 
 #[tokio::test]
+async fn distant_peer_behind_nat_has_time_for_both_round_trips() {
+    let mesh = Mesh::new();
+    let (nat, target) = node(&mesh, "web-1").await;
+    nat.cut();
+
+    let tls = mesh.tls("web-9");
+    tls.reverse_dials().request_with(Box::new(|_| true));
+    let dialer = Dialer::bind(target.address.ip(), &tls, &Limits::default()).unwrap();
+    let pool = ConnectionPool::start(Arc::new(dialer), Duration::from_millis(1_500));
+
+    // The relay delays one direction only, so this stands for the request and the handshake together.
+    let way_back = Relay::to(start_node(&tls, &Limits::default())).await;
+    way_back.set_round_trip_time(Duration::from_millis(1_600));
+    let caller = PoolTarget { spiffe: Mesh::spiffe("web-9"), address: way_back.address() };
+    let peer = mesh.dialer("web-1");
+    tokio::spawn(async move { peer.connect_reverse(&caller, CONNECT).await });
+
+    let connection = soon("a connection", pool.connection(&target)).await.unwrap();
+    assert_eq!(connection.alpn(), Alpn::Reverse);
+}
+
+#[tokio::test]
 async fn probe_finds_a_distant_peer_that_has_vanished() {
     let mesh = Mesh::new();
     let (relay, target) = node(&mesh, "web-1").await;
@@ -58,8 +80,8 @@ async fn probe_finds_a_distant_peer_that_has_vanished() {
     let connection = soon("a connection", pool.connection(&target)).await.unwrap();
     assert_eq!(ask(&connection).await.unwrap(), b"here");
 
-    // The acknowledgement of this request is still on its way when the probe begins.
-    let _ = tokio::time::timeout(Duration::from_millis(100), ask(&connection)).await;
+    let (mut send, _recv) = connection.open().await.unwrap();
+    relay.with_response_in_flight(send.write_raw(Bytes::from_static(b"?"))).await.unwrap();
     relay.cut();
     pool.probe(&target.spiffe);
     soon("silence", connection.silent()).await;

@@ -172,16 +172,20 @@ async fn tunnel_to_the_new_process_of_a_peer_outlasts_its_stall(mode: TransportM
 async fn last_acknowledgement_of_a_lost_peer_is_no_response() {
     let link = Link::new(TransportMode::Quic, LONG_GRACE).await;
     link.udp.set_round_trip_time(Duration::from_millis(400));
+    let (mut near, mut far) = link.tunnel().await;
 
     // Each response raises the estimate of the round-trip time.
-    while link.near.rtt() < Duration::from_millis(300) {
-        let (mut near, mut far) = link.tunnel().await;
-        far.0.write_raw(Bytes::from_static(b"!")).await.unwrap();
-        soon("data", near.1.read_raw(1)).await.unwrap();
-    }
+    soon("a high estimate", async {
+        while link.near.rtt() < Duration::from_millis(300) {
+            near.0.write_raw(Bytes::from_static(b"?")).await.unwrap();
+            far.1.read_raw(1).await.unwrap();
+            far.0.write_raw(Bytes::from_static(b"!")).await.unwrap();
+            near.1.read_raw(1).await.unwrap();
+        }
+    })
+    .await;
 
-    let _tunnel = link.tunnel().await;
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    let _request = link.udp.with_response_in_flight(link.send()).await;
     link.cut();
     assert!(!link.near.responds_within(Duration::from_millis(500)).await);
 }

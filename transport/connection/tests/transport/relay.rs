@@ -25,6 +25,8 @@ struct State {
     deaf: AtomicBool,
     /// Delay of the server's packets.
     delay: OnceLock<Duration>,
+    /// Number of packets that have been delayed.
+    delayed: AtomicUsize,
     /// Which of its sockets it speaks to the server from.
     front: AtomicUsize,
 }
@@ -76,6 +78,15 @@ impl Relay {
         self.state.delay.set(rtt).unwrap();
     }
 
+    /// Runs `send`, and returns its result once the server's response is on its way.
+    pub(crate) async fn with_response_in_flight<T>(&self, send: impl Future<Output = T>) -> T {
+        let before = self.state.delayed.load(Ordering::Relaxed);
+        let sent = send.await;
+
+        until("a response is in flight", || self.state.delayed.load(Ordering::Relaxed) > before).await;
+        sent
+    }
+
     pub(crate) fn heal(&self) {
         self.state.mute.store(false, Ordering::Relaxed);
         self.state.deaf.store(false, Ordering::Relaxed);
@@ -115,6 +126,7 @@ async fn deliver(near: &Arc<UdpSocket>, client: Option<SocketAddr>, bytes: &[u8]
     let Some(client) = client.filter(|_| !state.mute.load(Ordering::Relaxed)) else { return };
     let Some(&delay) = state.delay.get() else { return drop(near.send_to(bytes, client).await) };
 
+    state.delayed.fetch_add(1, Ordering::Relaxed);
     let near = Arc::clone(near);
     let bytes = bytes.to_vec();
     tokio::spawn(async move {
