@@ -357,22 +357,14 @@ impl Node {
         if matches!(successor, Successor::Expected | Successor::Waiting) {
             tokio::time::sleep(MIN_RESTART_DRAIN.min(timeout)).await;
         }
-        let (mut finished, ()) = tokio::join!(drain.settle(deadline), drain.exhaust_pools(deadline));
+        let (is_settled, ()) = tokio::join!(drain.settle(deadline), drain.exhaust_pools(deadline));
         if successor == Successor::Unknown && !is_only_instance(proxy, membership) {
             let _ = membership.leave(STOP_REASON).await;
         }
         // End the redirects before the listeners close, so that new connections reach their original destination.
         self.redirects.end();
         capture.end();
-        set_paused(true).await;
-        while finished && !drain.close().await {
-            set_paused(false).await;
-            finished = drain.settle(deadline).await && tokio::time::Instant::now() < deadline;
-            set_paused(true).await;
-        }
-        if !finished {
-            drain.close_for_good().await;
-        }
+        let finished = drain.finish(is_settled, deadline, set_paused).await;
 
         let parked = if parks { proxy.parking.pack().await } else { None };
         drain.end();

@@ -6,13 +6,13 @@
 //! ```
 //!
 //! A draining node accepts new work, since it may be the only one that offers a service. New work waits only during the
-//! closing phase, a fraction of a second. If work that began meanwhile takes longer, the node reopens. After its
-//! drain timeout it closes for good, and busy tunnels end between a response and the next request.
+//! closing phase, a fraction of a second. If work that began meanwhile takes longer, the node reopens. It closes for
+//! good early enough for such work to finish by the drain timeout. Busy tunnels then end between a response and the next request.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -35,6 +35,8 @@ const IDLE: Duration = Duration::from_secs(1);
 const CLOSING_MIN: Duration = Duration::from_millis(300);
 /// Maximum closing phase before the node reopens.
 const CLOSING_MAX: Duration = Duration::from_millis(800);
+/// Maximum duration of the work for which the last closing phase begins early. New work waits that long.
+const MAX_SHORT_WORK: Duration = Duration::from_secs(5);
 /// Time without a request on any kept-alive connection, after which their clients count as idle.
 const POOL_IDLE: Duration = Duration::from_millis(250);
 /// Maximum wait for busy clients to use up their kept-alive connections.
@@ -68,8 +70,10 @@ struct Work {
     stirred: AtomicBool,
     /// A kept-alive HTTP/1.1 connection has carried a further request.
     reused: AtomicBool,
+    /// Milliseconds of the longest work, up to [`MAX_SHORT_WORK`], that has begun and ended during the drain.
+    needed_millis: AtomicU64,
     is_started: AtomicBool,
-    /// The last closing phase has begun.
+    /// The last moments of the last closing phase have begun.
     is_final: AtomicBool,
 }
 
@@ -78,6 +82,8 @@ struct Work {
 pub struct DrainHold {
     work: Arc<Work>,
     index: usize,
+    /// Only for work that begins during the drain.
+    began: Option<Instant>,
 }
 
 /// A signal, and a watch to clone for each observer.
@@ -95,8 +101,18 @@ impl DrainSignal {
         self.phase.send_replace(Phase::Draining);
     }
 
-    /// Waits until all current work is finished or idle. Returns false if that is not the case by `until`.
-    pub async fn settle(&self, until: Instant) -> bool {
+    /// Waits until all current work is finished or idle. Returns false if the node must close for good before that.
+    pub async fn settle(&self, deadline: Instant) -> bool {
+        self.wait_for_current_work(|| self.last_admission(deadline)).await
+    }
+
+    /// The time until which work can begin, and still finish by `deadline` if it takes no longer than earlier work.
+    fn last_admission(&self, deadline: Instant) -> Instant {
+        let needed = Duration::from_millis(self.work.needed_millis.load(Relaxed));
+        deadline.checked_sub(needed).unwrap_or(deadline)
+    }
+
+    async fn wait_for_current_work(&self, until: impl Fn() -> Instant) -> bool {
         let old = self.work.current.fetch_xor(1, SeqCst) & 1;
         let mut idle_since = Instant::now();
         loop {
@@ -108,7 +124,7 @@ impl DrainSignal {
             if self.work.under_way[old].load(SeqCst) == 0 && is_idle() {
                 return true;
             }
-            if now >= until {
+            if now >= until() {
                 return false;
             }
             tokio::time::sleep(CHECK_INTERVAL).await;
@@ -125,9 +141,27 @@ impl DrainSignal {
         }
     }
 
+    /// Closes the node after the first [`Self::settle`], whose result is `is_settled`. Returns whether all work has finished by
+    /// `deadline`. Calls `set_paused` before each closing phase, and when the node reopens.
+    pub async fn finish(&self, mut is_settled: bool, deadline: Instant, set_paused: impl AsyncFn(bool)) -> bool {
+        set_paused(true).await;
+
+        while is_settled {
+            if self.close().await {
+                return true;
+            }
+
+            set_paused(false).await;
+            is_settled = self.settle(deadline).await && Instant::now() + CLOSING_MAX < self.last_admission(deadline);
+            set_paused(true).await;
+        }
+
+        self.close_for_good(deadline).await
+    }
+
     /// Holds back new work and finishes the current work. If that takes too long, the node reopens and this returns
     /// false.
-    pub async fn close(&self) -> bool {
+    async fn close(&self) -> bool {
         let is_done = self.finish_work().await;
         if !is_done {
             self.phase.send_replace(Phase::Draining);
@@ -135,10 +169,15 @@ impl DrainSignal {
         is_done
     }
 
-    /// The same for a node that will end with unfinished work: short requests still finish, and it does not reopen.
-    pub async fn close_for_good(&self) {
+    /// The same without reopening. Returns whether all work has finished by `deadline`; short requests get a moment longer.
+    async fn close_for_good(&self, deadline: Instant) -> bool {
+        self.phase.send_replace(Phase::Closing);
+        // Each wait covers one of the two counters.
+        let is_done = self.wait_for_current_work(|| deadline).await && self.wait_for_current_work(|| deadline).await;
+
         self.work.is_final.store(true, Relaxed);
         self.finish_work().await;
+        is_done
     }
 
     async fn finish_work(&self) -> bool {
@@ -213,7 +252,7 @@ impl DrainHold {
     fn new(work: &Arc<Work>) -> Self {
         let index = work.current.load(SeqCst) & 1;
         work.under_way[index].fetch_add(1, SeqCst);
-        Self { work: Arc::clone(work), index }
+        Self { work: Arc::clone(work), index, began: work.is_started.load(Relaxed).then(Instant::now) }
     }
 
     /// Another hold, for work that begins now.
@@ -267,6 +306,12 @@ impl DrainHold {
 
 impl Drop for DrainHold {
     fn drop(&mut self) {
+        if let Some(took) = self.began.map(|began| began.elapsed())
+            && took <= MAX_SHORT_WORK
+        {
+            self.work.needed_millis.fetch_max(u64::try_from(took.as_millis()).unwrap_or_default(), Relaxed);
+        }
+
         self.work.under_way[self.index].fetch_sub(1, SeqCst);
     }
 }
@@ -290,7 +335,7 @@ impl<'h> Released<'h> {
 
 impl Drop for Released<'_> {
     fn drop(&mut self) {
-        let DrainHold { work, index } = self.hold;
+        let DrainHold { work, index, .. } = self.hold;
         work.under_way[*index].fetch_add(1, SeqCst);
         if self.is_counted {
             work.idle[*index].fetch_sub(1, SeqCst);
@@ -301,6 +346,7 @@ impl Drop for Released<'_> {
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
     use std::future::pending;
 
     use super::*;
@@ -404,7 +450,65 @@ mod tests {
         signal.start();
         assert!(hold.is_draining() && !hold.is_final());
         let began = Instant::now();
-        signal.close_for_good().await;
+        assert!(!signal.close_for_good(began).await);
         assert!(watch.is_closing() && hold.is_final() && began.elapsed() == CLOSING_MAX);
+    }
+
+    #[derive(Debug)]
+    struct Drained {
+        is_finished: bool,
+        /// Requests in progress at the end.
+        cut: usize,
+        last_closing: Duration,
+    }
+
+    /// Drains a node that gets four requests a second, each of which takes `duration`.
+    async fn drain_under_load(duration: Duration, has_endless_work: bool) -> Drained {
+        let (signal, watch) = channel();
+        let _endless = has_endless_work.then(|| watch.hold());
+        let in_progress = Arc::new(());
+        let request = Arc::downgrade(&in_progress);
+
+        let load = tokio::spawn(async move {
+            loop {
+                let mut watch = watch.clone();
+                let request = request.clone();
+                tokio::spawn(async move {
+                    if watch.reopened().await {
+                        let _running = (watch.hold(), request.upgrade());
+                        tokio::time::sleep(duration).await;
+                    }
+                });
+                tokio::time::sleep(Duration::from_millis(250)).await;
+            }
+        });
+        tokio::time::sleep(duration).await;
+
+        let deadline = Instant::now() + Duration::from_secs(25);
+        let paused_at = Cell::new(deadline);
+        signal.start();
+        let is_settled = signal.settle(deadline).await;
+        let is_finished = signal.finish(is_settled, deadline, async |_| paused_at.set(Instant::now())).await;
+        assert!(Instant::now() <= deadline + CLOSING_MAX + CHECK_INTERVAL);
+
+        load.abort();
+        Drained { is_finished, cut: Arc::strong_count(&in_progress) - 1, last_closing: paused_at.get().elapsed() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overlapping_requests_of_a_few_seconds_finish() {
+        for duration in [900, 2_000, 3_300, 4_900].map(Duration::from_millis) {
+            let drained = drain_under_load(duration, false).await;
+            assert!(drained.is_finished && drained.cut == 0, "{duration:?}: {drained:?}");
+
+            let drained = drain_under_load(duration, true).await;
+            assert!(!drained.is_finished && drained.cut == 0, "{duration:?} beside endless work: {drained:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_requests_do_not_wait_for_long_polls() {
+        let drained = drain_under_load(Duration::from_secs(10), false).await;
+        assert!(!drained.is_finished && drained.last_closing <= 2 * CLOSING_MAX, "{drained:?}");
     }
 }

@@ -140,7 +140,7 @@ mod tests {
         };
         let stopping = async {
             sleep(Duration::from_secs(25)).await;
-            signal.close_for_good().await;
+            signal.finish(false, Instant::now(), async |_| ()).await;
         };
         tokio::select! {
             () = last_pause(&hold, &counts, || responded_at.get().is_some()) => {}
