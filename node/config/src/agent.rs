@@ -294,8 +294,7 @@ keys! {
         timeout: Duration = schema::timeout().default("off");
         /// A safe request without a response after this time is sent to another endpoint as well. See [Timeouts](#timeouts).
         try_timeout: Option<Duration> = schema::timeout().optional("only if its host falls silent");
-        /// Time for another node to respond to a dial: one round trip, or three over TCP. Raise it for round trips over 800 ms,
-        /// or over 250 ms where UDP is blocked.
+        /// Time for each round trip of a dial to another node. Raise it for round trips over 700 ms.
         connect_timeout: Duration = schema::duration().default("1s");
         /// Maximum time that requests and active connections may delay the shutdown of the agent. See [Shutdown](#shutdown).
         // The agent needs up to 3 s more. systemd kills it after 90 s, Kubernetes after 30 s.

@@ -60,7 +60,7 @@ impl ConnectionPool {
         self.0.shared.connect_timeout.store(millis(timeout), Ordering::Relaxed);
     }
 
-    /// The longest time that a dial takes: the timeout for each of its two round trips.
+    /// The longest time that a dial takes: the timeout for each round trip, of which TCP needs three.
     pub fn max_dial_time(&self) -> Duration {
         self.0.shared.max_dial_time()
     }
@@ -229,7 +229,7 @@ impl Shared {
     }
 
     fn max_dial_time(&self) -> Duration {
-        self.connect_timeout().saturating_mul(2)
+        self.connect_timeout().saturating_mul(3)
     }
 
     /// Dials a peer. One behind NAT is also asked to dial this node; the first connection counts.

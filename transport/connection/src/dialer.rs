@@ -81,7 +81,7 @@ impl Dialer {
     /// certificate, so that a refusal is reported here and not by the first request.
     ///
     /// # Errors
-    /// If nobody responds within `timeout`, either side refuses the other, or the peer is not `expected`.
+    /// If a round trip takes longer than `timeout`, either side refuses the other, or the peer is not `expected`.
     pub async fn connect(
         &self,
         address: SocketAddr,
@@ -185,56 +185,47 @@ impl Dialer {
         let paths = self.tls.udp_reachability();
         let was_tcp_only = paths.is_tcp_only(address);
         let head_start = if was_tcp_only { SHORT_QUIC_HEAD_START } else { QUIC_HEAD_START };
+        let on_quic = |made: Result<Connection, ConnectError>| made.inspect(|_| paths.on_quic_connected(address));
+
         let mut quic = pin!(self.over_quic(target));
-        if head_start < timeout
-            && let Ok(made) = tokio::time::timeout(head_start, &mut quic).await
-        {
-            // A response over UDP, even a refusal, shows that UDP is not blocked.
-            return made.inspect(|_| paths.on_quic_connected(address));
+        if head_start >= timeout {
+            return on_quic(quic.await);
         }
-        let over_tcp = async {
-            if head_start >= timeout {
-                return std::future::pending().await;
-            }
-            self.over_tcp(Target { timeout: timeout.saturating_sub(head_start), ..target }).await
+        // A response over UDP, even a refusal, shows that UDP is not blocked.
+        if let Ok(made) = tokio::time::timeout(head_start, &mut quic).await {
+            return on_quic(made);
+        }
+
+        let tcp_began = Instant::now();
+        let mut tcp = self.over_tcp(Target { timeout: timeout.saturating_sub(head_start), ..target });
+        let connection = tokio::select! {
+            biased;
+            made = &mut quic => match made {
+                // A distant peer may be in the middle of the handshake over TCP.
+                Err(error @ ConnectError::Timeout(_)) => tcp.await.map_err(|over_tcp| more_informative(error, over_tcp))?,
+                made => return on_quic(made),
+            },
+            made = &mut tcp => match made {
+                Ok(connection) => {
+                    let needed = tcp_began.elapsed();
+                    let left = timeout.saturating_sub(head_start + needed);
+                    let retry = (3 * needed).clamp(MIN_QUIC_RETRY, QUIC_HEAD_START).min(left);
+                    let late_quic = match (was_tcp_only, needed > SLOW_HANDSHAKE) {
+                        (true, _) => None,
+                        (false, true) => tokio::time::timeout(needed.min(left) / 2, &mut quic).await.ok(),
+                        (false, false) => tokio::time::timeout(retry, Box::pin(self.over_quic(target))).await.ok(),
+                    };
+                    if let Some(made @ Ok(_)) = late_quic {
+                        return on_quic(made);
+                    }
+                    connection
+                }
+                Err(over_tcp) => return on_quic(quic.await.map_err(|error| more_informative(error, over_tcp))),
+            },
         };
-        let mut over_tcp = pin!(over_tcp);
-        let (tcp_began, mut tcp_failed) = (Instant::now(), None);
-        loop {
-            tokio::select! {
-                biased;
-                made = &mut quic => return match (made, tcp_failed) {
-                    (Ok(connection), _) => {
-                        paths.on_quic_connected(address);
-                        Ok(connection)
-                    }
-                    // A refusal is more informative than a timeout.
-                    (Err(ConnectError::Timeout(_)), Some(said @ (ConnectError::Untrusted(_) | ConnectError::WrongPeer { .. }
-                        | ConnectError::Refused(_) | ConnectError::CertificateRefused(_) | ConnectError::Revoked
-                        | ConnectError::Busy))) => Err(said),
-                    (Err(error), _) => Err(error),
-                },
-                made = &mut over_tcp, if tcp_failed.is_none() => match made {
-                    Ok(connection) => {
-                        let needed = tcp_began.elapsed();
-                        let left = timeout.saturating_sub(head_start + needed);
-                        let retry = (3 * needed).clamp(MIN_QUIC_RETRY, QUIC_HEAD_START).min(left);
-                        let late_quic = match (was_tcp_only, needed > SLOW_HANDSHAKE) {
-                            (true, _) => None,
-                            (false, true) => tokio::time::timeout(needed.min(left) / 2, &mut quic).await.ok(),
-                            (false, false) => tokio::time::timeout(retry, Box::pin(self.over_quic(target))).await.ok(),
-                        };
-                        if let Some(Ok(quic)) = late_quic {
-                            paths.on_quic_connected(address);
-                            return Ok(quic);
-                        }
-                        paths.on_tcp_connected(address, &connection.peer().spiffe);
-                        return Ok(connection.into_tcp_fallback());
-                    }
-                    Err(error) => tcp_failed = Some(error),
-                },
-            }
-        }
+
+        paths.on_tcp_connected(address, &connection.peer().spiffe);
+        Ok(connection.into_tcp_fallback())
     }
 
     /// Boxed, so that TLS and the multiplexer are not compiled again into each calling crate.
@@ -242,30 +233,28 @@ impl Dialer {
         &'a self,
         target: Target<'a>,
     ) -> Pin<Box<dyn Future<Output = Result<Connection, ConnectError>> + Send + 'a>> {
-        Box::pin(async move {
-            let dialing = tokio::time::timeout(target.timeout, self.tcp_handshake(target));
-            dialing.await.unwrap_or(Err(ConnectError::Timeout(target.timeout)))
-        })
+        Box::pin(self.tcp_handshake(target))
     }
 
     async fn tcp_handshake(
         &self,
-        Target { address, expected, alpn, is_listening, .. }: Target<'_>,
+        Target { address, expected, alpn, timeout, is_listening }: Target<'_>,
     ) -> Result<Connection, ConnectError> {
         let faults = Arc::clone(self.tls.link_faults());
-        faults.healed(address.ip()).await;
-
-        let dialed = Instant::now();
-        let stream = tcp_stream(self.local, address, &self.limits)
-            .await
-            .map_err(|error| ConnectError::Address { address, reason: format!("TCP: {error}") })?;
+        let connecting = async {
+            faults.healed(address.ip()).await;
+            (Instant::now(), tcp_stream(self.local, address, &self.limits).await)
+        };
+        let (dialed, stream) = round_trip(timeout, connecting).await?;
+        let stream = stream.map_err(|error| ConnectError::Address { address, reason: format!("TCP: {error}") })?;
         if let Some(is_listening) = is_listening {
             is_listening.store(true, Relaxed);
         }
 
         let verification = PeerVerification::default();
         let began = Instant::now();
-        let result = tls_stream::connect(self.tls.tcp_client(alpn, expected, &verification), stream).await;
+        let config = self.tls.tcp_client(alpn, expected, &verification);
+        let result = round_trip(timeout, tls_stream::connect(config, stream)).await?;
         let rtt = began.elapsed();
         let (output, peer) = match (result, verification.take()) {
             (_, Some(Err(refused))) => return Err(ConnectError::refused(refused)),
@@ -277,7 +266,7 @@ impl Dialer {
         let connection = TcpConnection::start(output, address, alpn, true, &self.limits, &self.tcp_connections, faults);
         connection.on_connected(began - dialed);
         connection.on_rtt(rtt);
-        match connection.ready().await {
+        match round_trip(timeout, connection.ready()).await? {
             Ok(()) => Ok(self.connection(RawConnection::Tcp(connection), peer, alpn)),
             // In TLS 1.3 the peer verifies our certificate after our side of the handshake is complete.
             Err(CloseReason::Protocol(words)) if words.starts_with(ALERT) && words.contains("Revoked") => {
@@ -305,10 +294,11 @@ impl Dialer {
             .endpoint
             .connect_with(config, address, SERVER_NAME)
             .map_err(|error| ConnectError::at_start(error, address))?;
+        let failed = |error| ConnectError::in_handshake(error, timeout);
         let handshake = async {
-            let quic = round_trip(timeout, connecting).await?;
+            let quic = round_trip(timeout, connecting).await?.map_err(failed)?;
             // The peer allows streams only after it has accepted our certificate.
-            let (send, recv) = round_trip(timeout, quic.open_bi()).await?;
+            let (send, recv) = round_trip(timeout, quic.open_bi()).await?.map_err(failed)?;
             Ok((quic, (SendStream::Quic(send, None), RecvStream::Quic(recv, None))))
         };
 
@@ -382,14 +372,19 @@ struct Target<'t> {
     is_listening: Option<&'t AtomicBool>,
 }
 
-/// One of the two round trips of a QUIC handshake. Each gets the whole timeout: a peer that has responded is distant or busy,
-/// not gone.
-async fn round_trip<T>(
-    timeout: Duration,
-    response: impl Future<Output = Result<T, quinn::ConnectionError>>,
-) -> Result<T, ConnectError> {
-    let response = tokio::time::timeout(timeout, response).await.map_err(|_| ConnectError::Timeout(timeout))?;
-    response.map_err(|error| ConnectError::in_handshake(error, timeout))
+/// One round trip of a handshake. Each gets the whole timeout: a peer that has responded is distant or busy, not gone.
+async fn round_trip<T>(timeout: Duration, response: impl Future<Output = T>) -> Result<T, ConnectError> {
+    tokio::time::timeout(timeout, response).await.map_err(|_| ConnectError::Timeout(timeout))
+}
+
+/// The error to report when both protocols fail. A refusal says more than a timeout.
+fn more_informative(over_quic: ConnectError, over_tcp: ConnectError) -> ConnectError {
+    use ConnectError::{Busy, CertificateRefused, Refused, Revoked, Timeout, Untrusted, WrongPeer};
+
+    match (&over_quic, &over_tcp) {
+        (Timeout(_), Untrusted(_) | WrongPeer { .. } | Refused(_) | CertificateRefused(_) | Revoked | Busy) => over_tcp,
+        _ => over_quic,
+    }
 }
 
 async fn tcp_stream(local: IpAddr, address: SocketAddr, limits: &Limits) -> io::Result<TcpStream> {

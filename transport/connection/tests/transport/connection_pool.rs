@@ -50,7 +50,7 @@ async fn peer_is_connected_if_one_round_trip_fits_the_timeout() {
 }
 
 #[tokio::test]
-async fn distant_peer_behind_nat_has_time_for_both_round_trips() {
+async fn distant_peer_behind_nat_has_time_for_all_round_trips() {
     let mesh = Mesh::new();
     let (nat, target) = node(&mesh, "web-1").await;
     nat.cut();

@@ -52,6 +52,17 @@ async fn peer_without_udp_is_reached_over_tcp_and_remembered() {
 }
 
 #[tokio::test]
+async fn distant_peer_without_udp_is_reached_if_one_round_trip_fits_the_timeout() {
+    let mesh = Mesh::new();
+    let relay = TcpRelay::with_round_trip_time(mesh.start_node("web-1"), Duration::from_millis(1_500)).await;
+
+    let dialer = mesh.dialer("web-2");
+    let connection = dialer.connect(relay.address(), None, Alpn::Data, Duration::from_millis(2_900)).await.unwrap();
+    assert!(connection.is_tcp_fallback());
+    assert_eq!(ask(&connection).await.unwrap(), b"here");
+}
+
+#[tokio::test]
 async fn tcp_is_not_used_while_udp_works() {
     let mesh = Mesh::new();
     let target = PoolTarget { spiffe: Mesh::spiffe("web-1"), address: mesh.start_node("web-1") };
