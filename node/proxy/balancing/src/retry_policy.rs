@@ -32,7 +32,7 @@ pub struct RetryPolicy {
     pub repeatable: bool,
     /// A response with `Retry-After` goes to the client, unless the user has listed the responses to retry.
     pub honors_retry_after: bool,
-    /// The user has set the retry budget, so it also covers the requests of a lost endpoint.
+    /// The user has set the retry budget, so it also covers slow probes and the requests of a lost endpoint.
     pub has_strict_budget: bool,
 }
 
@@ -257,6 +257,14 @@ impl RetryPolicy {
         RetryDecision::Retry { after, elsewhere: attempt.has_alternative }
     }
 
+    /// Charges an attempt beside a slow one to the budget; false if it must not start.
+    ///
+    /// A circuit breaker's probe is exempt: the mesh has sent it to a suspect endpoint, whose hang has used up the budget.
+    #[must_use]
+    pub fn grants_parallel_attempt(self, is_probe: bool, budget: &RetryBudget, now: Instant) -> bool {
+        budget.withdraw(now) || (is_probe && !self.has_strict_budget)
+    }
+
     /// The reason not to retry, apart from time and budget.
     fn no_retry_reason(self, attempt: &RetryContext) -> Option<NoRetryReason> {
         let unprocessed = attempt.cause.is_unprocessed();
@@ -454,6 +462,18 @@ mod tests {
             };
             assert_eq!([idempotent, other], expected, "{error}");
         }
+    }
+
+    #[test]
+    fn slow_probe_gets_a_parallel_attempt_unless_the_budget_is_strict() {
+        let now = epoch();
+        let budget = RetryBudget::new(Timeline::starting(now), crate::DEFAULT_RETRY_PERCENT);
+        let policy = RetryPolicy::default();
+        let strict = RetryPolicy { has_strict_budget: true, ..policy };
+
+        assert!((0..100).any(|_| !policy.grants_parallel_attempt(false, &budget, now)));
+        assert!(policy.grants_parallel_attempt(true, &budget, now));
+        assert!(!strict.grants_parallel_attempt(true, &budget, now));
     }
 
     #[test]

@@ -141,6 +141,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         let request = self.request;
         let attempt = self.begin()?;
         let Attempt { number, started, .. } = attempt;
+        let probes_breaker = attempt.pick.is_probe();
         let first = pin!(request.attempt(attempt));
         let mut running = Running::new(number, self.latest.clone(), first);
 
@@ -189,7 +190,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
                 Event::IsSlow => {
                     next_check = self.next_check();
                     let is_overdue = self.slow_at.is_some_and(|slow_at| Instant::now() >= slow_at);
-                    let reason = if is_overdue { Duplicate::TryTimeout } else { Duplicate::Hedge };
+                    let reason = if is_overdue { Duplicate::TryTimeout { probes_breaker } } else { Duplicate::Hedge };
                     if let Some(attempt) = self.begin_beside(&running, reason) {
                         running.add(attempt.number, self.latest.clone(), request.attempt(attempt));
                     } else if let Some(response) = failed.take() {
@@ -298,7 +299,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
 
         let is_wanted = match reason {
             Duplicate::Silence => !self.is_try_timeout_off(),
-            Duplicate::TryTimeout => !running.entries().any(|entry| self.is_long_running(entry, now)),
+            Duplicate::TryTimeout { .. } => !running.entries().any(|entry| self.is_long_running(entry, now)),
             Duplicate::Hedge => self.cluster.policy().hedge,
         };
         let is_possible = self.may_follow(self.retry_state.attempt_number())
@@ -310,7 +311,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
 
         let is_no_better = |entry: &&Entry| match reason {
             Duplicate::Silence => request.context.pool.is_unreachable(&entry.endpoint().spiffe, now),
-            Duplicate::TryTimeout | Duplicate::Hedge => !self.cluster.is_responsive(entry, now),
+            Duplicate::TryTimeout { .. } | Duplicate::Hedge => !self.cluster.is_responsive(entry, now),
         };
         let mut excluded = self.retry_state.excluded().to_vec();
         excluded.push(latest.endpoint().key.clone());
@@ -320,13 +321,17 @@ impl<'r, 'c> Attempts<'r, 'c> {
         }
 
         let pick = || select::pick(request.context, &self.cluster, None, &excluded, false, now).ok();
+        let policy = self.retry_state.policy();
+        let budget = self.cluster.budget();
         let pick = match reason {
-            Duplicate::Silence if self.cluster.budget().withdraw_for_transport_failure(now) => pick()?,
-            Duplicate::TryTimeout if self.cluster.budget().withdraw(now) => pick()?,
+            Duplicate::Silence if budget.withdraw_for_transport_failure(now) => pick()?,
+            Duplicate::TryTimeout { probes_breaker } if policy.grants_parallel_attempt(probes_breaker, budget, now) => {
+                pick()?
+            }
             Duplicate::Hedge => {
                 pick().filter(|pick| self.cluster.try_hedge(pick.entry(), self.started.elapsed(), now))?
             }
-            Duplicate::Silence | Duplicate::TryTimeout => return None,
+            Duplicate::Silence | Duplicate::TryTimeout { .. } => return None,
         };
 
         let latest = latest.endpoint().key.clone();
@@ -538,7 +543,10 @@ enum Event {
 #[derive(Clone, Copy)]
 enum Duplicate {
     Silence,
-    TryTimeout,
+    TryTimeout {
+        /// The request was sent to an endpoint whose circuit breaker is half-open.
+        probes_breaker: bool,
+    },
     Hedge,
 }
 
