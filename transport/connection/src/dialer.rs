@@ -179,7 +179,7 @@ impl Dialer {
     }
 
     /// Starts with QUIC and adds TCP after the head start. If TCP connects first and UDP has not failed before, QUIC gets a
-    /// short second attempt: a peer that was still starting has missed the first packet, which QUIC repeats only later.
+    /// second chance.
     async fn race(&self, target: Target<'_>) -> Result<Connection, ConnectError> {
         let Target { address, timeout, .. } = target;
         let paths = self.tls.udp_reachability();
@@ -209,14 +209,8 @@ impl Dialer {
                 Ok(connection) => {
                     let needed = tcp_began.elapsed();
                     let left = timeout.saturating_sub(head_start + needed);
-                    let retry = (3 * needed).clamp(MIN_QUIC_RETRY, QUIC_HEAD_START).min(left);
-                    let late_quic = match (was_tcp_only, needed > SLOW_HANDSHAKE) {
-                        (true, _) => None,
-                        (false, true) => tokio::time::timeout(needed.min(left) / 2, &mut quic).await.ok(),
-                        (false, false) => tokio::time::timeout(retry, Box::pin(self.over_quic(target))).await.ok(),
-                    };
-                    if let Some(made @ Ok(_)) = late_quic {
-                        return on_quic(made);
+                    if !was_tcp_only && let Some(late) = self.late_quic(target, quic, needed, left).await {
+                        return on_quic(Ok(late));
                     }
                     connection
                 }
@@ -226,6 +220,25 @@ impl Dialer {
 
         paths.on_tcp_connected(address, &connection.peer().spiffe);
         Ok(connection.into_tcp_fallback())
+    }
+
+    /// QUIC's second chance, within the time that is `left`. A busy peer may still answer the first attempt. A peer that
+    /// was starting has missed the first packet, which QUIC repeats only later, so it gets a new attempt.
+    async fn late_quic(
+        &self,
+        target: Target<'_>,
+        first_attempt: impl Future<Output = Result<Connection, ConnectError>>,
+        tcp_needed: Duration,
+        left: Duration,
+    ) -> Option<Connection> {
+        let made = if tcp_needed > SLOW_HANDSHAKE {
+            tokio::time::timeout(tcp_needed.min(left) / 2, first_attempt).await
+        } else {
+            let retry = (3 * tcp_needed).clamp(MIN_QUIC_RETRY, QUIC_HEAD_START).min(left);
+            tokio::time::timeout(retry, Box::pin(self.over_quic(target))).await
+        };
+
+        made.ok()?.ok()
     }
 
     /// Boxed, so that TLS and the multiplexer are not compiled again into each calling crate.
