@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use sd_notify::NotifyState;
 use starling_membership::Heartbeat;
+use starling_proto::duration::whole_millis;
 use tokio_util::sync::CancellationToken;
 
 /// Interval of the log line while the loop is blocked.
@@ -108,7 +109,7 @@ impl Shared {
                 Event::None => {}
             }
             if detector.is_stalled() {
-                self.counts.lock().stalled_ms += millis(late.saturating_sub(before));
+                self.counts.lock().stalled_ms += whole_millis(late.saturating_sub(before));
                 before = late;
                 self.on_stalled(late, &mut logged, now);
             } else {
@@ -143,10 +144,6 @@ impl Shared {
 
 pub(crate) fn blocked_message(late: Duration) -> String {
     format!("the gossip loop has been blocked for {:.1} s", late.as_secs_f64())
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Notifies systemd while the loop runs. With `WatchdogSec=`, it restarts a service that stops doing so.

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rand::RngExt;
+use starling_proto::duration::whole_millis;
 use starling_proto::{ErrorCode, SpiffeId};
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -40,7 +41,7 @@ impl ConnectionPool {
         let shared = Arc::new(Shared {
             state: Mutex::new(PoolState::new(MAX_CONCURRENT_DIALS)),
             dialer,
-            connect_timeout: AtomicU64::new(millis(connect_timeout)),
+            connect_timeout: AtomicU64::new(whole_millis(connect_timeout)),
             wake: Notify::new(),
             changed: Notify::new(),
             connected_peers: watch::channel(Arc::new(BTreeSet::new())).0,
@@ -57,7 +58,7 @@ impl ConnectionPool {
 
     /// Changes the timeout of dials.
     pub fn set_connect_timeout(&self, timeout: Duration) {
-        self.0.shared.connect_timeout.store(millis(timeout), Ordering::Relaxed);
+        self.0.shared.connect_timeout.store(whole_millis(timeout), Ordering::Relaxed);
     }
 
     /// The longest time that a dial takes: the timeout for each round trip, of which TCP needs three.
@@ -483,8 +484,4 @@ async fn close_unless_responsive(connection: Connection) {
     if !connection.responds_within(LAST_PROBE_TIMEOUT).await {
         connection.close(ErrorCode::ConnectionSilent, "nothing passes on this path");
     }
-}
-
-fn millis(timeout: Duration) -> u64 {
-    u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)
 }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed, Ordering::SeqCst};
 use std::time::Duration;
 
+use starling_proto::duration::whole_millis;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -309,7 +310,7 @@ impl Drop for DrainHold {
         if let Some(took) = self.began.map(|began| began.elapsed())
             && took <= MAX_SHORT_WORK
         {
-            self.work.needed_millis.fetch_max(u64::try_from(took.as_millis()).unwrap_or_default(), Relaxed);
+            self.work.needed_millis.fetch_max(whole_millis(took), Relaxed);
         }
 
         self.work.under_way[self.index].fetch_sub(1, SeqCst);

@@ -4,6 +4,8 @@
 use std::io;
 use std::time::Duration;
 
+use starling_proto::duration::whole_millis;
+
 use super::table::Table;
 use crate::netlink::netfilter::Netfilter;
 use crate::netlink::{Message, NLA_F_NESTED, NLM_F_CREATE, NLM_F_DUMP, attribute, attributes, encode_attribute};
@@ -85,8 +87,7 @@ fn with_elements(message: Message, keys: &[Key], timeout: Option<Duration>) -> M
 fn element(key: &[u8], timeout: Option<Duration>) -> Vec<u8> {
     let mut fields = Vec::new();
     if let Some(timeout) = timeout {
-        let millis = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        fields.extend(encode_attribute(NFTA_SET_ELEM_TIMEOUT, &millis.to_be_bytes()));
+        fields.extend(encode_attribute(NFTA_SET_ELEM_TIMEOUT, &whole_millis(timeout).to_be_bytes()));
     }
 
     fields.extend(encode_attribute(NFTA_SET_ELEM_KEY | NLA_F_NESTED, &encode_attribute(NFTA_DATA_VALUE, key)));
