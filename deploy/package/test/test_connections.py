@@ -15,8 +15,10 @@ PORT = 7000
 # The grace period is longer than any wait of a test, so no expected reset is due to its end.
 COMMON = 'outage_grace = "10m"\n'
 SERVICE = f'[[service]]\nname = "db"\naddress = "127.0.0.1:{PORT}"\nprotocol = "tcp"\n'
+# With cgroup v1, a host also sees the units of the other hosts.
 CHILD_OF_AGENT = """trap 'echo interrupted; exit' INT
-    echo $$ | tee $(find /sys/fs/cgroup -path '*/starling.service/cgroup.procs') >/dev/null && echo started && read"""
+    unit=$(systemctl show --value --property=ControlGroup starling)
+    echo $$ | tee $(find /sys/fs/cgroup -path "*$unit/cgroup.procs") >/dev/null && echo started && read"""
 
 Connection = namedtuple("Connection", ["client", "server"])
 
@@ -90,6 +92,7 @@ def test_restart_does_not_interrupt_a_child_of_the_agent(network, listener):
     assert child.stdout.readline() == "started\n"
 
     machine.shell("systemctl restart starling")
+    child.wait(MAX_WAIT_SECONDS)
     assert child.stdout.read() == ""
 
 
