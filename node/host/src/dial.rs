@@ -4,7 +4,6 @@
 //! excluded (`--agent-user`); otherwise [`is_own_connection`] detects redirected connections.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -38,9 +37,6 @@ static REDIRECT_TIMEOUT: AtomicU32 = AtomicU32::new(0);
 /// Maximum keep-alive interval in seconds, the default of Linux.
 const MAX_KEEPALIVE_INTERVAL: u32 = 7200;
 const REDIRECT_TIMEOUT_FILE: &str = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_established";
-
-/// Keep-alive interval after a half-close. The kernel forgets such a connection after 60 s (`nf_conntrack_tcp_timeout_close_wait`).
-const HALF_CLOSED_KEEPALIVE: Duration = Duration::from_secs(15);
 
 /// Local ports of open connections without a mark.
 static UNMARKED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
@@ -132,15 +128,6 @@ pub fn enable_redirect_keepalive(stream: &TcpStream) {
     let time = Duration::from_secs((seconds / 3).clamp(1, MAX_KEEPALIVE_INTERVAL).into());
     let keepalive = TcpKeepalive::new().with_time(time).with_interval(time);
     let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
-}
-
-/// Keeps the kernel from forgetting the redirect of a half-closed connection. Never returns. Most connections end before it acts.
-pub async fn keep_half_closed(stream: &TcpStream) -> Infallible {
-    tokio::time::sleep(Duration::from_secs(1)).await;
-
-    let keepalive = TcpKeepalive::new().with_time(HALF_CLOSED_KEEPALIVE).with_interval(HALF_CLOSED_KEEPALIVE);
-    let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
-    std::future::pending().await
 }
 
 /// Number of bytes that have arrived, and were not read yet.

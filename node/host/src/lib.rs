@@ -1,6 +1,7 @@
 //! Linux integration: traffic capture, DNS and virtual IPs, network namespaces, and socket owners.
 //!
 //! - [`capture`]: redirects to the agent, and original destinations
+//! - [`half_close`]: keep-alives that preserve the redirect of a half-closed connection
 //! - [`marks`]: packet marks, conntrack zones and TTLs
 //! - [`dns`]: names and virtual IPs of services
 //! - [`hosts_file`]: instance names that resolve without the agent
@@ -21,6 +22,7 @@ pub mod dns;
 pub mod fd_limit;
 pub mod fd_passing;
 pub mod fd_store;
+pub mod half_close;
 pub mod hosts_file;
 pub mod loopback;
 pub mod marks;

@@ -37,7 +37,7 @@ pub(crate) use notices::{Pausable, Pauses};
 pub(crate) use pause::{MAX_PAUSE_TIME, Paused};
 use starling_connection::drain::DrainHold;
 use starling_connection::{Connection, RecvHalf, SendHalf};
-use starling_host::dial;
+use starling_host::half_close;
 use starling_http::Failure;
 use starling_proto::ErrorCode;
 use starling_telemetry::{ByteCounts, RequestObserver};
@@ -207,6 +207,7 @@ impl Relay<'_> {
             biased;
             result = relaying => result,
             never = &mut handover => match never {},
+            never = half_close::watch(self.socket) => match never {},
         };
 
         if result.is_err() {
@@ -229,11 +230,10 @@ impl Relay<'_> {
         let (first, second) = select(one, other).await.factor_first();
         first?;
 
-        let Some(socket) = self.socket else { return second.await };
         tokio::select! {
             biased;
             second = second => second,
-            never = dial::keep_half_closed(socket) => match never {},
+            never = half_close::keep_alive(self.socket) => match never {},
         }
     }
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use starling_host::half_close;
 use starling_http::Stream;
 use starling_proto::Protocol;
 use tokio::time::{Instant, timeout_at};
@@ -62,6 +63,7 @@ impl Undetected {
             biased;
             opened = speculation.into_tunnel() => Some(opened),
             () = outage::abandoned(&self.context, &self.to, &stream) => None,
+            never = half_close::watch(stream.plain()) => match never {},
         };
 
         match opened {

@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::{Mutex, MutexGuard};
 use starling_config::Limits;
+use starling_host::half_close;
 use starling_host::netns::Netns;
 use starling_http::http1::{HTTP2_PREFACE, Head, HeadScan, Payload, Piece};
 use starling_http::{Stream, headers};
@@ -211,8 +212,16 @@ impl Reader {
         true
     }
 
-    /// Waits until the client has disconnected. A half-closed connection is still open.
+    /// Waits until the client has disconnected. A half-closed connection is still open, and is kept alive.
     pub(super) async fn client_closed(&self) {
+        tokio::select! {
+            biased;
+            () = self.wait_for_disconnect() => {}
+            never = half_close::watch(self.0.stream.plain()) => match never {},
+        }
+    }
+
+    async fn wait_for_disconnect(&self) {
         // The task that reads the body notices the disconnect, unless it is blocked itself.
         while !self.lock().is_released()
             && tokio::time::timeout(MAX_CLOSE_CHECK_INTERVAL, self.wait_for_release()).await.is_err()

@@ -10,6 +10,7 @@ use http::{Method, StatusCode};
 use rand::Rng;
 use starling_connection::drain::DrainHold;
 use starling_connection::{Connection, PoolTarget};
+use starling_host::half_close;
 use starling_http::{Failure, Stream};
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode, Protocol, ServiceName, frame};
@@ -83,6 +84,7 @@ impl PausedClient {
                 biased;
                 () = ticket.due() => return tunnel.park(stream, paused.unwritten, guard, &ticket),
                 reopened = reopening => reopened.unwrap_or_else(|_| Err(lost("the node has not returned from its restart"))),
+                never = half_close::watch(stream.plain()) => match never {},
             };
 
             let (hop, drain_hold) = match reopened {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use futures_util::future::{Either, select};
 use starling_connection::drain::DrainWatch;
-use starling_host::dial;
+use starling_host::half_close;
 use starling_http::Stream;
 use starling_http::stream::MAX_READ_SIZE;
 
@@ -39,8 +39,8 @@ pub(crate) async fn relay(
             Either::Left((first, responses)) => (first, responses, Side::Server),
             Either::Right((first, requests)) => (first, requests, Side::Client),
         };
-        if let (Ok(()), Some(socket)) = (&first, client.plain()) {
-            select(second, pin!(dial::keep_half_closed(socket))).await;
+        if first.is_ok() {
+            select(second, pin!(half_close::keep_alive(client.plain()))).await;
         }
         matches!(first, Err(RelayError::Write(_))).then_some(receiver)
     };
@@ -53,6 +53,7 @@ pub(crate) async fn relay(
             None => {}
         },
         () = parking_due(&ticket, drain, &has_data) => {}
+        never = half_close::watch(client.plain()) => match never {},
     }
     if let Some(sockets) = LocalSocket::new(client, for_client).zip(LocalSocket::new(server, for_server)) {
         ticket.park(Parked::Direct(sockets.into()));

@@ -13,6 +13,7 @@ mod examples;
 mod experiments;
 mod firewall;
 mod goodput;
+mod half_close;
 mod headlines;
 mod hostile;
 mod hostile_member;

@@ -218,30 +218,6 @@ fn captured_connection_survives_the_conntrack_idle_timeout() {
 }
 
 #[test]
-fn half_closed_connection_survives_its_shorter_conntrack_timeout() {
-    const SLOW_SERVER: &str = "
-import socket, time
-server = socket.create_server(('127.0.0.1', 3306))
-while True:
-    with server.accept()[0] as client:
-        if delay := client.recv(9): time.sleep(int(delay)); client.sendall(b'hello')";
-    const CLIENT: &str = "
-import socket, sys
-s = socket.create_connection(('db.mesh', 3306), 50)
-s.sendall(sys.argv[1].encode()); s.shutdown(socket.SHUT_WR); print(s.recv(99).decode())";
-
-    let mesh = mesh("half-closed", "nameserver 10.78.0.2\n", |_, _| {});
-    let _server = mesh.host(1).python_server(3306, SLOW_SERVER, &[]);
-    install(&mesh);
-    let limit = "echo 24 >/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
-    mesh.host(0).run("sh", ["-c", limit]).expect_success("the conntrack timeout is shortened");
-
-    let response_after = |seconds| mesh.host(0).run("python3", ["-c", CLIENT, seconds]).stdout;
-    wait_until(WAIT_TIMEOUT, "the service is reached", || response_after("0") == "hello\n");
-    assert_eq!(response_after("26"), "hello\n");
-}
-
-#[test]
 fn seed_in_etc_hosts_is_found_without_a_nameserver() {
     let mut mesh = MeshPlan::new("etc-hosts", 2).seeds(1).prepare(|number, config| {
         if number == 1 {
