@@ -4,7 +4,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::backend::{Backend, read_head};
-use crate::client::{call, expect, expect_head, expect_reset, post, send_bytes};
+use crate::client::{call, expect, expect_head, expect_reset, post, read_rest, send_bytes};
 use crate::nodes::{NodeBuilder, TestMesh, TestNode, eventually, wait_for};
 use crate::tcp::{LONG_GRACE, handovers};
 
@@ -201,9 +201,8 @@ async fn session_at_one_of_two_strict_replicas_outlasts_an_outage() {
 }
 
 #[tokio::test]
-async fn data_of_a_client_that_gave_up_is_dropped_but_that_of_one_that_only_sent_is_delivered() {
-    let (backend, mut messages) =
-        Backend::reporting(|mut stream| async move { crate::client::read_rest(&mut stream).await }).await;
+async fn data_of_a_client_that_gave_up_is_dropped_but_not_that_of_one_that_only_sent_or_half_closed() {
+    let (backend, mut messages) = Backend::reporting(|mut stream| async move { read_rest(&mut stream).await }).await;
     let mesh = TestMesh::new();
     let _db = mesh.node("db-1").offers_protocol("db", backend.address, "tcp").with(LONG_GRACE).start();
     let web = caller(&mesh).start();
@@ -212,18 +211,23 @@ async fn data_of_a_client_that_gave_up_is_dropped_but_that_of_one_that_only_sent
     wait_until_down(&web).await;
 
     drop(send_bytes(web.listener("db"), "log line").await);
+    let mut patient = send_bytes(web.listener("db"), "query").await;
     let mut impatient = send_bytes(web.listener("db"), "write").await;
     tokio::time::timeout(std::time::Duration::from_secs(3), impatient.read_u8()).await.expect_err("it waits");
-    impatient.shutdown().await.unwrap();
-    expect_reset(impatient).await;
+
+    let connections = || web.metric("starling_local_connections", &[]);
+    eventually("all three wait", || connections() == 3).await;
+    patient.shutdown().await.unwrap();
+    drop(impatient);
+    eventually("a connection stops waiting", || connections() < 3).await;
 
     heal(&mesh, &web).await;
-    let first = async {
-        loop {
-            if let Some(message) = messages.recv().await.filter(|message| !message.is_empty()) {
-                return message;
-            }
-        }
-    };
-    assert_eq!(wait_for("a message", first).await, "log line");
+    assert_eq!(read_rest(&mut patient).await, "");
+
+    let mut delivered = Vec::new();
+    while delivered.len() < 2 {
+        delivered.extend(wait_for("a message", messages.recv()).await.filter(|message| !message.is_empty()));
+    }
+    delivered.sort();
+    assert_eq!(delivered, ["log line", "query"]);
 }

@@ -62,7 +62,7 @@ impl Undetected {
         let opened = tokio::select! {
             biased;
             opened = speculation.into_tunnel() => Some(opened),
-            () = outage::abandoned(&self.context, &self.to, &stream) => None,
+            () = outage::abandoned(&self.context, &self.to, &stream, self.caller.netns.as_deref()) => None,
             never = half_close::watch(stream.plain()) => match never {},
         };
 

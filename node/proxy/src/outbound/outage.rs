@@ -7,11 +7,13 @@ use futures_util::FutureExt;
 use starling_balancing::{Cluster, Entry};
 use starling_connection::{Connection, PoolTarget};
 use starling_host::dial;
+use starling_host::netns::Netns;
 use starling_http::{Failure, Stream};
 use starling_proto::version::version_name;
 use starling_proto::{Endpoint, ErrorCode, Protocol, VERSION_LABEL};
 use tokio::io::Interest;
 
+use crate::attest;
 use crate::discovery::{CONNECTION_CHECK_INTERVAL, WakeOn};
 use crate::outbound::{Context, Destination};
 
@@ -113,8 +115,9 @@ impl OutageWait {
 /// Returns if a client gives up while `to` is cut off. Without the mesh, its `connect()` would have failed, and nothing would
 /// have been sent.
 ///
-/// It has given up if it closes after a silence. One that closes with its last bytes expects no response, or has only half-closed.
-pub(super) async fn abandoned(context: &Context, to: &Destination, client: &Stream) {
+/// It has given up if it closes after a silence. One that closes with its last bytes expects no response, and one that still
+/// has its socket in `netns` has only half-closed.
+pub(super) async fn abandoned(context: &Context, to: &Destination, client: &Stream, netns: Option<&Netns>) {
     let Some(client) = client.plain() else { return pending().await };
     let has_closed =
         || matches!(client.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed());
@@ -132,7 +135,9 @@ pub(super) async fn abandoned(context: &Context, to: &Destination, client: &Stre
         return pending().await;
     }
 
-    while awaited_endpoint(context, to, None).is_none_or(|endpoint| endpoint.draining) {
+    while awaited_endpoint(context, to, None).is_none_or(|endpoint| endpoint.draining)
+        || attest::is_client_closed(client, netns).await == Some(false)
+    {
         tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
     }
 }
