@@ -215,6 +215,8 @@ async fn response_that_nobody_reads_takes_little_memory(over: TransportMode) {
     const PIECE: usize = 16 << 10;
     const TOTAL: usize = 4 << 20;
     let pair = Pair::new(over).await;
+    // A lone stream gets its whole window on a long path, and a busy machine makes loopback one.
+    let _other_stream = pair.stream().await;
     let ((_send, mut recv), (mut far_send, _far_recv)) = pair.stream().await;
     let written = Arc::new(AtomicUsize::new(0));
     let writer = tokio::spawn({
