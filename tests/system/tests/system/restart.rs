@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::time::Duration;
 
-use starling_testbed::{MeshOfHosts, MeshPlan, OpenLoop, wait_until};
+use starling_testbed::{Host, MeshOfHosts, MeshPlan, OpenLoop, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -142,23 +142,35 @@ fn connection_to_a_host_behind_nat_survives_a_restart_of_either_agent() {
     wait_for_echoes();
 }
 
-/// The second restart comes while the new process reads its configuration, which is a pipe for that moment.
+/// The second restart comes while the new process reads its configuration.
 fn restart_again_during_the_start(mesh: &mut MeshOfHosts) {
-    let config = mesh.node(0).config().to_owned();
-    let saved = config.with_extension("saved");
-    fs::rename(&config, &saved).unwrap();
-    mesh.host(0).run("mkfifo", [config.to_str().unwrap()]).expect_success("mkfifo");
-
-    // The agent must not get the signal: its reload would read the pipe.
     let manager = mesh.agent(0).pid();
-    let restart = || mesh.host(0).run("sh", ["-c", &format!("kill -HUP {manager}")]).status.success();
-    assert!(restart());
-    let mut pipe = File::options().write(true).open(&config).unwrap();
-    fs::rename(&saved, &config).unwrap();
+    during_restart(mesh, 0, |mesh| {
+        request_restart(mesh.host(0), manager);
+        wait_until(WAIT_TIMEOUT, "the new process holds the signal back", || has_pending_signal(manager));
+    });
+}
 
-    assert!(restart());
-    wait_until(WAIT_TIMEOUT, "the new process holds the signal back", || has_pending_signal(manager));
-    pipe.write_all(&fs::read(&config).unwrap()).unwrap();
+/// Restarts a managed agent. During `action`, the new process waits for its configuration, which is a pipe for that moment.
+pub(crate) fn during_restart(mesh: &mut MeshOfHosts, number: usize, action: impl FnOnce(&MeshOfHosts)) {
+    let manager = mesh.agent(number).pid();
+    let host = mesh.host(number);
+    let config = mesh.node(number).config();
+    let saved = config.with_extension("saved");
+    fs::rename(config, &saved).unwrap();
+    host.run("mkfifo", [config.to_str().unwrap()]).expect_success("mkfifo");
+
+    request_restart(host, manager);
+    let mut pipe = File::options().write(true).open(config).unwrap();
+    fs::rename(&saved, config).unwrap();
+
+    action(mesh);
+    pipe.write_all(&fs::read(config).unwrap()).unwrap();
+}
+
+/// Signals only the service manager: a reload of the agent would read the pipe.
+fn request_restart(host: &Host, manager: u32) {
+    host.run("sh", ["-c", &format!("kill -HUP {manager}")]).expect_success("the signal");
 }
 
 /// Whether the child of this process has blocked a signal that was sent to it.

@@ -1,6 +1,7 @@
 """CASE PORT MARKER [ADDRESS]: the server of a case, or with an address its client. Both print the length of the request.
 
-The client creates the file MARKER when it has half-closed, and the server's delay begins then.
+The client creates the file MARKER when it has half-closed, and the server's delay begins then. In the case `restart`, the
+test creates it to make the client half-close, and the client removes it after the delay.
 """
 
 import socket
@@ -17,10 +18,14 @@ PORT = int(sys.argv[2])
 MARKER = Path(sys.argv[3])
 
 
+def wait_for_marker():
+    while not MARKER.exists():
+        time.sleep(0.1)
+
+
 def delay_in(*cases):
     if CASE in cases:
-        while not MARKER.exists():
-            time.sleep(0.1)
+        wait_for_marker()
         time.sleep(DELAY)
 
 
@@ -37,7 +42,7 @@ def read_request(connection):
 
 
 def serve():
-    listener = socket.create_server(("127.0.0.1", PORT), backlog=0)
+    listener = socket.create_server(("", PORT), backlog=0)
     if CASE == "late-accept":
         with socket.create_connection(("127.0.0.1", PORT)):
             delay_in("late-accept")
@@ -80,10 +85,17 @@ def call(address):
     connection = socket.create_connection((address, PORT), timeout=3 * DELAY)
     connection.sendall(REQUEST)
     print(len(REQUEST) + (fill_path(connection) if CASE.startswith("late-read") else 0))
+    if CASE == "restart":
+        wait_for_marker()
+
     connection.shutdown(socket.SHUT_WR)
     MARKER.touch()
     if CASE == "late-read-of-closed":
         return
+
+    if CASE == "restart":
+        time.sleep(DELAY)
+        MARKER.unlink()
 
     response = connection.makefile("rb").read()
     assert response.endswith(BODY), response
