@@ -2,13 +2,12 @@
 
 use std::fmt::Display;
 use std::io::{Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use clap::{Parser, Subcommand};
 use serde::Serialize;
-use starling_sim::Scenario;
 use starling_testbed::backend::{self, BackendOptions};
 use starling_testbed::changes::{self, ChangesOptions};
 use starling_testbed::churn::{self, ChurnOptions};
@@ -98,26 +97,6 @@ enum Verb {
         /// File for the result of each request, as JSON.
         report: PathBuf,
     },
-    /// Simulate a scenario on virtual time, with the real gossip engine. Exits with 1 if a limit is exceeded.
-    Sim(Sim),
-}
-
-#[derive(clap::Args)]
-struct Sim {
-    /// A file, or the name of one in `tests/sim/scenarios`.
-    scenario: String,
-    /// Seed of the first run; equal seeds give equal results.
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Override the number of nodes.
-    #[arg(long)]
-    nodes: Option<usize>,
-    /// Override the number of runs.
-    #[arg(long)]
-    runs: Option<u64>,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
 }
 
 fn main() -> ExitCode {
@@ -146,7 +125,6 @@ fn main() -> ExitCode {
         Verb::Prequal(options) => prequal::run(&options),
         Verb::Backend(options) => backend::serve(&options),
         Verb::Load { load, report } => load.run_process(&report),
-        Verb::Sim(sim) => simulate(&sim),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -202,17 +180,4 @@ fn check() -> anyhow::Result<()> {
     ensure!(fetch("10"), "a link does not come up again");
     println!("links: yes");
     Ok(())
-}
-
-fn simulate(sim: &Sim) -> anyhow::Result<()> {
-    let path = match Path::new(&sim.scenario) {
-        path if path.extension().is_some() => path.to_owned(),
-        name => Path::new("tests/sim/scenarios").join(name).with_extension("toml"),
-    };
-    let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-    let mut scenario = Scenario::try_new(&text, sim.nodes).with_context(|| path.display().to_string())?;
-    scenario.runs = sim.runs.unwrap_or(scenario.runs);
-    let name = path.file_stem().unwrap_or_default().to_string_lossy();
-    let report = starling_sim::simulate(&name, &scenario, sim.seed);
-    print_report(&report, sim.json, report.passed(), "a limit is exceeded")
 }
