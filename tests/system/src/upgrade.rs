@@ -1,6 +1,7 @@
 //! Upgrades a mesh of an older version host by host under load. It has enrollers, an editor, an operator, policies and a revoked
 //! host, and administrators use both versions meanwhile. Authorization decisions must not change.
 
+mod open_connection;
 mod stored_data;
 mod stored_instances;
 
@@ -9,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 
+use self::open_connection::OpenConnection;
 use self::stored_data::{EARLY_CALLER, EARLY_LISTENER, LOG_FILE, StoredData};
 use self::stored_instances::StoredInstances;
 use crate::backend::{Backend, Capacity};
@@ -76,6 +78,9 @@ pub enum DataFormat {
     /// With named instances, and logs by service.
     #[value(name = "4")]
     Instances,
+    /// With parked connections, and with public sites, which need an ACME server: `tests/stacks/test_released_sites.py` has one.
+    #[value(name = "5")]
+    Sites,
 }
 
 /// Version of the command line that an administrator uses.
@@ -101,6 +106,7 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
     upgrade.check("before the upgrade");
     let stored_data = (options.format >= DataFormat::History).then(|| StoredData::create(&upgrade));
     let stored_instances = (options.format >= DataFormat::Instances).then(|| StoredInstances::create(&upgrade));
+    let open_connection = (options.format >= DataFormat::Sites).then(|| OpenConnection::create(&upgrade));
 
     let begin = Instant::now();
     let clients = Clients::start(&upgrade.mesh, CALLERS, options.rate, DEADLINE, RELEASED_KEEP_ALIVE);
@@ -125,6 +131,9 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
         }
         if let Some(stored_instances) = &stored_instances {
             stored_instances.check(&upgrade);
+        }
+        if let Some(open_connection) = &open_connection {
+            open_connection.check();
         }
         println!("node-{number} upgraded after {:.1} s", begin.elapsed().as_secs_f64());
     }
@@ -159,6 +168,9 @@ impl<'o> Upgrade<'o> {
                 node.service("web", "127.0.0.1:9100");
                 node.listener(&PROXY_ADDRESS.to_string(), "orders").listener_of(CART, "orders", "cart");
                 node.listener_of(EARLY_LISTENER, "orders", EARLY_CALLER);
+            }
+            if format >= DataFormat::Sites {
+                OpenConnection::configure(number, node);
             }
         });
         let backends =
