@@ -4,6 +4,13 @@ use std::sync::Arc;
 
 use crate::{Endpoint, EndpointKey, NodeId, Port, Protocol};
 
+/// The seeds or cases of a slow test: every seventh one, or with `ALL_CASES=1` all, as in `.ci/extended`.
+pub fn sample<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
+    // A prime, so that the sample of a grid of cases has values from each of its dimensions.
+    let step = if std::env::var_os("ALL_CASES").is_some() { 1 } else { 7 };
+    cases.into_iter().step_by(step)
+}
+
 /// A healthy HTTP endpoint of a service, on node `n`.
 #[must_use]
 pub fn endpoint(service: &str, n: u8) -> Endpoint {

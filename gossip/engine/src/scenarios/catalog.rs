@@ -702,7 +702,7 @@ fn new_document_reaches_all_members_within_two_seconds() {
 }
 
 #[test]
-#[ignore = "takes minutes without optimization"]
+#[ignore = "takes minutes; `.ci/extended sim` runs it"]
 fn new_document_reaches_five_hundred_members_within_two_seconds() {
     let mut world = World::large_mesh(|world, n| world.add_documents(n, BTreeSet::from([FIRST])));
     world.add_documents(0, BTreeSet::from([NEWS]));

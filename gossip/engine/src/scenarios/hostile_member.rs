@@ -10,6 +10,7 @@ use prost::Message;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use starling_proto::mesh::v1;
+use starling_proto::testing::sample;
 use starling_proto::{Generation, MemberIdentity};
 
 use super::{Forged, World, credential, gossip, key, peer, secs};
@@ -307,7 +308,7 @@ fn hold_out(seed: u64) {
 
 #[test]
 fn mesh_keeps_members_and_catalog_despite_hostile_member() {
-    for seed in 0..2 {
+    for seed in sample(0..2) {
         hold_out(seed);
     }
 }

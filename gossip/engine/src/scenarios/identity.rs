@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use prost::Message;
 use starling_proto::mesh::v1;
+use starling_proto::testing::sample;
 use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId};
 
 use super::{World, credential, credential_for, key, peer, secs, spiffe};
@@ -300,7 +301,7 @@ fn endpoints(world: &World, n: usize) -> Vec<usize> {
 
 #[test]
 fn replacement_takes_over_the_name_of_a_dead_host() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         for keys in [[10, 11], [11, 10]] {
             let (mut world, [old, new]) = replaced(seed, keys, 2_000);
             let connected = world.nodes[old].id;
@@ -334,7 +335,7 @@ fn replacement_takes_over_the_name_of_a_dead_host() {
 
 #[test]
 fn replaced_host_stays_out_while_its_replacement_is_up() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         for keys in [[10, 11], [11, 10]] {
             let (mut world, [old, new]) = replaced(seed, keys, 2_000);
             world.suspend(old);
@@ -373,7 +374,7 @@ fn is_member(world: &World, n: usize) -> bool {
 
 #[test]
 fn member_keeps_its_place_beside_a_copy_of_its_host() {
-    for seed in 0..6 {
+    for seed in sample(0..6) {
         let size = if seed % 2 == 0 { 2 } else { 5 };
         let mut world = World::mesh(seed, size);
         world.offer(1, "orders");
@@ -419,7 +420,7 @@ fn member_keeps_its_place_beside_a_copy_of_its_host() {
 
 #[test]
 fn host_that_was_replaced_while_it_was_cut_off_returns_after_the_copy_stops() {
-    for seed in 0..8 {
+    for seed in sample(0..8) {
         for leaves in [true, false] {
             let mut world = World::mesh(seed, if seed % 2 == 0 { 2 } else { 5 });
             let size = world.nodes.len();
@@ -469,7 +470,7 @@ fn host_that_was_replaced_while_it_was_cut_off_returns_after_the_copy_stops() {
 
 #[test]
 fn host_with_a_new_address_returns_when_its_old_one_is_down() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, if seed % 2 == 0 { 2 } else { 5 });
         world.kill(1);
         world.run_for(Duration::from_millis(seed * 100));
@@ -482,7 +483,7 @@ fn host_with_a_new_address_returns_when_its_old_one_is_down() {
 
 #[test]
 fn key_of_a_live_member_is_refused_under_another_name() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 4);
         // It has the gossip key of node 1.
         let thief = world.add_with("x", 1, 2_000);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use starling_proto::Generation;
 use starling_proto::mesh::v1;
+use starling_proto::testing::sample;
 
 use super::{Forged, GROUP_KEY, World, key, secs};
 use crate::sim::administrator;
@@ -56,7 +57,7 @@ impl World {
 
 #[test]
 fn overlapping_rotation_steps_lose_no_packets() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 24);
         for (n, state) in rotation().iter().enumerate() {
             // Three operators, none of whom waits for the previous step to spread.
@@ -80,7 +81,7 @@ fn overlapping_rotation_steps_lose_no_packets() {
 
 #[test]
 fn rotation_step_spreads_in_three_seconds_despite_packet_loss() {
-    for seed in 0..3 {
+    for seed in sample(0..3) {
         let mut world = World::mesh(seed, 24);
         world.network.loss = 0.1;
         for (n, state) in rotation().iter().enumerate() {
@@ -110,7 +111,7 @@ fn member_that_missed_a_rotation_gets_packets_with_its_old_key() {
 
 #[test]
 fn partitioned_member_gets_new_keys_after_heal() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 9);
         let (few, many) = ([7, 8], [0, 1, 2, 3, 4, 5, 6]);
         world.cut(&few, &many);
@@ -232,7 +233,7 @@ fn keyring_exchanges_are_rate_limited() {
 
 #[test]
 fn concurrent_rotations_in_a_partition_converge() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 8);
         world.cut(&[0, 1, 2, 3], &[4, 5, 6, 7]);
         for (n, at) in [(0, 10), (4, 20)] {

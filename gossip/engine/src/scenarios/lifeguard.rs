@@ -6,6 +6,7 @@ use std::time::Duration;
 use foca::{Member, State as SwimState};
 use starling_proto::NodeId;
 use starling_proto::mesh::v1;
+use starling_proto::testing::sample;
 
 use super::{Forged, World, key, secs};
 use crate::swim::SwimIdentity;
@@ -91,7 +92,7 @@ fn suspicion_applies_to_its_incarnation_only() {
 
 #[test]
 fn down_report_of_a_live_member_is_refuted() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 5);
         world.say(1, 0, 2, 0, SwimState::Down);
         assert_eq!(world.sees(0, 2), Some(State::Alive));
@@ -146,7 +147,7 @@ fn accusation_counts_once_and_not_after_refutation() {
 
 #[test]
 fn member_with_blocked_gossip_port_stays_up_by_quic() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 5);
         world.drop_datagrams(&[4], &[0, 1, 2, 3]);
         world.drop_datagrams(&[0, 1, 2, 3], &[4]);
@@ -159,7 +160,7 @@ fn member_with_blocked_gossip_port_stays_up_by_quic() {
 
 #[test]
 fn member_that_receives_no_datagrams_stays_up() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 5);
         world.drop_datagrams(&[0, 1, 2, 3], &[4]);
         world.run_for(secs(60));
@@ -169,7 +170,7 @@ fn member_that_receives_no_datagrams_stays_up() {
 
 #[test]
 fn member_whose_packets_are_all_lost_is_down() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 5);
         world.block_quic(true);
         world.drop_datagrams(&[4], &[0, 1, 2, 3]);
@@ -181,7 +182,7 @@ fn member_whose_packets_are_all_lost_is_down() {
 
 #[test]
 fn cut_between_two_members_brings_neither_down() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 5);
         world.cut(&[3], &[4]);
         world.run_for(secs(60));
@@ -292,7 +293,7 @@ fn suspected_for(seed: u64, confirm: usize) -> u128 {
 
 #[test]
 fn suspicion_timeout_shrinks_with_confirmations() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let times = [0, 1, 2, 3].map(|confirm| suspected_for(seed, confirm));
         // From 7 s without confirmations to 1.2 s with three, in logarithmic steps (Lifeguard, section IV.B).
         for (took, expected) in times.into_iter().zip([7_000, 4_100, 2_403, 1_200]) {
@@ -317,7 +318,7 @@ fn without_lifeguard_down_reports_are_accepted_at_once() {
 
 #[test]
 fn members_change_states_only_in_valid_order() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 6);
         world.network.loss = 0.2;
         world.run_for(secs(10));
@@ -367,7 +368,7 @@ fn healthy(world: &World, n: usize, name: &str, owner: usize) -> bool {
 
 #[test]
 fn flapping_member_is_used_only_without_alternatives() {
-    for seed in FLAPPING_SEEDS {
+    for seed in sample(FLAPPING_SEEDS) {
         let mut world = World::mesh(seed, 8);
         for n in [6, 7] {
             world.offer(n, "orders");
@@ -401,7 +402,7 @@ fn flapping_member_is_used_only_without_alternatives() {
 
 #[test]
 fn deaf_or_suspended_member_makes_no_other_member_flapping() {
-    for seed in FLAPPING_SEEDS {
+    for seed in sample(FLAPPING_SEEDS) {
         let mut world = World::mesh(seed, 12);
         // Node 11 receives nothing; node 10 is suspended repeatedly.
         world.set_ingress_loss(&[11], 1.0);
@@ -421,7 +422,7 @@ fn deaf_or_suspended_member_makes_no_other_member_flapping() {
 #[test]
 fn members_are_not_avoided_when_many_are_flapping() {
     let mut most = 0;
-    for seed in FLAPPING_SEEDS {
+    for seed in sample(FLAPPING_SEEDS) {
         let mut world = World::mesh(seed, 9);
         world.set_ingress_loss(&[5, 6, 7, 8], 0.8);
         for _ in 0..90 {

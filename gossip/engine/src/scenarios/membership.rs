@@ -5,6 +5,7 @@
 use std::time::{Duration, Instant};
 
 use starling_proto::Generation;
+use starling_proto::testing::sample;
 
 use super::{World, secs};
 use crate::{Event, Input, State};
@@ -30,7 +31,7 @@ fn two_nodes_join() {
 
 #[test]
 fn five_nodes_with_one_seed_converge_within_a_second() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::new(seed);
         world.add_mesh(5);
         assert!(world.now - world.start < secs(1), "{:?}", world.now - world.start);
@@ -54,7 +55,7 @@ fn chain_of_joins_converges() {
 
 #[test]
 fn crash_is_detected_by_all_within_seven_seconds() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 5);
         world.run_for(Duration::from_millis(seed * 137));
         world.kill(4);
@@ -76,7 +77,7 @@ fn crash_is_followed_by_accusations() {
 
 #[test]
 fn leave_is_known_to_all_within_a_second() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 5);
         world.input(2, Input::Leave { reason: "upgrade".to_owned() });
         world.expect_within(secs(1), |world| world.all_see(2, State::Left));
@@ -101,7 +102,7 @@ fn member_that_left_may_return() {
 
 #[test]
 fn isolated_host_is_back_within_three_seconds_of_heal() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 5);
         world.cut(&[4], &[0, 1, 2, 3]);
         // The isolated node suspects its own network and takes longer.
@@ -127,7 +128,7 @@ fn isolated_host_is_back_within_three_seconds_of_heal() {
 fn long_partition_heals_within_seconds_even_without_quic() {
     // Is QUIC blocked; how long the host is isolated, and how long all take to list all again.
     for (is_blocked, isolated_for, limit) in [(false, 300, 3), (true, 20, 5)] {
-        for seed in SEEDS {
+        for seed in sample(SEEDS) {
             let mut world = World::mesh(seed, 5);
             world.block_quic(is_blocked);
             world.cut(&[4], &[0, 1, 2, 3]);
@@ -140,7 +141,7 @@ fn long_partition_heals_within_seconds_even_without_quic() {
 
 #[test]
 fn split_mesh_merges_within_three_seconds() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 5);
         world.cut(&[0, 1], &[2, 3, 4]);
         world.run_for(secs(20 + seed));
@@ -157,7 +158,7 @@ fn split_mesh_merges_within_three_seconds() {
 
 #[test]
 fn short_partition_needs_no_identity_renewal() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 5);
         world.cut(&[4], &[0, 1, 2, 3]);
         world.run_for(Duration::from_millis(1_800));
@@ -169,7 +170,7 @@ fn short_partition_needs_no_identity_renewal() {
 
 #[test]
 fn restart_replaces_the_earlier_generation() {
-    for seed in SEEDS {
+    for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 5);
         world.kill(3);
         // Before any member, or after all members detected the failure.

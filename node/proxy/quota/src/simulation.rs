@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use starling_documents::{DocumentName, Problem};
 use starling_policy::Caller;
 use starling_proto::mesh::v1::SavedQuotas;
+use starling_proto::testing::sample;
 use starling_proto::{Generation, NodeId, ServiceName, SpiffeId};
 
 use crate::{
@@ -429,7 +430,7 @@ fn check_rates(nodes: usize, delays: &[RangeInclusive<u64>], scenarios: &[&str],
 
     let mut missed = Vec::new();
     let cases = delays.iter().flat_map(|delay| scenarios.iter().map(move |scenario| (delay, scenario)));
-    for ((delay, scenario), seed) in cases.flat_map(|case| (1..=seeds).map(move |seed| (case, seed))) {
+    for ((delay, scenario), seed) in sample(cases.flat_map(|case| (1..=seeds).map(move |seed| (case, seed)))) {
         let mut mesh = lossy_mesh(
             nodes,
             delay.clone(),
@@ -463,7 +464,7 @@ fn rate_of_20_nodes_keeps_its_bound() {
 }
 
 #[test]
-#[ignore = "extended tier: takes minutes"]
+#[ignore = "takes minutes; `.ci/extended sim` runs it"]
 fn rate_of_200_nodes_keeps_its_bound() {
     check_rates(200, &[SLOW], &["rush to 1000 %", "moving, 200 %", "crash and join, 150 %"], 1);
 }
@@ -520,7 +521,7 @@ fn amount_keeps_its_bound_and_is_used_up() {
     let caller = "web.shop".parse().unwrap();
     let mut missed = Vec::new();
 
-    for seed in 0..240 {
+    for seed in sample(0..240) {
         let nodes = [2, 4, 5, 12][seed % 4];
         let amount = [1, 10, 37, 100, 1_000][seed / 4 % 5];
         let ticks = [1, 30, 300][seed / 20 % 3];
@@ -546,15 +547,17 @@ fn amount_keeps_its_bound_and_is_used_up() {
 #[test]
 fn large_amount_is_used_up_and_hardly_exceeded_by_requests_that_cannot_wait() {
     let mut missed = Vec::new();
-    for scenario in ["skewed, 200 %", "moving, 200 %", "rush to 1000 %"] {
-        for (nodes, delay) in [(5, SLOW), (20, SLOW), (5, FAST), (20, FAST)] {
-            let spec = json!({ "service": "orders", "limits": [{ "requests": 20_000, "per": "day" }] });
-            let admitted = run(scenario, &mut lossy_mesh(nodes, delay.clone(), spec, 1)).admitted();
+    let meshes = [(5, SLOW), (20, SLOW), (5, FAST), (20, FAST)];
+    let cases = ["skewed, 200 %", "moving, 200 %", "rush to 1000 %"]
+        .map(|scenario| meshes.clone().map(|mesh| (scenario, mesh)));
 
-            let line = format!("{nodes} nodes, {delay:?} ms, {scenario}: {admitted}");
-            println!("{line}");
-            missed.extend((!(20_000..=20_100).contains(&admitted)).then_some(line));
-        }
+    for (scenario, (nodes, delay)) in sample(cases.into_iter().flatten()) {
+        let spec = json!({ "service": "orders", "limits": [{ "requests": 20_000, "per": "day" }] });
+        let admitted = run(scenario, &mut lossy_mesh(nodes, delay.clone(), spec, 1)).admitted();
+
+        let line = format!("{nodes} nodes, {delay:?} ms, {scenario}: {admitted}");
+        println!("{line}");
+        missed.extend((!(20_000..=20_100).contains(&admitted)).then_some(line));
     }
     assert!(missed.is_empty(), "{missed:#?}");
 }

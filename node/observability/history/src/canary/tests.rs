@@ -1,5 +1,6 @@
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
+use starling_proto::testing::sample;
 
 use super::*;
 use crate::testing::requests;
@@ -120,10 +121,15 @@ fn identical_versions_are_promoted_in_99_of_100_releases() {
 
     for (rate, program) in [(3, HEALTHY), (3, busy), (3, broken), (30, HEALTHY), (30, busy), (30, broken)] {
         let alike = |_| Moment { programs: [program; 2], share: None };
-        let stopped: Vec<_> =
-            (0..300).map(|seed| release(seed, rate, alike)).filter(|end| *end != Verdict::Passed).collect();
+        let ends: Vec<_> = sample(0..300).map(|seed| release(seed, rate, alike)).collect();
+        let stopped: Vec<_> = ends.iter().filter(|end| **end != Verdict::Passed).collect();
 
-        println!("{rate} a second, {} failing: {} of 300 releases were not promoted", program.failures, stopped.len());
+        println!(
+            "{rate} a second, {} failing: {} of {} were not promoted",
+            program.failures,
+            stopped.len(),
+            ends.len()
+        );
         assert!(stopped.len() < 3, "{stopped:#?}");
     }
 }
