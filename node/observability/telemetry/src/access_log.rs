@@ -211,6 +211,7 @@ struct Writer {
     taken: BufferedLines,
     /// The last write ended within a line.
     is_torn: bool,
+    idle_interval: Duration,
 }
 
 impl Writer {
@@ -223,7 +224,7 @@ impl Writer {
     }
 
     fn new(sink: Sink) -> Self {
-        Self { sink, taken: BufferedLines::default(), is_torn: false }
+        Self { sink, taken: BufferedLines::default(), is_torn: false, idle_interval: IDLE_INTERVAL }
     }
 
     /// Runs until it is stopped and everything is written.
@@ -246,7 +247,7 @@ impl Writer {
             } else {
                 self.shrink(shared);
                 shared.idle.store(true, Relaxed);
-                park_timeout(IDLE_INTERVAL);
+                park_timeout(self.idle_interval);
                 shared.idle.store(false, Relaxed);
             }
         }
@@ -394,17 +395,12 @@ mod tests {
 
     #[test]
     fn idle_log_wakes_up() {
-        let (_dir, path, log) = open();
-        // A busy machine may be late once, but not each time.
-        let woken = (1..=20).any(|round| {
-            until("dozing", || log.shared.idle.load(Relaxed));
-            let asked = Instant::now();
-            log.write(&record());
-            until("written", || log.counts().written == round);
-            asked.elapsed() < Duration::from_millis(300)
-        });
-        assert!(woken, "it slept on");
-        assert_eq!(lines(&path) as u64, log.counts().written);
+        let writer = Writer::new(Sink::Test(Box::new(io::sink())));
+        let log = AccessLog::try_start(Writer { idle_interval: Duration::from_hours(1), ..writer }).unwrap();
+        until("idle", || log.shared.idle.load(Relaxed));
+
+        log.write(&record());
+        until("written", || log.counts().written == 1);
     }
 
     #[test]
