@@ -5,9 +5,9 @@ use http::Response;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
-use crate::backend::read_head;
-use crate::client::{get, with_headers};
-use crate::nodes::{eventually, pair_with_protocol, wait_for};
+use super::backend::read_head;
+use super::client::{get, with_headers};
+use super::nodes::{eventually, pair_with_protocol, wait_for};
 
 /// A listener with an accept queue of 5, and the connections that fill it.
 async fn full_listener() -> (TcpListener, Vec<TcpStream>) {

@@ -3,13 +3,13 @@
 use bytes::Bytes;
 use starling_proto::mesh::v1;
 
-use crate::backend::Backend;
-use crate::client::{call, exchange, get};
-use crate::grpc::buy;
-use crate::http2::{connect, h2_backend};
-use crate::nodes::{TestMesh, eventually, pair, pair_with_protocol, wait_for};
-use crate::peers::{header, peer, send_stream};
-use crate::udp;
+use super::backend::Backend;
+use super::client::{call, exchange, get};
+use super::grpc::buy;
+use super::http2::{connect, h2_backend};
+use super::nodes::{TestMesh, eventually, pair, pair_with_protocol, wait_for};
+use super::peers::{header, peer, send_stream};
+use super::udp;
 
 /// A policy that allows no caller.
 pub(crate) fn deny_all(service: &str) -> String {

@@ -14,9 +14,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::{Notify, mpsc};
 
-use crate::backend::{Backend, full, read_head};
-use crate::client::{call, exchange, expect, expect_head, get, post, send_bytes, try_exchange, with_headers};
-use crate::nodes::{LONG_TIMEOUTS, eventually, pair, pair_with, wait_for};
+use super::backend::{Backend, full, read_head};
+use super::client::{call, exchange, expect, expect_head, get, post, send_bytes, try_exchange, with_headers};
+use super::nodes::{LONG_TIMEOUTS, eventually, pair, pair_with, wait_for};
 
 const LARGE: usize = 64 << 20;
 const CHUNK: usize = 64 << 10;

@@ -10,8 +10,8 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::read_head;
-use crate::nodes::wait_for;
+use super::backend::read_head;
+use super::nodes::wait_for;
 
 /// A response with its complete body.
 #[derive(Debug)]

@@ -5,9 +5,9 @@ use std::sync::atomic::Ordering;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::{Backend, holding_backend};
-use crate::client::{call, get, send_bytes, with_headers};
-use crate::nodes::{eventually, pair_with, trio, wait_for};
+use super::backend::{Backend, holding_backend};
+use super::client::{call, get, send_bytes, with_headers};
+use super::nodes::{eventually, pair_with, trio, wait_for};
 
 #[tokio::test]
 async fn requests_over_the_limit_are_shed_at_once_and_low_priority_first() {

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU16, AtomicUsize};
 use http::Response;
 use starling_admin::EndpointState;
 
-use crate::backend::{Backend, full, holding_backend, status_backend};
-use crate::client::{get, post, with_headers};
-use crate::nodes::{TestMesh, TestNode, eventually, pair_with, trio, wait_for};
+use super::backend::{Backend, full, holding_backend, status_backend};
+use super::client::{get, post, with_headers};
+use super::nodes::{TestMesh, TestNode, eventually, pair_with, trio, wait_for};
 
 /// Sends POSTs of changing users until the condition holds.
 async fn post_until(web: &TestNode, what: &str, condition: impl Fn() -> bool) {

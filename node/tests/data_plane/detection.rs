@@ -8,12 +8,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc::{self, UnboundedReceiver};
 
-use crate::backend::{Backend, read_head};
-use crate::client::{expect, expect_head, get, read_rest, send_bytes, try_exchange};
-use crate::edge::certificate;
-use crate::nodes::{SHORT_TIMEOUTS, TestNode, pair_with, wait_for};
-use crate::peers::{header, peer, send_stream};
-use crate::quotas::{apply, monthly, results};
+use super::backend::{Backend, read_head};
+use super::client::{expect, expect_head, get, read_rest, send_bytes, try_exchange};
+use super::edge::certificate;
+use super::nodes::{SHORT_TIMEOUTS, TestNode, pair_with, wait_for};
+use super::peers::{header, peer, send_stream};
+use super::quotas::{apply, monthly, results};
 
 const INGRESS: &str = "[[ingress]]\naddress = '<ip>:8000'\nservice = 'orders'\n";
 const DETECT: &str = "protocol = 'detect'\n";

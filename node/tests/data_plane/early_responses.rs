@@ -12,11 +12,11 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::OwnedWriteHalf;
 use tokio::sync::{Notify, mpsc};
 
-use crate::backend::{Backend, read_head};
-use crate::bodies::channel_body;
-use crate::client::{exchange, expect, expect_head, post, read_rest, send, send_bytes};
-use crate::http2::{connect, h2_backend, read, request};
-use crate::nodes::{LONG_TIMEOUTS, SHORT_TIMEOUTS, pair, pair_with, pair_with_protocol, wait_for};
+use super::backend::{Backend, read_head};
+use super::bodies::channel_body;
+use super::client::{exchange, expect, expect_head, post, read_rest, send, send_bytes};
+use super::http2::{connect, h2_backend, read, request};
+use super::nodes::{LONG_TIMEOUTS, SHORT_TIMEOUTS, pair, pair_with, pair_with_protocol, wait_for};
 
 const LARGE: usize = 64 << 20;
 const CHUNK: usize = 64 << 10;

@@ -13,10 +13,10 @@ use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::backend::{Backend, closed_port, full};
-use crate::client::{FullResponse, call, get, read_rest, send_bytes, try_exchange, with_headers};
-use crate::http2::{h2_backend, read};
-use crate::nodes::{TestMesh, TestNode, eventually, wait_for};
+use super::backend::{Backend, closed_port, full};
+use super::client::{FullResponse, call, get, read_rest, send_bytes, try_exchange, with_headers};
+use super::http2::{h2_backend, read};
+use super::nodes::{TestMesh, TestNode, eventually, wait_for};
 
 const INGRESS: u16 = 8443;
 
@@ -153,13 +153,13 @@ async fn no_spelling_of_path_or_host_bypasses_a_route() {
         assert_eq!(route_of(target, host).await, expected, "{target} {host}");
     }
     // HTTP/2 has the host in `:authority`.
-    let mut sender = crate::http2::connect(ingress(&edge)).await;
+    let mut sender = super::http2::connect(ingress(&edge)).await;
     for (authority, path, status) in
         [("x@admin.example", "/", 400), ("admin.example:x", "/", 400), ("shop.example", "/x/../private", 400)]
     {
         let uri = http::Uri::builder().scheme("http").authority(authority).path_and_query(path).build().unwrap();
         let request = Request::get(uri).version(http::Version::HTTP_2).body(()).unwrap();
-        assert_eq!(crate::http2::fetch(&mut sender, request).await.status(), status, "{authority}{path}");
+        assert_eq!(super::http2::fetch(&mut sender, request).await.status(), status, "{authority}{path}");
     }
     drop(services);
 }
@@ -185,8 +185,8 @@ async fn ingress_errors_reveal_only_their_code() {
         let explanation = response.explanation();
         assert_eq!((&explanation["detail"], &explanation["service"]), (&"".into(), &"".into()), "{explanation}");
     }
-    let mut sender = crate::http2::connect(ingress(&edge)).await;
-    let response = crate::grpc::buy(&mut sender, &[]).await;
+    let mut sender = super::http2::connect(ingress(&edge)).await;
+    let response = super::grpc::buy(&mut sender, &[]).await;
     let head = response.headers().clone();
     let trailers = wait_for("EOF", read(response.into_body())).await.unwrap().1.unwrap_or(head);
     assert_eq!(
@@ -279,7 +279,7 @@ mod system {
     use super::*;
 
     #[tokio::test]
-    #[ignore = "system tier: needs IPv6"]
+    #[ignore = "needs IPv6"]
     async fn dual_stack_ingress_reports_the_ipv4_address_of_a_client() {
         let front = Backend::fixed("front").await;
         let mesh = TestMesh::new();

@@ -19,11 +19,11 @@ use starling_membership::{EnrollClient, EnrollError, JoinRequest, PodJoinRequest
 use starling_proto::mesh::v1::{self, enroll_request, enroll_response, enrollment_content};
 use starling_proto::{Seed, TransportMode, frame};
 
-use crate::backend::Backend;
-use crate::client::{call, get};
-use crate::nodes::{NodeSetup, TestMesh, TestNode, eventually, wait_for};
-use crate::peers::header;
-use crate::reports::poll;
+use super::backend::Backend;
+use super::client::{call, get};
+use super::nodes::{NodeSetup, TestMesh, TestNode, eventually, wait_for};
+use super::peers::header;
+use super::reports::poll;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

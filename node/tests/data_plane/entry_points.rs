@@ -7,9 +7,9 @@ use http_body_util::Full;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-use crate::backend::{Backend, closed_port, full, read_head};
-use crate::client::{call, exchange, expect, expect_head, get, post, read_rest, send_bytes, with_headers};
-use crate::nodes::{TestMesh, pair, wait_for};
+use super::backend::{Backend, closed_port, full, read_head};
+use super::client::{call, exchange, expect, expect_head, get, post, read_rest, send_bytes, with_headers};
+use super::nodes::{TestMesh, pair, wait_for};
 
 #[tokio::test]
 async fn listener_forwards_request_and_response_unchanged() {

@@ -7,9 +7,9 @@ use http_body_util::Full;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
 
-use crate::backend::{Backend, closed_port, read_head};
-use crate::client::{call, get, post, send, try_call, with_headers};
-use crate::nodes::{LONG_TIMEOUTS, TestMesh, pair, pair_with, wait_for};
+use super::backend::{Backend, closed_port, read_head};
+use super::client::{call, get, post, send, try_call, with_headers};
+use super::nodes::{LONG_TIMEOUTS, TestMesh, pair, pair_with, wait_for};
 
 #[tokio::test]
 async fn unknown_service_returns_no_such_service() {

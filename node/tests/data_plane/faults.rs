@@ -9,12 +9,12 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::Backend;
-use crate::client::{call, get, post, try_call, with_headers};
-use crate::grpc::buy;
-use crate::http2::{connect, request};
-use crate::nodes::{TestMesh, TestNode, eventually, pair, wait_for};
-use crate::routes::route;
+use super::backend::Backend;
+use super::client::{call, get, post, try_call, with_headers};
+use super::grpc::buy;
+use super::http2::{connect, request};
+use super::nodes::{TestMesh, TestNode, eventually, pair, wait_for};
+use super::routes::route;
 
 fn hits(node: &TestNode) -> u64 {
     node.metric("starling_fault_hits_total", &[])

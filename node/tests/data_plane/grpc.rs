@@ -9,9 +9,9 @@ use h2::{Reason, RecvStream, SendStream};
 use http::{HeaderMap, HeaderName, Request, Response};
 use tokio::sync::Semaphore;
 
-use crate::backend::{Backend, closed_port};
-use crate::http2::{connect, h2_backend, read, request};
-use crate::nodes::{TestMesh, eventually, pair_with, pair_with_protocol, wait_for};
+use super::backend::{Backend, closed_port};
+use super::http2::{connect, h2_backend, read, request};
+use super::nodes::{TestMesh, eventually, pair_with, pair_with_protocol, wait_for};
 
 fn begin(sender: &mut SendRequest<Bytes>, extra: &[(&'static str, &str)]) -> (ResponseFuture, SendStream<Bytes>) {
     let mut request: Request<()> = request("POST", "/shop.Orders/Buy");

@@ -2,10 +2,10 @@
 
 use http::Response;
 
-use crate::backend::{Backend, full};
-use crate::client::get;
-use crate::nodes::{CommandOutput, TestMesh, TestNode, wait_for};
-use crate::routes::{fixed_versions, text, versions};
+use super::backend::{Backend, full};
+use super::client::get;
+use super::nodes::{CommandOutput, TestMesh, TestNode, wait_for};
+use super::routes::{fixed_versions, text, versions};
 
 const RELEASE: &str = "split orders --canary v2 --steps 50 --step-time 2s --max-step-time 2m --min-requests 10 -o json";
 

@@ -6,10 +6,10 @@ use bytes::Bytes;
 use http::{HeaderMap, Response};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::backend::{Backend, full, read_head};
-use crate::client::{exchange, get, post, send_bytes, try_exchange, with_headers};
-use crate::http2::{connect, h2_backend, read, request};
-use crate::nodes::{TestMesh, TestNode, pair, pair_with, wait_for};
+use super::backend::{Backend, full, read_head};
+use super::client::{exchange, get, post, send_bytes, try_exchange, with_headers};
+use super::http2::{connect, h2_backend, read, request};
+use super::nodes::{TestMesh, TestNode, pair, pair_with, wait_for};
 
 #[tokio::test]
 async fn source_header_has_the_verified_caller_and_cannot_be_forged() {

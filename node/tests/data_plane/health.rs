@@ -7,9 +7,9 @@ use starling_admin::{CheckReport, CheckState, Client, ClientError};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-use crate::backend::{Backend, closed_port, full};
-use crate::client::{call, get};
-use crate::nodes::{DEADLINE, TestMesh, TestNode, eventually, pair, pair_with, trio};
+use super::backend::{Backend, closed_port, full};
+use super::client::{call, get};
+use super::nodes::{DEADLINE, TestMesh, TestNode, eventually, pair, pair_with, trio};
 
 /// The response of the admin socket, with its head.
 pub(crate) async fn admin_get(node: &TestNode, path: &str) -> String {

@@ -17,10 +17,10 @@ use starling_proto::mesh::v1;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
 
-use crate::backend::{Backend, read_head};
-use crate::client::{call, get, post, with_headers};
-use crate::nodes::{TestMesh, TestNode, eventually, trio, wait_for};
-use crate::peers::{header, peer};
+use super::backend::{Backend, read_head};
+use super::client::{call, get, post, with_headers};
+use super::nodes::{TestMesh, TestNode, eventually, trio, wait_for};
+use super::peers::{header, peer};
 
 /// Number of requests for each path, at all endpoints together.
 type RequestCounts = Arc<Mutex<HashMap<String, usize>>>;

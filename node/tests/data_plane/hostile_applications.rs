@@ -4,11 +4,11 @@ use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::{Backend, read_head};
-use crate::client::{get, try_call};
-use crate::frames;
-use crate::frames::{END_HEADERS, END_STREAM, frame};
-use crate::nodes::{eventually, pair, pair_with_protocol};
+use super::backend::{Backend, read_head};
+use super::client::{get, try_call};
+use super::frames;
+use super::frames::{END_HEADERS, END_STREAM, frame};
+use super::nodes::{eventually, pair, pair_with_protocol};
 
 /// Reads a request head, sends `first`, then repeats `bytes` forever.
 async fn endless(first: &'static [u8], bytes: &'static [u8]) -> Backend {

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::{Backend, full, read_head};
-use crate::client::{call, get, send_bytes};
-use crate::frames;
-use crate::frames::{END_HEADERS, END_STREAM, frame};
-use crate::nodes::{Process, SHORT_TIMEOUTS, TestMesh, TestNode, pair, wait_for};
+use super::backend::{Backend, full, read_head};
+use super::client::{call, get, send_bytes};
+use super::frames;
+use super::frames::{END_HEADERS, END_STREAM, frame};
+use super::nodes::{Process, SHORT_TIMEOUTS, TestMesh, TestNode, pair, wait_for};
 
 const MIB: u64 = 1 << 20;
 /// Maximum memory growth during an attack: the buffers of one connection, and slack of the allocator.

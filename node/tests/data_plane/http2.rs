@@ -16,11 +16,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{Barrier, Notify};
 
-use crate::backend::Backend;
-use crate::client::{expect, expect_head, get, post, send_bytes, try_exchange, with_headers};
-use crate::frames;
-use crate::frames::{END_HEADERS, END_STREAM, frame};
-use crate::nodes::{TestMesh, eventually, pair, pair_with_protocol, wait_for};
+use super::backend::Backend;
+use super::client::{expect, expect_head, get, post, send_bytes, try_exchange, with_headers};
+use super::frames;
+use super::frames::{END_HEADERS, END_STREAM, frame};
+use super::nodes::{TestMesh, eventually, pair, pair_with_protocol, wait_for};
 
 /// An HTTP/2 server that runs `serve` for each stream.
 pub(crate) async fn h2_backend<F>(
@@ -104,7 +104,7 @@ pub(crate) fn request(method: &str, path: &str) -> Request<()> {
 #[tokio::test]
 async fn http2_client_reaches_an_http1_service() {
     let backend = Backend::http(|request| {
-        Response::builder().status(201).body(crate::backend::full(request.body.clone())).unwrap()
+        Response::builder().status(201).body(super::backend::full(request.body.clone())).unwrap()
     })
     .await;
     let (_mesh, _orders, web) = pair(backend.address).await;

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::backend::read_head;
-use crate::nodes::{LONG_TIMEOUTS, TestMesh, TestNode, wait_for};
+use super::backend::read_head;
+use super::nodes::{LONG_TIMEOUTS, TestMesh, TestNode, wait_for};
 
 const TRACE: &str = "traceparent: 00-80f198ee56343ba864fe8b2a57d3eff7-e457b5a2e4d86bd1-01\r\n";
 const SHORT_TIMEOUT: &str = "starling-timeout: 5s\r\n";

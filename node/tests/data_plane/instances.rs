@@ -3,12 +3,12 @@
 use starling_proto::Port;
 use starling_proto::mesh::v1;
 
-use crate::backend::{Backend, status_backend};
-use crate::client::{FullResponse, call, expect, expect_head, get, send_bytes};
-use crate::nodes::{TestMesh, TestNode, eventually};
-use crate::peers::{dial, header, send_stream};
-use crate::quotas::{apply, monthly};
-use crate::routes::route;
+use super::backend::{Backend, status_backend};
+use super::client::{FullResponse, call, expect, expect_head, get, send_bytes};
+use super::nodes::{TestMesh, TestNode, eventually};
+use super::peers::{dial, header, send_stream};
+use super::quotas::{apply, monthly};
+use super::routes::route;
 
 /// A node with the version `name` of `orders`. Port 80 responds with `name`, port 9090 with `metrics`, and port 5432 greets with `name`.
 async fn instance(mesh: &TestMesh, name: &'static str, metrics: &'static str) -> TestNode {

@@ -8,11 +8,11 @@ use http::{HeaderName, HeaderValue, Response};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::{Backend, full, read_head};
-use crate::client::{exchange, expect_head, get, post, send_bytes, try_exchange, with_headers};
-use crate::frames::{END_HEADERS, END_STREAM, frame};
-use crate::nodes::{LONG_TIMEOUTS, SHORT_TIMEOUTS, TestNode, eventually, pair, pair_with, wait_for};
-use crate::{frames, http2};
+use super::backend::{Backend, full, read_head};
+use super::client::{exchange, expect_head, get, post, send_bytes, try_exchange, with_headers};
+use super::frames::{END_HEADERS, END_STREAM, frame};
+use super::nodes::{LONG_TIMEOUTS, SHORT_TIMEOUTS, TestNode, eventually, pair, pair_with, wait_for};
+use super::{frames, http2};
 
 #[tokio::test]
 async fn large_heads_pass_in_both_directions_up_to_the_limit() {

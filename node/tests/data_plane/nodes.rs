@@ -22,7 +22,7 @@ use starling_launcher::{Mesh, NodeConfig, QUIC_PORT, metric};
 use starling_membership::Membership;
 use tokio::sync::oneshot;
 
-use crate::client::{FullResponse, call};
+use super::client::{FullResponse, call};
 pub(crate) use crate::wait::{DEADLINE, eventually, wait_for};
 
 const PROXY: u16 = 4140;
@@ -146,7 +146,7 @@ impl TestMesh {
         let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
         setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).unwrap();
 
-        Self(Mesh::open(env!("CARGO_BIN_EXE_starling").as_ref(), &crate::scratch::directory()).unwrap())
+        Self(Mesh::open(env!("CARGO_BIN_EXE_starling").as_ref(), &super::scratch::directory()).unwrap())
     }
 
     /// Configures a node. The first node of a mesh is the seed.

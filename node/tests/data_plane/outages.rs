@@ -3,10 +3,10 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::{Backend, read_head};
-use crate::client::{call, expect, expect_head, expect_reset, post, read_rest, send_bytes};
-use crate::nodes::{NodeBuilder, TestMesh, TestNode, eventually, wait_for};
-use crate::tcp::{LONG_GRACE, handovers};
+use super::backend::{Backend, read_head};
+use super::client::{call, expect, expect_head, expect_reset, post, read_rest, send_bytes};
+use super::nodes::{NodeBuilder, TestMesh, TestNode, eventually, wait_for};
+use super::tcp::{LONG_GRACE, handovers};
 
 const STRICT: &str = "health = { tcp = true, strict = true, interval = \"200ms\" }\n";
 const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: echo\r\n\r\n";

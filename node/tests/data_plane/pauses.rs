@@ -10,10 +10,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpSocket;
 use tokio::sync::Notify;
 
-use crate::backend::{Backend, closed_port, holding_backend, read_head};
-use crate::client::{expect, expect_head, get, post, send_bytes, with_headers};
-use crate::nodes::{Process, TestMesh, TestNode, eventually, wait_for};
-use crate::tcp::LONG_GRACE;
+use super::backend::{Backend, closed_port, holding_backend, read_head};
+use super::client::{expect, expect_head, get, post, send_bytes, with_headers};
+use super::nodes::{Process, TestMesh, TestNode, eventually, wait_for};
+use super::tcp::LONG_GRACE;
 
 /// A calling node, and a process with the only instance of `orders`.
 async fn only_instance(backend: &Backend, caller: &str) -> (TestMesh, TestNode, Process) {

@@ -16,9 +16,9 @@ use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, NodeAddress, Seed, TransportMode, frame};
 use tokio::io::AsyncReadExt;
 
-use crate::backend::{Backend, read_head};
-use crate::client::{get, post};
-use crate::nodes::{TestMesh, TestNode, eventually, wait_for};
+use super::backend::{Backend, read_head};
+use super::client::{get, post};
+use super::nodes::{TestMesh, TestNode, eventually, wait_for};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -9,9 +9,9 @@ use starling_launcher::Mesh;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use crate::backend::read_head;
-use crate::client::send_bytes;
-use crate::edge::certificate;
+use super::backend::read_head;
+use super::client::send_bytes;
+use super::edge::certificate;
 use crate::matrix::{self, Connection, Service, Way};
 
 const PROXY: u16 = 4140;
@@ -105,7 +105,7 @@ async fn connect_http1(proxy: SocketAddr, Service { name, .. }: Service) -> Conn
 
 async fn connect_http2(proxy: SocketAddr, Service { name, .. }: Service) -> Connection {
     let request = Request::connect(format!("{name}.mesh:80")).body(()).unwrap();
-    let (response, send) = crate::http2::connect(proxy).await.send_request(request, false).unwrap();
+    let (response, send) = super::http2::connect(proxy).await.send_request(request, false).unwrap();
 
     let response = response.await.unwrap();
     if response.status() == 200 { Some(Box::new(Http2Tunnel::new(response.into_body(), send))) } else { None }

@@ -4,12 +4,12 @@ use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use crate::backend::Backend;
-use crate::client::{call, expect, expect_head, get, send_bytes};
-use crate::nodes::{TestMesh, TestNode, wait_for};
-use crate::peers::{dial, header, send_stream};
-use crate::quotas::quota;
-use crate::routes::route;
+use super::backend::Backend;
+use super::client::{call, expect, expect_head, get, send_bytes};
+use super::nodes::{TestMesh, TestNode, wait_for};
+use super::peers::{dial, header, send_stream};
+use super::quotas::quota;
+use super::routes::route;
 
 const ONLY_OPEN: &str = "rules: [{ to: [{ paths: [/open] }] }]";
 const AUDITED: &str = "the further ports of db stay open";

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use starling_identity::ca::{self, Administrator};
 use tokio::io::AsyncWriteExt;
 
-use crate::backend::{Backend, read_head};
-use crate::client::{call, get};
-use crate::http2::h2_backend;
-use crate::nodes::{TestMesh, TestNode, pair, wait_for};
+use super::backend::{Backend, read_head};
+use super::client::{call, get};
+use super::http2::h2_backend;
+use super::nodes::{TestMesh, TestNode, pair, wait_for};
 
 const TRACE: &str = "80f198ee56343ba864fe8b2a57d3eff7";
 const SPAN: &str = "e457b5a2e4d86bd1";

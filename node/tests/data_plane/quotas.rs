@@ -11,12 +11,12 @@ use starling_admin::EndpointState;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
-use crate::backend::{Backend, closed_port, full, holding_backend, status_backend};
-use crate::client::{call, expect, get, post, try_call, with_headers};
-use crate::grpc::buy;
-use crate::http2::{connect, read, request};
-use crate::nodes::{TestMesh, TestNode, eventually, pair, pair_with, pair_with_protocol, trio, wait_for};
-use crate::routes::route;
+use super::backend::{Backend, closed_port, full, holding_backend, status_backend};
+use super::client::{call, expect, get, post, try_call, with_headers};
+use super::grpc::buy;
+use super::http2::{connect, read, request};
+use super::nodes::{TestMesh, TestNode, eventually, pair, pair_with, pair_with_protocol, trio, wait_for};
+use super::routes::route;
 
 /// A document for `orders`. `rest`: further keys of its spec.
 pub(crate) fn quota(limits: &str, rest: &str) -> String {
@@ -469,7 +469,7 @@ mod system {
     }
 
     #[tokio::test]
-    #[ignore = "system tier: needs Envoy"]
+    #[ignore = "needs Envoy"]
     async fn token_budget_behind_envoy_closes_when_it_is_used_up() {
         let mesh = TestMesh::new();
         let node = mesh.node("edge-1").may_run("orders").with(RATE_LIMIT_SERVICE).start();
@@ -486,7 +486,7 @@ mod system {
     }
 
     #[tokio::test]
-    #[ignore = "system tier: needs Envoy"]
+    #[ignore = "needs Envoy"]
     async fn two_envoys_share_a_quota_and_go_on_when_a_node_stops() {
         let mesh = TestMesh::new();
         let [one, two] =

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use http::Response;
 use serde_json::json;
 
-use crate::backend::{Backend, closed_port, full};
-use crate::client::{call, get, post};
-use crate::nodes::{TestMesh, TestNode, eventually, wait_for};
+use super::backend::{Backend, closed_port, full};
+use super::client::{call, get, post};
+use super::nodes::{TestMesh, TestNode, eventually, wait_for};
 
 /// A node that has registered `orders` with these options, and a caller.
 async fn registered(options: &str) -> (TestMesh, TestNode, TestNode) {

@@ -7,10 +7,10 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use http::Response;
 
-use crate::backend::{Backend, full};
-use crate::client::{FullResponse, call, get, with_headers};
-use crate::nodes::{TestMesh, TestNode, eventually};
-use crate::routes::{fixed_versions, of_user, route, text, versions};
+use super::backend::{Backend, full};
+use super::client::{FullResponse, call, get, with_headers};
+use super::nodes::{TestMesh, TestNode, eventually};
+use super::routes::{fixed_versions, of_user, route, text, versions};
 
 /// The cookies that a browser would send after this response.
 fn cookies(response: &FullResponse) -> String {

@@ -9,10 +9,10 @@ use http::Response;
 use serde_json::{Value, json};
 use starling_admin::CheckState;
 
-use crate::backend::{Backend, closed_port, full, status_backend};
-use crate::client::{call, get};
-use crate::health::admin_get;
-use crate::nodes::{NodeBuilder, TestMesh, TestNode, eventually, wait_for};
+use super::backend::{Backend, closed_port, full, status_backend};
+use super::client::{call, get};
+use super::health::admin_get;
+use super::nodes::{NodeBuilder, TestMesh, TestNode, eventually, wait_for};
 
 const STRICT: &str = "health = { http = '/', strict = true, interval = '100ms', timeout = '30s' }";
 

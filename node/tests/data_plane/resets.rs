@@ -3,11 +3,11 @@
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::Backend;
-use crate::client::{expect, expect_head, expect_reset, send_bytes};
-use crate::nodes::{TestMesh, pair_with_protocol, wait_for};
-use crate::restarts::Link;
-use crate::tcp::{CHUNK, pattern, reset};
+use super::backend::Backend;
+use super::client::{expect, expect_head, expect_reset, send_bytes};
+use super::nodes::{TestMesh, pair_with_protocol, wait_for};
+use super::restarts::Link;
+use super::tcp::{CHUNK, pattern, reset};
 
 const ERROR: &str = "FATAL: too many clients";
 /// The loss was a race.

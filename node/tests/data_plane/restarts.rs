@@ -15,13 +15,13 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{sleep, timeout};
 
-use crate::authorization::deny_all;
-use crate::backend::{Backend, read_head};
-use crate::client::{expect, expect_head, expect_reset, read_rest, send_bytes};
-use crate::nodes::{ParkedNode, TestMesh, TestNode, eventually, pair_with_protocol, wait_for};
-use crate::peers::{dial, header, send_stream};
-use crate::quotas;
-use crate::tcp::{CHUNK, LONG_GRACE, handovers, pattern, receive_pattern, reset};
+use super::authorization::deny_all;
+use super::backend::{Backend, read_head};
+use super::client::{expect, expect_head, expect_reset, read_rest, send_bytes};
+use super::nodes::{ParkedNode, TestMesh, TestNode, eventually, pair_with_protocol, wait_for};
+use super::peers::{dial, header, send_stream};
+use super::quotas;
+use super::tcp::{CHUNK, LONG_GRACE, handovers, pattern, receive_pattern, reset};
 
 /// A client's socket, and that of its server.
 type Ends = (TcpStream, TcpStream);

@@ -5,10 +5,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
-use crate::backend::{Backend, holding_backend, status_backend};
-use crate::client::{expect, expect_head, get, read_rest, send_bytes};
-use crate::nodes::{TestMesh, TestNode, eventually, pair, pair_with_protocol};
-use crate::reports::poll;
+use super::backend::{Backend, holding_backend, status_backend};
+use super::client::{expect, expect_head, get, read_rest, send_bytes};
+use super::nodes::{TestMesh, TestNode, eventually, pair, pair_with_protocol};
+use super::reports::poll;
 
 /// The time for which an impatient client waits.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use http::{Response, StatusCode};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::backend::{Backend, closed_port, full, read_head, status_backend};
-use crate::bodies::channel_body;
-use crate::client::{get, post, send, with_headers};
-use crate::http2::{connect, h2_backend, read, request};
-use crate::nodes::{TestNode, pair, trio, wait_for};
+use super::backend::{Backend, closed_port, full, read_head, status_backend};
+use super::bodies::channel_body;
+use super::client::{get, post, send, with_headers};
+use super::http2::{connect, h2_backend, read, request};
+use super::nodes::{TestNode, pair, trio, wait_for};
 
 /// Reads each request and closes the connection. The counter has the number of requests so far.
 async fn closing_backend() -> (Backend, Arc<AtomicUsize>) {

@@ -3,11 +3,11 @@
 use serde_json::json;
 use tokio::io::AsyncReadExt;
 
-use crate::backend::Backend;
-use crate::client::{expect, expect_head, get, send_bytes};
-use crate::nodes::{TestMesh, TestNode, eventually, wait_for};
-use crate::quotas::{apply, monthly, quota, wait_for_use};
-use crate::routes::route;
+use super::backend::Backend;
+use super::client::{expect, expect_head, get, send_bytes};
+use super::nodes::{TestMesh, TestNode, eventually, wait_for};
+use super::quotas::{apply, monthly, quota, wait_for_use};
+use super::routes::route;
 
 const TO_BLUE: &str = "backendRefs: [{ name: orders-blue, port: 80 }]";
 const REWRITE: &str = "{ type: URLRewrite, urlRewrite: { path: { type: ReplaceFullPath, replaceFullPath: /new } } }";

@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 
-use crate::backend::{Backend, closed_port, full, holding_backend, read_head};
-use crate::client::{FullResponse, call, expect, expect_head, get, post, send_bytes, with_headers};
-use crate::http2::{connect, fetch, read, request};
-use crate::nodes::{TestMesh, TestNode, eventually, wait_for};
+use super::backend::{Backend, closed_port, full, holding_backend, read_head};
+use super::client::{FullResponse, call, expect, expect_head, get, post, send_bytes, with_headers};
+use super::http2::{connect, fetch, read, request};
+use super::nodes::{TestMesh, TestNode, eventually, wait_for};
 
 /// A route for `service` with these annotations and rules, in YAML.
 pub(crate) fn route(service: &str, annotations: &str, rules: &str) -> String {

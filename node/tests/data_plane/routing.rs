@@ -12,9 +12,9 @@ use starling_admin::EndpointState;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::{Backend, full, holding_backend, read_head, status_backend};
-use crate::client::{call, get, post, with_headers};
-use crate::nodes::{LONG_TIMEOUTS, TestMesh, TestNode, eventually, pair, pair_with, trio, wait_for};
+use super::backend::{Backend, full, holding_backend, read_head, status_backend};
+use super::client::{call, get, post, with_headers};
+use super::nodes::{LONG_TIMEOUTS, TestMesh, TestNode, eventually, pair, pair_with, trio, wait_for};
 
 #[tokio::test]
 async fn ejection_of_an_endpoint_is_gossiped_to_other_nodes() {

@@ -12,9 +12,9 @@ use http::Response;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::{Backend, full, read_head};
-use crate::client::{call, get, post, with_headers};
-use crate::nodes::{NodeBuilder, TestMesh, TestNode, eventually, trio, wait_for};
+use super::backend::{Backend, full, read_head};
+use super::client::{call, get, post, with_headers};
+use super::nodes::{NodeBuilder, TestMesh, TestNode, eventually, trio, wait_for};
 
 /// A node whose program responds with the node's name, and sets its session cookie only once, as PHP does.
 async fn server<'m>(mesh: &'m TestMesh, name: &'static str) -> NodeBuilder<'m> {

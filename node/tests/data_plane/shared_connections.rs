@@ -9,11 +9,11 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use crate::backend::Backend;
-use crate::client::{expect_head, send_bytes, with_headers};
-use crate::frames::{self, END_HEADERS, END_STREAM, frame, literal};
-use crate::http2::{connect, fetch, read, request};
-use crate::nodes::{Process, TestMesh, wait_for};
+use super::backend::Backend;
+use super::client::{expect_head, send_bytes, with_headers};
+use super::frames::{self, END_HEADERS, END_STREAM, frame, literal};
+use super::http2::{connect, fetch, read, request};
+use super::nodes::{Process, TestMesh, wait_for};
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;

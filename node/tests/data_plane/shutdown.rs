@@ -12,13 +12,13 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::backend::{Backend, full, holding_backend, read_head};
-use crate::client::{call, expect, get, post, send_bytes};
-use crate::frames;
-use crate::frames::{END_HEADERS, END_STREAM, frame};
-use crate::http2::{read, request};
-use crate::nodes::{LONG_TIMEOUTS, SHORT_TIMEOUTS, TestMesh, TestNode, eventually, pair, pair_with, wait_for};
-use crate::peers::{dial, header, send_stream};
+use super::backend::{Backend, full, holding_backend, read_head};
+use super::client::{call, expect, get, post, send_bytes};
+use super::frames;
+use super::frames::{END_HEADERS, END_STREAM, frame};
+use super::http2::{read, request};
+use super::nodes::{LONG_TIMEOUTS, SHORT_TIMEOUTS, TestMesh, TestNode, eventually, pair, pair_with, wait_for};
+use super::peers::{dial, header, send_stream};
 
 /// Four clients of `orders` whose requests must all succeed. Each returns its number of requests.
 fn callers(listener: SocketAddr, stopped: &Arc<AtomicBool>) -> JoinSet<usize> {
@@ -115,7 +115,7 @@ async fn slow_download_completes_during_a_drain() {
     const SIZE: usize = 24 << 20;
     let backend = Backend::http(|_| Response::new(full(vec![7; SIZE]))).await;
     let (_mesh, orders, web) = pair(backend.address).await;
-    let response = crate::client::send(web.listener("orders"), get("/")).await.unwrap();
+    let response = super::client::send(web.listener("orders"), get("/")).await.unwrap();
     let stopping = tokio::spawn(orders.stop());
     web.wait_for_drain("orders").await;
     let body = wait_for("the rest", response.into_body().collect()).await.unwrap().to_bytes();
@@ -391,7 +391,7 @@ async fn requests_at_a_killed_node_are_retried_before_their_timeout() {
 
 #[tokio::test]
 async fn query_that_waits_for_its_result_delays_a_drain() {
-    let mut link = crate::restarts::Link::start("auto").await;
+    let mut link = super::restarts::Link::start("auto").await;
     let (mut client, mut server) = link.connect().await;
     client.write_all(b"query").await.unwrap();
     expect(&mut server, "query").await;

@@ -2,9 +2,9 @@
 
 use tokio::io::AsyncWriteExt;
 
-use crate::backend::Backend;
-use crate::client::exchange;
-use crate::nodes::{TestMesh, pair_with, wait_for};
+use super::backend::Backend;
+use super::client::exchange;
+use super::nodes::{TestMesh, pair_with, wait_for};
 
 async fn address_teller() -> Backend {
     Backend::raw(|mut stream| async move {

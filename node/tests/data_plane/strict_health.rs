@@ -13,10 +13,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::backend::{Backend, closed_port, read_head};
-use crate::client::{expect, expect_head, get, post, send_bytes, with_headers};
-use crate::nodes::{LONG_TIMEOUTS, NodeBuilder, Process, TestMesh, TestNode, eventually, wait_for};
-use crate::peers::{dial, header, send_stream};
+use super::backend::{Backend, closed_port, read_head};
+use super::client::{expect, expect_head, get, post, send_bytes, with_headers};
+use super::nodes::{LONG_TIMEOUTS, NodeBuilder, Process, TestMesh, TestNode, eventually, wait_for};
+use super::peers::{dial, header, send_stream};
 
 const PRIMARY: Option<u16> = Some(200);
 const REPLICA: Option<u16> = Some(503);
@@ -307,7 +307,7 @@ async fn demotion_ends_upgrades_streams_and_waiting_requests_and_a_get_is_retrie
 #[tokio::test]
 async fn demotion_ends_udp_flows_and_unused_speculative_connections() {
     for (address, name, protocol) in [
-        (crate::udp::echo().await, "udp", v1::Protocol::Udp),
+        (super::udp::echo().await, "udp", v1::Protocol::Udp),
         (Backend::echo("").await.address, "detect", v1::Protocol::Tcp),
     ] {
         let mesh = TestMesh::new();
@@ -367,7 +367,7 @@ async fn paused_session_does_not_wait_for_a_former_primary() {
     let mesh = TestMesh::new();
     let old = Member::start(&mesh, "old", Backend::echo("old").await.address, "tcp", PRIMARY).await;
     let new = Member::start(&mesh, "new", Backend::echo("new").await.address, "tcp", REPLICA).await;
-    let web = mesh.node("web-1").with_listener("orders").with(crate::tcp::LONG_GRACE).start();
+    let web = mesh.node("web-1").with_listener("orders").with(super::tcp::LONG_GRACE).start();
     web.wait_for_endpoints("orders", 1).await;
     let mut stream = session(&web, "old").await;
 

@@ -8,10 +8,10 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-use crate::backend::{Backend, closed_port};
-use crate::client::{expect, expect_reset, get, read_rest, send_bytes};
-use crate::http2::{connect, fetch, h2_backend, read, request};
-use crate::nodes::{TestMesh, TestNode, eventually, pair_with, pair_with_protocol, trio, wait_for};
+use super::backend::{Backend, closed_port};
+use super::client::{expect, expect_reset, get, read_rest, send_bytes};
+use super::http2::{connect, fetch, h2_backend, read, request};
+use super::nodes::{TestMesh, TestNode, eventually, pair_with, pair_with_protocol, trio, wait_for};
 
 pub(crate) fn reset(stream: TcpStream) {
     socket2::SockRef::from(&stream).set_linger(Some(std::time::Duration::ZERO)).unwrap();
@@ -388,7 +388,7 @@ async fn killed_agent_resets_a_download_and_a_response_without_length() {
     let mut download = send_bytes(node.listener("db"), "").await;
     expect(&mut download, "row").await;
     let mut response = send_bytes(node.listener("site"), "GET / HTTP/1.0\r\n\r\n").await;
-    crate::backend::read_head(&mut response).await;
+    super::backend::read_head(&mut response).await;
     expect(&mut response, "row").await;
 
     node.kill();

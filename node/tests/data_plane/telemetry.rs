@@ -6,9 +6,9 @@ use std::net::SocketAddr;
 use serde_json::Value;
 use starling_launcher::{GOSSIP_PORT, QUIC_PORT};
 
-use crate::backend::{Backend, closed_port, full};
-use crate::client::{call, get, post, with_headers};
-use crate::nodes::{Process, TestMesh, TestNode, eventually, pair};
+use super::backend::{Backend, closed_port, full};
+use super::client::{call, get, post, with_headers};
+use super::nodes::{Process, TestMesh, TestNode, eventually, pair};
 
 fn lines(node: &TestNode) -> Vec<Value> {
     let text = std::fs::read_to_string(node.setup().dir.join("access.log")).unwrap_or_default();

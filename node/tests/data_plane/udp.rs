@@ -7,7 +7,7 @@ use starling_admin::EndpointState;
 use tokio::net::UdpSocket;
 use tokio::sync::Semaphore;
 
-use crate::nodes::{NodeBuilder, TestMesh, TestNode, eventually, wait_for};
+use super::nodes::{NodeBuilder, TestMesh, TestNode, eventually, wait_for};
 
 /// Echoes each datagram.
 pub(crate) async fn echo() -> SocketAddr {

@@ -5,10 +5,10 @@ use http::{Request, Version};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::backend::{Backend, read_head};
-use crate::client::{exchange, expect_head, read_rest, send_bytes};
-use crate::http2::{connect, fetch, h2_backend, request};
-use crate::nodes::{TestNode, pair, pair_with_protocol, wait_for};
+use super::backend::{Backend, read_head};
+use super::client::{exchange, expect_head, read_rest, send_bytes};
+use super::http2::{connect, fetch, h2_backend, request};
+use super::nodes::{TestNode, pair, pair_with_protocol, wait_for};
 
 const KEY: &str = "dGhlIHNhbXBsZSBub25jZQ==";
 const ACCEPT: &str = "s3pPLMBiTxaQ9kYGzzhZRbK+xOo=";
@@ -98,7 +98,7 @@ async fn open(web: &TestNode) -> (http::Response<h2::RecvStream>, h2::SendStream
 async fn over_http2(web: &TestNode) {
     let (response, mut stream) = open(web).await;
     stream.send_data(Bytes::from_static(b"hello"), true).unwrap();
-    let (all, _) = wait_for("EOF", crate::http2::read(response.into_body())).await.unwrap();
+    let (all, _) = wait_for("EOF", super::http2::read(response.into_body())).await.unwrap();
     assert_eq!(all, b"welcome hello");
 }
 
@@ -131,7 +131,7 @@ async fn reset_websocket_over_http2_is_cancelled() {
     let (_mesh, _orders, web) = pair(backend.address).await;
     let (response, mut stream) = open(&web).await;
     stream.send_data(Bytes::from_static(b"x"), false).unwrap();
-    let broken = wait_for("EOF", crate::http2::read(response.into_body())).await.unwrap_err();
+    let broken = wait_for("EOF", super::http2::read(response.into_body())).await.unwrap_err();
     assert_eq!(broken.reason(), Some(h2::Reason::CANCEL));
 }
 

@@ -9,7 +9,7 @@ use starling_membership::ChangeKeysError;
 use starling_membership::key_rotation::{SignedStatement, Step};
 use starling_proto::mesh::v1;
 
-use crate::fleet::{self, DEADLINE, Fleet, Node, address, alive, eventually, refused, seed, wait_for_all_alive};
+use super::fleet::{self, DEADLINE, Fleet, Node, address, alive, eventually, refused, seed, wait_for_all_alive};
 use crate::wait::wait_for;
 
 /// The three steps of a rotation. Each builds on the previous one.
@@ -134,7 +134,7 @@ async fn records_of_other_nodes_are_stored_and_restored_after_a_restart() {
     eventually("written", holds).await;
     b.kill();
     let b = fleet.start("b", at_b, vec![]);
-    b.wait_for_view("a, without a seed", |view| alive(view) == 2 && crate::fleet::offers(view, "web") == 1).await;
+    b.wait_for_view("a, without a seed", |view| alive(view) == 2 && super::fleet::offers(view, "web") == 1).await;
 }
 
 /// As in a large mesh, no gossip packet of these members arrives while a command waits.

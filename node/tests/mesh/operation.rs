@@ -8,9 +8,9 @@ use starling_gossip::{HeldKey, Liveness, State};
 use starling_membership::{DiagnosticKind, Heartbeat};
 use starling_proto::mesh::v1::Drain;
 
+use super::fleet;
 use super::fleet::DEADLINE;
-use crate::fleet;
-use crate::fleet::{
+use super::fleet::{
     Fleet, Node, address, alive, eventually, offers, seed, state_of, wait_for_all_alive, wait_for_views,
 };
 

@@ -3,7 +3,7 @@
 use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
 
-use crate::fleet::{
+use super::fleet::{
     self, DEADLINE, Fleet, Node, address, alive, eventually, offers, refused, seed, take_over, wait_for_all_alive,
 };
 

@@ -1,4 +1,4 @@
-//! System tier: agents export to a real Prometheus and an OTLP receiver. `.ci/install` installs both.
+//! Agents export to a real Prometheus and an OTLP receiver. `.ci/install` installs both.
 //! Also the pipeline with traffic capture.
 
 #[path = "../support/matrix.rs"]

@@ -45,7 +45,7 @@ fn build(package: &str, kind: &str, binary: &str) -> PathBuf {
     command.args(["build", "--quiet", "--message-format=json-render-diagnostics"]);
     if cfg!(debug_assertions) {
         // This selects the same features as `cargo test` in the workspace, so its programs are up to date.
-        command.args(["--profile", "test", "--workspace", "--bins", "--examples"]);
+        command.args(["--workspace", &format!("--{kind}"), binary]);
     } else {
         // Benchmarks measure a program without the features that tests enable.
         command.args(["--release", "-p", package, &format!("--{kind}"), binary]);

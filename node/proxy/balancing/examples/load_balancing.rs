@@ -4,7 +4,7 @@
 //! - `hedges`: simulated p99 latency with and without hedged requests
 //! - `cost`: CPU time of one decision
 
-#[path = "../tests/load_balancing/sim.rs"]
+#[path = "../tests/simulations/load_balancing/sim.rs"]
 #[allow(dead_code, reason = "shared with the tests")]
 mod sim;
 

@@ -3,9 +3,9 @@
 // Simulation results need no exact conversions.
 #![allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, unreachable_pub)]
 
-#[path = "../tests/overload/controls.rs"]
+#[path = "../tests/simulations/overload/controls.rs"]
 mod controls;
-#[path = "../tests/overload/sim.rs"]
+#[path = "../tests/simulations/overload/sim.rs"]
 #[allow(dead_code, reason = "shared with the tests")]
 mod sim;
 

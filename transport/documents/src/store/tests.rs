@@ -1,4 +1,4 @@
-#[path = "../../tests/signer/mod.rs"]
+#[path = "../../tests/documents/signer.rs"]
 mod signer;
 
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -1,7 +1,7 @@
 //! Overload: an instance keeps its throughput.
 
-use crate::sim::{Phase, Scenario, Work};
-use crate::{BIMODAL, SEEDS, run, run_open};
+use super::sim::{Phase, Scenario, Work};
+use super::{BIMODAL, SEEDS, run, run_open};
 
 #[test]
 fn overloaded_instance_keeps_nine_tenths_of_its_throughput() {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::controls::Control;
+use super::controls::Control;
 
 /// Nine of ten requests take a millisecond, one takes a second.
 pub const BIMODAL: Work = Work::Bimodal { fast: 0.001, slow: 1.0, percent: 10 };

@@ -1,7 +1,5 @@
 //! Nodes that exchange documents in any order come to the same result.
 
-mod signer;
-
 use std::sync::LazyLock;
 
 use bytes::Bytes;
@@ -9,12 +7,11 @@ use proptest::prelude::*;
 use prost::Message;
 use serde_json::json;
 use starling_documents::{
-    Document, DocumentName, Draft, Hash, MAX_NAMES, MESH_KIND, MeshDocument, PublicKey, Revocation, Signer, Store,
+    Document, DocumentName, Draft, Hash, MAX_NAMES, MESH_KIND, MeshDocument, Revocation, Signer, Store,
 };
-use starling_proto::TrustDomain;
 use starling_proto::mesh::v1::{DocumentSignature, SignedDocument};
 
-use signer::{Key, OWNER, domain, key, store, with};
+use crate::signer::{Key, OWNER, domain, key, store, with};
 
 const RECOVERY: u8 = 2;
 const ALICE: u8 = 3;

@@ -1,17 +1,14 @@
 //! What holds on a host while a change is on trial, and after it.
 
-mod signer;
-
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use starling_documents::{
     Arrivals, Author, ChangeOptions, ChangeOutcome, DefaultAction, Document, DocumentName, Draft, Hash, HostTime,
-    MeshDocument, MeshSpec, PublicKey, Refusal, RefusalKind, Signer, Store, Trial, TrialDocument, TrialTerms,
+    MeshDocument, MeshSpec, Refusal, RefusalKind, Store, Trial, TrialDocument, TrialTerms,
 };
-use starling_proto::TrustDomain;
 
-use signer::{Key, OWNER, domain, key, with};
+use crate::signer::{Key, OWNER, domain, key, with};
 
 const ALICE: u8 = 3;
 const BOB: u8 = 4;

@@ -4,12 +4,8 @@
 mod backend;
 mod client;
 mod frames;
-#[path = "../support/matrix.rs"]
-mod matrix;
 mod nodes;
 mod scratch;
-#[path = "../support/wait.rs"]
-mod wait;
 
 mod accept_queue;
 mod authorization;

@@ -14,6 +14,7 @@ mod world;
 use play::play;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed, TestError, TestRunner};
+use starling_proto::testing::sample;
 use step::Right::Edit;
 use step::Signer::{Alice, Carol, Owner};
 use step::Step::{Apply, ApplyFile, Delete, Grant, Heal, Remove, Revoke, Sign, Split};
@@ -29,7 +30,7 @@ fn each_host_follows_the_last_successful_commands() {
     let mut config =
         Config { failure_persistence: None, max_shrink_iters: 2_000, max_shrink_time: 120_000, ..Config::default() };
     if std::env::var_os("PROPTEST_CASES").is_none() {
-        config.cases = CASES;
+        config.cases = sample(0..CASES).count().try_into().unwrap();
     }
     if config.rng_seed == RngSeed::Random {
         config.rng_seed = RngSeed::Fixed(1);

@@ -6,8 +6,6 @@ mod fleet;
 mod keys;
 mod operation;
 mod refusals;
-#[path = "../support/wait.rs"]
-mod wait;
 
 use std::collections::BTreeSet;
 

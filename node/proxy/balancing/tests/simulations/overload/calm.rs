@@ -1,7 +1,7 @@
 //! Without overload nothing is shed.
 
-use crate::sim::{Bursts, Phase, Scenario, Work};
-use crate::{BIMODAL, SEEDS, run, run_open};
+use super::sim::{Bursts, Phase, Scenario, Work};
+use super::{BIMODAL, SEEDS, run, run_open};
 
 /// Enough workers for all requests, so that long ones delay nobody.
 const PLENTY: usize = 100_000;

@@ -1,7 +1,7 @@
 //! The limit follows the capacity of an instance.
 
-use crate::run;
-use crate::sim::{Phase, Scenario, Work};
+use super::run;
+use super::sim::{Phase, Scenario, Work};
 
 /// Four workers that are slowed by a factor from 20 s to 50 s, at 80 % of their normal capacity.
 fn slowed(factor: f64) -> Scenario {
