@@ -1,25 +1,34 @@
-"""Tests of the chart and the Kubernetes guides. Each module gets a new cluster, and its tests build on each other.
+"""Tests of the chart and the Kubernetes guides. Each module begins with an empty cluster, and its tests build on each other.
 
     .ci/pytest deploy/kubernetes/test/test_agent.py
+    .ci/pytest deploy/kubernetes/test --cluster=names
 
 `-s` shows the measurements, and `--pdb` keeps the cluster after a failure. Several runs can share a machine.
 """
 
+import contextlib
 import os
 import shutil
 
 import cgroups
 import programs
 import pytest
-from mesh import Mesh
+from shared_cluster import CLUSTERS, SharedCluster, place_of
 from testnet.installing import cached
 
 REQUIRED_PROGRAMS = ("buildah", "ip", "iptables", "micromamba", "nft")
 
 
 def pytest_addoption(parser):
+    parser.addoption("--cluster", choices=CLUSTERS, help="run only the modules that share this cluster")
     parser.addoption("--image", help="name or archive of an image with $STARLING_BIN and the tag of the chart; by default, one is built")
     parser.addoption("--rate", type=int, default=200, help="calls a second in each direction; on two cores, 200 need a release build")
+
+
+def pytest_collection_modifyitems(config, items):
+    items.sort(key=lambda item: place_of(item.path))
+    if cluster := config.getoption("cluster"):
+        items[:] = [item for item in items if place_of(item.path).cluster == cluster]
 
 
 def unmet_requirement():
@@ -42,20 +51,21 @@ def image(pytestconfig, starling):
     return pytestconfig.getoption("image") or programs.build_image(starling)
 
 
-@pytest.fixture(scope="module")
-def mesh(request, pytestconfig, tmp_path_factory, starling, image):
-    """A cluster that has the image. A module with `BEHIND_NAT = True` gets pods that the VMs cannot reach."""
-    logs = tmp_path_factory.mktemp(request.path.stem)
-    with Mesh(logs, starling, nat=getattr(request.module, "BEHIND_NAT", False), rate=pytestconfig.getoption("rate")) as mesh:
-        try:
-            mesh.up()
-        except Exception:
-            for section in mesh.report():
-                print(*section, sep="\n")
-            raise
+@pytest.fixture(scope="session")
+def shared_cluster(pytestconfig, tmp_path_factory, starling, image):
+    with contextlib.closing(SharedCluster(tmp_path_factory.mktemp, starling, image, pytestconfig.getoption("rate"))) as cluster:
+        yield cluster
 
-        mesh.load_image(image)
-        yield mesh
+
+@pytest.fixture(scope="module")
+def mesh(request, shared_cluster):
+    """A cluster that has the image. A module with `BEHIND_NAT = True` gets pods that the VMs cannot reach."""
+    failures = request.session.testsfailed
+    yield shared_cluster.empty(place_of(request.path).cluster, nat=getattr(request.module, "BEHIND_NAT", False))
+
+    # A failed test may have left anything.
+    if request.session.testsfailed > failures:
+        shared_cluster.close()
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ import tempfile
 from pathlib import Path
 
 from testnet import CACHE, ROOT, run
-from testnet.installing import INSTALL_TIMEOUT, install_packages
+from testnet.installing import INSTALL_TIMEOUT, bootstrap_debian
 
 VERSION = "1.34.3"
 TOOLS = CACHE / f"kubernetes-{VERSION}"
@@ -20,27 +20,23 @@ DEBIAN = "trixie"
 DEBIAN_KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 DEBIAN_PACKAGES = "containerd,etcd-server,catatonit,busybox-static"
 DEBIAN_PROGRAMS = ("containerd", "ctr", "containerd-shim-runc-v2", "etcd", "catatonit", "busybox")
-# The commit of Starling's last release.
+# The last release without named instances, address capture and access by kubeconfig.
 RELEASE = "eefd3dbb"
+LATEST_RELEASE = (ROOT / "tests/compat/releases.txt").read_text().split()[-1]
 
 
 def download(prefix: Path) -> None:
-    install_packages("debian-archive-keyring", "mmdebstrap")
-
     with tempfile.TemporaryDirectory(dir=CACHE) as work:
         options = ["--yes", "--no-rc", f"--root-prefix={work}/conda", f"--prefix={prefix}", "--channel=conda-forge"]
         run("micromamba", "create", *options, *CONDA_PACKAGES, timeout=INSTALL_TIMEOUT)
 
-        # Ubuntu has no such mirror, so mmdebstrap takes its default there.
-        mirrors = run("apt-get", "indextargets", "--format", "$(SITE)", "Created-By: Packages", "Label: Debian").splitlines()
-        options = ["--variant=extract", f"--keyring={DEBIAN_KEYRING}", f"--include={DEBIAN_PACKAGES}"]
-        run("mmdebstrap", *options, DEBIAN, f"{work}/debian", *mirrors[:1], timeout=INSTALL_TIMEOUT)
+        bootstrap_debian(DEBIAN, Path(work, "debian"), "--variant=extract", f"--keyring={DEBIAN_KEYRING}", f"--include={DEBIAN_PACKAGES}")
         for program in DEBIAN_PROGRAMS:
             shutil.copy2(f"{work}/debian/usr/bin/{program}", prefix / "bin")
 
 
-def released_binary() -> Path:
-    return Path(run(ROOT / "tests/compat/released", RELEASE, timeout=INSTALL_TIMEOUT).strip())
+def released_binary(commit: str = RELEASE) -> Path:
+    return Path(run(ROOT / "tests/compat/released", commit, timeout=INSTALL_TIMEOUT).strip())
 
 
 def build_image(binary: Path, *options: str) -> str:

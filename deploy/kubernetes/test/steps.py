@@ -62,6 +62,10 @@ def downgrade_vm2(mesh: Mesh) -> None:
     mesh.run(f"setsid {mesh.files}/released agent >>/var/log/starling.log 2>&1 &", "vm2")
 
 
+def wait_for_no_traces(mesh: Mesh, node: str) -> None:
+    mesh.until(f'traces=$({TRACES}); echo "$traces"; [ -z "$traces" ]', node)
+
+
 def check_of(mesh: Mesh, node: str) -> str:
     return mesh.attempt(f"kubectl -n starling exec {mesh.node_agent(node)} -- starling check").stdout
 

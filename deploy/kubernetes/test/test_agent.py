@@ -10,7 +10,7 @@ from cluster import HERE, NODES
 from manifests import pod, service
 from mesh import Mesh, wait
 from pipeline import check_pipeline
-from steps import CNI_ENTRY, CNI_FILE, ORDERS, ROLLOUT, SERVER, TRACES, check_of, guide, join, run_job
+from steps import CNI_ENTRY, CNI_FILE, ORDERS, ROLLOUT, SERVER, check_of, guide, join, run_job, wait_for_no_traces
 
 pytestmark = pytest.mark.sequential
 
@@ -171,7 +171,7 @@ def test_uninstall_leaves_nothing(mesh):
     """helm uninstall leaves nothing, and pods start and end."""
     mesh.run(*guide("Uninstall", "kubernetes-operations"))
     for node in NODES:
-        mesh.until(f'traces=$({TRACES}); echo "$traces"; [ -z "$traces" ]', node)
+        wait_for_no_traces(mesh, node)
         assert mesh.run(f"cat {CNI_FILE}", node) == (HERE / "node/cni/net.d/00-pods.conflist").read_text().replace("NODE", node[-1]).strip()
     mesh.until('[ -z "$(kubectl get endpointslices -o name -l kubernetes.io/service-name=web)" ]')
     mesh.apply(pod("later", "shop", "sleep 1000"))

@@ -8,7 +8,7 @@ from cluster import NODES
 from laptop import HOME, POLICY, Laptop
 from manifests import pod
 from mesh import Mesh, wait
-from steps import ORDERS, ROLLOUT, TRACES, guide, status_of
+from steps import ORDERS, ROLLOUT, guide, status_of, wait_for_no_traces
 
 pytestmark = pytest.mark.sequential
 
@@ -151,7 +151,7 @@ def test_node_that_missed_the_uninstall_starts_pods(mesh):
     mesh.power_on("node2")
     mesh.apply(pod("later", "shop", "sleep 1000", nodeName="node2"))
     mesh.run("kubectl -n shop wait pod/later --for=condition=Ready --timeout=3m")
-    mesh.until(f'traces=$({TRACES}); echo "$traces"; [ -z "$traces" ]', "node2")
+    wait_for_no_traces(mesh, "node2")
 
 
 def test_kubeconfig_works_without_node_agents(mesh, laptop):

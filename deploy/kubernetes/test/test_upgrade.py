@@ -1,4 +1,4 @@
-"""Upgrades from the last release and back, under load, after bad upgrades that must leave its agents alone."""
+"""Upgrades from an early release and back, under load, after bad upgrades that must leave its agents alone."""
 
 import json
 
@@ -6,10 +6,9 @@ import pytest
 from load import FROM_POD, agents, finish_rollout, under_load
 from manifests import network_policy
 from mesh import Mesh, wait
-from programs import RELEASE, build_image, released_binary
+from programs import RELEASE
 from steps import UPGRADE, check_of, log_of
-from testnet import ROOT, attempt, run
-from upgrades import PORT_IN_USE, ROLLBACK, expect_no_handover, install
+from upgrades import PORT_IN_USE, ROLLBACK, expect_no_handover, install_release
 
 pytestmark = pytest.mark.sequential
 
@@ -26,19 +25,6 @@ BAD_VALUES = (
 )
 
 
-def install_release(mesh: Mesh) -> None:
-    image = f"localhost/starling:{RELEASE}"
-    if attempt("buildah", "inspect", "--type=image", image).returncode:
-        build_image(released_binary(), "--tag", image)
-    mesh.load_image(image)
-
-    run("git", "archive", "--output", mesh.files / "chart.tar", RELEASE, "deploy/kubernetes/chart", cwd=ROOT)
-    run("tar", "-xf", "chart.tar", cwd=mesh.files)
-    # Longer than the 6 s after which its pods are not ready.
-    drain = """--set-literal 'config=defaults.drain_timeout = "15s"'"""
-    install(mesh, f"{mesh.files}/deploy/kubernetes/chart", f"--set image.tag={RELEASE} {drain}")
-
-
 def ordinary_call(mesh: Mesh) -> str:
     return mesh.run("kubectl -n shop exec client -- wget -qO- http://echo:8080/")
 
@@ -49,8 +35,9 @@ def released_revision(mesh):
     return json.loads(mesh.run("helm status starling -n starling -o json"))["version"]
 
 
-def test_last_release_installs_and_is_too_old_for_a_kubeconfig(mesh):
-    install_release(mesh)
+def test_release_installs_and_is_too_old_for_a_kubeconfig(mesh):
+    # Longer than the 6 s after which its pods are not ready.
+    install_release(mesh, RELEASE, """--set-literal 'config=defaults.drain_timeout = "15s"'""")
     # As the guide of that release recommends.
     mesh.apply(network_policy("deny-all", "shop", {}, ingress=[]))
     refused = mesh.attempt("starling --kube status")

@@ -7,7 +7,9 @@ from cluster import NODES
 from load import agents, both_serve, finish_rollout, start_servers
 from manifests import pod
 from mesh import Mesh, wait
+from programs import build_image, released_binary
 from steps import UPGRADE, guide, log_of
+from testnet import ROOT, attempt, run
 
 ROLLBACK = "helm rollback starling -n starling"
 PORT_IN_USE = ("--set nodeAgent.adminPort=9100", "cannot listen on 127.0.0.1:9100")
@@ -25,6 +27,18 @@ def install(mesh: Mesh, chart: str, values: str = "") -> None:
     start_servers(mesh)
     for node in NODES:
         occupy(mesh, node, "127.0.0.1:9100")
+
+
+def install_release(mesh: Mesh, commit: str, values: str = "") -> None:
+    """Installs the chart and the program of a released commit."""
+    image = f"localhost/starling:{commit}"
+    if attempt("buildah", "inspect", "--type=image", image).returncode:
+        build_image(released_binary(commit), "--tag", image)
+    mesh.load_image(image)
+
+    run("git", "archive", "--output", mesh.files / "chart.tar", commit, "deploy/kubernetes/chart", cwd=ROOT)
+    run("tar", "-xf", "chart.tar", cwd=mesh.files)
+    install(mesh, f"{mesh.files}/deploy/kubernetes/chart", f"--set image.tag={commit} {values}")
 
 
 def occupy(mesh: Mesh, node: str, address: str) -> None:
