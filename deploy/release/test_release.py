@@ -9,7 +9,8 @@ from pathlib import Path
 
 import pytest
 from testnet import CommandFailed, attempt, run, until
-from testnet.machines import NEWEST_DEBIAN, Machine, MachineNetwork
+from testnet.installing import NEWEST_DEBIAN
+from testnet.machines import Machine, MachineNetwork
 from testnet.podman import storage_configuration
 
 pytestmark = pytest.mark.sequential

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 
 from processes import Trouble, ended, run
+from testnet.installing import APT_GET
 
 HERE = pathlib.Path(__file__).parent
 # Directories that an ordinary user's PATH often lacks.
@@ -37,8 +38,8 @@ def programs(needed, say):
         return
     say(f"installing {' '.join(missing)}")
     root = [] if os.getuid() == 0 else ["sudo", "-n"]
-    run([*root, "apt-get", "update", "-qq"], INSTALL_S)
-    quiet = [*root, "env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "install", "-y", "-qq", "--no-install-recommends"]
+    run([*root, *APT_GET, "update", "-qq"], INSTALL_S)
+    quiet = [*root, *APT_GET, "install", "-y", "-qq", "--no-install-recommends"]
     run([*quiet, *missing], INSTALL_S)
     absent = [need for need in needed if not find(need.split(":")[0])]
     if absent:

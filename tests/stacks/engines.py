@@ -4,7 +4,7 @@ import json
 import shutil
 
 from testnet import ROOT, CommandFailed, attempt, run, until
-from testnet.installing import INSTALL_TIMEOUT, cached, install_packages
+from testnet.installing import APT_GET, INSTALL_TIMEOUT, cached, install_packages
 from testnet.podman import configure_podman
 
 COMPOSE_FILE = ROOT / "examples/compose/compose.yaml"
@@ -28,7 +28,7 @@ def download_compose(directory):
 def unpack_docker(directory):
     """Installing these packages would start a daemon on this machine, or replace the Docker that it has."""
     directory.mkdir()
-    run("apt-get", "update", "-qq", timeout=INSTALL_TIMEOUT)
+    run(*APT_GET, "update", "-qq", timeout=INSTALL_TIMEOUT)
     run("apt-get", "download", "containerd", "docker.io", cwd=directory, timeout=INSTALL_TIMEOUT)
     # Since Debian 13, the client is a package of its own.
     attempt("apt-get", "download", "docker-cli", cwd=directory, timeout=INSTALL_TIMEOUT)

@@ -1,7 +1,5 @@
 """docs/guides/containers.md: WordPress on two hosts with one MariaDB. The tests build on each other."""
 
-import platform
-
 import pytest
 import wordpress_images
 from container_hosts import add_host, boot, engine_path, shut_down
@@ -20,9 +18,6 @@ GREETING = "timeout 10 nc db.blog.mesh 3306 </dev/null 2>&1 | head -c 60 | tr -c
 
 @pytest.fixture(scope="module", params=[Docker, Podman])
 def mesh(request, tmp_path_factory):
-    if platform.freedesktop_os_release()["ID"] != "debian":
-        pytest.skip("the images are built from this machine's Debian mirror")
-
     search_path = engine_path()
     install_pebble()
     for name in wordpress_images.IMAGES:

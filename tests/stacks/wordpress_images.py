@@ -1,9 +1,6 @@
 """Images of Debian's WordPress and MariaDB, which take the variables of the official ones."""
 
-import platform
-
-from testnet import run
-from testnet.installing import INSTALL_TIMEOUT, cached, install_packages
+from testnet.installing import bootstrap_debian, cached, debian_release
 
 MARIADB = """#!/bin/sh
 install -d -o mysql /run/mysqld
@@ -36,17 +33,15 @@ IMAGES = {"mariadb": ("mariadb-server", MARIADB, 3306), "wordpress": ("wordpress
 
 def archive(name):
     packages, script, _ = IMAGES[name]
-    release = platform.freedesktop_os_release()["VERSION_CODENAME"]
+    release = debian_release()
 
     def create(directory):
-        install_packages("debian-archive-keyring")
-        mirrors = run("apt-get", "indextargets", "--format", "$(SITE)", "Created-By: Packages", "Label: Debian").split()
         directory.mkdir()
         (directory / "start").write_text(script)
 
         unused = [f"--dpkgopt=path-exclude=/usr/share/{part}/*" for part in ("doc", "man", "locale")]
         options = ["--variant=apt", "--dpkgopt=force-unsafe-io", *unused, f"--include={packages}", f"--customize-hook=upload {directory}/start /start"]
-        run("mmdebstrap", *options, release, directory / "image.tar", *mirrors[:1], timeout=INSTALL_TIMEOUT)
+        bootstrap_debian(release, directory / "image.tar", *options)
 
     return cached(f"image-{name}-{release}-1", create) / "image.tar"
 

@@ -1,7 +1,6 @@
 """Fresh Debian machines with systemd as process 1. They are containers of a Podman that runs on the network's switch."""
 
 import hashlib
-import platform
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -9,27 +8,21 @@ from typing import Self
 
 from .commands import Word, run
 from .host import Host
-from .installing import INSTALL_TIMEOUT, cached, install_packages
+from .installing import bootstrap_debian, cached, debian_release
 from .network import Network
 from .podman import configure_podman
 from .waiting import MAX_WAIT_SECONDS, until
 
-NEWEST_DEBIAN = "trixie"
 PACKAGES = "systemd-sysv,systemd-resolved,libnss-resolve,dbus,adduser,iproute2,nftables,curl,python3,logrotate,redis-tools,rpm,procps,sudo"
 
 
 def file_system(release: str | None, programs: Sequence[str]) -> Path:
-    """A minimal Debian. On Debian, it comes from this machine's mirror, and is by default of this machine's release."""
-    system = platform.freedesktop_os_release()
-    release = release or (system["VERSION_CODENAME"] if system["ID"] == "debian" else NEWEST_DEBIAN)
+    """A minimal Debian."""
+    release = release or debian_release()
     packages = ",".join([PACKAGES, *programs])
 
     def create(root: Path) -> None:
-        install_packages("debian-archive-keyring")
-        mirrors = run("apt-get", "indextargets", "--format", "$(SITE)", "Created-By: Packages", "Label: Debian").split()
-
-        options = ("--variant=minbase", "--format=directory", "--dpkgopt=force-unsafe-io", f"--include={packages}")
-        run("mmdebstrap", *options, release, root, *mirrors[:1], timeout=INSTALL_TIMEOUT)
+        bootstrap_debian(release, root, "--variant=minbase", "--format=directory", "--dpkgopt=force-unsafe-io", f"--include={packages}")
         run("chroot", root, "systemctl", "disable", "systemd-resolved")
         for program in programs:
             (root / f"etc/systemd/system/multi-user.target.wants/{program}.service").unlink(missing_ok=True)
@@ -44,7 +37,8 @@ class Machine(Host):
         self.root = root
 
     def boot(self) -> None:
-        privileges = ["--cap-add=SYS_ADMIN,SYS_PTRACE,NET_ADMIN,NET_RAW,MKNOD", "--security-opt=seccomp=unconfined"]
+        # systemd mounts to sandbox a unit, which Podman's default AppArmor profile denies.
+        privileges = ["--cap-add=SYS_ADMIN,SYS_PTRACE,NET_ADMIN,NET_RAW,MKNOD", "--security-opt=seccomp=unconfined", "--security-opt=apparmor=unconfined"]
         options = ["--detach", f"--name={self.name}", f"--hostname={self.name}", "--systemd=always", "--network=none", *privileges]
         self.switch.run("podman", "run", *options, "--rootfs", f"{self.root}:O", "/sbin/init")
         self.wait_for_boot()
