@@ -17,13 +17,9 @@ test *ARGS:
 check:
     .ci/lints
 
-# Run the system tier, or the named checks of it (root)
-system *NAMES:
-    .ci/system {{NAMES}}
-
-# Run the extended tier, or the named checks of it (root)
-extended *NAMES:
-    .ci/extended {{NAMES}}
+# Do the full run; ARGS name checks, or are options such as --resume (root)
+extended *ARGS:
+    .ci/extended {{ARGS}}
 
 # Run everything that a pull request must pass (root)
 ci:
@@ -49,7 +45,7 @@ compare *ARGS:
 fuzz *ARGS:
     tests/fuzz/run {{ARGS}}
 
-# Lint the dashboard and test it in Chromium; ARGS go to `node --test`
+# Test the dashboard in Chromium; ARGS go to `node --test`
 dashboard *ARGS:
     .ci/install
     cargo test --no-run
@@ -121,7 +117,7 @@ serf *ARGS:
 
 # Simulate a scenario of tests/sim/scenarios on virtual time
 sim *ARGS:
-    {{testbed}} sim {{ARGS}}
+    cargo run --release -p starling-sim -- {{ARGS}}
 
 # Build the profile-guided release binary
 release *ARGS:

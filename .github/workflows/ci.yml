@@ -20,10 +20,11 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # The upgrade test builds the released commits.
+          # The upgrade test builds the latest release.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/run-as-root
         with:
-          script: .ci/run
+          command: .ci/run
+          cache: gate
           strict: ${{ inputs.strict }}

@@ -6,32 +6,15 @@ on:
   workflow_dispatch:
   workflow_call:
     inputs:
-      strict:
-        description: Fail if a check is skipped.
+      release:
+        description: Add the checks for a release, and fail if one is skipped.
         type: boolean
 
 permissions:
   contents: read
 
 jobs:
-  groups:
-    runs-on: ubuntu-24.04
-    outputs:
-      names: ${{ steps.list.outputs.names }}
-    steps:
-      - uses: actions/checkout@v4
-        with:
-          persist-credentials: false
-      - id: list
-        run: echo "names=$(.ci/extended --list | jq -Rnc '[inputs | split(":")[0]] | unique')" >>"$GITHUB_OUTPUT"
-
-  # One job for each group of checks, because GitHub ends a job after six hours.
   extended:
-    needs: groups
-    strategy:
-      fail-fast: false
-      matrix:
-        group: ${{ fromJSON(needs.groups.outputs.names) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 360
     steps:
@@ -40,8 +23,15 @@ jobs:
           # Several checks build the released commits.
           fetch-depth: 0
           persist-credentials: false
+      - name: Skip the simulations whose inputs have not changed
+        if: ${{ !inputs.release }}
+        uses: actions/cache@v4
+        with:
+          path: target/ci/extended/*.passed
+          key: extended-results-${{ github.run_id }}
+          restore-keys: extended-results-
       - uses: ./.github/actions/run-as-root
         with:
-          script: .ci/extended
-          check: ${{ matrix.group }}
-          strict: ${{ inputs.strict }}
+          command: .ci/extended ${{ inputs.release && '--release' || '' }}
+          cache: extended
+          strict: ${{ inputs.release }}

@@ -20,7 +20,7 @@ jobs:
   extended:
     uses: ./.github/workflows/extended.yml
     with:
-      strict: true
+      release: true
 
   build:
     strategy:
@@ -51,7 +51,7 @@ jobs:
           target/dist/starling demo
       - uses: actions/upload-artifact@v4
         with:
-          name: ${{ matrix.architecture }}
+          name: program-${{ matrix.architecture }}
           path: target/dist/starling
 
   release:
@@ -77,6 +77,7 @@ jobs:
           git config --global --add safe.directory '*'
       - uses: actions/download-artifact@v4
         with:
+          pattern: program-*
           path: programs
       - uses: actions/checkout@v4
         with:
@@ -91,7 +92,7 @@ jobs:
           (umask 077 && printenv RELEASE_KEY >"$RUNNER_TEMP/release.key")
           chmod +x programs/*/starling
           deploy/release/publish site --url "$RELEASE_URL" --key "$RUNNER_TEMP/release.key" \
-            --binary programs/amd64/starling --binary programs/arm64/starling
+            --binary programs/program-amd64/starling --binary programs/program-arm64/starling
       - name: Render the manual
         if: ${{ !contains(github.ref_name, '-') }}
         env:
@@ -103,7 +104,8 @@ jobs:
         env:
           GH_TOKEN: ${{ github.token }}
         run: |
-          git -C site add --all
+          # A Pages site may have 1 GB, so only the release gets the images and archives.
+          git -C site add --all -- . ':!*/starling-image-*' ':!*/starling-*.tar.gz'
           git -C site -c user.name=Starling -c user.email=maintainers@starling.example commit --message "Release $GITHUB_REF_NAME"
           git -C site push
           case $GITHUB_REF_NAME in *-*) set -- --prerelease --latest=false ;; esac

@@ -147,7 +147,7 @@ mod tests {
         use super::*;
 
         #[test]
-        #[ignore = "system tier: needs IPv6"]
+        #[ignore = "needs IPv6"]
         fn only_ipv6_addresses_of_this_host_are_its_own() {
             for own in ["::1", "::"] {
                 assert!(has_address(own.parse().unwrap()).unwrap(), "{own}");

@@ -518,19 +518,19 @@ mod tests {
         use super::*;
 
         #[test]
-        #[ignore = "system tier: needs IPv6"]
+        #[ignore = "needs IPv6"]
         fn owner_is_found_for_ipv6() {
             check_owner("[::1]:0");
         }
 
         #[test]
-        #[ignore = "system tier: needs IPv6"]
+        #[ignore = "needs IPv6"]
         fn proc_returns_the_same_for_ipv6() {
             check_owner_in_proc("[::1]:0");
         }
 
         #[test]
-        #[ignore = "system tier: needs IPv6"]
+        #[ignore = "needs IPv6"]
         fn netlink_and_proc_list_the_same_receivers() {
             let (ipv4, ipv6) = (TcpListener::bind("127.0.0.1:0").unwrap(), TcpListener::bind("[::]:0").unwrap());
             let (client, _server) = pair("127.0.0.1:0");
@@ -548,7 +548,7 @@ mod tests {
         }
 
         #[test]
-        #[ignore = "system tier: needs IPv6"]
+        #[ignore = "needs IPv6"]
         fn ipv4_over_an_ipv6_socket_is_found() {
             let listener = TcpListener::bind("[::]:0").unwrap();
             let port = listener.local_addr().unwrap().port();

@@ -377,13 +377,13 @@ mod tests {
         use super::*;
 
         #[tokio::test]
-        #[ignore = "system tier: needs IPv6"]
+        #[ignore = "needs IPv6"]
         async fn peer_of_local_ipv6_connection_is_owned_by_this_user() {
             check_peer_owner("[::1]:0").await;
         }
 
         #[tokio::test]
-        #[ignore = "system tier: needs IPv6"]
+        #[ignore = "needs IPv6"]
         async fn half_closed_ipv6_connection_is_not_closed() {
             check_half_close("[::1]:0").await;
         }

@@ -257,7 +257,7 @@ mod tests {
         }
 
         #[tokio::test]
-        #[ignore = "system tier: needs root and nft"]
+        #[ignore = "needs root and nft"]
         async fn changed_rules_are_restored() {
             for kind in [NamespaceKind::Container, NamespaceKind::Pod] {
                 let (mut namespace, _redirects) = capture(kind).await;
@@ -283,7 +283,7 @@ mod tests {
         }
 
         #[tokio::test]
-        #[ignore = "system tier: needs root and nft"]
+        #[ignore = "needs root and nft"]
         async fn intact_rules_are_not_rewritten() {
             let (mut namespace, redirects) = capture(NamespaceKind::Container).await;
             let netns = Arc::clone(namespace.netns());
@@ -301,7 +301,7 @@ mod tests {
         }
 
         #[tokio::test]
-        #[ignore = "system tier: needs root and nft"]
+        #[ignore = "needs root and nft"]
         async fn failed_update_of_a_set_is_repaired() {
             let (mut namespace, redirects) = capture(NamespaceKind::Pod).await;
             nft(&namespace, "delete element inet starling-pod pod_ips { 10.0.0.2 }");
@@ -314,7 +314,7 @@ mod tests {
         }
 
         #[tokio::test]
-        #[ignore = "system tier: needs root and nft"]
+        #[ignore = "needs root and nft"]
         async fn successor_takes_over_sockets_and_rules() {
             let (first, redirects) = capture(NamespaceKind::Pod).await;
             let installed = nft(&first, LIST);

@@ -146,7 +146,7 @@ mod tests {
         use crate::netns::Netns;
 
         #[test]
-        #[ignore = "system tier: needs root and nft"]
+        #[ignore = "needs root and nft"]
         fn lease_is_active_until_released_also_without_the_second_set() {
             let test = || {
                 let is_active = || ruleset::installed(&nftables::find_nft()).unwrap().1.active;

@@ -700,7 +700,7 @@ mod tests {
         use crate::netns::Netns;
 
         #[test]
-        #[ignore = "system tier: needs root, nft and IPv6"]
+        #[ignore = "needs root, nft and IPv6"]
         fn no_rule_is_missing_between_the_transactions_of_an_installation() {
             let directory = tempfile::tempdir().unwrap();
             let counting = directory.path().join("nft");
@@ -720,7 +720,7 @@ mod tests {
         }
 
         #[test]
-        #[ignore = "system tier: needs root, nft and IPv6"]
+        #[ignore = "needs root, nft and IPv6"]
         fn refused_optional_rules_are_reported_and_the_others_installed() {
             let directory = tempfile::tempdir().unwrap();
             let without_zones = directory.path().join("nft");

@@ -9,7 +9,6 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
 fn mesh_forms_over_tcp_when_udp_is_blocked_from_the_start() {
-    let _cpu = crate::CPU.read();
     let mut fallback = carrier::blocked_from_start();
     let mesh = &mut fallback.mesh;
     wait_until(WAIT_TIMEOUT, "status names the peer", || is_by_tcp(mesh, 0, "node-1"));
@@ -42,7 +41,6 @@ fn nodes_connect_over_quic_where_packets_have_1280_bytes() {
 
 #[test]
 fn traffic_moves_to_tcp_and_back_without_failed_requests() {
-    let _cpu = crate::CPU.read();
     let (mut fallback, report) = carrier::blocked_under_load();
     let mesh = &mut fallback.mesh;
     assert_eq!(report.failed, 0, "idempotent requests are retried: {report}");

@@ -4,8 +4,8 @@
 use starling_testbed::churn::{self, ChurnOptions};
 
 #[test]
+#[ignore = "needs both cores; `.ci/extended hosts:alone` runs it"]
 fn churn_causes_no_mismatched_response_and_no_leak() {
-    let _cpu = crate::CPU.write();
     let report = churn::run(&ChurnOptions { requests: 20_000, seed: 1, connections: 32, check_memory: false });
     assert!(report.passed(), "{report}");
     assert!(report.answered > report.asked / 2, "{report}");

@@ -9,16 +9,13 @@ use starling_testbed::storm;
 
 /// Without a warm-up, both the client and the backends count from the first request on.
 fn short_run(peer: Peer, fault: Fault, settings: Settings) -> Figures {
-    let _cpu = crate::CPU.read();
     let times = [0, 4, 1].map(Duration::from_secs);
     let plan = Plan { rate: 60.0, times, deadline: Duration::from_secs(30), seed: 1, settings, keep: None };
 
     goodput::measure(peer, &Programs::default(), fault, &plan)
 }
 
-/// Takes the CPU alone, because each agent that starts competes with the other meshes of this file.
 fn short_roll(part: Part) -> RollReport {
-    let _cpu = crate::CPU.write();
     let options = RollOptions { rate: 20, servers: 2, deadline: 30, only: Some(part), from: None, json: false };
 
     let [report] = roll::measure(&options).try_into().unwrap();
@@ -50,7 +47,6 @@ fn tuned_mesh_loses_no_request_in_a_rolling_restart_of_its_backends() {
 
 #[test]
 fn retries_do_not_multiply_along_a_chain_whose_last_service_fails() {
-    let _cpu = crate::CPU.read();
     let storm = storm::measure(Behavior::Fail(503), true, 40, Duration::from_secs(4));
     assert!(storm.failed > storm.offered / 4, "the fault had no effect: {storm}");
 
@@ -60,6 +56,7 @@ fn retries_do_not_multiply_along_a_chain_whose_last_service_fails() {
 }
 
 #[test]
+#[ignore = "needs both cores; `.ci/extended hosts:alone` runs it"]
 fn no_request_fails_while_nodes_and_backends_restart() {
     for part in [Part::Servers, Part::Backends] {
         let report = short_roll(part);
@@ -68,6 +65,7 @@ fn no_request_fails_while_nodes_and_backends_restart() {
 }
 
 #[test]
+#[ignore = "needs both cores; `.ci/extended hosts:alone` runs it"]
 fn no_connection_is_refused_while_the_local_agent_restarts() {
     let report = short_roll(Part::Callers);
     let refused = report.said.keys().any(|said| said.contains("refused") || said.contains("no-such-service"));

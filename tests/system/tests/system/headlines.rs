@@ -104,6 +104,7 @@ impl Shop {
 }
 
 #[test]
+#[ignore = "needs both cores; `.ci/extended hosts:alone` runs it"]
 fn headline_names_each_fault_of_a_program_and_ends_with_it() {
     let mut shop = Shop::start("headline-programs");
     shop.set_behavior(Behavior::Slow(100));
@@ -141,6 +142,7 @@ fn headline_names_each_fault_of_a_program_and_ends_with_it() {
 }
 
 #[test]
+#[ignore = "needs both cores; `.ci/extended hosts:alone` runs it"]
 fn headline_names_each_fault_of_a_host_and_ends_with_it() {
     let mut shop = Shop::start("headline-hosts");
     shop.mesh.kill9(2);

@@ -3,8 +3,8 @@
 use starling_testbed::large_mesh::{self, LargeMeshOptions};
 
 #[test]
+#[ignore = "needs both cores; `.ci/extended hosts:alone` runs it"]
 fn agent_in_a_large_mesh_denies_no_service_follows_churn_and_keeps_state_only_for_those_it_uses() {
-    let _cpu = crate::CPU.write();
     let options = LargeMeshOptions {
         nodes: 72,
         pods: 75,

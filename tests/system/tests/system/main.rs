@@ -1,4 +1,4 @@
-//! System tier: real agents and programs on hosts in network namespaces. One test program runs them all in parallel.
+//! Real agents and programs on hosts in network namespaces. One test program runs them in parallel, except those that need both cores.
 
 mod address;
 mod administration;
@@ -47,6 +47,3 @@ mod socks5;
 mod syn_filter;
 mod trial;
 mod virtual_hosts;
-
-/// Tests that count failed requests under load share this lock. A test that needs two whole cores takes it alone.
-static CPU: parking_lot::RwLock<()> = parking_lot::RwLock::new(());

@@ -11,7 +11,6 @@ const START_TIMEOUT: Duration = Duration::from_mins(5);
 
 /// Host 0 calls a service with sessions on all others.
 fn sessions_move_to_the_survivors(hosts: usize) {
-    let _cpu = crate::CPU.write();
     let mut mesh = MeshPlan::new("massfail", hosts).prepare(|number, node| {
         node.set("node.shards", 1);
         if number == 0 {
@@ -45,6 +44,7 @@ fn sessions_move_to_the_survivors(hosts: usize) {
 }
 
 #[test]
+#[ignore = "needs both cores; `.ci/extended hosts:alone` runs it"]
 fn sessions_move_on_when_24_of_27_hosts_fail() {
     sessions_move_to_the_survivors(27);
 }

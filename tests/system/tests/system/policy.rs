@@ -136,9 +136,9 @@ fn administrators_have_their_rights_only_and_plan_lists_denied_calls() {
 }
 
 #[test]
+#[ignore = "needs both cores; `.ci/extended hosts:alone` runs it"]
 fn conflicting_changes_on_both_sides_of_a_partition_give_one_result_on_25_nodes() {
     const NODES: usize = 25;
-    let _cpu = crate::CPU.write();
     let mesh = MeshPlan::new("conflict", NODES).start(|_, _| {});
     mesh.wait_until_converged(WAIT_TIMEOUT);
     let (ca, key) = (mesh.ca(), mesh.host(0).directory().join("alice").display().to_string());

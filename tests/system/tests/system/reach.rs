@@ -28,7 +28,6 @@ fn new_service_is_found_by_name() {
 
 #[test]
 fn crashed_backend_is_avoided_under_load() {
-    let _cpu = crate::CPU.read();
     let crash = reach::backend_crash(RATE);
     let (_, after_failover) = crash.report.requests.split_at(crash.report.requests.len() / 2);
     assert!(after_failover.iter().all(|request| request.failure.is_none()), "{}", crash.report);
@@ -45,13 +44,11 @@ fn check(result: &FailoverReport) {
 
 #[test]
 fn requests_fail_over_after_a_link_failure() {
-    let _cpu = crate::CPU.read();
     check(&reach::under_load(Fault::Cut, RATE));
 }
 
 #[test]
 fn requests_fail_over_after_a_host_crash() {
-    let _cpu = crate::CPU.read();
     check(&reach::under_load(Fault::Kill, RATE));
 }
 

@@ -301,7 +301,7 @@ mod system {
     use super::*;
 
     #[test]
-    #[ignore = "system tier: needs root"]
+    #[ignore = "needs root"]
     fn files_created_by_root_belong_to_the_directory_owner() {
         let mesh = Mesh::new();
         let request = mesh.request("web-1", &[]);
@@ -313,7 +313,7 @@ mod system {
     }
 
     #[test]
-    #[ignore = "system tier: needs root"]
+    #[ignore = "needs root"]
     fn secret_of_the_agents_user_in_a_directory_of_root_is_not_reported() {
         let mesh = Mesh::new();
         let request = mesh.request("web-1", &[]);

@@ -1,4 +1,4 @@
-//! Sources and searches on real files. The tests drive the polls. The system tier uses the real `logrotate` and `journalctl`.
+//! Sources and searches on real files. The tests drive the polls. Those in `system` use the real `logrotate` and `journalctl`.
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::Write as _;
@@ -511,7 +511,7 @@ mod system {
     use super::*;
 
     #[test]
-    #[ignore = "system tier: needs logrotate"]
+    #[ignore = "needs logrotate"]
     fn rotation_neither_loses_nor_repeats_lines() {
         for options in
             ["create", "copytruncate", "create\ncompress\ndelaycompress", "copytruncate\ncompress\ndelaycompress"]
@@ -539,7 +539,7 @@ mod system {
     }
 
     #[test]
-    #[ignore = "system tier: needs logrotate"]
+    #[ignore = "needs logrotate"]
     fn files_of_several_rotations_during_a_stop_are_read_once() {
         for (options, glob) in [("create", "log/a.log"), ("copytruncate", "log/a.log"), ("create", "log/a.log*")] {
             let mut host = Host::started(&[glob]);
@@ -560,7 +560,7 @@ mod system {
     }
 
     #[test]
-    #[ignore = "system tier: needs journalctl and systemd-journal-remote"]
+    #[ignore = "needs journalctl and systemd-journal-remote"]
     fn journal_is_followed_across_a_restart() {
         let mut host = Host::new(&["journal:a.service"]);
         host.journal("1", &[("a.service", 6, b"old")]);
@@ -581,7 +581,7 @@ mod system {
     }
 
     #[test]
-    #[ignore = "system tier: needs journalctl and systemd-journal-remote"]
+    #[ignore = "needs journalctl and systemd-journal-remote"]
     fn deleted_journal_file_is_counted_and_the_next_entry_is_read() {
         let mut host = Host::started(&["journal:a.service"]);
         host.journal("1", &[("a.service", 6, b"one")]);
@@ -596,7 +596,7 @@ mod system {
     }
 
     #[test]
-    #[ignore = "system tier: needs journalctl and systemd-journal-remote"]
+    #[ignore = "needs journalctl and systemd-journal-remote"]
     fn missing_right_for_the_journal_names_service_and_command() {
         let mut host = Host::new(&["journal:a.service"]);
         host.journal("1", &[("a.service", 6, b"one")]);
@@ -612,7 +612,7 @@ mod system {
     }
 
     #[test]
-    #[ignore = "system tier: needs journalctl and systemd-journal-remote"]
+    #[ignore = "needs journalctl and systemd-journal-remote"]
     fn unknown_unit_and_missing_journalctl_are_reported() {
         let mut host = Host::new(&["journal:a.service"]);
         host.journal("1", &[("b.service", 6, b"other")]);

@@ -8,7 +8,6 @@ use crate::examples::{assert_cleaned_up, example};
 /// Runs an example with the command of its README, and returns its result and its HTML report.
 #[track_caller]
 fn run(name: &str, scenario: &str, exit_code: i32) -> (Value, String) {
-    let _shared = crate::CPU.read();
     let project = Project::new();
     let directory = example("chaos").join(name);
 

@@ -13,14 +13,16 @@ SKIPS = "def test_skips(): pytest.skip('no such engine')\n"
 
 @pytest.fixture
 def run_step(tmp_path):
-    """Returns the result in the summary, and the exit status of the tier."""
+    """Returns the result in the summary, and the exit status of the script."""
 
     def run_step(command, tests, strict):
         file = tmp_path / "test_example.py"
         file.write_text(f"import pytest\n{tests}")
 
-        script = f"set -euo pipefail; source .ci/common.sh; without_programs() {{ PATH=/none $@; }}; step example {command}; finish"
-        result = attempt("bash", "-c", script, "tier", file, cwd=ROOT, env=os.environ | {"CI_STRICT": strict})
+        script = f"""set -euo pipefail; source .ci/common.sh; results={tmp_path}/results
+            without_programs() {{ PATH=/none $@; }}
+            begin; step example {command}; finish"""
+        result = attempt("bash", "-c", script, "script", file, cwd=ROOT, env=os.environ | {"CI_STRICT": strict})
         return re.search(r"(?m)^(\w+) +\d+ s  example$", result.stderr)[1], result.returncode
 
     return run_step
@@ -50,4 +52,5 @@ def test_skip_does_not_hide_a_failure(run_step):
 
 def test_release_workflow_runs_both_workflows_strictly():
     workflow = (ROOT / ".github/workflows/release.yml").read_text()
-    assert re.findall(r"workflows/(\w+)\.yml\s+with:\s+strict: true", workflow) == ["ci", "extended"]
+    assert re.findall(r"workflows/(\w+)\.yml\s+with:\s+(\w+): true", workflow) == [("ci", "strict"), ("extended", "release")]
+    assert "strict: ${{ inputs.release }}" in (ROOT / ".github/workflows/extended.yml").read_text()

@@ -1,0 +1,125 @@
+# shellcheck shell=bash
+# The checks of .ci/extended: when each one runs, its command, and the files that it depends on.
+
+# names_of GROUP FILE...: a check for each file.
+names_of() {
+  basename --multiple "${@:2}" | sed -e 's/^test_//' -e 's/\.[a-z]*$//' -e "s/^/$1:/"
+}
+
+# Checks that measure latency, or need both cores.
+alone=(hosts:alone stacks:incidents chaos:{cascading-overload,gray-failure,isolated-minority,slow-wan,thundering-herd})
+alone+=(rustdoc shuttle fuzz mass-failure package:source)
+
+# The longest start first, so that none is left to run by itself at the end.
+side_by_side=(kubernetes:{application,names,services,upgrade,agent,sidecar} differential compat hosts:parallel)
+side_by_side+=(package:{package,connections,containers,databases,docker} upgrade dashboard compare toxiproxy sequences release)
+for name in $(names_of stacks tests/stacks/test_*.py) $(names_of chaos examples/chaos/scenarios/*.yaml); do
+  [[ " ${alone[*]} " == *" $name "* ]] || side_by_side+=("$name")
+done
+
+# Simulations use virtual time, so they can take whatever CPU time the others leave.
+background=(sim:{cases,propagation,churn,quota})
+for name in $(names_of sim tests/sim/scenarios/*.toml); do
+  # A benchmark: it has twice the supported size, and can take 45 minutes.
+  [ "$name" = sim:swim-1000 ] || background+=("$name")
+done
+
+# The nightly run has smaller or neighboring cases of these.
+release_only=(fuzz mass-failure package:source release sim:{bootstrap,split-5} sim:starved-{2,4,8,16} sim:stalled-{4,16})
+
+# prepare NAME...: installs and builds what these checks need, so that no compiler competes with them.
+prepare() {
+  require_root
+  required_step install .ci/install
+  required_step build cargo test --locked --no-run --quiet --tests --examples --test=system
+  required_step "optimized build" cargo build --locked --quiet --profile=optimized --bin={starling,starling-{testbed,sim,launcher},shop-orders}
+  use_programs optimized
+
+  if [[ " $* " =~ \ (upgrade|kubernetes:|package:connections|stacks:released) ]]; then
+    required_step "released versions" xargs --arg-file=tests/compat/releases.txt --max-args=1 tests/compat/released
+  fi
+}
+
+check() {
+  local part=${1#*:}
+  # `cargo test` runs only a sample of the seeds and cases of slow tests.
+  local -x ALL_CASES=1
+
+  case $1 in
+    hosts:parallel) cargo test --locked --no-fail-fast --test=system ;;
+    hosts:alone) cargo test --locked --no-fail-fast --test=system -- --ignored --test-threads=1 --skip=runs_its_role --skip=64_of_72 ;;
+    mass-failure) named_tests --test=system sessions_move_on_when_64_of_72 ;;
+    upgrade) tests/compat/upgrade ;;
+    dashboard) .ci/dashboard ;;
+    compat) .ci/pytest tests/compat/test_suites.py ;;
+    compare) .ci/pytest tests/compat/comparison --capture=no ;;
+    toxiproxy) .ci/pytest tests/compat/test_toxiproxy.py ;;
+    differential) .ci/pytest tests/stacks/differential --capture=no --seeds="$(differential_seeds)" ;;
+    stacks:*) .ci/pytest "tests/stacks/test_$part.py" ;;
+    package:*) .ci/pytest "deploy/package/test/test_$part.py" ;;
+    # This run builds for one architecture.
+    release) .ci/pytest deploy/release -k "not both_architectures" ;;
+    # The default rate needs a release build and the machine to itself.
+    kubernetes:*) .ci/pytest deploy/kubernetes/test --cluster="$part" --rate=30 ;;
+    chaos:*) "$STARLING_BIN" chaos up examples/chaos/shop/services.yaml --exec "starling chaos run examples/chaos/scenarios/$part.yaml" ;;
+    sequences) named_tests --test=loopback each_host_follows_the_last requests_are_distributed_as_each ;;
+    sim:cases) cargo test --locked --no-fail-fast --lib -- scenarios:: simulation:: canary:: ;;
+    sim:propagation) named_tests --lib new_document_reaches_five_hundred_members ;;
+    sim:churn) named_tests --lib churn_reaches_five_hundred_members ;;
+    sim:quota) named_tests --lib rate_of_200_nodes_keeps_its_bound ;;
+    sim:*) "$STARLING_SIM_BIN" "$part" ;;
+    shuttle) cargo test --locked -p starling-balancing --features shuttle --lib concurrency_tests ;;
+    rustdoc) RUSTDOCFLAGS="-D warnings" cargo doc --locked --no-deps ;;
+    fuzz) tests/fuzz/run --seconds 15 ;;
+    *) echo "there is no command for the check $1" >&2 && return 1 ;;
+  esac
+}
+
+# The day of the year gives each night other requests and faults.
+differential_seeds() {
+  if [ "$FOR_RELEASE" = true ]; then echo 1,2,3; else date --utc +%-j; fi
+}
+
+# inputs NAME: the paths that decide the result of a deterministic check. Nothing for the other checks.
+inputs() {
+  case $1 in
+    sim:cases) sources starling-gossip starling-history starling-quota ;;
+    sim:quota) sources starling-quota ;;
+    sim:*) sources starling-sim ;;
+    shuttle) sources starling-balancing ;;
+    rustdoc) printf '%s\n' '*.rs' '*.proto' '*Cargo.*' ;;
+  esac
+}
+
+# sources PACKAGE...: the directories of these crates and of those that they use, and the files that say how they are built and run.
+sources() {
+  printf '%s\n' Cargo.toml Cargo.lock .cargo .ci/checks.sh
+  cargo tree --locked --prefix=none "${@/#/--package=}" | sed -n "s|^starling.* ($(pwd -P)/\([^)]*\)).*|\1|p" | sort -u
+}
+
+# affected_by FILE: the checks and groups that a change to this file can break, besides the deterministic ones. In doubt, `all`.
+affected_by() {
+  case $1 in
+    docs/guides/kubernetes* | docs/guides/policy.md | docs/reference/kubernetes.md) echo kubernetes ;;
+    docs/guides/install.md) echo release ;;
+    docs/getting-started.md) echo package:source ;;
+    docs/reference/compatibility.md) echo compat ;;
+    docs/reference/metrics.md | examples/*/README.md | deploy/prometheus/* | deploy/grafana/*) echo hosts ;;
+    node/tests/system/* | node/tests/support/* | tests/system/tests/* | tests/system/examples/*) echo hosts mass-failure ;;
+    node/tests/*) echo sequences ;;
+    *.md | docs/* | .github/* | justfile | deploy/manual/* | tests/bench/* | tests/sim/*) ;;
+    node/kubernetes/* | deploy/kubernetes/*) echo kubernetes ;;
+    node/containers/* | node/acme/*) echo stacks package ;;
+    node/observability/dashboard/web/*) echo dashboard ;;
+    chaos/toxiproxy/*) echo toxiproxy ;;
+    deploy/package/test/*) echo package ;;
+    deploy/release/*) echo release package:source ;;
+    tests/fuzz/*) echo fuzz ;;
+    tests/stacks/differential/*) echo differential ;;
+    tests/stacks/test_*.py) names_of stacks "$1" ;;
+    tests/stacks/* | examples/clusters/*) echo stacks differential package ;;
+    tests/compat/comparison/*) echo compare ;;
+    tests/compat/*.py | tests/compat/*/* | tests/compat/expected.toml) echo compat compare toxiproxy ;;
+    *) echo all ;;
+  esac
+}
