@@ -106,7 +106,8 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
     upgrade.check("before the upgrade");
     let stored_data = (options.format >= DataFormat::History).then(|| StoredData::create(&upgrade));
     let stored_instances = (options.format >= DataFormat::Instances).then(|| StoredInstances::create(&upgrade));
-    let open_connection = (options.format >= DataFormat::Sites).then(|| OpenConnection::create(&upgrade));
+    let open_connection =
+        (options.format >= DataFormat::Sites).then(|| OpenConnection::create(&upgrade.mesh, CALLERS[0], SERVERS[0]));
 
     let begin = Instant::now();
     let clients = Clients::start(&upgrade.mesh, CALLERS, options.rate, DEADLINE, RELEASED_KEEP_ALIVE);
@@ -169,8 +170,11 @@ impl<'o> Upgrade<'o> {
                 node.listener(&PROXY_ADDRESS.to_string(), "orders").listener_of(CART, "orders", "cart");
                 node.listener_of(EARLY_LISTENER, "orders", EARLY_CALLER);
             }
-            if format >= DataFormat::Sites {
-                OpenConnection::configure(number, node);
+            if format >= DataFormat::Sites && number == CALLERS[0] {
+                OpenConnection::configure_caller(node);
+            }
+            if format >= DataFormat::Sites && number == SERVERS[0] {
+                OpenConnection::configure_server(node);
             }
         });
         let backends =

@@ -1,9 +1,11 @@
 //! An agent of format 5 parks its open TCP connections when it stops, and the new version must resume them.
 
-use super::{CALLERS, CONVERGENCE_TIMEOUT, SERVERS, Upgrade};
-use crate::{NodeConfig, Process, wait_until};
+use std::time::Duration;
+
+use crate::{MeshOfHosts, NodeConfig, Process, wait_until};
 
 const PORT: u16 = 6379;
+const WAIT_TIMEOUT: Duration = Duration::from_secs(45);
 
 const ECHO_SERVER: &str = r#"
 import socket, sys
@@ -26,24 +28,21 @@ pub(super) struct OpenConnection {
 }
 
 impl OpenConnection {
-    /// Adds the service `cache` to the first server, and its listener to the first caller.
-    pub(super) fn configure(number: usize, node: &mut NodeConfig) {
-        let address = format!("127.0.0.1:{PORT}");
-        if number == SERVERS[0] {
-            node.service("cache", &address).protocol("tcp");
-        } else if number == CALLERS[0] {
-            node.listener(&address, "cache");
-        }
+    pub(super) fn configure_caller(node: &mut NodeConfig) {
+        node.listener(&format!("127.0.0.1:{PORT}"), "cache");
     }
 
-    /// Opens the connection between two agents of the older version.
-    pub(super) fn create(upgrade: &Upgrade<'_>) -> Self {
-        let mesh = &upgrade.mesh;
-        let port = PORT.to_string();
-        let server = mesh.host(SERVERS[0]).python_server(PORT, ECHO_SERVER, &[&port]);
-        wait_until(CONVERGENCE_TIMEOUT, "the caller knows cache", || mesh.instances(CALLERS[0], "cache") == 1);
+    pub(super) fn configure_server(node: &mut NodeConfig) {
+        node.service("cache", &format!("127.0.0.1:{PORT}")).protocol("tcp");
+    }
 
-        let connection = Self { client: mesh.host(CALLERS[0]).python(CLIENT, &[&port]), _server: server };
+    /// Opens the connection between two hosts.
+    pub(super) fn create(mesh: &MeshOfHosts, caller: usize, server: usize) -> Self {
+        let port = PORT.to_string();
+        let echo_server = mesh.host(server).python_server(PORT, ECHO_SERVER, &[&port]);
+        wait_until(WAIT_TIMEOUT, "the caller knows cache", || mesh.instances(caller, "cache") == 1);
+
+        let connection = Self { client: mesh.host(caller).python(CLIENT, &[&port]), _server: echo_server };
         connection.check();
         connection
     }
@@ -52,6 +51,6 @@ impl OpenConnection {
     pub(super) fn check(&self) {
         let echoes = || self.client.log().lines().filter(|line| *line == "echo").count();
         let before = echoes();
-        wait_until(CONVERGENCE_TIMEOUT, "the open connection carries data", || echoes() > before + 1);
+        wait_until(WAIT_TIMEOUT, "the open connection carries data", || echoes() > before + 1);
     }
 }
