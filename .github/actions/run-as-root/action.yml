@@ -77,12 +77,14 @@ runs:
       with:
         path: ~/.cache/starling/compat/released-*
         key: ${{ steps.released.outputs.cache-primary-key }}
+
+    # The files of an artifact may not have a colon in their names.
+    - if: ${{ !cancelled() }}
+      shell: bash
+      run: sudo tar --create --gzip --ignore-failed-read --file results.tar.gz target/ci tests/fuzz/artifacts
     - name: Attach the durations and logs
       if: ${{ !cancelled() }}
       uses: actions/upload-artifact@v4
       with:
         name: results-${{ inputs.cache }}
-        path: |
-          target/ci
-          tests/fuzz/artifacts
-        if-no-files-found: ignore
+        path: results.tar.gz
