@@ -406,9 +406,13 @@ impl Net {
     #[track_caller]
     pub fn accessible_to_all(&self, program: &Path) -> PathBuf {
         let open_to_all = |path: &Path| fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o001 != 0);
-        if program.ancestors().filter(|part| !part.as_os_str().is_empty()).all(open_to_all) {
-            return program.to_owned();
+        // A symbolic link may lead into a private directory.
+        if let Ok(resolved) = program.canonicalize()
+            && resolved.ancestors().all(open_to_all)
+        {
+            return resolved;
         }
+
         let copy = self.directory().join(program.file_name().unwrap_or_default());
         if !copy.exists() {
             // Children of other threads would inherit a descriptor of this process for a moment, and a program that is

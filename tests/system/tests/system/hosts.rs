@@ -1,7 +1,8 @@
 //! Tests of the harness: hosts, partitions, processes and load.
 
-use std::fs;
+use std::fs::{self, Permissions};
 use std::io::{BufRead, BufReader};
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -190,6 +191,23 @@ fn the_hosts_of_a_killed_process_end_with_it() {
         !names.filter_map(|entry| entry.file_name().into_string().ok()).any(|name| is_its_directory(&name))
     });
     wait_until(WAIT_TIMEOUT, "its hosts are gone", || !processes.iter().any(is_running));
+}
+
+#[test]
+fn ordinary_user_runs_a_program_behind_a_link_into_a_private_directory() {
+    let net = Net::try_new("link", 1).unwrap();
+    let private = tempfile::Builder::new().permissions(Permissions::from_mode(0o700)).tempdir().unwrap();
+    let directory = private.path().join("bin");
+    fs::create_dir(&directory).unwrap();
+    fs::copy("/bin/true", directory.join("true")).unwrap();
+
+    let public = tempfile::Builder::new().permissions(Permissions::from_mode(0o755)).tempdir().unwrap();
+    symlink(&directory, public.path().join("bin")).unwrap();
+
+    // A shell, because the process that drops its privileges may still have them when it starts the next program.
+    let program = net.accessible_to_all(&public.path().join("bin/true"));
+    let output = net.host(0).run_program(Program::new("sh").arg("-c").arg(&program).unprivileged());
+    output.expect_success("the program");
 }
 
 #[test]
