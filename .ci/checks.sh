@@ -61,7 +61,7 @@ check() {
     release) .ci/pytest deploy/release -k "not both_architectures" ;;
     # The default rate needs a release build and the machine to itself.
     kubernetes:*) .ci/pytest deploy/kubernetes/test --cluster="$part" --rate=30 ;;
-    chaos:*) "$STARLING_BIN" chaos up examples/chaos/shop/services.yaml --exec "starling chaos run examples/chaos/scenarios/$part.yaml" ;;
+    chaos:*) chaos_scenario "$part" ;;
     sequences) named_tests --test=loopback each_host_follows_the_last requests_are_distributed_as_each ;;
     sim:cases) cargo test --locked --no-fail-fast --lib -- scenarios:: simulation:: canary:: ;;
     sim:propagation) named_tests --lib new_document_reaches_five_hundred_members ;;
@@ -73,6 +73,15 @@ check() {
     fuzz) tests/fuzz/run --seconds 15 ;;
     *) echo "there is no command for the check $1" >&2 && return 1 ;;
   esac
+}
+
+# Virtual hosts belong to a working directory, so each scenario has its own.
+chaos_scenario() {
+  local directory=target/ci/chaos/$1
+  local examples=$PWD/examples/chaos
+
+  mkdir -p "$directory"
+  env --chdir="$directory" "$(realpath "$STARLING_BIN")" chaos up "$examples/shop/services.yaml" --exec "starling chaos run '$examples/scenarios/$1.yaml'"
 }
 
 # The day of the year gives each night other requests and faults.
