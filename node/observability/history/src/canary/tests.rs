@@ -130,7 +130,7 @@ fn identical_versions_are_promoted_in_99_of_100_releases() {
             stopped.len(),
             ends.len()
         );
-        assert!(stopped.len() < 3, "{stopped:#?}");
+        assert!(stopped.len() * 100 < ends.len(), "{stopped:#?}");
     }
 }
 
