@@ -114,7 +114,8 @@ affected_by() {
     docs/getting-started.md) echo package:source ;;
     docs/reference/compatibility.md) echo compat ;;
     docs/reference/metrics.md | examples/*/README.md | deploy/prometheus/* | deploy/grafana/*) echo hosts ;;
-    node/tests/system/* | node/tests/support/* | tests/system/tests/* | tests/system/examples/*) echo hosts mass-failure ;;
+    node/tests/support/*) echo hosts sequences ;;
+    node/tests/system/* | tests/system/tests/* | tests/system/examples/*) echo hosts mass-failure ;;
     node/tests/*) echo sequences ;;
     *.md | docs/* | .github/* | justfile | deploy/manual/* | tests/bench/* | tests/sim/*) ;;
     node/kubernetes/* | deploy/kubernetes/*) echo kubernetes ;;
