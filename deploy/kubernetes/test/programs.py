@@ -20,7 +20,7 @@ DEBIAN = "trixie"
 DEBIAN_KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
 DEBIAN_PACKAGES = "containerd,etcd-server,catatonit,busybox-static"
 DEBIAN_PROGRAMS = ("containerd", "ctr", "containerd-shim-runc-v2", "etcd", "catatonit", "busybox")
-# The last release without named instances, address capture and access by kubeconfig.
+# An early release, without address capture and access by kubeconfig.
 RELEASE = "eefd3dbb"
 LATEST_RELEASE = (ROOT / "tests/compat/releases.txt").read_text().split()[-1]
 
