@@ -38,6 +38,12 @@ class Place(NamedTuple):
     turn: int
 
 
+class Running(NamedTuple):
+    name: str
+    nat: bool
+    mesh: Mesh
+
+
 def place_of(module: Path) -> Place:
     name = module.stem.removeprefix("test_")
     for cluster, modules in CLUSTERS.items():
@@ -54,14 +60,14 @@ class SharedCluster:
         self.binary = binary
         self.image = image
         self.rate = rate
-        self.running: dict[tuple[str, bool], Mesh] = {}
+        self.running: Running | None = None
         self.cleanup = contextlib.ExitStack()
 
     def empty(self, name: str, nat: bool) -> Mesh:
         """A cluster without Starling and without workloads, and VMs without a mesh."""
-        previous = self.running.get((name, nat))
-        if not previous:
+        if self.running and (self.running.name, self.running.nat) != (name, nat):
             self.close()
+        previous = self.running.mesh if self.running else None
         mesh = previous or self.cleanup.enter_context(Mesh(self.new_directory(name), self.binary, nat, self.rate))
 
         try:
@@ -76,11 +82,11 @@ class SharedCluster:
             self.close()
             raise
 
-        self.running[name, nat] = mesh
+        self.running = Running(name, nat, mesh)
         return mesh
 
     def close(self) -> None:
-        self.running.clear()
+        self.running = None
         self.cleanup.close()
 
 
