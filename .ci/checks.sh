@@ -11,7 +11,7 @@ alone=(hosts:alone stacks:incidents chaos:{cascading-overload,gray-failure,isola
 alone+=(rustdoc shuttle fuzz mass-failure package:source)
 
 # The longest start first, so that none is left to run by itself at the end.
-side_by_side=(kubernetes:{application,names,services,upgrade,agent,sidecar} differential compat hosts:parallel)
+side_by_side=(kubernetes:{application,names,services,upgrade,agent,sidecar} differential{,:more-seeds} compat hosts:parallel)
 side_by_side+=(package:{package,connections,containers,databases,docker} upgrade dashboard compare toxiproxy sequences release)
 for name in $(names_of stacks tests/stacks/test_*.py) $(names_of chaos examples/chaos/scenarios/*.yaml); do
   [[ " ${alone[*]} " == *" $name "* ]] || side_by_side+=("$name")
@@ -25,7 +25,7 @@ for name in $(names_of sim tests/sim/scenarios/*.toml); do
 done
 
 # The nightly run has smaller or neighboring cases of these.
-release_only=(fuzz mass-failure package:source release sim:{bootstrap,split-5} sim:starved-{2,4,8,16} sim:stalled-{4,16})
+release_only=(differential:more-seeds fuzz mass-failure package:source release sim:{bootstrap,split-5} sim:starved-{2,4,8,16} sim:stalled-{4,16})
 
 # prepare NAME...: installs and builds what these checks need, so that no compiler competes with them.
 prepare() {
@@ -35,7 +35,7 @@ prepare() {
   required_step "optimized build" cargo build --locked --quiet --profile=optimized --bin={starling,starling-{testbed,sim,launcher},shop-orders}
   use_programs optimized
 
-  if [[ " $* " =~ \ (upgrade|kubernetes:|package:connections|stacks:released) ]]; then
+  if [[ " $* " =~ \ (upgrade|kubernetes:upgrade|package:connections|stacks:released) ]]; then
     required_step "released versions" xargs --arg-file=tests/compat/releases.txt --max-args=1 tests/compat/released
   fi
 }
@@ -54,7 +54,9 @@ check() {
     compat) .ci/pytest tests/compat/test_suites.py ;;
     compare) .ci/pytest tests/compat/comparison --capture=no ;;
     toxiproxy) .ci/pytest tests/compat/test_toxiproxy.py ;;
-    differential) .ci/pytest tests/stacks/differential --capture=no --seeds="$(differential_seeds)" ;;
+    # The day of the year gives each night other requests and faults.
+    differential) .ci/pytest tests/stacks/differential --capture=no --seeds="$(date --utc +%-j)" ;;
+    differential:more-seeds) .ci/pytest tests/stacks/differential --capture=no --seeds=1001,1002 ;;
     stacks:*) .ci/pytest "tests/stacks/test_$part.py" ;;
     package:*) .ci/pytest "deploy/package/test/test_$part.py" ;;
     # This run builds for one architecture.
@@ -82,11 +84,6 @@ chaos_scenario() {
 
   mkdir -p "$directory"
   env --chdir="$directory" "$(realpath "$STARLING_BIN")" chaos up "$examples/shop/services.yaml" --exec "starling chaos run '$examples/scenarios/$1.yaml'"
-}
-
-# The day of the year gives each night other requests and faults.
-differential_seeds() {
-  if [ "$FOR_RELEASE" = true ]; then echo 1,2,3; else date --utc +%-j; fi
 }
 
 # inputs NAME: the paths that decide the result of a deterministic check. Nothing for the other checks.

@@ -145,7 +145,7 @@ def real(script):
 
 
 def test_every_python_test_file_has_a_check():
-    commands = real(""".ci/pytest() { echo .ci/pytest "$@"; }; FOR_RELEASE=true
+    commands = real(""".ci/pytest() { echo .ci/pytest "$@"; }
         for name in "${side_by_side[@]}" "${alone[@]}"; do
           case $name in hosts:* | chaos:* | mass-failure | sequences | upgrade | dashboard | shuttle | rustdoc | fuzz) ;; *) check "$name" ;; esac
         done""")

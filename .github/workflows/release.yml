@@ -22,6 +22,7 @@ jobs:
     with:
       release: true
 
+  # No cache: what users download is built from the sources alone.
   build:
     strategy:
       matrix:
