@@ -43,9 +43,13 @@ fn build(package: &str, kind: &str, binary: &str) -> PathBuf {
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command.args(["build", "--quiet", "--message-format=json-render-diagnostics"]);
-    if cfg!(debug_assertions) {
+    if cfg!(debug_assertions) && kind == "example" {
+        // Cargo shares a crate between build scripts and programs only if both use it. One example uses too few, so Cargo would
+        // compile the protobuf generator again, and all crates after it.
+        command.args(["--workspace", "--examples"]);
+    } else if cfg!(debug_assertions) {
         // This selects the same features as `cargo test` in the workspace, so its programs are up to date.
-        command.args(["--workspace", &format!("--{kind}"), binary]);
+        command.args(["--workspace", "--bin", binary]);
     } else {
         // Benchmarks measure a program without the features that tests enable.
         command.args(["--release", "-p", package, &format!("--{kind}"), binary]);
