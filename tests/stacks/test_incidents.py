@@ -125,7 +125,8 @@ def test_sdk_records_each_request_as_one_whole_trace(shop):
     def depth(span):
         return 1 + (depth(spans[span["parent_id"]]) if span["parent_id"] else 0)
 
-    assert sum(depth(span) == 3 for span in spans.values()) == shop.sent
+    # A hedged request has two spans at that depth.
+    assert len({span["context"]["trace_id"] for span in spans.values() if depth(span) == 3}) == shop.sent
 
 
 def test_404s_long_polls_streams_and_lost_hedges_stay_green(shop):
