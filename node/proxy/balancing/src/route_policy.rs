@@ -63,11 +63,11 @@ impl From<&RouteSettings> for RoutePolicy {
 }
 
 /// Default responses to retry: those of a gateway, or of an unavailable server. After a 500 the application may have
-/// done half of the work; only its owner knows whether it can be repeated.
+/// done half of the work; only its owner knows whether it can be repeated. After a 504 the work usually goes on.
 #[must_use]
 pub fn retry_on() -> RetryOn {
     const UNAVAILABLE: u32 = 14;
-    RetryOn::try_new([502, 503, 504], [UNAVAILABLE]).unwrap_or(RetryOn::NONE)
+    RetryOn::try_new([502, 503], [UNAVAILABLE]).unwrap_or(RetryOn::NONE)
 }
 
 /// Route settings that the owners of a service publish. If they differ, as during a rollout, the most common ones apply. On
@@ -138,7 +138,7 @@ mod tests {
         assert_eq!((policy.retry_percent, policy.slow_start), (20, Duration::from_secs(30)));
         let retried: Vec<_> =
             [429, 500, 501, 502, 503, 504].into_iter().filter(|s| policy.retry.on.has_http(*s)).collect();
-        assert_eq!(retried, [502, 503, 504]);
+        assert_eq!(retried, [502, 503]);
         assert!(policy.retry.on.has_grpc(14) && !policy.retry.on.has_grpc(2));
         assert_eq!((policy.timeout, policy.hedge, policy.balance), (None, false, Balance::Load));
     }
