@@ -3,6 +3,15 @@
 set -eu
 PATH=$PATH:/usr/sbin:/sbin
 
+# The same check as in debian/postinst.
+can_restart() (
+	set +u -a
+	# shellcheck source=/dev/null
+	[ ! -r /etc/default/starling ] || . /etc/default/starling
+	starling validate --restart -c /etc/starling/starling.toml 2>&1 >/dev/null &&
+		setpriv --reuid starling --regid starling --init-groups starling validate --no-files -c /etc/starling/starling.toml 2>&1 >/dev/null
+)
+
 if ! getent passwd starling >/dev/null; then
 	useradd --system --user-group --home-dir /var/lib/starling --no-create-home --shell "$(command -v nologin || echo /bin/false)" starling
 fi
@@ -20,6 +29,12 @@ fi
 
 systemctl daemon-reload
 if systemctl --quiet is-active starling.service; then
+	if ! errors=$(can_restart); then
+		printf '%s\n' "$errors" "starling: THE OLD VERSION IS STILL RUNNING, because the new one could not start." \
+			"starling: fix these errors, and then run: /usr/share/starling/activate.sh upgrade" >&2
+		exit 1
+	fi
+
 	systemctl --quiet enable --now starling-shut.service starling-capture-restore.path starling-containers.service
 	systemctl try-restart starling-capture-keep.service starling.service
 	# Afterwards: one of the two must keep the sockets of containers.

@@ -6,12 +6,13 @@ from collections import namedtuple
 
 import pytest
 from installation import install, join, paused_connections
-from testnet import MAX_WAIT_SECONDS, CommandFailed, until
+from testnet import MAX_WAIT_SECONDS, ROOT, CommandFailed, until
 
 pytestmark = pytest.mark.sequential
 either_agent = pytest.mark.parametrize("side", ["client", "server"])
 
 PORT = 7000
+TAKEN_PORT = 7001
 # The grace period is longer than any wait of a test, so no expected reset is due to its end.
 COMMON = 'outage_grace = "10m"\n'
 SERVICE = f'[[service]]\nname = "db"\naddress = "127.0.0.1:{PORT}"\nprotocol = "tcp"\n'
@@ -19,6 +20,7 @@ SERVICE = f'[[service]]\nname = "db"\naddress = "127.0.0.1:{PORT}"\nprotocol = "
 CHILD_OF_AGENT = """trap 'echo interrupted; exit' INT
     unit=$(systemctl show --value --property=ControlGroup starling)
     echo $$ | tee $(find /sys/fs/cgroup -path "*$unit/cgroup.procs") >/dev/null && echo started && read"""
+MAIN_PID = "systemctl show --value --property=MainPID starling"
 
 Connection = namedtuple("Connection", ["client", "server"])
 
@@ -114,6 +116,38 @@ def test_restart_with_a_broken_configuration_resets_the_connection(network, conn
     # The other agent waits for this one until the grace period ends.
     machine.shell("rm /etc/starling/conf.d/broken.toml && systemctl restart starling")
     assert_reset(*set(connection) - {getattr(connection, side)})
+
+
+@pytest.fixture
+def other_program(network, listener):
+    with network["server"].network():
+        taken = socket.create_server(("127.0.0.1", TAKEN_PORT))
+    with taken:
+        yield
+
+
+@pytest.mark.usefixtures("other_program")
+@pytest.mark.parametrize(("text", "mode", "cause"), [
+    ("log.levl = 1", 644, "log.levl: unknown key"),
+    ('log.level = "info"', 600, "Permission denied"),
+    (f'[[listener]]\naddress = "127.0.0.1:{TAKEN_PORT}"\nservice = "db"', 644, "cannot listen on"),
+], ids=["typo", "unreadable", "taken-port"])
+def test_upgrade_keeps_the_agent_while_the_next_one_could_not_start(network, connection, text, mode, cause):
+    machine = network["server"]
+    machine.write("/etc/starling/conf.d/broken.toml", text)
+    machine.shell(f"chmod {mode} /etc/starling/conf.d/broken.toml")
+    process = machine.shell(MAIN_PID)
+    machine.copy(ROOT / "deploy/package/activate.sh", "/root/activate.sh")
+
+    for upgrade in "DEBIAN_FRONTEND=noninteractive apt-get install -y --reinstall /root/starling.deb", "! sh /root/activate.sh upgrade":
+        output = machine.shell(f"{upgrade} 2>&1")
+        assert cause in output and "THE OLD VERSION IS STILL RUNNING" in output
+        assert machine.shell(MAIN_PID) == process
+    assert "could not start again" in machine.shell("! starling check")
+
+    machine.shell("rm /etc/starling/conf.d/broken.toml && dpkg-reconfigure starling")
+    assert machine.shell(MAIN_PID) != process
+    assert_open(*connection)
 
 
 @either_agent

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use starling_admin::{CheckReport, CheckState};
 use starling_balancing::{CircuitBreakerState, Cluster, Explanation, Trip};
+use starling_config::ConfigProblem;
 use starling_gossip::{SnapshotMember, State as GossipState, View};
 use starling_history::EndpointId;
 use starling_host::sock_diag::{Transport, open_ports};
@@ -28,6 +29,7 @@ use tokio::task::JoinSet;
 use crate::identity::IdentityManager;
 use crate::name_list::list;
 use crate::registry::{InstanceSource, Registry};
+use crate::reload::Reloader;
 use crate::state::State;
 use crate::{bind, certificates, node_metrics, reports, service_reports, traffic_capture};
 use rules::{ClosedPorts, Facts, MemberCounts, UnavailableService, UntrustedNode};
@@ -42,12 +44,17 @@ const CHECK_INTERVAL: Duration = Duration::from_mins(5);
 const FIRST_CHECK_DELAY: Duration = Duration::from_mins(1);
 /// Time after a refused call for which a closed further port is a warning.
 const REFUSED_CALL_WINDOW: Duration = Duration::from_mins(10);
+/// Time after which invalid files are read again: they may have been in the middle of a renewal or a deployment.
+const REREAD_DELAY: Duration = Duration::from_millis(200);
+/// A hanging disk must not keep the other checks from reporting.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs the checks, on request and periodically.
 pub(crate) struct Checker {
     state: Arc<State>,
     registry: Registry,
     identity: Arc<IdentityManager>,
+    reloader: Arc<Reloader>,
     /// Names of the checks that have a gauge.
     published: parking_lot::Mutex<BTreeSet<String>>,
     /// Allows one requested check at a time, because it probes other nodes.
@@ -55,12 +62,18 @@ pub(crate) struct Checker {
 }
 
 impl Checker {
-    pub(crate) fn new(state: &Arc<State>, registry: &Registry, identity: &Arc<IdentityManager>) -> Self {
+    pub(crate) fn new(
+        state: &Arc<State>,
+        registry: &Registry,
+        identity: &Arc<IdentityManager>,
+        reloader: &Arc<Reloader>,
+    ) -> Self {
         let (state, identity) = (Arc::clone(state), Arc::clone(identity));
         Self {
             registry: registry.clone(),
             state,
             identity,
+            reloader: Arc::clone(reloader),
             published: parking_lot::Mutex::default(),
             running: tokio::sync::Mutex::default(),
         }
@@ -74,10 +87,11 @@ impl Checker {
     }
 
     async fn check_with(&self, max_members: usize) -> Vec<CheckReport> {
-        let (connectivity, closed, unavailable, captured) = tokio::join!(
+        let (connectivity, closed, unavailable, invalid_files, captured) = tokio::join!(
             self.connectivity(max_members),
             self.closed_ports(),
             self.unavailable(),
+            self.invalid_files(),
             self.state.capture.check(self.state.listener_reports())
         );
         let connectivity = match connectivity {
@@ -116,6 +130,7 @@ impl Checker {
             connectivity,
         };
         let mut reports = rules::evaluate(&facts);
+        reports.extend(invalid_files);
         reports.extend(captured);
         reports.extend(self.state.workload_status.load().checks.iter().cloned());
         reports.extend(self.state.site_reports.load().iter().cloned());
@@ -142,6 +157,25 @@ impl Checker {
         reports.extend(self.missing_namespaces());
         reports.extend(self.state.recorder.check(&self.state.programs.all()));
         reports
+    }
+
+    /// A configuration on disk with which the agent could not start again.
+    async fn invalid_files(&self) -> Option<CheckReport> {
+        let checking = async {
+            self.reloader.check_files().await.err()?;
+            tokio::time::sleep(REREAD_DELAY).await;
+            self.reloader.check_files().await.err()
+        };
+        let error = tokio::time::timeout(READ_TIMEOUT, checking).await.ok()??;
+
+        let ConfigProblem { location, key, cause, .. } = error.problems().first()?;
+        let place = if key.is_empty() { location.to_string() } else { format!("{location}: {key}") };
+        let found = format!("the agent could not start again: {place}: {cause}");
+        Some(CheckReport::failed(
+            "configuration",
+            found,
+            "fix it before a restart; `starling validate --restart` lists all errors",
+        ))
     }
 
     /// Programs that other hosts can reach directly, which bypasses their policies. Not a warning: an external firewall

@@ -63,7 +63,7 @@ use identity::IdentityManager;
 use listeners::Listeners;
 pub use listeners::check_tls_files;
 use mesh_history::MeshHistory;
-pub use preflight::{check_addresses, check_start};
+pub use preflight::{check_addresses, check_start, listener_ports};
 use recorder::{HistoryClock, Recorder};
 pub use registry::configured::check_catalog_limits;
 use registry::registered::Registrations;
@@ -237,7 +237,7 @@ impl Node {
         let dns = dns.serve(&state, shards.vip_senders, shards.udp_senders, &stop);
         let workloads = Workloads { state: Arc::clone(&state), registry, shards: shards.listener_senders, dns };
         let reloader = Arc::new(Reloader::new(&workloads, &identity, listeners, registrations, cluster_keys));
-        let checker = Arc::new(Checker::new(&state, workloads.registry(), &identity));
+        let checker = Arc::new(Checker::new(&state, workloads.registry(), &identity, &reloader));
         start_gate::open_when_current(&state, policies);
         if let Some(containers) = containers {
             spawn(stop.clone().run_until_cancelled_owned(containers.run(workloads.clone())));

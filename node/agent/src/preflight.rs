@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 
+use starling_admin::ListenerReport;
 use starling_config::{ConfigError, Loaded};
-use starling_host::loopback::listen_hint;
+use starling_host::loopback::{listen_hint, may_have_address};
 use starling_proto::TransportMode;
 
-use crate::listeners::{self, Traffic};
+use crate::listeners::{self, BOUND, Traffic};
 use crate::recorder::HistoryClock;
 use crate::{StartError, check_catalog_limits, check_tls_files, open_telemetry};
 
@@ -18,6 +19,11 @@ pub fn check_start(loaded: &Loaded, own_ports: &BTreeSet<u16>) -> Result<(), Sta
     check_tls_files(loaded)?;
     drop(open_telemetry(loaded, HistoryClock::new())?);
     Ok(check_addresses(loaded, own_ports)?)
+}
+
+/// The ports that these listeners of a running node hold.
+pub fn listener_ports(listeners: &[ListenerReport]) -> BTreeSet<u16> {
+    listeners.iter().filter(|listener| listener.state == BOUND).map(|listener| listener.address.port()).collect()
 }
 
 /// The part of [`check_start`] that binds addresses.
@@ -36,6 +42,8 @@ pub fn check_addresses(loaded: &Loaded, own_ports: &BTreeSet<u16>) -> Result<(),
     }
     for spec in listeners::configured(loaded)?.into_iter().filter(|spec| spec.listen.explicit) {
         match spec.traffic {
+            // It may start without its address, such as that of a container bridge.
+            _ if !may_have_address(spec.listen.address.ip()) => {}
             Traffic::Connections(_) => tcp.push((spec.key, spec.listen.address)),
             Traffic::Datagrams { .. } => udp.push((spec.key, spec.listen.address)),
         }

@@ -15,7 +15,6 @@ use starling_proto::mesh::v1::Drain;
 use starling_telemetry::AccessLog;
 use tracing::level_filters::LevelFilter;
 
-use crate::certificates;
 use crate::cluster_keys::ClusterKeys;
 use crate::identity::IdentityManager;
 use crate::listeners::{self, ListenerSpec, Listeners};
@@ -23,6 +22,7 @@ use crate::registry::registered::{self, Registrations};
 use crate::registry::{Applied, InstanceSource, Registry, configured};
 use crate::state::State;
 use crate::workloads::Workloads;
+use crate::{certificates, preflight};
 
 /// Maximum wait until local callers see changed services. It usually takes milliseconds, and half a second with
 /// thousands of endpoints.
@@ -64,6 +64,25 @@ impl Reloader {
 
     pub(crate) fn set_source(&self, source: ConfigSource) {
         let _ = self.source.set(Arc::new(source));
+    }
+
+    /// Finds the errors in the files on disk that would fail the next start.
+    pub(crate) async fn check_files(&self) -> Result<(), ConfigError> {
+        let Some(source) = self.source.get().map(Arc::clone) else { return Ok(()) };
+        let unwritten = self.identity.unwritten_files();
+
+        let current = self.state.config.load_full();
+        let mut own_ports = preflight::listener_ports(&self.state.listener_reports());
+        own_ports.extend([current.mesh.gossip_port, current.mesh.quic_port]);
+        own_ports.extend(current.admin.listen.map(|listen| listen.address.port()));
+
+        let checking = tokio::task::spawn_blocking(move || {
+            let (loaded, _) = (source.read)(&unwritten)?;
+            configured::check_catalog_limits(&loaded)?;
+            listeners::check_tls_files(&loaded)?;
+            preflight::check_addresses(&loaded, &own_ports)
+        });
+        checking.await.unwrap_or(Ok(()))
     }
 
     /// Reads and applies the configuration, and logs the result. Always reopens the access log, for log rotation.

@@ -3,7 +3,7 @@
 use clap::Args;
 use serde::Serialize;
 use serde_json::json;
-use starling_admin::ReloadReport;
+use starling_admin::{Client, ReloadReport};
 use starling_config::{self as config, ConfigError, ConfigProblem, Host, Loaded, SetValue};
 use starling_identity::ca::{self, FileWarning};
 use starling_identity::{Identity, IdentityFiles};
@@ -11,6 +11,7 @@ use starling_identity::{Identity, IdentityFiles};
 use crate::args::{Configuration, Global};
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, column, counted, print_document, write_stdout};
+use crate::runtime::block_on;
 
 #[derive(Debug, Args)]
 pub(super) struct ValidateArguments {
@@ -19,6 +20,9 @@ pub(super) struct ValidateArguments {
     /// Check only the configuration, not the identity files: for a configuration of another host
     #[arg(long)]
     no_files: bool,
+    /// Also check that the running agent could restart: no other program may have its ports
+    #[arg(long, conflicts_with = "no_files")]
+    restart: bool,
 }
 
 pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<(), Failure> {
@@ -26,6 +30,9 @@ pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<
     let checked = loaded.and_then(|mut loaded| {
         if !arguments.no_files {
             check_host(&mut loaded)?;
+        }
+        if arguments.restart {
+            check_ports(global, &mut loaded)?;
         }
         // Instances are named after the node, whose name may come from the certificate.
         starling_agent::check_catalog_limits(&loaded)?;
@@ -62,6 +69,22 @@ fn check_host(loaded: &mut Loaded) -> Result<(), ConfigError> {
     loaded.warnings.extend(expiring);
     let results = [identity.map(drop), loaded.check_writable(), starling_agent::check_tls_files(loaded)];
     ConfigError::all(results)
+}
+
+/// Checks that each configured port is free, or belongs to the running agent.
+fn check_ports(global: &Global, loaded: &mut Loaded) -> Result<(), ConfigError> {
+    let client = Client::new(&loaded.config.admin.socket, global.timeout);
+    let Ok(status) = block_on(async { Ok(client.status().await?) }) else {
+        let warning = loaded.key("admin.socket").problem("no agent responds, so the ports were not checked", "");
+        loaded.warnings.push(warning);
+        return Ok(());
+    };
+
+    let mut own_ports = starling_agent::listener_ports(&status.ways);
+    own_ports.extend([status.node.address.port(), status.node.gossip_port]);
+    // The status does not have it.
+    own_ports.extend(loaded.config.admin.listen.map(|listen| listen.address.port()));
+    starling_agent::check_addresses(loaded, &own_ports)
 }
 
 /// One value with its source.
