@@ -215,11 +215,18 @@ impl Discovery {
         Clusters::new(now).rebuild(&services, now)
     }
 
-    /// Protocol that a TCP port declares, or did before it was withdrawn. Waits like [`Self::cluster`].
+    /// Protocol that a TCP port declares, or did before it was withdrawn. Waits like [`Self::cluster`], but not for a
+    /// node that is down: the caller waits for that one, and notices if its client gives up.
     pub(crate) async fn protocol(&self, to: &Destination) -> Option<Protocol> {
         let is_leaving = || self.former_cluster(to, Protocol::Tcp).is_some();
         if !to.is_undeclared_port && self.is_only_routed(&to.service) && !is_leaving() {
             return Some(Protocol::Http);
+        }
+
+        if to.cluster(&self.clusters.load(), Protocol::Tcp).is_err()
+            && let Some(down) = self.down_endpoint(to, |endpoint| endpoint.protocol != Protocol::Udp)
+        {
+            return Some(down.protocol);
         }
 
         let cluster = self.cluster(to, Protocol::Tcp).await.ok().or_else(|| to.pool(&self.clusters.load()).cloned());

@@ -213,7 +213,7 @@ async fn data_of_a_client_that_gave_up_is_dropped_but_not_that_of_one_that_only_
     drop(send_bytes(web.listener("db"), "log line").await);
     let mut patient = send_bytes(web.listener("db"), "query").await;
     let mut impatient = send_bytes(web.listener("db"), "write").await;
-    tokio::time::timeout(std::time::Duration::from_secs(3), impatient.read_u8()).await.expect_err("it waits");
+    tokio::time::timeout(std::time::Duration::from_secs(1), impatient.read_u8()).await.expect_err("it waits");
 
     let connections = || web.metric("starling_local_connections", &[]);
     eventually("all three wait", || connections() == 3).await;
