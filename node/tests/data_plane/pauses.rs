@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use futures_util::future::join_all;
 use http::Method;
 use starling_admin::{EndpointReport, EndpointState};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use tokio::sync::Notify;
 
@@ -173,6 +173,29 @@ async fn requests_fail_after_the_grace_period() {
     orders.agent.stop();
     assert_eq!(running.await.unwrap().error(), (502, "connection-lost"));
     assert!(web.call(post("/", "")).await.status.is_server_error());
+}
+
+#[tokio::test]
+async fn post_fails_before_the_grace_period_if_its_agent_was_killed() {
+    let (backend, _release, runs) = holding_backend().await;
+    let (_mesh, web, mut orders) = only_instance(&backend, LONG_GRACE).await;
+    let running = tokio::spawn(web.call(post("/", "")));
+    eventually("the request runs", || runs.load(Relaxed) == 1).await;
+
+    orders.kill();
+    assert_eq!(running.await.unwrap().error(), (502, "connection-lost"));
+}
+
+#[tokio::test]
+async fn response_breaks_off_before_the_grace_period_if_its_agent_was_killed() {
+    let backend = Backend::hangs_after("HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\none").await;
+    let (_mesh, web, mut orders) = only_instance(&backend, LONG_GRACE).await;
+    let mut stream = send_bytes(web.listener("orders"), "GET / HTTP/1.1\r\nHost: orders\r\n\r\n").await;
+    expect_head(&mut stream, 200).await;
+    expect(&mut stream, "one").await;
+
+    orders.kill();
+    assert!(wait_for("the reset", stream.read_u8()).await.is_err());
 }
 
 #[tokio::test]

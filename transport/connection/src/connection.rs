@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::poll_fn;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -19,7 +19,7 @@ use tokio::sync::Notify;
 use crate::congestion::Congestion;
 use crate::datagrams::{DatagramRecv, DatagramRouter, DatagramSend};
 use crate::limits::MIN_IDLE_TIMEOUT;
-use crate::outage::OutageState;
+use crate::outage::{self, OutageState};
 use crate::raw_connection::{Observation, RawConnection, RecvStream, SendStream};
 use crate::silence_detector::SilenceMonitorHandle;
 use crate::{Alpn, CloseReason, LinkFaults, RecvHalf, SendHalf, TransportProtocol};
@@ -67,6 +67,8 @@ impl Connection {
             silent: AtomicBool::new(false),
             became_silent: Notify::new(),
             outage: Mutex::default(),
+            dialed_from: OnceLock::new(),
+            probing_port: tokio::sync::Mutex::default(),
             draining: AtomicBool::new(false),
             stream_resets: AtomicUsize::new(0),
             datagrams: Arc::default(),
@@ -85,6 +87,12 @@ impl Connection {
     pub(crate) fn with_unused_stream(self, stream: (SendStream, RecvStream)) -> Self {
         *self.0.unused_stream.lock() = Some(stream);
         self.0.has_unused_stream.store(true, Ordering::Release);
+        self
+    }
+
+    /// Marks a QUIC connection as dialed from this local address.
+    pub(crate) fn dialed_from(self, local: IpAddr) -> Self {
+        self.0.dialed_from.get_or_init(|| local);
         self
     }
 
@@ -323,6 +331,27 @@ impl Connection {
         self.lost(Duration::MAX).await;
     }
 
+    /// Waits until the connection is silent, and the peer's port has been closed for some seconds: its process has ended, and no
+    /// response can arrive. Only for dialed QUIC connections. The kernel closes those over TCP, and a NAT refuses unknown packets.
+    pub async fn peer_gone(&self) {
+        let Some(local) = self.0.dialed_from.get() else { return std::future::pending().await };
+
+        loop {
+            self.silent().await;
+            let _turn = self.0.probing_port.lock().await;
+            if self.0.outage.lock().is_peer_gone() {
+                return;
+            }
+
+            let Some(seen) = self.0.observe() else { return std::future::pending().await };
+            if self.is_silent()
+                && Box::pin(outage::is_port_closed(*local, self.remote_address(), seen.path_rtt())).await
+            {
+                self.0.outage.lock().on_port_closed(Instant::now());
+            }
+        }
+    }
+
     /// Time since it became [silent](Self::is_silent); zero if it is not.
     pub fn silent_for(&self) -> Duration {
         self.0.outage.lock().silent_for(Instant::now())
@@ -433,6 +462,10 @@ pub(crate) struct ConnectionInner {
     silent: AtomicBool,
     became_silent: Notify,
     outage: Mutex<OutageState>,
+    /// The local address of a dialed QUIC connection.
+    dialed_from: OnceLock<IpAddr>,
+    /// Requests take turns in probing the port of a silent peer.
+    probing_port: tokio::sync::Mutex<()>,
     /// The peer is draining or accepts no more streams on this connection.
     draining: AtomicBool,
     /// Streams reset by the peer.

@@ -316,9 +316,10 @@ impl Dialer {
         };
 
         match (handshake.await, verdict.take()) {
-            (Ok((quic, spare)), Some(Ok(peer))) => {
-                Ok(self.connection(RawConnection::Quic(quic), peer, alpn).with_unused_stream(spare))
-            }
+            (Ok((quic, spare)), Some(Ok(peer))) => Ok(self
+                .connection(RawConnection::Quic(quic), peer, alpn)
+                .dialed_from(self.local)
+                .with_unused_stream(spare)),
             (_, Some(Err(refused))) => Err(ConnectError::refused(refused)),
             (Ok(_), None) => Err(ConnectError::Handshake("the peer showed no certificate".to_owned())),
             (Err(error), _) => Err(error),

@@ -140,6 +140,9 @@ pub enum CloseReason {
     /// The peer is down or unreachable. The connection stays open for the streams that cannot move.
     #[error("the peer is unreachable")]
     Suspended,
+    /// The peer's host reports that its port is closed.
+    #[error("the agent of the peer has ended")]
+    PeerGone,
     /// The peer does not know the connection, because it restarted.
     #[error("the peer restarted")]
     PeerRestarted,

@@ -17,12 +17,14 @@ pub const COALESCE_THRESHOLD: usize = 1024;
 /// Size at which a coalesced write is complete, in bytes. The last piece can exceed it.
 pub const MAX_COALESCED: usize = 16 * 1024;
 
-/// Receives events of a body. Each method is called at most once, except `on_data`.
+/// Receives events of a body. Each method is called at most once, except `on_data` and `on_pending`.
 pub trait BodyObserver {
     /// A piece of this many bytes was received.
     fn on_data(&mut self, bytes: usize);
-    /// The reader has all that was received, and waits for more.
-    fn on_pending(&mut self) {}
+    /// The reader has all that was received, and waits for more. Returns an error if no more can arrive.
+    fn on_pending(&mut self, _: &mut Context<'_>) -> Poll<StreamError> {
+        Poll::Pending
+    }
     /// Trailers were received. The observer may change their values.
     fn on_trailers(&mut self, _: &mut [v1::Header]) {}
     /// The body is complete.
@@ -168,10 +170,7 @@ impl<O: BodyObserver + Unpin> Body for HopBody<O> {
         let this = &mut *self;
         let Some(recv) = &mut this.recv else { return Poll::Ready(this.read_ahead.take()) };
         match recv.poll_frame(cx) {
-            Poll::Pending => {
-                this.observer.on_pending();
-                Poll::Pending
-            }
+            Poll::Pending => this.observer.on_pending(cx).map(|error| Some(Err(this.fail(error)))),
             Poll::Ready(Ok(Frame::Data(data))) => {
                 this.observer.on_data(data.len());
                 if let Err(error) = this.remaining.on_data(data.len()) {

@@ -458,7 +458,7 @@ fn into_proxy_response(
     let unknown_length =
         has_unknown_length.then(|| Box::new(UnknownLength::new(&context.state.bulk_predictor, size, now)));
     let is_external = request_head.is_external();
-    let guard = ResponseGuard { pick, observer, unknown_length, is_external, _outstanding: outstanding };
+    let guard = ResponseGuard { pick, observer, unknown_length, is_external, outstanding, peer_gone: None };
     let body = Box::new(if head.no_body {
         HopBody::empty(guard)
     } else {

@@ -129,13 +129,21 @@ impl OutboundRequest<'_> {
         let was_sent = opened.is_ok();
         let lost = async {
             connection.silent().await;
-            Box::pin(self.leave_lost_node(&connection, number, &cluster, on_loss)).await;
+            Box::pin(async {
+                tokio::select! {
+                    () = self.leave_lost_node(&connection, number, &cluster, on_loss), if on_loss != OnLoss::Wait => {
+                        CloseReason::Suspended
+                    }
+                    () = connection.peer_gone() => CloseReason::PeerGone,
+                }
+            })
+            .await
         };
         let result = match opened {
             Ok(stream) => tokio::select! {
                 biased;
                 result = self.exchange(stream, number, endpoint.key.instance, &caller_pod) => result,
-                () = lost, if on_loss != OnLoss::Wait => Err(StreamError::from(CloseReason::Suspended).into()),
+                reason = lost => Err(StreamError::from(reason).into()),
             },
             Err(failure) => Err(failure),
         };

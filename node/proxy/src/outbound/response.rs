@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use http::{HeaderMap, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use starling_balancing::{Outcome, Pick};
-use starling_connection::OutstandingRequest;
+use starling_connection::{CloseReason, OutstandingRequest, StreamError};
 use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::{BodyObserver, HopBody, HopBodyError};
@@ -145,7 +146,9 @@ pub(super) struct ResponseGuard {
     pub(super) unknown_length: Option<Box<UnknownLength>>,
     /// The client is outside the mesh.
     pub(super) is_external: bool,
-    pub(super) _outstanding: OutstandingRequest,
+    pub(super) outstanding: OutstandingRequest,
+    /// Created when the body first has to wait.
+    pub(super) peer_gone: Option<BoxFuture<'static, ()>>,
 }
 
 impl Drop for ResponseGuard {
@@ -162,8 +165,14 @@ impl BodyObserver for ResponseGuard {
         self.observer.on_response_data(bytes);
     }
 
-    fn on_pending(&mut self) {
+    fn on_pending(&mut self, cx: &mut Context<'_>) -> Poll<StreamError> {
         self.observer.on_response_pending();
+
+        let peer_gone = self.peer_gone.get_or_insert_with(|| {
+            let connection = self.outstanding.connection().clone();
+            Box::pin(async move { connection.peer_gone().await })
+        });
+        peer_gone.as_mut().poll(cx).map(|()| CloseReason::PeerGone.into())
     }
 
     fn on_trailers(&mut self, fields: &mut [v1::Header]) {
