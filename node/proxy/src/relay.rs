@@ -42,10 +42,11 @@ use starling_http::Failure;
 use starling_proto::ErrorCode;
 use starling_telemetry::{ByteCounts, RequestObserver};
 use tokio::net::TcpStream;
+use tokio::sync::Notify;
 
 use self::activity::ActivityTracker;
 use self::error::RelayError;
-use self::handover::Successors;
+use self::handover::{LossMeter, Successors, Triggers};
 use self::hop::{HopSink, HopSource};
 use self::local::MAX_BUFFERS;
 
@@ -161,17 +162,19 @@ impl Relay<'_> {
                 pausable.listen_on(connection);
             }
         };
+        let slowed = Notify::new();
         let mut handover = match handover {
             Some(handover) => {
                 let successors = Successors { sink: hop_sink.enable_handover(), source: hop_source.enable_handover() };
-                Either::Left(Box::pin(handover.run(successors, &on_move, self.counts)))
+                let triggers = Triggers { counts: self.counts, slowed: &slowed, pausable: self.pausable };
+                Either::Left(Box::pin(handover.run(successors, &on_move, triggers)))
             }
             None => Either::Right(pending()),
         };
 
         let relaying = async {
             let stopped = {
-                let to_hop = pin!(self.copy_to_hop(&mut source, &mut hop_sink, &activity));
+                let to_hop = pin!(self.copy_to_hop(&mut source, &mut hop_sink, &activity, &slowed));
                 let from_hop = pin!(self.copy_from_hop(&mut hop_source, &mut unwritten, &mut sink, &activity));
                 tokio::select! {
                     biased;
@@ -264,10 +267,17 @@ impl Relay<'_> {
         source: &mut impl Source,
         hop_sink: &mut HopSink,
         activity: &ActivityTracker,
+        slowed: &Notify,
     ) -> Result<(), RelayError> {
         let mut yield_counter = YieldCounter::default();
+        let mut loss_meter = LossMeter::default();
         loop {
             hop_sink.flush().await?;
+            let lost_time = hop_sink.wait_for_network().await;
+            if !lost_time.is_zero() && loss_meter.add(lost_time, Instant::now()) {
+                slowed.notify_one();
+            }
+
             let bytes = tokio::select! {
                 biased;
                 // Polled first: a source that always has data would hide it.

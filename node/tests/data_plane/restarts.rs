@@ -428,7 +428,7 @@ async fn open_tunnel(connection: &Connection) -> (u64, (SendHalf, RecvHalf)) {
 async fn confirm_pause(connection: &Connection, tunnel: u64) -> SendHalf {
     let notices = vec![v1::PauseNotice { tunnel, drained: true, ..Default::default() }];
     let mut send = connection.open_uni().await.unwrap();
-    send.send_head(&v1::PauseNotices { notices }).await.unwrap();
+    send.send_head(&v1::PauseNotices { notices, ..Default::default() }).await.unwrap();
     send
 }
 

@@ -9,15 +9,18 @@
 //! length of the outage.
 
 use std::any::Any;
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use quinn::congestion::{Controller, ControllerFactory, CubicConfig};
 use quinn_proto::RttEstimator;
 
+use crate::backlog::Backlog;
 use crate::long_path::PathLength;
 
 /// Delay that a peer may add to an acknowledgement (RFC 9000, section 18.2: `max_ack_delay`).
@@ -30,6 +33,8 @@ const MAX_FLOWS: usize = 256;
 const OVERHEAD_DIVISOR: u64 = 16;
 /// Maximum backlog of a flow in bytes, above any window of a stream. It bounds the error of that estimate.
 const MAX_BACKLOG: u64 = 2 << 20;
+/// Time without a transmission after which tunnels no longer wait for their backlog.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The part of a connection's congestion control that other tasks use.
 #[derive(Debug, Default)]
@@ -38,6 +43,11 @@ pub(crate) struct Congestion {
     is_long_path: AtomicBool,
     /// Each has the window with the same index.
     flows: Mutex<Vec<Flow>>,
+    /// The path is long, and its round trips show no queue.
+    has_spare_bandwidth: AtomicBool,
+    unsent: Mutex<Backlog>,
+    /// Spares connections without busy tunnels the lock.
+    tracks_unsent: AtomicBool,
 }
 
 /// A stream with unacknowledged data. Without any, the flow is free for the next stream.
@@ -64,8 +74,57 @@ impl Congestion {
         self.is_long_path.load(Relaxed)
     }
 
+    /// Waits until the network has taken most of what a tunnel has written. Returns how long that took on a path with spare
+    /// bandwidth, where only packet loss keeps the window small.
+    pub(crate) async fn wait_for_room(&self, stream: u64) -> Duration {
+        if !self.tracks_unsent.load(Relaxed) || self.unsent.lock().poll_room(stream, Waker::noop()).is_ready() {
+            return Duration::ZERO;
+        }
+
+        // Boxed: it would enlarge every idle tunnel.
+        Box::pin(self.wait_for_transmissions(stream)).await
+    }
+
+    async fn wait_for_transmissions(&self, stream: u64) -> Duration {
+        let mut room = poll_fn(|cx| self.unsent.lock().poll_room(stream, cx.waker()));
+        let began = Instant::now();
+
+        loop {
+            let sends = self.unsent.lock().sends();
+            if tokio::time::timeout(STALL_TIMEOUT, &mut room).await.is_ok() {
+                return if self.has_spare_bandwidth.load(Relaxed) { began.elapsed() } else { Duration::ZERO };
+            }
+
+            let mut unsent = self.unsent.lock();
+            if unsent.sends() == sends {
+                unsent.on_stalled();
+                return Duration::ZERO;
+            }
+        }
+    }
+
+    fn update_unsent(&self, update: impl FnOnce(&mut Backlog)) {
+        if self.tracks_unsent.load(Relaxed) {
+            let mut unsent = self.unsent.lock();
+            update(&mut unsent);
+            self.tracks_unsent.store(!unsent.is_empty(), Relaxed);
+        }
+    }
+
     /// A stream has passed bytes to quinn.
-    pub(crate) fn on_written(&self, stream: u64, bytes: u64) {
+    pub(crate) fn on_stream_written(&self, stream: u64, bytes: u64, is_tunnel: bool) {
+        // Stays set until the next transmission, which may end a stall.
+        if Backlog::starts_with(is_tunnel, bytes) {
+            self.tracks_unsent.store(true, Relaxed);
+        }
+        if self.tracks_unsent.load(Relaxed) {
+            self.unsent.lock().on_written(stream, bytes);
+        }
+
+        self.on_written(stream, bytes);
+    }
+
+    fn on_written(&self, stream: u64, bytes: u64) {
         if !self.is_long_path() {
             return;
         }
@@ -98,6 +157,8 @@ struct StreamCubic {
     /// The flow that had the last turn.
     turn: usize,
     path: PathLength,
+    /// The round trip when little was last in flight. The shortest one may be that of an earlier route.
+    unloaded_rtt: Duration,
     mtu: u16,
     /// Bytes in flight at the last acknowledgement, plus those sent since.
     in_flight: u64,
@@ -111,6 +172,7 @@ impl StreamCubic {
             windows: vec![cubic(now, mtu)],
             turn: 0,
             path: PathLength::default(),
+            unloaded_rtt: Duration::ZERO,
             mtu,
             in_flight: 0,
             shared: Arc::default(),
@@ -178,16 +240,28 @@ impl Controller for StreamCubic {
     fn on_sent(&mut self, _: Instant, bytes: u64, _: u64) {
         self.in_flight += bytes;
         self.shared.is_probe_due.store(false, Relaxed);
+
+        if self.shared.tracks_unsent.load(Relaxed) {
+            let window = self.window();
+            self.shared.update_unsent(|unsent| unsent.on_sent(bytes, window));
+        }
     }
 
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         // The last sample shows a new route at once, but includes the peer's delay.
-        self.path.on_rtt(rtt.min(), rtt.get().max(rtt.conservative().saturating_sub(MAX_ACK_DELAY)), now);
+        let recent = rtt.get().max(rtt.conservative().saturating_sub(MAX_ACK_DELAY));
+        self.path.on_rtt(rtt.min(), recent, now);
         let is_long_path = self.path.is_long();
         if is_long_path != self.shared.is_long_path() {
             self.shared.flows.lock().clear();
             self.shared.is_long_path.store(is_long_path, Relaxed);
         }
+
+        if self.in_flight <= self.initial_window() {
+            self.unloaded_rtt = recent;
+        }
+        let has_spare_bandwidth = is_long_path && rtt.get() <= self.unloaded_rtt + self.unloaded_rtt / 4;
+        self.shared.has_spare_bandwidth.store(has_spare_bandwidth, Relaxed);
 
         let Some((index, backlog)) = is_long_path.then(|| self.deduct(bytes, now)).flatten() else {
             return self.windows[0].on_ack(now, sent, bytes, app_limited, rtt);
@@ -199,6 +273,9 @@ impl Controller for StreamCubic {
 
     fn on_end_acks(&mut self, _: Instant, in_flight: u64, app_limited: bool, _: Option<u64>) {
         self.in_flight = in_flight;
+        if app_limited {
+            self.shared.update_unsent(Backlog::clear);
+        }
 
         // The data of a stream that was reset is never acknowledged.
         if in_flight == 0 && app_limited && self.shared.is_long_path() {

@@ -14,6 +14,7 @@
 
 mod admission;
 mod alpn;
+mod backlog;
 mod congestion;
 mod connection;
 mod connection_pool;

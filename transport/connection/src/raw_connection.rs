@@ -222,17 +222,26 @@ impl SendStream {
         &mut self,
         cx: &mut Context<'_>,
         chunks: &mut [Bytes],
+        is_tunnel: bool,
     ) -> Poll<Result<usize, StreamError>> {
         match self {
             Self::Quic(stream, congestion) => {
                 // Dropping the future is safe: quinn keeps the waker with the stream.
                 let written = ready!(pin!(stream.write_chunks(chunks)).poll(cx)).map_err(write_error)?;
                 if let Some(congestion) = congestion {
-                    congestion.on_written(stream.id().into(), written.bytes as u64);
+                    congestion.on_stream_written(stream.id().into(), written.bytes as u64, is_tunnel);
                 }
                 Poll::Ready(Ok(written.chunks))
             }
             Self::Tcp(stream) => stream.poll_write(cx, chunks),
+        }
+    }
+
+    /// See [`Congestion::wait_for_room`]. Over TCP, the queue of the connection is short.
+    pub(crate) async fn wait_for_room(&self) -> Duration {
+        match self {
+            Self::Quic(stream, Some(congestion)) => congestion.wait_for_room(stream.id().into()).await,
+            _ => Duration::ZERO,
         }
     }
 

@@ -6,6 +6,7 @@ use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
@@ -45,6 +46,8 @@ pub struct SendHalf {
     /// Error that was not reported yet.
     error: Option<StreamError>,
     drop_code: ErrorCode,
+    /// It has carried raw bytes.
+    is_tunnel: bool,
 }
 
 impl SendHalf {
@@ -57,6 +60,7 @@ impl SendHalf {
             finish_pending: false,
             error: None,
             drop_code: ErrorCode::Cancelled,
+            is_tunnel: false,
         }
     }
 
@@ -115,10 +119,17 @@ impl SendHalf {
 
     /// Sends raw bytes. Waits while the reader's window is full.
     pub fn write_raw(&mut self, bytes: Bytes) -> Sent<'_> {
+        self.is_tunnel = true;
         if !bytes.is_empty() {
             self.write(&mut [bytes]);
         }
         Sent(self)
+    }
+
+    /// Waits until at most about two congestion windows of the raw bytes are unacknowledged. Returns the time that packet loss on a
+    /// long path has cost, rather than a lack of bandwidth.
+    pub async fn wait_for_network(&self) -> Duration {
+        self.stream.wait_for_room().await
     }
 
     /// Ends the stream.
@@ -178,7 +189,7 @@ impl SendHalf {
         // Without a waker: whoever awaits the result polls again.
         let mut nobody = Context::from_waker(Waker::noop());
         while self.unsent.is_empty() && !chunks.is_empty() {
-            match self.stream.poll_write(&mut nobody, chunks) {
+            match self.stream.poll_write(&mut nobody, chunks, self.is_tunnel) {
                 Poll::Ready(Ok(written)) => chunks = &mut chunks[written..],
                 Poll::Ready(Err(error)) => return self.error = Some(error),
                 Poll::Pending => break,
@@ -189,7 +200,7 @@ impl SendHalf {
 
     fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StreamError>> {
         while self.error.is_none() && !self.unsent.is_empty() {
-            match ready!(self.stream.poll_write(cx, &mut self.unsent)) {
+            match ready!(self.stream.poll_write(cx, &mut self.unsent, self.is_tunnel)) {
                 Ok(written) => drop(self.unsent.drain(..written)),
                 Err(error) => self.error = Some(error),
             }

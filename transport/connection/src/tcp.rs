@@ -27,8 +27,8 @@ use crate::{Alpn, CloseReason, Limits, StreamError};
 /// Maximum unsent data in the kernel, in bytes, so that urgent frames are not delayed.
 #[cfg(target_os = "linux")]
 const MAX_UNSENT: u32 = 128 << 10;
-/// Maximum number of bytes of all streams waiting for the socket.
-const MAX_QUEUED: usize = 1 << 20;
+/// Maximum number of bytes of all streams waiting for the socket. A pause of a tunnel must first deliver them.
+const MAX_QUEUED: usize = 2 * MAX_BYTES_PER_POLL;
 /// Maximum growth of a stream's window, as a factor.
 const MAX_WINDOW_GROWTH: u32 = 8;
 /// Maximum growth of all windows together, in bytes, since idle readers keep their data.

@@ -1,5 +1,5 @@
 //! Moves a busy relay from QUIC to a dedicated TCP connection, where bulk data takes a third of the CPU time (decision
-//! 19).
+//! 19). A relay that packet loss slows down moves too, because the host's TCP may use a congestion control that tolerates it.
 //!
 //! The client's node opens the connection and names the relay. When the server's node agrees, each side announces after
 //! how many bytes the new stream continues the old one, so that no byte is lost, repeated or reordered. Until then
@@ -8,28 +8,34 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::{pending, poll_fn};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::future::{OptionFuture, select};
 use parking_lot::Mutex;
 use starling_connection::{Connection, ConnectionPool, PoolTarget, RecvHalf, SendHalf, StreamError};
 use starling_proto::mesh::v1;
 use starling_proto::{SpiffeId, frame};
 use starling_telemetry::{ByteCounts, Telemetry};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use super::hop::Successor;
+use super::notices::Pausable;
 
 /// Number of bytes relayed, in both directions, that justifies another handshake.
 const MIN_RELAYED: u64 = 16 << 20;
 /// The time in which they must pass. Slower relays stay on QUIC, which recovers from an outage sooner.
 const MAX_BULK_TIME: Duration = Duration::from_secs(30);
-/// Number of bytes after which the server's node accepts a handover. It is lower than [`MIN_RELAYED`], because the
-/// client's node also counts bytes in transit.
-const MIN_RELAYED_BY_SERVER: u64 = MIN_RELAYED / 4;
+/// Number of bytes after which the server's node accepts a handover. A slowed relay has carried more.
+const MIN_RELAYED_BY_SERVER: u64 = 64 << 10;
+/// Number of bytes before the second and last attempt. Released nodes accept a handover only after they have got 4 MiB.
+const MIN_RELAYED_FOR_RETRY: u64 = 6 << 20;
+/// A relay counts as slowed once it has lost this much time within twice as long.
+const MIN_LOST_TIME: Duration = Duration::from_secs(2);
 /// Time to wait for the response of the server's node. On timeout the relay stays where it is.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -74,29 +80,104 @@ pub(super) struct Successors {
 /// Gets the dedicated connection before the relay moves to it.
 pub(super) type OnMove<'m> = &'m (dyn Fn(&Connection) + Sync);
 
+/// What makes a relay move.
+#[derive(Clone, Copy)]
+pub(super) struct Triggers<'t> {
+    pub(super) counts: &'t ByteCounts,
+    /// Notified while packet loss slows down what this node sends.
+    pub(super) slowed: &'t Notify,
+    /// Carries that news from the server's node to the client's.
+    pub(super) pausable: Option<&'t Pausable>,
+}
+
+impl Triggers<'_> {
+    /// Waits until either direction is slowed.
+    async fn slowed(self) {
+        tokio::select! {
+            biased;
+            () = self.slowed.notified() => {}
+            Some(()) = OptionFuture::from(self.pausable.map(Pausable::slowed_at_server)) => {}
+        }
+    }
+
+    async fn report_to_client(self) -> Infallible {
+        let Some(pausable) = self.pausable else { return pending().await };
+        loop {
+            self.slowed.notified().await;
+            pausable.report_slowed();
+        }
+    }
+}
+
+/// Adds up the time that a relay loses to packet loss.
+#[derive(Debug, Default)]
+pub(super) struct LossMeter {
+    since: Option<std::time::Instant>,
+    lost: Duration,
+}
+
+impl LossMeter {
+    /// Returns whether the relay is slowed, and then starts anew. A single wait is not enough: it may have been an outage.
+    pub(super) fn add(&mut self, lost: Duration, now: std::time::Instant) -> bool {
+        if self.since.is_none_or(|since| now > since + 2 * MIN_LOST_TIME) {
+            *self = Self { since: Some(now), lost: Duration::ZERO };
+        }
+
+        self.lost += lost.min(MIN_LOST_TIME / 2);
+        let is_slowed = self.lost >= MIN_LOST_TIME;
+        if is_slowed {
+            self.since = None;
+        }
+        is_slowed
+    }
+}
+
 impl Handover {
-    /// Performs the handover when the relay has transferred enough. Never returns: poll it together with the transfer.
-    pub(super) async fn run(self, successors: Successors, on_move: OnMove<'_>, counts: &ByteCounts) -> Infallible {
+    /// Performs the handover when it is due. Never returns: poll it together with the transfer.
+    pub(super) async fn run(self, successors: Successors, on_move: OnMove<'_>, triggers: Triggers<'_>) -> Infallible {
+        let counts = triggers.counts;
         match self {
             Self::Client(client) => {
-                wait_for_bulk_rate(counts).await;
+                wait_for_bytes(counts, MIN_RELAYED_BY_SERVER).await;
                 // Boxed: most relays never get here.
-                Box::pin(run_client(*client, successors, on_move, counts)).await;
+                Box::pin(run_client(*client, successors, on_move, triggers)).await;
             }
             Self::Server { handovers, caller, relay } => {
                 wait_for_bytes(counts, MIN_RELAYED_BY_SERVER).await;
-                Box::pin(run_server(&handovers, (caller, relay), successors, on_move, counts)).await;
+                Box::pin(async {
+                    tokio::select! {
+                        () = run_server(&handovers, (caller, relay), successors, on_move, counts) => {}
+                        never = triggers.report_to_client() => match never {},
+                    }
+                })
+                .await;
             }
         }
         pending().await
     }
 }
 
-async fn run_client(client: HandoverClient, successors: Successors, on_move: OnMove<'_>, counts: &ByteCounts) {
+async fn run_client(client: HandoverClient, successors: Successors, on_move: OnMove<'_>, triggers: Triggers<'_>) {
     let HandoverClient { handovers, pool, telemetry, target, head } = client;
-    let Some(_permit) = handovers.acquire() else { return };
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, request_handover(&pool, &target, head)).await;
-    let Ok(Some((connection, send, mut recv))) = response else { return };
+    let counts = triggers.counts;
+
+    let attempt = async |min_relayed| {
+        let slowed = async {
+            wait_for_bytes(counts, min_relayed).await;
+            triggers.slowed().await;
+        };
+        select(pin!(wait_for_bulk_rate(counts)), pin!(slowed)).await;
+
+        let permit = handovers.acquire()?;
+        let requesting = Box::pin(request_handover(&pool, &target, head.clone()));
+        Some((permit, tokio::time::timeout(RESPONSE_TIMEOUT, requesting).await.ok()??))
+    };
+    let mut agreed = attempt(0).await;
+    if agreed.is_none() && counts.total() < MIN_RELAYED_FOR_RETRY {
+        agreed = attempt(MIN_RELAYED_FOR_RETRY).await;
+    }
+
+    let Some((_permit, (connection, send, mut recv))) = agreed else { return };
     recv.mark_as_tunnel();
     telemetry.on_handed_over();
     on_move(&connection);
@@ -228,8 +309,6 @@ impl Handovers {
 
 #[cfg(test)]
 mod tests {
-    use std::pin::pin;
-
     use futures_util::FutureExt;
 
     use super::*;
@@ -251,5 +330,20 @@ mod tests {
 
         assert!(!moves_within(3_600, 100_000).await);
         assert!(moves_within(5, 10_000_000).await);
+    }
+
+    #[test]
+    fn relay_is_slowed_if_it_loses_most_of_its_time_but_not_after_an_outage() {
+        let is_slowed = |waits: u32, lost_ms, interval_ms| {
+            let start = std::time::Instant::now();
+            let mut meter = LossMeter::default();
+            (0..waits).any(|wait| {
+                meter.add(Duration::from_millis(lost_ms), start + wait * Duration::from_millis(interval_ms))
+            })
+        };
+
+        assert!(is_slowed(10, 200, 200));
+        assert!(!is_slowed(1_000, 200, 1_000));
+        assert!(!is_slowed(10, 10_000, 10_000));
     }
 }

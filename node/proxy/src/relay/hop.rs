@@ -1,6 +1,7 @@
 //! The hop side of a relay: a stream, and after a handover a second one that continues it.
 
 use std::future::pending;
+use std::time::Duration;
 
 use bytes::Bytes;
 use starling_connection::{Connection, MalformedStream, RecvHalf, SendHalf, StreamError};
@@ -112,6 +113,11 @@ impl HopSink {
     /// Cancel-safe.
     pub(super) async fn flush(&mut self) -> Result<(), StreamError> {
         self.send.write_raw(Bytes::new()).await
+    }
+
+    /// See [`SendHalf::wait_for_network`].
+    pub(super) async fn wait_for_network(&self) -> Duration {
+        self.send.wait_for_network().await
     }
 
     /// Waits for a successor. Never returns if there is none.

@@ -1,4 +1,4 @@
-//! Carries pause notices between the two ends of a tunnel.
+//! Carries notices between the two ends of a tunnel.
 //!
 //! They travel on streams of their own, because the tunnel's stream is blocked if its program does not read.
 
@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use starling_connection::{Connection, StreamError};
 use starling_proto::frame;
 use starling_proto::mesh::v1::{PauseNotice, PauseNotices};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::parking::Ticket;
 
@@ -24,11 +24,24 @@ pub(crate) struct Pauses(Mutex<HashMap<usize, Tunnels>>);
 #[derive(Debug)]
 struct Tunnels {
     /// Each tunnel sends only a few notices.
-    outbox: mpsc::UnboundedSender<PauseNotice>,
-    inboxes: HashMap<u64, Inbox>,
+    outbox: mpsc::UnboundedSender<Notice>,
+    inboxes: HashMap<u64, Arc<Inbox>>,
 }
 
-type Inbox = watch::Sender<Option<PauseNotice>>;
+#[derive(Debug, Clone, Copy)]
+enum Notice {
+    Pause(PauseNotice),
+    /// Packet loss slows down the tunnel with this number.
+    Slowed(u64),
+}
+
+/// What the other end has sent.
+#[derive(Debug, Default)]
+pub(super) struct Inbox {
+    /// Its last notice of a pause.
+    pub(super) pause: watch::Sender<Option<PauseNotice>>,
+    slowed: Notify,
+}
 
 impl Pauses {
     /// `None` for the number 0, which means that one of the nodes cannot pause this tunnel.
@@ -38,7 +51,7 @@ impl Pauses {
         }
 
         let pauses = Arc::clone(self);
-        let pausable = Pausable { tunnel, ticket, inbox: Inbox::default(), connections: Mutex::default(), pauses };
+        let pausable = Pausable { tunnel, ticket, inbox: Arc::default(), connections: Mutex::default(), pauses };
         pausable.listen_on(connection);
         Some(pausable)
     }
@@ -49,7 +62,7 @@ impl Pauses {
     }
 
     /// Runs while the connection has tunnels.
-    async fn exchange(self: Arc<Self>, connection: Connection, outbox: mpsc::UnboundedReceiver<PauseNotice>) {
+    async fn exchange(self: Arc<Self>, connection: Connection, outbox: mpsc::UnboundedReceiver<Notice>) {
         tokio::select! {
             biased;
             _ = send(&connection, outbox) => {}
@@ -59,31 +72,41 @@ impl Pauses {
 
     async fn receive(&self, connection: &Connection) {
         while let Some(mut recv) = connection.accept_uni().await {
-            let Ok(PauseNotices { notices }) = recv.recv_head(frame::MAX_HEAD).await else { continue };
+            let Ok(PauseNotices { notices, slowed }) = recv.recv_head(frame::MAX_HEAD).await else { continue };
 
             let all = self.0.lock();
             let Some(Tunnels { inboxes, .. }) = all.get(&connection.id()) else { continue };
             for notice in notices {
                 // On another connection, the second notice may have overtaken the first.
                 if let Some(inbox) = inboxes.get(&notice.tunnel)
-                    && (notice.drained || inbox.borrow().is_none())
+                    && (notice.drained || inbox.pause.borrow().is_none())
                 {
-                    inbox.send_replace(Some(notice));
+                    inbox.pause.send_replace(Some(notice));
                 }
+            }
+            for inbox in slowed.iter().filter_map(|tunnel| inboxes.get(tunnel)) {
+                inbox.slowed.notify_one();
             }
         }
     }
 }
 
-async fn send(connection: &Connection, mut outbox: mpsc::UnboundedReceiver<PauseNotice>) -> Result<(), StreamError> {
-    let mut message = PauseNotices::default();
+async fn send(connection: &Connection, mut outbox: mpsc::UnboundedReceiver<Notice>) -> Result<(), StreamError> {
+    let mut batch = Vec::new();
     let mut last = None;
 
-    while outbox.recv_many(&mut message.notices, MAX_BATCH).await > 0 {
+    while outbox.recv_many(&mut batch, MAX_BATCH).await > 0 {
+        let mut message = PauseNotices::default();
+        for notice in batch.drain(..) {
+            match notice {
+                Notice::Pause(notice) => message.notices.push(notice),
+                Notice::Slowed(tunnel) => message.slowed.push(tunnel),
+            }
+        }
+
         let send = last.insert(connection.open_uni().await?);
         send.send_head(&message).await?;
         send.finish()?;
-        message.notices.clear();
     }
 
     // This may be the last reference to the connection.
@@ -98,8 +121,7 @@ async fn send(connection: &Connection, mut outbox: mpsc::UnboundedReceiver<Pause
 pub(crate) struct Pausable {
     pub(crate) tunnel: u64,
     pub(crate) ticket: Ticket,
-    /// The last notice of the other end.
-    pub(super) inbox: Inbox,
+    pub(super) inbox: Arc<Inbox>,
     /// Two after a handover. Notices take both, since the ends do not move at the same time.
     connections: Mutex<Vec<Connection>>,
     pauses: Arc<Pauses>,
@@ -115,15 +137,28 @@ impl Pausable {
             tokio::spawn(Arc::clone(&self.pauses).exchange(connection.clone(), queued));
             Tunnels { outbox, inboxes: HashMap::new() }
         });
-        tunnels.inboxes.insert(self.tunnel, self.inbox.clone());
+        tunnels.inboxes.insert(self.tunnel, Arc::clone(&self.inbox));
     }
 
     /// Waits until the other end has begun to pause.
     pub(super) async fn requested(&self) {
-        let _ = self.inbox.subscribe().wait_for(Option::is_some).await;
+        let _ = self.inbox.pause.subscribe().wait_for(Option::is_some).await;
+    }
+
+    /// Waits until the server's end [reports](Self::report_slowed) packet loss.
+    pub(super) async fn slowed_at_server(&self) {
+        self.inbox.slowed.notified().await;
+    }
+
+    pub(super) fn report_slowed(&self) {
+        self.queue(Notice::Slowed(self.tunnel));
     }
 
     pub(super) fn send(&self, notice: PauseNotice) {
+        self.queue(Notice::Pause(notice));
+    }
+
+    fn queue(&self, notice: Notice) {
         let all = self.pauses.0.lock();
         for tunnels in self.connections.lock().iter().filter_map(|connection| all.get(&connection.id())) {
             // Fails on a closed connection.

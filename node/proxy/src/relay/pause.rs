@@ -102,7 +102,7 @@ async fn empty_stream(
 ) -> Result<(Bytes, Option<PauseNotice>), RelayError> {
     pausable.send(own);
 
-    let mut inbox = pausable.inbox.subscribe();
+    let mut inbox = pausable.inbox.pause.subscribe();
     let mut repeating = pin!(repeat(pausable, own));
     let mut timeout = pin!(time_out(source.connection().clone()));
     let mut sending = pin!(send_rest(sink).fuse());
