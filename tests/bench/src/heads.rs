@@ -134,6 +134,7 @@ impl Heads {
             caller_address: None,
             caller_pod: &[],
             resumable: false,
+            closes: false,
         };
         head.encode_to(&mut self.buffer, &mut self.here);
         self.buffer.split().freeze()

@@ -70,6 +70,7 @@ pub struct RequestHeaderFields<'a, F> {
     pub parent_port: u16,
     pub caller_address: Option<CallerAddress>,
     pub caller_pod: &'a [u8],
+    pub closes: bool,
 }
 
 impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeaderFields<'a, F> {
@@ -112,6 +113,7 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeade
         }
         number(buffer, 37, self.resumable.into());
         bytes(buffer, 39, self.caller_pod);
+        number(buffer, 40, self.closes.into());
         put_acknowledged(buffer, REQUEST_ACK_TAG, compression);
     }
 }
@@ -300,6 +302,7 @@ mod tests {
                 charged,
                 resumable,
                 resumes: 0,
+                closes: !resumable,
             }
         }
     }
@@ -337,6 +340,7 @@ mod tests {
             parent_port: u16::try_from(message.parent_port).unwrap(),
             caller_address: CallerAddress::of_stream(message),
             caller_pod: &message.caller_pod,
+            closes: message.closes,
         };
         encoded(head, compression)
     }

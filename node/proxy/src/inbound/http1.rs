@@ -36,7 +36,7 @@ pub(super) async fn exchange(
     let has_short_body = head.has_content_length && head.content_length <= MAX_REPLAY_BYTES as u64;
     let allows_switch = !head.upgrade.is_empty() && (head.no_body || has_short_body);
     let expected = ResponseExpectation { is_head: head.method == "HEAD", allows_switch };
-    let mut head_bytes = encode_head(inbound, observer).map_err(ExchangeFailure::BeforeResponse)?;
+    let (mut head_bytes, closes) = encode_head(inbound, observer).map_err(ExchangeFailure::BeforeResponse)?;
     let notice = BodyReadNotice::new(head, HTTP1_READ_THRESHOLD);
     let (body, recv) = if head.no_body {
         (None, Some(recv))
@@ -91,8 +91,10 @@ pub(super) async fn exchange(
             field.name.eq_ignore_ascii_case(b"authorization") && headers::authenticates_connection(&field.value)
         })
     };
-    if user != ConnectionUser::Anybody || !authenticates_connection() {
-        let timeout = context.state.settings.load().limits.body_timeout;
+    let timeout = context.state.settings.load().limits.body_timeout;
+    if closes {
+        Box::pin(exchange.close(timeout)).await;
+    } else if user != ConnectionUser::Anybody || !authenticates_connection() {
         context.http1_pool.put_back(inbound.application(), user, exchange, timeout).await;
     }
     Ok(ExchangeResult::Complete)
@@ -110,19 +112,21 @@ async fn append_body(request: &mut BytesMut, length: u64, recv: &mut RecvHalf) -
     Ok(())
 }
 
-fn encode_head(inbound: &InboundRequest, observer: &mut RequestObserver) -> Result<BytesMut, Failure> {
+/// Also returns whether the request is the last of its connection.
+fn encode_head(inbound: &InboundRequest, observer: &mut RequestObserver) -> Result<(BytesMut, bool), Failure> {
     let head = &inbound.head;
     let traceparent = inbound.begin_span(observer);
     let is_local = inbound.endpoint.application.is_local();
-    let encoded = RequestEncoder {
+    let encoder = RequestEncoder {
         head,
         source: inbound.permit.source().filter(|_| is_local),
         authority: inbound.endpoint.application.authority(),
         traceparent: traceparent.as_ref().map_or(&[], |text| text),
-    }
-    .encode();
+    };
+
     // The client is at fault, not this instance.
-    encoded.map_err(|error| Failure::new(ErrorCode::BadRequest, error.to_string()))
+    let encoded = encoder.encode().map_err(|error| Failure::new(ErrorCode::BadRequest, error.to_string()))?;
+    Ok((encoded, encoder.closes()))
 }
 
 /// Waits for the head of the response. It needs no timeout of its own: the client's node enforces the deadline, and

@@ -29,6 +29,9 @@ pub use pools::Http1Pools;
 /// hosts outside the mesh.
 const MAX_CROSSING_TIME: Duration = Duration::from_secs(1);
 
+/// Time for an application to close a connection after its last response.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(20);
+
 /// Size of the write queue above which no more of the body is read, in bytes. One piece can exceed it.
 const MAX_QUEUED_BYTES: usize = 64 * 1024;
 
@@ -250,12 +253,22 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
         }
     }
 
-    /// Returns the connection for reuse, after the whole response was read. First sends the rest of the request, unless
-    /// the application closes the connection or reads nothing for `timeout`.
+    /// Returns the connection for reuse, after the whole response was read and the rest of the request was sent.
     async fn into_connection(mut self, timeout: Duration) -> Option<LocalConnection> {
-        if !self.is_reusable {
-            return None;
+        let is_sent = self.is_reusable && self.send_rest(timeout).await;
+        (is_sent && self.is_reusable && !self.is_body_refused && self.connection.is_ready()).then_some(self.connection)
+    }
+
+    /// Ends the connection after a request with `Connection: close`. The application should close it first, as it does for a
+    /// direct client. Otherwise each request would occupy a port of this node for a minute (`TIME_WAIT`).
+    pub(crate) async fn close(mut self, timeout: Duration) {
+        if self.send_rest(timeout).await {
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, poll_fn(|cx| self.poll_close(cx))).await;
         }
+    }
+
+    /// Sends the rest of the request. Returns false if the application closes the connection, or reads nothing for `timeout`.
+    async fn send_rest(&mut self, timeout: Duration) -> bool {
         while !self.request.is_done() {
             let written = self.request.written();
             let rest = poll_fn(|cx| match self.poll_upload(cx) {
@@ -269,11 +282,11 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
                     // Discards the data in the send buffer: the application will not read it, and the rest would be
                     // missing.
                     self.connection.stream.abort();
-                    return None;
+                    return false;
                 }
             }
         }
-        (self.is_reusable && !self.is_body_refused && self.connection.is_ready()).then_some(self.connection)
+        true
     }
 
     #[cfg(test)]

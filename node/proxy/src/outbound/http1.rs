@@ -32,7 +32,7 @@ use crate::outbound::detect::Undetected;
 use crate::outbound::detect::guard::Guard;
 use crate::outbound::http1_reader::{HeadError, Http1Body, Reader};
 use crate::outbound::request_body::RequestBody;
-use crate::outbound::request_head::SwitchTo;
+use crate::outbound::request_head::{LastRequest, SwitchTo};
 use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse};
 use crate::outbound::tcp::Tunnel;
 use crate::outbound::{Caller, Context, Destination, ListenerRoute, Stage, dispatch, http2, passthrough, response};
@@ -272,6 +272,9 @@ impl Connection {
                 None => Bytes::new(),
             };
             parts.extensions.insert(SwitchTo { protocol: protocol.clone(), body: collected });
+        }
+        if !keeps_alive {
+            parts.extensions.insert(LastRequest);
         }
         let request = Request::from_parts(parts, body.map_or(RequestBody::None, RequestBody::Http1));
         let disabled = InterimResponses::disabled();

@@ -65,6 +65,10 @@ pub(super) struct RemainingMillis {
 #[derive(Debug, Clone)]
 pub(super) struct OriginalTarget(pub(super) Vec<u8>);
 
+/// Marks a request whose client closes its connection after the response.
+#[derive(Debug, Clone)]
+pub(super) struct LastRequest;
+
 /// Marks a request that upgrades its connection.
 #[derive(Debug, Clone)]
 pub(super) struct SwitchTo {
@@ -202,6 +206,7 @@ impl<'r> RequestHeadBuilder<'r> {
             content_length: self.content_length(),
             upgrade,
             resumable: !upgrade.is_empty() && self.caller.is_plain_tcp,
+            closes: upgrade.is_empty() && self.parts.extensions.get::<LastRequest>().is_some(),
             takes_interim: self.options.takes_interim,
             time_runs: time_runs && !self.options.no_body,
             tells_taken: !self.options.no_body && self.may_be_large(),

@@ -46,6 +46,12 @@ pub enum InvalidRequest {
 const MAX_ADDED_BYTES: usize = 256;
 
 impl RequestEncoder<'_> {
+    /// Whether the application is told to close the connection, as its client does. A server with few threads would otherwise wait
+    /// on an idle one. A new connection to an external host costs too much.
+    pub const fn closes(&self) -> bool {
+        self.head.closes && self.authority.is_none() && self.head.upgrade.is_empty()
+    }
+
     /// Encodes the head. Framing headers of the peer are rejected: the framing follows from the fields of the hop.
     pub fn encode(&self) -> Result<BytesMut, InvalidRequest> {
         let head = self.head;
@@ -113,6 +119,8 @@ impl RequestEncoder<'_> {
         }
         // `TE` is a hop-by-hop header, so `Connection` must name it (RFC 9110, section 10.1.4).
         match (accepts_trailers, head.upgrade.is_empty()) {
+            (false, _) if self.closes() => buffer.put_slice(b"connection: close\r\n"),
+            (true, _) if self.closes() => buffer.put_slice(b"connection: close, te\r\n"),
             (false, true) => {}
             (true, true) => buffer.put_slice(b"connection: te\r\n"),
             (false, false) => buffer.put_slice(b"connection: upgrade\r\n"),
