@@ -326,8 +326,8 @@ keys! {
         // Longer than clients and load balancers (Google Cloud: 10 minutes) keep connections: they close them first, so that no request meets
         // a closed connection.
         idle_timeout: Duration = schema::timeout().default("15m");
-        /// Maximum number of concurrent requests on one HTTP/2 connection. RFC 9113 recommends at least 100.
-        streams: u32 = schema::integer(1..=65_535).default(256);
+        /// Maximum number of concurrent requests on one HTTP/2 connection. The client holds back further ones.
+        streams: Option<u32> = schema::integer(1..=65_535).optional("4096, and 256 at an `[[ingress]]`");
         /// Maximum number of UDP flows of one address in one worker thread. A further flow evicts the one that has been idle longest.
         // Each flow holds a stream and a queue; the default takes some tens of MB.
         flows: usize = schema::integer(1..=1 << 20).default(4096);

@@ -381,7 +381,7 @@ http = "0.0.0.0:8080"
         assert_eq!(config.defaults.try_timeout, Some(Duration::from_millis(250)));
         assert_eq!(config.defaults.drain_timeout, Duration::from_mins(1));
         assert_eq!(config.defaults.source_address, "127.0.0.6".parse().ok());
-        assert_eq!((config.limits.header_bytes, config.limits.streams), (8192, 100));
+        assert_eq!((config.limits.header_bytes, config.limits.streams), (8192, Some(100)));
         assert_eq!(config.limits.idle_timeout, Duration::from_mins(1));
         let ingress = &config.ingresses[0];
         assert_eq!(ingress.tls, [(files.path("shop.pem"), files.path("shop.key"))]);

@@ -50,7 +50,7 @@ const HOP_BY_HOP: [&str; 6] = ["connection", "keep-alive", "proxy-connection", "
 
 /// Maximum number of `Cookie` fields in one request. Browsers send each cookie in a field of its own, and keep up to 180
 /// cookies for a site.
-const MAX_COOKIES: usize = 1_000;
+pub(crate) const MAX_COOKIES: usize = 1_000;
 
 /// Maximum total size of a request target and its headers, in bytes. Common servers have the same limit. With the
 /// fields that the hop adds, the head still fits into [`starling_proto::frame::MAX_HEAD`].

@@ -39,6 +39,11 @@ use crate::outbound::{Caller, Context, ListenerRoute, Stage, dispatch, response}
 const HEADER_LIST_LIMIT_FACTOR: usize = 4;
 /// Maximum data of one request that a client may send before it is read, in bytes.
 const STREAM_WINDOW: u32 = 256 * 1024;
+/// Default of `limits.streams` at an ingress. RFC 9113 recommends at least 100.
+const EXTERNAL_STREAMS: u32 = 256;
+/// The same for local programs. A gRPC client has one connection for all its long polls and watches, and most servers allow any
+/// number.
+const LOCAL_STREAMS: u32 = 4096;
 /// Maximum window of a connection, in bytes (RFC 9113, section 6.9.1).
 const MAX_CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 /// Memory that `h2` may use for small DATA frames, in bytes. With its default, some thousand frames that a slow service
@@ -97,9 +102,9 @@ where
     let settings = context.state.settings.load_full();
     let limits = &settings.limits;
     caller.activity.silent();
-    let written = stream.written();
+    let writes = stream.write_progress();
     let stream = FrameFilter::new(stream, Peer::Client, HEADER_LIST_LIMIT_FACTOR * limits.header_bytes);
-    let handshake = builder(limits).handshake::<_, Bytes>(stream);
+    let handshake = builder(limits, &route).handshake::<_, Bytes>(stream);
     match tokio::time::timeout(limits.header_timeout, handshake).await {
         Ok(Ok(mut connection)) => {
             let shared = Arc::new(Shared {
@@ -118,13 +123,17 @@ where
     Stage::END
 }
 
-fn builder(limits: &Limits) -> Builder {
+fn builder(limits: &Limits, route: &ListenerRoute) -> Builder {
+    let default_streams = if matches!(route, ListenerRoute::Ingress(_)) { EXTERNAL_STREAMS } else { LOCAL_STREAMS };
+    // Uploads that applications do not read must not block others. Long polls and watches upload nothing, so the default for local
+    // programs needs no larger window.
+    let uploads = limits.streams.unwrap_or(EXTERNAL_STREAMS);
+
     let mut builder = Builder::new();
     builder
         .initial_window_size(STREAM_WINDOW)
-        // As much as all streams together: uploads that applications do not read must not block others.
-        .initial_connection_window_size(STREAM_WINDOW.saturating_mul(limits.streams).min(MAX_CONNECTION_WINDOW))
-        .max_concurrent_streams(limits.streams)
+        .initial_connection_window_size(STREAM_WINDOW.saturating_mul(uploads).min(MAX_CONNECTION_WINDOW))
+        .max_concurrent_streams(limits.streams.unwrap_or(default_streams))
         .max_header_list_size(u32::try_from(HEADER_LIST_LIMIT_FACTOR * limits.header_bytes).unwrap_or(u32::MAX))
         .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
         .max_send_buffer_size(MAX_SEND_BUFFER)

@@ -4,7 +4,7 @@ use http::{HeaderMap, HeaderName, Method, StatusCode};
 
 use super::hpack::{BlockError, field_size, put_literal};
 use crate::error_response::ErrorFormat;
-use crate::headers::{MAX_NAME_LENGTH, MAX_RESPONSE_HEADERS, is_hop_by_hop};
+use crate::headers::{MAX_COOKIES, MAX_NAME_LENGTH, MAX_RESPONSE_HEADERS, is_hop_by_hop};
 use crate::http1::{is_lowercase_token, is_value};
 
 /// The field that carries [`InvalidFields`] through `h2`. A peer that sends it fails only its own message.
@@ -25,6 +25,14 @@ impl Peer {
         match self {
             Self::Client => 1 << 20,
             Self::Server => 4 << 20,
+        }
+    }
+
+    /// Number of fields above which no setting admits a message, so that `h2` need not store them.
+    const fn max_fields(self) -> usize {
+        match self {
+            Self::Client => 2 * MAX_COOKIES,
+            Self::Server => MAX_RESPONSE_HEADERS,
         }
     }
 }
@@ -127,7 +135,7 @@ impl FieldSection {
 
     /// Returns the part of the value that is forwarded.
     fn validate<'v>(&mut self, name: &[u8], value: &'v [u8]) -> Result<&'v [u8], InvalidFields> {
-        let has_too_many_fields = self.peer == Peer::Server && self.count > MAX_RESPONSE_HEADERS;
+        let has_too_many_fields = self.count > self.peer.max_fields();
         if self.size >= self.max_size || has_too_many_fields || name.len() > MAX_NAME_LENGTH {
             return Err(InvalidFields::TooLarge);
         }

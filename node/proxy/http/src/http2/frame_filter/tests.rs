@@ -87,6 +87,15 @@ fn invalid_fields_fail_only_their_request() {
 }
 
 #[test]
+fn thousands_of_empty_fields_are_not_stored() {
+    let mut section = FieldSection::new(Peer::Client, 1 << 20);
+    for _ in 0..4_200 {
+        section.add(b"cookie", b"").unwrap();
+    }
+    assert!(!section.is_valid() && section.into_block().len() < 100);
+}
+
+#[test]
 fn invalid_field_stays_invalid_in_the_table() {
     let accepted = accept(&requests(&[&field(b"x", b"\x7f"), NEWEST_ENTRY]), 4096, 2).unwrap();
     assert_eq!(InvalidFields::check(&accepted[1].headers), Err(InvalidFields::Value));
