@@ -76,6 +76,7 @@ use starling_admin_server::MeshView;
 pub use starling_balancing::ConcurrencyLimit;
 use starling_config::{Config, ConfigError, Loaded};
 use starling_connection::Tls;
+pub use starling_connection::drain::Cut;
 use starling_connection::drain::{self, DrainSignal};
 use starling_host::dns::VirtualIpTable;
 pub use starling_host::parcel::Parcel;
@@ -353,28 +354,29 @@ impl Node {
 
         let announced = if successor == Successor::Unknown { Drain::Leaving } else { Drain::Restarting };
         let _ = membership.go_away(STOP_REASON, announced).await;
-        drain.start();
+        drain.start(deadline);
         if matches!(successor, Successor::Expected | Successor::Waiting) {
             tokio::time::sleep(MIN_RESTART_DRAIN.min(timeout)).await;
         }
-        let (is_settled, ()) = tokio::join!(drain.settle(deadline), drain.exhaust_pools(deadline));
+        let (is_settled, ()) = tokio::join!(drain.settle(), drain.exhaust_pools());
         if successor == Successor::Unknown && !is_only_instance(proxy, membership) {
             let _ = membership.leave(STOP_REASON).await;
         }
         // End the redirects before the listeners close, so that new connections reach their original destination.
         self.redirects.end();
         capture.end();
-        let finished = drain.finish(is_settled, deadline, set_paused).await;
+        let cut = drain.finish(is_settled, set_paused).await;
 
         let parked = if parks { proxy.parking.pack().await } else { None };
         drain.end();
+        proxy.telemetry.on_stop();
         self.stop_shards.cancel();
         let shards = self.shards;
         let joining = tokio::task::spawn_blocking(move || shards.into_iter().for_each(|shard| drop(shard.join())));
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, joining).await;
         self.stop.cancel();
         self.admin.stop().await;
-        Stopped { parked, drained: if finished { Ok(()) } else { Err(Unfinished(timeout)) } }
+        Stopped { parked, drained: if cut == Cut::Nothing { Ok(()) } else { Err(Unfinished { cut, timeout }) } }
     }
 }
 
@@ -419,8 +421,12 @@ pub enum StartError {
 
 /// Requests were aborted at the drain timeout.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("requests that were still open after {0:?} were cut (defaults.drain_timeout)")]
-pub struct Unfinished(Duration);
+#[error("requests that were still open after {timeout:?} were cut (defaults.drain_timeout)")]
+pub struct Unfinished {
+    /// Their kind.
+    pub cut: Cut,
+    timeout: Duration,
+}
 
 /// Starts a background task. Without `dyn`, Tokio's task code would be compiled four times for each one.
 fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) {

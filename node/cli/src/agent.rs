@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use sd_notify::NotifyState;
 use starling_agent::{
-    ConfigSource, Node, PARCEL_VERSION, Parcel, Programs, StartError, Stopped, Successor, Unfinished,
+    ConfigSource, Cut, Node, PARCEL_VERSION, Parcel, Programs, StartError, Stopped, Successor, Unfinished,
 };
 use starling_config::{self as config, Config, ConfigError, Host, Loaded, Sources};
 use starling_host::fd_limit;
@@ -164,7 +164,7 @@ async fn serve(
 
     let mut ready = false;
     let mut moved = pin!(node.moved());
-    let successor = loop {
+    let signal = loop {
         tokio::select! {
             () = node.ready(), if !ready => {
                 ready = true;
@@ -182,10 +182,14 @@ async fn serve(
             )),
             name = signals.next() => {
                 tracing::info!(signal = name, "stopping: no new requests, open ones may finish");
-                break successor_after(name).await;
+                break name;
             }
         }
     };
+
+    // systemd announces a restart with SIGINT (`RestartKillSignal`).
+    let is_restart = signal == "SIGINT" && std::env::var_os("NOTIFY_SOCKET").is_some();
+    let successor = if is_restart { installed_successor().await } else { Successor::Unknown };
 
     // `NotifyState::ExtendTimeoutUsec` has 32 bits, which hold only 71 minutes.
     let extension = format!("EXTEND_TIMEOUT_USEC={}", (node.drain_timeout() + STOP_MARGIN).as_micros());
@@ -197,7 +201,15 @@ async fn serve(
                 FdStore::keep_parcel(&parcel);
             }
             tracing::info!(whole = drained.is_ok(), "stopped");
-            Ok(drained?)
+
+            match drained {
+                // Streams and long polls never finish, and must not make each routine restart fail.
+                Err(unfinished) if unfinished.cut == Cut::Streams || is_restart => {
+                    tracing::warn!("{unfinished}");
+                    Ok(())
+                }
+                drained => Ok(drained?),
+            }
         }
         name = signals.next() => {
             Err(Failure::new(Exit::Failed, format!("ended at once by a second signal ({name}): requests were cut"), ""))
@@ -205,13 +217,8 @@ async fn serve(
     }
 }
 
-/// systemd announces a restart with SIGINT (`RestartKillSignal`). The installed binary must take the parked connections: an
-/// older one would leave them hanging.
-async fn successor_after(signal: &str) -> Successor {
-    if signal != "SIGINT" || std::env::var_os("NOTIFY_SOCKET").is_none() {
-        return Successor::Unknown;
-    }
-
+/// The installed binary must take the parked connections: an older one would leave them hanging.
+async fn installed_successor() -> Successor {
     let mut installed = Command::new(std::env::args_os().next().unwrap_or_default());
     installed.args(["agent", "--resumes", &PARCEL_VERSION.to_string()]).stderr(Stdio::null());
     if matches!(tokio::task::spawn_blocking(move || installed.status()).await, Ok(Ok(status)) if status.success()) {

@@ -208,6 +208,8 @@ async fn buffered_http2_responses_reach_a_slow_reader_during_a_drain() {
     eventually("all responses are counted", done).await;
     assert_eq!(backend.requests().len(), STREAMS as usize);
     let draining = tokio::spawn(web.stop());
+    // The client pauses.
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     wait_for("all responses", until_ended(&mut stream, STREAMS)).await.unwrap();
     drop(stream);
     wait_for("the shutdown", draining).await.unwrap().unwrap();
@@ -242,32 +244,13 @@ async fn draining_node_waits_for_the_first_request_of_a_new_connection() {
 }
 
 #[tokio::test]
-async fn idle_tunnel_and_event_stream_do_not_delay_a_drain() {
-    let events = Backend::raw(|mut stream| async move {
-        read_head(&mut stream).await;
-        let head =
-            b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ntransfer-encoding: chunked\r\n\r\n3\r\none\r\n";
-        stream.write_all(head).await.unwrap();
-        let _ = stream.read(&mut [0; 1]).await;
-    })
-    .await;
-    let echo = Backend::echo("").await;
-    let mesh = TestMesh::new();
-    let web = mesh.node("web-1").with_listener("events").with_listener("db").with(LONG_TIMEOUTS).start();
-    let server = mesh
-        .node("all-1")
-        .offers("events", events.address)
-        .offers_protocol("db", echo.address, "tcp")
-        .with(LONG_TIMEOUTS)
-        .start();
-    web.wait_for_endpoints("events", 1).await;
-    web.wait_for_endpoints("db", 1).await;
-    let mut stream = send_bytes(web.listener("events"), b"GET / HTTP/1.1\r\nhost: events\r\n\r\n").await;
-    let mut pooled = send_bytes(web.listener("db"), b"x").await;
+async fn idle_tunnel_does_not_delay_a_drain() {
+    let (_mesh, orders, web) = pair_with(Backend::echo("").await.address, "protocol = \"tcp\"\n", "").await;
+    let mut pooled = send_bytes(web.listener("orders"), b"x").await;
     expect(&mut pooled, "x").await;
-    wait_for("the first event", read_head(&mut stream)).await;
+
     // A drain timeout would return an error.
-    assert_eq!(wait_for("the shutdown", server.stop()).await, Ok(()));
+    assert_eq!(wait_for("the shutdown", orders.stop()).await, Ok(()));
 }
 
 #[tokio::test]

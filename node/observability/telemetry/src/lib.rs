@@ -29,8 +29,8 @@ mod waiting_requests;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
@@ -108,6 +108,7 @@ pub struct Telemetry {
     authorization: AuthorizationCounts,
     recent_calls: RecentCalls,
     handed_over: AtomicU64,
+    is_stopped: AtomicBool,
     observers: Mutex<Vec<Observer>>,
 }
 
@@ -164,6 +165,7 @@ impl Telemetry {
             authorization: AuthorizationCounts::default(),
             recent_calls: RecentCalls::new(now),
             handed_over: AtomicU64::new(0),
+            is_stopped: AtomicBool::new(false),
             observers: Mutex::default(),
         })
     }
@@ -302,6 +304,11 @@ impl Telemetry {
     /// Records an opaque stream that moved to a dedicated TCP connection.
     pub fn on_handed_over(&self) {
         self.handed_over.fetch_add(1, Relaxed);
+    }
+
+    /// The node ends: requests that are cancelled from now on were cut off by it, and not by their clients.
+    pub fn on_stop(&self) {
+        self.is_stopped.store(true, Relaxed);
     }
 
     /// Records a datagram sent to another node.

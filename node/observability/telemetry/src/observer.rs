@@ -356,6 +356,13 @@ impl Running {
             }
         }
 
+        if record.error == Some(ErrorCode::Cancelled) && self.telemetry.is_stopped.load(Ordering::Relaxed) {
+            record.error = Some(ErrorCode::ConnectionLost);
+            if record.status == ErrorCode::Cancelled.status() {
+                record.status = ErrorCode::ConnectionLost.status();
+            }
+        }
+
         if let (Some(response), Delivery::Ordinary) = (&self.response, record.delivery) {
             record.delivery = if self.switched {
                 Delivery::Stream(response.began.duration_since(self.started))

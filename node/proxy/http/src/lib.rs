@@ -25,5 +25,5 @@ pub mod stream;
 
 pub use error_response::Failure;
 pub use response_headers::ResponseHeaders;
-pub use rewind::Rewind;
+pub use rewind::{Rewind, WriteProgress};
 pub use stream::{Stream, WriteQueue};

@@ -3,8 +3,8 @@
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::task::{Context, Poll};
 
 use bytes::{Buf, Bytes};
@@ -21,23 +21,43 @@ pub struct Rewind<S> {
     stream: S,
     /// Bytes read since the last yield.
     read_this_turn: usize,
-    written: Arc<AtomicU64>,
+    writes: Arc<WriteProgress>,
+}
+
+/// What the other side of a connection has accepted.
+#[derive(Debug, Default)]
+pub struct WriteProgress {
+    written: AtomicU64,
+    is_blocked: AtomicBool,
+}
+
+impl WriteProgress {
+    /// Bytes so far.
+    pub fn written(&self) -> u64 {
+        self.written.load(Relaxed)
+    }
+
+    /// Whether the last write or flush waits for the other side to read.
+    pub fn is_blocked(&self) -> bool {
+        self.is_blocked.load(Relaxed)
+    }
 }
 
 impl<S> Rewind<S> {
     /// `buffered` was read from `stream` before.
     pub fn new(buffered: Bytes, stream: S) -> Self {
-        Self { buffered, stream, read_this_turn: 0, written: Arc::default() }
+        Self { buffered, stream, read_this_turn: 0, writes: Arc::default() }
     }
 
-    /// Counter of the bytes written so far.
-    pub fn written(&self) -> Arc<AtomicU64> {
-        Arc::clone(&self.written)
+    /// Follows the writes to this connection.
+    pub fn write_progress(&self) -> Arc<WriteProgress> {
+        Arc::clone(&self.writes)
     }
 
     fn count_written(&self, polled: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        self.writes.is_blocked.store(polled.is_pending(), Relaxed);
         if let Poll::Ready(Ok(len)) = polled {
-            self.written.fetch_add(len as u64, Relaxed);
+            self.writes.written.fetch_add(len as u64, Relaxed);
         }
         polled
     }
@@ -84,7 +104,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Rewind<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
+        let polled = Pin::new(&mut self.stream).poll_flush(cx);
+        self.writes.is_blocked.store(polled.is_pending(), Relaxed);
+        polled
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

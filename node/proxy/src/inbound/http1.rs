@@ -214,7 +214,7 @@ async fn forward_response(
     observer.on_response_data(data.len());
     let no_body = next == Some(Piece::End);
     let mut is_complete = no_body || (next.is_none() && exchange.is_complete());
-    let has_unknown_length = head.content_length.is_none();
+    let _streaming = head.content_length.is_none().then(|| inbound.drain_hold.streaming());
     let head = hop_head(inbound, head, no_body);
     exchange
         .while_sending(send.send_head_and(head, data, is_complete))
@@ -228,14 +228,11 @@ async fn forward_response(
         let piece = if let Some(piece) = next.take() {
             piece
         } else {
-            let more = async {
-                tokio::select! {
-                    biased;
-                    piece = exchange.piece() => piece.map_err(exchange_failure),
-                    result = &mut disconnected => Err(cancelled(result.err().unwrap_or(StreamError::Closed))),
-                }
-            };
-            inbound.drain_hold.wait(has_unknown_length, more).await?
+            tokio::select! {
+                biased;
+                piece = exchange.piece() => piece.map_err(exchange_failure)?,
+                result = &mut disconnected => return Err(cancelled(result.err().unwrap_or(StreamError::Closed))),
+            }
         };
         is_complete = !matches!(piece, Piece::Data(_));
         let sent = match piece {

@@ -235,7 +235,7 @@ async fn forward_response(
     observer.on_response_data(len);
     let forwarded = ForwardedHeaders::new(&parts.headers);
     let content_length = headers::content_length(&parts.headers);
-    let has_unknown_length = content_length.is_none();
+    let _streaming = content_length.is_none().then(|| inbound.drain_hold.streaming());
     let lines = || forwarded.lines(|name| *name == header::CONTENT_LENGTH);
     let head = HopHead {
         status: parts.status.as_u16(),
@@ -265,7 +265,7 @@ async fn forward_response(
                     result = &mut disconnected => Err(cancelled(result.err().unwrap_or(StreamError::Closed))),
                 }
             });
-            inbound.drain_hold.wait(has_unknown_length, data).await?
+            data.await?
         };
         let Some(data) = data.transpose().map_err(to_failure)? else {
             let trailers = send_body.while_sending(body.trailers()).await;

@@ -232,11 +232,11 @@ pub(super) enum ExchangeFailure {
     DuringResponse(Failure),
 }
 
-/// Waits until a large response was received; any response, if the node is about to end.
+/// Waits until a large response was received; any response, if the node drains.
 pub(super) async fn wait_until_received(inbound: &InboundRequest, observer: RequestObserver, send: &SendHalf) {
     let bytes = observer.response_bytes();
     drop(observer);
-    if bytes > MAX_UNCONFIRMED_BYTES || inbound.context.state.drain.is_closing() {
+    if bytes > MAX_UNCONFIRMED_BYTES || inbound.drain_hold.is_draining() {
         let _ = send.stopped().await;
     }
 }

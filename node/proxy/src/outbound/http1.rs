@@ -519,7 +519,7 @@ impl Connection {
     async fn linger(&self) {
         let mut drain = self.context.state.drain.clone();
         let mut stops = pin!(async {
-            drain.started().await;
+            drain.closing().await;
             tokio::time::sleep(LINGER_DRAIN_TIMEOUT).await;
         });
         loop {

@@ -5,8 +5,8 @@
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::Duration;
 
 use crate::relay::{SendDataError, send_data_within};
@@ -24,7 +24,7 @@ use starling_http::error_response::{self, ErrorFormat};
 use starling_http::hop_body::HopBodyError;
 use starling_http::http2::{FrameFilter, InvalidFields, Peer, is_flood};
 use starling_http::http2_tunnel::Http2Tunnel;
-use starling_http::{Failure, Rewind, Stream, headers};
+use starling_http::{Failure, Rewind, Stream, WriteProgress, headers};
 use starling_proto::{ErrorCode, Rejected};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
@@ -55,8 +55,7 @@ const MAX_SEND_BUFFER: usize = 64 * 1024;
 /// (CVE-2023-44487).
 const MAX_PENDING_RESETS: usize = 32;
 
-/// Interval of the checks when the node stops. A connection without open requests is closed if its client reads nothing
-/// for two intervals.
+/// Interval of the checks when the node stops. A connection is closed after two intervals without anything to send.
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Number of premature stream resets that every connection may have.
@@ -74,8 +73,7 @@ struct Shared {
     /// Number of open streams.
     streams: AtomicUsize,
     resets: ResetCounter,
-    /// Bytes that the client has accepted.
-    written: Arc<AtomicU64>,
+    writes: Arc<WriteProgress>,
 }
 
 /// Serves one connection. `buffered`: bytes that were read from it before.
@@ -113,7 +111,7 @@ where
                 route,
                 streams: AtomicUsize::new(0),
                 resets: ResetCounter::default(),
-                written,
+                writes,
             });
             return Stage::last(async move { accept(&mut connection, &shared, &settings.limits).await });
         }
@@ -155,7 +153,7 @@ where
     let mut opened = 0;
     let period = limits.header_timeout;
     let mut check_interval = tokio::time::interval_at(Instant::now() + period, period);
-    let mut _closing = None;
+    let mut closing_hold = None;
     loop {
         tokio::select! {
             biased;
@@ -202,15 +200,16 @@ where
             () = &mut closing, if !is_draining => {
                 is_draining = true;
                 connection.graceful_shutdown();
-                // The last responses may still be in transit. The node does not wait for a client that neither reads
-                // them nor disconnects.
-                _closing = Some(shared.context.state.drain.hold());
+                // The ends of the last responses may still wait for the client.
+                let hold = shared.context.state.drain.hold();
+                closing_hold = Some((hold.streaming(), hold));
                 check_interval = tokio::time::interval_at(Instant::now() + DRAIN_CHECK_INTERVAL, DRAIN_CHECK_INTERVAL);
             }
             _ = check_interval.tick() => {
-                // Data of finished streams may still wait to be sent: `h2` does not tell when all of it was.
-                let previously_written = std::mem::replace(&mut written, shared.written.load(Relaxed));
-                let is_done = is_draining && shared.streams.load(Relaxed) == 0;
+                // A client that pauses has until the end of the drain. Otherwise, it would keep unread data here for ever.
+                let awaits_reader = closing_hold.is_some() && (connection.has_streams() || shared.writes.is_blocked());
+                let previously_written = std::mem::replace(&mut written, shared.writes.written());
+                let is_done = is_draining && shared.streams.load(Relaxed) == 0 && !awaits_reader;
                 let was_flushing = std::mem::replace(&mut is_flushing, is_done);
                 if was_flushing && is_flushing && written == previously_written {
                     // The client received GOAWAY and did not disconnect.
@@ -443,7 +442,8 @@ async fn send(
     drain_hold: &DrainHold,
 ) -> Result<(), StreamReset> {
     let mut body = Pin::new(&mut body);
-    let (deadline, is_endless) = (body.deadline(), body.size_hint().exact().is_none());
+    let _streaming = body.size_hint().exact().is_none().then(|| drain_hold.streaming());
+    let deadline = body.deadline();
     let is_external = body.is_external();
     let is_empty = body.is_end_stream();
     let sent = respond.send_response(new_head(head.status, head.headers.into_map()), is_empty);
@@ -452,14 +452,11 @@ async fn send(
         return Ok(());
     }
     loop {
-        let frame = async {
-            tokio::select! {
-                biased;
-                frame = poll_fn(|cx| body.as_mut().poll_frame(cx)) => Ok(frame),
-                _ = poll_fn(|cx| stream.poll_reset(cx)) => Err(StreamReset::DuringResponse),
-            }
+        let frame = tokio::select! {
+            biased;
+            frame = poll_fn(|cx| body.as_mut().poll_frame(cx)) => frame,
+            _ = poll_fn(|cx| stream.poll_reset(cx)) => return Err(StreamReset::DuringResponse),
         };
-        let frame = drain_hold.wait(is_endless, frame).await?;
         match frame.transpose() {
             Ok(None) => return Ok(stream.send_data(Bytes::new(), true)?),
             Ok(Some(frame)) => match frame.into_data() {

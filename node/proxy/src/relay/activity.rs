@@ -81,6 +81,7 @@ impl ActivityTracker {
                     let has_responded = || *self.is_answered.lock() == Some(true);
                     let pause = tokio::time::timeout(IDLE_INTERVAL, last_pause(drain_hold, counts, has_responded));
                     if Box::pin(pause).await.is_ok() {
+                        drain_hold.on_aborted();
                         return;
                     }
                 } else {
@@ -140,7 +141,8 @@ mod tests {
         };
         let stopping = async {
             sleep(Duration::from_secs(25)).await;
-            signal.finish(false, Instant::now(), async |_| ()).await;
+            signal.start(Instant::now());
+            signal.finish(false, async |_| ()).await;
         };
         tokio::select! {
             () = last_pause(&hold, &counts, || responded_at.get().is_some()) => {}

@@ -144,6 +144,7 @@ impl<'s> Writer<'s> {
             self.stream.set_incomplete(true);
         }
 
+        let _streaming = (framing != BodyFraming::Length).then(|| drain_hold.streaming());
         let deadline = body.deadline();
         let mut body = Pin::new(&mut body);
         // Available body data is sent together with the head.
@@ -161,7 +162,7 @@ impl<'s> Writer<'s> {
                 frame
             } else {
                 self.flush_until(deadline).await?;
-                drain_hold.wait(framing != BodyFraming::Length, self.next_frame(body.as_mut(), reader)).await?
+                self.next_frame(body.as_mut(), reader).await?
             };
             let is_last = self.queue_frame(frame, framing);
             if matches!(is_last, Ok(false)) && !(framing == BodyFraming::Length && body.is_end_stream()) {
