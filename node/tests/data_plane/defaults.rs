@@ -8,8 +8,9 @@ use http::Response;
 use starling_admin::EndpointState;
 
 use super::backend::{Backend, full, holding_backend, status_backend};
-use super::client::{get, post, with_headers};
-use super::nodes::{TestMesh, TestNode, eventually, pair_with, trio, wait_for};
+use super::client::{exchange, get, post, with_headers};
+use super::http2::{connect, fetch, h2_backend, request};
+use super::nodes::{TestMesh, TestNode, eventually, pair, pair_with, pair_with_protocol, trio, wait_for};
 
 /// Sends POSTs of changing users until the condition holds.
 async fn post_until(web: &TestNode, what: &str, condition: impl Fn() -> bool) {
@@ -103,4 +104,55 @@ async fn response_with_retry_after_is_retried_only_if_the_user_has_listed_its_st
         assert_eq!(web.call(get("/")).await.header("retry-after"), Some("30"));
         assert_eq!(backend.requests().len(), runs);
     }
+}
+
+#[tokio::test]
+async fn gateway_timeout_is_retried_only_if_the_user_has_listed_it() {
+    for (service, expected) in [("", 1), ("route = { retry_on = [502, 503, 504] }\n", 3)] {
+        let (backend, runs) = status_backend(504).await;
+        let (_mesh, _orders, web) = pair_with(backend.address, service, "").await;
+
+        assert_eq!(web.call(get("/")).await.status, 504);
+        assert_eq!(runs.load(Relaxed), expected);
+    }
+}
+
+#[tokio::test]
+async fn program_is_told_to_close_its_connection_if_the_client_does() {
+    let backend = Backend::fixed("ok").await;
+    let (_mesh, _orders, web) = pair(backend.address).await;
+
+    for request in
+        ["GET / HTTP/1.0\r\n\r\n", "POST / HTTP/1.1\r\nhost: orders\r\nconnection: close\r\ncontent-length: 1\r\n\r\nx"]
+    {
+        assert!(exchange(web.listener("orders"), request).await.ends_with("ok"));
+        assert_eq!(backend.last().header("connection"), Some("close"), "{request}");
+    }
+
+    assert_eq!(web.call(get("/")).await.status, 200);
+    assert_eq!(backend.last().header("connection"), None);
+}
+
+#[tokio::test]
+async fn call_passes_a_thousand_long_polls_on_its_http2_connection() {
+    // More than one connection between nodes carries.
+    const POLLS: usize = 1_100;
+    static HELD: AtomicUsize = AtomicUsize::new(0);
+
+    let backend = h2_backend(|request, mut respond| async move {
+        if request.uri().path() == "/poll" {
+            HELD.fetch_add(1, Relaxed);
+            std::future::pending::<()>().await;
+        }
+        respond.send_response(Response::new(()), true).unwrap();
+    })
+    .await;
+    let (_mesh, _orders, web) = pair_with_protocol(backend.address, "http2").await;
+
+    let sender = connect(web.listener("orders")).await;
+    let _polls: Vec<_> =
+        (0..POLLS).map(|_| sender.clone().send_request(request("POST", "/poll"), true).unwrap()).collect();
+    eventually("all polls wait at the program", || HELD.load(Relaxed) == POLLS).await;
+
+    assert_eq!(fetch(&mut sender.clone(), request("POST", "/signal")).await.status(), 200);
 }

@@ -291,6 +291,14 @@ impl NodeSetup {
         let index = self.listeners.iter().position(|name| *name == service).unwrap();
         SocketAddr::new(self.ip, listener_port(index))
     }
+
+    /// See [`TestNode::starling`].
+    pub(crate) async fn starling(&self, command: &str) -> CommandOutput {
+        let mut command = self.node.command(&command.split(' ').collect::<Vec<_>>());
+        let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
+        let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        CommandOutput { code: output.status.code(), stdout, stderr }
+    }
 }
 
 impl TestNode {
@@ -333,10 +341,7 @@ impl TestNode {
 
     /// Runs a command at this node. Its arguments are separated by spaces.
     pub(crate) async fn starling(&self, command: &str) -> CommandOutput {
-        let mut command = self.setup.node.command(&command.split(' ').collect::<Vec<_>>());
-        let output = tokio::task::spawn_blocking(move || command.output()).await.unwrap().unwrap();
-        let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-        CommandOutput { code: output.status.code(), stdout, stderr }
+        self.setup.starling(command).await
     }
 
     /// Sends a request to the listener for `orders`.
@@ -447,7 +452,8 @@ impl NodeBuilder<'_> {
         self.spawn_under(&["sh", "-c", &format!("ulimit -n {descriptors} && exec \"$@\""), "sh"])
     }
 
-    fn spawn_under(self, wrapper: &[&str]) -> Process {
+    /// Starts the node as the child of a command, such as `env`.
+    pub(crate) fn spawn_under(self, wrapper: &[&str]) -> Process {
         let (setup, _) = self.write();
         Process { agent: setup.node.start(wrapper).unwrap(), setup }
     }

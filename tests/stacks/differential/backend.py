@@ -9,10 +9,10 @@ import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
-from . import http_transport
+from . import http_transport, single_thread
 from .caller import Caller
 from .journal import Journal, Run
-from .plan import BACKEND_PORTS, Plan, Response, Route, Server
+from .plan import BACKEND_PORTS, WORKER_PORT_OFFSET, Plan, Response, Route, Server
 
 
 class Backend:
@@ -52,6 +52,10 @@ class Backend:
                 await http_transport.serve(port, self.handle)
             case Server.SERIAL_HTTP:
                 await http_transport.serve_serially(port, self.handle)
+            case Server.SINGLE_THREAD:
+                await single_thread.serve(port, self.handle)
+            case Server.NGINX:
+                await http_transport.serve(port + WORKER_PORT_OFFSET, self.handle)
             case Server.GRPC:
                 # Importing grpcio takes longer than the rest of the start.
                 from . import grpc_transport

@@ -42,6 +42,8 @@ def encode_request(request: Request, traceparent: str | None) -> bytes:
     head = [f"{request.method} /{request.traffic}?id={request.id} HTTP/1.1", f"Host: {AUTHORITY}"]
     if request.sends_deadline:
         head.append(f"starling-timeout: {request.timeout * 1000:.0f}ms")
+    if request.closes:
+        head.append("Connection: close")
     if traceparent:
         head.append(f"traceparent: {traceparent}")
 
@@ -58,16 +60,16 @@ class HttpChannel:
     async def send(self, request: Request, traceparent: str | None, on_response: Callable[[], None]) -> None:
         try:
             async with asyncio.timeout(request.timeout):
-                await self.exchange(encode_request(request, traceparent), on_response)
+                await self.exchange(request, traceparent, on_response)
         except TimeoutError as error:
             raise RequestFailed("timeout") from error
         except (OSError, EOFError) as error:
             raise RequestFailed("connection") from error
 
-    async def exchange(self, request: bytes, on_response: Callable[[], None]) -> None:
+    async def exchange(self, request: Request, traceparent: str | None, on_response: Callable[[], None]) -> None:
         reader, writer = await self.connection()
         try:
-            writer.write(request)
+            writer.write(encode_request(request, traceparent))
             (_, status, *_), headers = await read_head(reader)
             if status == "200":
                 on_response()
@@ -76,7 +78,7 @@ class HttpChannel:
             writer.transport.abort()
             raise
 
-        if headers.get("connection") == "close":
+        if request.closes or headers.get("connection") == "close":
             writer.close()
         else:
             self.idle.append((reader, writer))

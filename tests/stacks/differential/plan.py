@@ -19,12 +19,16 @@ class Route(StrEnum):
 # Each route has its own port and workers at every instance, so all routes can meet the same fault at the same time.
 BACKEND_PORTS = {Route.DIRECT: 8081, Route.HAPROXY: 8082, Route.STARLING: 8083}
 HAPROXY_PORT = 8000
+# Behind nginx, the workers of a route listen this much higher.
+WORKER_PORT_OFFSET = 100
 
 
 class Server(Enum):
     HTTP = auto()
     GRPC = auto()
     SERIAL_HTTP = auto()  # One connection at a time, with an accept queue of 5.
+    SINGLE_THREAD = auto()  # Python's `http.server` with keep-alive: it waits on an idle connection while others queue.
+    NGINX = auto()  # HTTP behind nginx, which responds with 504 after 3 s. The work goes on.
 
 
 @dataclass(frozen=True)
@@ -52,6 +56,7 @@ class Request:
     method: str
     timeout: float
     sends_deadline: bool
+    closes: bool
     size: int  # Of its body.
     response: Response
     response_by_instance: dict[str, Response]

@@ -7,7 +7,7 @@ from pathlib import Path
 from testnet import Host, until
 
 from . import link
-from .plan import AUTHORITY, BACKEND_PORTS, HAPROXY_PORT, SERVICE, Plan, Route, Server
+from .plan import AUTHORITY, BACKEND_PORTS, HAPROXY_PORT, SERVICE, WORKER_PORT_OFFSET, Plan, Route, Server
 
 
 def start_module(host: Host, module: str) -> None:
@@ -24,7 +24,29 @@ def wait_for_ports(host: Host, ports: Iterable[int]) -> None:
 
 def start_backend(host: Host) -> None:
     start_module(host, "backend")
-    wait_for_ports(host, BACKEND_PORTS.values())
+    offset = WORKER_PORT_OFFSET if "nginx" in host.programs else 0
+    wait_for_ports(host, [port + offset for port in BACKEND_PORTS.values()])
+
+
+def start_nginx(host: Host) -> None:
+    """Listens on the ports of the instance. Call it before `start_backend`."""
+    servers = "".join(
+        f"server {{ listen {port}; location / {{ proxy_pass http://127.0.0.1:{port + WORKER_PORT_OFFSET}; }} }}\n"
+        for port in BACKEND_PORTS.values()
+    )
+    temporary_files = "".join(f"{kind}_temp_path /run;\n" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    host.write("/run/nginx.conf", f"""
+        daemon off;
+        master_process off;
+        pid /run/nginx.pid;
+        events {{}}
+        http {{
+            access_log off;
+            proxy_read_timeout 3s;
+            {temporary_files}
+            {servers}
+        }}""")
+    host.start("nginx", "nginx", "-e", "stderr", "-c", "/run/nginx.conf")
 
 
 def start_agent(host: Host) -> None:
@@ -57,6 +79,10 @@ def set_carrier(host: Host, carrier: str) -> None:
     host.write("/etc/starling/conf.d/carrier.toml", f'mesh.carrier = "{carrier}"')
 
 
+def set_shards(host: Host, shards: int) -> None:
+    host.write("/etc/starling/conf.d/shards.toml", f"node.shards = {shards}")
+
+
 def declare_service(host: Host, protocol: str, settings: str) -> None:
     host.write("/etc/starling/conf.d/service.toml", f"""
         [[service]]
@@ -70,6 +96,8 @@ def declare_service(host: Host, protocol: str, settings: str) -> None:
 
 def start_haproxy(host: Host, plan: Plan) -> None:
     protocol = "proto h2" if plan.server is Server.GRPC else ""
+    # By default, HAProxy keeps the connection that its client has closed, and so blocks this server.
+    options = "option http-server-close" if plan.server is Server.SINGLE_THREAD else ""
     servers = "".join(f"server {address} {address}:{BACKEND_PORTS[Route.HAPROXY]} {protocol}\n" for address in plan.instance_addresses)
     host.write("/run/haproxy.cfg", f"""
         global
@@ -80,6 +108,7 @@ def start_haproxy(host: Host, plan: Plan) -> None:
             bind 127.0.0.1:{HAPROXY_PORT} {protocol}
             balance leastconn
             option redispatch
+            {options}
             timeout connect 5s
             timeout client 5m
             timeout server 5m

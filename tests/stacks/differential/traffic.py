@@ -50,6 +50,7 @@ class Traffic:
     requests_per_client: int = 1
     timeout: float = 30
     sends_deadline: bool = False  # Declares the timeout to the mesh. gRPC always does.
+    closes: bool = False  # Sends `Connection: close`.
     status: int = 200
     stream: Duration = 0
     request_size: int = 2  # Bytes, over HTTP/1.1 only.
@@ -79,6 +80,7 @@ def generate(classes: Sequence[Traffic], callers: Sequence[str], seed: int) -> I
             method=traffic.method,
             timeout=traffic.timeout,
             sends_deadline=traffic.sends_deadline,
+            closes=traffic.closes,
             size=traffic.request_size,
             response=Response(sample(traffic.work), traffic.status, sample(traffic.stream), traffic.response_size),
             response_by_instance=traffic.response_by_instance,

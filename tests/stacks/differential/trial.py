@@ -10,7 +10,7 @@ from testnet import MAX_WAIT_SECONDS, until
 from . import programs
 from .caller import READY_FILE, START_SIGNAL
 from .journal import Journal, Outcome
-from .plan import SERVICE, Plan, Route
+from .plan import SERVICE, Plan, Route, Server
 from .traffic import generate
 from .workloads import WORKLOADS, Workload
 
@@ -31,8 +31,12 @@ def set_up(mesh: Mesh, workload: Workload, seed: int) -> Plan:
 
     for host in instances:
         programs.declare_service(host, workload.protocol(), workload.settings)
+        if workload.server is Server.NGINX:
+            programs.start_nginx(host)
         programs.start_backend(host)
     for host in callers + instances:
+        if workload.shards:
+            programs.set_shards(host, workload.shards)
         programs.set_carrier(host, workload.carrier)
         programs.start_agent(host)
 

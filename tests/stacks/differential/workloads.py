@@ -29,6 +29,7 @@ class Workload:
     settings: str = ""  # Further keys of [[service]].
     link: Link | None = None  # Needs a single caller.
     carrier: str = "auto"
+    shards: int | None = None  # Of each agent.
     is_opaque: bool = False  # The mesh carries connections instead of requests.
 
     def protocol(self) -> str:
@@ -202,6 +203,17 @@ WORKLOADS = {
         Traffic("long-poll", GET, steady(10, 6, 12), uniform(10, 12), requests_per_client=3),
         Traffic("api", GET, poisson(1, 0, 44), 0.02),
     ]),
+    "long-poll-grpc": Workload(
+        [Traffic("poll", POST, steady(100, 2, 6), 12), Traffic("signal", POST, steady(2, 0, 14), 0.02, timeout=3)],
+        server=Server.GRPC,
+    ),
+    "nginx-timeout": Workload(
+        [
+            Traffic("cheap", GET, steady(10, 0, 20), 0.02),
+            Traffic("report", GET, at(5.05, clients=2), 12, fails_directly=True),
+        ],
+        instances=3, workers=2, server=Server.NGINX,
+    ),
     "step-deadline": Workload([
         Traffic("before", GET, steady(7, 0, 10), 0.02, timeout=1, sends_deadline=True),
         Traffic("slow", GET, steady(7, 10, 32), 0.52, timeout=1, sends_deadline=True),
@@ -232,6 +244,10 @@ WORKLOADS = {
         instances=4, workers=8,
     ),
     "backlog": Workload([Traffic("burst", POST, at(1, clients=30), 0.1, timeout=120)], server=Server.SERIAL_HTTP),
+    "single-thread": Workload(
+        [Traffic("get", GET, poisson(30, 0, 20), 0.003, timeout=3, closes=True)],
+        callers=3, server=Server.SINGLE_THREAD, shards=8,
+    ),
     "overload": Workload(
         [
             Traffic("before", GET, steady(8, 0, 5), 0.2, timeout=3),
