@@ -2,6 +2,8 @@
 //! It uses `h2`, the layer below hyper, since hyper forwards neither interim responses nor the reason of a reset
 //! (decision 15).
 
+mod turns;
+
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -29,6 +31,7 @@ use starling_proto::{ErrorCode, Rejected};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
+use self::turns::{TURNS, Turn, Turns};
 use crate::outbound::detect::Undetected;
 use crate::outbound::request_body::{Http2Body, RequestBody};
 use crate::outbound::request_head::SwitchTo;
@@ -74,6 +77,7 @@ struct Shared {
     streams: AtomicUsize,
     resets: ResetCounter,
     writes: Arc<WriteProgress>,
+    turns: Turns,
 }
 
 /// Serves one connection. `buffered`: bytes that were read from it before.
@@ -112,6 +116,7 @@ where
                 streams: AtomicUsize::new(0),
                 resets: ResetCounter::default(),
                 writes,
+                turns: Turns::new(),
             });
             return Stage::last(async move { accept(&mut connection, &shared, &settings.limits).await });
         }
@@ -173,14 +178,13 @@ where
                         }
                         ResetAction::Drain | ResetAction::Keep => {}
                     }
-                    shared.streams.fetch_add(1, Relaxed);
+                    let needs_turn = shared.streams.fetch_add(1, Relaxed) >= TURNS && limits.streams.is_none();
                     shared.caller.activity.busy();
                     let (shared, drain_hold) = (Arc::clone(shared), shared.context.state.drain.hold());
                     // Boxed, because the runtime copies a spawned future about ten times.
                     tokio::spawn(crate::pin_in_place(|| async move {
-                        let Shared { context, caller, route, .. } = &*shared;
                         let started = Instant::now();
-                        match serve_request(context, caller, route, request, respond, &drain_hold).await {
+                        match serve_request(&shared, request, respond, needs_turn, &drain_hold).await {
                             Ok(()) => {}
                             Err(StreamReset::BeforeResponse) => shared.resets.on_reset(started.elapsed()),
                             Err(StreamReset::DuringResponse) => {
@@ -265,20 +269,29 @@ impl From<h2::Error> for StreamReset {
 /// # Errors
 /// If the client reset it before the whole response was sent.
 async fn serve_request(
-    context: &Arc<Context>,
-    caller: &Caller,
-    route: &ListenerRoute,
+    shared: &Shared,
     request: Request<RecvStream>,
     mut respond: SendResponse<Bytes>,
+    needs_turn: bool,
     drain_hold: &DrainHold,
 ) -> Result<(), StreamReset> {
+    let Shared { context, caller, route, turns, writes, .. } = shared;
+    let mut turn = Turn::default();
+    if needs_turn {
+        turn = tokio::select! {
+            biased;
+            turn = Box::pin(turns.take(|| writes.is_blocked())) => turn,
+            _ = poll_fn(|cx| respond.poll_reset(cx)) => return Err(StreamReset::BeforeResponse),
+        };
+    }
+
     let error_format = ErrorFormat::from_headers(request.headers());
     let (mut parts, recv) = request.into_parts();
     parts.version = Version::HTTP_2;
     let is_head = parts.method == Method::HEAD;
     if let Err(failure) = check_head(context, &mut parts) {
         let response = response::error_response(&failure, "", error_format);
-        return send(context, adapt(response, is_head), error_format, respond, drain_hold).await;
+        return send(context, adapt(response, is_head), error_format, respond, turn, drain_hold).await;
     }
 
     let is_upgrade = parts.extensions.get::<h2::ext::Protocol>().is_some();
@@ -292,17 +305,23 @@ async fn serve_request(
     let request_headers = if is_upgrade { to_http1_upgrade(&mut parts) } else { HeaderMap::new() };
     let interim_responses = InterimResponses::new();
     let request = Request::from_parts(parts, body);
-    let response = wait_for_response(context, caller, route, request, &interim_responses, &mut respond).await?;
+    let response =
+        wait_for_response(context, caller, route, request, &interim_responses, &mut respond, &mut turn).await?;
+    if !matches!(response, ProxyResponse::Complete(_)) {
+        // A tunnel may stay open for days.
+        turn = Turn::default();
+    }
+
     match (response, recv) {
         (ProxyResponse::Complete(response), _) => {
-            send(context, adapt(response, is_head), error_format, respond, drain_hold).await
+            send(context, adapt(response, is_head), error_format, respond, turn, drain_hold).await
         }
         (ProxyResponse::Tunnel(head, tunnel), Some(recv)) => {
             let head = match tunnel_head(head, &request_headers, is_upgrade) {
                 Ok(head) => head,
                 Err(failure) => {
                     let response = response::error_response(&failure, "", error_format);
-                    return send(context, response, error_format, respond, drain_hold).await;
+                    return send(context, response, error_format, respond, turn, drain_hold).await;
                 }
             };
             if let Ok(stream) = respond.send_response(head, false) {
@@ -406,6 +425,7 @@ async fn wait_for_response(
     request: Request<RequestBody>,
     interim_responses: &InterimResponses,
     respond: &mut SendResponse<Bytes>,
+    turn: &mut Turn<'_>,
 ) -> Result<ProxyResponse, StreamReset> {
     let mut pending_response =
         crate::pin_in_place(|| dispatch::dispatch(context, caller, route, request, interim_responses));
@@ -415,6 +435,7 @@ async fn wait_for_response(
             response = &mut pending_response => Some(response),
             () = interim_responses.arrived() => None,
             _ = poll_fn(|cx| respond.poll_reset(cx)) => return Err(StreamReset::BeforeResponse),
+            never = turn.wait_for_service() => match never {},
         };
         for interim in interim_responses.take() {
             // Interim responses are optional, so errors are ignored.
@@ -439,6 +460,7 @@ async fn send(
     ClientResponse { head, mut body }: ClientResponse,
     error_format: ErrorFormat,
     mut respond: SendResponse<Bytes>,
+    mut turn: Turn<'_>,
     drain_hold: &DrainHold,
 ) -> Result<(), StreamReset> {
     let mut body = Pin::new(&mut body);
@@ -456,6 +478,7 @@ async fn send(
             biased;
             frame = poll_fn(|cx| body.as_mut().poll_frame(cx)) => frame,
             _ = poll_fn(|cx| stream.poll_reset(cx)) => return Err(StreamReset::DuringResponse),
+            never = turn.wait_for_service() => match never {},
         };
         match frame.transpose() {
             Ok(None) => return Ok(stream.send_data(Bytes::new(), true)?),
