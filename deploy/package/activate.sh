@@ -19,6 +19,12 @@ fi
 install -d -o starling -g starling /var/lib/starling
 install -d -o starling -g starling -m 750 /var/log/starling
 
+# Older versions wrote the range only to conf.d, which configuration management may purge.
+range=$(grep -xs 'dns.vip_range = "[0-9./]*"' /etc/starling/conf.d/00-vip-range.toml || true)
+if [ -n "$range" ] && [ ! -e /etc/starling/vip-range.toml ]; then
+	echo "$range" | install -m 644 /dev/stdin /etc/starling/vip-range.toml
+fi
+
 # Units that an administrator has disabled stay disabled in an upgrade.
 if [ "${1:-}" != upgrade ]; then
 	systemctl --quiet enable starling-shut.service starling-capture-restore.path starling-capture.service starling-capture-keep.service \

@@ -199,7 +199,7 @@ pub(crate) fn publish_expiry(certificates: &[Certificate]) {
 /// Logs a daily warning for each certificate that expires soon. Runs until `stop`.
 pub(crate) async fn log_warnings(state: Arc<State>, manager: Arc<IdentityManager>, stop: CancellationToken) {
     let mut warned: Vec<(PathBuf, SystemTime, SystemTime)> = Vec::new();
-    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+    let mut ticks = crate::ticks::every(CHECK_INTERVAL);
     let mut renewals = state.proxy.identity.subscribe();
     loop {
         tokio::select! {

@@ -27,7 +27,7 @@ use starling_logs::{ServiceLog, Source};
 use starling_proto::PortGuard;
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 
 use self::compose_names::ComposeNames;
@@ -124,10 +124,8 @@ impl Containers {
     pub(crate) async fn run(mut self, node: Workloads) {
         let mut policy_changes = node.policy_changes();
         let mut services = node.state.discovery.subscribe();
-        let mut reconnects = tokio::time::interval(RECONNECT_INTERVAL);
-        reconnects.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut rechecks = tokio::time::interval(RECHECK_INTERVAL);
-        rechecks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut reconnects = crate::ticks::every(RECONNECT_INTERVAL);
+        let mut rechecks = crate::ticks::every(RECHECK_INTERVAL);
 
         loop {
             let is_connected = self.connector.is_some();

@@ -35,6 +35,7 @@ mod sites;
 mod start_gate;
 mod state;
 mod syn_filters;
+mod ticks;
 mod traceparent;
 mod traffic_capture;
 mod updates;

@@ -31,7 +31,7 @@ pub(crate) async fn follow_services(
     let mut previous = PreviousServices::new(Arc::clone(&membership.previous_catalog().services));
     drop(membership);
 
-    let mut sweeps = tokio::time::interval(Clusters::SWEEP_INTERVAL);
+    let mut sweeps = crate::ticks::every(Clusters::SWEEP_INTERVAL);
     sweeps.reset();
     let mut has_loaded = false;
     let seed_deadline = discovery.started + SEED_TIMEOUT;

@@ -134,7 +134,7 @@ impl State {
 
     /// Keeps the status of gossip, the member list version and the readiness up to date. Runs until `stop`.
     pub(crate) async fn keep_current(self: Arc<Self>, stop: CancellationToken) {
-        let mut ticks = tokio::time::interval(STATUS_INTERVAL);
+        let mut ticks = crate::ticks::every(STATUS_INTERVAL);
         let mut views = self.membership.subscribe();
         let mut view = Arc::clone(&views.borrow_and_update());
         loop {

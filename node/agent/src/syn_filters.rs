@@ -66,7 +66,7 @@ impl SynFilters {
 
     async fn follow(self, discovery: Arc<Discovery>) {
         let mut services = discovery.subscribe();
-        let mut renewals = tokio::time::interval(RENEWAL_INTERVAL);
+        let mut renewals = crate::ticks::every(RENEWAL_INTERVAL);
 
         loop {
             tokio::select! {

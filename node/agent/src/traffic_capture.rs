@@ -114,7 +114,7 @@ impl CaptureStatus {
             (state.redirected.replace(redirected), state.missed)
         };
         // Back off exponentially: there may be no service that restores the rules.
-        if missed.is_power_of_two() && !self.stop.is_cancelled() && capture::has_resolver_entry() {
+        if missed.is_power_of_two() && !self.stop.is_cancelled() && capture::is_installed() {
             request_rules();
         }
         match (before, redirected) {
@@ -135,7 +135,7 @@ impl CaptureStatus {
     /// service names. `intercepts` passes the state to the DNS server. `has_ipv6`: that server also listens on `::1`.
     pub(crate) async fn intercept_dns(self: Arc<Self>, intercepts: Arc<AtomicBool>, has_ipv6: bool) {
         let Ok(registrar) = Registrar::open(self.range) else { return };
-        let mut ticks = tokio::time::interval(REGISTER_INTERVAL);
+        let mut ticks = crate::ticks::every(REGISTER_INTERVAL);
         let (mut registrations, mut arrives) = (0_u32, false);
         while let Some(_tick) = self.stop.run_until_cancelled(ticks.tick()).await {
             if !registrar.takes_nameservers() {
@@ -170,7 +170,7 @@ impl CaptureStatus {
 
     /// Periodically resolves a name of the mesh through the system resolver.
     pub(crate) async fn monitor_lookups(self: Arc<Self>) {
-        let mut ticks = tokio::time::interval(LOOKUP_INTERVAL);
+        let mut ticks = crate::ticks::every(LOOKUP_INTERVAL);
         while self.has_dns.load(Ordering::Relaxed) && self.stop.run_until_cancelled(ticks.tick()).await.is_some() {
             let finds = self.names_resolve().await;
             let before = self.state.lock().names_resolve.replace(finds);
@@ -237,6 +237,10 @@ impl CaptureStatus {
 
     async fn check_redirect(&self) -> CheckReport {
         let redirected = capture::redirect_works(self.range).await;
+        if redirected && !capture::redirect_covers(self.range).await {
+            let found = format!("the redirect is installed for another range than dns.vip_range, {}", self.range);
+            return CheckReport::warning("capture", found, self.install_command());
+        }
         if !redirected && capture::is_loopback_untracked(self.range).await {
             let found = "the redirect has no effect: connection tracking is off for the loopback interface";
             let hint = "remove the firewall's notrack rules for lo: see `nft list ruleset` or `iptables -t raw -S`";
@@ -291,7 +295,7 @@ pub(crate) fn request_rules() {
 
 /// Redirects traffic to the configured ports while the node runs. `listen` is the capture port.
 pub(crate) async fn keep_configured_ports(registrars: Vec<Registrar>, listen: u16) {
-    let mut ticks = tokio::time::interval(REGISTER_INTERVAL);
+    let mut ticks = crate::ticks::every(REGISTER_INTERVAL);
     loop {
         ticks.tick().await;
         for registrar in &registrars {
@@ -371,7 +375,7 @@ impl Redirects {
 
     /// Renews the leases until [`Redirects::end`]. Uses another thread, because the kernel may take 20 ms.
     pub(crate) async fn keep_active(self: Arc<Self>) {
-        let mut ticks = tokio::time::interval(LEASE_RENEWAL_INTERVAL);
+        let mut ticks = crate::ticks::every(LEASE_RENEWAL_INTERVAL);
         while !self.leases.is_empty() && self.stop.run_until_cancelled(ticks.tick()).await.is_some() {
             let this = Arc::clone(&self);
             let _renewed = tokio::task::spawn_blocking(move || this.renew()).await;

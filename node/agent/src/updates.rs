@@ -64,8 +64,7 @@ impl TripLog {
 pub(crate) async fn exchange_breaker_trips(proxy: Arc<ProxyState>, membership: Membership, recorder: Arc<Recorder>) {
     let mut remote_trips = membership.breaker_events();
     let mut log = TripLog::default();
-    let mut ticks = tokio::time::interval(TRIP_POLL_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = crate::ticks::every(TRIP_POLL_INTERVAL);
     loop {
         tokio::select! {
             _ = ticks.tick() => {
@@ -108,8 +107,7 @@ pub(crate) async fn exchange_breaker_trips(proxy: Arc<ProxyState>, membership: M
 pub(crate) async fn publish_load(proxy: Arc<ProxyState>, membership: Membership) {
     let mut published = v1::LoadSummary::default();
     let mut host = HostLoad::default();
-    let mut ticks = tokio::time::interval(LOAD_INTERVAL);
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut ticks = crate::ticks::every(LOAD_INTERVAL);
     loop {
         ticks.tick().await;
         proxy.downstream_retries.remove_ended(&proxy.discovery.clusters.load(), Instant::now());

@@ -107,7 +107,7 @@ impl Vips {
 
         // An interval's first tick can lose the race against the services, and the node would bind redirected addresses.
         self.probe_redirects().await;
-        let mut ticks = tokio::time::interval(PROBE_INTERVAL);
+        let mut ticks = crate::ticks::every(PROBE_INTERVAL);
         ticks.reset();
 
         let mut waiting = Vec::new();
@@ -138,7 +138,8 @@ impl Vips {
 
     async fn probe_redirects(&self) {
         dial::read_redirect_timeout();
-        let redirected = capture::redirect_works(self.proxy.discovery.vips.range()).await;
+        let range = self.proxy.discovery.vips.range();
+        let redirected = capture::redirect_works(range).await && capture::redirect_covers(range).await;
         let udp_redirected = self.registrar.as_ref().is_some_and(Registrar::takes_datagrams);
         self.status.set_redirects(redirected, udp_redirected);
     }

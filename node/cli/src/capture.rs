@@ -22,6 +22,7 @@ use starling_host::capture::{
 };
 use starling_proto::joined;
 use tokio::net::TcpStream;
+use tokio::time::MissedTickBehavior;
 
 use crate::args::{Configuration, Global, MainFile, path};
 use crate::failure::{Exit, Failure};
@@ -461,6 +462,7 @@ fn keep(settings: &CaptureConfig) -> Result<(), Failure> {
 async fn renew_lease(settings: &CaptureConfig, lease: &RedirectLease) -> Result<(), Failure> {
     let mut signals = ShutdownSignals::listen()?;
     let mut ticks = tokio::time::interval(LEASE_RENEWAL_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             _ = signals.next() => break,

@@ -41,13 +41,14 @@ pub use pod::{
 };
 pub use range_route::overlapping_interface;
 pub use redirect::{
-    CAPTURE_PORT, DNS_PORT, answer_probe, is_probe, original_destination, redirect_works, reserved_port,
+    CAPTURE_PORT, DNS_PORT, answer_probe, is_probe, original_destination, redirect_covers, redirect_works,
+    reserved_port,
 };
 pub use redirect_lease::{AddressFamilies, RedirectLease};
 pub(crate) use registration::expect_tcp_query;
 pub use registration::{Registrar, datagram_socket, mark_as_agent, register_datagrams, withdraw_datagrams};
 pub use resolv_conf::{ResolvConf, is_stub};
-pub use resolver::{ResolverError, ResolverKind, ResolverPaths, agent_name, answers_for_services, has_resolver_entry};
+pub use resolver::{ResolverError, ResolverKind, ResolverPaths, agent_name, answers_for_services, is_installed};
 pub use ruleset::{InstalledRules, OptionalRules, Remembered, RememberedFile, Selection, is_shut, network};
 pub use source_port::{SynSource, save_source_ports};
 pub use syn_filter::{SynFilter, SynVerdict};

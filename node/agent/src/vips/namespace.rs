@@ -44,7 +44,7 @@ impl NamespaceVips {
         let registrar = self.netns.run_async(move || Registrar::open(range)).await.flatten();
         let mut udp = UdpVips::new(shards, Some((self.netns, self.source)));
         let mut services = discovery.subscribe();
-        let mut ticks = tokio::time::interval(RENEWAL_INTERVAL);
+        let mut ticks = crate::ticks::every(RENEWAL_INTERVAL);
 
         loop {
             let mut lookups = Vec::new();

@@ -15,6 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::dns::VirtualIpRange;
+use crate::loopback::is_own_address;
 
 /// Port for captured connections over TCP. IANA assigns it to nobody.
 pub const CAPTURE_PORT: u16 = 16;
@@ -68,8 +69,23 @@ pub fn original_destination(stream: &impl AsFd) -> io::Result<SocketAddr> {
 ///
 /// False if the redirect is missing, or no node responds within a second.
 pub async fn redirect_works(range: VirtualIpRange) -> bool {
+    is_greeted_at(range.probe_address()).await
+}
+
+/// Are the rules for this range? Those of another one may redirect the same probe address.
+pub async fn redirect_covers(range: VirtualIpRange) -> bool {
+    for address in range.ends() {
+        // Without a route to the range, the probe would leave the host.
+        if !is_own_address(address.into()) || !is_greeted_at(address).await {
+            return false;
+        }
+    }
+    true
+}
+
+async fn is_greeted_at(address: Ipv4Addr) -> bool {
     let greeted = async {
-        let mut stream = TcpStream::connect((range.probe_address(), PROBE_PORT)).await?;
+        let mut stream = TcpStream::connect((address, PROBE_PORT)).await?;
         let mut greeting = [0; GREETING.len()];
         stream.read_exact(&mut greeting).await?;
         io::Result::Ok(greeting == *GREETING)
@@ -77,9 +93,10 @@ pub async fn redirect_works(range: VirtualIpRange) -> bool {
     matches!(tokio::time::timeout(PROBE_TIMEOUT, greeted).await, Ok(Ok(true)))
 }
 
-/// Is this the original destination of a connection from [`redirect_works`]?
+/// Is this the original destination of a connection from [`redirect_works`] or [`redirect_covers`]?
 pub fn is_probe(range: VirtualIpRange, destination: SocketAddrV4) -> bool {
     *destination.ip() == range.probe_address()
+        || (destination.port() == PROBE_PORT && range.ends().contains(destination.ip()))
 }
 
 /// Responds to a connection for which [`is_probe`] is true.

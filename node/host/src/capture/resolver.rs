@@ -153,6 +153,8 @@ impl ResolverPaths {
             ResolverKind::ResolvConf => {
                 SystemdResolved(self).uninstall()?;
                 self.install_lines(nameserver)?;
+                // Without it, the agent only stops asking for lost rules once these lines are gone.
+                let _optional = fs::write(self.marker(), "");
             }
         }
         Ok(kind)
@@ -160,8 +162,16 @@ impl ResolverPaths {
 
     /// Removes the entry from all locations.
     pub(super) fn uninstall(&self) -> Result<(), ResolverError> {
+        if self.marker().exists() {
+            remove(&self.marker())?;
+        }
         self.remove_lines()?;
         SystemdResolved(self).uninstall()
+    }
+
+    /// Shows the installation after a DHCP client has rewritten `resolv.conf`.
+    fn marker(&self) -> PathBuf {
+        self.runtime.with_file_name("starling-capture.installed")
     }
 
     pub(super) fn is_installed(&self) -> Result<bool, ResolverError> {
@@ -192,10 +202,11 @@ impl ResolverPaths {
     }
 }
 
-/// Is the resolver entry of this host installed? It stays when somebody removes all rules, and goes with an
-/// uninstallation.
-pub fn has_resolver_entry() -> bool {
-    ResolverPaths::default().is_installed().unwrap_or(false)
+/// Is the capture of this host installed? That stays true when somebody removes all rules, until an uninstallation.
+pub fn is_installed() -> bool {
+    let paths = ResolverPaths::default();
+    // Older versions wrote no marker.
+    paths.marker().exists() || paths.is_installed().unwrap_or(false)
 }
 
 fn failed(path: &Path, source: io::Error) -> ResolverError {

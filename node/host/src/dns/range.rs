@@ -96,6 +96,11 @@ impl VirtualIpRange {
         self.of_agent().address_at(PROBE_OFFSET)
     }
 
+    /// Its first and last address. Rules that redirect both cover the whole range.
+    pub fn ends(&self) -> [Ipv4Addr; 2] {
+        [self.0.network(), self.0.broadcast()]
+    }
+
     /// Can this address be assigned to a service?
     pub fn is_assignable(&self, address: Ipv4Addr) -> bool {
         let reserved = [self.0.network(), self.0.broadcast(), self.dns_address(), self.probe_address()];
