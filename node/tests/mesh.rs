@@ -2,10 +2,14 @@
 //! simulator and `starling-testbed reach` do.
 
 mod agents;
+mod desired_state;
 mod fleet;
+mod hosts;
 mod keys;
 mod operation;
+mod owner;
 mod refusals;
+mod removals;
 
 use std::collections::BTreeSet;
 

@@ -18,6 +18,7 @@ use starling_identity::{CertificateRequest, Enroller, IdentityStore, SigningKey}
 use starling_proto::mesh::v1::{self, EnrollRequest, enroll_request, enroll_response};
 use starling_proto::{ErrorCode, MemberIdentity, SpiffeId, TrustDomain, atomic_file, clock, decode};
 use tokio::sync::Notify;
+use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use crate::counters::increment;
@@ -69,6 +70,7 @@ impl EnrollmentServer {
     /// Records that this enroller runs, until `stop`.
     pub async fn record_absences(self: Arc<Self>, stop: CancellationToken) {
         let mut records = tokio::time::interval(RECORD_INTERVAL);
+        records.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // A document may make this node an enroller.
         let documents = self.membership.documents();
         let mut changes = documents.subscribe();
@@ -235,12 +237,13 @@ impl EnrollmentServer {
                 pod_rules: self.config.pods.rules_without_keys().as_ref(),
                 is_of_other_host: &is_of_other_host,
                 uses: &uses,
+                earlier_joins: &self.tokens.uses().by(request.gossip_key),
             },
         )
         .map_err(refused)?;
         let lifetime = Duration::from_secs(entry.max_lifetime_seconds);
         match &admitted.token {
-            Some(token) => self.tokens.record_use(request, &admitted.name, token).await?,
+            Some(token) => self.tokens.record_use(request, &admitted, token).await?,
             None => self.tokens.extend_use_of_pod(request.gossip_key, lifetime),
         }
         let domain = store.domain().clone();

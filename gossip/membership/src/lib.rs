@@ -67,8 +67,8 @@ pub use counters::{Counts, Heartbeat};
 pub use data_dir::{DataDirError, hosts_backup, known_addresses, restore_backup};
 pub use documents::{Documents, DocumentsMerged, LostVersion};
 pub use enrollment::{
-    EnrollClient, EnrollError, Enrolled, JoinRequest, PodJoinRequest, PodRules, PodRulesSource, RenewRequest,
-    renew_own_certificate,
+    EnrollClient, EnrollError, Enrolled, JoinRequest, PodJoinRequest, PodRules, PodRulesSource, Regrant, RenewRequest,
+    renew_own_certificate, stored_seeds,
 };
 pub use enrollment_server::{EnrollmentConfig, EnrollmentServer};
 pub use events::{Diagnostic, DiagnosticKind};

@@ -22,8 +22,10 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 
 use crate::breakdown::{BREAKDOWN_PATH, BreakdownQuery};
+use crate::report::exposure::ExposureReport;
 use crate::report::identity::{
-    DocumentsReport, GroupKeyReport, IdentityReport, KeyringReport, SeenCertificateReport, TokenReport, TrialReport,
+    DocumentsReport, EnrollerReport, GroupKeyReport, IdentityReport, KeyringReport, SeenCertificateReport, TokenReport,
+    TrialReport,
 };
 use crate::report::service::{EndpointReport, InstancePortReport, PodReport, ServiceReport};
 use crate::report::{
@@ -225,6 +227,17 @@ impl Client {
     /// Renews the certificate now. After an error, the current one stays in use.
     pub async fn renew(&self) -> Result<IdentityReport, ClientError> {
         self.request(Method::POST, "/v1/identity/renew", Bytes::new()).await
+    }
+
+    /// Creates the key of an enroller on this node, unless it has one. The key has no rights until the `Mesh` document names it.
+    /// Older agents respond with [`ClientError::NotFound`].
+    pub async fn prepare_enroller(&self) -> Result<EnrollerReport, ClientError> {
+        self.request(Method::POST, "/v1/identity/enroller", Bytes::new()).await
+    }
+
+    /// What the host leaves open. Older agents respond with [`ClientError::NotFound`].
+    pub async fn exposure(&self) -> Result<ExposureReport, ClientError> {
+        self.get("/v1/exposure").await
     }
 
     /// Used join tokens, as all enrollers report them.

@@ -11,10 +11,11 @@ pub use breakdown::{BREAKDOWN_PATH, BreakdownQuery, PATHS_PATH};
 pub use client::{Client, ClientError, SharedSigner};
 pub use fan_out::{FanOut, Timed};
 pub use report::direct::{DirectCallReport, DirectCallsReport};
+pub use report::exposure::{ExposureReport, OpenPortReport};
 pub use report::identity::{
-    CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, GroupKeyReport, HolderReport, IdentityReport,
-    KeyReportLine, KeyringError, KeyringReport, RefusedDocument, RenewalError, SeenCertificateReport, TokenReport,
-    TrialReport,
+    CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, EnrollerReport, GroupKeyReport, HolderReport,
+    IdentityReport, KeyReportLine, KeyringError, KeyringReport, RefusedDocument, RenewalError, SeenCertificateReport,
+    TokenReport, TrialReport,
 };
 pub use report::service::{
     EndpointReport, InstancePortReport, PodReport, PortReport, ReportedLoad, ServiceReport, SiblingReport,
@@ -30,4 +31,5 @@ pub use search::{
     Continuation, Cursors, Found, LOGS_PATH, LogKind, LogLine, LogPage, LogsQuery, MAX_FOUND, MeshFound, MeshSearch,
     REQUESTS_PATH, RequestsQuery, search_bounds,
 };
-pub use tunnel::{Tunnel, TunnelError, TunnelErrorKind};
+pub use tunnel::ssh::{SshTarget, SshTunnel};
+pub use tunnel::{Session, SharedSession, Tunnel, TunnelError, TunnelErrorKind, relay};

@@ -2,6 +2,7 @@
 //! JSON fields are a released interface.
 
 pub(crate) mod direct;
+pub(crate) mod exposure;
 pub(crate) mod identity;
 pub(crate) mod service;
 pub(crate) mod state;
@@ -185,6 +186,9 @@ pub struct CheckReport {
 }
 
 impl CheckReport {
+    /// The hint of each result that shows that members refuse the key of this node.
+    pub const REVOKED_HINT: &str = "to bring this host back, run `starling join --force` with a new token, and restart the agent; `starling unrevoke` undoes a mistake";
+
     /// A result with any state.
     pub fn new(check: &str, state: CheckState, found: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { check: check.to_owned(), state, found: found.into(), hint: hint.into() }

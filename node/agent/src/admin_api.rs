@@ -16,11 +16,12 @@ use bytes::Bytes;
 use jiff::{SignedDuration, Timestamp};
 use prost::Message as _;
 use starling_admin::{
-    CallReport, CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, Found,
-    GroupKeyReport, IdentityReport, KeyringError, KeyringReport, LoadReport, LogLine, LogsQuery, MemberReport,
-    MembersReport, NodeReport, PodReport, RecentReport, RefusedDocument, ReloadError, ReloadReport, RemoteError,
-    RemoteNonce, RemoteRequest, RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport,
-    ServiceChange, ServiceReport, ServiceTotals, StatusReport, TokenReport, WhyReport,
+    CallReport, CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, EnrollerReport,
+    ExposureReport, ForceLeaveError, Found, GroupKeyReport, IdentityReport, KeyringError, KeyringReport, LoadReport,
+    LogLine, LogsQuery, MemberReport, MembersReport, NodeReport, PodReport, RecentReport, RefusedDocument, ReloadError,
+    ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, RenewalError, RequestsQuery,
+    RouteStatReport, SeenCertificateReport, ServiceChange, ServiceReport, ServiceTotals, StatusReport, TokenReport,
+    WhyReport,
 };
 use starling_admin_server::{Inventory, MeshView, RemoteReader, Server, Source};
 use starling_gossip::{KeyReport, State as GossipState, View};
@@ -37,7 +38,7 @@ use crate::check::Checker;
 use crate::identity::IdentityManager;
 use crate::reload::Reloader;
 use crate::state::State;
-use crate::{certificates, inventory, node_metrics, quotas, reports, routes, search, service_reports};
+use crate::{certificates, exposure, inventory, node_metrics, quotas, reports, routes, search, service_reports};
 
 /// Maximum time for which a watch of the member list waits for a change.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(5);
@@ -402,6 +403,14 @@ impl Source for AdminApi {
             Some(Err(error)) => Err(RenewalError(error.to_string())),
             None => Err(RenewalError("the node is stopping".to_owned())),
         }
+    }
+
+    async fn prepare_enroller(&self) -> Result<EnrollerReport, String> {
+        self.identity.prepare_enroller().await
+    }
+
+    fn exposure(&self) -> ExposureReport {
+        exposure::report(&self.state)
     }
 
     async fn tokens(&self) -> Vec<TokenReport> {

@@ -3,6 +3,7 @@
 mod balancing;
 mod connectivity;
 mod direct;
+mod enrollment;
 mod host_setup;
 mod instances;
 mod protection;
@@ -19,10 +20,9 @@ use starling_balancing::{CircuitBreakerState, Cluster, Explanation, Trip};
 use starling_config::ConfigProblem;
 use starling_gossip::{SnapshotMember, State as GossipState, View};
 use starling_history::EndpointId;
-use starling_host::sock_diag::{Transport, open_ports};
 use starling_host::{capture, fd_limit};
-use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError};
-use starling_proto::{Port, Protocol};
+use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError, stored_seeds};
+use starling_proto::Port;
 use starling_proxy::inbound::{HealthState, Readiness, Resolver};
 use tokio::task::JoinSet;
 
@@ -31,7 +31,7 @@ use crate::name_list::list;
 use crate::registry::{InstanceSource, Registry};
 use crate::reload::Reloader;
 use crate::state::State;
-use crate::{bind, certificates, node_metrics, reports, service_reports, traffic_capture};
+use crate::{bind, certificates, exposure, node_metrics, reports, service_reports, traffic_capture};
 use rules::{ClosedPorts, Facts, MemberCounts, UnavailableService, UntrustedNode};
 
 /// Enough to find a problem, and few enough for an overloaded mesh.
@@ -135,7 +135,10 @@ impl Checker {
         reports.extend(self.state.workload_status.load().checks.iter().cloned());
         reports.extend(self.state.site_reports.load().iter().cloned());
         let store = self.state.membership.documents().load();
-        let mut token_uses = reports::tokens(self.state.membership.known_token_uses().await);
+        let uses = self.state.membership.known_token_uses().await;
+        reports.extend(enrollment::enrollers(&store, &view));
+        reports.extend(enrollment::restored_rights(&uses, &view, &self.state.certificate_history));
+        let mut token_uses = reports::tokens(uses);
         // Duplicate uses of an expired token were already reported.
         token_uses.retain(|one| one.expires > jiff::Timestamp::now());
         let (policies, lost) = (self.state.proxy.inbound.services.policies(), self.state.membership.documents().lost());
@@ -184,24 +187,11 @@ impl Checker {
         let programs = self.state.programs.all();
         let policies = self.state.proxy.inbound.services.policies();
         let has_policy = |service: &&starling_config::Service| policies.for_service(&service.name).is_some();
-        let mut services = programs.iter().filter(has_policy).peekable();
-        services.peek()?;
-        let open_tcp = open_ports(Transport::Tcp);
-        let open_udp = open_ports(Transport::Udp);
-        let mut exposed = Vec::new();
-        for service in services {
-            for port in service.all_ports() {
-                let open = if port.protocol == Protocol::Udp { &open_udp } else { &open_tcp };
-                let number = port.address.port();
-                if open.contains(&number) && !capture::is_shut(number) {
-                    exposed.push((&service.name, number));
-                }
-            }
-        }
+        let exposed = exposure::open_ports(programs.iter().filter(has_policy));
 
-        let named = exposed.iter().map(|(service, port)| format!("{service} (port {port})"));
+        let named = exposed.iter().map(|open| format!("{} (port {})", open.service, open.port));
         let found = format!("other hosts may reach {} around its policies", list(&named.collect::<Vec<_>>()));
-        let ports = exposed.iter().fold(String::new(), |all, (_, port)| format!("{all} --shut {port}"));
+        let ports = exposed.iter().fold(String::new(), |all, open| format!("{all} --shut {}", open.port));
         let command = self.state.capture.install_command();
         let hint = format!("let the program listen on 127.0.0.1, or close the port: `{command}{ports}`");
         (!exposed.is_empty()).then(|| CheckReport::new("policies", CheckState::Ok, found, hint))
@@ -295,7 +285,7 @@ impl Checker {
     }
 
     /// The last join attempt at each seed, without those that the member list explains: a member that is down does not
-    /// respond, and one that is up has admitted this node.
+    /// respond, and one that is up has admitted this node. The seeds of a token may be retired, and nobody maintains that list.
     fn join_attempts(&self, view: &View, missing: &[SnapshotMember]) -> Vec<JoinAttempt> {
         let mut states: BTreeMap<SocketAddr, bool> =
             missing.iter().map(|member| (member.address.quic(), false)).collect();
@@ -303,12 +293,14 @@ impl Checker {
 
         let mut join_attempts = self.state.membership.join_attempts();
         if !self.state.is_alone() {
+            let config = self.state.config.load();
+            let is_from_token = config.mesh.seeds == stored_seeds(&config.identity.dir);
             join_attempts.retain(|attempt| {
                 let up = attempt.address.and_then(|address| states.get(&address));
                 match attempt.outcome {
                     JoinOutcome::Admitted => true,
                     JoinOutcome::Refused(_) | JoinOutcome::Untrusted(_) => up != Some(&true),
-                    JoinOutcome::Unreachable(_) => up.is_none(),
+                    JoinOutcome::Unreachable(_) => up.is_none() && !is_from_token,
                 }
             });
         }

@@ -5,20 +5,23 @@
 use std::fmt::Display;
 use std::fs;
 use std::mem::{Discriminant, discriminant};
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use rand::RngExt;
 use rand::seq::IteratorRandom;
-use starling_admin::{ChangeReport, ReloadError};
-use starling_documents::{Hash, MeshSpec};
-use starling_identity::ca::name;
+use starling_admin::{ChangeReport, EnrollerReport, ReloadError};
+use starling_documents::{Hash, MeshSpec, Signer};
+use starling_identity::ca::{self, name};
 use starling_identity::{Identity, IdentityFiles, IdentityMismatch, SigningKey};
 use starling_membership::{EnrollClient, EnrollError, RenewRequest, known_addresses, renew_own_certificate};
-use starling_proto::Seed;
+use starling_proto::{NodeId, Seed};
 use tokio_util::sync::CancellationToken;
 
 use crate::state::State;
@@ -29,7 +32,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LIFETIME_DIVISOR: u32 = 7;
 /// Other certificates are renewed this long before expiry, when `starling check` starts to warn.
 const RENEW_BEFORE: Duration = Duration::from_hours(30 * 24);
-/// Maximum part of the time until the renewal that is added at random, so that not all nodes renew at once.
+/// Maximum delay of a renewal, so that not all nodes renew at once: this part of the time before or after it, whichever is less.
 const JITTER: f64 = 0.1;
 /// Doubles with each failed attempt.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -75,7 +78,7 @@ impl IdentityManager {
     pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) {
         let mut backoff = RenewalBackoff::default();
         let mut clock = SteadyClock::new(SystemTime::now(), Instant::now());
-        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+        let mut ticks = crate::ticks::every(CHECK_INTERVAL);
         // Members remember the newer certificate, so a previous one is always due for renewal.
         let mut fallback = None;
         loop {
@@ -121,10 +124,21 @@ impl IdentityManager {
     fn is_renewal_due(&self, identity: &Identity, now: SystemTime) -> bool {
         let store = self.state.membership.documents().load();
         let Some(due) = renewal_time(identity, store.mesh().map(|mesh| &mesh.spec)) else { return false };
-        // The jitter is constant for a node, and differs between nodes.
-        let [part, ..] = *identity.node_id().as_bytes();
-        let delay = due.duration_since(identity.not_before()).unwrap_or_default();
-        due + delay.mul_f64(JITTER * f64::from(part) / 256.0) <= now
+        due + jitter(identity.not_before()..identity.not_after(), due, identity.node_id()) <= now
+    }
+
+    /// Creates the key of an enroller, unless this node has one.
+    pub(crate) async fn prepare_enroller(&self) -> Result<EnrollerReport, String> {
+        let _change = self.begin_change().await;
+        let dir = self.identity_dir();
+        let identity = self.state.proxy.identity.load_full();
+        let store = self.state.membership.documents().load();
+
+        let gossip_key = SigningKey::from_seed(identity.gossip_seed()).public_key();
+        let preparing = move || ca::prepare_enroller(&dir, identity.spiffe(), store.mesh().map(|mesh| &mesh.spec));
+        let prepared = tokio::task::spawn_blocking(preparing).await.map_err(|error| error.to_string())?;
+        let certificate = BASE64_STANDARD.encode(prepared.map_err(|error| error.to_string())?);
+        Ok(EnrollerReport { gossip_key, certificate })
     }
 
     /// Requests a new certificate from the enrollers and switches to it.
@@ -328,6 +342,15 @@ pub(crate) fn renewal_time(identity: &Identity, mesh: Option<&MeshSpec>) -> Opti
         Some(issuer) if issuer.enroller.is_some() => Some(not_before + lifetime / LIFETIME_DIVISOR),
         _ => Some(not_after.checked_sub(RENEW_BEFORE.min(lifetime / 2)).unwrap_or(not_before)),
     }
+}
+
+/// The delay of a renewal. It is constant for a node, and differs between nodes.
+fn jitter(validity: Range<SystemTime>, due: SystemTime, node: NodeId) -> Duration {
+    let age = due.duration_since(validity.start).unwrap_or_default();
+    let margin = validity.end.duration_since(due).unwrap_or_default();
+
+    let [part, ..] = *node.as_bytes();
+    age.min(margin).mul_f64(JITTER * f64::from(part) / 256.0)
 }
 
 /// Exponential backoff after failed renewals.
@@ -535,6 +558,15 @@ mod tests {
         assert!(!logs(EnrollError::NoEnroller, 9));
         assert!(logs(EnrollError::Outdated, 9));
         assert!(logs(EnrollError::Outdated, 19));
+    }
+
+    #[test]
+    fn jitter_leaves_most_of_the_margin() {
+        let day = |day: u64| SystemTime::UNIX_EPOCH + Duration::from_hours(24 * day);
+        let latest = NodeId::from_bytes([255; 16]);
+
+        assert_eq!(jitter(day(0)..day(365), day(335), latest).as_secs() / 3_600, 71);
+        assert_eq!(jitter(day(0)..day(7), day(1), latest).as_secs() / 3_600, 2);
     }
 
     #[test]

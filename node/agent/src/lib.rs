@@ -9,6 +9,7 @@ mod cluster_keys;
 mod containers;
 mod data_plane;
 mod dns;
+mod exposure;
 mod fault_hits;
 mod health;
 mod identity;

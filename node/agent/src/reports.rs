@@ -195,6 +195,7 @@ fn in_effect(store: &Store) -> Vec<DocumentReport> {
             signer: document.signer().to_string(),
             signed_at: Timestamp::from_second(document.signed_at()).unwrap_or_default(),
             conflicts,
+            source: document.source().map(str::to_owned),
             spec,
         })
     };

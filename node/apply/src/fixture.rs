@@ -33,7 +33,8 @@ pub(crate) fn store(documents: &[Value]) -> Store {
 
 pub(crate) fn apply(store: &Store, document: &Value, options: &ChangeOptions) -> Store {
     let manifest = Manifest::of_value(document).unwrap();
-    let author = Author { signer: &owner(), present: store, store, now_ms: clock::now_millis(), change_id: 0 };
+    let author =
+        Author { signer: &owner(), present: store, store, now_ms: clock::now_millis(), change_id: 0, source: None };
 
     match author.change(&manifest.document_name(), Some(manifest.body(store)), options).unwrap() {
         ChangeOutcome::Signed(signed) => merge_checked(store, &signed).unwrap(),

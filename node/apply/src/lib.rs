@@ -2,10 +2,12 @@
 //! this crate, which prints nothing.
 
 mod canary;
+mod desired_state;
 mod explanation;
 #[cfg(test)]
 mod fixture;
 mod instances;
+mod losses;
 pub mod managed;
 pub mod offered_ports;
 mod preview;
@@ -16,8 +18,10 @@ mod split;
 mod stores;
 
 pub use canary::{Canary, InstanceSet};
+pub use desired_state::{check_source, needs_signature, prunable};
 pub use explanation::{Explanation, Limits};
 pub use instances::{BackendReport, Instances};
+pub use losses::{losses, refuse_removal};
 pub use preview::{authorizer, check_rights, table_of};
 pub use publish::{PublishError, merge_checked, publish, send};
 pub use route_change::{MemberVersions, RouteChange, Surprise, is_running};

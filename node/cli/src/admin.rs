@@ -1,12 +1,15 @@
 //! `starling admin`: the administrators who may sign documents and read other nodes.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use starling_admin::TokenReport;
 use starling_apply::{present, store_of};
-use starling_documents::{Administrator, Change, DefaultAction, Document, MeshSpec, REVOCATION_KIND, Role, Store};
+use starling_documents::{
+    Administrator, Change, DefaultAction, Document, Intent, MeshSpec, PublicKey, REVOCATION_KIND, Role, Store,
+};
 use starling_identity::ca::{self, CaError, MeshChange};
 use starling_manifest::services_of_allow;
 use starling_policy::KIND;
@@ -209,43 +212,48 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     let (store, recovery_key) = ca::open_store(&administrator, known.clone())?;
     crate::documents::sign::show_recovery_key(recovery_key.as_ref());
     let present = present(&store, known);
-    let before = store.mesh().map_or_else(|| unreachable!("open_store makes one"), |mesh| mesh.spec.clone());
-    let keys: Vec<_> = before.administrators.iter().filter(|one| one.name == *name).map(|one| one.key).collect();
-    let mut after = before.clone();
-    if namespaces.is_empty() {
-        // A stolen key may have several names.
-        after.administrators.retain(|one| one.name != *name && !(*stolen && keys.contains(&one.key)));
-        let gone = keys.iter().filter(|key| after.administrators.iter().all(|one| one.key != **key));
-        after.changes.extend(gone.map(|key| Change::all_rights(*key, rand::random())));
-    } else {
-        for one in after.administrators.iter_mut().filter(|one| one.name == *name) {
-            one.namespaces.retain(|namespace| !namespaces.contains(namespace));
-        }
-        after.administrators.retain(|one| one.role != Role::Editor || !one.namespaces.is_empty());
-    }
-    if after.administrators == before.administrators {
-        let hint = "`starling admin list` shows all";
+    let before = store.mesh().map_or_else(|| unreachable!("open_store makes one"), |mesh| &mesh.spec);
+    // The directory may have an earlier removal that the mesh has refused.
+    let in_mesh = present.mesh().map_or(before, |mesh| &mesh.spec);
+
+    let rights: Vec<_> =
+        [before, in_mesh].iter().flat_map(|spec| &spec.administrators).filter(|one| one.name == *name).collect();
+    let keys: BTreeSet<_> = rights.iter().map(|one| one.key).collect();
+    let is_meant =
+        |right: &&Administrator| namespaces.is_empty() || right.namespaces.iter().any(|one| namespaces.contains(one));
+    if !rights.iter().any(is_meant) {
         let what = if keys.is_empty() {
             format!("no administrator is called '{name}'")
         } else {
             format!("'{name}' has no such right")
         };
-        return Err(Failure::new(Exit::NotFound, what, hint));
+        return Err(Failure::new(Exit::NotFound, what, "`starling admin list` shows all"));
     }
+
+    let mut after = without_rights(before, arguments, &keys);
     let limited = super::routes::limited_by_signer(&present);
-    let stays = |document: &Document| {
-        if *stolen { restricts_access(&present, &after, document) } else { !limited.contains(document.name()) }
+    let is_stolen = |key: PublicKey| {
+        let theft = Intent::StolenKey(key);
+        (*stolen && keys.contains(&key)) || (theft.is_in(before) && !theft.is_in(in_mesh))
     };
-    let ending: Vec<&Document> = present
-        .effective_all()
-        .map(|found| found.document)
-        .filter(|one| !after.may_sign(one.signer(), one.name()))
-        .collect();
-    let (kept, ended): (Vec<_>, Vec<_>) = ending.into_iter().partition(|one| stays(one));
-    let names = |all: &[&Document]| all.iter().map(|one| one.name().to_string()).collect::<Vec<_>>();
-    let (kept, ended) = (names(&kept), names(&ended));
-    let signed = present.sign_again(&after, &administrator, stays);
-    let signed = signed.map_err(Failure::failed)?;
+    let stays = |document: &Document| {
+        if is_stolen(document.signer()) {
+            restricts_access(&present, &after, document)
+        } else {
+            !limited.contains(document.name())
+        }
+    };
+    let ending =
+        present.effective_all().map(|found| found.document).filter(|one| !after.may_sign(one.signer(), one.name()));
+    let (kept, ended): (Vec<_>, Vec<_>) = ending.partition(|one| stays(one));
+    let signed = present.sign_again(&after, &administrator, stays).map_err(Failure::failed)?;
+
+    let is_deliberate =
+        |version: &&Document| !is_stolen(version.signer()) && !after.may_sign(version.signer(), version.name());
+    let deliberate = limited.iter().filter_map(|name| Some(present.effective(name)?.document)).filter(is_deliberate);
+    let intents: Vec<_> = deliberate.map(|version| Intent::Ends(version.hash()).to_change(rand::random())).collect();
+    after.changes.extend(intents);
+
     let documents = store.documents().chain(&signed).cloned().collect();
     let mut change = ca::change_mesh(&administrator, documents, |spec| {
         *spec = after;
@@ -253,6 +261,9 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     })?;
     change.signed_again = signed;
     let published = owner.out.publish_change(global, &change).await?;
+
+    let names = |all: &[&Document]| all.iter().map(|one| one.name().to_string()).collect::<Vec<_>>();
+    let (kept, ended) = (names(&kept), names(&ended));
     let mut rows = vec![("removed", name.clone())];
     if !namespaces.is_empty() {
         rows.push(("namespaces", namespaces.join(", ")));
@@ -268,6 +279,12 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
         rows.push((
             "ended",
             format!("{}: the last version of another administrator applies, if there is one", ended.join(", ")),
+        ));
+    }
+    if namespaces.is_empty() && rights.iter().any(|right| right.role == Role::Operator) {
+        rows.push((
+            "tokens",
+            "those that this key has signed admit no more hosts; replace any that are in use".to_owned(),
         ));
     }
     let all: Vec<_> = kept.iter().chain(&ended).collect();
@@ -287,8 +304,31 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     published.report(global, name, "removed", value, rows)
 }
 
+/// The `Mesh` document after a removal. `keys`: those of the administrator.
+fn without_rights(before: &MeshSpec, arguments: &RemoveArguments, keys: &BTreeSet<PublicKey>) -> MeshSpec {
+    let RemoveArguments { name, namespaces, stolen, .. } = arguments;
+    let mut after = before.clone();
+
+    if namespaces.is_empty() {
+        // A stolen key may have several names.
+        after.administrators.retain(|one| one.name != *name && !(*stolen && keys.contains(&one.key)));
+        let gone = keys.iter().filter(|key| after.administrators.iter().all(|one| one.key != **key));
+        after.changes.extend(gone.map(|key| Change::all_rights(*key, rand::random())));
+    } else {
+        for one in after.administrators.iter_mut().filter(|one| one.name == *name) {
+            one.namespaces.retain(|namespace| !namespaces.contains(namespace));
+        }
+        after.administrators.retain(|one| one.role != Role::Editor || !one.namespaces.is_empty());
+    }
+
+    if *stolen {
+        after.changes.extend(keys.iter().map(|key| Intent::StolenKey(*key).to_change(rand::random())));
+    }
+    after
+}
+
 /// Whether removing this document would allow more access. Such documents survive the theft of their key: revocations,
-/// `Deny` policies, and the only policy of a service. An earlier version of another administrator takes precedence.
+/// `Deny` policies, and a policy without which a service would be open. An earlier version of another administrator takes precedence.
 fn restricts_access(store: &Store, after: &MeshSpec, document: &Document) -> bool {
     let name = document.name();
     let Some(body) = document.body() else { return false };

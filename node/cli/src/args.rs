@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
-use starling_admin::{Client, SharedSigner};
+use starling_admin::{Client, SharedSigner, SshTunnel};
 use starling_config::{Sources, default, suggest};
 use starling_identity::{SigningKey, ca};
 use starling_kubernetes::access::ClusterTunnel;
@@ -22,7 +22,7 @@ const HEADING: &str = "Global options";
 /// Options of every command.
 #[derive(Debug, Clone, Args)]
 pub(super) struct Global {
-    /// Admin socket of the agent
+    /// Admin socket of the agent, or ssh://[USER@]HOST[:PORT][/PATH] for that of another host
     #[arg(long, global = true, help_heading = HEADING, env = "STARLING_ADMIN", value_name = "PATH", default_value = default::ADMIN_SOCKET, value_parser = path())]
     pub(super) admin: PathBuf,
     /// Set if `--admin` or its variable is given.
@@ -54,6 +54,9 @@ pub(super) struct Global {
     /// Set if the command uses an agent of a Kubernetes cluster.
     #[arg(skip)]
     pub(super) tunnel: Option<Arc<ClusterTunnel>>,
+    /// Set if `--admin` names another host.
+    #[arg(skip)]
+    pub(super) ssh: Option<Arc<SshTunnel>>,
 }
 
 impl Global {
@@ -80,12 +83,18 @@ impl Global {
         }
     }
 
-    /// The agent of this host or of the cluster, whatever `--remote` says.
+    /// The agent of `--admin` or of the cluster, whatever `--remote` says.
     pub(super) fn agent_client(&self) -> Client {
-        match self.tunnel.clone() {
-            Some(tunnel) => Client::through(tunnel, self.timeout),
-            None => Client::new(&self.admin, self.timeout),
+        match (self.tunnel.clone(), self.ssh.clone()) {
+            (Some(cluster), _) => Client::through(cluster, self.timeout),
+            (None, Some(ssh)) => Client::through(ssh, self.timeout),
+            (None, None) => Client::new(&self.admin, self.timeout),
         }
+    }
+
+    /// Whether the agent is on another machine.
+    pub(super) const fn has_tunnel(&self) -> bool {
+        self.tunnel.is_some() || self.ssh.is_some()
     }
 
     /// For commands that ask the whole mesh.

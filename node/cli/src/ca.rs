@@ -6,16 +6,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use clap::{Args, Subcommand};
 use jiff::{Timestamp, Unit};
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::json;
-use starling_admin::SharedSigner;
-use starling_apply::verified_documents;
+use starling_admin::{ClientError, SharedSigner};
+use starling_apply::{present, store_of, verified_documents};
 use starling_config::{default, suggest};
 use starling_documents::{Authority, Hash, MeshSpec, Store};
-use starling_identity::ca::{self, EnrollerRequest, FileWarning, IssueRequest, RecoveryKey, RemoveRequest};
-use starling_proto::{ServiceNameError, ServicePattern, TrustDomain, joined};
+use starling_identity::Identity;
+use starling_identity::ca::{self, EnrollerRequest, FileWarning, IssueRequest, Promotion, RecoveryKey, RemoveRequest};
+use starling_proto::{POD_SUFFIX, ServiceNameError, ServicePattern, TrustDomain, joined};
 use zeroize::Zeroizing;
 
 use crate::admin::OwnerArguments;
@@ -39,7 +42,7 @@ pub(super) enum Verb {
         #[arg(long, conflicts_with = "trust_domain")]
         recover: bool,
     },
-    /// Create a node that admits hosts and renews certificates
+    /// Let the agent of --admin admit hosts and renew certificates, or create the identity of such a node
     Enroller(EnrollerArguments),
     /// Add a new root next to the old one
     Rotate(OwnerArguments),
@@ -87,7 +90,10 @@ pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
         Verb::Rotate(owner) => rotate(global, &owner).await,
         Verb::Remove(arguments) => remove(global, &arguments).await,
         Verb::Issue { dir, name, services, ttl, out, force } => {
-            issue(global, &IssueRequest { dir, name, services, ttl, out, force })
+            let request = IssueRequest { dir, name, services, ttl, out, force };
+            issue(global, &request)?;
+            warn_of_removed_root(global, &request.out).await;
+            Ok(())
         }
     }
 }
@@ -174,18 +180,18 @@ pub(super) struct EnrollerArguments {
     /// Directory that `ca init` created
     #[arg(long, value_name = "DIR", value_parser = path())]
     dir: PathBuf,
-    /// Name of the node
+    /// Name of the node [default without --out: that of the agent]
     #[arg(long)]
-    name: String,
-    /// Service that it may grant to other nodes, and run itself; '*/*' for all; repeatable
+    name: Option<String>,
+    /// Service that it may grant to other nodes, and with --out run itself; '*/*' for all; repeatable
     #[arg(long = "service", value_name = "SERVICE", value_parser = service, required = true)]
     services: Vec<ServicePattern>,
     /// Lifetime of the certificates that it issues [default: as before, or 7d]
     #[arg(long, value_parser = duration)]
     lifetime: Option<Duration>,
-    /// Identity directory of the node; a new one, or that of the existing node, which keeps its id
-    #[arg(long, value_name = "DIR", value_parser = path())]
-    out: PathBuf,
+    /// Write an identity instead of changing the running agent: to a new directory, or that of a node, which keeps its id
+    #[arg(long, value_name = "DIR", value_parser = path(), requires = "name")]
+    out: Option<PathBuf>,
     /// Remove rights from an existing enroller; hosts whose certificates need them are refused at once
     #[arg(long)]
     force: bool,
@@ -205,7 +211,11 @@ pub(super) struct RemoveArguments {
 }
 
 pub(super) async fn enroller(global: &Global, arguments: EnrollerArguments) -> Result<(), Failure> {
-    let EnrollerArguments { dir, name, services, lifetime, out, force, known } = arguments;
+    let (Some(name), Some(out)) = (arguments.name.clone(), arguments.out.clone()) else {
+        return promote(global, arguments).await;
+    };
+
+    let EnrollerArguments { dir, services, lifetime, force, known, .. } = arguments;
     let documents = {
         let administrator = ca::Administrator::open(&dir)?;
         known.read(global, administrator.trust_domain()).await?
@@ -225,6 +235,56 @@ pub(super) async fn enroller(global: &Global, arguments: EnrollerArguments) -> R
     print_result(global.output, &shown, &value, &rows)
 }
 
+/// Makes the running agent an enroller. It creates the key itself, and needs no restart.
+async fn promote(global: &Global, arguments: EnrollerArguments) -> Result<(), Failure> {
+    let EnrollerArguments { dir, name, services, lifetime, force, known, .. } = arguments;
+    let client = global.client();
+    let node = client.status().await?.node;
+    if name.is_some_and(|name| name != node.name) {
+        let hint = "name the host with --admin ssh://HOST, or write an identity with --out DIR";
+        return Err(Failure::new(Exit::Usage, format!("--name is not that of the agent, {}", node.name), hint));
+    }
+    if node.name.ends_with(POD_SUFFIX) {
+        return Err(Failure::new(Exit::Usage, "a pod would lose the key of an enroller", "choose a host"));
+    }
+
+    let administrator = ca::Administrator::open(&dir)?;
+    let documents = known.read(global, administrator.trust_domain()).await?;
+    let report = client.prepare_enroller().await.map_err(|error| match error {
+        ClientError::NotFound(_) => {
+            let hint = "upgrade it, or write an identity with --name and --out";
+            Failure::new(Exit::Failed, format!("the agent of {} is too old to become an enroller", node.name), hint)
+        }
+        error => error.into(),
+    })?;
+
+    let certificate = BASE64_STANDARD.decode(report.certificate).map_err(Failure::failed)?;
+    let request = Promotion { name: node.name, gossip_key: report.gossip_key, certificate, services, lifetime, force };
+    let change = ca::promote(&administrator, &request, documents)?;
+    show_recovery_key(change.recovery_key.as_ref());
+    publish(global, &change.store, &[]).await?;
+
+    let identity = client.identity().await?;
+    let value = json!({ "spiffe": identity.spiffe, "id": identity.id, "fingerprint": identity.fingerprint });
+    let rows = [
+        ("enroller", identity.spiffe),
+        ("id", identity.id.to_string()),
+        ("mesh", "all members accept its certificates".to_owned()),
+    ];
+    print_result(global.output, &request.name, &value, &rows)
+}
+
+/// An outdated copy of the CA directory signs with a root that the mesh has removed. Needs an agent.
+async fn warn_of_removed_root(global: &Global, out: &Path) -> Option<()> {
+    let store = store_of(&global.client().signed_documents().await.ok()?).ok()?;
+    let refused = Identity::load(out).ok()?.refusal_by(&store)?;
+
+    refused.is_of_removed_authority().then(|| {
+        let hint = "this is an outdated copy of the CA directory; use the current one";
+        eprintln!("warning: the mesh refuses this certificate: {}\n  hint: {hint}", refused.detail);
+    })
+}
+
 /// Publishes a new `Mesh` document if an agent runs here. Returns whether one does.
 async fn publish_if_running(global: &Global, store: &Store) -> Result<bool, Failure> {
     if agent_documents(global).await?.is_none() {
@@ -236,7 +296,7 @@ async fn publish_if_running(global: &Global, store: &Store) -> Result<bool, Fail
 /// Replaces a lost or stolen directory with the recovery key, and rotates the group keys.
 async fn recover(global: &Global, dir: &Path) -> Result<(), Failure> {
     let report = agent_documents(global).await?.ok_or_else(|| {
-        let hint = "run it on any host of the mesh, with a running agent";
+        let hint = "name an agent with --admin ssh://HOST, or run it on any host of the mesh";
         Failure::new(Exit::Unreachable, "no agent runs here to provide the documents of the mesh", hint)
     })?;
     let domain = report.mesh.parse().map_err(Failure::failed)?;
@@ -310,23 +370,25 @@ pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Resu
     let RemoveArguments { name, owner, since } = arguments;
     let administrator = Arc::new(ca::Administrator::open(owner.dir.path(global)?)?);
     let known = owner.known.read(global, administrator.trust_domain()).await?;
-    let (store, recovery_key) = ca::open_store(&administrator, known)?;
+    let (store, recovery_key) = ca::open_store(&administrator, known.clone())?;
     show_recovery_key(recovery_key.as_ref());
+    let is_active = |authority: &Authority| authority.name == *name && authority.removed.is_none();
+    let is_active_in_mesh =
+        present(&store, known).mesh().is_some_and(|mesh| mesh.spec.authorities.iter().any(is_active));
     let signer: SharedSigner = administrator;
     let seen = SeenCertificates::of_mesh(global, &signer, &owner.known).await?;
     // Unlock the directory: `ca::remove` opens it again.
     drop(signer);
     // Ignore what a stolen enroller reports about its own certificates.
     let is_stolen = |authority: &Authority| since.is_some() && authority.name == *name;
-    let enrollers = store.mesh().into_iter().flat_map(|mesh| mesh.spec.enrollers());
-    let stolen = enrollers.filter(|(authority, _)| is_stolen(authority));
-    let stolen = stolen.map(|(authority, entry)| (entry.gossip_key.id(), authority.name.clone())).collect();
+    let stolen = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities).filter(|one| is_stolen(one));
+    let stolen = stolen.filter_map(|one| Some((one.enroller.as_ref()?.gossip_key.id(), one.name.clone()))).collect();
     let all: Vec<_> = seen.issued_by(name, None, &stolen).collect();
     let keep: Vec<_> = seen.issued_by(name, *since, &stolen).collect();
     let hashes: Vec<Hash> = keep.iter().filter_map(|one| one.sha256.parse().ok()).collect();
     let change = ca::remove(
         owner.dir.path(global)?,
-        &RemoveRequest { name: name.clone(), keep: hashes },
+        &RemoveRequest { name: name.clone(), keep: hashes, is_stolen: since.is_some(), is_active_in_mesh },
         store.documents().cloned().collect(),
     )?;
     let published = owner.out.publish_change(global, &change).await?;

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, counted, print_document, sanitize, write_stdout};
+use crate::production;
 
 /// Interval of the checks with `--wait`.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -19,13 +20,15 @@ pub(super) struct CheckArguments {
     /// Repeat until all checks pass, at most for --timeout
     #[arg(long)]
     wait: bool,
+    /// Also list what is still to do before production, each item with its command; --key includes all hosts
+    #[arg(long, conflicts_with = "remote")]
+    production: bool,
 }
 
 pub(super) async fn check(global: &Global, arguments: &CheckArguments) -> Result<(), Failure> {
-    let client = global.client();
     let end = Instant::now() + global.timeout;
     let reports = loop {
-        let result = client.check().await;
+        let result = collect(global, arguments.production).await;
         let passed = result.as_ref().is_ok_and(|reports| count_failed(reports) == 0);
         let again = arguments.wait && !passed && is_retryable(&result) && Instant::now() + RETRY_INTERVAL < end;
         if !again {
@@ -47,6 +50,14 @@ pub(super) async fn check(global: &Global, arguments: &CheckArguments) -> Result
     }
     let (exit, hint) = if arguments.wait { (Exit::TimedOut, "raise --timeout") } else { (Exit::Failed, "") };
     Err(Failure::new(exit, counted(count, "check") + " failed", hint))
+}
+
+async fn collect(global: &Global, for_production: bool) -> Result<Vec<CheckReport>, ClientError> {
+    let mut reports = global.client().check().await?;
+    if for_production {
+        reports.extend(production::check(global).await?);
+    }
+    Ok(reports)
 }
 
 /// With `--wait`, an unreachable agent is a timeout.

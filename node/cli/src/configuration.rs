@@ -165,7 +165,7 @@ pub(super) fn load_identity(loaded: &mut Loaded, unwritten: &IdentityFiles) -> R
     loaded.check_certificate(identity.spiffe().node(), identity.services(), identity.is_from_enroller())?;
     loaded.check_host()?;
     if loaded.config.mesh.seeds.is_empty() {
-        loaded.config.mesh.seeds = super::join::stored_seeds(&dir);
+        loaded.config.mesh.seeds = starling_membership::stored_seeds(&dir);
     }
     Ok(identity)
 }

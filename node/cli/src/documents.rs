@@ -9,3 +9,4 @@ pub(crate) mod get;
 pub(crate) mod history;
 pub(crate) mod name;
 pub(crate) mod sign;
+pub(crate) mod source;

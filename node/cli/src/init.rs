@@ -8,7 +8,7 @@ use clap::Args;
 use jiff::Timestamp;
 use serde_json::json;
 use starling_admin::StatusReport;
-use starling_config::default::IDENTITY_DIR;
+use starling_config::default::{CA_DIR, IDENTITY_DIR};
 use starling_identity::ca::{self, EnrollerRequest};
 use starling_identity::{Identity, JoinToken, TokenRequest};
 use starling_proto::{ServicePattern, TrustDomain, clock, joined};
@@ -31,7 +31,7 @@ pub(super) struct Arguments {
     #[arg(long)]
     name: Option<String>,
     /// CA directory of the mesh, which other commands take as --dir
-    #[arg(long, value_name = "DIR", value_parser = path(), default_value = "/var/lib/starling-ca")]
+    #[arg(long, value_name = "DIR", value_parser = path(), default_value = CA_DIR)]
     dir: PathBuf,
     /// Service that hosts with the printed token may run; repeatable
     #[arg(long = "service", value_name = "SERVICE", value_parser = super::ca::service, default_value = ALL_SERVICES)]
@@ -145,7 +145,7 @@ fn print(
     value["expires"] = json!(expires);
 
     let hosts = counted(arguments.uses as usize, "host");
-    let allows_all = arguments.services == [ALL_SERVICES.parse().map_err(Failure::failed)?];
+    let allows_all = arguments.services.iter().any(ServicePattern::is_any);
     let services = if allows_all { "any service".to_owned() } else { joined(&arguments.services) };
     rows.extend([
         (

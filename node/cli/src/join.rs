@@ -1,5 +1,6 @@
 //! `starling join`: exchanges a token for an identity at an enroller. The agent does the same at startup if needed.
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::io::{self, IsTerminal, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,15 +12,16 @@ use clap::Args;
 use jiff::Timestamp;
 use rand::seq::IteratorRandom;
 use serde_json::json;
+use starling_apply::verified_documents;
 use starling_config::default::{self, IDENTITY_DIR};
 use starling_config::{Config, Host};
 use starling_documents::{Hash, Store};
 use starling_identity::{Identity, IdentityFiles, JoinToken, ca};
 use starling_membership::{
     EnrollClient, EnrollError, Enrolled, JoinRequest, PodJoinRequest, RenewRequest, known_addresses,
-    renew_own_certificate,
+    renew_own_certificate, stored_seeds,
 };
-use starling_proto::{NodeId, Seed, TransportMode, clock, text_file};
+use starling_proto::{NodeId, Seed, ServicePattern, ServicePatterns, TransportMode, clock, joined, text_file};
 
 use crate::args::{Global, path};
 use crate::failure::{Exit, Failure};
@@ -45,10 +47,10 @@ pub(super) struct Arguments {
     /// Output directory
     #[arg(long, value_name = "DIR", value_parser = path(), default_value = IDENTITY_DIR)]
     dir: PathBuf,
-    /// Replace the certificate of this host, for example to add a service; the node keeps its id
+    /// Replace the certificate of this host, for example to add a service; the node keeps its id unless its name changes
     #[arg(long)]
     force: bool,
-    /// Also start the agent with systemd, and wait until it is ready; changes nothing on a host that has joined
+    /// Also start the agent with systemd, and wait until it is ready; a host that has joined gives up services that the token lacks
     #[arg(long, conflicts_with = "dir")]
     start: bool,
 }
@@ -60,25 +62,50 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         setup::require_package()?;
     }
 
-    if arguments.start || !arguments.force {
-        refuse_other_mesh(&token, &arguments.dir)?;
+    let before = Identity::load(&arguments.dir).ok();
+    if let Some(identity) = before.as_ref().filter(|_| arguments.start || !arguments.force) {
+        refuse_other_mesh(global, &token, identity, &arguments.dir).await?;
     }
 
-    let is_member = arguments.start && !arguments.force && has_what_token_grants(&token, arguments);
+    let fitting =
+        before.as_ref().filter(|own| arguments.start && !arguments.force && fits_token(own, &token, arguments));
+    let is_member = fitting.is_some_and(|own| excess_services(&token, own).is_empty());
     if !is_member {
-        let name = if !arguments.force && setup::has_identity(&arguments.dir) {
-            Some(name_of_repeated_join(&token, arguments)?)
-        } else {
-            arguments.name.clone()
+        let name = match fitting {
+            Some(own) => {
+                refuse_loss_of_services(global, &token, own).await?;
+                own.spiffe().node().to_owned()
+            }
+            None if !arguments.force && setup::has_identity(&arguments.dir) => {
+                name_of_repeated_join(&token, arguments)?
+            }
+            None => node_name(&token, arguments.name.as_deref(), before.as_ref()),
         };
 
         if arguments.dir == Path::new(IDENTITY_DIR) {
             setup::choose_vip_range()?;
         }
-        join(&token, name.as_deref(), &arguments.dir, arguments.force).await?;
+        let result = join(&token, &name, &arguments.dir, arguments.force).await;
+        result.map_err(|failure| match fitting {
+            Some(own) => {
+                let message =
+                    format!("this host keeps {}: {}", excess_services(&token, own).join(", "), failure.message());
+                failure.with_message(message)
+            }
+            None => failure,
+        })?;
     }
 
     let identity = Identity::load(&arguments.dir).map_err(Failure::failed)?;
+    if let Some(old) = before.filter(|old| old.spiffe() != identity.spiffe() && old.node_id() != identity.node_id()) {
+        eprintln!(
+            "warning: the new name has a new key, and a backup of {} can still join as before\n  hint: unless another host \
+             uses that key, revoke it: `starling revoke {} --dir CA`",
+            old.spiffe().node(),
+            old.node_id()
+        );
+    }
+
     let next = if arguments.start {
         setup::start_agent(global, &identity, identity.is_from_enroller()).await?;
         "the agent is ready: offer a service with `starling register`, or label a container"
@@ -105,31 +132,63 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     print_result(global.output, &shown, &value, &rows)
 }
 
-fn fingerprint(identity: &Identity) -> Option<Hash> {
-    Store::of_trusted(identity.trust_domain().clone(), identity.documents().to_vec(), clock::now_secs()).fingerprint()
-}
-
 /// A new identity would not be enough, because the agent has the documents and members of its mesh.
-fn refuse_other_mesh(token: &JoinToken, dir: &Path) -> Result<(), Failure> {
-    let own = Identity::load(dir).ok().and_then(|identity| fingerprint(&identity));
-    if own.is_none_or(|own| own == token.grant().fingerprint) {
+async fn refuse_other_mesh(global: &Global, token: &JoinToken, identity: &Identity, dir: &Path) -> Result<(), Failure> {
+    let mut store =
+        Store::of_trusted(identity.trust_domain().clone(), identity.documents().to_vec(), clock::now_secs());
+    let is_known = |store: &Store| store.mesh().is_none() || store.has_fingerprint(token.grant().fingerprint);
+
+    // The identity learns of a recovery only at its next renewal.
+    if !is_known(&store)
+        && let Ok(report) = global.agent_client().signed_documents().await
+    {
+        store.merge(verified_documents(&report, store.domain()).unwrap_or_default(), clock::now_secs());
+    }
+    if is_known(&store) {
         return Ok(());
     }
 
     let message = format!("{} has an identity already, and the token is for another mesh", dir.display());
-    Err(Failure::new(Exit::Failed, message, "to leave the present mesh, purge the package and install it again"))
+    let hint =
+        "after a recovery, start the agent first; to leave the present mesh, purge the package and install it again";
+    Err(Failure::new(Exit::Failed, message, hint))
 }
 
-/// Whether this host has an identity of the token's mesh, with its name and services. The token may have expired since.
-fn has_what_token_grants(token: &JoinToken, arguments: &Arguments) -> bool {
-    let Ok(identity) = Identity::load(&arguments.dir) else { return false };
-    let grant = token.grant();
+/// Whether an identity of the token's mesh has its name and at least its services. The token may have expired since.
+fn fits_token(identity: &Identity, token: &JoinToken, arguments: &Arguments) -> bool {
     let name = identity.spiffe().node();
 
-    fingerprint(&identity) == Some(grant.fingerprint)
-        && grant.allows_name(name)
+    identity.mesh().is_some()
+        && token.grant().allows_name(name)
         && arguments.name.as_deref().is_none_or(|asked| asked == name)
-        && lacking_services(token, &identity).is_empty()
+        && lacking_services(token, identity).is_empty()
+}
+
+/// The services that the certificate has, and the token does not grant.
+fn excess_services(token: &JoinToken, identity: &Identity) -> Vec<String> {
+    let is_granted = |own: &&ServicePattern| token.grant().services.iter().any(|granted| granted.covers(own));
+    identity.services().iter().filter(|own| !is_granted(own)).map(ServicePattern::short).collect()
+}
+
+/// A playbook may repeat an earlier token. That must not take away a service that the host has begun to run since.
+async fn refuse_loss_of_services(global: &Global, token: &JoinToken, identity: &Identity) -> Result<(), Failure> {
+    let name = identity.spiffe().node();
+    let granted = ServicePatterns::from(token.grant().services.clone());
+    setup::require_package()?.check_certificate(name, &granted, true)?;
+
+    let ports = global.agent_client().ports().await.unwrap_or_default();
+    let own = ports.iter().filter(|port| port.node == name && !granted.matches(&port.service));
+    let lost: BTreeSet<_> = own.map(|port| &port.service).collect();
+    if lost.is_empty() {
+        return Ok(());
+    }
+
+    let message = format!("this host runs {}, which the token does not grant", joined(lost));
+    Err(Failure::new(
+        Exit::Failed,
+        message,
+        "nothing was changed; create a token with all its services, or add --force",
+    ))
 }
 
 /// The services that the token grants, and the certificate does not.
@@ -195,14 +254,16 @@ fn prompt() -> Result<String, Failure> {
     Ok(text)
 }
 
-/// The name that the token allows: the given one, the host name, or the pattern with a random part.
-fn node_name(token: &JoinToken, given: Option<&str>) -> String {
+/// The name that the token allows: the given one, the host name, the present one, or the pattern with a random part.
+fn node_name(token: &JoinToken, given: Option<&str>, present: Option<&Identity>) -> String {
     let grant = token.grant();
-    let host = Host::detect().name;
-    match (given, host) {
+    let present = present.map(|identity| identity.spiffe().node().to_owned());
+    let allowed = Host::detect().name.into_iter().chain(present).find(|name| grant.allows_name(name));
+
+    match (given, allowed) {
         (Some(given), _) => given.to_owned(),
         _ if !grant.name.contains('*') => grant.name.clone(),
-        (None, Some(host)) if grant.allows_name(&host) => host,
+        (None, Some(allowed)) => allowed,
         _ => grant.name.replacen('*', &format!("{:06x}", rand::random::<u32>() >> 8), 1),
     }
 }
@@ -218,11 +279,10 @@ fn local_address(seeds: &[String]) -> IpAddr {
 }
 
 /// `is_forced`: the node may get another key.
-async fn join(token: &JoinToken, name: Option<&str>, dir: &Path, is_forced: bool) -> Result<Enrolled, Failure> {
+async fn join(token: &JoinToken, name: &str, dir: &Path, is_forced: bool) -> Result<Enrolled, Failure> {
     let client = EnrollClient::new(local_address(&token.grant().seeds), TransportMode::Both);
     let client = client.map_err(|error| failed(&error))?;
-    let name = node_name(token, name);
-    let request = JoinRequest { token, name: &name, dir, replace_revoked_key: is_forced };
+    let request = JoinRequest { token, name, dir, replace_revoked_key: is_forced };
     client.join(&request).await.map_err(|error| failed(&error))
 }
 
@@ -278,7 +338,10 @@ pub(super) async fn before_start(config: &Config, token: Option<&str>) -> Result
         return Ok(unwritten);
     }
     let joined = match (token, &config.identity.token_file) {
-        (Some(token), _) => join(&read_token(token)?, None, &config.identity.dir, false).await?,
+        (Some(token), _) => {
+            let token = read_token(token)?;
+            join(&token, &node_name(&token, None, None), &config.identity.dir, false).await?
+        }
         (None, Some(_)) => join_as_pod(config, false).await?,
         (None, None) => return Ok(IdentityFiles::default()),
     };
@@ -338,12 +401,6 @@ async fn request_renewal(config: &Config) -> Result<IdentityFiles, EnrollError> 
         }
         Err(error) => Err(error),
     }
-}
-
-/// The nodes that this host joined through, for a configuration without seeds.
-pub(super) fn stored_seeds(dir: &Path) -> Vec<Seed> {
-    let text = ca::read(&dir.join(ca::name::SEEDS)).unwrap_or_default();
-    text.lines().filter_map(|line| line.trim().parse().ok()).collect()
 }
 
 /// Hides a token among the process arguments, which all users of the host can read. Executes this program again with

@@ -17,7 +17,7 @@ use starling_agent::{Node, Parcel, Programs};
 use starling_config::{self as config, Host, Sources, default};
 use starling_documents::Hash;
 use starling_identity::{IdentityFiles, ca};
-use starling_kubernetes::access::{AccessOptions, relay};
+use starling_kubernetes::access::AccessOptions;
 use starling_kubernetes::backup::Backup;
 use starling_kubernetes::bootstrap::{self, ClusterTrust};
 use starling_kubernetes::cni::{self, NodeDirs};
@@ -60,7 +60,7 @@ pub(super) enum Verb {
         #[arg(long, hide = true)]
         agent: bool,
     },
-    /// Connect stdin and stdout to the admin socket; `starling --kube` runs it in an agent's pod
+    /// Connect stdin and stdout to the admin socket; `--kube` and `--admin ssh://` run it beside the agent
     #[command(hide = true)]
     Relay,
     /// Run the node agent; the Helm chart does this on each node
@@ -210,7 +210,7 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
             agent.args(std::env::args_os().skip(1)).arg("--agent");
             Ok(Box::pin(controller::run(name, agent, global.client(), async { _ = signals.next().await })).await?)
         }),
-        Verb::Relay => block_on(async { Ok(relay::run(&global.admin).await?) }),
+        Verb::Relay => block_on(async { Ok(starling_admin::relay::run(&global.admin).await?) }),
         Verb::Node(arguments) => run_node_agent(arguments),
         Verb::Cleanup { template } => block_on(async {
             let _log = start_log(LevelFilter::INFO);
@@ -388,7 +388,7 @@ impl SidecarArguments {
         let client = global.client();
         let fingerprint = match self.fingerprint {
             Some(fingerprint) => Some(fingerprint.to_string()),
-            None if global.tunnel.is_some() => client.identity().await?.fingerprint,
+            None if global.has_tunnel() => client.identity().await?.fingerprint,
             None => client.identity().await.ok().and_then(|identity| identity.fingerprint),
         };
         let fingerprint = fingerprint.ok_or_else(|| missing("--fingerprint"))?;

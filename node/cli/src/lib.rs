@@ -36,9 +36,11 @@ mod observe;
 mod output;
 mod plan;
 mod policy;
+mod production;
 mod protection;
 mod quota;
 mod register;
+mod removal;
 mod revoke;
 mod route_change;
 mod routes;
@@ -63,7 +65,8 @@ use failure::{Exit, Failure};
 use output::{Format, Graph, print_document, write_stdout};
 use runtime::block_on;
 use serde_json::json;
-use starling_admin::ServiceChange;
+use starling_admin::{ServiceChange, SshTarget, SshTunnel};
+use starling_config::default::ADMIN_SOCKET;
 use starling_host::memory::forbid_core_files;
 use starling_kubernetes::access::{ClusterTunnel, has_kubeconfig};
 use starling_kubernetes::cni::NodeDirs;
@@ -116,7 +119,7 @@ enum Verb {
     Identity(identity::IdentityArguments),
     /// List signed documents
     Get(documents::get::GetArguments),
-    /// Sign the documents of a file and publish them
+    /// Sign the documents of files or directories and publish them
     Apply(documents::apply::ApplyArguments),
     /// Send a share of the requests for a service to each of its versions, or release one in guarded steps
     Split(split::Arguments),
@@ -130,9 +133,9 @@ enum Verb {
     /// Revert a split, or a trial of `--for`, also after its confirmation
     Undo(trial::Arguments),
     /// Print policies of Istio or Linkerd, and routes of Linkerd, as documents for `apply`
-    Convert(documents::file::FileArguments),
-    /// Show what a file would change
-    Diff(documents::file::FileArguments),
+    Convert(documents::convert::ConvertArguments),
+    /// Show what files would change
+    Diff(documents::diff::DiffArguments),
     /// Show the known versions of a document
     History {
         /// Kind, such as Revocation; or a service, for its route
@@ -211,15 +214,16 @@ enum Verb {
 impl Verb {
     /// Whether the command changes this host or its agent.
     const fn is_local(&self) -> bool {
+        self.needs_host() || matches!(self, Self::Reload | Self::Register(_) | Self::Deregister(_) | Self::Drain)
+    }
+
+    /// Whether it changes this host by other means than the admin API.
+    const fn needs_host(&self) -> bool {
         use chaos::Verb::{Down, Exec, Up};
 
         matches!(
             self,
             Self::Agent(_)
-                | Self::Reload
-                | Self::Register(_)
-                | Self::Deregister(_)
-                | Self::Drain
                 | Self::Init(_)
                 | Self::Join(_)
                 | Self::Containers(_)
@@ -284,6 +288,9 @@ fn parse() -> (Cli, ArgMatches) {
     if uses_cluster.unwrap_or_else(|conflict| Cli::command().error(ErrorKind::ArgumentConflict, conflict).exit()) {
         let options = cli.global.cluster.options(cli.global.timeout);
         cli.global.tunnel = Some(Arc::new(ClusterTunnel::new(options, |agent| eprintln!("using {agent}"))));
+    } else if let Some(target) = cli.global.admin.to_str().and_then(|admin| SshTarget::parse(admin, ADMIN_SOCKET)) {
+        let invalid = |cause| Cli::command().error(ErrorKind::InvalidValue, format!("--admin: {cause}")).exit();
+        cli.global.ssh = Some(Arc::new(SshTunnel::new(target.unwrap_or_else(invalid), cli.global.timeout)));
     }
     (cli, matches)
 }
@@ -293,6 +300,10 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         let hint =
             "leave out the Kubernetes options and STARLING_KUBE; a cluster's agents follow its pods and Helm values";
         return Err(Failure::new(Exit::Usage, "this command acts on the local host, not on a cluster", hint));
+    }
+    if global.ssh.is_some() && verb.needs_host() {
+        let hint = "run it there, with `ssh HOST sudo starling`; for this host, leave out --admin and STARLING_ADMIN";
+        return Err(Failure::new(Exit::Usage, "this command acts on the local host, not on one of ssh://", hint));
     }
 
     match verb {

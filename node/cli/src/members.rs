@@ -8,7 +8,7 @@ use clap::Args;
 use futures_util::{StreamExt, stream};
 use serde_json::json;
 use starling_admin::{CertificateReport, Client, ClientError, MemberReport, MemberState, SharedSigner};
-use starling_proto::NodeId;
+use starling_proto::{NodeId, ServicePattern, short_list};
 
 use crate::args::Global;
 use crate::failure::Failure;
@@ -21,6 +21,8 @@ use crate::output::{
 const SAME_TIME: jiff::SignedDuration = jiff::SignedDuration::from_secs(2);
 /// Maximum number of concurrent requests to members.
 const MAX_REQUESTS: usize = 32;
+/// Maximum number of services in a table.
+const MAX_SERVICES: usize = 5;
 
 /// Sends the same request to several members. `key` authorizes remote reads; the local agent needs none.
 pub(super) async fn query_members<T, F: Future<Output = Result<T, ClientError>>>(
@@ -66,6 +68,7 @@ const LISTING: Listing<MemberReport> = Listing {
         wide_column("CERTIFICATE", |member| certificate(member, |one| time_and_remaining(one.not_after))),
         wide_column("ISSUER", |member| certificate(member, |one| one.issuer.clone())),
         wide_column("THIS", |member| yes_no(member.this)),
+        wide_column("SERVICES", |member| certificate(member, services)),
     ],
     name: |member| member.name.clone(),
     empty: "no members",
@@ -73,6 +76,11 @@ const LISTING: Listing<MemberReport> = Listing {
 
 fn certificate(member: &MemberReport, field: fn(&CertificateReport) -> String) -> String {
     member.certificate.as_ref().map(field).unwrap_or_default()
+}
+
+fn services(certificate: &CertificateReport) -> String {
+    let names: Vec<String> = certificate.services.iter().map(ServicePattern::short).collect();
+    short_list(&names, MAX_SERVICES)
 }
 
 fn state(member: &MemberReport) -> String {

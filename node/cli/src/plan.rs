@@ -10,18 +10,19 @@ use clap::{ArgGroup, Args};
 use jiff::Timestamp;
 use serde::Serialize;
 use starling_admin::{CallReport, CallsReport, DirectCallReport, MemberReport};
-use starling_apply::{RouteChange, Surprise, store_with_trials};
+use starling_apply::{RouteChange, Surprise, store_of, store_with_trials};
 use starling_documents::Store;
 use starling_policy::{Call, Decision, Policies};
 use starling_proto::DirectResult;
-use starling_routes::{Authorizer, Rule};
+use starling_routes::{Authorizer, GRPC_ROUTE, HTTP_ROUTE, Rule};
 
 use crate::args::{Global, path};
 use crate::documents::file::read;
+use crate::documents::source::SourceArguments;
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
 use crate::observe::mesh::since;
-use crate::output::{Format, Listing, ago, column, sanitize};
+use crate::output::{Format, Listing, ago, column, counted, sanitize};
 use crate::policy::{DefaultName, PortsMode};
 use crate::protection::Proposal;
 use crate::route_change;
@@ -32,9 +33,11 @@ use crate::{direct, quota};
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").args(["file", "default", "ports", "label"]).required(true).multiple(true))]
 pub(super) struct Arguments {
-    /// File with policies, routes or quotas in YAML or JSON; `-` reads stdin
+    /// File or directory with policies, routes or quotas in YAML or JSON; `-` reads stdin; repeatable
     #[arg(short, long, value_name = "FILE", value_parser = path())]
-    file: Option<PathBuf>,
+    file: Vec<PathBuf>,
+    #[command(flatten)]
+    source: SourceArguments,
     /// Another default for services that no document selects
     #[arg(long, value_name = "ACTION")]
     default: Option<DefaultName>,
@@ -97,12 +100,13 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         return Box::pin(label::run(global, namespace)).await;
     }
 
-    let manifests = arguments.file.as_deref().map_or_else(|| Ok(Vec::new()), read)?;
+    let manifests = read(&arguments.file)?;
     let documents = global.client().signed_documents().await?;
     let store = store_with_trials(&documents)?;
     print_trials(&documents.trials, |name| manifests.iter().any(|manifest| manifest.document_name() == *name));
 
-    let mut proposal = Proposal::try_load(global, Some(&store), &manifests).await?;
+    let pruned = arguments.source.pruned(&store_of(&documents)?, &manifests, None);
+    let mut proposal = Proposal::try_load(global, Some(&store), &manifests).await?.with_pruned(pruned);
     // The tests of a policy are written for the present default.
     let tests = proposal.test();
     if let Some(default) = arguments.default {
@@ -116,6 +120,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let has_quotas = manifests.iter().any(|manifest| manifest.quota().is_some());
     let has_others = arguments.default.is_some()
         || arguments.ports.is_some()
+        || !proposal.pruned.is_empty()
         || manifests.iter().any(|manifest| manifest.quota().is_none());
     let mut missing =
         if has_others { plan_decisions(global, &store, &proposal, arguments.since).await? } else { Vec::new() };
@@ -141,10 +146,10 @@ async fn plan_decisions(
     proposal: &Proposal<'_>,
     since: Option<u64>,
 ) -> Result<Vec<String>, Failure> {
-    let Proposal { manifests, before, after, .. } = proposal;
+    let Proposal { manifests, pruned, before, after, .. } = proposal;
 
     let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(store, None)?))).collect();
-    review(global, store, manifests, &routes).await?;
+    review(global, &store.without(pruned), manifests, &routes).await?;
     if let Some(namespaces) = global.remote_key.as_ref().and_then(|key| store.readable_namespaces(key.0.public_key()))
         && !namespaces.is_empty()
     {
@@ -164,8 +169,9 @@ async fn plan_decisions(
     changes.extend(direct_calls.iter().filter_map(|call| compare_direct(before.policies(), after.policies(), call)));
     let denied = changes.iter().filter(|change| change.after == "denied").count();
     let mut summary = format!("{} kinds of calls, {denied} would be denied", calls.len() + direct_calls.len());
-    if !routes.is_empty() {
-        let names: Vec<_> = routes.iter().map(|(_, route)| route.name.clone()).collect();
+    let pruned_routes = pruned.iter().filter(|name| [HTTP_ROUTE, GRPC_ROUTE].contains(&&*name.kind));
+    let names: Vec<_> = routes.iter().map(|(_, route)| &route.name).chain(pruned_routes).cloned().collect();
+    if !names.is_empty() {
         let change = RouteChange::of_tables(&global.client(), &names, before.routes(), after.routes()).await;
         if let Some(change) = &change {
             for Surprise { route, problem, .. } in route_change::blocking(global, change, None).await {
@@ -189,8 +195,15 @@ async fn plan_decisions(
         }));
     }
     let is_table = matches!(global.output, Format::Table | Format::Wide);
+    let others = proposal.members.iter().filter(|member| !member.this && is_up(member));
+    let not_asked = if global.remote_key.is_none() { others.count() } else { 0 };
+    if not_asked > 0 {
+        summary =
+            format!("on this node: {summary}\nwarning: the calls to {} are unknown", counted(not_asked, "other node"));
+    }
+
     // Without the calls of all nodes, "no call changes" could be wrong.
-    if !(is_table && changes.is_empty() && !missing.is_empty()) {
+    if !(is_table && changes.is_empty() && (!missing.is_empty() || not_asked > 0)) {
         LISTING.print(global.output, &changes)?;
     }
     eprintln!("{summary}");

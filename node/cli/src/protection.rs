@@ -4,9 +4,9 @@ use std::collections::BTreeSet;
 
 use starling_admin::{ClientError, MemberReport};
 use starling_apply::{authorizer, offered_ports};
-use starling_documents::{Problem, Store};
+use starling_documents::{DocumentName, Problem, Store};
 use starling_manifest::{KnownNames, Manifest, test_all};
-use starling_policy::Policies;
+use starling_policy::{Access, Policies};
 use starling_proto::{ServiceName, joined};
 use starling_quota::{QUOTA_KIND, Quota};
 use starling_routes::{Authorizer, Gap, OfferedPorts};
@@ -21,6 +21,8 @@ pub(crate) struct Proposal<'p> {
     /// `None` without an agent.
     pub(crate) store: Option<&'p Store>,
     pub(crate) manifests: &'p [Manifest],
+    /// Documents that the change deletes.
+    pub(crate) pruned: Vec<DocumentName>,
     changes_mesh: bool,
     pub(crate) members: Vec<MemberReport>,
     pub(crate) before: Authorizer,
@@ -56,7 +58,19 @@ impl<'p> Proposal<'p> {
     ) -> Self {
         let before = authorizer(store, &[], offered.clone());
         let after = authorizer(store, manifests, offered);
-        Self { store, manifests, changes_mesh: false, members, before, after }
+        Self { store, manifests, pruned: Vec::new(), changes_mesh: false, members, before, after }
+    }
+
+    /// Also deletes documents. Prints them, and the services that the change opens or closes.
+    pub(crate) fn with_pruned(self, pruned: Vec<DocumentName>) -> Self {
+        let Some(store) = self.store.filter(|_| !pruned.is_empty()) else { return self };
+        let after = authorizer(Some(&store.without(&pruned)), self.manifests, self.after.offered().clone());
+
+        for name in &pruned {
+            eprintln!("{name}: no longer in the files, to be deleted");
+        }
+        warn_of_access(self.before.policies(), after.policies(), after.offered());
+        Self { pruned, after, ..self }
     }
 
     /// Also changes a setting of the whole mesh.
@@ -98,7 +112,8 @@ impl<'p> Proposal<'p> {
     /// Warns of backends, names and ports that escape a policy or a quota, in the namespaces of the change.
     pub(crate) async fn warn_of_gaps(&self, global: &Global) {
         let changed = self.manifests.iter().filter(|manifest| manifest.fault().is_none());
-        let namespaces: BTreeSet<_> = changed.map(|manifest| manifest.document_name().namespace).collect();
+        let names = changed.map(Manifest::document_name).chain(self.pruned.iter().cloned());
+        let namespaces: BTreeSet<_> = names.map(|name| name.namespace).collect();
         let is_changed = |service: &ServiceName| self.changes_mesh || namespaces.contains(service.namespace());
 
         let mut gaps = self.after.unequal_backends();
@@ -138,6 +153,19 @@ impl<'p> Proposal<'p> {
             }
         }
         gaps
+    }
+}
+
+/// Names each service that a change of the policies opens or closes.
+pub(crate) fn warn_of_access(before: &Policies, after: &Policies, offered: &OfferedPorts) {
+    for (service, access) in before.access_changes(after, offered.services().cloned()) {
+        let state = match access {
+            Access::Closed => "closed to all callers",
+            Access::AllowList => "limited to the callers of its Allow rules",
+            Access::DenyList => "open to all callers that no Deny rule matches",
+            Access::Open => "open to all callers",
+        };
+        eprintln!("warning: the service {service} becomes {state}");
     }
 }
 

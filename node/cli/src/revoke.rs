@@ -1,11 +1,12 @@
 //! `starling revoke` and `starling unrevoke`, and the certificates of the mesh that they look up.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use clap::Args;
 use jiff::Timestamp;
 use serde_json::json;
-use starling_admin::{ClientError, MemberReport, SeenCertificateReport, SharedSigner};
+use starling_admin::{Client, ClientError, MemberReport, SeenCertificateReport, SharedSigner};
 use starling_apply::merge_checked;
 use starling_documents::{Authority, Document, Hash, MeshSpec, REVOCATION_KIND, Revocation, Store};
 use starling_identity::ca::{self, RemoveRequest};
@@ -107,7 +108,8 @@ fn remove_authorities(
         let keep: Vec<Hash> = seen.issued_by(name, None, keys).filter_map(|one| one.sha256.parse().ok()).collect();
         let valid = keep.len();
         let known = store.documents().cloned().collect();
-        store = ca::remove(dir, &RemoveRequest { name: name.clone(), keep }, known)?.store;
+        let request = RemoveRequest { name: name.clone(), keep, is_stolen: true, is_active_in_mesh: false };
+        store = ca::remove(dir, &request, known)?.store;
         let what = format!("{name} issues no certificates any more, as after `starling ca remove`; {valid} stay valid");
         rows.push(("authority", what));
     }
@@ -176,8 +178,7 @@ impl SeenCertificates {
         let members = match client.members().await {
             Ok(members) => members,
             Err(ClientError::Unreachable { .. }) => {
-                let hint =
-                    "run it on a host of the mesh, or name the output of `starling get all --signed` with --documents";
+                let hint = "name an agent with --admin ssh://HOST, or the output of `starling get all --signed` with --documents";
                 return Err(Failure::new(
                     Exit::Unreachable,
                     "the hosts and certificates of the mesh are not known here",
@@ -186,14 +187,7 @@ impl SeenCertificates {
             }
             Err(error) => return Err(error.into()),
         };
-        let mut own: Vec<_> = members.iter().filter_map(current_certificate).collect();
-        match client.seen_certificates().await {
-            Ok(seen) => own.extend(seen),
-            // Older agents only know the certificates of current members.
-            Err(ClientError::NotFound(_)) => {}
-            Err(error) => return Err(error.into()),
-        }
-        let mut reports = vec![(String::new(), own)];
+        let mut reports = vec![(String::new(), known_certificates(&client).await?)];
         let others = members.into_iter().filter(|member| !member.this && is_up(member));
         for (MemberReport { name, .. }, seen) in
             query_members(&client, signer, others, |client| async move { client.seen_certificates().await }).await
@@ -233,6 +227,21 @@ impl SeenCertificates {
         };
         first.into_values().filter(is_selected)
     }
+}
+
+/// The certificates that an agent knows: those of its members, and then all that it has seen, the latest first.
+pub(super) async fn known_certificates(client: &Client) -> Result<Vec<SeenCertificateReport>, ClientError> {
+    let mut seen = match client.seen_certificates().await {
+        // Older agents only know the certificates of current members.
+        Err(ClientError::NotFound(_)) => Vec::new(),
+        seen => seen?,
+    };
+    seen.sort_by_key(|certificate| Reverse(certificate.seen));
+
+    let mut all: Vec<_> = client.members().await?.iter().filter_map(current_certificate).collect();
+    let current: BTreeSet<String> = all.iter().map(|certificate| certificate.sha256.clone()).collect();
+    all.extend(seen.into_iter().filter(|certificate| !current.contains(&certificate.sha256)));
+    Ok(all)
 }
 
 /// Formats certificates for a file of signed documents.

@@ -21,12 +21,15 @@ use crate::output::{Listing, column, sanitize};
 /// Routes and their trials that would reach further with the owner's signature: their signer has no rights for a backend.
 pub(super) fn limited_by_signer(store: &Store) -> BTreeSet<DocumentName> {
     let limited = |store: &Store| -> Vec<DocumentName> {
-        let is_limited =
-            |route: &&Arc<Route>| route.rules.iter().flat_map(Rule::destinations).any(|one| one.only_for.is_some());
-        table_of(store).routes().filter(is_limited).map(|route| route.name.clone()).collect()
+        table_of(store).routes().filter(|route| is_limited(route)).map(|route| route.name.clone()).collect()
     };
     let trials = limited(&store.with_trials(|_| true));
     limited(store).into_iter().chain(trials.iter().map(TrialDocument::name)).collect()
+}
+
+/// Whether its signer has no rights for one of its backends.
+pub(super) fn is_limited(route: &Route) -> bool {
+    route.rules.iter().flat_map(Rule::destinations).any(|one| one.only_for.is_some())
 }
 
 pub(super) const BACKENDS: Listing<BackendReport> = Listing {

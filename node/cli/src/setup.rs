@@ -7,11 +7,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use nix::unistd::Uid;
-use starling_admin::{CheckState, StatusReport};
+use starling_admin::{CheckReport, CheckState, Client, StatusReport};
+use starling_apply::store_of;
 use starling_config::{self as config, Host, Loaded, Sources, default};
 use starling_host::capture;
 use starling_host::dns::{VirtualIpRange, VirtualIpTable};
-use starling_identity::{Identity, ca};
+use starling_identity::{Identity, Refusal, ca};
 use starling_proto::atomic_file;
 use tokio::time::Instant;
 
@@ -74,8 +75,12 @@ pub(super) fn choose_vip_range() -> Result<(), Failure> {
             fs::create_dir_all(directory)?;
             fs::set_permissions(directory, Permissions::from_mode(0o755))?;
         }
-        atomic_file::replace(file, text.as_bytes(), atomic_file::PUBLIC)?;
-        fs::set_permissions(file, Permissions::from_mode(atomic_file::PUBLIC))
+
+        // Released versions read only the first.
+        [file, &Path::new(default::FILE).with_file_name(default::VIP_RANGE_COPY)].into_iter().try_for_each(|file| {
+            atomic_file::replace(file, text.as_bytes(), atomic_file::PUBLIC)?;
+            fs::set_permissions(file, Permissions::from_mode(atomic_file::PUBLIC))
+        })
     };
     write().map_err(|error| Failure::new(Exit::Failed, format!("{RANGE_FILE}: {error}"), ""))
 }
@@ -91,32 +96,37 @@ pub(super) async fn start_agent(
     systemctl(&[if has_other_key { "restart" } else { "start" }, "--no-block", AGENT_UNIT])?;
 
     let needs_capture = systemctl(&["is-enabled", CAPTURE_UNIT]).is_ok();
-    let try_once = async || {
+    let try_once = async |checks: Vec<CheckReport>| {
         let status = client.status().await.map_err(|error| error.to_string())?;
         if let Some(reason) = &status.not_ready {
             return Err(reason.clone());
         }
-        if status.node.id != identity.node_id() {
-            return Err("it still runs with its old key".to_owned());
+        if client.identity().await.map_err(|error| error.to_string())?.services != **identity.services() {
+            return Err("it still uses its old certificate".to_owned());
         }
         if needs_peer && status.members.get("alive").is_none_or(|alive| *alive < 2) {
             return Err("it has reached no other member".to_owned());
         }
 
-        if needs_capture {
-            let checks = client.check().await.map_err(|error| error.to_string())?;
-            if let Some(check) =
-                checks.into_iter().find(|check| check.check == "capture" && check.state != CheckState::Ok)
-            {
-                return Err(check.found);
-            }
+        match checks.into_iter().find(|check| check.check == "capture" && check.state != CheckState::Ok) {
+            Some(check) if needs_capture => Err(check.found),
+            _ => Ok(status),
         }
-        Ok(status)
     };
 
     let deadline = Instant::now() + global.timeout.max(MIN_START_TIMEOUT);
     loop {
-        match try_once().await {
+        let has_new_key = client.status().await.is_ok_and(|status| status.node.id == identity.node_id());
+        let result = match client.check().await {
+            Ok(_) if !has_new_key => Err("it still runs with its old key".to_owned()),
+            Ok(checks) => {
+                refuse_shut_out(&client, identity, &checks).await?;
+                try_once(checks).await
+            }
+            Err(error) => Err(error.to_string()),
+        };
+
+        match result {
             Ok(status) => return Ok(status),
             Err(reason) if Instant::now() >= deadline => {
                 let hint = "see `starling check` and `journalctl --unit 'starling*'`; then repeat this command";
@@ -125,6 +135,21 @@ pub(super) async fn start_agent(
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
+}
+
+/// Fails if members refuse this identity, or if the agent's documents show that they will.
+async fn refuse_shut_out(client: &Client, identity: &Identity, checks: &[CheckReport]) -> Result<(), Failure> {
+    let by_documents = async {
+        let store = store_of(&client.signed_documents().await.ok()?).ok()?;
+        let refused = identity.refusal_by(&store)?;
+        (refused.reason == Refusal::Revoked || refused.is_of_removed_authority()).then_some(refused.detail)
+    };
+
+    let by_members = checks.iter().find(|check| check.hint == CheckReport::REVOKED_HINT);
+    let Some(reason) = by_documents.await.or_else(|| Some(by_members?.found.clone())) else { return Ok(()) };
+
+    let message = format!("the mesh has shut this host out: {reason}");
+    Err(Failure::new(Exit::Denied, message, "join again with a new token, and --force"))
 }
 
 fn systemctl(arguments: &[&str]) -> Result<(), Failure> {

@@ -1,12 +1,14 @@
 //! `starling token`: creates, lists and revokes join tokens.
 
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use starling_admin::{ClientError, MemberState, TokenReport};
+use starling_admin::{ClientError, MemberReport, MemberState, TokenReport};
 use starling_config as config;
-use starling_documents::Revocation;
+use starling_documents::{MeshSpec, Revocation};
 use starling_identity::{JoinToken, TokenRequest};
 use starling_proto::{NodeId, POD_SUFFIX, Seed, ServicePattern, clock};
 
@@ -15,8 +17,8 @@ use crate::documents::sign::{OutArguments, SignerArguments};
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, column, print_result, time_and_remaining, wide_column, write_stdout};
 
-/// Number of members that a token names if no seed is given.
-const DEFAULT_SEEDS: usize = 3;
+/// Number of members that a token names if no seed is given. It is higher with more enrollers.
+const DEFAULT_SEEDS: RangeInclusive<usize> = 3..=8;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TokenVerb {
@@ -51,7 +53,7 @@ pub(super) struct CreateArguments {
     /// Number of nodes that may join with it
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1000))]
     uses: u32,
-    /// Node to join through, such as 10.0.0.1:7947; repeatable [default: some members, if an agent runs here]
+    /// Node to join through, such as 10.0.0.1:7947; repeatable [default: the enrollers and some members that the agent knows]
     #[arg(long = "seed", value_name = "ADDR", value_parser = config::parse_seed)]
     seeds: Vec<Seed>,
 }
@@ -80,7 +82,7 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
     }
     let mut seeds: Vec<String> = seeds.iter().map(ToString::to_string).collect();
     if seeds.is_empty() {
-        let mut members = global.client().members().await.map_err(|error| match error {
+        let members = global.client().members().await.map_err(|error| match error {
             ClientError::Tunnel(error) => error.into(),
             _ => Failure::new(
                 Exit::Failed,
@@ -89,10 +91,8 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
             ),
         })?;
 
-        // Pods come last: their addresses change, and a host outside the cluster may not reach them.
-        members.sort_by_key(|member| member.name.ends_with(POD_SUFFIX));
-        let up = members.iter().filter(|member| member.state == MemberState::Alive);
-        seeds = up.map(|member| member.address.to_string()).take(DEFAULT_SEEDS).collect();
+        let enrollers = mesh.into_iter().flat_map(MeshSpec::enrollers).map(|(_, entry)| entry.gossip_key.id());
+        seeds = default_seeds(members, &enrollers.collect());
     }
     let expires = clock::now_secs() + ttl.as_secs();
     let request = TokenRequest { name, services, uses, expires, seeds };
@@ -106,6 +106,20 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
             print_result(global.output, "", &json!({ "token": *text, "id": id, "expires": expires }), &[])
         }
     }
+}
+
+/// Enrollers come first, even if they are down now, because other hosts may be replaced before the token expires.
+fn default_seeds(mut members: Vec<MemberReport>, enrollers: &BTreeSet<NodeId>) -> Vec<String> {
+    // The addresses of pods change, and a host outside the cluster may not reach them.
+    let is_pod = |member: &MemberReport| member.name.ends_with(POD_SUFFIX);
+    let is_lasting = |member: &MemberReport| enrollers.contains(&member.id) && !is_pod(member);
+
+    members.retain(|member| member.state == MemberState::Alive || is_lasting(member));
+    members.sort_by_key(|member| (!is_lasting(member), is_pod(member), member.state != MemberState::Alive));
+
+    let lasting = members.iter().filter(|member| is_lasting(member)).count();
+    let count = (lasting + 1).clamp(*DEFAULT_SEEDS.start(), *DEFAULT_SEEDS.end());
+    members.iter().take(count).map(|member| member.address.to_string()).collect()
 }
 
 async fn revoke(global: &Global, token: &str, signer: &SignerArguments, out: &OutArguments) -> Result<(), Failure> {

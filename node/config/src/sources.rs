@@ -95,6 +95,13 @@ impl Sources {
         let mut problems = Vec::new();
         let main = self.main_file();
         let optional = self.file.is_none() && (self.env_sets_a_key() || !self.set.is_empty() || self.text.is_some());
+
+        // It is no part of `files`, whose first one is the main file.
+        match read_file(&main.with_file_name(default::VIP_RANGE_COPY).into(), true) {
+            Ok(table) => merged.table = table.unwrap_or_default(),
+            Err(errors) => problems.extend(errors),
+        }
+
         let fragments = fragments(&main, &mut problems, &mut merged.warnings);
         let all = std::iter::once((Arc::clone(&main), optional)).chain(fragments.into_iter().map(|path| (path, false)));
         for (path, optional) in all {

@@ -1,9 +1,8 @@
-//! Access to an agent from a machine that has only a kubeconfig. The API server runs a [`relay`] in the agent's pod.
+//! Access to an agent from a machine that has only a kubeconfig. The API server runs a [relay](starling_admin::relay) in the agent's pod.
 
 mod agents;
 mod api_server;
 mod kubeconfig;
-pub mod relay;
 mod session;
 
 use std::fmt;
@@ -12,9 +11,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::{BoxFuture, FutureExt, Shared};
+use futures_util::FutureExt;
 use parking_lot::Mutex;
-use starling_admin::{Tunnel, TunnelError, TunnelErrorKind};
+use starling_admin::{SharedSession, Tunnel, TunnelError, TunnelErrorKind};
 use tokio::io::DuplexStream;
 use tokio::time::Instant;
 
@@ -22,7 +21,7 @@ use self::agents::AgentPod;
 use self::api_server::ApiServer;
 use self::kubeconfig::KubeContext;
 pub use self::kubeconfig::has_kubeconfig;
-use self::session::Session;
+use self::session::PodSession;
 use crate::bootstrap::ClusterTrust;
 use crate::preview::ClusterState;
 
@@ -70,13 +69,10 @@ impl AccessOptions {
     }
 }
 
-type Attempt = Shared<BoxFuture<'static, Result<Arc<Session>, TunnelError>>>;
-
 /// A tunnel to an agent of a cluster. It connects on first use, and again after it has lost the agent.
 pub struct ClusterTunnel {
     dialer: Arc<Dialer>,
-    /// Concurrent requests share one attempt and its session.
-    attempt: Mutex<Option<Attempt>>,
+    session: SharedSession<PodSession>,
 }
 
 struct Dialer {
@@ -90,39 +86,20 @@ struct Dialer {
 impl ClusterTunnel {
     /// `announce` gets a description of the agent at the first connection, and after each move to another node.
     pub fn new(options: AccessOptions, announce: fn(&str)) -> Self {
-        let dialer = Dialer { options, context: OnceLock::new(), last_agent: Mutex::default(), announce };
-        Self { dialer: Arc::new(dialer), attempt: Mutex::default() }
+        let dialer = Arc::new(Dialer { options, context: OnceLock::new(), last_agent: Mutex::default(), announce });
+        Self { dialer: Arc::clone(&dialer), session: SharedSession::new(move || Arc::clone(&dialer).dial().boxed()) }
     }
 
     /// The seeds of the installation. They last longer than the address of the agent's pod or node.
     pub async fn seeds(&self) -> Result<Vec<String>, TunnelError> {
-        Ok(self.session().await?.agent().seeds.clone())
-    }
-
-    fn session(&self) -> Attempt {
-        let mut current = self.attempt.lock();
-        if let Some(attempt) = &*current
-            && attempt.peek().is_none_or(|result| result.as_ref().is_ok_and(|session| !session.is_lost()))
-        {
-            return attempt.clone();
-        }
-
-        // The attempt continues if a request with a short deadline gives up.
-        let attempt = Arc::clone(&self.dialer).dial().boxed().shared();
-        tokio::spawn(attempt.clone());
-        current.insert(attempt).clone()
+        Ok(self.session.get().await?.agent().seeds.clone())
     }
 }
 
 #[async_trait]
 impl Tunnel for ClusterTunnel {
     async fn connect(&self) -> Result<DuplexStream, TunnelError> {
-        // A task of its own notices a silent relay even if all requests give up before the timeout.
-        let session = self.session().await?;
-        match tokio::spawn(async move { session.connect().await }).await {
-            Ok(Ok(stream)) => Ok(stream),
-            _ => self.session().await?.connect().await,
-        }
+        self.session.connect().await
     }
 
     fn agent(&self) -> String {
@@ -137,7 +114,7 @@ impl fmt::Debug for ClusterTunnel {
 }
 
 impl Dialer {
-    async fn dial(self: Arc<Self>) -> Result<Arc<Session>, TunnelError> {
+    async fn dial(self: Arc<Self>) -> Result<Arc<PodSession>, TunnelError> {
         let context = self.context.get_or_init(|| self.options.load_context()).clone()?;
         let server = self.options.log_in(context).await?;
 
@@ -156,7 +133,7 @@ impl Dialer {
     }
 
     /// Waits for the successor on the same node, because `tap` and `logs` follow the requests of that node.
-    async fn reconnect(&self, server: &ApiServer, name: &str) -> Result<Session, TunnelError> {
+    async fn reconnect(&self, server: &ApiServer, name: &str) -> Result<PodSession, TunnelError> {
         let started = Instant::now();
         while started.elapsed() < self.options.timeout {
             match open(server, Some(name)).await {
@@ -171,11 +148,11 @@ impl Dialer {
 }
 
 /// A session with the first suitable agent that responds.
-async fn open(server: &ApiServer, name: Option<&str>) -> Result<Session, TunnelError> {
+async fn open(server: &ApiServer, name: Option<&str>) -> Result<PodSession, TunnelError> {
     let mut candidates = agents::find(server, name).await?.into_iter().take(MAX_TRIED_PODS).peekable();
     loop {
         let agent = candidates.next().expect("`find` returns at least one agent");
-        match Session::open(server, agent).await {
+        match PodSession::open(server, agent).await {
             Err(_) if candidates.peek().is_some() => {}
             result => return result,
         }

@@ -1,13 +1,15 @@
 //! A document as administrators write it, and its validation.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
-use starling_documents::{DocumentName, Problem, PublicKey, REVOCATION_KIND, Refusal, RefusalKind, Store};
+use starling_documents::{
+    DocumentName, MESH_KIND, Problem, PublicKey, REVOCATION_KIND, Refusal, RefusalKind, Store, TRIAL_KIND,
+};
 use starling_policy::{AuthorizationPolicy, Effect, KIND, key_hint};
 use starling_proto::ServiceName;
 use starling_quota::{QUOTA_KIND, Quota, QuotaBody};
@@ -28,6 +30,15 @@ const RESOURCE_API_VERSION: &str = "starling.mesh/v1";
 pub const REPLACE_REVISION: &str = "starling.mesh/replace-revision";
 /// `status` is what `starling get` adds; it is ignored.
 const KEYS: [&str; 5] = ["apiVersion", "kind", "metadata", "spec", "status"];
+
+/// The documents of some files.
+#[derive(Debug, Default)]
+pub struct Input {
+    /// In the order of the files.
+    pub manifests: Vec<Manifest>,
+    /// Kinds of the documents that `starling get all` prints, and that only other commands change.
+    pub skipped: Vec<&'static str>,
+}
 
 /// A document as administrators write it.
 #[derive(Debug, Clone)]
@@ -184,23 +195,34 @@ pub fn to_manifest(name: &DocumentName, body: &Value) -> Value {
     manifest
 }
 
-/// Reads all documents of a file. Fails with all errors.
-pub fn read(file: &Path) -> Result<Vec<Manifest>, Refusal> {
+/// Reads all documents of a file. Fails with all errors. `places`: the file of each name that has been read.
+pub(crate) fn read<'f>(file: &'f Path, places: &mut BTreeMap<DocumentName, &'f Path>) -> Result<Input, Refusal> {
     let mut manifests = Vec::new();
+    let mut skipped = Vec::new();
     let mut errors = Vec::new();
-    let mut names = BTreeSet::new();
     let now = Timestamp::now();
 
-    for node in read_yaml(file)?.into_iter().flat_map(Node::into_items) {
-        let is_route = is_route(&node.to_value());
+    let nodes: Vec<Node> = read_yaml(file)?.into_iter().flat_map(Node::into_items).collect();
+    let is_list = nodes.len() > 1;
+    for node in nodes {
+        let value = node.to_value();
+        if let Some(kind) = [MESH_KIND, TRIAL_KIND].into_iter().find(|kind| value["kind"] == *kind)
+            && is_list
+            && value["status"].is_object()
+        {
+            skipped.push(kind);
+            continue;
+        }
+
+        let is_route = is_route(&value);
         let mut problems = Vec::new();
         let manifest = read_node(&node, now, &mut problems);
-        if let Some(name) = manifest.as_ref().map(Manifest::document_name).filter(|name| !names.insert(name.clone())) {
-            problems.push(Problem::new(
-                "metadata.name",
-                format!("{name} is in this file twice"),
-                "remove one, or rename it",
-            ));
+        if let Some(name) = manifest.as_ref().map(Manifest::document_name)
+            && let Some(other) = places.insert(name.clone(), file)
+        {
+            let place =
+                if other == file { "this file twice".to_owned() } else { format!("{}, too", shown_name(other)) };
+            problems.push(Problem::new("metadata.name", format!("{name} is in {place}"), "remove one, or rename it"));
         }
         let document =
             manifest.as_ref().filter(|_| is_route).map(|one| format!("{}: ", one.document_name())).unwrap_or_default();
@@ -220,7 +242,7 @@ pub fn read(file: &Path) -> Result<Vec<Manifest>, Refusal> {
     if manifests.is_empty() {
         return Err(Refusal::new(RefusalKind::Failed, format!("{}: there is no document in it", shown_name(file)), ""));
     }
-    Ok(manifests)
+    Ok(Input { manifests, skipped })
 }
 
 fn is_route(document: &Value) -> bool {
@@ -411,7 +433,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("faults.yaml");
         std::fs::write(&file, text).unwrap();
-        read(&file)
+        read(&file, &mut BTreeMap::new()).map(|input| input.manifests)
     }
 
     #[test]

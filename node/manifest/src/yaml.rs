@@ -79,8 +79,12 @@ impl Node {
         }
     }
 
-    /// The items of a document of the kind `List`, as `kubectl get` prints it; otherwise the document itself.
+    /// The items of a list, as `starling get` or `kubectl get` prints it; otherwise the document itself.
     pub(crate) fn into_items(self) -> Vec<Self> {
+        if let Content::List(items) = self.content {
+            return items;
+        }
+
         let Content::Object(fields) = &self.content else { return vec![self] };
         let field = |name: &str| fields.iter().find(|(key, _)| key.value == name).map(|(_, value)| &value.content);
         match (field("kind"), field("items")) {

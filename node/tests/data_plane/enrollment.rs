@@ -273,7 +273,7 @@ async fn enroller_whose_key_is_revoked_issues_nothing() {
 async fn pod_does_not_use_a_removed_enroller() {
     let (mesh, seed, store) = enroller(Backend::fixed("served").await.address);
     let fingerprint = store.fingerprint().unwrap();
-    let removal = ca::RemoveRequest { name: "seed-1".to_owned(), keep: Vec::new() };
+    let removal = ca::RemoveRequest { name: "seed-1".to_owned(), ..Default::default() };
     ca::remove(&mesh.path("ca"), &removal, Vec::new()).unwrap();
     // This node knows of the removal; the removed enroller does not.
     let (setup, _) = mesh.node("seed-2").write();

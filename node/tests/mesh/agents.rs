@@ -9,30 +9,30 @@ use starling_membership::{RenewRequest, renew_own_certificate};
 
 use crate::wait::DEADLINE;
 
-fn mesh() -> Mesh {
+pub(super) fn mesh() -> Mesh {
     Mesh::temporary(env!("CARGO_BIN_EXE_starling"), "agents").unwrap()
 }
 
 /// Checks the exit code, and returns stdout and stderr.
 #[track_caller]
-fn exits_with(code: i32, command: &mut Command) -> String {
+pub(super) fn exits_with(code: i32, command: &mut Command) -> String {
     let output = command.output().unwrap();
     let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
     assert_eq!(output.status.code(), Some(code), "{text}");
     text
 }
 
-fn check(node: &Node) -> String {
+pub(super) fn check(node: &Node) -> String {
     String::from_utf8(node.command(&["check"]).output().unwrap().stdout).unwrap()
 }
 
-struct Agent {
-    node: Node,
-    process: Process,
+pub(super) struct Agent {
+    pub(super) node: Node,
+    pub(super) process: Process,
 }
 
 impl Agent {
-    fn start(node: Node) -> Self {
+    pub(super) fn start(node: Node) -> Self {
         let process = node.start(&[]).unwrap();
         wait_until(DEADLINE, "the agent runs", || node.alive_members() > 0);
         Self { node, process }
@@ -119,7 +119,7 @@ fn revoked_host_is_not_reported_as_late_or_expired() {
     assert!(log.contains("revoked") && !log.contains("has ended"), "{log}");
 }
 
-fn enroller(mesh: &Mesh) -> Node {
+pub(super) fn enroller(mesh: &Mesh) -> Node {
     let config = mesh.loopback_node("seed").unwrap();
     let node = mesh.add(&config).unwrap();
     let mut command = node.command(&["ca", "enroller", "--name", "seed", "--service", "*/*", "--dir"]);

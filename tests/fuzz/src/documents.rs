@@ -55,7 +55,7 @@ static GOOD: LazyLock<Vec<Document>> = LazyLock::new(|| {
     let rule = |name: &str| DocumentName { kind: "Rule".into(), namespace: "shop".into(), name: name.into() };
     let of = |name, revision, body: Option<&serde_json::Value>, by| {
         let body = body.map(|body| body.to_string().into_bytes());
-        let draft = Draft { name, revision, seen: Vec::new(), signed_at: 0, body, fingerprint: None };
+        let draft = Draft { name, revision, seen: Vec::new(), signed_at: 0, body, fingerprint: None, source: None };
         Document::sign(draft, &domain(), &signer(by)).expect("a valid document")
     };
     vec![

@@ -6,8 +6,8 @@ use serde_json::Value;
 
 use crate::checks::conflicts;
 use crate::{
-    Document, DocumentName, Draft, MESH_KIND, Ordinary, Refusal, RefusalKind, Signer, Store, Trial, TrialDocument,
-    TrialResult,
+    Document, DocumentName, Draft, MESH_KIND, Ordinary, REVOCATION_KIND, Refusal, RefusalKind, Signer, Store, Trial,
+    TrialDocument, TrialResult,
 };
 
 /// A signing key, with the documents and the time that new versions build on.
@@ -22,6 +22,8 @@ pub struct Author<'a> {
     pub now_ms: u64,
     /// A random number that identifies a change of the `Mesh` document.
     pub change_id: u32,
+    /// The [source](Document::source) of new versions. `None` keeps the present one.
+    pub source: Option<&'a str>,
 }
 
 /// Options that all changes of one command share.
@@ -63,7 +65,13 @@ pub enum ChangeOutcome {
 impl Author<'_> {
     /// Signs the next version of a document, regardless of its trial. `body`: JSON; `None` deletes the document.
     pub fn sign(&self, name: DocumentName, body: Option<Vec<u8>>) -> Result<Document, Refusal> {
-        self.sign_draft(self.store.draft(self.signer.public_key(), name, body, self.signed_at()))
+        let mut draft = self.store.draft(self.signer.public_key(), name, body, self.signed_at());
+
+        // A revocation belongs to no source, so that nothing prunes it.
+        if self.source.is_some() && draft.body.is_some() && draft.name.kind != REVOCATION_KIND {
+            draft.source = self.source.map(str::to_owned);
+        }
+        self.sign_draft(draft)
     }
 
     /// Signs a change of a document and the resulting change of its trial. `content`: `None` deletes the document.
@@ -222,9 +230,10 @@ impl Author<'_> {
 
     /// Makes the content of a trial the next permanent version. The trial keeps the replaced content, for `undo`.
     fn swap_content(&self, last: TrialDocument, result: TrialResult) -> Result<Vec<Document>, Refusal> {
-        let TrialDocument { tried, trial, .. } = last;
+        let TrialDocument { tried, trial, document, .. } = last;
         let content = self.present.ordinary(&tried).value();
-        let ordinary = self.sign_content(&tried, trial.content.clone())?;
+        let author = Author { source: self.source.or_else(|| document.source()), ..*self };
+        let ordinary = author.sign_content(&tried, trial.content.clone())?;
         let covers = Ordinary::of(&ordinary).covered();
         let trial = self.sign_trial(&tried, &Trial { content, covers, result: Some(result), ..trial })?;
         Ok(vec![ordinary, trial])

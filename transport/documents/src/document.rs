@@ -81,7 +81,7 @@ impl Document {
 
     /// Signs a draft.
     pub fn sign(draft: Draft, mesh: &TrustDomain, signer: &dyn Signer) -> Result<Self, DocumentError> {
-        let Draft { name, revision, seen, signed_at, body, fingerprint } = draft;
+        let Draft { name, revision, seen, signed_at, body, fingerprint, source } = draft;
         let content = v1::Document {
             mesh: mesh.as_str().to_owned(),
             kind: name.kind,
@@ -93,6 +93,7 @@ impl Document {
             deleted: body.is_none(),
             body: body.unwrap_or_default().into(),
             fingerprint: fingerprint.map(|hash| Bytes::copy_from_slice(&hash.0)).unwrap_or_default(),
+            source: source.unwrap_or_default(),
         };
         let document = Bytes::from(content.encode_to_vec());
         let signature = Bytes::copy_from_slice(&signer.sign(&signed_bytes(&document)));
@@ -148,6 +149,12 @@ impl Document {
         Some(Hash(self.content.fingerprint[..].try_into().ok()?))
     }
 
+    /// Name of the set of files that it was applied from. An invalid name counts as none, because older nodes accept it.
+    #[must_use]
+    pub fn source(&self) -> Option<&str> {
+        Some(self.content.source.as_str()).filter(|source| !source.is_empty() && check_name(source).is_ok())
+    }
+
     /// Did the signer know this version?
     #[must_use]
     pub fn has_seen(&self, other: Hash) -> bool {
@@ -195,20 +202,23 @@ impl DocumentName {
     }
 
     fn check(&self) -> Result<(), DocumentError> {
-        let is_name = |text: &str| {
-            text.len() <= MAX_NAME && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
-        };
         if self.kind.is_empty() || self.name.is_empty() {
             return Err(DocumentError::Name("a document needs a kind and a name".to_owned()));
         }
-        match [&self.kind, &self.namespace, &self.name].into_iter().find(|text| !is_name(text)) {
-            Some(text) => Err(DocumentError::Name(format!(
-                "'{}' is no name: letters, digits, '-', '.' and '_' are allowed, at most {MAX_NAME}",
-                text.escape_default()
-            ))),
-            None => Ok(()),
-        }
+        [&self.kind, &self.namespace, &self.name].into_iter().try_for_each(|text| check_name(text))
     }
+}
+
+/// Checks a kind, a namespace, a name or a source.
+pub fn check_name(text: &str) -> Result<(), DocumentError> {
+    if text.len() <= MAX_NAME && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)) {
+        return Ok(());
+    }
+
+    Err(DocumentError::Name(format!(
+        "'{}' is no name: letters, digits, '-', '.' and '_' are allowed, at most {MAX_NAME}",
+        text.escape_default()
+    )))
 }
 
 impl fmt::Display for DocumentName {
@@ -233,6 +243,8 @@ pub struct Draft {
     pub body: Option<Vec<u8>>,
     /// Hash of the first `Mesh` document of the mesh: two meshes may have the same name and administrator.
     pub fingerprint: Option<Hash>,
+    /// See [`Document::source`].
+    pub source: Option<String>,
 }
 
 /// Why a document is refused.

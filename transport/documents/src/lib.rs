@@ -5,6 +5,7 @@
 //! - [`Revocation`]: body of a `Revocation`: shuts out one key
 //! - [`Trial`]: body of a `Trial`: a change that takes itself back
 //! - [`Author`]: signs changes, and starts, confirms and undoes their trials
+//! - [`Removal`]: what ends with an administrator or an authority
 //! - [`Store`]: the documents of a node, and which of them are in effect
 
 mod author;
@@ -13,6 +14,7 @@ mod document;
 mod keys;
 mod mesh;
 mod refusal;
+mod removal;
 mod spec;
 mod store;
 mod trial;
@@ -20,7 +22,7 @@ mod trial;
 pub use author::{Author, ChangeOptions, ChangeOutcome, TrialTerms};
 pub use checks::{check_age, check_majority, check_revision};
 pub use document::{
-    Document, DocumentError, DocumentName, Draft, MAX_DOCUMENT, MAX_MESH_DOCUMENT, mesh_of, parse, to_text,
+    Document, DocumentError, DocumentName, Draft, MAX_DOCUMENT, MAX_MESH_DOCUMENT, check_name, mesh_of, parse, to_text,
 };
 pub use keys::{Hash, PublicKey, Signer};
 pub use mesh::{
@@ -28,6 +30,7 @@ pub use mesh::{
     MeshDocument, MeshSpec, REVOCATION_KIND, Removed, Revocation, Revocations, Role, TRIALS_PATH, read_message,
 };
 pub use refusal::{Refusal, RefusalKind};
+pub use removal::{Intent, Removal};
 pub use spec::{Problem, read_spec, shown, unquote};
 pub use store::{Effective, MAX_EXCHANGE, MAX_NAMES, MAX_OWNER_NAMES, Merged, Page, Store};
 pub use trial::{

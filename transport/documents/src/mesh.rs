@@ -275,7 +275,7 @@ pub struct Authority {
 }
 
 impl Authority {
-    fn part(&self) -> String {
+    pub(crate) fn part(&self) -> String {
         Hash::of(&self.certificate).to_string()
     }
 }
@@ -327,7 +327,7 @@ impl Administrator {
 /// A change of a part of the `Mesh` document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
-    /// `default`, the hash of an authority's certificate, a right, or the key of a removed administrator.
+    /// `default`, the hash of an authority's certificate, a right, the key of a removed administrator, or an [`Intent`](crate::Intent).
     pub part: String,
     /// Random: tells changes of the same part apart.
     pub id: u32,

@@ -309,7 +309,8 @@ impl Store {
         in_effect.filter_map(read).collect()
     }
 
-    /// A draft that follows all known versions. `body`: JSON; `None` deletes the document.
+    /// A draft that follows all known versions, and keeps the source of the one in effect. `body`: JSON; `None` deletes the
+    /// document.
     #[must_use]
     pub fn draft(&self, signer: PublicKey, name: DocumentName, body: Option<Vec<u8>>, signed_at: i64) -> Draft {
         let known = || self.others.get(&name).into_iter().flat_map(BTreeMap::values);
@@ -323,7 +324,10 @@ impl Store {
         let before: Vec<Hash> = own.into_iter().flat_map(Document::seen).filter(|hash| !seen.contains(hash)).collect();
         let room = MAX_DOCUMENT.saturating_sub(body.as_ref().map_or(0, Vec::len)) / SEEN_SIZE;
         seen.extend(before.into_iter().take(MAX_OWN_SEEN.min(room / 4)));
-        Draft { name, revision, seen, signed_at, body, fingerprint: self.first_fingerprint() }
+
+        let replaced = self.effective(&name).filter(|_| body.is_some() && name.kind != TRIAL_KIND);
+        let source = replaced.and_then(|found| found.document.source()).map(str::to_owned);
+        Draft { name, revision, seen, signed_at, body, fingerprint: self.first_fingerprint(), source }
     }
 
     /// A draft of the next version of the `Mesh` document. A new term begins with revision 1, and names the first versions
@@ -331,8 +335,15 @@ impl Store {
     #[must_use]
     pub fn draft_mesh(&self, spec: &MeshSpec, signed_at: i64) -> Draft {
         let body = Some(serde_json::to_vec(spec).expect("a specification is valid JSON"));
-        let draft =
-            |revision, seen| Draft { name: MeshDocument::name(), revision, seen, signed_at, body, fingerprint: None };
+        let draft = |revision, seen| Draft {
+            name: MeshDocument::name(),
+            revision,
+            seen,
+            signed_at,
+            body,
+            fingerprint: None,
+            source: None,
+        };
         if self.mesh().is_none_or(|current| current.spec.term < spec.term) {
             return draft(1, self.mesh_documents().map(Document::hash).collect());
         }
@@ -364,6 +375,8 @@ impl Store {
         let again = ending.map(|(name, document)| {
             let body = document.body().map(<[u8]>::to_vec);
             let mut draft = self.draft(signer.public_key(), name.clone(), body, document.signed_at());
+            draft.source = document.source().map(str::to_owned);
+
             // It follows the version that ends, and is no change: one that somebody signs at the same time outranks it.
             let own = self.versions(name).find(|known| known.signer() == signer.public_key());
             draft.revision = draft.revision.min(document.revision()).max(own.map_or(0, |own| own.order().0) + 1);
@@ -423,6 +436,21 @@ impl Store {
     /// The last trial of each document.
     pub fn trials(&self) -> impl Iterator<Item = TrialDocument> {
         self.effective_of(TRIAL_KIND).filter_map(|found| TrialDocument::read(found.document))
+    }
+
+    /// A copy without these documents, for reading alone.
+    #[must_use]
+    pub fn without(&self, names: &[DocumentName]) -> Cow<'_, Self> {
+        let mut rest = Cow::Borrowed(self);
+        for name in names {
+            rest.to_mut().others.remove(name);
+        }
+        rest
+    }
+
+    /// The version in effect of each document other than `Mesh`, deletions included.
+    pub(crate) fn effective_versions(&self) -> impl Iterator<Item = &Document> {
+        self.others.values().filter_map(|versions| Some(effective(versions.values())?.document))
     }
 
     /// The documents with the content of these trials, for reading alone: what is signed builds on the ordinary versions.

@@ -23,7 +23,7 @@ use starling_proto::{SpiffeIdError, TrustDomain};
 use time::OffsetDateTime;
 
 pub use self::administrator::{Administrator, read_public_key, write_key_pair};
-pub use self::enroller::{EnrollerRequest, enroller};
+pub use self::enroller::{EnrollerRequest, Promotion, enroller, prepare_enroller, promote};
 pub use self::files::{FileError, FileWarning, Secret, check_permissions, read};
 pub(crate) use self::files::{directory, write};
 pub use self::issue::{IssueRequest, Issued, issue};
@@ -54,6 +54,8 @@ pub mod name {
     pub const NODE_KEY: &str = "node.key";
     /// Private key that signs gossip and determines the node id.
     pub const GOSSIP_KEY: &str = "gossip.key";
+    /// The gossip key for a new name, until a join has succeeded with it.
+    pub const NEXT_GOSSIP_KEY: &str = "gossip.next";
     /// Signed documents: the `Mesh` document, which names the authorities.
     pub const DOCUMENTS: &str = "documents";
     /// Nodes to join through, one a line, if the identity was made by `starling join`.
@@ -71,7 +73,7 @@ const HINT: &str = "`starling ca init --dir DIR` makes an authority";
 /// Validity of a root. Roots are rotated by hand with overlapping bundles.
 const ROOT_LIFE: Duration = Duration::from_hours(10 * 365 * 24);
 /// Certificates start this long in the past, to tolerate clocks that are slow.
-pub(crate) const BACKDATE: Duration = Duration::from_mins(5);
+pub const BACKDATE: Duration = Duration::from_mins(5);
 
 /// Why `ca init` or `ca issue` failed.
 #[derive(Debug, thiserror::Error)]

@@ -397,6 +397,13 @@ pub struct RefusedCertificate {
 }
 
 impl RefusedCertificate {
+    pub(crate) const REMOVED_AUTHORITY: &str = "it was issued by the removed authority";
+
+    /// Whether it is from this mesh, but its authority was removed.
+    pub fn is_of_removed_authority(&self) -> bool {
+        self.detail.starts_with(Self::REMOVED_AUTHORITY)
+    }
+
     /// A refused certificate with this reason.
     pub fn new(reason: Refusal, detail: impl Into<String>) -> Self {
         Self { reason, detail: detail.into() }

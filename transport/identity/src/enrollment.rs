@@ -167,6 +167,28 @@ impl NewIdentity<'_> {
         Ok(write(&dir.join(name::GOSSIP_KEY), &key.to_pem(), Secret::Yes)?)
     }
 
+    /// The gossip key for a new name. An interrupted join may have spent its token on it, so it stays until [`Self::use_next_key`].
+    pub fn next_gossip_key(dir: &Path) -> Result<SigningKey, CaError> {
+        let path = dir.join(name::NEXT_GOSSIP_KEY);
+        if !path.exists() {
+            write(&path, &SigningKey::generate().to_pem(), Secret::Yes)?;
+        }
+        SigningKey::read(&path)
+    }
+
+    /// Writes files that belong to [`Self::next_gossip_key`].
+    pub fn use_next_key(dir: &Path, files: &IdentityFiles) -> Result<(), CaError> {
+        Self::write_gossip_key(dir, &Self::next_gossip_key(dir)?)?;
+        files.write(dir)?;
+
+        let path = dir.join(name::NEXT_GOSSIP_KEY);
+        std::fs::remove_file(&path).map_err(|error| CaError::Unusable {
+            path,
+            reason: error.to_string(),
+            hint: "delete it",
+        })
+    }
+
     /// The files, as text.
     #[must_use]
     pub fn files(&self) -> IdentityFiles {

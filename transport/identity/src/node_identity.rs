@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::CertificateDer;
-use starling_documents::{Authority, Document, Hash, MeshDocument, MeshSpec, Revocations};
+use starling_documents::{Authority, Document, Hash, MeshDocument, MeshSpec, Revocations, Store};
 use starling_proto::{NodeId, ServiceName, ServicePatterns, SpiffeId, TrustDomain};
 use tokio::sync::watch;
 use zeroize::Zeroizing;
@@ -229,6 +229,12 @@ impl Identity {
         let issued = trust.ok().and_then(|trust| self.check_with(&trust, self.this.not_before).ok());
         let is_issuer = |this: &PeerIdentity, one: &Authority| one.enroller.is_some() && *one.name == *this.issuer;
         issued.is_some_and(|this| mesh.authorities.iter().any(|authority| is_issuer(&this, authority)))
+    }
+
+    /// Why nodes with these documents refuse its certificate. `None` if they accept it, or have no usable `Mesh` document.
+    pub fn refusal_by(&self, store: &Store) -> Option<RefusedCertificate> {
+        let trust = Trust::from_mesh(store.domain().clone(), &store.mesh()?.spec, store.revocations()).ok()?;
+        trust.check(&self.certificate().into(), &[], unix_time(SystemTime::now()), Role::Server).err()
     }
 
     /// Signed documents of the identity directory. The first version of the latest term is the fingerprint of the mesh.

@@ -246,7 +246,7 @@ impl Issuer {
     fn limit(&self, mut peer: PeerIdentity, is_direct: bool) -> Result<PeerIdentity, RefusedCertificate> {
         let refuse = |reason, what: &str| Err(RefusedCertificate::new(reason, format!("{what} '{}'", self.name)));
         if self.only.as_ref().is_some_and(|only| !only.contains(&peer.fingerprint)) {
-            return refuse(Refusal::UnknownIssuer, "it was issued by the removed authority");
+            return refuse(Refusal::UnknownIssuer, RefusedCertificate::REMOVED_AUTHORITY);
         }
         if self.revoked_at.is_some_and(|revoked_at| peer.not_before + BACKDATE >= revoked_at) {
             return refuse(Refusal::UnknownIssuer, "it was issued after the revocation of the enroller");
@@ -450,8 +450,9 @@ mod tests {
         assert_eq!((&*name, change.recovery_key.is_none()), ("root-2", true));
         let mesh_document: Vec<Document> = change.store.mesh_documents().cloned().collect();
         assert_eq!(mesh_document.iter().map(Document::revision).collect::<Vec<_>>(), [1, 3]);
-        let remove =
-            |name: &str| ca::remove(&dir, &ca::RemoveRequest { name: name.to_owned(), keep: Vec::new() }, Vec::new());
+        let remove = |name: &str| {
+            ca::remove(&dir, &ca::RemoveRequest { name: name.to_owned(), ..Default::default() }, Vec::new())
+        };
         remove("root").unwrap();
         assert!(remove("root").unwrap_err().to_string().contains("no authority is called 'root'"));
         assert!(remove("root-2").unwrap_err().to_string().contains("the only root"));

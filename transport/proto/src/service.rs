@@ -175,6 +175,18 @@ impl ServicePattern {
         ServiceName::try_new(&self.namespace, &self.name).ok()
     }
 
+    /// Whether it matches every service.
+    #[must_use]
+    pub fn is_any(&self) -> bool {
+        self.parts() == ("*", "*")
+    }
+
+    /// `shop/*`, as administrators write it.
+    #[must_use]
+    pub fn short(&self) -> String {
+        format!("{}/{}", self.namespace, self.name)
+    }
+
     /// May it match more than one service?
     pub(crate) fn is_glob(&self) -> bool {
         self.namespace.contains('*') || self.name.contains('*')

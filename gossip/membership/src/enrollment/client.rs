@@ -22,7 +22,7 @@ use starling_identity::enrollment::{Binding, EnrollmentKeys, sign};
 use starling_identity::trust::{Role, unix_time};
 use starling_identity::{
     CertificateRequest, Enroller, Identity, IdentityFiles, JoinToken, NewIdentity, Refusal, RefusedCertificate,
-    SigningKey, Trust, pem, service_account,
+    SigningKey, Trust, certificate_name, pem, service_account,
 };
 use starling_proto::mesh::v1::{self, enroll_request, enroll_response, enrollment_content};
 use starling_proto::{MemberIdentity, NodeId, Seed, SpiffeId, TransportMode, TrustDomain, clock};
@@ -77,6 +77,14 @@ impl EnrollClient {
             let proof = enrollment_content::Proof::Grant(token.signed_grant());
             self.enroll(request.name, &mesh, &keys, proof, &grant.seeds).await
         };
+
+        if is_renamed(request) {
+            let mut enrolled = patiently(async || join(NewIdentity::next_gossip_key(request.dir)?).await).await?;
+            enrolled.files = enrolled.files.with_token_id(grant.id());
+            NewIdentity::use_next_key(request.dir, &enrolled.files)?;
+            return Ok(enrolled);
+        }
+
         let mut enrolled = match patiently(async || join(gossip_key(request.dir)?).await).await {
             // The key is revoked. The token lets the host in with another one.
             Err(EnrollError::Refused { code, .. }) if code == "certificate" && request.replace_revoked_key => {
@@ -472,6 +480,20 @@ async fn patiently(mut attempt: impl AsyncFnMut() -> Result<Enrolled, EnrollErro
         tokio::time::sleep(delay.mul_f64(rand::rng().random_range(0.5..1.5))).await;
         delay = (delay * 2).min(RETRY_DELAY.end);
     }
+}
+
+/// A new name gets a new key, because the host may be a clone whose original still runs. An enroller keeps the key that the
+/// `Mesh` document names.
+fn is_renamed(request: &JoinRequest<'_>) -> bool {
+    let certificate = read(&request.dir.join(name::NODE_CERTIFICATE)).unwrap_or_default();
+    certificate_name(&certificate).is_some_and(|own| own != request.name)
+        && !request.dir.join(name::ENROLLER_KEY).exists()
+}
+
+/// The nodes that this host joined through, for a configuration without seeds.
+pub fn stored_seeds(dir: &Path) -> Vec<Seed> {
+    let text = read(&dir.join(name::SEEDS)).unwrap_or_default();
+    text.lines().filter_map(|line| line.trim().parse().ok()).collect()
 }
 
 /// Reuses the key of an interrupted attempt: the token may be spent on it.

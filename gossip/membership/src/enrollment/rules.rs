@@ -6,13 +6,17 @@ use std::time::{Duration, SystemTime};
 use async_trait::async_trait;
 use rustls_pki_types::CertificateDer;
 use starling_documents::{Enroller, PublicKey, REVOCATION_KIND, Revocation, Store};
+use starling_identity::ca::BACKDATE;
 use starling_identity::certificate::{public_key, read_service_account, validity};
 use starling_identity::enrollment::{Proof, VerifiedEnrollment};
 use starling_identity::service_account::{self, AUDIENCE, Pod, PodTokenError, ServiceAccount};
 use starling_identity::trust::{Role, unix_time};
 use starling_identity::{Grant, PeerIdentity, RefusedCertificate, Trust};
 use starling_proto::duration::{self, HOUR, MINUTE, SECOND};
+use starling_proto::mesh::v1::TokenUse;
 use starling_proto::{NodeId, POD_SUFFIX, ServiceName, ServicePattern, account_label};
+
+use super::Regrant;
 
 /// Maximum difference between an enroller's clock and those of the members.
 pub(crate) const MAX_CLOCK_OFFSET: Duration = Duration::from_mins(5);
@@ -45,6 +49,8 @@ pub(crate) struct Context<'c> {
     pub(crate) is_of_other_host: &'c (dyn Fn(&str, &Pod) -> bool + Sync),
     /// Gossip keys that have used the token or the pod's UID, the first one first.
     pub(crate) uses: &'c [PublicKey],
+    /// The tokens that the requesting key has joined with.
+    pub(crate) earlier_joins: &'c [TokenUse],
 }
 
 /// A certificate may be issued.
@@ -286,11 +292,15 @@ fn renew(
     check_key(request, &peer, certificate, signature, is_late)?;
 
     let account = read_service_account(certificate)?;
-    let services = match &account {
-        Some(account) => current_services(account, context.pod_rules)?,
-        None => peer.services.to_vec(),
+    let name = peer.spiffe.node();
+    let services = if let Some(account) = &account {
+        current_services(account, context.pod_rules)?
+    } else {
+        let issued = unix_time(not_before + BACKDATE).as_secs();
+        let regrant = Regrant::latest(context.earlier_joins, request.gossip_key.id(), name);
+        regrant.and_then(|regrant| regrant.narrow(&peer.services, issued)).unwrap_or_else(|| peer.services.to_vec())
     };
-    Ok(Admitted { name: peer.spiffe.node().to_owned(), services, account, token: None })
+    Ok(Admitted { name: name.to_owned(), services, account, token: None })
 }
 
 /// The services that a new pod of this account would get.
@@ -478,6 +488,7 @@ mod tests {
                 pod_rules: None,
                 is_of_other_host: &|_, _| false,
                 uses: &[],
+                earlier_joins: &[],
             }
         }
     }

@@ -17,8 +17,9 @@ use starling_identity::enrollment::{Proof, VerifiedEnrollment};
 use starling_proto::mesh::v1::{self, TokenUse, control_request, control_response};
 use starling_proto::{Generation, NodeId, clock};
 use tokio::task::JoinSet;
+use tokio::time::MissedTickBehavior;
 
-use super::rules::{self, PodGrant, Refused, UsedToken};
+use super::rules::{self, Admitted, PodGrant, Refused, UsedToken};
 use super::token_uses::{TokenUses, catalog_key, from_catalog};
 use crate::control_protocol::{RequestError, UNKNOWN_REQUEST};
 use crate::shared::Shared;
@@ -93,19 +94,30 @@ impl TokenExchange {
     pub(crate) async fn record_use(
         self: &Arc<Self>,
         request: &VerifiedEnrollment,
-        name: &str,
+        admitted: &Admitted,
         token: &UsedToken,
     ) -> Result<(), (&'static str, String)> {
+        // A new key has no earlier certificate. Leaving its services out keeps the record of all uses small.
+        let is_known = || {
+            self.shared.view.load().members.contains_key(&request.gossip_key.id())
+                || !self.uses.by(request.gossip_key).is_empty()
+        };
+        let regrant = (token.namespace.is_none() && is_known()).then(|| v1::Regrant {
+            at: clock::now_millis(),
+            services: admitted.services.iter().map(ToString::to_string).collect(),
+        });
+
         let one = v1::TokenUse {
             token: token.id.to_bytes(),
             gossip_key: Bytes::copy_from_slice(&request.gossip_key.0),
-            name: name.to_owned(),
+            name: admitted.name.clone(),
             expires: token.expires,
             pod: token.namespace.is_some(),
             namespace: token.namespace.clone().unwrap_or_default(),
             signer: token.signer.map(|signer| Bytes::copy_from_slice(&signer.0)).unwrap_or_default(),
             order: 0,
             issued: token.issued,
+            regrant,
         };
         let (one, is_new) = self.uses.add(one, clock::now_millis());
         if let Err(error) = self.uses.save().await {
@@ -132,8 +144,7 @@ impl TokenExchange {
 
     /// The UID of a pod stays used while its node renews the certificate: the pod gets new tokens all the time.
     pub(crate) fn extend_use_of_pod(self: &Arc<Self>, key: PublicKey, lifetime: Duration) {
-        let known = self.uses.all().into_iter().find(|one| one.pod && one.gossip_key[..] == key.0[..]);
-        let Some(known) = known else { return };
+        let Some(known) = self.uses.by(key).into_iter().find(|one| one.pod) else { return };
         let this = Arc::clone(self);
         let one = v1::TokenUse { expires: clock::now_secs() + lifetime.as_secs(), ..known };
         self.shared.peers.spawn(|_| async move {
@@ -170,7 +181,9 @@ impl TokenExchange {
     /// Registers the use of a join token in the catalog.
     async fn register(&self, one: &v1::TokenUse) {
         let place = self.registered.fetch_add(1, Ordering::Relaxed) % MAX_USES_IN_CATALOG;
-        let input = Input::Register { key: catalog_key(place), body: one.encode_to_vec().into() };
+        // The services may exceed the size of a value.
+        let body = v1::TokenUse { regrant: None, ..one.clone() }.encode_to_vec().into();
+        let input = Input::Register { key: catalog_key(place), body };
         // Without the driver there is no catalog.
         let _ = self.shared.commands.apply(input).await;
     }
@@ -183,6 +196,7 @@ impl TokenExchange {
             self.register(one).await;
         }
         let mut interval = tokio::time::interval(SYNC_INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             interval.tick().await;
             self.inform_enrollers().await;

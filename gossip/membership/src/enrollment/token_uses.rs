@@ -10,6 +10,7 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
+use starling_documents::PublicKey;
 use starling_proto::mesh::v1::{self, TokenUse};
 use starling_proto::{NodeId, atomic_file};
 
@@ -53,6 +54,11 @@ impl TokenUses {
         let mut uses: Vec<_> = self.known.lock().of(token).cloned().collect();
         uses.sort_by(|a, b| (b.issued, a.order, &a.gossip_key).cmp(&(a.issued, b.order, &b.gossip_key)));
         uses
+    }
+
+    /// The uses by one node.
+    pub(crate) fn by(&self, key: PublicKey) -> Vec<TokenUse> {
+        self.known.lock().uses.values().filter(|one| one.gossip_key == key.0[..]).cloned().collect()
     }
 
     /// Did a pod of this namespace join with the key? Older versions did not record the namespace.
@@ -170,10 +176,19 @@ impl Known {
         if one.expires == 0 {
             return self.withdraw(&one);
         }
+        let regranted = |one: &TokenUse| one.regrant.as_ref().map(|regrant| regrant.at);
+        let is_news = |known: &TokenUse| {
+            known.expires < one.expires || known.issued < one.issued || regranted(known) < regranted(&one)
+        };
+
         match self.uses.get_mut(&id(&one)) {
-            Some(known) if known.expires >= one.expires && known.issued >= one.issued => return,
+            Some(known) if !is_news(known) => return,
             Some(known) => {
                 (known.expires, known.issued) = (known.expires.max(one.expires), known.issued.max(one.issued));
+                if regranted(known) < regranted(&one) {
+                    known.name = one.name;
+                    known.regrant = one.regrant;
+                }
             }
             None if self.withdrawn.get(&id(&one)).is_some_and(|order| one.order <= *order) => return,
             None => {
@@ -282,6 +297,16 @@ mod tests {
         assert_eq!(keys(&a, 1), [9]);
         a.add(one(1, 3, 10), 2_000);
         assert_eq!(keys(&a, 1), [9, 3]);
+    }
+
+    #[test]
+    fn latest_regrant_survives_the_copy_of_an_older_enroller() {
+        let dir = tempfile::tempdir().unwrap();
+        let uses = open(&dir);
+        let regranted = |at| TokenUse { regrant: Some(v1::Regrant { at, services: Vec::new() }), ..one(1, 1, 10) };
+
+        uses.merge([one(1, 1, 10), regranted(2), one(1, 1, 10), regranted(1)]);
+        assert_eq!(uses.all(), [regranted(2)]);
     }
 
     #[test]

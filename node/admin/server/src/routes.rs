@@ -83,6 +83,7 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
             .route(PATHS_PATH, get(paths))
             .route("/v1/documents", get(documents))
             .route("/v1/tokens", tokens)
+            .route("/v1/exposure", get(|State(node): State<Node>| async move { Json(node.exposure()) }))
             .route("/v1/calls", get(calls))
             .route(TRIALS_PATH, get(trials))
             .route(CERTIFICATES_PATH, certificates)
@@ -94,6 +95,7 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
             .route("/v1/keyring", post(change_keyring).layer(DefaultBodyLimit::max(MAX_KEYRING_BYTES)))
             .route("/v1/keyring/keys", get(group_keys))
             .route("/v1/identity/renew", post(renew))
+            .route("/v1/identity/enroller", post(prepare_enroller))
             .route("/v1/documents", post(add_documents).layer(DefaultBodyLimit::max(MAX_DOCUMENTS_BYTES)))
             .route("/v1/remote/{member}", post(read_remote))
             .route("/v1/services/{service}", put(register).delete(deregister))
@@ -333,6 +335,10 @@ async fn force_leave(
         ForceLeaveError::Ambiguous { .. } => (StatusCode::CONFLICT, "name it by its id: `starling members -o wide`"),
         ForceLeaveError::Stopped => (StatusCode::SERVICE_UNAVAILABLE, ""),
     })
+}
+
+async fn prepare_enroller(State(node): State<Node>) -> Response {
+    respond(node.prepare_enroller().await, |_| (StatusCode::INTERNAL_SERVER_ERROR, "is identity.dir writable?"))
 }
 
 /// Applies the configuration as it is on disk now.

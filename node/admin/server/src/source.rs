@@ -5,11 +5,11 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use bytes::Bytes;
 use starling_admin::{
-    CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, ForceLeaveError, Found, GroupKeyReport,
-    IdentityReport, KeyringError, KeyringReport, LogLine, LogsQuery, MemberReport, MembersReport, PodReport,
-    RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteRequest, RemoteResponse, RenewalError,
-    RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceChange, ServiceReport, StatusReport, TokenReport,
-    WhyReport,
+    CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, EnrollerReport, ExposureReport,
+    ForceLeaveError, Found, GroupKeyReport, IdentityReport, KeyringError, KeyringReport, LogLine, LogsQuery,
+    MemberReport, MembersReport, PodReport, RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteRequest,
+    RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceChange, ServiceReport,
+    StatusReport, TokenReport, WhyReport,
 };
 use starling_history::{NodeBreakdown, Span};
 use starling_proto::ServiceName;
@@ -73,6 +73,14 @@ pub trait Source: Send + Sync {
     fn identity(&self) -> IdentityReport;
     /// Renews the certificate now. After an error, the current one stays in use.
     async fn renew(&self) -> Result<IdentityReport, RenewalError>;
+    /// Creates the key of an enroller, unless the node has one.
+    async fn prepare_enroller(&self) -> Result<EnrollerReport, String> {
+        Err("this node cannot become an enroller".to_owned())
+    }
+    /// What the host leaves open.
+    fn exposure(&self) -> ExposureReport {
+        ExposureReport::default()
+    }
     /// Used join tokens, as all enrollers report them.
     async fn tokens(&self) -> Vec<TokenReport>;
     /// The signed documents.

@@ -3,6 +3,7 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use starling_documents::PublicKey;
 use starling_gossip::StatementError;
 use starling_proto::{NodeId, ServicePattern};
 
@@ -35,6 +36,15 @@ pub struct IdentityReport {
     /// The same, under the name that released versions have.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fingerprint: Option<String>,
+}
+
+/// What the owner needs to make a running node an enroller. Contains no secrets.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EnrollerReport {
+    /// Gossip key of the node.
+    pub gossip_key: PublicKey,
+    /// Certificate of its authority (DER), in Base64.
+    pub certificate: String,
 }
 
 /// Certificate of a member.
@@ -152,6 +162,9 @@ pub struct DocumentReport {
     pub signed_at: Timestamp,
     /// Number of conflicting versions of other signers.
     pub conflicts: usize,
+    /// The name that `apply --source` gave it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
     /// Body of the document.
     pub spec: Value,
 }

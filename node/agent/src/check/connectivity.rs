@@ -7,7 +7,6 @@ use starling_admin::{CheckReport, CheckState};
 use starling_gossip::HeldKey;
 use starling_membership::{ClockSkew, ConnectivityReport, MemberProbe, ProbeErrorKind, ProbeResponse, median_offset};
 
-use super::rules::REVOKED_HINT;
 use crate::name_list::list;
 
 /// From this clock skew on, timestamps in logs and traces no longer line up.
@@ -141,7 +140,7 @@ const fn probe_hint(kind: ProbeErrorKind) -> &'static str {
         ProbeErrorKind::Untrusted => {
             "were both identities made by the same `starling ca init`? has a certificate expired?"
         }
-        ProbeErrorKind::Revoked => REVOKED_HINT,
+        ProbeErrorKind::Revoked => CheckReport::REVOKED_HINT,
         ProbeErrorKind::Busy => "they are at their connection limit: see starling_quic_refused_total on those hosts",
         ProbeErrorKind::Replaced => "check again in a minute: a host was replaced, and the mesh has not noticed yet",
         ProbeErrorKind::NotAdmitted => "see the log of that agent for why it rejects this node",

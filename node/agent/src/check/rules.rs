@@ -22,7 +22,6 @@ const UNREACHABLE_SEED_HINT: &str = "is that agent running, and is UDP to its me
 const IPV6_SEED_HINT: &str = "this node uses IPv6, and all nodes need the same address family: is mesh.advertise of that host an IPv6 address? is its agent running, and is UDP to its mesh.quic_port (7947) open?";
 const OTHER_FAMILY_HINT: &str =
     "all nodes need the same address family: write mesh.seeds and mesh.advertise both as IPv4 or both as IPv6";
-pub(super) const REVOKED_HINT: &str = "to bring this host back, run `starling join --force` with a new token, and restart the agent; `starling unrevoke` undoes a mistake";
 
 /// Ports of local programs that refuse connections, each as `SERVICE at ADDRESS`.
 #[derive(Default)]
@@ -349,7 +348,7 @@ fn seed_result(attempt: &JoinAttempt, alone: bool, own: SocketAddr) -> Option<Ch
             } else if is_name {
                 "issue each node a unique name: `starling ca issue --name NAME`; a name is free once its node is down"
             } else if reason.contains("revoked") {
-                REVOKED_HINT
+                CheckReport::REVOKED_HINT
             } else if reason.contains("member_limit") {
                 "start no more nodes, or make a second mesh"
             } else {
@@ -415,6 +414,10 @@ impl UntrustedNode {
             Refusal::NotYetValid => {
                 let hint = "set the clocks of both hosts: run a time service such as chrony on every host".to_owned();
                 (CheckState::Warning, format!("the certificate of {node} is not valid yet"), hint)
+            }
+            Refusal::UnknownIssuer if refused.is_of_removed_authority() => {
+                let hint = "run `starling join --force` with a new token on that host".to_owned();
+                (CheckState::Warning, format!("the certificate of {node} is refused: {}", refused.detail), hint)
             }
             Refusal::UnknownIssuer | Refusal::WrongTrustDomain => {
                 let state = if alone { CheckState::Failed } else { CheckState::Warning };

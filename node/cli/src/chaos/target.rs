@@ -30,7 +30,7 @@ impl Target {
         let is_own = |hosts: &VirtualHosts| {
             hosts.current().is_some() && hosts.all().iter().any(|host| host.socket() == global.admin)
         };
-        let hosts = if global.tunnel.is_some() {
+        let hosts = if global.has_tunnel() {
             None
         } else if signer.is_some() || global.is_admin_named {
             VirtualHosts::find().ok().flatten().filter(is_own)

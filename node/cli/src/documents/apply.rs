@@ -1,17 +1,23 @@
 //! `starling apply`: checks documents against the mesh, signs them and publishes them.
 
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::path::Path;
 
 use clap::Args;
 use serde_json::json;
-use starling_apply::{check_rights, read_signed, store_of};
-use starling_documents::{Document, TRIAL_KIND, check_age};
+use starling_apply::{check_rights, check_source, needs_signature, read_signed, store_of};
+use starling_documents::{Document, DocumentName, TRIAL_KIND, check_age};
 use starling_manifest::{Manifest, check_mode, check_replaced};
 use starling_proto::clock;
+use starling_routes::{GRPC_ROUTE, HTTP_ROUTE};
 
 use crate::args::Global;
+use crate::documents::delete::{check_remaining_routes, to_strings};
 use crate::documents::file::{FileArguments, read};
-use crate::documents::sign::{MAX_FILE, OutArguments, Published, SignerArguments, Signing, publish, read_text};
+use crate::documents::sign::{MAX_FILE, OutArguments, Published, SignerArguments, Signing, publish_removal, read_text};
+use crate::documents::source::SourceArguments;
 use crate::failure::{Exit, Failure};
 use crate::protection::Proposal;
 use crate::trial::{TrialArguments, check_time, check_unmasked, shown_name, sign_change};
@@ -21,6 +27,8 @@ use crate::{direct, quota, route_change, routes};
 pub(crate) struct ApplyArguments {
     #[command(flatten)]
     file: FileArguments,
+    #[command(flatten)]
+    source: SourceArguments,
     #[command(flatten)]
     change: ChangeArguments,
 }
@@ -34,18 +42,24 @@ pub(crate) struct ChangeArguments {
     out: OutArguments,
     #[command(flatten)]
     trial: TrialArguments,
-    /// End a trial, apply an unconfirmed trial, or allow a change to the mode Audit or a route that would not do what it says
+    /// End a trial, apply an unconfirmed trial, or allow a refused change: to the mode Audit, of a route, of a source, or a removal
     #[arg(long)]
     pub(crate) force: bool,
 }
 
-pub(crate) async fn apply(global: &Global, ApplyArguments { file, change }: &ApplyArguments) -> Result<(), Failure> {
+pub(crate) async fn apply(global: &Global, arguments: &ApplyArguments) -> Result<(), Failure> {
+    let ApplyArguments { file, source, change } = arguments;
     if !change.signer.is_given(global) {
-        return apply_signed(global, &file.file, change.force).await;
+        return match &file.file[..] {
+            [file] if !file.is_dir() && source.source.is_none() => apply_signed(global, file, change.force).await,
+            _ => Err(needs_key("a directory, several files or a source must be signed")),
+        };
     }
+
     let manifests = read(&file.file)?;
-    let signing = change.signer.open(global).await?;
-    let proposal = Proposal::load(global, Some(&signing.present), &manifests).await;
+    let signing = Signing { source: source.source.clone(), ..change.signer.open(global).await? };
+    let pruned = source.pruned(&signing.present, &manifests, Some(signing.signer.public_key()));
+    let proposal = Proposal::load(global, Some(&signing.present), &manifests).await.with_pruned(pruned);
     proposal.warn_of_unknown_names();
     proposal.test()?;
     sign_and_publish(global, &signing, &proposal, change, None).await?.report(global, &signing, change).await
@@ -68,36 +82,62 @@ pub(crate) async fn sign_and_publish(
     if !force {
         check_rights(present, &routes)?;
     }
-    routes::review(global, present, manifests, &routes).await?;
+    let remaining = present.without(&proposal.pruned);
+    routes::review(global, &remaining, manifests, &routes).await?;
     proposal.warn_of_gaps(global).await;
-    if manifests.iter().any(|manifest| manifest.policy().is_some()) {
+    if !proposal.pruned.is_empty() || manifests.iter().any(|manifest| manifest.policy().is_some()) {
         direct::warn_of_change(global, &signing.signer, proposal.before.policies(), proposal.after.policies()).await;
     }
     let bounds = quota::review(global, proposal).await;
-    let names: Vec<_> = manifests.iter().map(Manifest::document_name).collect();
+    let mut names: Vec<_> = manifests.iter().map(Manifest::document_name).collect();
     trial.check(global, (signing, &signer.known), &names).await?;
+
+    // Another key would let these routes reach further.
+    let limited = LazyCell::new(|| routes::limited_by_signer(present));
+    let widens = |name: &DocumentName| {
+        routes.iter().any(|(_, route)| route.name == *name && !routes::is_limited(route)) && limited.contains(name)
+    };
+    let source = signing.source.as_deref();
+    let adopts = |name: &DocumentName| {
+        split_rule.is_none()
+            && !trial.is_trial()
+            && needs_signature(present, name, key, source)
+            && (*force || !widens(name))
+    };
 
     let options = trial.options(*force);
     let mut signed = Vec::new();
     for (manifest, name) in manifests.iter().zip(&names) {
         if !force {
             check_mode(present, manifest)?;
+            source.map_or(Ok(()), |source| check_source(present, name, source))?;
         }
-        check_replaced(present, manifests, manifest)?;
+        check_replaced(&remaining, manifests, manifest)?;
         if trial.is_trial() && manifest.fault().is_some() {
             return Err(Failure::new(Exit::Usage, format!("{name} cannot be tried"), "write `for` in its spec"));
         }
         let change = sign_change(signing, name, Some(manifest.body(present)), &options)?;
-        if change.is_empty() {
+        if !change.is_empty() {
+            signed.extend(change);
+        } else if adopts(name) {
+            eprintln!("{name}: same content, signed again");
+            signed.push(signing.sign(name.clone(), present.ordinary(name).body)?);
+        } else {
             eprintln!("{name}: unchanged");
         }
-        signed.extend(change);
     }
+    for name in &proposal.pruned {
+        signed.extend(sign_change(signing, name, None, &options)?);
+    }
+    names.extend(proposal.pruned.iter().cloned());
     if split_rule.is_some() {
         make_revertible(signing, &mut signed);
     }
 
     let route_change = signing.route_change(global, &names, &signed).await?;
+    if !force && proposal.pruned.iter().any(|name| [HTTP_ROUTE, GRPC_ROUTE].contains(&&*name.kind)) {
+        check_remaining_routes(route_change.as_ref())?;
+    }
     if let Some(change) = &route_change {
         route_change::refuse(&route_change::blocking(global, change, split_rule).await, *force)?;
     }
@@ -109,7 +149,7 @@ pub(crate) async fn sign_and_publish(
     if !out.is_given() && (!routes.is_empty() || manifests.iter().any(|manifest| manifest.fault().is_some())) {
         routes::warn_of_older_members(global).await;
     }
-    Ok(Changed { published, signed, bounds, is_trial: trial.is_trial() })
+    Ok(Changed { published, signed, pruned: to_strings(&proposal.pruned), bounds, is_trial: trial.is_trial() })
 }
 
 /// Adds the record that `starling undo` needs to a permanent change. The record also ends a running trial.
@@ -126,6 +166,7 @@ fn make_revertible(signing: &Signing, signed: &mut Vec<Document>) {
 pub(crate) struct Changed {
     published: Published,
     signed: Vec<Document>,
+    pruned: Vec<String>,
     /// The most that the nodes admit, for each limit.
     bounds: Vec<String>,
     is_trial: bool,
@@ -146,7 +187,7 @@ impl Changed {
         if self.is_trial {
             return change.trial.report(global, signing, (&self.published, &self.signed)).await;
         }
-        report_applied(global, &self.published, &self.signed, &self.bounds)
+        report_applied(global, &self.published, &self.signed, &self.pruned, &self.bounds)
     }
 }
 
@@ -154,22 +195,34 @@ fn report_applied(
     global: &Global,
     published: &Published,
     signed: &[Document],
+    pruned: &[String],
     bounds: &[String],
 ) -> Result<(), Failure> {
     let mut names: Vec<String> = signed.iter().map(|document| shown_name(document).to_string()).collect();
     names.dedup();
+    let deleted: BTreeSet<&String> = pruned.iter().collect();
+    names.retain(|name| !deleted.contains(name));
+
+    let mut value = json!({ "applied": names });
+    if !pruned.is_empty() {
+        value["pruned"] = json!(pruned);
+    }
     let mut rows: Vec<_> = names.iter().map(|name| ("applied", name.clone())).collect();
+    rows.extend(pruned.iter().map(|name| ("pruned", name.clone())));
     rows.extend(bounds.iter().map(|bound| ("limit", bound.clone())));
-    published.report(global, &names.join("\n"), "applied", json!({ "applied": names }), rows)
+    published.report(global, &names.join("\n"), "applied", value, rows)
+}
+
+fn needs_key(reason: impl Display) -> Failure {
+    let hint = "--dir DIR signs with the key of the authority, --key FILE with that of an administrator";
+    Failure::new(Exit::Usage, format!("{reason}, and no signing key is given"), hint)
 }
 
 /// Publishes a file that `--out` wrote elsewhere.
 async fn apply_signed(global: &Global, file: &Path, force: bool) -> Result<(), Failure> {
     let text = read_text(file, MAX_FILE)?;
     if starling_documents::mesh_of(&text).is_none() {
-        let hint = "--dir DIR signs with the key of the authority, --key FILE with that of an administrator";
-        let message = format!("{}: these documents are not signed, and no signing key is given", file.display());
-        return Err(Failure::new(Exit::Usage, message, hint));
+        return Err(needs_key(format!("{}: these documents are not signed", file.display())));
     }
     let present = store_of(&global.client().signed_documents().await?)?;
     let (store, documents) = read_signed(&text, file, present.domain())?;
@@ -183,6 +236,6 @@ async fn apply_signed(global: &Global, file: &Path, force: bool) -> Result<(), F
     if !force {
         check_unmasked(&present, &documents)?;
     }
-    publish(global, &store, &new).await?;
-    report_applied(global, &Published::InEffect, &new, &[])
+    publish_removal(global, &store, &new, force).await?;
+    report_applied(global, &Published::InEffect, &new, &[], &[])
 }

@@ -1,12 +1,14 @@
 //! `starling convert`: prints authorization policies of Istio or Linkerd, and routes of Linkerd, as documents.
 
+use std::path::PathBuf;
+
+use clap::Args;
 use serde::Serialize;
 use serde_json::Value;
 use starling_manifest::{API_VERSION, LinkerdRoute, Metadata, Node, read_yaml};
 use starling_policy::KIND;
 use starling_policy::convert::{Conversion, Converted, Effect, PolicySpec, convert};
 
-use crate::documents::file::FileArguments;
 use crate::failure::{Exit, Failure};
 use crate::output::{sanitize, write_stdout};
 
@@ -14,7 +16,14 @@ use crate::output::{sanitize, write_stdout};
 const CONVERT_HEADER: &str =
     "# Service accounts and app labels became services of the same name, with one port each. Check that they match.\n";
 
-pub(crate) fn convert_file(arguments: &FileArguments) -> Result<(), Failure> {
+#[derive(Debug, Args)]
+pub(crate) struct ConvertArguments {
+    /// File with documents in YAML or JSON; `-` reads stdin
+    #[arg(short, long, value_name = "FILE", value_parser = crate::args::path())]
+    file: PathBuf,
+}
+
+pub(crate) fn convert_file(arguments: &ConvertArguments) -> Result<(), Failure> {
     let manifests: Vec<Value> = read_yaml(&arguments.file)?.iter().map(Node::to_value).collect();
     let routes: Vec<_> = manifests.iter().flat_map(LinkerdRoute::all_in).collect();
     let mut conversion = convert(&manifests);
@@ -121,7 +130,7 @@ metadata: { resourceVersion: \"\" }
         let text = conversion_yaml(&conversion).unwrap();
         assert!(text.contains("\n# AuthorizationPolicy shop/ports: spec.rules[0].to[0].operation.ports: "), "{text}");
         std::fs::write(&output, text).unwrap();
-        let applied = read(&output).unwrap();
+        let applied = read(&[output]).unwrap();
         assert_eq!(applied[0].spec, serde_json::to_value(&conversion.documents[0].spec).unwrap());
     }
 }

@@ -23,9 +23,9 @@ pub(crate) struct DeleteArguments {
     /// Name, or NAMESPACE/NAME
     #[arg(required_unless_present = "file")]
     name: Option<String>,
-    /// Delete the documents that this file names, in YAML or JSON; `-` reads stdin
+    /// Delete the documents that this file or directory names, in YAML or JSON; `-` reads stdin; repeatable
     #[arg(short, long, value_name = "FILE", value_parser = path(), conflicts_with_all = ["kind", "name"])]
-    file: Option<PathBuf>,
+    file: Vec<PathBuf>,
     #[command(flatten)]
     signer: SignerArguments,
     #[command(flatten)]
@@ -39,11 +39,11 @@ pub(crate) struct DeleteArguments {
 
 pub(crate) async fn delete(global: &Global, arguments: &DeleteArguments) -> Result<(), Failure> {
     let DeleteArguments { kind, name, file, signer, out, trial, force } = arguments;
-    let manifests = file.as_deref().map(starling_manifest::read).transpose()?;
+    let manifests = starling_manifest::read_all(file)?.manifests;
     let signing = signer.open(global).await?;
     let named: Vec<DocumentName> = match (kind, name) {
         (Some(kind), Some(name)) => vec![known_name(&signing.present, kind, name)],
-        _ => manifests.iter().flatten().map(Manifest::document_name).collect(),
+        _ => manifests.iter().map(Manifest::document_name).collect(),
     };
 
     let exists =
@@ -65,9 +65,8 @@ pub(crate) async fn delete(global: &Global, arguments: &DeleteArguments) -> Resu
     }
 
     let route_change = signing.route_change(global, &names, &signed).await?;
-    if !force && route_change.as_ref().is_some_and(RouteChange::leaves_unmatched) {
-        let message = "requests that the remaining routes do not match would get 404 no-route";
-        return Err(Failure::new(Exit::Denied, message, "delete those routes first; --force applies it"));
+    if !force {
+        check_remaining_routes(route_change.as_ref())?;
     }
 
     let published = signing.publish(global, out, &signed).await?;
@@ -80,11 +79,20 @@ pub(crate) async fn delete(global: &Global, arguments: &DeleteArguments) -> Resu
     }
 
     let names = to_strings(&names);
-    let deleted = if file.is_some() { json!(names) } else { json!(names[0]) };
+    let deleted = if file.is_empty() { json!(names[0]) } else { json!(names) };
     let rows = names.iter().map(|name| ("deleted", name.clone())).collect();
     published.report(global, &names.join("\n"), "deleted", json!({ "deleted": deleted }), rows)
 }
 
-fn to_strings(names: &[DocumentName]) -> Vec<String> {
+/// Refuses the deletion of a route that serves what the other routes of its service do not match.
+pub(super) fn check_remaining_routes(change: Option<&RouteChange>) -> Result<(), Failure> {
+    if change.is_some_and(RouteChange::leaves_unmatched) {
+        let message = "requests that the remaining routes do not match would get 404 no-route";
+        return Err(Failure::new(Exit::Denied, message, "delete those routes first; --force applies it"));
+    }
+    Ok(())
+}
+
+pub(super) fn to_strings(names: &[DocumentName]) -> Vec<String> {
     names.iter().map(ToString::to_string).collect()
 }

@@ -1,41 +1,103 @@
-//! `starling diff`: the lines that a file would change.
+//! `starling diff`: the lines that files would change.
 
+use clap::Args;
+use serde::Serialize;
 use serde_json::Value;
 use similar::algorithms::{Capture, Replace, myers};
-use starling_admin::DocumentReport;
 use starling_apply::store_of;
-use starling_documents::DocumentName;
+use starling_documents::{DocumentName, Store};
+use starling_manifest::has_namespace;
 use starling_quota::QUOTA_KIND;
 use starling_routes::FAULT_KIND;
 
 use crate::args::Global;
 use crate::documents::file::{FileArguments, read};
-use crate::failure::Failure;
-use crate::output::write_stdout;
+use crate::documents::source::SourceArguments;
+use crate::failure::{Exit, Failure};
+use crate::output::{Format, counted, print_document, write_stdout};
+use crate::protection::Proposal;
 use crate::trial::print_trials;
 
-pub(crate) async fn diff(global: &Global, arguments: &FileArguments) -> Result<(), Failure> {
-    let report = global.client().documents().await?;
-    let present = store_of(&report)?;
-    let (current, mut names) = (report.documents, Vec::new());
-    let mut text = String::new();
-    for manifest in read(&arguments.file)? {
-        let name = manifest.document_name();
-        let is_it =
-            |one: &&DocumentReport| (&one.kind, &one.namespace, &one.name) == (&name.kind, &name.namespace, &name.name);
-        let before = current.iter().find(is_it).map(|one| compared_part(&name, &one.spec));
-        let after = compared_part(&name, &manifest.body(&present));
-        names.push(name.clone());
-        if before.as_ref() == Some(&after) {
-            continue;
-        }
-        text.extend([name.to_string().as_str(), "\n"]);
-        let yaml = |spec: &Value| serde_saphyr::to_string(spec).unwrap_or_default();
-        let (before, after) = (before.as_ref().map(yaml).unwrap_or_default(), yaml(&after));
-        text.push_str(&changed_lines(&before, &after));
+#[derive(Debug, Args)]
+pub(crate) struct DiffArguments {
+    #[command(flatten)]
+    file: FileArguments,
+    #[command(flatten)]
+    source: SourceArguments,
+    /// Exit with 1 if there are differences, and with 2 or more after an error
+    #[arg(long)]
+    exit_code: bool,
+}
+
+#[derive(Serialize)]
+struct Change {
+    document: String,
+    #[serde(rename = "change")]
+    kind: &'static str,
+    before: Option<Value>,
+    after: Option<Value>,
+    /// The source that takes the document over.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    source: Option<String>,
+}
+
+impl Change {
+    fn to_text(&self) -> String {
+        let yaml = |spec: &Option<Value>| spec.as_ref().and_then(|spec| serde_saphyr::to_string(spec).ok());
+        let lines = changed_lines(&yaml(&self.before).unwrap_or_default(), &yaml(&self.after).unwrap_or_default());
+        let source = self.source.as_ref().map(|source| format!("+ # source: {source}\n")).unwrap_or_default();
+
+        format!("{}\n{source}{lines}", self.document)
     }
-    print_trials(&report.trials, |name| names.contains(name));
-    Ok(write_stdout(&text)?)
+}
+
+pub(crate) async fn diff(global: &Global, arguments: &DiffArguments) -> Result<(), Failure> {
+    let as_error = |failure: Failure| {
+        if arguments.exit_code && failure.exit() == Exit::Failed { failure.with_exit(Exit::Usage) } else { failure }
+    };
+
+    let changes = changes(global, arguments).await.map_err(as_error)?;
+    let written = match global.output {
+        Format::Json | Format::Yaml => print_document(global.output, &changes),
+        _ => write_stdout(&changes.iter().map(Change::to_text).collect::<String>()).map_err(Failure::from),
+    };
+    if arguments.exit_code && !changes.is_empty() {
+        return Err(Failure::failed(format!("{} would change", counted(changes.len(), "document"))));
+    }
+    written.map_err(as_error)
+}
+
+async fn changes(global: &Global, DiffArguments { file, source, .. }: &DiffArguments) -> Result<Vec<Change>, Failure> {
+    let report = global.client().signed_documents().await?;
+    let present = store_of(&report)?;
+    let manifests = read(&file.file)?;
+    let pruned = source.pruned(&present, &manifests, None);
+
+    let written = manifests.iter().map(|manifest| (manifest.document_name(), Some(manifest.body(&present))));
+    let all: Vec<_> = written.chain(pruned.iter().map(|name| (name.clone(), None))).collect();
+    print_trials(&report.trials, |tried| all.iter().any(|(name, _)| name == tried));
+    if !pruned.is_empty() {
+        Proposal::try_load(global, Some(&present), &manifests).await?.with_pruned(pruned);
+    }
+
+    let source = source.source.as_deref();
+    Ok(all.iter().filter_map(|(name, body)| change(&present, name, body.as_ref(), source)).collect())
+}
+
+/// `body`: `None` deletes the document.
+fn change(present: &Store, name: &DocumentName, body: Option<&Value>, source: Option<&str>) -> Option<Change> {
+    let before = present.ordinary(name).value().map(|body| compared_part(name, &body));
+    let after = body.map(|body| compared_part(name, body));
+    let old_source = present.effective(name).and_then(|found| found.document.source());
+    let new_source = source.filter(|_| before.is_some() && has_namespace(&name.kind) && source != old_source);
+
+    let kind = match (&before, &after) {
+        _ if before == after && new_source.is_none() => return None,
+        (None, _) => "added",
+        (_, None) => "deleted",
+        _ => "changed",
+    };
+    Some(Change { document: name.to_string(), kind, before, after, source: new_source.map(str::to_owned) })
 }
 
 /// The part of a body that `diff` shows: without the end of a fault, which each `apply` sets anew, and the secret of a

@@ -1,6 +1,7 @@
-//! The `--file` option, and the warnings and errors about the documents in that file.
+//! The `--file` option, and the warnings and errors about the documents in those files.
 
-use std::path::{Path, PathBuf};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::Value;
@@ -13,20 +14,24 @@ use crate::output::sanitize;
 
 #[derive(Debug, Args)]
 pub(crate) struct FileArguments {
-    /// File with documents in YAML or JSON; `-` reads stdin
-    #[arg(short, long = "file", value_name = "FILE", value_parser = path())]
-    pub(crate) file: PathBuf,
+    /// File with documents in YAML or JSON, or a directory of such files; `-` reads stdin; repeatable
+    #[arg(short, long, value_name = "FILE", value_parser = path(), required = true)]
+    pub(crate) file: Vec<PathBuf>,
 }
 
-/// Reads all documents of a file. Fails with all errors, and warns of valid but suspicious values.
-pub(crate) fn read(file: &Path) -> Result<Vec<Manifest>, Failure> {
-    let manifests = starling_manifest::read(file)?;
-    for manifest in &manifests {
+/// Reads all documents of files and directories. Fails with all errors, and warns of valid but suspicious values.
+pub(crate) fn read(paths: &[PathBuf]) -> Result<Vec<Manifest>, Failure> {
+    let input = starling_manifest::read_all(paths)?;
+    for kind in BTreeSet::from_iter(input.skipped) {
+        eprintln!("warning: documents of the kind {kind} are skipped: only their own commands change them");
+    }
+
+    for manifest in &input.manifests {
         for Problem { key, cause, hint } in manifest.warnings() {
             warn(manifest, &key, &cause, &hint);
         }
     }
-    Ok(manifests)
+    Ok(input.manifests)
 }
 
 /// Validates a document that a command has made from its arguments.

@@ -35,6 +35,7 @@ const DOCUMENTS: Listing<DocumentReport> = Listing {
         column("SIGNED", |one| ago(one.signed_at)),
         column("CONFLICTS", |one| one.conflicts.to_string()),
         wide_column("SIGNER", |one| one.signer.clone()),
+        wide_column("SOURCE", |one| one.source.clone().unwrap_or_default()),
     ],
     name: |one| one.name.clone(),
     empty: "no such document",
@@ -46,7 +47,7 @@ pub(crate) async fn get(global: &Global, arguments: &GetArguments) -> Result<(),
     if *signed {
         let store = store_of(&global.client().signed_documents().await?)?;
         let chosen = store.documents().filter(|one| one.name().kind == MESH_KIND || is_kind(&one.name().kind));
-        let certificates = revoke::certificate_lines(&global.client().seen_certificates().await?);
+        let certificates = revoke::certificate_lines(&revoke::known_certificates(&global.client()).await?);
         return Ok(write_stdout(&(starling_documents::to_text(chosen) + &certificates))?);
     }
     let DocumentsReport { documents: mut found, trials, .. } = global.client().documents().await?;
@@ -83,6 +84,10 @@ fn with_status(one: &DocumentReport, trials: &[TrialReport]) -> Value {
     let mut status = json!({
         "revision": one.revision, "signer": one.signer, "signedAt": one.signed_at, "conflicts": one.conflicts,
     });
+    if let Some(source) = &one.source {
+        status["source"] = json!(source);
+    }
+
     let is_it = |trial: &&TrialReport| {
         trial.running && (&trial.kind, &trial.namespace, &trial.name) == (&one.kind, &one.namespace, &one.name)
     };

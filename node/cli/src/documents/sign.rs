@@ -17,6 +17,7 @@ use zeroize::Zeroizing;
 use crate::args::{Global, PrivateKey, path};
 use crate::failure::{Exit, Failure};
 use crate::output::print_result;
+use crate::removal;
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for another command that signs with the same directory.
@@ -59,6 +60,8 @@ pub(crate) struct Signing {
     pub(crate) store: Store,
     /// Directory of the authority, if its key signs.
     pub(crate) dir: Option<PathBuf>,
+    /// The source of new versions. `None` keeps that of each document.
+    pub(crate) source: Option<String>,
 }
 
 /// Result of publishing documents.
@@ -87,12 +90,12 @@ impl SignerArguments {
             (Some(file), _) => store_of_file(&read_text(file, MAX_FILE)?, file)?,
             (None, Some(report)) => store_of(&report)?,
             (None, None) => {
-                let hint = "run it on a host with an agent, or name the documents of the mesh with --documents: \
+                let hint = "name an agent with --admin ssh://HOST, or the documents of the mesh with --documents: \
                             `starling get all --signed` writes them on any host";
                 return Err(Failure::new(Exit::Unreachable, "the documents of the mesh are not known here", hint));
             }
         };
-        Ok(Signing { signer, present: store.clone(), store, dir: None })
+        Ok(Signing { signer, present: store.clone(), store, dir: None, source: None })
     }
 
     pub(crate) const fn is_given(&self, global: &Global) -> bool {
@@ -165,7 +168,7 @@ impl Signing {
             save_recovery_key(&key, dir);
         }
         let present = present(&store, known);
-        Ok(Self { signer: Arc::new(administrator), present, store, dir: Some(dir.to_owned()) })
+        Ok(Self { signer: Arc::new(administrator), present, store, dir: Some(dir.to_owned()), source: None })
     }
 
     /// The key and the documents at the current time.
@@ -176,6 +179,7 @@ impl Signing {
             store: &self.store,
             now_ms: clock::now_millis(),
             change_id: rand::random(),
+            source: self.source.as_deref(),
         }
     }
 
@@ -259,11 +263,22 @@ pub(crate) fn read_text(file: &Path, limit: u64) -> Result<String, Failure> {
 /// Publishes documents and waits until all members have them. Fails if one is not in effect afterwards. `store`
 /// contains them and the `Mesh` document that they need.
 pub(crate) async fn publish(global: &Global, store: &Store, signed: &[Document]) -> Result<(), Failure> {
+    publish_removal(global, store, signed, false).await
+}
+
+/// Like [`publish`]. `force`: also if the `Mesh` document ends something that its signer did not see.
+pub(crate) async fn publish_removal(
+    global: &Global,
+    store: &Store,
+    signed: &[Document],
+    force: bool,
+) -> Result<(), Failure> {
     let Some(report) = agent_documents(global).await? else {
-        let hint = "run it beside an agent (--admin PATH), or write the signed documents to a file with --out FILE";
+        let hint = "name an agent with --admin ssh://HOST, or write the signed documents to a file with --out FILE";
         return Err(Failure::new(Exit::Unreachable, "no agent runs here to publish the documents", hint));
     };
     let present = store_of(&report)?;
+    removal::review(global, &present, store, signed, force).await?;
     warn_of_restored_default(&present, store, signed);
 
     let report = starling_apply::publish(&global.client(), present, store, signed).await?;

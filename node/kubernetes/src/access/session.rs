@@ -3,20 +3,21 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use async_trait::async_trait;
 use kube::api::AttachedProcess;
-use starling_admin::{TunnelError, TunnelErrorKind};
+use starling_admin::relay::RelayClient;
+use starling_admin::{Session, TunnelError, TunnelErrorKind};
 use tokio::io::{AsyncReadExt, DuplexStream};
 
 use super::agents::AgentPod;
 use super::api_server::ApiServer;
-use super::relay::RelayClient;
 
 /// Maximum length of the relay's error message, in bytes.
 const MAX_STDERR: u64 = 1024;
 /// The message of a relay that has ended is already here. One that still runs has none.
 const STDERR_TIMEOUT: Duration = Duration::from_millis(100);
 
-pub(super) struct Session {
+pub(super) struct PodSession {
     agent: AgentPod,
     relay: RelayClient,
     timeout: Duration,
@@ -25,7 +26,7 @@ pub(super) struct Session {
     process: AttachedProcess,
 }
 
-impl Session {
+impl PodSession {
     /// Starts the relay, and checks that it reaches the agent.
     pub(super) async fn open(server: &ApiServer, agent: AgentPod) -> Result<Self, TunnelError> {
         let mut process = server.exec(&agent.pod, agent.container, &["starling", "k8s", "relay"]).await?;
@@ -44,22 +45,6 @@ impl Session {
 
     pub(super) const fn agent(&self) -> &AgentPod {
         &self.agent
-    }
-
-    pub(super) fn is_lost(&self) -> bool {
-        self.is_lost.load(Ordering::Relaxed)
-    }
-
-    /// A connection to the admin socket. After an error, the session is lost.
-    pub(super) async fn connect(&self) -> Result<DuplexStream, TunnelError> {
-        let cause = match tokio::time::timeout(self.timeout, self.relay.connect()).await {
-            Ok(Ok(stream)) => return Ok(stream),
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => format!("no response within {} s", self.timeout.as_secs_f64()),
-        };
-
-        self.is_lost.store(true, Ordering::Relaxed);
-        Err(unreachable(&self.agent, &cause))
     }
 
     /// Why the relay has ended, if it has.
@@ -81,6 +66,25 @@ impl Session {
             text = self.process.take_status()?.await?.message?;
         }
         Some(unreachable(&self.agent, text.trim_end()))
+    }
+}
+
+#[async_trait]
+impl Session for PodSession {
+    fn is_lost(&self) -> bool {
+        self.is_lost.load(Ordering::Relaxed)
+    }
+
+    /// After an error, the session is lost.
+    async fn connect(&self) -> Result<DuplexStream, TunnelError> {
+        let cause = match tokio::time::timeout(self.timeout, self.relay.connect()).await {
+            Ok(Ok(stream)) => return Ok(stream),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("no response within {} s", self.timeout.as_secs_f64()),
+        };
+
+        self.is_lost.store(true, Ordering::Relaxed);
+        Err(unreachable(&self.agent, &cause))
     }
 }
 

@@ -114,7 +114,14 @@ impl NamespaceEditor<'_> {
 
         let manifest =
             resource.manifest.as_ref().map_err(|problems| Finding::new(Reason::Invalid, describe(problems)))?;
-        let author = Author { signer: &self.key, present: store, store, now_ms: clock::now_millis(), change_id: 0 };
+        let author = Author {
+            signer: &self.key,
+            present: store,
+            store,
+            now_ms: clock::now_millis(),
+            change_id: 0,
+            source: None,
+        };
         if store.trial_of(name).is_some_and(|trial| author.is_running(&trial)) {
             return Err(Finding::new(Reason::Conflict, "a trial of this document is running; `starling undo` ends it"));
         }

@@ -182,6 +182,11 @@ impl AuthorizationPolicy {
         self.services.known.iter().any(|pattern| pattern.matches(service) && !pattern.matches(other))
     }
 
+    /// The services that it selects without a `*`.
+    pub(crate) fn named_services(&self) -> impl Iterator<Item = ServiceName> {
+        self.services.known.iter().filter_map(ServicePattern::service)
+    }
+
     /// Does it concern this service? Unknown if some of its services cannot be read.
     pub(crate) fn selects(&self, service: &ServiceName) -> Match {
         if self.namespace != service.namespace() {

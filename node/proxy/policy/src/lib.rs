@@ -11,6 +11,7 @@
 //! A condition that cannot be decided matches in a Deny rule and not in an Allow rule: see [`Match`]. So does one that this
 //! version cannot read.
 
+mod access;
 mod authorization_policy;
 pub mod authorize;
 mod conditions;
@@ -22,6 +23,7 @@ mod readings;
 mod served_port;
 mod service_policy;
 
+pub use access::Access;
 pub use authorization_policy::{AuthorizationPolicy, Effect, KIND, PolicyDefect, key_hint, read_selector};
 pub use authorize::{Action, Decision, Mode, Reason};
 pub use conditions::{Caller, Match, Request, RequestSelector};

@@ -42,7 +42,8 @@ fn mesh(spec: &MeshSpec, revision: u64, signer: u8) -> Document {
 fn mesh_after(seen: &[&Document], spec: &MeshSpec, revision: u64, signer: u8) -> Document {
     let body = Some(serde_json::to_vec(spec).unwrap());
     let seen = seen.iter().map(|document| document.hash()).collect();
-    let draft = Draft { name: MeshDocument::name(), revision, seen, signed_at: 0, body, fingerprint: None };
+    let draft =
+        Draft { name: MeshDocument::name(), revision, seen, signed_at: 0, body, fingerprint: None, source: None };
     Document::sign(draft, &domain(), &Key::new(signer)).unwrap()
 }
 
@@ -50,8 +51,12 @@ fn rule(name: &str, revision: u64, signer: u8, seen: &[&Document]) -> Document {
     let name = DocumentName { kind: "Rule".into(), namespace: "shop".into(), name: name.into() };
     let body = Some(json!({ "by": signer, "revision": revision }).to_string().into_bytes());
     let seen = seen.iter().map(|document| document.hash()).collect();
-    Document::sign(Draft { name, revision, seen, signed_at: 0, body, fingerprint: None }, &domain(), &Key::new(signer))
-        .unwrap()
+    Document::sign(
+        Draft { name, revision, seen, signed_at: 0, body, fingerprint: None, source: None },
+        &domain(),
+        &Key::new(signer),
+    )
+    .unwrap()
 }
 
 /// Both editors of `shop`.
@@ -198,6 +203,7 @@ fn revocation_stays_while_the_version_of_any_signer_is_valid() {
             signed_at: 0,
             body,
             fingerprint: None,
+            source: None,
         };
         Document::sign(draft, &domain(), &Key::new(signer)).unwrap()
     };
@@ -264,6 +270,7 @@ fn altered_or_foreign_document_is_refused() {
         signed_at: 0,
         body: Some(format!(r#"{{"a":"{}"}}"#, "x".repeat(crate::MAX_DOCUMENT)).into_bytes()),
         fingerprint: None,
+        source: None,
     };
     assert!(Document::sign(large, &domain(), &Key::new(ALICE)).is_err());
 }

@@ -25,7 +25,15 @@ const STRANGER: u8 = 8;
 const NODES: usize = 5;
 
 fn sign(name: DocumentName, revision: u64, seen: Vec<Hash>, body: Option<String>, signer: u8) -> Document {
-    let draft = Draft { name, revision, seen, signed_at: 0, body: body.map(String::into_bytes), fingerprint: None };
+    let draft = Draft {
+        name,
+        revision,
+        seen,
+        signed_at: 0,
+        body: body.map(String::into_bytes),
+        fingerprint: None,
+        source: None,
+    };
     Document::sign(draft, &domain(), &Key::new(signer)).unwrap()
 }
 

@@ -30,6 +30,7 @@ fn mesh() -> Store {
         signed_at: 0,
         body: Some(spec.to_string().into()),
         fingerprint: None,
+        source: None,
     };
     let mut store = with(&[&Document::sign(draft, &domain(), &Key::new(OWNER)).unwrap()]);
     apply(&mut store, &policy(), Some(json!({ "by": 1 })), OWNER);
@@ -292,7 +293,7 @@ fn ends_that_nobody_can_reach_are_no_error_and_former_trials_are_limited() {
 
 /// `now`: Unix seconds.
 fn author<'a>(store: &'a Store, signer: &'a Key, now: u64) -> Author<'a> {
-    Author { signer, present: store, store, now_ms: now * 1_000, change_id: 0 }
+    Author { signer, present: store, store, now_ms: now * 1_000, change_id: 0, source: None }
 }
 
 /// Changes the policy as the owner, and merges the signed documents.
@@ -357,7 +358,8 @@ fn default_that_only_the_lost_revision_changed_is_signed_again() {
     let mut store = present.clone();
     change_mesh(&mut store, |spec| spec.authorization.default = DefaultAction::Deny);
 
-    let author = Author { signer: &Key::new(OWNER), present: &present, store: &store, now_ms: 0, change_id: 1 };
+    let author =
+        Author { signer: &Key::new(OWNER), present: &present, store: &store, now_ms: 0, change_id: 1, source: None };
     let allow = Some(json!({ "default": "Allow" }));
     let ChangeOutcome::Signed(signed) = author.change(&MeshDocument::name(), allow, &ChangeOptions::default()).unwrap()
     else {

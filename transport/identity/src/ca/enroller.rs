@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime};
 
 use rcgen::{CustomExtension, Issuer, KeyPair, SubjectPublicKeyInfo};
 use serde_json::Map;
-use starling_documents::{Authority, Document, PublicKey, Signer};
-use starling_proto::{ServicePattern, SpiffeId};
+use starling_documents::{Authority, Document, MeshSpec, PublicKey, Signer, Store};
+use starling_proto::{ServicePattern, SpiffeId, TrustDomain};
 use zeroize::Zeroizing;
 
 use super::issue::{issue, leaf_params};
@@ -125,103 +125,215 @@ pub struct EnrollerRequest {
 /// # Errors
 /// As [`issue`] and [`change_mesh`]; if an existing enroller would lose rights, or its key is not in `request.out`.
 pub fn enroller(request: &EnrollerRequest, known: Vec<Document>) -> Result<(Issued, MeshChange), CaError> {
-    if request.lifetime.is_some_and(|lifetime| !LIFETIMES.contains(&lifetime)) {
-        return Err(CaError::Mesh("certificates of an enroller last 1 hour to 90 days".to_owned()));
-    }
-    if request.services.is_empty() {
-        return Err(CaError::Mesh(
-            "an enroller needs the services that it may grant, such as --service '*'".to_owned(),
-        ));
-    }
-    let administrator = Administrator::open(&request.dir)?;
+    let EnrollerRequest { dir, name, services, lifetime, out, force } = request;
+    let rights = Rights { name, services, lifetime: *lifetime, force: *force };
+    rights.check()?;
+
+    let administrator = Administrator::open(dir)?;
     let (store, recovery_key) = open_store(&administrator, known)?;
-    let authorities = store.mesh().map(|mesh| mesh.spec.authorities.clone()).unwrap_or_default();
-    let existing = existing(request, &authorities)?;
+    let own = own_certificate(out)?;
+    let existing = rights.existing(&store, own.as_deref(), &out.display())?;
     let issued = issue(&IssueRequest {
-        dir: request.dir.clone(),
-        name: request.name.clone(),
-        services: request.services.clone(),
+        dir: dir.clone(),
+        name: name.clone(),
+        services: services.clone(),
         ttl: ROOT_LIFE.min(Duration::from_hours(365 * 24)),
-        out: request.out.clone(),
+        out: out.clone(),
         force: is_same_node(request)?,
     })?;
+
     let (certificate, key) = if let Some(authority) = existing {
         (authority.certificate.clone(), None)
     } else {
-        let key = new_key()?;
-        let what = format!("Starling enroller {} of", request.name);
-        let certificate = root_params(administrator.trust_domain(), &what, 0)?.self_signed(&key)?;
-        (certificate.der().to_vec(), Some((key, certificate.pem())))
+        let (certificate, key) = new_authority(administrator.trust_domain(), name)?;
+        (certificate, Some(key))
     };
-    let before = existing.and_then(|authority| authority.enroller.as_ref());
-    let before = before.map(|entry| Duration::from_secs(entry.max_lifetime_seconds));
-    let entry = starling_documents::Enroller {
-        gossip_key: SigningKey::read(&request.out.join(name::GOSSIP_KEY))?.public_key(),
-        services: request.services.clone(),
-        max_lifetime_seconds: request.lifetime.or(before).unwrap_or(DEFAULT_LIFETIME).as_secs(),
-    };
-    let documents = store.documents().cloned().collect();
-    let mut change = change_mesh(&administrator, documents, |spec| {
-        match spec.authorities.iter_mut().find(|authority| authority.certificate == certificate) {
-            Some(authority) => authority.enroller = Some(entry),
-            None => spec.authorities.push(Authority {
-                name: request.name.clone(),
-                certificate,
-                enroller: Some(entry),
-                removed: None,
-                other: Map::new(),
-            }),
-        }
-        Ok(())
-    })?;
+    let gossip_key = SigningKey::read(&out.join(name::GOSSIP_KEY))?.public_key();
+    let mut change = rights.grant(&administrator, &store, &certificate, gossip_key)?;
     change.recovery_key = recovery_key;
-    let out = |file| request.out.join(file);
-    if let Some((key, certificate)) = key {
-        files::write(&out(name::ENROLLER_KEY), &key.serialize_pem(), Secret::Yes)?;
-        files::write(&out(name::ENROLLER_CERTIFICATE), &certificate, Secret::No)?;
+
+    if let Some(key) = key {
+        write_authority(out, &certificate, &key)?;
     }
     let documents = starling_documents::to_text(change.store.documents());
-    files::write(&out(name::DOCUMENTS), &documents, Secret::No)?;
+    files::write(&out.join(name::DOCUMENTS), &documents, Secret::No)?;
     Ok((issued, change))
 }
 
-/// The authority of an existing enroller, if it may go on as it is.
-fn existing<'a>(request: &EnrollerRequest, authorities: &'a [Authority]) -> Result<Option<&'a Authority>, CaError> {
-    let EnrollerRequest { name, out, .. } = request;
-    let active = authorities.iter().find(|authority| authority.name == *name && authority.removed.is_none());
-    let Some(authority) = active else { return Ok(None) };
-    let Some(entry) = &authority.enroller else {
-        return Err(CaError::Mesh(format!("'{name}' is the name of a root; give the node another one")));
+/// Request to make a running node an enroller. The node keeps its certificate, and its keys stay on its host.
+#[derive(Debug, Clone)]
+pub struct Promotion {
+    /// Name of the node.
+    pub name: String,
+    /// Its gossip key.
+    pub gossip_key: PublicKey,
+    /// The result of [`prepare_enroller`] on its host.
+    pub certificate: Vec<u8>,
+    /// Services that it may grant.
+    pub services: Vec<ServicePattern>,
+    /// See [`EnrollerRequest::lifetime`].
+    pub lifetime: Option<Duration>,
+    /// See [`EnrollerRequest::force`].
+    pub force: bool,
+}
+
+/// Gives the identity in `dir` an authority, unless it has one that `mesh` has not removed. Returns its certificate (DER).
+pub fn prepare_enroller(dir: &Path, node: &SpiffeId, mesh: Option<&MeshSpec>) -> Result<Vec<u8>, CaError> {
+    let is_removed = |certificate: &[u8]| {
+        mesh.iter()
+            .flat_map(|mesh| &mesh.authorities)
+            .any(|one| one.certificate == certificate && one.removed.is_some())
     };
-    let path = out.join(name::ENROLLER_CERTIFICATE);
-    let own = path.exists().then(|| files::read(&path)).transpose()?;
-    let own = own.and_then(|text| pem::certificates(&text).ok()).unwrap_or_default();
-    if own.first().is_none_or(|own| own[..] != authority.certificate[..]) {
+    if let Some(own) = own_certificate(dir)?.filter(|own| !is_removed(own)) {
+        return Ok(own);
+    }
+
+    let (certificate, key) = new_authority(node.trust_domain(), node.node())?;
+    write_authority(dir, &certificate, &key)?;
+    Ok(certificate)
+}
+
+/// Names a running node as an enroller in the `Mesh` document. `known`: documents of the running mesh.
+///
+/// # Errors
+/// As [`change_mesh`]; if an existing enroller would lose rights, or has another key.
+pub fn promote(
+    administrator: &Administrator,
+    request: &Promotion,
+    known: Vec<Document>,
+) -> Result<MeshChange, CaError> {
+    let Promotion { name, gossip_key, certificate, services, lifetime, force } = request;
+    let rights = Rights { name, services, lifetime: *lifetime, force: *force };
+    rights.check()?;
+
+    let (store, recovery_key) = open_store(administrator, known)?;
+    rights.existing(&store, Some(certificate), &"the identity of this host")?;
+    let mut authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
+    let is_other = |one: &&Authority| one.certificate == *certificate && (one.name != *name || one.removed.is_some());
+    if let Some(other) = authorities.find(is_other) {
         return Err(CaError::Mesh(format!(
-            "'{name}' is an enroller already, and its key is not in {}; use the identity directory of its host, or \
-             first remove it: `starling ca remove {name}` keeps the certificates that it has issued",
-            out.display()
+            "this host has the key of the authority '{}'; delete {} and {} from its identity",
+            other.name,
+            name::ENROLLER_KEY,
+            name::ENROLLER_CERTIFICATE
         )));
     }
-    let is_granted = |service: &&ServicePattern| !request.services.contains(service);
-    // `shop/*`, as administrators write it.
-    let short = |service: &ServicePattern| service.to_string().replacen("ns/", "", 1).replacen("/svc/", "/", 1);
-    let lost: Vec<String> = entry.services.iter().filter(is_granted).map(short).collect();
-    let everything = request.services.iter().any(|service| short(service) == "*/*");
-    if !lost.is_empty() && !everything && !request.force {
-        return Err(CaError::Mesh(format!(
-            "'{name}' may also grant {0}, and hosts have certificates for them: add --service {0}, or --force to end that",
-            lost.join(" --service ")
-        )));
+
+    Ok(MeshChange { recovery_key, ..rights.grant(administrator, &store, certificate, *gossip_key)? })
+}
+
+fn new_authority(domain: &TrustDomain, node: &str) -> Result<(Vec<u8>, KeyPair), CaError> {
+    let key = new_key()?;
+    let certificate = root_params(domain, &format!("Starling enroller {node} of"), 0)?.self_signed(&key)?;
+    Ok((certificate.der().to_vec(), key))
+}
+
+fn write_authority(dir: &Path, certificate: &[u8], key: &KeyPair) -> Result<(), CaError> {
+    files::write(&dir.join(name::ENROLLER_KEY), &key.serialize_pem(), Secret::Yes)?;
+    Ok(files::write(&dir.join(name::ENROLLER_CERTIFICATE), &pem::write_certificate(certificate), Secret::No)?)
+}
+
+/// The certificate of the authority in an identity directory.
+fn own_certificate(dir: &Path) -> Result<Option<Vec<u8>>, CaError> {
+    let path = dir.join(name::ENROLLER_CERTIFICATE);
+    let text = path.exists().then(|| files::read(&path)).transpose()?;
+    Ok(text.and_then(|text| Some(pem::certificates(&text).ok()?.first()?.to_vec())))
+}
+
+/// What an enroller is to issue.
+struct Rights<'r> {
+    name: &'r str,
+    services: &'r [ServicePattern],
+    lifetime: Option<Duration>,
+    force: bool,
+}
+
+impl Rights<'_> {
+    fn check(&self) -> Result<(), CaError> {
+        if self.lifetime.is_some_and(|lifetime| !LIFETIMES.contains(&lifetime)) {
+            return Err(CaError::Mesh("certificates of an enroller last 1 hour to 90 days".to_owned()));
+        }
+        if self.services.is_empty() {
+            return Err(CaError::Mesh(
+                "an enroller needs the services that it may grant, such as --service '*'".to_owned(),
+            ));
+        }
+        Ok(())
     }
-    let lifetime = Duration::from_secs(entry.max_lifetime_seconds);
-    if request.lifetime.is_some_and(|requested| requested < lifetime) && !request.force {
-        return Err(CaError::Mesh(format!(
-            "'{name}' has issued certificates of up to {} hours, which would be refused; keep its lifetime, or add --force",
-            lifetime.as_secs() / 3_600
-        )));
+
+    /// The authority of an existing enroller, if it may go on as it is. `own`: the certificate that was found in `place`.
+    fn existing<'s>(
+        &self,
+        store: &'s Store,
+        own: Option<&[u8]>,
+        place: &dyn fmt::Display,
+    ) -> Result<Option<&'s Authority>, CaError> {
+        let name = self.name;
+        let mut authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
+        let Some(authority) = authorities.find(|one| one.name == name && one.removed.is_none()) else {
+            return Ok(None);
+        };
+        let Some(entry) = &authority.enroller else {
+            return Err(CaError::Mesh(format!("'{name}' is the name of a root; give the node another one")));
+        };
+        if own != Some(&authority.certificate) {
+            return Err(CaError::Mesh(format!(
+                "'{name}' is an enroller already, and its key is not in {place}; use the identity directory of its host, or \
+                 first remove it: `starling ca remove {name}` keeps the certificates that it has issued"
+            )));
+        }
+
+        let is_lost = |service: &&ServicePattern| !self.services.contains(service);
+        let lost: Vec<String> = entry.services.iter().filter(is_lost).map(ServicePattern::short).collect();
+        let everything = self.services.iter().any(ServicePattern::is_any);
+        if !lost.is_empty() && !everything && !self.force {
+            return Err(CaError::Mesh(format!(
+                "'{name}' may also grant {0}, and hosts have certificates for them: add --service {0}, or --force to end that",
+                lost.join(" --service ")
+            )));
+        }
+
+        let lifetime = Duration::from_secs(entry.max_lifetime_seconds);
+        if self.lifetime.is_some_and(|requested| requested < lifetime) && !self.force {
+            return Err(CaError::Mesh(format!(
+                "'{name}' has issued certificates of up to {} hours, which would be refused; keep its lifetime, or add --force",
+                lifetime.as_secs() / 3_600
+            )));
+        }
+        Ok(Some(authority))
     }
-    Ok(Some(authority))
+
+    /// Signs a `Mesh` document in which the authority with this certificate has these rights.
+    fn grant(
+        &self,
+        administrator: &Administrator,
+        store: &Store,
+        certificate: &[u8],
+        gossip_key: PublicKey,
+    ) -> Result<MeshChange, CaError> {
+        change_mesh(administrator, store.documents().cloned().collect(), |spec| {
+            let known = spec.authorities.iter_mut().find(|authority| authority.certificate == certificate);
+            let before = known.as_ref().and_then(|authority| authority.enroller.as_ref());
+            let before = before.map(|entry| Duration::from_secs(entry.max_lifetime_seconds));
+            let enroller = Some(starling_documents::Enroller {
+                gossip_key,
+                services: self.services.to_vec(),
+                max_lifetime_seconds: self.lifetime.or(before).unwrap_or(DEFAULT_LIFETIME).as_secs(),
+            });
+
+            match known {
+                Some(authority) => authority.enroller = enroller,
+                None => spec.authorities.push(Authority {
+                    name: self.name.to_owned(),
+                    certificate: certificate.to_vec(),
+                    enroller,
+                    removed: None,
+                    other: Map::new(),
+                }),
+            }
+            Ok(())
+        })
+    }
 }
 
 /// An existing identity is renewed if it belongs to this node. Otherwise `issue` refuses to replace it.

@@ -11,7 +11,7 @@ use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use rustls_pki_types::CertificateDer;
 use serde_json::Map;
 use starling_documents::{
-    Authority, Authorization, Document, DocumentError, Hash, MeshSpec, PublicKey, Removed, Signer, Store,
+    Authority, Authorization, Document, DocumentError, Hash, Intent, MeshSpec, PublicKey, Removed, Signer, Store,
 };
 use starling_proto::TrustDomain;
 use zeroize::Zeroizing;
@@ -89,12 +89,16 @@ impl Signer for RecoveryKey {
 }
 
 /// An authority to remove.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct RemoveRequest {
     /// Its name.
     pub name: String,
     /// Certificates that stay valid until they end.
     pub keep: Vec<Hash>,
+    /// Its key may be stolen, so the removal applies whatever it ends.
+    pub is_stolen: bool,
+    /// The mesh still trusts it, so an earlier removal in the directory is replaced.
+    pub is_active_in_mesh: bool,
 }
 
 /// Reads the documents of a directory; none if it has no such file.
@@ -175,12 +179,16 @@ pub fn change_mesh(
     }
     let before = spec.clone();
     change(&mut spec)?;
-    spec.record_changes(&before, u32::from_be_bytes(*group_key::fresh().first_chunk().expect("it has 32 bytes")));
+    spec.record_changes(&before, change_id());
     let draft = store.draft_mesh(&spec, i64::try_from(now).unwrap_or(i64::MAX));
     let signed = Document::sign(draft, domain, administrator).map_err(|error| CaError::Mesh(error.to_string()))?;
     merge_all(&mut store, vec![signed], now)?;
     write_documents(administrator.dir(), &store)?;
     Ok(MeshChange { store, recovery_key, signed_again: Vec::new() })
+}
+
+fn change_id() -> u32 {
+    u32::from_be_bytes(*group_key::fresh().first_chunk().expect("it has 32 bytes"))
 }
 
 fn first_spec(administrator: &Administrator) -> Result<(MeshSpec, Option<RecoveryKey>), CaError> {
@@ -270,15 +278,25 @@ pub fn remove(dir: &Path, request: &RemoveRequest, known: Vec<Document>) -> Resu
             authority.removed.as_ref().is_none_or(|removed| removed.at + KEEP_REMOVED.as_secs() > now)
         });
         // A removed one may have had the same name.
-        let is_meant = |authority: &&mut Authority| authority.name == request.name && authority.removed.is_none();
-        let Some(authority) = spec.authorities.iter_mut().find(is_meant) else {
+        let named = spec.authorities.iter().enumerate().filter(|(_, authority)| authority.name == request.name);
+        let meant = named.max_by_key(|(_, authority)| authority.removed.is_none());
+        let Some((index, authority)) = meant.filter(|(_, one)| one.removed.is_none() || request.is_active_in_mesh)
+        else {
             return Err(CaError::Mesh(format!("no authority is called '{}'", request.name)));
         };
         if authority.enroller.is_none() && !has_root {
             return Err(CaError::Mesh("it is the only root; `starling ca rotate` makes another one first".to_owned()));
         }
-        authority.removed = Some(Removed { at: now, valid: request.keep.clone() });
+
+        let theft = Intent::StolenAuthority(authority);
+        let mut valid = request.keep.clone();
+        if let Some(earlier) = authority.removed.as_ref().filter(|_| theft.is_in(spec)) {
+            valid.retain(|certificate| earlier.valid.contains(certificate));
+        }
         removed = Some(authority.certificate.clone());
+
+        spec.changes.extend(request.is_stolen.then(|| theft.to_change(change_id())));
+        spec.authorities[index].removed = Some(Removed { at: now, valid });
         Ok(())
     })?;
     remove_root(dir, &removed.unwrap_or_default())?;

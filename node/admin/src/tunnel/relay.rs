@@ -48,21 +48,40 @@ async fn serve(client: impl AsyncRead + AsyncWrite + Unpin, socket: &Path) -> an
 }
 
 async fn serve_stream(incoming: RecvStream, mut respond: SendResponse<Bytes>, socket: PathBuf) -> anyhow::Result<()> {
-    let Ok(agent) = UnixStream::connect(socket).await else {
-        respond.send_response(Response::builder().status(StatusCode::BAD_GATEWAY).body(())?, true)?;
-        return Ok(());
+    let agent = match UnixStream::connect(socket).await {
+        Ok(agent) => agent,
+        Err(error) => {
+            let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+            let status = if is_denied { StatusCode::FORBIDDEN } else { StatusCode::BAD_GATEWAY };
+            respond.send_response(Response::builder().status(status).body(())?, true)?;
+            return Ok(());
+        }
     };
 
     copy(agent, incoming, respond.send_response(Response::new(()), false)?).await;
     Ok(())
 }
 
+/// Why a relay opens no connection.
+#[derive(Debug, thiserror::Error)]
+pub enum RelayError {
+    /// The relay works, but no agent listens.
+    #[error("its admin socket is closed")]
+    Closed,
+    /// The relay works, but its user lacks the right.
+    #[error("its admin socket may not be opened")]
+    Denied,
+    /// The relay has ended, or something else responds.
+    #[error(transparent)]
+    Broken(#[from] h2::Error),
+}
+
 /// The command line's end of a relay.
-pub(super) struct RelayClient(h2::client::SendRequest<Bytes>);
+pub struct RelayClient(h2::client::SendRequest<Bytes>);
 
 impl RelayClient {
     /// Does not wait for the relay.
-    pub(super) async fn start(relay: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> Result<Self, h2::Error> {
+    pub async fn start(relay: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> Result<Self, RelayError> {
         let handshake = h2::client::Builder::new()
             .initial_window_size(WINDOW)
             .initial_connection_window_size(WINDOW)
@@ -73,11 +92,15 @@ impl RelayClient {
     }
 
     /// Returns once the relay is connected to the agent. So after an error, no request has been sent.
-    pub(super) async fn connect(&self) -> anyhow::Result<DuplexStream> {
-        let request = Request::post("http://localhost/admin").body(())?;
+    pub async fn connect(&self) -> Result<DuplexStream, RelayError> {
+        let request = Request::post("http://localhost/admin").body(()).expect("the request is valid");
         let (response, outgoing) = self.0.clone().ready().await?.send_request(request, false)?;
         let response = response.await?;
-        anyhow::ensure!(response.status() == StatusCode::OK, "its admin socket is closed");
+        match response.status() {
+            StatusCode::OK => {}
+            StatusCode::FORBIDDEN => return Err(RelayError::Denied),
+            _ => return Err(RelayError::Closed),
+        }
 
         let (near, far) = tokio::io::duplex(CHUNK_BYTES);
         tokio::spawn(copy(far, response.into_body(), outgoing));

@@ -1,0 +1,54 @@
+//! What a removal would end in a running mesh without its signer's knowledge.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use starling_admin::SeenCertificateReport;
+use starling_documents::{Document, Refusal, RefusalKind, Removal, Revocation, Store};
+use starling_proto::short_list;
+
+/// Maximum number of names in a refusal.
+const MAX_NAMES: usize = 20;
+
+/// Describes each document and certificate that ends. `certificates`: all that the mesh knows, those in use first.
+pub fn losses(
+    removal: &Removal<'_>,
+    after: &Store,
+    certificates: &[SeenCertificateReport],
+    now: Timestamp,
+) -> Vec<String> {
+    let mut latest = BTreeMap::new();
+    for certificate in certificates {
+        latest.entry(certificate.id).or_insert(certificate);
+    }
+
+    let revoked = after.revocations();
+    let live = latest.into_values().filter(|one| one.not_after > now && !revoked.has_key(one.id));
+    let ending = live.filter(|one| one.sha256.parse().is_ok_and(|hash| removal.ends_certificate(&one.issuer, hash)));
+
+    let hosts = ending.map(|certificate| format!("the certificate of {}", certificate.name));
+    removal.unseen_documents().map(describe).chain(hosts).collect()
+}
+
+fn describe(version: &Document) -> String {
+    let name = version.name();
+    match Revocation::read(version) {
+        _ if version.body().is_none() => format!("the deletion of {name}"),
+        Ok(Some(revocation)) => format!("the revocation of {} ({})", revocation.node.escape_default(), name.name),
+        _ => name.to_string(),
+    }
+}
+
+/// The refusal of an ordinary removal. The CA directory keeps it, so any later change from there is refused too.
+pub fn refuse_removal(removal: &Removal<'_>, before: &Store, losses: &[String]) -> Refusal {
+    let administrators = removal.unseen_documents().map(|version| before.signer_name(version.signer()));
+    let mut commands: Vec<String> = administrators.map(|name| format!("`starling admin remove {name}`")).collect();
+    commands.extend(removal.authorities.iter().map(|authority| format!("`starling ca remove {}`", authority.name)));
+    commands.sort();
+    commands.dedup();
+
+    let message = format!("a removal would end what its signer did not see: {}", short_list(losses, MAX_NAMES));
+    let hint =
+        format!("repeat {} with --admin ssh://HOST, or with new --documents from this host", commands.join(" and "));
+    Refusal::new(RefusalKind::Denied, message, hint)
+}

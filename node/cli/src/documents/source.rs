@@ -1,0 +1,39 @@
+//! The options `--source` and `--prune`, with which files are the desired state of a set of documents.
+
+use clap::Args;
+use starling_apply::prunable;
+use starling_documents::{DocumentName, PublicKey, Store, check_name};
+use starling_manifest::Manifest;
+
+#[derive(Debug, Args)]
+pub(crate) struct SourceArguments {
+    /// Name of this set of files, such as that of its repository; it is signed into each document
+    #[arg(long, value_name = "NAME", value_parser = source, requires = "file")]
+    pub(crate) source: Option<String>,
+    /// Delete the documents of this source that the files no longer have
+    #[arg(long, requires = "source")]
+    prune: bool,
+}
+
+fn source(text: &str) -> Result<String, String> {
+    if text.is_empty() {
+        return Err("it is empty".to_owned());
+    }
+    check_name(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
+}
+
+impl SourceArguments {
+    /// The documents to delete. `key`: the signer, if it is known.
+    pub(crate) fn pruned(&self, present: &Store, manifests: &[Manifest], key: Option<PublicKey>) -> Vec<DocumentName> {
+        let Some(source) = self.source.as_deref().filter(|_| self.prune) else { return Vec::new() };
+
+        // Any editor can name any source, which must not block the pipeline of another namespace.
+        let may_sign =
+            |name: &DocumentName| key.zip(present.mesh()).is_none_or(|(key, mesh)| mesh.spec.may_sign(key, name));
+        let (pruned, foreign): (Vec<_>, Vec<_>) = prunable(present, source, manifests).into_iter().partition(may_sign);
+        for name in foreign {
+            eprintln!("warning: {name} of this source is not pruned, because this key may not sign it");
+        }
+        pruned
+    }
+}

@@ -1,0 +1,196 @@
+//! `starling check --production`: the steps of "Before production" that a mesh still lacks.
+
+use std::collections::BTreeSet;
+
+use starling_admin::{CheckReport, Client, ClientError, ExposureReport, MemberReport};
+use starling_apply::store_of;
+use starling_documents::{DefaultAction, MeshSpec};
+use starling_proto::{NodeId, POD_SUFFIX, ServicePattern, joined, short_list};
+
+use crate::args::Global;
+use crate::members::{is_up, query_members};
+
+const MIN_ENROLLERS: usize = 2;
+/// Maximum number of names in one result.
+const MAX_NAMES: usize = 10;
+
+struct Facts {
+    mesh: Option<MeshSpec>,
+    /// Without revoked ones.
+    members: Vec<MemberReport>,
+    /// The services that each node offers.
+    offered: BTreeSet<(String, String)>,
+    /// The report of each host that is up, or why there is none.
+    hosts: Vec<(String, Result<ExposureReport, Unknown>)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Unknown {
+    NoKey,
+    TooOld,
+    NoResponse,
+}
+
+pub(super) async fn check(global: &Global) -> Result<Vec<CheckReport>, ClientError> {
+    let client = global.client();
+    let store = store_of(&client.signed_documents().await?).ok();
+    let revoked = store.as_ref().map(starling_documents::Store::revocations).unwrap_or_default();
+    let mut members = client.members().await?;
+    members.retain(|member| !revoked.has_key(member.id));
+
+    let ports = match client.ports().await {
+        Err(ClientError::NotFound(_)) => Vec::new(),
+        ports => ports?,
+    };
+    let facts = Facts {
+        mesh: store.and_then(|store| Some(store.mesh()?.spec.clone())),
+        offered: ports.into_iter().map(|port| (port.node, port.service.to_string())).collect(),
+        hosts: ask_hosts(global, &client, &members).await,
+        members,
+    };
+    Ok(evaluate(&facts))
+}
+
+async fn ask_hosts(
+    global: &Global,
+    client: &Client,
+    members: &[MemberReport],
+) -> Vec<(String, Result<ExposureReport, Unknown>)> {
+    let hosts = members.iter().filter(|member| is_up(member) && is_host(member)).cloned();
+    let classify = |result: Result<_, ClientError>| {
+        result.map_err(
+            |error| if matches!(error, ClientError::NotFound(_)) { Unknown::TooOld } else { Unknown::NoResponse },
+        )
+    };
+
+    let Some(key) = &global.remote_key else {
+        let own = classify(client.exposure().await);
+        return hosts.map(|host| (host.name, if host.this { own.clone() } else { Err(Unknown::NoKey) })).collect();
+    };
+    let reports = query_members(client, &key.0, hosts, |client| async move { client.exposure().await }).await;
+    reports.into_iter().map(|(host, result)| (host.name, classify(result))).collect()
+}
+
+/// A pod gets its services from its service account, and policies guard its ports.
+fn is_host(member: &MemberReport) -> bool {
+    !member.name.ends_with(POD_SUFFIX)
+}
+
+fn evaluate(facts: &Facts) -> Vec<CheckReport> {
+    let checks = [
+        ("ca-directory", ca_directory(facts), "on none of the checked hosts"),
+        ("redundancy", redundancy(facts), "at least two enrollers are up"),
+        ("rights", rights(facts), "no host but an enroller may run any service"),
+        ("default", default(facts), "calls need a policy"),
+        ("open-ports", open_ports(facts), "none on the checked hosts"),
+        ("coverage", coverage(facts), "all hosts that are up were checked"),
+    ];
+
+    let mut reports = Vec::new();
+    for (check, steps, done) in checks {
+        if steps.is_empty() {
+            reports.push(CheckReport::ok(check, done));
+        }
+        reports.extend(steps.into_iter().map(|(found, command)| CheckReport::failed(check, found, command)));
+    }
+    reports
+}
+
+/// What is still to do, each with its command.
+type Steps = Vec<(String, String)>;
+
+fn ca_directory(facts: &Facts) -> Steps {
+    let step = |(host, report): (&String, &ExposureReport)| {
+        let dir = report.ca_directory.as_ref()?;
+        let command = format!("copy it to a safe machine, and then run `sudo rm -r {dir}` on {host}");
+        Some((format!("{host} has {dir}, which controls the mesh"), command))
+    };
+    facts.reports().filter_map(step).collect()
+}
+
+fn redundancy(facts: &Facts) -> Steps {
+    let enrollers = facts.enrollers();
+    let (up, others): (Vec<_>, Vec<_>) =
+        facts.members.iter().filter(|member| is_up(member)).partition(|member| enrollers.contains(&member.id));
+    if up.len() >= MIN_ENROLLERS {
+        return Vec::new();
+    }
+
+    let host = others.into_iter().find(|member| is_host(member)).map_or("HOST", |member| &member.name);
+    let found = format!("enrollers that are up: {}; without one, certificates expire within days", up.len());
+    vec![(found, format!("`starling --admin ssh://{host} ca enroller --service '*/*' --dir CA`"))]
+}
+
+fn rights(facts: &Facts) -> Steps {
+    let enrollers = facts.enrollers();
+    let is_unlimited = |member: &&MemberReport| {
+        let may_run_all = member.certificate.iter().flat_map(|one| &one.services).any(ServicePattern::is_any);
+        may_run_all && is_host(member) && !enrollers.contains(&member.id)
+    };
+
+    let step = |MemberReport { name, .. }: &MemberReport| {
+        let own = facts.offered.iter().filter(|(node, _)| node == name);
+        let options: Vec<String> = own.map(|(_, service)| format!("--service {service}")).collect();
+        let options = if options.is_empty() { "--service SERVICE".to_owned() } else { options.join(" ") };
+        let command = format!(
+            "`starling token create --name {name} {options} --dir CA | ssh {name} sudo starling join - --start`"
+        );
+        (format!("{name} may run and call as any service"), command)
+    };
+    facts.members.iter().filter(is_unlimited).map(step).collect()
+}
+
+fn default(facts: &Facts) -> Steps {
+    let mut steps = Vec::new();
+    if facts.mesh.as_ref().is_none_or(|mesh| mesh.authorization.default != DefaultAction::Deny) {
+        let command = "`starling plan --default deny --key CA/admin.key`, then `starling policy default deny --dir CA`";
+        steps.push(("calls to services without a policy are allowed".to_owned(), command.to_owned()));
+    }
+    if facts.mesh.as_ref().is_some_and(|mesh| !mesh.all_ports) {
+        let command =
+            "`starling plan --ports enforce --key CA/admin.key`, then `starling policy ports enforce --dir CA`";
+        steps.push(("policies only audit the other ways to further ports".to_owned(), command.to_owned()));
+    }
+    steps
+}
+
+fn open_ports(facts: &Facts) -> Steps {
+    let step = |(host, report): (&String, &ExposureReport)| {
+        let named = joined(report.open_ports.iter().map(|open| format!("{} (port {})", open.service, open.port)));
+        let ports: BTreeSet<u16> = report.open_ports.iter().map(|open| open.port).collect();
+        let options: Vec<String> = ports.iter().map(|port| format!("--shut {port}")).collect();
+
+        let command =
+            format!("on {host}: `sudo starling capture install {}`, unless it has direct callers", options.join(" "));
+        (format!("other machines can reach {named} on {host} around the mesh"), command)
+    };
+    facts.reports().filter(|(_, report)| !report.open_ports.is_empty()).map(step).collect()
+}
+
+fn coverage(facts: &Facts) -> Steps {
+    let step = |(cause, command): (Unknown, &str)| {
+        let hosts = facts.hosts.iter().filter(|(_, report)| *report == Err(cause));
+        let names: Vec<&str> = hosts.map(|(host, _)| host.as_str()).collect();
+        (!names.is_empty()).then(|| (format!("not checked: {}", short_list(&names, MAX_NAMES)), command.to_owned()))
+    };
+
+    let causes = [
+        (Unknown::NoKey, "add `--key CA/admin.key`, or the key of an auditor"),
+        (Unknown::TooOld, "upgrade them"),
+        (
+            Unknown::NoResponse,
+            "`starling --remote HOST --key FILE status` shows why; only the owner and auditors may read them",
+        ),
+    ];
+    causes.into_iter().filter_map(step).collect()
+}
+
+impl Facts {
+    fn enrollers(&self) -> BTreeSet<NodeId> {
+        self.mesh.iter().flat_map(MeshSpec::enrollers).map(|(_, entry)| entry.gossip_key.id()).collect()
+    }
+
+    fn reports(&self) -> impl Iterator<Item = (&String, &ExposureReport)> {
+        self.hosts.iter().filter_map(|(host, report)| Some((host, report.as_ref().ok()?)))
+    }
+}

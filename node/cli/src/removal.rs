@@ -1,0 +1,66 @@
+//! Compares the mesh before and after a change that removes an administrator or an authority.
+
+use jiff::Timestamp;
+use starling_apply::{losses, offered_ports, refuse_removal, send};
+use starling_documents::{Document, REVOCATION_KIND, Removal, Store};
+use starling_policy::Policies;
+use starling_proto::clock;
+
+use crate::args::Global;
+use crate::failure::Failure;
+use crate::protection::warn_of_access;
+use crate::revoke::known_certificates;
+
+/// Refuses an ordinary removal that would end something that its signer did not see. Otherwise lists what it ends.
+///
+/// Any change may bring a removal with it, because the CA directory keeps those that were never applied.
+pub(super) async fn review(
+    global: &Global,
+    present: &Store,
+    store: &Store,
+    signed: &[Document],
+    force: bool,
+) -> Result<(), Failure> {
+    if store.mesh_documents().all(|version| present.mesh_documents().any(|known| known.hash() == version.hash())) {
+        return Ok(());
+    }
+
+    let mut after = present.clone();
+    after.merge(store.mesh_documents().chain(signed).cloned().collect(), clock::now_secs());
+    let Some(removal) = Removal::between(present, &after) else { return Ok(()) };
+
+    let client = global.client();
+    let certificates = if removal.authorities.is_empty() { Vec::new() } else { known_certificates(&client).await? };
+    let losses = losses(&removal, &after, &certificates, Timestamp::now());
+    if !losses.is_empty() && !removal.is_urgent && !force {
+        publish_revocations(global, present, signed).await?;
+        return Err(refuse_removal(&removal, present, &losses).into());
+    }
+
+    for loss in &losses {
+        eprintln!("warning: this removal ends {loss}");
+    }
+    if !removal.documents.is_empty() {
+        let offered = offered_ports::load(&client).await.unwrap_or_default();
+        warn_of_access(&Policies::of_store(present), &Policies::of_store(&after), &offered);
+    }
+    Ok(())
+}
+
+/// A refused removal must not delay the revocation that has brought it along.
+async fn publish_revocations(global: &Global, present: &Store, signed: &[Document]) -> Result<(), Failure> {
+    let is_new = |document: &&Document| {
+        let name = document.name();
+        let known = present.effective(name).map(|found| found.document);
+        name.kind == REVOCATION_KIND
+            && document.body().is_some()
+            && known.is_none_or(|known| known.body().is_none() && document.has_seen(known.hash()))
+    };
+
+    let revocations: Vec<&Document> = signed.iter().filter(is_new).collect();
+    if !revocations.is_empty() {
+        send(&global.client(), starling_documents::to_text(revocations)).await?;
+        eprintln!("the revocation is in effect, but nothing else");
+    }
+    Ok(())
+}
