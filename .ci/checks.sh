@@ -12,7 +12,7 @@ alone+=(rustdoc shuttle fuzz mass-failure package:source)
 
 # The longest start first, so that none is left to run by itself at the end.
 side_by_side=(kubernetes:{application,names,services,upgrade,agent,sidecar} differential{,:more-seeds} compat hosts:parallel)
-side_by_side+=(package:{package,connections,containers,databases,docker} upgrade dashboard compare toxiproxy sequences release)
+side_by_side+=(package:{package,production,connections,containers,databases,docker} upgrade dashboard compare toxiproxy sequences release)
 for name in $(names_of stacks tests/stacks/test_*.py) $(names_of chaos examples/chaos/scenarios/*.yaml); do
   [[ " ${alone[*]} " == *" $name "* ]] || side_by_side+=("$name")
 done
@@ -108,6 +108,7 @@ affected_by() {
   case $1 in
     docs/guides/kubernetes* | docs/guides/policy.md | docs/reference/kubernetes.md) echo kubernetes ;;
     docs/guides/install.md) echo release ;;
+    docs/guides/production.md) echo package:production ;;
     docs/getting-started.md) echo package:source ;;
     docs/reference/compatibility.md) echo compat ;;
     docs/reference/metrics.md | examples/*/README.md | deploy/prometheus/* | deploy/grafana/*) echo hosts ;;
