@@ -63,9 +63,8 @@ pub use dns::Programs;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use identity::IdentityManager;
 use listeners::Listeners;
-pub use listeners::check_tls_files;
 use mesh_history::MeshHistory;
-pub use preflight::{check_addresses, check_start, listener_ports};
+pub use preflight::{check_addresses, check_files, check_start, listener_ports};
 use recorder::{HistoryClock, Recorder};
 pub use registry::configured::check_catalog_limits;
 use registry::registered::Registrations;
@@ -102,6 +101,8 @@ pub use workloads::Workloads;
 pub use workloads::cluster_ips::MeshSnapshot;
 pub use workloads::direct::{DirectCaller, DirectCallers, DirectTarget};
 
+/// Maximum time after the drain timeout for requests that have just begun.
+pub const MAX_OVERTIME: Duration = Duration::from_secs(15);
 /// Maximum time for the shards to close their connections to peers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum drain before a planned restart. A client that calls within it gets `Connection: close`, so none of its requests can
@@ -367,7 +368,9 @@ impl Node {
         // End the redirects before the listeners close, so that new connections reach their original destination.
         self.redirects.end();
         capture.end();
-        let cut = drain.finish(is_settled, set_paused).await;
+        // Only systemd extends its stop timeout on request.
+        let overtime = if successor == Successor::Restart { timeout.min(MAX_OVERTIME) } else { Duration::ZERO };
+        let cut = drain.finish(is_settled, overtime, set_paused).await;
 
         let parked = if parks { proxy.parking.pack().await } else { None };
         drain.end();

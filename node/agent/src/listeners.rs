@@ -402,7 +402,7 @@ pub(crate) fn egresses(loaded: &Loaded) -> Result<Vec<(Egress, Option<EdgeClient
 }
 
 /// Checks that the TLS files of all ingresses and egresses are usable. Returns the first error.
-pub fn check_tls_files(loaded: &Loaded) -> Result<(), ConfigError> {
+pub(crate) fn check_tls_files(loaded: &Loaded) -> Result<(), ConfigError> {
     ingresses(loaded)?;
     egresses(loaded).map(drop)
 }

@@ -77,9 +77,9 @@ impl Reloader {
         own_ports.extend(current.admin.listen.map(|listen| listen.address.port()));
 
         let checking = tokio::task::spawn_blocking(move || {
-            let (loaded, _) = (source.read)(&unwritten)?;
+            let (mut loaded, _) = (source.read)(&unwritten)?;
             configured::check_catalog_limits(&loaded)?;
-            listeners::check_tls_files(&loaded)?;
+            preflight::check_files(&mut loaded)?;
             preflight::check_addresses(&loaded, &own_ports)
         });
         checking.await.unwrap_or(Ok(()))

@@ -192,7 +192,10 @@ async fn serve(
     let successor = if is_restart { installed_successor().await } else { Successor::Unknown };
 
     // `NotifyState::ExtendTimeoutUsec` has 32 bits, which hold only 71 minutes.
-    let extension = format!("EXTEND_TIMEOUT_USEC={}", (node.drain_timeout() + STOP_MARGIN).as_micros());
+    let extension = format!(
+        "EXTEND_TIMEOUT_USEC={}",
+        (node.drain_timeout() + starling_agent::MAX_OVERTIME + STOP_MARGIN).as_micros()
+    );
     notify(&[NotifyState::Stopping, NotifyState::Custom(&extension)]);
 
     tokio::select! {

@@ -67,8 +67,7 @@ fn check_host(loaded: &mut Loaded) -> Result<(), ConfigError> {
     let identity = load_identity(loaded, &IdentityFiles::default());
     let expiring = starling_agent::certificate_warnings(loaded, identity.as_ref().ok());
     loaded.warnings.extend(expiring);
-    let results = [identity.map(drop), loaded.check_writable(), starling_agent::check_tls_files(loaded)];
-    ConfigError::all(results)
+    ConfigError::all([identity.map(drop), starling_agent::check_files(loaded)])
 }
 
 /// Checks that each configured port is free, or belongs to the running agent.

@@ -278,6 +278,7 @@ impl Relay<'_> {
                 slowed.notify_one();
             }
 
+            let limit = hop_sink.write_limit();
             let bytes = tokio::select! {
                 biased;
                 // Polled first: a source that always has data would hide it.
@@ -285,7 +286,7 @@ impl Relay<'_> {
                     hop_sink.hand_over(successor);
                     continue;
                 }
-                bytes = source.next() => bytes.map_err(RelayError::Read)?,
+                bytes = source.next_within(limit) => bytes.map_err(RelayError::Read)?,
             };
 
             let length = bytes.len();

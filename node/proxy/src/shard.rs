@@ -27,8 +27,10 @@ use crate::{inbound, outbound};
 
 /// Interval at which idle connections and tasks are expired.
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(2);
-/// Time for the last responses and refusals to reach peers. Each shard measures it, since its thread may get the CPU late.
+/// Time for the last responses to reach peers. Each shard measures it, since its thread may get the CPU late.
 const FLUSH_TIME: Duration = Duration::from_millis(50);
+/// Maximum further time until peers have the refusals of held-back requests. Without one, they cannot retry a POST.
+const REFUSAL_TIMEOUT: Duration = Duration::from_millis(700);
 /// Time to tell peers that this node ends, before its connections close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
@@ -176,7 +178,11 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Connect
     let _ = ready.send(Ok(pool));
     tokio::select! {
         () = serve_peers(&inbound, &mut peers, &dialer, &events.on_connection) => {}
-        () = stop.cancelled() => tokio::time::sleep(FLUSH_TIME).await,
+        () = stop.cancelled() => {
+            tokio::time::sleep(FLUSH_TIME).await;
+            inbound.held_back.close();
+            let _ = tokio::time::timeout(REFUSAL_TIMEOUT, inbound.held_back.wait()).await;
+        }
     }
     // Peers that know of the end do not send further requests on connections that no longer respond.
     dialer.close();

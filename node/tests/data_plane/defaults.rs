@@ -3,11 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU16, AtomicUsize};
+use std::time::Duration;
 
 use http::Response;
 use starling_admin::EndpointState;
+use tokio::io::AsyncWriteExt;
 
-use super::backend::{Backend, full, holding_backend, status_backend};
+use super::backend::{Backend, full, holding_backend, read_head, status_backend};
 use super::client::{exchange, get, post, with_headers};
 use super::http2::{connect, fetch, h2_backend, request};
 use super::nodes::{TestMesh, TestNode, eventually, pair, pair_with, pair_with_protocol, trio, wait_for};
@@ -113,6 +115,29 @@ async fn gateway_timeout_is_retried_only_if_the_user_has_listed_it() {
         let (_mesh, _orders, web) = pair_with(backend.address, service, "").await;
 
         assert_eq!(web.call(get("/")).await.status, 504);
+        assert_eq!(runs.load(Relaxed), expected);
+    }
+}
+
+#[tokio::test]
+async fn slow_502_is_retried_only_if_the_user_has_listed_it() {
+    for (service, expected) in [("", 1), ("route = { retry_on = [502], retries = 1 }\n", 2)] {
+        let runs = Arc::new(AtomicUsize::new(0));
+        let count = Arc::clone(&runs);
+        let gateway = Backend::raw(move |mut stream| {
+            let count = Arc::clone(&count);
+            async move {
+                read_head(&mut stream).await;
+                count.fetch_add(1, Relaxed);
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                let response = b"HTTP/1.1 502 Proxy Error\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+                let _ = stream.write_all(response).await;
+            }
+        })
+        .await;
+        let (_mesh, _orders, web) = pair_with(gateway.address, service, "").await;
+
+        assert_eq!(web.call(get("/")).await.status, 502);
         assert_eq!(runs.load(Relaxed), expected);
     }
 }

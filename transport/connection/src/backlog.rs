@@ -6,7 +6,7 @@
 use std::task::{Poll, Waker};
 
 /// Backlog that a tunnel may always have, in bytes.
-const MIN_LIMIT: u64 = 32 << 10;
+const MIN_LIMIT: u64 = 8 << 10;
 /// Sent bytes include headers, acknowledgements and retransmissions, so a write counts for one byte more in this many. The estimate
 /// thus errs upward, until [`Backlog::clear`] corrects it.
 const OVERHEAD_DIVISOR: u64 = 8;
@@ -102,7 +102,8 @@ impl Backlog {
         Poll::Pending
     }
 
-    fn limit(&self) -> u64 {
+    /// The backlog that each tunnel may have, in bytes.
+    pub(crate) fn limit(&self) -> u64 {
         MIN_LIMIT.max(self.window / self.streams.len().max(1) as u64)
     }
 }

@@ -85,6 +85,14 @@ impl Congestion {
         Box::pin(self.wait_for_transmissions(stream)).await
     }
 
+    /// How many bytes a tunnel should write at a time.
+    pub(crate) fn write_limit(&self) -> usize {
+        if !self.tracks_unsent.load(Relaxed) {
+            return usize::MAX;
+        }
+        usize::try_from(self.unsent.lock().limit()).unwrap_or(usize::MAX)
+    }
+
     async fn wait_for_transmissions(&self, stream: u64) -> Duration {
         let mut room = poll_fn(|cx| self.unsent.lock().poll_room(stream, cx.waker()));
         let began = Instant::now();

@@ -9,6 +9,8 @@
 //! however long it is silent. New work waits only during the closing phase, a fraction of a second. If work that began
 //! meanwhile takes longer, the node reopens. If slow requests keep overlapping, it closes for good early enough for them
 //! to finish by the deadline. Busy tunnels then end between a response and the next request.
+//!
+//! If a stream has held the drain until the deadline, requests have just begun. A node with overtime serves on while they finish.
 
 mod new_work;
 
@@ -20,7 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use self::new_work::{NewWork, WorkId};
+use self::new_work::{MIN_SLOW_WORK, NewWork, WorkId};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
@@ -153,8 +155,8 @@ impl DrainSignal {
     }
 
     /// Closes the node after the first [`Self::settle`], whose result is `is_settled`. Calls `set_paused` before each closing
-    /// phase, and when the node reopens.
-    pub async fn finish(&self, mut is_settled: bool, set_paused: impl AsyncFn(bool)) -> Cut {
+    /// phase, and when the node reopens. `overtime`: how long after the deadline it may serve on, and how old a request may get then.
+    pub async fn finish(&self, mut is_settled: bool, overtime: Duration, set_paused: impl AsyncFn(bool)) -> Cut {
         set_paused(true).await;
 
         while is_settled {
@@ -171,7 +173,39 @@ impl DrainSignal {
             set_paused(true).await;
         }
 
+        if self.time_left().is_zero() {
+            self.serve_overtime(overtime, set_paused).await;
+        }
         self.close_for_good().await
+    }
+
+    /// Looks for a moment without recent requests. Begins and ends with the node paused.
+    async fn serve_overtime(&self, overtime: Duration, set_paused: impl AsyncFn(bool)) {
+        let end = Instant::now() + overtime;
+        let has_requests = |min_age| {
+            let now = Instant::now();
+            now < end && self.work.new.lock().has_request_aged(min_age..overtime, now)
+        };
+
+        loop {
+            // Short requests always overlap, and only a closing phase tells them from slow ones.
+            if !has_requests(MIN_SLOW_WORK) {
+                self.phase.send_replace(Phase::Closing);
+                while has_requests(Duration::ZERO) && !has_requests(CLOSING_MAX) {
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                }
+                if !has_requests(Duration::ZERO) {
+                    return;
+                }
+            }
+
+            self.phase.send_replace(Phase::Draining);
+            set_paused(false).await;
+            while has_requests(MIN_SLOW_WORK) {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+            set_paused(true).await;
+        }
     }
 
     /// Holds back new work for a moment. Returns whether the current work has finished meanwhile.
@@ -289,9 +323,13 @@ impl DrainHold {
         self.work.is_aborted.store(true, Relaxed);
     }
 
-    /// Marks the work as a response of unknown length while the result lives. It delays the drain like any other.
+    /// Marks the work as a response of unknown length while the result lives. It delays the drain like any other, but gets no overtime.
     #[must_use]
     pub fn streaming(&self) -> Streaming {
+        if let Some(id) = self.id {
+            self.work.new.lock().mark_as_stream(id);
+        }
+
         self.work.streams.fetch_add(1, SeqCst);
         Streaming(Arc::clone(&self.work))
     }

@@ -245,6 +245,13 @@ impl SendStream {
         }
     }
 
+    pub(crate) fn write_limit(&self) -> usize {
+        match self {
+            Self::Quic(_, Some(congestion)) => congestion.write_limit(),
+            _ => usize::MAX,
+        }
+    }
+
     pub(crate) fn finish(&mut self) -> Result<(), StreamError> {
         match self {
             Self::Quic(stream, _) => stream.finish().map_err(|_| StreamError::Closed),

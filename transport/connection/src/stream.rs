@@ -132,6 +132,11 @@ impl SendHalf {
         self.stream.wait_for_room().await
     }
 
+    /// How many raw bytes to write after that. It is low if many tunnels share a slow link.
+    pub fn write_limit(&self) -> usize {
+        self.stream.write_limit()
+    }
+
     /// Ends the stream.
     ///
     /// # Errors

@@ -177,6 +177,12 @@ impl Telemetry {
         Ok(exporter)
     }
 
+    /// Finds the errors of [`Self::export`], and sends nothing.
+    pub fn check_export(otlp: &config::Otlp) -> Result<(), TelemetryError> {
+        otlp::open(otlp, "").map(drop)?;
+        Ok(())
+    }
+
     /// Queues log lines of programs without blocking; `None` if logs are not exported.
     pub fn log_exporter(&self) -> Option<Box<dyn Fn(Line) + Send + Sync>> {
         let queue = self.otlp.logs.clone()?;

@@ -30,8 +30,8 @@ pub struct RetryPolicy {
     pub on: RetryOn,
     /// The route declares all requests repeatable.
     pub repeatable: bool,
-    /// A response with `Retry-After` goes to the client, unless the user has listed the responses to retry.
-    pub honors_retry_after: bool,
+    /// The user has not listed the responses to retry. One with `Retry-After`, or a slow 502, then goes to the client.
+    pub is_default_list: bool,
     /// The user has set the retry budget, so it also covers slow probes and the requests of a lost endpoint.
     pub has_strict_budget: bool,
 }
@@ -174,7 +174,7 @@ impl Default for RetryPolicy {
             spare_retries: SPARE_RETRIES,
             on: crate::route_policy::retry_on(),
             repeatable: false,
-            honors_retry_after: true,
+            is_default_list: true,
             has_strict_budget: false,
         }
     }

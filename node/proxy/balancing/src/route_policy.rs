@@ -43,7 +43,7 @@ impl From<&RouteSettings> for RoutePolicy {
             retry: RetryPolicy {
                 on: route.retry_on.unwrap_or(usual.on),
                 repeatable: route.repeatable.unwrap_or(usual.repeatable),
-                honors_retry_after: route.retry_on.is_none(),
+                is_default_list: route.retry_on.is_none(),
                 has_strict_budget: route.retry_percent.is_some(),
                 ..counts
             },

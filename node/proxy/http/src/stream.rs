@@ -204,10 +204,14 @@ pub fn with_read_buffer<R>(read: impl FnOnce(&mut BytesMut) -> R) -> (R, BytesMu
 /// # Errors
 /// [`WouldBlock`](io::ErrorKind::WouldBlock) if nothing is available, and errors of the stream.
 pub fn try_read(stream: &TcpStream, buffer: &mut BytesMut) -> io::Result<usize> {
+    try_read_within(stream, buffer, usize::MAX)
+}
+
+fn try_read_within(stream: &TcpStream, buffer: &mut BytesMut, limit: usize) -> io::Result<usize> {
     let mut drained = None;
     let read = stream.try_io(Interest::READABLE, || {
-        let capacity = buffer.capacity() - buffer.len();
-        let read = stream.try_read_buf(buffer)?;
+        let capacity = (buffer.capacity() - buffer.len()).min(limit);
+        let read = stream.try_read_buf(&mut bytes::BufMut::limit(&mut *buffer, limit))?;
         if read > 0 && read < capacity {
             drained = Some(read);
             return Err(io::ErrorKind::WouldBlock.into());
@@ -217,11 +221,11 @@ pub fn try_read(stream: &TcpStream, buffer: &mut BytesMut) -> io::Result<usize> 
     drained.map_or(read, Ok)
 }
 
-/// Waits for data and reads what is available; empty at the end of the stream.
-pub async fn read_available(stream: &TcpStream) -> io::Result<Bytes> {
+/// Waits for data and reads what is available, up to `limit` bytes; empty at the end of the stream.
+pub async fn read_available(stream: &TcpStream, limit: usize) -> io::Result<Bytes> {
     loop {
         stream.readable().await?;
-        let (result, bytes) = with_read_buffer(|buffer| try_read(stream, buffer));
+        let (result, bytes) = with_read_buffer(|buffer| try_read_within(stream, buffer, limit));
         match result {
             Ok(_) => return Ok(bytes.freeze()),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}

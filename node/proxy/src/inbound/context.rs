@@ -14,6 +14,7 @@ use rand::rngs::SmallRng;
 use starling_connection::{RecvHalf, SendHalf};
 use starling_identity::PeerIdentity;
 use starling_proto::{ServiceName, ServiceNameError};
+use tokio_util::task::TaskTracker;
 
 use super::application::Resolver;
 use super::authorization::AdmittedStream;
@@ -36,6 +37,8 @@ pub(crate) struct Context {
     pub(crate) resolver: Resolver,
     pub(crate) service_names: NameCache,
     pub(crate) stream_tasks: StreamTaskPool,
+    /// Requests that wait while the node closes, until they are admitted or their peers have the refusal.
+    pub(crate) held_back: TaskTracker,
     rng: Mutex<SmallRng>,
 }
 
@@ -48,6 +51,7 @@ impl Context {
             resolver: Resolver::default(),
             service_names: NameCache::default(),
             stream_tasks: StreamTaskPool::default(),
+            held_back: TaskTracker::new(),
             rng: Mutex::new(SmallRng::from_rng(&mut rand::rng())),
         }
     }

@@ -97,7 +97,10 @@ async fn serve_stream(
         starling_http::headers::trim_value(&mut field.value);
     }
 
+    let held_back = context.state.drain.is_closing().then(|| context.held_back.token());
     let mut drain_hold = acquire_drain_hold(context, &peer).await;
+    let held_back = held_back.filter(|_| drain_hold.is_err());
+
     let mut claimed = None;
     if head.resumes != 0 && drain_hold.is_ok() {
         match Box::pin(tunnel::claim(&context.state, &peer.spiffe, &mut head)).await {
@@ -182,6 +185,9 @@ async fn serve_stream(
             tracing::debug!(peer = %peer.spiffe, destination = head.destination, %failure, "a stream is refused");
             recv.stop(failure.code);
             send_error(&mut send, failure, None).await;
+            if held_back.is_some() {
+                let _ = Box::pin(send.stopped()).await;
+            }
         }
     }
 }

@@ -159,7 +159,9 @@ impl<'r, 'c> Attempts<'r, 'c> {
             };
 
             match event {
-                Event::Ended(Ok(response)) if !response.is_failure(self.retry_state.policy(), self.is_probe()) => {
+                Event::Ended(Ok(response))
+                    if !response.is_failure(self.retry_state.policy(), self.is_probe(), started) =>
+                {
                     return Ok(Round::Served(response));
                 }
                 Event::Ended(result) => {

@@ -30,6 +30,8 @@ use crate::outbound::{Context, Destination, outage, select};
 
 /// Time that a suspended connection gets to recover after another one has reached its node.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Apache reports its timeout as 502, while the work behind it goes on. One second is the least that it can be set to.
+const MIN_GATEWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request that can be sent to several endpoints.
 pub(super) struct OutboundRequest<'c> {
@@ -352,11 +354,13 @@ pub(super) struct AttemptResponse {
 
 impl AttemptResponse {
     /// Whether `policy` treats the response as a failure of the application.
-    pub(super) fn is_failure(&self, policy: &RetryPolicy, is_probe: bool) -> bool {
+    pub(super) fn is_failure(&self, policy: &RetryPolicy, is_probe: bool, started: Instant) -> bool {
         let status = u16::try_from(self.head.status).unwrap_or_default();
         let grpc_status = headers::grpc_status(&self.head.headers);
-        let is_postponed = || policy.honors_retry_after && !self.pick.is_probe() && self.asks_to_wait();
-        (policy.is_failure(status, grpc_status) && !is_postponed())
+        let may_be_timeout = || status == 502 && started.elapsed() >= MIN_GATEWAY_TIMEOUT;
+        let is_exempt = || policy.is_default_list && !self.pick.is_probe() && (self.asks_to_wait() || may_be_timeout());
+
+        (policy.is_failure(status, grpc_status) && !is_exempt())
             || (is_probe && Outcome::from_response(status, grpc_status) == Outcome::Failure)
     }
 

@@ -117,9 +117,9 @@ impl<S: Source, D: Delays> Delayed<S, D> {
 }
 
 impl<S: Source, D: Delays> Source for Delayed<S, D> {
-    async fn next(&mut self) -> io::Result<Bytes> {
+    async fn next_within(&mut self, limit: usize) -> io::Result<Bytes> {
         if self.reads.is_empty() {
-            let read = self.source.next().await;
+            let read = self.source.next_within(limit).await;
             if let Some(read) = self.delay(read) {
                 return read;
             }
@@ -157,7 +157,7 @@ mod tests {
     }
 
     impl Source for mpsc::Receiver<&'static str> {
-        async fn next(&mut self) -> io::Result<Bytes> {
+        async fn next_within(&mut self, _: usize) -> io::Result<Bytes> {
             Ok(self.recv().await.unwrap_or_default().into())
         }
     }

@@ -142,7 +142,7 @@ mod tests {
         let stopping = async {
             sleep(Duration::from_secs(25)).await;
             signal.start(Instant::now());
-            signal.finish(false, async |_| ()).await;
+            signal.finish(false, Duration::ZERO, async |_| ()).await;
         };
         tokio::select! {
             () = last_pause(&hold, &counts, || responded_at.get().is_some()) => {}

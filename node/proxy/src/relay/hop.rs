@@ -120,6 +120,11 @@ impl HopSink {
         self.send.wait_for_network().await
     }
 
+    /// See [`SendHalf::write_limit`].
+    pub(super) fn write_limit(&self) -> usize {
+        self.send.write_limit()
+    }
+
     /// Waits for a successor. Never returns if there is none.
     pub(super) async fn successor(&mut self) -> SendHalf {
         let successor = receive_from(&mut self.successor_channel).await;

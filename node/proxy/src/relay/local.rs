@@ -22,7 +22,12 @@ pub(super) const MAX_BUFFERS: usize = 8;
 /// Reads from a local connection.
 pub(crate) trait Source: Send {
     /// Reads the next bytes; empty at the end of the connection. Cancel-safe.
-    fn next(&mut self) -> impl Future<Output = io::Result<Bytes>> + Send;
+    fn next(&mut self) -> impl Future<Output = io::Result<Bytes>> + Send {
+        self.next_within(usize::MAX)
+    }
+
+    /// The same, but a plain socket keeps what exceeds `limit`.
+    fn next_within(&mut self, limit: usize) -> impl Future<Output = io::Result<Bytes>> + Send;
 
     /// Time for which a fault has held back the last bytes.
     fn injected_delay(&self) -> Duration {
@@ -54,9 +59,9 @@ pub(crate) fn stream_ends(stream: &Stream) -> (impl Source, impl Sink) {
 }
 
 impl Source for &Stream {
-    async fn next(&mut self) -> io::Result<Bytes> {
+    async fn next_within(&mut self, limit: usize) -> io::Result<Bytes> {
         if let Some(socket) = self.plain() {
-            return read_available(socket).await;
+            return read_available(socket, limit).await;
         }
 
         let mut buffer = BytesMut::new();
@@ -133,7 +138,7 @@ struct Http2Sink {
 }
 
 impl Source for Http2Source {
-    async fn next(&mut self) -> io::Result<Bytes> {
+    async fn next_within(&mut self, _: usize) -> io::Result<Bytes> {
         loop {
             let Some(data) = self.0.data().await else { return Ok(Bytes::new()) };
             let data = data.map_err(io::Error::other)?;
@@ -307,8 +312,8 @@ impl<R: Source, W: Sink> Replay<R, W> {
 struct Recorded<'r, T>(&'r mut T, &'r Recording);
 
 impl<R: Source> Source for Recorded<'_, R> {
-    async fn next(&mut self) -> io::Result<Bytes> {
-        let bytes = self.0.next().await?;
+    async fn next_within(&mut self, limit: usize) -> io::Result<Bytes> {
+        let bytes = self.0.next_within(limit).await?;
         match &mut *self.1.lock() {
             Some(recorded) if recorded.len() + bytes.len() <= MAX_REPLAY_BYTES => recorded.extend_from_slice(&bytes),
             recording => *recording = None,

@@ -1,6 +1,7 @@
 //! The work that begins during a drain. Its durations decide when the node must close for good.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -8,7 +9,7 @@ use tokio::time::Instant;
 /// Maximum duration of the work for which the last closing phase begins early. New work waits that long.
 const MAX_SHORT_WORK: Duration = Duration::from_secs(5);
 /// Faster work finishes in any closing phase.
-const MIN_SLOW_WORK: Duration = Duration::from_millis(400);
+pub(super) const MIN_SLOW_WORK: Duration = Duration::from_millis(400);
 /// Only work that ends this close to the deadline says how long the last requests will take.
 const RECENT: Duration = MAX_SHORT_WORK.saturating_mul(2);
 
@@ -20,7 +21,8 @@ pub(super) struct WorkId {
 
 #[derive(Debug, Default)]
 pub(super) struct NewWork {
-    running: BTreeSet<WorkId>,
+    /// Each with whether it has become a response of unknown length.
+    running: BTreeMap<WorkId, bool>,
     begun: u64,
     /// The longest short work that has ended recently.
     needed: Duration,
@@ -30,8 +32,17 @@ impl NewWork {
     pub(super) fn begin(&mut self, now: Instant) -> WorkId {
         self.begun += 1;
         let id = WorkId { began: now, number: self.begun };
-        self.running.insert(id);
+        self.running.insert(id, false);
         id
+    }
+
+    pub(super) fn mark_as_stream(&mut self, id: WorkId) {
+        self.running.entry(id).and_modify(|is_stream| *is_stream = true);
+    }
+
+    /// Whether work of such an age runs, other than a stream.
+    pub(super) fn has_request_aged(&self, ages: Range<Duration>, now: Instant) -> bool {
+        self.running.iter().any(|(id, is_stream)| !is_stream && ages.contains(&(now - id.began)))
     }
 
     pub(super) fn forget(&mut self, id: WorkId) {
@@ -40,14 +51,14 @@ impl NewWork {
 
     pub(super) fn end(&mut self, id: WorkId, time_left: Duration, now: Instant) {
         let took = now - id.began;
-        if self.running.remove(&id) && took <= MAX_SHORT_WORK && time_left <= RECENT {
+        if self.running.remove(&id).is_some() && took <= MAX_SHORT_WORK && time_left <= RECENT {
             self.needed = self.needed.max(took);
         }
     }
 
     /// Whether work runs for which new work must not wait, such as a stream or a long poll.
     pub(super) fn has_long(&self, now: Instant) -> bool {
-        self.running.first().is_some_and(|oldest| now - oldest.began > MAX_SHORT_WORK)
+        self.running.first_key_value().is_some_and(|(oldest, _)| now - oldest.began > MAX_SHORT_WORK)
     }
 
     /// Whether work that begins now, and takes as long as recent work, would miss the deadline.
@@ -58,6 +69,6 @@ impl NewWork {
     /// Before the deadline, that takes two slow requests: one that has ended, and one that runs.
     pub(super) fn must_close(&self, time_left: Duration, now: Instant) -> bool {
         let is_slow = |id: &WorkId| (MIN_SLOW_WORK..=MAX_SHORT_WORK).contains(&(now - id.began));
-        time_left.is_zero() || (self.is_too_late(time_left) && self.running.iter().any(is_slow))
+        time_left.is_zero() || (self.is_too_late(time_left) && self.running.keys().any(is_slow))
     }
 }

@@ -33,7 +33,7 @@ async fn node_reopens_while_newer_work_continues() {
     assert!(signal.settle().await);
     let new = watch.hold();
 
-    let (cut, ()) = tokio::join!(signal.finish(true, async |_| ()), async {
+    let (cut, ()) = tokio::join!(signal.finish(true, Duration::ZERO, async |_| ()), async {
         watch.closing().await;
         assert!(watch.reopened().await);
         drop(new);
@@ -82,7 +82,7 @@ async fn work_that_is_aborted_in_the_last_moments_counts_as_cut() {
     signal.start(Instant::now());
     assert!(hold.is_draining() && !hold.is_final());
 
-    let (cut, ()) = tokio::join!(signal.finish(false, async |_| ()), async {
+    let (cut, ()) = tokio::join!(signal.finish(false, Duration::ZERO, async |_| ()), async {
         sleep(CHECK_INTERVAL).await;
         assert!(hold.is_final());
         hold.on_aborted();
@@ -146,6 +146,10 @@ async fn send(requests: Requests, watch: DrainWatch, in_progress: Arc<AtomicUsiz
 }
 
 async fn drain(load: &[Requests]) -> Drained {
+    drain_with(Duration::ZERO, load).await
+}
+
+async fn drain_with(overtime: Duration, load: &[Requests]) -> Drained {
     let (signal, watch) = channel();
     let in_progress = Arc::<AtomicUsize>::default();
     let _clients: tokio::task::JoinSet<()> =
@@ -156,9 +160,9 @@ async fn drain(load: &[Requests]) -> Drained {
     let changes = Mutex::new(Vec::new());
     signal.start(began + TIMEOUT);
     let is_settled = signal.settle().await;
-    let cut = signal.finish(is_settled, async |_| changes.lock().push(Instant::now())).await;
+    let cut = signal.finish(is_settled, overtime, async |_| changes.lock().push(Instant::now())).await;
     changes.lock().push(Instant::now());
-    assert!(began.elapsed() <= TIMEOUT + 2 * CLOSING_MAX);
+    assert!(began.elapsed() <= TIMEOUT + overtime + 2 * CLOSING_MAX);
 
     let closings = changes.into_inner().chunks(2).map(|phase| phase[1] - phase[0]).collect();
     Drained { cut, unfinished: in_progress.load(Relaxed), took: began.elapsed(), closings }
@@ -200,4 +204,27 @@ async fn new_requests_do_not_wait_for_long_polls_or_streams() {
         let waited: Duration = drained.closings.iter().sum();
         assert!(drained.took >= TIMEOUT && waited < Duration::from_secs(1), "{load:?}: {drained:?}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn overtime_finishes_a_late_request_without_holding_back_others() {
+    const OVERTIME: Duration = Duration::from_secs(15);
+
+    for (first, duration) in [(22_500, 4_500), (18_000, 10_000), (24_900, 3_000)] {
+        let load = [CHEAP, EVENT_STREAM, single(DRAIN_START + first, duration)];
+        assert_eq!(drain(&load).await.cut, Cut::Requests);
+
+        let drained = drain_with(OVERTIME, &load).await;
+        let last_response = Duration::from_millis(first + duration);
+        assert!(drained.cut == Cut::Streams && drained.took < last_response + 2 * CLOSING_MAX, "{drained:?}");
+        assert!(drained.closings.iter().all(|closing| *closing < Duration::from_secs(1)), "{drained:?}");
+    }
+
+    let new_streams = Requests { is_stream: true, ..steady(NEVER) };
+    for load in [[CHEAP, LONG_POLL], [CHEAP, new_streams]] {
+        assert!(drain_with(OVERTIME, &load).await.took < TIMEOUT + 2 * CLOSING_MAX, "{load:?}");
+    }
+
+    let drained = drain_with(OVERTIME, &[CHEAP, steady(10_000)]).await;
+    assert!(drained.closings.iter().sum::<Duration>() < Duration::from_secs(1), "{drained:?}");
 }

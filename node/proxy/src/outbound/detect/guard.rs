@@ -40,8 +40,8 @@ pub(in crate::outbound) enum Guard {
 struct Guarded<'g, S>(S, &'g mut Guard);
 
 impl<S: Source> Source for Guarded<'_, S> {
-    async fn next(&mut self) -> io::Result<Bytes> {
-        let bytes = self.0.next().await?;
+    async fn next_within(&mut self, limit: usize) -> io::Result<Bytes> {
+        let bytes = self.0.next_within(limit).await?;
         self.1.inspect(&bytes).map_err(|cause| io::Error::new(io::ErrorKind::InvalidData, cause))?;
         Ok(bytes)
     }

@@ -7,20 +7,29 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tokio::time::Sleep;
+use tokio::time::{Instant, Sleep};
 
-/// Number of open streams that need no turn, and the number of turns for further ones.
+/// Number of open streams that need no turn, and the initial number of turns for further ones.
 pub(super) const TURNS: usize = 256;
 /// Age from which a request gives up its turn while it waits for its service.
 const LONG_POLL_AGE: Duration = Duration::from_millis(500);
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
+/// While all are taken, each one that ends without having waited for the client adds another. So their number doubles with each
+/// round, until it meets the demand of a client that reads.
 #[derive(Debug)]
 pub(super) struct Turns(Semaphore);
 
 /// The default is for a request that needs no turn.
 #[derive(Debug, Default)]
-pub(super) struct Turn<'t>(Option<(SemaphorePermit<'t>, Pin<Box<Sleep>>)>);
+pub(super) struct Turn<'t>(Option<Taken<'t>>);
+
+#[derive(Debug)]
+struct Taken<'t> {
+    turns: &'t Turns,
+    _permit: SemaphorePermit<'t>,
+    long_poll: Pin<Box<Sleep>>,
+}
 
 impl Turns {
     pub(super) const fn new() -> Self {
@@ -34,18 +43,33 @@ impl Turns {
             tokio::time::sleep(BLOCKED_CHECK_INTERVAL).await;
         }
 
-        Turn(Some((permit, Box::pin(tokio::time::sleep(LONG_POLL_AGE)))))
+        Turn(Some(Taken { turns: self, _permit: permit, long_poll: Box::pin(tokio::time::sleep(LONG_POLL_AGE)) }))
+    }
+
+    fn grow(&self) {
+        if self.0.available_permits() == 0 {
+            self.0.add_permits(1);
+        }
     }
 }
 
 impl Turn<'_> {
     /// Poll it while the request waits for its service, but not while it waits for its client.
     pub(super) async fn wait_for_service(&mut self) -> Infallible {
-        if let Some((_, long_poll)) = &mut self.0 {
-            long_poll.await;
+        if let Some(taken) = &mut self.0 {
+            taken.long_poll.as_mut().await;
+            taken.turns.grow();
             self.0 = None;
         }
         pending().await
+    }
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        if let Some(taken) = self.0.as_ref().filter(|taken| Instant::now() < taken.long_poll.deadline()) {
+            taken.turns.grow();
+        }
     }
 }
 
@@ -67,5 +91,21 @@ mod tests {
         let _ = timeout(MINUTE, taken[0].wait_for_service()).await;
         assert!(timeout(MINUTE, turns.take(|| true)).await.is_err());
         assert!(timeout(MINUTE, turns.take(|| false)).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn turns_double_for_a_client_that_reads() {
+        for (seconds, rounds) in [(0.4, 4), (5.0, 15)] {
+            let turns = Turns::new();
+            let duration = Duration::from_secs_f64(seconds);
+            let request = async |_| {
+                let _turn = turns.take(|| false).await;
+                tokio::time::sleep(duration).await;
+            };
+
+            let began = Instant::now();
+            join_all((0..15 * TURNS).map(request)).await;
+            assert_eq!(began.elapsed().as_millis() / duration.as_millis(), rounds, "{seconds} s");
+        }
     }
 }
