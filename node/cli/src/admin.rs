@@ -263,7 +263,9 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     let published = owner.out.publish_change(global, &change).await?;
 
     let names = |all: &[&Document]| all.iter().map(|one| one.name().to_string()).collect::<Vec<_>>();
-    let (kept, ended) = (names(&kept), names(&ended));
+    let kept = names(&kept);
+    let ended = names(&ended);
+
     let mut rows = vec![("removed", name.clone())];
     if !namespaces.is_empty() {
         rows.push(("namespaces", namespaces.join(", ")));

@@ -13,12 +13,8 @@ pub(super) fn enrollers(store: &Store, view: &View) -> Option<CheckReport> {
     let listed = store.mesh()?.spec.enrollers().map(|(authority, entry)| (&authority.name, entry.gossip_key.id()));
     let is_up = |id| view.members.get(&id).is_some_and(|member| member.state.is_up());
 
-    count(
-        &listed
-            .filter(|(_, id)| !revoked.has_key(*id))
-            .map(|(name, id)| (name.as_str(), is_up(id)))
-            .collect::<Vec<_>>(),
-    )
+    let valid = listed.filter(|(_, id)| !revoked.has_key(*id));
+    count(&valid.map(|(name, id)| (name.as_str(), is_up(id))).collect::<Vec<_>>())
 }
 
 /// Only a warning, because calls keep working for days. `enrollers`: names, and whether they are up.

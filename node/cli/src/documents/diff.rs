@@ -77,6 +77,7 @@ async fn changes(global: &Global, DiffArguments { file, source, .. }: &DiffArgum
     let all: Vec<_> = written.chain(pruned.iter().map(|name| (name.clone(), None))).collect();
     print_trials(&report.trials, |tried| all.iter().any(|(name, _)| name == tried));
     if !pruned.is_empty() {
+        // Only for its warnings.
         Proposal::try_load(global, Some(&present), &manifests).await?.with_pruned(pruned);
     }
 
