@@ -33,6 +33,7 @@ mod search;
 mod service_reports;
 mod services;
 mod sites;
+mod start_error;
 mod start_gate;
 mod state;
 mod syn_filters;
@@ -44,7 +45,6 @@ mod vips;
 pub mod watchdog;
 mod workloads;
 
-use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -75,24 +75,22 @@ use sites::Sites;
 pub use starling_admin::CheckReport;
 use starling_admin_server::MeshView;
 pub use starling_balancing::ConcurrencyLimit;
-use starling_config::{Config, ConfigError, Loaded};
+use starling_config::{Config, Loaded};
 use starling_connection::Tls;
 pub use starling_connection::drain::Cut;
 use starling_connection::drain::{self, DrainSignal};
 use starling_host::dns::VirtualIpTable;
 pub use starling_host::parcel::Parcel;
 use starling_identity::{Identity, IdentityFiles, IdentityStore};
-use starling_membership::{
-    EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig, MembershipError,
-};
+use starling_membership::{EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig};
 use starling_proto::mesh::v1::Drain;
 use starling_proxy::inbound::LocalServices;
 pub use starling_proxy::inbound::Readiness;
 pub use starling_proxy::parking::FORMAT_VERSION as PARCEL_VERSION;
-use starling_proxy::shard::ShardError;
 pub use starling_proxy::{Affinities, Affinity, ClusterPort, PodNetwork, PodNetworkTable, Upstream, pod_filter};
 use starling_proxy::{Discovery, ProxyState};
-use starling_telemetry::{Exporter, Telemetry, TelemetryError};
+pub use start_error::StartError;
+use start_error::{membership_error, open_telemetry};
 use state::{ClockOffset, Monitors, OwnAddress, State};
 use tokio_util::sync::CancellationToken;
 use traffic_capture::Redirects;
@@ -407,23 +405,6 @@ pub enum Successor {
     Waiting,
 }
 
-/// Why a node did not start. No part of it runs then.
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    /// The configuration is invalid, or names something that is not available.
-    #[error(transparent)]
-    Config(#[from] ConfigError),
-    /// Membership did not start.
-    #[error(transparent)]
-    Membership(#[from] MembershipError),
-    /// A shard did not start.
-    #[error(transparent)]
-    Shard(#[from] ShardError),
-    /// Another error of the system.
-    #[error("{0}")]
-    System(String),
-}
-
 /// Requests were aborted at the drain timeout.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("requests that were still open after {timeout:?} were cut (defaults.drain_timeout)")]
@@ -483,40 +464,6 @@ fn membership_config(config: &Config, identity: &IdentityStore, tls: &Tls) -> Me
     }
 }
 
-/// Adds the configuration key and a hint to a bind error.
-fn membership_error(loaded: &Loaded, error: MembershipError) -> StartError {
-    let MembershipError::Bind { address, source } = &error else { return error.into() };
-    let cause = format!("cannot listen on UDP {address}: {source}");
-    listeners::problem(&loaded.key("mesh.gossip_port"), cause, gossip_port_hint(source.kind(), address.port())).into()
-}
-
-fn gossip_port_hint(error: ErrorKind, port: u16) -> String {
-    match error {
-        ErrorKind::AddrInUse => format!(
-            "`ss -uapn 'sport = :{port}'` names the program; Docker Swarm and Serf use 7946 as well. Set mesh.gossip_port to a free port"
-        ),
-        _ => "mesh.bind must be an address of this host".to_owned(),
-    }
-}
-
-fn open_telemetry(loaded: &Loaded, clock: HistoryClock) -> Result<(Arc<Telemetry>, Exporter), StartError> {
-    let Config { node, log, telemetry, .. } = &loaded.config;
-    let opened = Telemetry::try_new(log.access.as_ref(), telemetry, clock.now_ms() / 1_000);
-    let opened = opened.and_then(|mut telemetry| Ok((telemetry.export(&loaded.otlp, &node.name)?, telemetry)));
-    let (exporter, telemetry) = opened.map_err(|error| {
-        let (key, hint) = match &error {
-            TelemetryError::AccessLog(_) => ("log.access", "choose a path that the agent may write to"),
-            TelemetryError::Collector(_) => (
-                "telemetry.otlp_ca",
-                "name a PEM file with the roots of the collector, here or in OTEL_EXPORTER_OTLP_CERTIFICATE",
-            ),
-            TelemetryError::Metrics(_) => return StartError::System(error.to_string()),
-        };
-        listeners::problem(&loaded.key(key), error.to_string(), hint).into()
-    })?;
-    Ok((Arc::new(telemetry), exporter))
-}
-
 /// Whether this node is the only usable instance of a service. It then does not announce that it leaves: peers would
 /// forget the service, and fail requests that the next process could serve a moment later. Without a next process,
 /// peers find the node down and treat it as left.
@@ -529,16 +476,4 @@ fn is_only_instance(proxy: &ProxyState, membership: &Membership) -> bool {
             .map(starling_balancing::Entry::endpoint)
             .any(|other| other.key.node != this && other.healthy && !other.draining)
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn hint_for_taken_gossip_port_names_docker_swarm_and_key() {
-        let hint = gossip_port_hint(ErrorKind::AddrInUse, 7946);
-        assert!(["Docker Swarm", "mesh.gossip_port", "sport = :7946"].iter().all(|part| hint.contains(part)), "{hint}");
-        assert!(gossip_port_hint(ErrorKind::AddrNotAvailable, 7946).contains("mesh.bind"));
-    }
 }

@@ -13,7 +13,8 @@ use starling_telemetry::Telemetry;
 
 use crate::listeners::{self, BOUND, Traffic, check_tls_files};
 use crate::recorder::HistoryClock;
-use crate::{StartError, check_catalog_limits, open_telemetry};
+use crate::registry::configured::check_catalog_limits;
+use crate::start_error::{StartError, open_telemetry};
 
 /// Opens the files of a configuration and binds its addresses, and closes them again. `own_ports` may be in use.
 pub fn check_start(loaded: &Loaded, own_ports: &BTreeSet<u16>) -> Result<(), StartError> {
