@@ -117,8 +117,10 @@ mod tests {
     #[test]
     fn unusable_files_are_errors() {
         let keys = ["telemetry.otlp_ca=/missing/ca.pem", "dns.resolv_conf=/missing/resolv.conf", "admin.socket=/tmp"];
-        let error =
-            check_files(&mut load(&[&keys[..], &["telemetry.otlp=https://127.0.0.1:4318"]].concat())).unwrap_err();
+        let error = check_files(&mut load(
+            &[&keys[..], &["telemetry.otlp=https://127.0.0.1:4318", "dns.listen=127.0.0.1:53"]].concat(),
+        ))
+        .unwrap_err();
 
         for (key, _) in keys.iter().filter_map(|key| key.split_once('=')) {
             assert!(error.problems().iter().any(|problem| problem.key == key), "{key}: {error}");

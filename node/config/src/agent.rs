@@ -53,6 +53,7 @@ keys! {
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct Mesh {
         /// Nodes to join: `"10.0.0.2:7947"`, `"[fd00::2]:7947"` or `"dns:NAME:7947"`. Name at least two; all nodes may have the same list.
+        /// Without any, the node uses those of its join token, from the file `seeds` in `identity.dir`.
         seeds: Vec<Seed> = schema::list("list of strings", seed).or_empty();
         /// Address at which other nodes reach this node.
         advertise: IpAddr = Type::new("IP address", read_advertise)

@@ -174,7 +174,7 @@ async fn ingress_errors_reveal_only_their_code() {
     .await;
     let mesh = TestMesh::new();
     let config = routes(&[("*", "/", "payments"), ("*", "/billing", "billing"), ("*", "/shop.Orders", "broken")]);
-    let services = mesh.node("services-1").offers("payments", closed_port().await);
+    let services = mesh.node("services-1").offers("payments", closed_port());
     let _services = services.offers_protocol("broken", broken.address, "grpc").start();
     let edge = mesh.node("edge-1").with(&config).start();
     edge.wait_for_endpoints("payments", 1).await;

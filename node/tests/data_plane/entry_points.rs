@@ -73,7 +73,7 @@ async fn connect_opens_a_tunnel_and_keeps_early_data() {
 #[tokio::test]
 async fn connect_to_an_unreachable_target_returns_an_error_code() {
     let mesh = TestMesh::new();
-    let _db = mesh.node("db-1").offers_protocol("db", closed_port().await, "tcp").start();
+    let _db = mesh.node("db-1").offers_protocol("db", closed_port(), "tcp").start();
     let web = mesh.node("web-1").start();
     web.wait_for_endpoints("db", 1).await;
     for (target, status, code) in [
@@ -124,7 +124,7 @@ async fn proxy_forwards_to_external_hosts_unchanged() {
     let response = read_rest(&mut tunnel).await;
     assert!(response.ends_with("outside"), "{response}");
     assert_eq!(backend.last().head.uri, "/through");
-    let request = Request::get(format!("http://{}/", closed_port().await)).header("host", "a");
+    let request = Request::get(format!("http://{}/", closed_port())).header("host", "a");
     let request = request.body(Full::<bytes::Bytes>::default()).unwrap();
     assert_eq!(call(web.proxy(), request).await.error(), (503, "connect-failed"));
 }

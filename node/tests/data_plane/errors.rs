@@ -43,7 +43,7 @@ async fn connect_to_a_listener_is_a_bad_request() {
 
 #[tokio::test]
 async fn stopped_program_returns_upstream_connect() {
-    let (_mesh, _orders, web) = pair(closed_port().await).await;
+    let (_mesh, _orders, web) = pair(closed_port()).await;
     assert_eq!(web.call(get("/")).await.error(), (503, "upstream-connect"));
     assert_eq!(web.call(post("/", "x")).await.error(), (503, "upstream-connect"));
 }

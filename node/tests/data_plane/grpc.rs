@@ -109,7 +109,7 @@ async fn unread_small_messages_do_not_close_the_shared_connection() {
 #[tokio::test]
 async fn mesh_error_is_a_grpc_status() {
     let mesh = TestMesh::new();
-    let _orders = mesh.node("orders-1").offers_protocol("orders", closed_port().await, "grpc").start();
+    let _orders = mesh.node("orders-1").offers_protocol("orders", closed_port(), "grpc").start();
     let web = mesh.node("web-1").with_listener("orders").with_listener("nobody").start();
     web.wait_for_endpoints("orders", 1).await;
     for (service, error) in [("orders", "upstream-connect"), ("nobody", "no-such-service")] {

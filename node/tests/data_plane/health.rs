@@ -30,7 +30,7 @@ fn warning(reports: Vec<CheckReport>, check: &str) -> CheckReport {
 
 #[tokio::test]
 async fn endpoint_is_unhealthy_while_its_program_refuses_connections() {
-    let (dead, backend) = (closed_port().await, Backend::fixed("alive").await);
+    let (dead, backend) = (closed_port(), Backend::fixed("alive").await);
     let (_mesh, [_gone, _healthy, web]) = trio([dead, backend.address], "", "").await;
     let state = |node: &str| {
         web.endpoints("orders")
@@ -115,7 +115,7 @@ async fn health_check_sends_its_host_and_headers() {
 
 #[tokio::test]
 async fn service_without_a_usable_endpoint_is_reported_by_check_and_metrics() {
-    let (_mesh, _serving, web) = pair(closed_port().await).await;
+    let (_mesh, _serving, web) = pair(closed_port()).await;
     // The first failed request marks the endpoint.
     while web.endpoint_state("orders").as_deref() != Some("unhealthy") {
         assert_eq!(web.call(get("/")).await.status, 503);

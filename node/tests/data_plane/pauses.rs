@@ -120,7 +120,7 @@ async fn new_requests_wait_for_the_only_backend_of_their_route() {
 #[tokio::test]
 async fn request_waits_for_the_working_backend_of_a_split() {
     let (mesh, web, mut orders) = only_instance(&Backend::fixed("v1").await, LONG_GRACE).await;
-    let broken = mesh.node("orders-2").offers("orders", closed_port().await);
+    let broken = mesh.node("orders-2").offers("orders", closed_port());
     let _broken = broken.with("labels = { version = \"v2\" }\nhealth = { tcp = true, interval = \"200ms\" }\n").start();
     let is_unhealthy = |endpoint: &EndpointReport| endpoint.state == EndpointState::Unhealthy;
     eventually("v2 fails", || web.endpoints("orders").iter().any(is_unhealthy)).await;

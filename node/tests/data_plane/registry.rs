@@ -59,7 +59,7 @@ async fn two_configured_copies_both_serve_and_call_as_their_service() {
 
 #[tokio::test]
 async fn copy_that_takes_the_default_name_is_refused_with_file_and_line() {
-    let address = closed_port().await;
+    let address = closed_port();
     let mesh = TestMesh::new();
     let host = mesh.node("host-1").offers("orders", address).offers("orders", address);
     let (setup, _) = host.with("instance = 'host-1'\n").write();
@@ -99,7 +99,7 @@ async fn blue_serves_until_its_replacement_passes_the_check() {
 async fn replacement_that_never_passes_changes_nothing_unless_it_is_strict() {
     let blue = Backend::fixed("blue").await;
     let (_mesh, host, web) = registered(&format!("--address {}", blue.address)).await;
-    let command = format!("register orders --port 80 --address {} --health / --wait 1ms", closed_port().await);
+    let command = format!("register orders --port 80 --address {} --health / --wait 1ms", closed_port());
 
     host.starling(&command).await.fails(1, "the previous instance still serves");
     assert_eq!(web.call(get("/")).await.body, "blue");

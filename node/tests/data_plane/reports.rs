@@ -87,7 +87,7 @@ async fn commands_and_metrics_show_two_copies_with_two_ports() {
 #[tokio::test]
 async fn closed_further_port_is_a_warning_only_after_a_refused_call() {
     let mesh = TestMesh::new();
-    let keys = format!("ports.quorum = {{ address = '{}', port = 2888 }}\n", closed_port().await);
+    let keys = format!("ports.quorum = {{ address = '{}', port = 2888 }}\n", closed_port());
     let node = mesh.node("a").offers("zk", Backend::fixed("").await.address).with(&keys).start();
     node.wait_for_endpoints("zk", 1).await;
     let services = async || node.source.check().await.into_iter().find(|report| report.check == "services").unwrap();

@@ -36,7 +36,7 @@ async fn closing_backend() -> (Backend, Arc<AtomicUsize>) {
 #[tokio::test]
 async fn every_request_succeeds_with_one_of_two_programs_down() {
     let up = Backend::fixed("up").await;
-    let (_mesh, [_one, _two, web]) = trio([closed_port().await, up.address], "", "").await;
+    let (_mesh, [_one, _two, web]) = trio([closed_port(), up.address], "", "").await;
     for n in 0..40 {
         let request = if n % 2 == 0 { get("/") } else { post("/", "order") };
         let response = web.call(request).await;
@@ -82,7 +82,7 @@ async fn get_is_retried_after_a_reset() {
 #[tokio::test]
 async fn header_disables_retries() {
     let up = Backend::fixed("up").await;
-    let (_mesh, [_one, _two, web]) = trio([closed_port().await, up.address], "", "").await;
+    let (_mesh, [_one, _two, web]) = trio([closed_port(), up.address], "", "").await;
     let mut failed = 0;
     for _ in 0..20 {
         let response = web.call(with_headers(get("/"), &[("starling-retries", "0")])).await;
@@ -98,7 +98,7 @@ async fn header_disables_retries() {
 #[tokio::test]
 async fn body_above_the_retry_buffer_arrives_complete_or_fails() {
     let up = Backend::http(|request| Response::new(full(request.body.len().to_string()))).await;
-    let (_mesh, [_one, _two, web]) = trio([closed_port().await, up.address], "", "").await;
+    let (_mesh, [_one, _two, web]) = trio([closed_port(), up.address], "", "").await;
     let (mut complete, mut refused) = (0, 0);
     for _ in 0..10 {
         let response = web.call(post("/", vec![7; 1 << 20])).await;
@@ -207,7 +207,7 @@ const SIZES: [usize; 3] = [65_537, 300_000, 3_000_000];
 async fn large_upload_is_retried_at_the_running_program() {
     let up = Backend::fixed("ok").await;
     for size in SIZES {
-        let (_mesh, [_stopped, _serving, web]) = trio([closed_port().await, up.address], "", "").await;
+        let (_mesh, [_stopped, _serving, web]) = trio([closed_port(), up.address], "", "").await;
         for n in 0..8 {
             let response = web.call(post("/", vec![b'x'; size])).await;
             assert_eq!(response.status, 200, "upload {n} of {size} bytes: {response:?}");
@@ -221,7 +221,7 @@ async fn large_upload_is_retried_at_the_running_program() {
 async fn slow_chunked_upload_is_retried_at_the_running_program() {
     const CHUNKS: usize = 10;
     let up = Backend::fixed("ok").await;
-    let (_mesh, [_stopped, _serving, web]) = trio([closed_port().await, up.address], "", "").await;
+    let (_mesh, [_stopped, _serving, web]) = trio([closed_port(), up.address], "", "").await;
     for _ in 0..8 {
         let (chunks, body) = channel_body();
         let request = http::Request::post("/").header("host", "orders.mesh").body(body).unwrap();
@@ -247,7 +247,7 @@ async fn large_grpc_message_is_retried_at_the_running_program() {
     })
     .await;
     let grpc = "protocol = \"grpc\"\n";
-    let (_mesh, [_stopped, _serving, web]) = trio([closed_port().await, up.address], grpc, "").await;
+    let (_mesh, [_stopped, _serving, web]) = trio([closed_port(), up.address], grpc, "").await;
     let mut sender = connect(web.listener("orders")).await;
     for size in SIZES {
         for _ in 0..8 {

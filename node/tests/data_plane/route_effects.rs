@@ -105,7 +105,7 @@ async fn rollback_fails_while_a_second_route_leads_to_all_versions() {
 async fn rollback_to_a_version_that_cannot_serve_or_with_a_misspelled_name_fails() {
     let mesh = TestMesh::new();
     let old = "labels = { version = \"v1\" }\nhealth = { http = \"/\", interval = \"100ms\" }\n";
-    let _old = mesh.node("orders-1").offers("orders", closed_port().await).with(old).start();
+    let _old = mesh.node("orders-1").offers("orders", closed_port()).with(old).start();
     let new = mesh.node("orders-2").offers("orders", Backend::fixed("v2").await.address);
     let new = new.with("labels = { version = \"v2\" }\n").start();
     eventually("both instances", || new.endpoints("orders").len() == 2).await;

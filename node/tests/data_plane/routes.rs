@@ -119,7 +119,7 @@ async fn users_keep_their_version_by_header_or_any_cookie_field() {
 
 #[tokio::test]
 async fn unreachable_version_fails_no_request_even_of_post() {
-    let (mesh, [_one, two, web]) = versions([Backend::echo_body().await.address, closed_port().await], "").await;
+    let (mesh, [_one, two, web]) = versions([Backend::echo_body().await.address, closed_port()], "").await;
     mesh.signed(&web, "split orders v1=1 v2=999").await.succeeds();
     for _ in 0..30 {
         assert_eq!(text(&web.call(post("/", "paid once")).await), "paid once");

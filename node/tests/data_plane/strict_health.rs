@@ -254,7 +254,7 @@ async fn replaced_endpoint_is_checked_as_long_as_it_serves() {
     let mut open = session(&web, "db").await;
 
     // The role check passes, but the new port is dead.
-    member.reload(&address.to_string(), &closed_port().await.to_string()).await;
+    member.reload(&address.to_string(), &closed_port().to_string()).await;
     web.wait_for_endpoints("orders", 0).await;
     let (_dialer, connection) = dial(&mesh.tls("peer-1", &["web"]), (member.node.setup.ip, QUIC_PORT).into()).await;
     assert_eq!(send_stream(&connection.unwrap(), &request()).await.error, "not-served-here");

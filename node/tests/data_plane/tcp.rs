@@ -96,7 +96,7 @@ async fn reset_by_the_client_reaches_the_service() {
 
 #[tokio::test]
 async fn stopped_program_causes_a_reset() {
-    let (_mesh, _orders, web) = pair_with_protocol(closed_port().await, "tcp").await;
+    let (_mesh, _orders, web) = pair_with_protocol(closed_port(), "tcp").await;
     let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
     let error = wait_for("the refusal", stream.read_u8()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
@@ -105,7 +105,7 @@ async fn stopped_program_causes_a_reset() {
 #[tokio::test]
 async fn connection_is_retried_at_the_running_program() {
     let backend = Backend::raw(|mut stream| async move { stream.write_all(b"up").await.unwrap() }).await;
-    let (_mesh, [_down, _up, web]) = trio([closed_port().await, backend.address], "protocol = \"tcp\"\n", "").await;
+    let (_mesh, [_down, _up, web]) = trio([closed_port(), backend.address], "protocol = \"tcp\"\n", "").await;
     for _ in 0..10 {
         let mut stream = TcpStream::connect(web.listener("orders")).await.unwrap();
         assert_eq!(read_rest(&mut stream).await, "up");

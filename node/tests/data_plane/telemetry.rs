@@ -68,7 +68,7 @@ async fn request_is_in_both_access_logs_with_all_keys() {
 #[tokio::test]
 async fn failure_is_in_the_access_log_with_its_error_code() {
     let mesh = TestMesh::new();
-    let _orders = mesh.node("orders-1").offers("orders", closed_port().await).start();
+    let _orders = mesh.node("orders-1").offers("orders", closed_port()).start();
     let web = mesh.node("web-1").with_listener("orders").with_listener("nothing").start();
     web.wait_for_endpoints("orders", 1).await;
     web.call(get("/")).await;

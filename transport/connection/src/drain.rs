@@ -173,7 +173,8 @@ impl DrainSignal {
             set_paused(true).await;
         }
 
-        if self.time_left().is_zero() {
+        // If slow requests overlap, the node has closed early to let them finish.
+        if self.time_left() < MIN_SLOW_WORK {
             self.serve_overtime(overtime, set_paused).await;
         }
         self.close_for_good().await
