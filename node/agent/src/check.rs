@@ -137,7 +137,7 @@ impl Checker {
         let store = self.state.membership.documents().load();
         let uses = self.state.membership.known_token_uses().await;
         reports.extend(enrollment::enrollers(&store, &view));
-        reports.extend(enrollment::restored_rights(&uses, &view, &self.state.certificate_history));
+        reports.extend(enrollment::restored_rights(&uses, &view, &self.state.certificate_history, &self.state.tls));
         let mut token_uses = reports::tokens(uses);
         // Duplicate uses of an expired token were already reported.
         token_uses.retain(|one| one.expires > jiff::Timestamp::now());

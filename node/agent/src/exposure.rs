@@ -6,7 +6,7 @@ use starling_admin::{ExposureReport, OpenPortReport};
 use starling_config::{Service, default};
 use starling_host::capture;
 use starling_host::sock_diag::{self, Transport};
-use starling_proto::Protocol;
+use starling_proto::{Protocol, ServicePattern};
 
 use crate::state::State;
 
@@ -15,6 +15,7 @@ pub(crate) fn report(state: &State) -> ExposureReport {
         // Only root may look inside.
         ca_directory: Path::new(default::CA_DIR).exists().then(|| default::CA_DIR.to_owned()),
         open_ports: open_ports(state.programs.all().iter()),
+        may_run_any_service: state.proxy.identity.load().services().iter().any(ServicePattern::is_any),
     }
 }
 

@@ -13,11 +13,13 @@ use starling_documents::{
 use starling_identity::ca::{self, CaError, MeshChange};
 use starling_manifest::services_of_allow;
 use starling_policy::KIND;
+use starling_proto::joined;
 
 use crate::args::{CaDirectory, Global, path};
-use crate::documents::sign::{KnownArguments, OutArguments};
+use crate::documents::sign::{KnownArguments, OutArguments, required_agent_documents};
 use crate::failure::{Exit, Failure};
 use crate::output::{Listing, column, print_result, wide_column};
+use crate::removal;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -196,6 +198,12 @@ impl OwnerArguments {
     ) -> Result<MeshChange, Failure> {
         let administrator = ca::Administrator::open(self.dir.path(global)?)?;
         let known = self.known.read(global, administrator.trust_domain()).await?;
+
+        // The directory keeps the change, so nothing may be signed that cannot be published.
+        if !self.out.is_given() {
+            required_agent_documents(global).await?;
+            removal::refuse_pending(global, &administrator, &known).await?;
+        }
         Ok(ca::change_mesh(&administrator, known, change)?)
     }
 }
@@ -229,6 +237,10 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
         };
         return Err(Failure::new(Exit::NotFound, what, "`starling admin list` shows all"));
     }
+
+    let is_pending = |right: &&Administrator| before.administrators.iter().all(|one| one.key != right.key);
+    let earlier = in_mesh.administrators.iter().filter(is_pending).map(|right| &right.name);
+    let earlier: BTreeSet<&String> = earlier.filter(|other| *other != name).collect();
 
     let mut after = without_rights(before, arguments, &keys);
     let limited = super::routes::limited_by_signer(&present);
@@ -269,6 +281,12 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     let mut rows = vec![("removed", name.clone())];
     if !namespaces.is_empty() {
         rows.push(("namespaces", namespaces.join(", ")));
+    }
+    if !earlier.is_empty() {
+        rows.push((
+            "also removed",
+            format!("{}, by an earlier command that the mesh had not applied", joined(earlier)),
+        ));
     }
     if kept.is_empty() && ended.is_empty() {
         rows.push(("documents", "none".to_owned()));

@@ -1,5 +1,6 @@
 //! `starling agent`: runs the node as a process, with its signals and its notifications to systemd.
 
+use std::path::Path;
 use std::pin::pin;
 use std::process::{Command, Stdio};
 use std::time::Duration;
@@ -14,6 +15,7 @@ use starling_host::fd_limit;
 use starling_host::fd_store::FdStore;
 use starling_identity::{Identity, IdentityFiles};
 use starling_kubernetes::sidecar::SidecarOptions;
+use starling_proto::NodeId;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_appender::non_blocking::WorkerGuard;
 
@@ -159,6 +161,8 @@ async fn serve(
     unblock_signals();
 
     let (name, advertised) = (prepared.loaded.config.node.name.clone(), prepared.loaded.config.mesh.advertise);
+    let identity_dir = prepared.loaded.config.identity.dir.clone();
+    let key = prepared.identity.node_id();
     let (node, _log_writer) = prepared.start(programs, parked).await?;
     on_start(&node)?;
 
@@ -189,7 +193,7 @@ async fn serve(
 
     // systemd announces a restart with SIGINT (`RestartKillSignal`).
     let is_restart = signal == "SIGINT" && std::env::var_os("NOTIFY_SOCKET").is_some();
-    let successor = if is_restart { installed_successor().await } else { Successor::Unknown };
+    let successor = if is_restart { installed_successor(&identity_dir, key).await } else { Successor::Unknown };
 
     // `NotifyState::ExtendTimeoutUsec` has 32 bits, which hold only 71 minutes.
     let extension = format!(
@@ -220,8 +224,13 @@ async fn serve(
     }
 }
 
-/// The installed binary must take the parked connections: an older one would leave them hanging.
-async fn installed_successor() -> Successor {
+/// The next process must resume the parked connections. An older binary, or one with another key, would leave them hanging.
+async fn installed_successor(identity_dir: &Path, key: NodeId) -> Successor {
+    if Identity::load(identity_dir).is_ok_and(|next| next.node_id() != key) {
+        tracing::warn!("this host has a new key, which cannot resume open connections: they will be reset");
+        return Successor::Unknown;
+    }
+
     let mut installed = Command::new(std::env::args_os().next().unwrap_or_default());
     installed.args(["agent", "--resumes", &PARCEL_VERSION.to_string()]).stderr(Stdio::null());
     if matches!(tokio::task::spawn_blocking(move || installed.status()).await, Ok(Ok(status)) if status.success()) {

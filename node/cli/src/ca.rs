@@ -218,7 +218,9 @@ pub(super) async fn enroller(global: &Global, arguments: EnrollerArguments) -> R
     let EnrollerArguments { dir, services, lifetime, force, known, .. } = arguments;
     let documents = {
         let administrator = ca::Administrator::open(&dir)?;
-        known.read(global, administrator.trust_domain()).await?
+        let documents = known.read(global, administrator.trust_domain()).await?;
+        crate::removal::refuse_pending(global, &administrator, &documents).await?;
+        documents
     };
     let request = EnrollerRequest { dir, name, services, lifetime, out, force };
     let (issued, change) = ca::enroller(&request, documents)?;
@@ -250,6 +252,8 @@ async fn promote(global: &Global, arguments: EnrollerArguments) -> Result<(), Fa
 
     let administrator = ca::Administrator::open(&dir)?;
     let documents = known.read(global, administrator.trust_domain()).await?;
+    crate::removal::refuse_pending(global, &administrator, &documents).await?;
+
     let report = client.prepare_enroller().await.map_err(|error| match error {
         ClientError::NotFound(_) => {
             let hint = "upgrade it, or write an identity with --name and --out";

@@ -219,7 +219,7 @@ fn name_of_repeated_join(token: &JoinToken, arguments: &Arguments) -> Result<Str
     let detail = if lacking.is_empty() { String::new() } else { format!(", without {}", lacking.join(", ")) };
 
     let message = format!("{} has an identity already{detail}", arguments.dir.display());
-    let hint = "`starling identity --renew` renews it; --force replaces it, for other services";
+    let hint = "`starling identity --renew` renews it; --force replaces it, for other services or another name";
     Err(Failure::new(Exit::Failed, message, hint))
 }
 

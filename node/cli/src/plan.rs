@@ -30,6 +30,9 @@ use crate::routes::{Rerouted, rerouted, review};
 use crate::trial::print_trials;
 use crate::{direct, quota};
 
+/// Nodes record a repeated call once a minute, and round its time down to the minute.
+const LAST_CALL_ERROR: Duration = Duration::from_mins(2);
+
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("change").args(["file", "default", "ports", "label"]).required(true).multiple(true))]
 pub(super) struct Arguments {
@@ -162,7 +165,7 @@ async fn plan_decisions(
     if let Some(seconds) = since {
         let start = Timestamp::now() - Duration::from_secs(seconds);
         direct_calls.retain(|call| call.open || call.last >= start);
-        calls.retain(|call| call.last >= start);
+        calls.retain(|call| call.last + LAST_CALL_ERROR >= start);
     }
 
     let mut changes = compare(before, after, &calls);

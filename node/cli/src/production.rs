@@ -124,7 +124,8 @@ fn redundancy(facts: &Facts) -> Steps {
 fn rights(facts: &Facts) -> Steps {
     let enrollers = facts.enrollers();
     let is_unlimited = |member: &&MemberReport| {
-        let may_run_all = member.certificate.iter().flat_map(|one| &one.services).any(ServicePattern::is_any);
+        let may_run_all = member.certificate.iter().flat_map(|one| &one.services).any(ServicePattern::is_any)
+            || facts.reports().any(|(host, report)| *host == member.name && report.may_run_any_service);
         may_run_all && is_host(member) && !enrollers.contains(&member.id)
     };
 
@@ -132,8 +133,11 @@ fn rights(facts: &Facts) -> Steps {
         let own = facts.offered.iter().filter(|(node, _)| node == name);
         let options: Vec<String> = own.map(|(_, service)| format!("--service {service}")).collect();
         let options = if options.is_empty() { "--service SERVICE".to_owned() } else { options.join(" ") };
+        // Older versions keep their certificate.
+        let is_old = facts.hosts.iter().any(|(host, report)| host == name && *report == Err(Unknown::TooOld));
+        let first = if is_old { "upgrade it, then " } else { "" };
         let command = format!(
-            "`starling token create --name {name} {options} --dir CA | ssh {name} sudo starling join - --start`"
+            "{first}`starling token create --name {name} {options} --dir CA | ssh {name} sudo starling join - --start`"
         );
         (format!("{name} may run and call as any service"), command)
     };

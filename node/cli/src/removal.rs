@@ -1,12 +1,14 @@
 //! Compares the mesh before and after a change that removes an administrator or an authority.
 
 use jiff::Timestamp;
-use starling_apply::{losses, offered_ports, refuse_removal, send};
-use starling_documents::{Document, REVOCATION_KIND, Removal, Store};
+use starling_apply::{losses, offered_ports, refuse_removal, send, store_of};
+use starling_documents::{Document, MESH_KIND, REVOCATION_KIND, Removal, Store};
+use starling_identity::ca::{self, Administrator};
 use starling_policy::Policies;
 use starling_proto::clock;
 
 use crate::args::Global;
+use crate::documents::sign::agent_documents;
 use crate::failure::Failure;
 use crate::protection::warn_of_access;
 use crate::revoke::known_certificates;
@@ -29,9 +31,7 @@ pub(super) async fn review(
     after.merge(store.mesh_documents().chain(signed).cloned().collect(), clock::now_secs());
     let Some(removal) = Removal::between(present, &after) else { return Ok(()) };
 
-    let client = global.client();
-    let certificates = if removal.authorities.is_empty() { Vec::new() } else { known_certificates(&client).await? };
-    let losses = losses(&removal, &after, &certificates, Timestamp::now());
+    let losses = find_losses(global, &removal, &after).await?;
     if !losses.is_empty() && !removal.is_urgent && !force {
         publish_revocations(global, present, signed).await?;
         return Err(refuse_removal(&removal, present, &losses).into());
@@ -41,10 +41,32 @@ pub(super) async fn review(
         eprintln!("warning: this removal ends {loss}");
     }
     if !removal.documents.is_empty() {
-        let offered = offered_ports::load(&client).await.unwrap_or_default();
+        let offered = offered_ports::load(&global.client()).await.unwrap_or_default();
         warn_of_access(&Policies::of_store(present), &Policies::of_store(&after), &offered);
     }
     Ok(())
+}
+
+/// Fails if a change of the `Mesh` document would be refused for a removal that the CA directory has already. Call it before the
+/// change is signed: the directory would keep it, and a later command would publish it.
+pub(super) async fn refuse_pending(global: &Global, owner: &Administrator, known: &[Document]) -> Result<(), Failure> {
+    let Some(report) = agent_documents(global).await? else { return Ok(()) };
+    let present = store_of(&report)?;
+
+    let mut after = present.clone();
+    let own = ca::read_documents(owner.dir(), owner.trust_domain())?;
+    let pending = own.iter().chain(known).filter(|document| document.name().kind == MESH_KIND);
+    after.merge(pending.cloned().collect(), clock::now_secs());
+    let Some(removal) = Removal::between(&present, &after).filter(|removal| !removal.is_urgent) else { return Ok(()) };
+
+    let losses = find_losses(global, &removal, &after).await?;
+    if losses.is_empty() { Ok(()) } else { Err(refuse_removal(&removal, &present, &losses).into()) }
+}
+
+async fn find_losses(global: &Global, removal: &Removal<'_>, after: &Store) -> Result<Vec<String>, Failure> {
+    let certificates =
+        if removal.authorities.is_empty() { Vec::new() } else { known_certificates(&global.client()).await? };
+    Ok(losses(removal, after, &certificates, Timestamp::now()))
 }
 
 /// A refused removal must not delay the revocation that has brought it along.

@@ -99,6 +99,19 @@ fn nothing_is_pruned_without_a_source_or_a_whole_directory() {
 }
 
 #[test]
+fn delete_names_the_service_that_it_opens_and_diff_the_members_that_it_cannot_see() {
+    let owner = Owner::new();
+    let mut other = owner.add_host("other");
+    owner.write_policy("git", "db");
+    owner.run("apply -f git --dir ca");
+    assert!(owner.run("delete -f git --dir ca").contains("the service db becomes open to all callers"));
+
+    other.process.kill9();
+    let warns = || owner.run("diff -f git").contains("other may have other documents");
+    starling_launcher::wait_until(crate::wait::DEADLINE, "the warning", warns);
+}
+
+#[test]
 fn output_of_get_all_can_be_applied() {
     let owner = without_db();
     owner.save("all.yaml", "get all -o yaml");

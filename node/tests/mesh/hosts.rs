@@ -3,6 +3,7 @@
 use serde_json::json;
 use starling_identity::{Identity, JoinToken};
 use starling_launcher::wait_until;
+use starling_proto::clock;
 
 use super::agents::{Agent, check};
 use super::owner::Owner;
@@ -10,6 +11,11 @@ use crate::wait::DEADLINE;
 
 fn address(agent: &Agent) -> String {
     agent.node.json(&["status"])["node"]["address"].as_str().unwrap().to_owned()
+}
+
+fn wait_for_next_second() {
+    let now = clock::now_secs();
+    wait_until(DEADLINE, "the next second", || clock::now_secs() > now);
 }
 
 fn seeds_of_a_token(owner: &Owner) -> Vec<String> {
@@ -22,14 +28,21 @@ fn backup_of_a_narrowed_host_is_reported_and_renewed_without_its_old_services() 
     let owner = Owner::new();
     let mut web = owner.add_host("web");
     owner.copy("web/identity", "backup");
+
+    // Gossip keeps the certificate with the later second, whichever one the host uses.
+    wait_for_next_second();
     owner.join("web", "web", "web");
     owner.wait_for_certificate("web", &web);
     assert!(!check(&owner.seed.node).contains("taken away"));
 
     web.process.kill9();
+    wait_for_next_second();
     owner.copy("backup", "web/identity");
     let web = Agent::start(web.node);
     wait_until(DEADLINE, "the enroller reports it", || check(&owner.seed.node).contains("taken away are in use: web"));
+    assert!(
+        owner.exits_with(1, "check --production --key ca/admin.key").contains("web may run and call as any service")
+    );
 
     assert_eq!(web.node.json(&["identity", "--renew"])["services"], json!(["ns/default/svc/web"]));
     wait_until(DEADLINE, "all see that", || owner.run("members web -o wide").contains(" default/web"));

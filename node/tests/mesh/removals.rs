@@ -37,6 +37,19 @@ fn removal_that_would_end_an_unseen_revocation_is_refused_until_it_is_signed_aga
 }
 
 #[test]
+fn grant_that_was_not_published_does_not_come_with_a_later_change() {
+    let owner = outdated_removal("");
+    owner.run("admin key eve");
+    owner.exits_with(5, "admin add eve eve.pub --role operator --dir ca");
+    owner.exits_with(5, "ca enroller --name rogue --service */* --dir ca --out rogue");
+    owner.exits_with(3, "admin add eve eve.pub --role operator --dir ca --admin nowhere");
+
+    owner.run("admin remove alice --dir ca");
+    assert!(!owner.run("admin list").contains("eve"));
+    assert!(!owner.run("get mesh -o json").contains("rogue"));
+}
+
+#[test]
 fn thief_cannot_block_the_removal_of_a_stolen_key() {
     let owner = outdated_removal(" --stolen");
 

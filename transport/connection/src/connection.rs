@@ -26,6 +26,8 @@ use crate::{Alpn, CloseReason, LinkFaults, RecvHalf, SendHalf, TransportProtocol
 
 /// Maximum number of stream resets by the peer before a connection is replaced; they take about 300 KiB.
 const MAX_STREAM_RESETS: usize = 4096;
+/// Time for which the certificate of a peer without connections is remembered.
+const PRESENTED_TTL: Duration = Duration::from_hours(1);
 /// Interval of the probes of [`Connection::responds_within`].
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// A packet that the peer has sent is expected within this many round trips.
@@ -79,7 +81,7 @@ impl Connection {
             counts: Arc::clone(&open.counts),
             link_faults: Arc::clone(&open.link_faults),
         });
-        open.add(&link.peer.spiffe, Arc::downgrade(&link));
+        open.add(&link.peer, Arc::downgrade(&link));
         Self(link)
     }
 
@@ -558,6 +560,8 @@ impl Drop for ConnectionInner {
 #[derive(Default)]
 pub(crate) struct OpenConnections {
     by_peer: Mutex<BTreeMap<SpiffeId, Vec<Weak<ConnectionInner>>>>,
+    /// The certificate of each peer's last connection, and when that was opened.
+    presented: Mutex<BTreeMap<SpiffeId, (Arc<PeerIdentity>, SystemTime)>>,
     counts: Arc<ConnectionCounts>,
     pub(crate) link_faults: Arc<LinkFaults>,
 }
@@ -567,9 +571,15 @@ impl OpenConnections {
         &self.counts
     }
 
-    fn add(&self, peer: &SpiffeId, link: Weak<ConnectionInner>) {
+    pub(crate) fn last_presented(&self, peer: &SpiffeId) -> Option<(Arc<PeerIdentity>, SystemTime)> {
+        self.presented.lock().get(peer).cloned()
+    }
+
+    fn add(&self, peer: &Arc<PeerIdentity>, link: Weak<ConnectionInner>) {
+        self.presented.lock().insert(peer.spiffe.clone(), (Arc::clone(peer), SystemTime::now()));
+
         let mut by_peer = self.by_peer.lock();
-        let links = by_peer.entry(peer.clone()).or_default();
+        let links = by_peer.entry(peer.spiffe.clone()).or_default();
         links.retain(|link| link.strong_count() > 0);
         links.push(link);
     }
@@ -604,6 +614,8 @@ impl OpenConnections {
                 links.retain(|link| link.strong_count() > 0);
                 !links.is_empty()
             });
+            self.presented.lock().retain(|peer, (_, at)| now < *at + PRESENTED_TTL || by_peer.contains_key(peer));
+
             let of_node = |(node, name): &(NodeId, SpiffeId)| {
                 let node = *node;
                 let links = by_peer.get(name).into_iter().flatten().filter_map(Weak::upgrade);

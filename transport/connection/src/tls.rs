@@ -94,6 +94,11 @@ impl Tls {
         &self.0.reverse_dials
     }
 
+    /// The certificate of the last connection with this peer, and when that was opened. Gossip knows only its newest one.
+    pub fn last_presented(&self, peer: &SpiffeId) -> Option<(Arc<PeerIdentity>, SystemTime)> {
+        self.0.open.last_presented(peer)
+    }
+
     /// Peers whose connections to this node use X25519 alone, because they run an earlier version.
     pub fn peers_without_post_quantum(&self) -> BTreeSet<SpiffeId> {
         self.0.open.peers_without_post_quantum()

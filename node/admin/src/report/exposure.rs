@@ -10,6 +10,8 @@ pub struct ExposureReport {
     pub ca_directory: Option<String>,
     /// Ports of local services that other hosts can reach directly.
     pub open_ports: Vec<OpenPortReport>,
+    /// The certificate that it uses names all services. Gossip may know a newer one.
+    pub may_run_any_service: bool,
 }
 
 /// A port that is neither bound to loopback nor shut.

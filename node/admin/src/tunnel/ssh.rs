@@ -10,6 +10,7 @@ use async_trait::async_trait;
 use futures_util::FutureExt;
 use tokio::io::DuplexStream;
 use tokio::process::{Child, Command};
+use tokio_util::io::InspectReader;
 
 use super::relay::{RelayClient, RelayError};
 use super::{Session, SharedSession, Tunnel, TunnelError, TunnelErrorKind};
@@ -104,7 +105,7 @@ impl SshTarget {
     }
 
     /// Why a new relay has not responded. `ssh` has printed the details. `status`: `None` if it still runs.
-    fn explain_exit(&self, status: Option<ExitStatus>) -> TunnelError {
+    fn explain_exit(&self, status: Option<ExitStatus>, has_output: bool) -> TunnelError {
         let failed = |what: &str, hint| TunnelErrorKind::Failed.error(format!("{what} on {self}"), hint);
 
         match status.map(|status| status.code()) {
@@ -112,7 +113,7 @@ impl SshTarget {
                 format!("ssh cannot log in to {self}"),
                 "check that `ssh` reaches it with the same user and port",
             ),
-            Some(Some(1)) => self.denied(),
+            Some(Some(1)) if !has_output => self.denied(),
             Some(Some(2)) => failed("starling is too old for access over ssh", "upgrade it"),
             Some(Some(126 | 127)) => failed("starling or sudo cannot be run", "install it, in the PATH of that user"),
             _ => failed(
@@ -182,7 +183,12 @@ impl SshSession {
             TunnelErrorKind::Failed.error(format!("ssh cannot be run: {error}"), "install the OpenSSH client")
         })?;
 
-        let pipes = tokio::io::join(ssh.stdout.take().expect("it is piped"), ssh.stdin.take().expect("it is piped"));
+        let has_output = Arc::new(AtomicBool::new(false));
+        let output = InspectReader::new(ssh.stdout.take().expect("it is piped"), {
+            let has_output = Arc::clone(&has_output);
+            move |bytes| _ = has_output.fetch_or(!bytes.is_empty(), Ordering::Relaxed)
+        });
+        let pipes = tokio::io::join(output, ssh.stdin.take().expect("it is piped"));
         let logging_in = async {
             let relay = RelayClient::start(pipes).await.ok()?;
             // A stopped agent may return, without another login.
@@ -194,7 +200,7 @@ impl SshSession {
             Ok(Some(relay)) => Ok(Arc::new(Self { target, relay, timeout, is_lost: false.into(), _ssh: ssh })),
             Ok(None) => {
                 let status = tokio::time::timeout(EXIT_TIMEOUT, ssh.wait()).await;
-                Err(target.explain_exit(status.ok().and_then(Result::ok)))
+                Err(target.explain_exit(status.ok().and_then(Result::ok), has_output.load(Ordering::Relaxed)))
             }
             Err(_) => Err(TunnelErrorKind::Unreachable.error(format!("the login to {target} has timed out"), "")),
         }

@@ -1,9 +1,11 @@
 //! Checks that enrollers are up, and that members have given up the services that they have lost.
 
 use starling_admin::CheckReport;
+use starling_connection::Tls;
 use starling_documents::Store;
 use starling_gossip::{Member, View};
 use starling_membership::{CertificateHistory, Regrant};
+use starling_proto::clock;
 use starling_proto::mesh::v1::TokenUse;
 
 use crate::name_list::list;
@@ -31,17 +33,35 @@ fn count(enrollers: &[(&str, bool)]) -> Option<CheckReport> {
     Some(CheckReport::warning("enrollers", format!("{found}{effect}; not up: {}", list(&down)), hint))
 }
 
-/// Members that use a certificate from before they joined again with fewer services. Only enrollers know that.
-pub(super) fn restored_rights(uses: &[TokenUse], view: &View, history: &CertificateHistory) -> Option<CheckReport> {
+/// Members that use a certificate from before they were given fewer services.
+pub(super) fn restored_rights(
+    uses: &[TokenUse],
+    view: &View,
+    history: &CertificateHistory,
+    tls: &Tls,
+) -> Option<CheckReport> {
+    // An enroller remembers the join, even if no member has the newer certificate any more.
     let uses: Vec<TokenUse> = uses.iter().filter(|one| one.regrant.is_some()).cloned().collect();
-    let narrowed = |member: &Member| {
-        let certificate = member.certificate.as_ref().filter(|_| member.state.is_up())?;
+    let exceeds_its_join = |member: &Member| {
+        let certificate = member.certificate.as_ref()?;
         let seen = history.seen(&certificate.fingerprint)?;
-        Regrant::latest(&uses, member.id, &member.name)?.narrow(&certificate.services, seen)?;
-        Some(member.name.clone())
+        Regrant::latest(&uses, member.id, &member.name)?.narrow(&certificate.services, seen)
     };
 
-    let names: Vec<String> = view.members.values().filter_map(narrowed).collect();
+    let presents_an_earlier_one = |member: &Member| {
+        let newest = member.certificate.as_ref()?;
+        let (presented, at) = tls.last_presented(&member.spiffe).filter(|(one, _)| one.key == Some(member.id))?;
+        let replaced = history.seen(&newest.fingerprint)?;
+
+        let is_kept = |service| newest.services.iter().any(|kept| kept.covers(service));
+        let is_earlier = history.seen(&presented.fingerprint.0)? <= replaced;
+        Some(is_earlier && clock::since_epoch(at).as_secs() > replaced && !presented.services.iter().all(is_kept))
+    };
+
+    let is_restored = |member: &&Member| {
+        member.state.is_up() && (exceeds_its_join(member).is_some() || presents_an_earlier_one(member) == Some(true))
+    };
+    let names: Vec<String> = view.members.values().filter(is_restored).map(|member| member.name.clone()).collect();
     let found = format!("certificates with services that a later join has taken away are in use: {}", list(&names));
     let hint = "after a restore, run `starling identity --renew` on that host; otherwise revoke it";
     (!names.is_empty()).then(|| CheckReport::warning("tokens", found, hint))

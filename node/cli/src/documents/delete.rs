@@ -4,14 +4,17 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
-use starling_apply::RouteChange;
+use starling_apply::{RouteChange, offered_ports};
 use starling_documents::DocumentName;
 use starling_manifest::Manifest;
+use starling_policy::Policies;
+use starling_proto::clock;
 
 use crate::args::{Global, path};
 use crate::documents::name::known_name;
 use crate::documents::sign::{OutArguments, SignerArguments};
 use crate::failure::{Exit, Failure};
+use crate::protection::warn_of_access;
 use crate::route_change;
 use crate::trial::{TrialArguments, sign_change};
 
@@ -67,6 +70,13 @@ pub(crate) async fn delete(global: &Global, arguments: &DeleteArguments) -> Resu
     let route_change = signing.route_change(global, &names, &signed).await?;
     if !force {
         check_remaining_routes(route_change.as_ref())?;
+    }
+
+    if names.iter().any(|name| name.kind == starling_policy::KIND) && !trial.is_trial() {
+        let mut after = signing.present.clone();
+        after.merge(signed.clone(), clock::now_secs());
+        let offered = offered_ports::load(&global.client()).await.unwrap_or_default();
+        warn_of_access(&Policies::of_store(&signing.present), &Policies::of_store(&after), &offered);
     }
 
     let published = signing.publish(global, out, &signed).await?;

@@ -7,6 +7,7 @@ use similar::algorithms::{Capture, Replace, myers};
 use starling_apply::store_of;
 use starling_documents::{DocumentName, Store};
 use starling_manifest::has_namespace;
+use starling_proto::short_list;
 use starling_quota::QUOTA_KIND;
 use starling_routes::FAULT_KIND;
 
@@ -70,6 +71,11 @@ pub(crate) async fn diff(global: &Global, arguments: &DiffArguments) -> Result<(
 async fn changes(global: &Global, DiffArguments { file, source, .. }: &DiffArguments) -> Result<Vec<Change>, Failure> {
     let report = global.client().signed_documents().await?;
     let present = store_of(&report)?;
+    let others = [&report.behind[..], &report.unreachable[..]].concat();
+    if !others.is_empty() {
+        eprintln!("warning: this compares with one agent, and {} may have other documents", short_list(&others, 10));
+    }
+
     let manifests = read(&file.file)?;
     let pruned = source.pruned(&present, &manifests, None);
 

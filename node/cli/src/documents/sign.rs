@@ -250,6 +250,13 @@ pub(crate) async fn agent_documents(global: &Global) -> Result<Option<DocumentsR
     }
 }
 
+/// Like [`agent_documents`], for a command that has to publish.
+pub(crate) async fn required_agent_documents(global: &Global) -> Result<DocumentsReport, Failure> {
+    let hint = "name an agent with --admin ssh://HOST, or write the signed documents to a file with --out FILE";
+    let missing = || Failure::new(Exit::Unreachable, "no agent runs here to publish the documents", hint);
+    agent_documents(global).await?.ok_or_else(missing)
+}
+
 /// Text of a file, or of stdin if it is `-`.
 pub(crate) fn read_text(file: &Path, limit: u64) -> Result<String, Failure> {
     let read = if file == Path::new("-") {
@@ -273,11 +280,7 @@ pub(crate) async fn publish_removal(
     signed: &[Document],
     force: bool,
 ) -> Result<(), Failure> {
-    let Some(report) = agent_documents(global).await? else {
-        let hint = "name an agent with --admin ssh://HOST, or write the signed documents to a file with --out FILE";
-        return Err(Failure::new(Exit::Unreachable, "no agent runs here to publish the documents", hint));
-    };
-    let present = store_of(&report)?;
+    let present = store_of(&required_agent_documents(global).await?)?;
     removal::review(global, &present, store, signed, force).await?;
     warn_of_restored_default(&present, store, signed);
 
