@@ -40,6 +40,7 @@ mod pipeline;
 mod port_protection;
 mod propagation;
 mod quotas;
+mod recovery;
 mod registry;
 mod releases;
 mod reports;
