@@ -4,6 +4,7 @@
 //! - [`NodeId`], [`Generation`], [`NodeAddress`], [`MemberIdentity`]: nodes and their addresses
 //! - [`ServiceName`], [`ServicePattern`], [`ServicePatterns`], [`SpiffeId`], [`TrustDomain`]: names
 //! - [`Endpoint`]: one port of an instance, as the data plane sees it; [`RouteSettings`]: settings for requests to it
+//! - [`PeerStatus`]: whether a node can be reached
 //! - [`departure`]: how long endpoints are remembered after they have left the catalog
 //! - [`decode`]: decoders with limits; [`frame`] and [`hop_header`]: format of streams between nodes; [`error_code`]:
 //!   errors
@@ -28,6 +29,7 @@ mod macros;
 pub mod mesh;
 mod node;
 pub mod path;
+mod peer_status;
 mod pod;
 mod public_names;
 mod rejected;
@@ -54,6 +56,7 @@ pub use node::{
     Generation, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError, POD_SUFFIX, Seed,
     SpiffeId, SpiffeIdError, TransportMode, TrustDomain,
 };
+pub use peer_status::{LinkState, PeerStatus};
 pub use pod::{CallerAddress, Pod, PodInfo, PodsByNode};
 pub use public_names::{PUBLIC_LABEL, PublicNameError, PublicNames, is_public_name};
 pub use rejected::Rejected;

@@ -10,7 +10,7 @@
 //! 2. [`Cluster::pick`] chooses an endpoint and returns a [`Pick`], which counts the request as in flight until it is
 //!    dropped
 //! 3. [`Pick::on_outcome`] records the result
-//! 4. after a failure, [`RetryState::on_failure`] returns a [`RetryDecision`]
+//! 4. after a failure, [`recovery`] says whether to retry, wait, fail over or give up
 //!
 //! On the server's node, [`ConcurrencyLimiter`] admits or sheds a request by [`Priority`](starling_proto::Priority) and
 //! deadline, and [`HealthChecker`] decides whether a local instance is published. Callers whose requests are shed often
@@ -37,6 +37,7 @@ mod load_shedding;
 mod locality;
 mod outcome;
 mod peak_ewma;
+pub mod recovery;
 mod retry_budget;
 mod retry_policy;
 mod retry_state;

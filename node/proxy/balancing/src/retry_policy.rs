@@ -54,8 +54,17 @@ impl From<ErrorCode> for FailureCause {
 }
 
 impl FailureCause {
+    /// The error of the mesh; `None` for a response.
+    pub(crate) const fn error(self) -> Option<ErrorCode> {
+        match self {
+            Self::Error(error) => Some(error),
+            Self::Cancelled => Some(ErrorCode::TryTimeout),
+            Self::Response => None,
+        }
+    }
+
     /// Did the request certainly not reach the application?
-    const fn is_unprocessed(self) -> bool {
+    pub(crate) const fn is_unprocessed(self) -> bool {
         matches!(self, Self::Error(error) if matches!(error.processed(), Processed::No))
     }
 

@@ -58,6 +58,11 @@ impl RetryState {
         &self.tried
     }
 
+    /// Lets the next attempt use the endpoints that have failed.
+    pub(crate) fn exclude_none(&mut self) {
+        self.tried.clear();
+    }
+
     /// Is there another endpoint to try if the attempt at `endpoint` fails unprocessed?
     #[must_use]
     pub fn has_alternative(&self, endpoint: &EndpointKey, cluster: &Cluster) -> bool {

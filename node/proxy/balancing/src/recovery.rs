@@ -1,0 +1,751 @@
+//! What happens to a request or connection after a failure. HTTP and TCP only carry out these [steps](Step).
+//!
+//! If a host dies, a call that it has **already received** follows [`OnLoss::step`]: a safe request moves to another endpoint,
+//! and any other waits for the host, as it would on a direct connection. Once an attempt has **failed**,
+//! [`Recovery::on_failure`] takes the first of these that applies:
+//!
+//! ```text
+//! nothing was sent, and its session's node may return  --> Session --------------------------------+
+//! the rule has another backend, and this one is spent  --> fail over                               |
+//! nothing was sent, and all endpoints are cut off      --> Outage ------------ new retries --------+
+//! the retry policy allows it                           --> Backoff --> Capacity, if overloaded ----+--> NoPrimary --> attempt
+//! the service may be changing its primary              --> Switchover -------- new retries --------+   (if none is healthy)
+//! its node restarts                                    --> Restart ----------- new retries --------+
+//! otherwise                                            --> give up
+//! ```
+
+mod mesh_view;
+#[cfg(test)]
+mod simulation;
+#[cfg(test)]
+mod tests;
+#[cfg(test)]
+mod world;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rand::Rng;
+use starling_proto::error_code::Processed;
+use starling_proto::{Endpoint, EndpointKey, ErrorCode, LinkState, Priority, SpiffeId};
+
+pub use self::mesh_view::{MeshView, OtherBackend};
+use crate::{
+    Availability, Cluster, Deadline, Entry, FailedAttempt, FailureCause, Outcome, Pick, PickError, PickOptions,
+    RetryDecision, RetryPolicy, RetryState, Session,
+};
+
+/// All limits, apart from `mesh.outage_grace`. The deadline of the call ends each wait too.
+pub mod limits {
+    use std::time::Duration;
+
+    /// Maximum wait for a node that restarts.
+    pub const RESTART: Duration = Duration::from_secs(5);
+    /// Maximum wait for the next primary.
+    pub const SWITCHOVER: Duration = Duration::from_secs(5);
+    /// Maximum wait of a session for a silent node.
+    pub const SESSION: Duration = Duration::from_secs(2);
+    /// Maximum wait for capacity before one attempt.
+    pub const CAPACITY: Duration = Duration::from_secs(1);
+    /// Time that a suspended connection gets to recover after another one has reached its node.
+    pub const RESUMPTION: Duration = Duration::from_secs(1);
+    /// Time after the start of this node in which it may not have reached the others yet.
+    pub const START_PERIOD: Duration = Duration::from_secs(10);
+    /// Minimum pause before another attempt at a node that stops or starts.
+    pub const MIN_PAUSE: Duration = Duration::from_millis(50);
+    /// Interval for what can recover without an announcement: a primary, a circuit breaker, the retry budget.
+    pub const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+    /// The same for capacity, which each finished request frees.
+    pub const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+}
+
+/// What a call may repeat.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CallKind {
+    /// A request that may run twice at the same time, such as a GET.
+    Safe,
+    /// A request that may run again once its attempt has certainly ended, such as a PUT.
+    Idempotent,
+    /// A request that must not run twice, such as a POST.
+    NonIdempotent,
+    /// A TCP connection. It sends nothing until it is accepted.
+    Connection,
+    /// A UDP flow. It waits for no outage and no session, because its datagrams would be stale.
+    Flow,
+}
+
+impl CallKind {
+    /// The kind of a request with this method.
+    #[must_use]
+    pub fn of_request(method: &str, policy: &RetryPolicy) -> Self {
+        if policy.may_run_twice(method) {
+            Self::Safe
+        } else if policy.is_repeatable_method(method) {
+            Self::Idempotent
+        } else {
+            Self::NonIdempotent
+        }
+    }
+
+    const fn is_stream(self) -> bool {
+        matches!(self, Self::Connection | Self::Flow)
+    }
+}
+
+/// The properties of a call that decide how it recovers.
+#[derive(Debug)]
+pub struct CallProfile {
+    /// What it may repeat.
+    pub kind: CallKind,
+    /// When the client made it.
+    pub started: Instant,
+    /// Binds it to an endpoint.
+    pub session: Option<Session>,
+    /// It names one instance.
+    pub is_pinned: bool,
+    /// Its priority under overload.
+    pub priority: Priority,
+    /// `None`: no other backend could take it when this one was chosen.
+    pub failover: Option<Failover>,
+}
+
+/// Lets a request go to another backend if its program was not reached, hangs, or its node was lost.
+#[derive(Debug, Clone, Copy)]
+pub struct Failover {
+    /// The request tests a backend that has failed before, so it leaves after any failure.
+    pub is_probe: bool,
+}
+
+/// How an attempt has failed, before any of its response was forwarded.
+#[derive(Debug, Clone, Copy)]
+pub struct AttemptFailure<'a> {
+    /// The endpoint that was tried.
+    pub endpoint: &'a EndpointKey,
+    /// The error or response.
+    pub cause: FailureCause,
+    /// All that the client has sent can be sent again.
+    pub can_replay: bool,
+    /// The request was sent to a host that may only be paused.
+    pub may_resume: bool,
+}
+
+/// The inputs of one decision.
+#[derive(Debug)]
+pub struct Situation<'s, M> {
+    /// The endpoints of the call. A decision may replace them with the current ones.
+    pub cluster: &'s mut Arc<Cluster>,
+    /// The rest of the mesh.
+    pub mesh: &'s M,
+    /// The deadline that the client or the route has set, if any.
+    pub deadline: Deadline,
+    /// The time.
+    pub now: Instant,
+}
+
+/// What a call does next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Step {
+    /// Try the endpoint that [`Recovery::pick`] returns.
+    Attempt,
+    /// Call [`Recovery::poll`] at this time, and before it after each change of the [`MeshView`].
+    Wait(WaitFor, Instant),
+    /// Go to another backend of the rule.
+    FailOver,
+    /// Report an error to the client.
+    GiveUp(FinalError),
+}
+
+/// The reason for a wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WaitFor {
+    /// The backoff of a retry.
+    Backoff,
+    /// An endpoint that is not overloaded. Only some calls may wait: see [`Recovery::on_queue_full`].
+    Capacity,
+    /// The node that holds the session.
+    Session,
+    /// The end of an outage. Only some calls may wait.
+    Outage,
+    /// A node that restarts.
+    Restart,
+    /// The next primary.
+    Switchover,
+}
+
+/// What the client is told.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FinalError {
+    /// The error or response of the last attempt.
+    LastFailure,
+    /// `connect-timeout`, with the address of one of the nodes.
+    Unreachable(SocketAddr),
+    /// `no-endpoint`.
+    NoPrimary,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum State {
+    Attempting,
+    Backoff { until: Instant, is_overloaded: bool },
+    Capacity { until: Instant },
+    Session { not_before: Instant },
+    Outage,
+    Restart { not_before: Instant, until: Instant },
+    Switchover { retry_at: Instant, until: Instant },
+    NoPrimary { until: Instant },
+}
+
+/// The attempts and waits of one call at one backend.
+#[derive(Debug)]
+pub struct Recovery {
+    call: CallProfile,
+    retries: RetryState,
+    state: State,
+    /// When the call got its endpoints, or its last outage ended.
+    resumed: Instant,
+    /// When it first ran out of retries in a restart or switchover. All of those waits share one limit.
+    held_since: Option<Instant>,
+    restart_pause: Duration,
+    outages: Outages,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outages {
+    Awaited,
+    /// The running attempt has waited in one.
+    Seen,
+    NotAwaited,
+}
+
+impl Recovery {
+    /// The state before the first attempt.
+    #[must_use]
+    #[inline]
+    pub fn new(call: CallProfile, policy: RetryPolicy, now: Instant) -> Self {
+        Self {
+            outages: if call.kind == CallKind::Flow { Outages::NotAwaited } else { Outages::Awaited },
+            call,
+            retries: RetryState::new(policy),
+            state: State::Attempting,
+            resumed: now,
+            held_since: None,
+            restart_pause: limits::MIN_PAUSE,
+        }
+    }
+
+    /// The call.
+    #[must_use]
+    pub const fn call(&self) -> &CallProfile {
+        &self.call
+    }
+
+    /// Its attempts so far.
+    #[must_use]
+    pub const fn retries(&self) -> &RetryState {
+        &self.retries
+    }
+
+    /// The deadline of its retries. Those of a stream always have one, which excludes the time in an outage.
+    #[must_use]
+    pub fn deadline(&self, declared: Deadline) -> Deadline {
+        let needs_default = self.call.kind.is_stream() && declared.at().is_none();
+        if needs_default { Deadline::default_from(self.resumed) } else { declared }
+    }
+
+    /// False if [`Self::start`] would certainly return [`Step::Attempt`].
+    #[must_use]
+    #[inline]
+    pub fn may_wait_first(&self, cluster: &Cluster) -> bool {
+        self.call.session.is_some() || lacks_primary(cluster)
+    }
+
+    /// The first step.
+    pub fn start(&mut self, at: &mut Situation<'_, impl MeshView>) -> Step {
+        if self.session_wait(at).is_some() {
+            return self.enter(State::Session { not_before: at.now }, at);
+        }
+        self.attempt(at)
+    }
+
+    /// Chooses the endpoint of the next attempt. A session keeps its own until it has waited long enough.
+    ///
+    /// # Errors
+    /// If the service has no endpoint to try.
+    #[inline]
+    pub fn pick(
+        &self,
+        cluster: &Cluster,
+        mesh: &impl MeshView,
+        rng: &mut impl Rng,
+        now: Instant,
+    ) -> Result<Pick, PickError> {
+        // A call that can be retried is preferred to test an endpoint that has failed before.
+        let may_probe = self.call.kind != CallKind::NonIdempotent && self.allows_retries();
+        let options = PickOptions { exclude: self.retries.excluded(), may_probe };
+
+        let own = self.call.session.as_ref().and_then(|session| {
+            let is_unreachable = |endpoint: &Endpoint| mesh.peer(endpoint, now).is_unreachable();
+            cluster.pick_for_session(session, options, is_unreachable, |own| is_lost(own, mesh, now), now)
+        });
+        own.map_or_else(|| cluster.pick(options, |endpoint| mesh.reachability(endpoint, now), rng, now), Ok)
+    }
+
+    /// What the next attempt of a request does if its node falls silent.
+    #[inline]
+    pub fn on_loss(&self, can_replay: impl FnOnce() -> bool, is_try_timeout_off: impl FnOnce() -> bool) -> OnLoss {
+        match self.call.failover {
+            _ if self.call.kind != CallKind::Safe || !self.allows_retries() || !can_replay() => OnLoss::Wait,
+            None if self.retries.attempt_number() >= self.retries.policy().retries => OnLoss::Wait,
+            Some(_) if self.call.is_pinned => OnLoss::Move,
+            _ if self.call.session.is_some() && !is_try_timeout_off() => OnLoss::MoveSession,
+            _ => OnLoss::MoveIfPossible,
+        }
+    }
+
+    /// The step after a failed attempt.
+    pub fn on_failure(
+        &mut self,
+        failure: AttemptFailure<'_>,
+        at: &mut Situation<'_, impl MeshView>,
+        rng: &mut impl Rng,
+    ) -> Step {
+        // A PUT that a paused host completes after its retry would overwrite later writes.
+        if failure.may_resume && self.call.kind == CallKind::Idempotent {
+            self.call.kind = CallKind::NonIdempotent;
+        }
+
+        let error = failure.cause.error();
+        let is_network_error = error.is_some_and(is_caused_by_network);
+        let is_unsent = self.call.kind.is_stream() || (failure.cause.is_unprocessed() && failure.can_replay);
+
+        // Gossip tells a moment later whether a draining node restarts or leaves.
+        if is_unsent && error == Some(ErrorCode::Draining) && self.session_limit(at).is_some() {
+            return self.enter(State::Session { not_before: at.now + limits::MIN_PAUSE }, at);
+        }
+        if is_unsent && is_network_error && self.session_wait(at).is_some() {
+            return self.enter(State::Session { not_before: at.now }, at);
+        }
+
+        let may_fail_over = self.may_fail_over(failure);
+        if may_fail_over && (self.is_probe() || !self.has_untried_endpoint(failure.endpoint, at)) {
+            return Step::FailOver;
+        }
+
+        if (is_network_error || error == Some(ErrorCode::TryTimeout)) && !may_fail_over {
+            if is_unsent && self.is_in_outage(at) {
+                self.outages = Outages::Awaited;
+                return self.enter(State::Outage, at);
+            }
+            // Another endpoint may have become the primary during the attempt.
+            at.refresh();
+        }
+
+        match self.retry(failure, at, rng) {
+            Some(backoff) => self.enter(backoff, at),
+            None if may_fail_over => Step::FailOver,
+            None => self.hold(failure, at).map_or(Step::GiveUp(FinalError::LastFailure), |held| self.enter(held, at)),
+        }
+    }
+
+    /// The step after a [wait](Step::Wait).
+    pub fn poll(&mut self, at: &mut Situation<'_, impl MeshView>) -> Step {
+        let now = at.now;
+        let deadline = self.deadline(at.deadline);
+        let wait = |reason, until| pending(until, deadline, now).map(|until| Step::Wait(reason, until));
+
+        match self.state {
+            State::Attempting => Step::Attempt,
+
+            State::Backoff { until, is_overloaded } => wait(WaitFor::Backoff, until).unwrap_or_else(|| {
+                let until = now + (deadline.remaining(now) / 2).min(limits::CAPACITY);
+                if is_overloaded { self.enter(State::Capacity { until }, at) } else { self.attempt(at) }
+            }),
+
+            State::Capacity { until } => {
+                let is_full = !at.cluster.has_spare_capacity(self.retries.excluded(), self.call.priority, now);
+                let next_check = until.min(now + limits::CAPACITY_CHECK_INTERVAL);
+                wait(WaitFor::Capacity, next_check).filter(|_| is_full).unwrap_or_else(|| self.attempt(at))
+            }
+
+            State::Session { not_before } => {
+                at.refresh();
+                let waiting = wait(WaitFor::Session, not_before);
+                waiting.or_else(|| wait(WaitFor::Session, self.session_wait(at)?)).unwrap_or_else(|| self.attempt(at))
+            }
+
+            State::Outage => {
+                let Some(awaited) = at.mesh.cut_off_endpoint(at.cluster.version(), now) else {
+                    at.refresh();
+                    self.resumed = now;
+                    return self.start_over(at);
+                };
+
+                let other_backend = at.mesh.other_backend();
+                match outage_wait(&awaited, self.call.started, at.deadline.at(), at.mesh, now) {
+                    _ if other_backend == OtherBackend::Usable => Step::FailOver,
+                    None => Step::GiveUp(FinalError::Unreachable(awaited.address)),
+                    Some(until) if other_backend == OtherBackend::None => Step::Wait(WaitFor::Outage, until),
+                    Some(until) => Step::Wait(WaitFor::Outage, until.min(now + limits::RECHECK_INTERVAL)),
+                }
+            }
+
+            State::Restart { not_before, until } => {
+                let is_back = |entry: &Entry| !entry.endpoint().draining && at.mesh.connect(entry.endpoint());
+                if now >= not_before
+                    && let Some(next) = at.successor_with(is_back)
+                {
+                    *at.cluster = next;
+                    return self.start_over(at);
+                }
+
+                let wake_at = if now < not_before { not_before.min(until) } else { until };
+                wait(WaitFor::Restart, wake_at).unwrap_or(Step::GiveUp(FinalError::LastFailure))
+            }
+
+            State::Switchover { retry_at, until } => {
+                let is_due = now >= retry_at && pending(until, deadline, now).is_some();
+                let is_new =
+                    |entry: &Entry| at.cluster.candidates().all(|old| old.endpoint().key != entry.endpoint().key);
+                if let Some(next) = at.successor_with(|entry| is_due || is_new(entry)) {
+                    *at.cluster = next;
+                    return self.start_over(at);
+                }
+
+                let wake_at = if now < retry_at { retry_at.min(until) } else { until };
+                wait(WaitFor::Switchover, wake_at).unwrap_or_else(|| match at.successor_with(|_| true) {
+                    Some(_) => Step::GiveUp(FinalError::LastFailure),
+                    None => Step::GiveUp(FinalError::NoPrimary),
+                })
+            }
+
+            State::NoPrimary { until } => match at.successor_with(|_| true) {
+                Some(next) => {
+                    *at.cluster = next;
+                    self.attempt(at)
+                }
+                None => wait(WaitFor::Switchover, until).unwrap_or(Step::GiveUp(FinalError::NoPrimary)),
+            },
+        }
+    }
+
+    /// The step in place of a wait for capacity or in an outage, if too many calls wait already.
+    pub fn on_queue_full(&mut self, at: &mut Situation<'_, impl MeshView>) -> Step {
+        let is_outage = matches!(self.state, State::Outage);
+        match is_outage.then(|| at.mesh.cut_off_endpoint(at.cluster.version(), at.now)).flatten() {
+            Some(awaited) => Step::GiveUp(FinalError::Unreachable(awaited.address)),
+            None => self.attempt(at),
+        }
+    }
+
+    /// Another attempt starts beside the one at `running`. It counts as a retry.
+    pub fn on_parallel_attempt(&mut self, running: EndpointKey) {
+        self.retries.on_parallel_attempt(running);
+    }
+
+    /// Whether a stream that is not accepted yet stays on a silent connection while no other endpoint can be reached.
+    #[must_use]
+    pub fn awaits_outages(&self) -> bool {
+        self.outages != Outages::NotAwaited
+    }
+
+    /// The running attempt of a stream has waited in an outage, so it does not count if it fails.
+    pub fn on_outage(&mut self, mesh: &impl MeshView, now: Instant) {
+        if self.awaits_outages() && now < self.call.started + mesh.outage_grace() {
+            self.outages = Outages::Seen;
+        }
+    }
+
+    /// A stream was accepted. Its replays wait for no outage, which would renew their deadline and retries.
+    pub const fn on_accepted(&mut self) {
+        self.outages = Outages::NotAwaited;
+    }
+
+    fn enter(&mut self, state: State, at: &mut Situation<'_, impl MeshView>) -> Step {
+        self.state = state;
+        self.poll(at)
+    }
+
+    fn attempt(&mut self, at: &mut Situation<'_, impl MeshView>) -> Step {
+        let until = at.now + limits::SWITCHOVER;
+        self.enter(if lacks_primary(at.cluster) { State::NoPrimary { until } } else { State::Attempting }, at)
+    }
+
+    /// Attempts that failed in an outage, a restart or a switchover do not count.
+    fn start_over(&mut self, at: &mut Situation<'_, impl MeshView>) -> Step {
+        self.retries = RetryState::new(*self.retries.policy());
+        self.attempt(at)
+    }
+
+    /// `retries = 0` does not keep a stream from waiting for a restart or a switchover.
+    const fn allows_retries(&self) -> bool {
+        self.call.kind.is_stream() || self.retries.policy().allows_retries()
+    }
+
+    fn is_probe(&self) -> bool {
+        self.call.failover.is_some_and(|failover| failover.is_probe)
+    }
+
+    fn is_in_outage(&self, at: &Situation<'_, impl MeshView>) -> bool {
+        match self.outages {
+            Outages::Seen => true,
+            Outages::NotAwaited => false,
+            Outages::Awaited => {
+                !at.mesh.outage_grace().is_zero() && at.mesh.cut_off_endpoint(at.cluster.version(), at.now).is_some()
+            }
+        }
+    }
+
+    /// A failover is not charged to the retry budget: the program had no work, or the request is one of few probes.
+    fn may_fail_over(&self, failure: AttemptFailure<'_>) -> bool {
+        let error = failure.cause.error();
+        let is_unprocessed = failure.cause.is_unprocessed();
+        let is_unreached = is_unprocessed || error == Some(ErrorCode::ConnectionLost);
+
+        // The load of an overloaded backend must not move to a canary.
+        error.is_none_or(|error| Outcome::from_error(error) == Outcome::Failure)
+            && self.call.failover.is_some_and(|failover| failover.is_probe || is_unreached)
+            && (is_unprocessed || self.call.kind != CallKind::NonIdempotent)
+            && self.allows_retries()
+            && failure.can_replay
+    }
+
+    fn has_untried_endpoint(&self, last: &EndpointKey, at: &Situation<'_, impl MeshView>) -> bool {
+        let is_tried = |endpoint: &Endpoint| endpoint.key == *last || self.retries.excluded().contains(&endpoint.key);
+        at.cluster.availability(is_tried, at.now) == Availability::Usable
+    }
+
+    /// The backoff, if the retry policy and the budget allow a retry.
+    fn retry(
+        &mut self,
+        AttemptFailure { endpoint, cause, can_replay, .. }: AttemptFailure<'_>,
+        at: &Situation<'_, impl MeshView>,
+        rng: &mut impl Rng,
+    ) -> Option<State> {
+        let is_first = self.retries.attempt_number() == 0;
+        let idempotent = self.call.kind != CallKind::NonIdempotent;
+        let failed = FailedAttempt { endpoint, cause, idempotent, body_replayable: can_replay };
+        let decision = self.retries.on_failure(failed, at.cluster, self.deadline(at.deadline), rng, at.now);
+        let RetryDecision::Retry { after, .. } = decision else { return None };
+
+        // The program may only have closed an idle connection, and no other one knows the session.
+        let was_closed = matches!(cause.error(), Some(ErrorCode::UpstreamReset | ErrorCode::UpstreamRefused));
+        if is_first && was_closed && self.call.session.is_some() {
+            self.retries.exclude_none();
+        }
+
+        // The first retry goes to another endpoint at once, since that one may have free capacity. Streams report no load.
+        let is_overloaded = cause == ErrorCode::Overloaded.into() && !after.is_zero() && !self.call.kind.is_stream();
+        Some(State::Backoff { until: at.now + after, is_overloaded })
+    }
+
+    /// The wait of a call without retries left, if a switchover or a restart explains its failure.
+    fn hold(&mut self, failure: AttemptFailure<'_>, at: &Situation<'_, impl MeshView>) -> Option<State> {
+        let now = at.now;
+        let error = failure.cause.error().filter(|_| self.allows_retries() && failure.can_replay)?;
+
+        if at.cluster.may_be_switchover(error) {
+            let until = *self.held_since.get_or_insert(now) + limits::SWITCHOVER;
+            return Some(State::Switchover { retry_at: now + limits::RECHECK_INTERVAL, until });
+        }
+
+        let may_repeat = error.processed() == Processed::No
+            || (error == ErrorCode::ConnectionLost && self.call.kind != CallKind::NonIdempotent);
+        if !may_repeat || !is_caused_by_restart(error, failure.endpoint, at.mesh, now) {
+            return None;
+        }
+
+        // A node that is back may have no program yet. The pauses double, and shrink again towards the end of the wait.
+        let until = *self.held_since.get_or_insert(now) + limits::RESTART;
+        let remaining = pending(until, self.deadline(at.deadline), now)? - now;
+        let pause = self.restart_pause.min(remaining / 2).max(limits::MIN_PAUSE);
+        self.restart_pause = pause * 2;
+        Some(State::Restart { not_before: now + pause, until })
+    }
+
+    /// The end of all waits of its session, unless that has passed. Half of the time is left for another endpoint.
+    fn session_limit(&self, at: &Situation<'_, impl MeshView>) -> Option<Instant> {
+        let CallProfile { kind, started, ref session, is_pinned, .. } = self.call;
+        session.as_ref().filter(|_| !is_pinned && kind != CallKind::Flow)?;
+
+        let available = self.deadline(at.deadline).remaining(started) / 2;
+        Some(started + available.min(limits::RESTART)).filter(|limit| at.now < *limit)
+    }
+
+    /// When to look again, if the endpoint of its session cannot be reached but may be back in a moment.
+    fn session_wait(&self, at: &Situation<'_, impl MeshView>) -> Option<Instant> {
+        let Situation { mesh, now, .. } = *at;
+        let limit = self.session_limit(at)?;
+
+        let restarted = mesh.restarted_endpoints(at.cluster.version());
+        let own = at.cluster.endpoint_of_session(self.call.session.as_ref()?, &restarted)?;
+        let patience_end = end_of_patience(own, mesh, now).filter(|end| now < *end)?;
+
+        let has_departed = restarted.iter().any(|departed| std::ptr::eq(departed, own));
+        let ends = [limit, patience_end, mesh.started() + limits::START_PERIOD];
+        ends.into_iter().filter(|end| now < *end).min().filter(|_| has_departed || !mesh.connect(own))
+    }
+}
+
+impl<M: MeshView> Situation<'_, M> {
+    /// Takes the current endpoints, unless the service has none.
+    fn refresh(&mut self) {
+        if let Some(current) = self.mesh.clusters().successor(self.cluster, self.now) {
+            *self.cluster = Arc::clone(current);
+        }
+    }
+
+    /// The current endpoints, if one that may be chosen is wanted.
+    fn successor_with(&self, is_wanted: impl Fn(&Entry) -> bool) -> Option<Arc<Cluster>> {
+        let clusters = self.mesh.clusters();
+        clusters.successor(self.cluster, self.now).filter(|current| current.candidates().any(is_wanted)).cloned()
+    }
+}
+
+/// What a running request does while its connection is silent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OnLoss {
+    /// It must not be sent again. It fails after `mesh.outage_grace`, or once the process of its node has ended.
+    Wait,
+    /// It leaves a suspended connection once another endpoint or backend is reachable.
+    MoveIfPossible,
+    /// The same, but already when its session has waited long enough.
+    MoveSession,
+    /// It leaves a suspended connection, because another pod of its headless Service is ready.
+    Move,
+}
+
+/// A connection on which nothing arrives.
+#[derive(Debug, Clone, Copy)]
+pub struct Silence<'a> {
+    /// Its peer.
+    pub node: &'a SpiffeId,
+    /// For how long it has been silent.
+    pub duration: Duration,
+    /// Its peer was declared down, or is reached in another way.
+    pub is_suspended: bool,
+}
+
+/// What an attempt on a silent connection does next.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LossStep {
+    /// Ask again at this time, and after each change of the connection or the [`MeshView`].
+    Stay(Option<Instant>),
+    /// End with `connection-lost`.
+    Leave,
+    /// The same, unless the connection responds within [`limits::RESUMPTION`].
+    LeaveUnlessResumed,
+}
+
+impl OnLoss {
+    /// The next step of an attempt at an endpoint of `cluster`.
+    pub fn step(self, silence: Silence<'_>, cluster: &Cluster, mesh: &impl MeshView, now: Instant) -> LossStep {
+        if self == Self::Wait {
+            return LossStep::Stay(None);
+        }
+
+        let is_reachable = |on_same_node: bool| {
+            let is_wanted = |endpoint: &Endpoint| (endpoint.spiffe == *silence.node) == on_same_node;
+            mesh.any_candidate(cluster.version(), |endpoint| is_wanted(endpoint) && mesh.connect(endpoint))
+        };
+        let patience = (self == Self::MoveSession).then(|| limits::SESSION.saturating_sub(silence.duration));
+        if (silence.is_suspended || patience == Some(Duration::ZERO)) && is_reachable(false) {
+            return LossStep::Leave;
+        }
+
+        // The retry budget may be all that keeps an attempt from starting beside this one.
+        let mut needs_recheck = cluster.budget().remaining(now) == 0;
+        if silence.is_suspended {
+            let other_backend = mesh.other_backend();
+            if self == Self::Move || other_backend == OtherBackend::Usable {
+                return LossStep::Leave;
+            }
+            // If the whole node is back, the request must not run there a second time.
+            if is_reachable(true) {
+                return LossStep::LeaveUnlessResumed;
+            }
+            needs_recheck |= other_backend == OtherBackend::Unusable;
+        }
+
+        let timers = [patience.filter(|left| !left.is_zero()), needs_recheck.then_some(limits::RECHECK_INTERVAL)];
+        LossStep::Stay(timers.into_iter().flatten().min().map(|delay| now + delay))
+    }
+}
+
+/// Until when a call that began at `started` waits for `awaited`, which [is cut off](MeshView::cut_off_endpoint). `None`: it
+/// gives up. A call may have to wait before it has endpoints, and thus before it has a [`Recovery`].
+pub fn outage_wait(
+    awaited: &Endpoint,
+    started: Instant,
+    deadline: Option<Instant>,
+    mesh: &impl MeshView,
+    now: Instant,
+) -> Option<Instant> {
+    // An outage must not delay the end of this node, but a peer that restarts too is back in seconds.
+    if mesh.is_stopping() && !mesh.peer(awaited, now).is_restarting {
+        return None;
+    }
+
+    let end_of_grace = started + mesh.outage_grace();
+    Some(deadline.map_or(end_of_grace, |deadline| deadline.min(end_of_grace))).filter(|until| now < *until)
+}
+
+/// `until` or the deadline, whichever is earlier, unless that has passed.
+fn pending(until: Instant, deadline: Deadline, now: Instant) -> Option<Instant> {
+    deadline.limited_to(Some(until)).at().filter(|end| now < *end)
+}
+
+#[inline]
+fn lacks_primary(cluster: &Cluster) -> bool {
+    cluster.is_strict() && cluster.candidates().next().is_none()
+}
+
+const fn is_caused_by_network(error: ErrorCode) -> bool {
+    use ErrorCode::{ConnectFailed, ConnectTimeout, ConnectionLost, ConnectionSilent};
+    matches!(error, ConnectFailed | ConnectTimeout | ConnectionLost | ConnectionSilent)
+}
+
+/// Gossip and connections report a restart in any order: an endpoint may be announced again before the refusal by its
+/// previous process arrives.
+fn is_caused_by_restart(error: ErrorCode, endpoint: &EndpointKey, mesh: &impl MeshView, now: Instant) -> bool {
+    let clusters = mesh.clusters();
+    let Some(running) = clusters.endpoint(endpoint).filter(|known| !known.draining) else {
+        // Its successor would decide the same.
+        return !matches!(error, ErrorCode::Denied | ErrorCode::Quota);
+    };
+
+    let is_restarting = mesh.peer(running, now).is_restarting;
+    match error {
+        ErrorCode::Draining => true,
+        ErrorCode::ConnectFailed | ErrorCode::ConnectTimeout => is_restarting || has_just_started(mesh, now),
+        // After a reboot, the agent may be up before the program.
+        ErrorCode::ConnectionLost | ErrorCode::UpstreamConnect => is_restarting,
+        _ => false,
+    }
+}
+
+fn has_just_started(mesh: &impl MeshView, now: Instant) -> bool {
+    now < mesh.started() + limits::START_PERIOD
+}
+
+/// Whether a session moves to another endpoint, once it has waited. The node is dialed again, so that the session can return.
+fn is_lost(own: &Endpoint, mesh: &impl MeshView, now: Instant) -> bool {
+    let is_given_up = own.restarting || end_of_patience(own, mesh, now).is_some_and(|end| now >= end);
+    is_given_up && !mesh.connect(own)
+}
+
+/// Until when sessions wait if the node of their endpoint is not connected. `None` if it neither restarts nor is cut off.
+fn end_of_patience(own: &Endpoint, mesh: &impl MeshView, now: Instant) -> Option<Instant> {
+    let peer = mesh.peer(own, now);
+
+    // Both nodes may have restarted together, so that this one has missed the announcement.
+    let may_restart = has_just_started(mesh, now) && !peer.is_silent;
+    let patience = if own.restarting || peer.is_restarting || may_restart {
+        limits::RESTART
+    } else if peer.link == LinkState::CutOff {
+        limits::SESSION
+    } else {
+        return None;
+    };
+    Some(peer.unusable_since.unwrap_or(now) + patience)
+}
