@@ -33,7 +33,7 @@ pub(crate) fn explanations(state: &State, service: &Arc<Cluster>) -> impl Iterat
 }
 
 pub(crate) fn is_silent(state: &State, endpoint: &Endpoint) -> bool {
-    state.pools.iter().any(|pool| pool.is_silent(&endpoint.spiffe))
+    state.pools.iter().any(|pool| pool.status(&endpoint.spiffe, Instant::now()).is_silent)
 }
 
 /// Gossip marks the endpoints of a flapping member as unhealthy, whatever their programs do.

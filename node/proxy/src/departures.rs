@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use starling_balancing::recovery::limits;
 use starling_proto::departure::{INSTANCE_TTL, SERVICE_TTL};
 use starling_proto::{Endpoint, EndpointKey, Liveness, MeshName, NodeId, Port, Protocol, ServiceName, Services};
 
@@ -20,6 +21,8 @@ pub(crate) struct Departures {
     drained: BTreeSet<ServiceName>,
     /// One of the last instances of each service that has lost all of them.
     services: BTreeMap<ServiceName, Departed>,
+    /// The times at which calls stop waiting for an instance.
+    expiries: BTreeSet<Instant>,
 }
 
 #[derive(Debug, Clone)]
@@ -59,9 +62,24 @@ impl Departures {
         now: Instant,
     ) {
         self.expire_instances(before, liveness, now);
-        if Arc::ptr_eq(before, after) {
-            return;
+        if !Arc::ptr_eq(before, after) {
+            self.add_differences(before, after, liveness, now);
         }
+
+        let expiry = |departed: &Departed| match departed.reason {
+            Reason::NodeDown => Some(departed.since + self.outage_grace),
+            _ => departed.endpoint.restarting.then(|| departed.since + limits::RESTART),
+        };
+        self.expiries = self.instances.values().flatten().filter_map(expiry).collect();
+    }
+
+    fn add_differences(
+        &mut self,
+        before: &Services,
+        after: &Services,
+        liveness: &dyn Fn(NodeId) -> Option<Liveness>,
+        now: Instant,
+    ) {
         self.services.retain(|_, last| last.is_within(SERVICE_TTL, now));
 
         let departed = |endpoint: &Endpoint| {
@@ -73,7 +91,7 @@ impl Departures {
             Departed { endpoint: endpoint.clone(), reason, since: now }
         };
 
-        for (service, endpoints) in before.iter() {
+        for (service, endpoints) in before {
             let remaining: &[Endpoint] = match after.get(service) {
                 Some(same) if Arc::ptr_eq(same, endpoints) => continue,
                 Some(changed) => changed,
@@ -151,21 +169,25 @@ impl Departures {
             .map(move |departed| port_or_default(&departed.endpoint, port))
     }
 
-    /// The endpoints of a port that have left within `period` because their agent restarts.
+    /// The endpoints of a port that have just left because their agent restarts.
     pub(crate) fn restarted(
         &self,
         service: &ServiceName,
         port: u16,
-        period: Duration,
         now: Instant,
     ) -> impl Iterator<Item = &Endpoint> {
-        self.within(service, period, now)
+        self.within(service, limits::RESTART, now)
             .filter(|departed| departed.endpoint.restarting)
             .map(move |departed| port_or_default(&departed.endpoint, port))
     }
 
-    pub(crate) fn has_down(&self) -> bool {
-        self.instances.values().flatten().any(|departed| departed.reason == Reason::NodeDown)
+    /// The next time after `since` at which the result of [`Self::down`] or [`Self::restarted`] changes by itself.
+    pub(crate) fn next_expiry(&self, since: Instant) -> Option<Instant> {
+        self.expiries.range(since..).next().copied()
+    }
+
+    pub(crate) fn down_count(&self) -> usize {
+        self.instances.values().flatten().filter(|departed| departed.reason == Reason::NodeDown).count()
     }
 
     pub(crate) fn has_restarted(&self) -> bool {
@@ -254,10 +276,10 @@ mod tests {
 
         let withdrawn = after_losing(endpoint("db", 1), UP, now);
         assert_eq!(withdrawn.still_running(&db(), now), [endpoint("db", 1)]);
-        assert!(withdrawn.still_running(&db(), now + INSTANCE_TTL).is_empty() && !withdrawn.has_down());
+        assert!(withdrawn.still_running(&db(), now + INSTANCE_TTL).is_empty() && withdrawn.down_count() == 0);
 
         let drained = after_losing(Endpoint { draining: true, ..endpoint("db", 1) }, DOWN, now);
-        assert!(drained.still_running(&db(), now).is_empty() && !drained.has_down());
+        assert!(drained.still_running(&db(), now).is_empty() && drained.down_count() == 0);
     }
 
     #[test]
@@ -271,7 +293,7 @@ mod tests {
             let mut departures = after_losing(endpoint("db", 1), DOWN, now);
             departures.update(&empty, &empty, &|_| liveness, now + age);
 
-            assert_eq!(departures.has_down(), is_awaited);
+            assert_eq!(departures.down_count() > 0, is_awaited);
             assert_eq!(departures.down(&db(), 80, now + age).next().is_some(), is_awaited);
         }
     }
@@ -283,9 +305,9 @@ mod tests {
         let mut departures = after_losing(endpoint("db", 1), DOWN, now);
 
         departures.update(&Arc::default(), &back, &|_| UP, now);
-        assert!(departures.has_down());
+        assert_eq!(departures.down_count(), 1);
 
         departures.update(&back, &back, &|_| UP, now);
-        assert!(!departures.has_down());
+        assert_eq!(departures.down_count(), 0);
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
@@ -27,8 +27,6 @@ use crate::shared_routes::SharedRoutes;
 
 /// Maximum time after the start in which requests wait for a service, while the catalog is still loading.
 const LOADING_TIMEOUT: Duration = Duration::from_secs(30);
-/// Interval at which a waiting call looks for a working connection.
-pub(crate) const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// What this node knows about the services of the mesh.
 pub struct Discovery {
@@ -50,19 +48,10 @@ pub struct Discovery {
     services: watch::Sender<Arc<Services>>,
     departures: Mutex<Departures>,
     /// Spares requests the lock of `departures` while all nodes are up.
-    has_down_endpoints: AtomicBool,
+    down_endpoints: AtomicUsize,
     /// The same for sessions, while no agent restarts.
     has_restarted_endpoints: AtomicBool,
     is_loading: AtomicBool,
-}
-
-/// What can end the wait for an endpoint.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum WakeOn {
-    /// A change of the services or routes.
-    Catalog,
-    /// Also a connection that works again.
-    Connection,
 }
 
 impl Discovery {
@@ -83,7 +72,7 @@ impl Discovery {
             outage_grace: config.mesh.outage_grace,
             services: watch::Sender::default(),
             departures: Mutex::new(Departures::new(config.mesh.outage_grace)),
-            has_down_endpoints: AtomicBool::new(false),
+            down_endpoints: AtomicUsize::new(0),
             has_restarted_endpoints: AtomicBool::new(false),
             is_loading: AtomicBool::new(false),
         }
@@ -94,7 +83,7 @@ impl Discovery {
         Arc::clone(&self.services.borrow())
     }
 
-    /// Notifies when the services or routes change, and when the catalog has loaded.
+    /// Notifies when the services or routes change, when the catalog has loaded, and when a node that is down will not return.
     pub fn subscribe(&self) -> watch::Receiver<Arc<Services>> {
         self.services.subscribe()
     }
@@ -105,13 +94,16 @@ impl Discovery {
 
         let mut departures = self.departures.lock();
         departures.update(&before, &services, liveness, Instant::now());
-        self.has_down_endpoints.store(departures.has_down(), Relaxed);
+        let down = departures.down_count();
+        let has_fewer_down = down < self.down_endpoints.swap(down, Relaxed);
         self.has_restarted_endpoints.store(departures.has_restarted(), Relaxed);
         drop(departures);
 
         // Most views only change the load of members.
         if !Arc::ptr_eq(&before, &services) {
             self.publish(services);
+        } else if has_fewer_down {
+            self.services.send_modify(|_| {});
         }
     }
 
@@ -165,12 +157,7 @@ impl Discovery {
         if Instant::now() >= until {
             return Err(failure);
         }
-        Box::pin(self.wait_for_endpoint(WakeOn::Catalog, until, || known().ok())).await.ok_or(failure)
-    }
-
-    /// The endpoints that `earlier` has now, or else `earlier` itself.
-    pub(crate) fn current(&self, earlier: &Arc<Cluster>) -> Arc<Cluster> {
-        Arc::clone(self.clusters.load().successor(earlier, Instant::now()).unwrap_or(earlier))
+        Box::pin(self.wait_for_endpoint(until, || known().ok())).await.ok_or(failure)
     }
 
     fn return_deadline(&self, name: &MeshName) -> Instant {
@@ -244,7 +231,7 @@ impl Discovery {
     /// Waits until a service is known, or the first join has loaded all others.
     pub async fn wait_while_loading(&self, is_known: impl Fn() -> bool) {
         let is_settled = || (is_known() || !self.is_loading.load(Relaxed)).then_some(());
-        self.wait_for_endpoint(WakeOn::Catalog, self.started + LOADING_TIMEOUT, is_settled).await;
+        self.wait_for_endpoint(self.started + LOADING_TIMEOUT, is_settled).await;
     }
 
     /// Does no node offer this service, and only a route defines it?
@@ -261,7 +248,7 @@ impl Discovery {
     }
 
     pub(crate) fn has_down_endpoints(&self) -> bool {
-        self.has_down_endpoints.load(Relaxed)
+        self.down_endpoints.load(Relaxed) > 0
     }
 
     /// An endpoint that a call to `to` could use if its node returned.
@@ -278,12 +265,12 @@ impl Discovery {
     }
 
     /// See [`Departures::restarted`].
-    pub(crate) fn restarted_endpoints(&self, to: &Destination, period: Duration) -> Vec<Endpoint> {
+    pub(crate) fn restarted_endpoints(&self, to: &Destination) -> Vec<Endpoint> {
         if !self.has_restarted_endpoints.load(Relaxed) {
             return Vec::new();
         }
 
-        self.departures.lock().restarted(&to.service, to.port, period, Instant::now()).cloned().collect()
+        self.departures.lock().restarted(&to.service, to.port, Instant::now()).cloned().collect()
     }
 
     /// See [`Departures::drained_at`].
@@ -291,53 +278,20 @@ impl Discovery {
         self.departures.lock().drained_at(address, Instant::now())
     }
 
-    /// Waits until `find` returns something, or `until` has passed.
-    pub(crate) async fn wait_for_endpoint<T>(
-        &self,
-        wake_on: WakeOn,
-        until: Instant,
-        find: impl FnMut() -> Option<T>,
-    ) -> Option<T> {
-        wait_for(self.subscribe(), wake_on, until.into(), find).await
+    /// See [`Departures::next_expiry`].
+    pub(crate) fn next_expiry(&self, since: Instant) -> Option<Instant> {
+        self.departures.lock().next_expiry(since)
     }
-}
 
-async fn wait_for<T>(
-    mut services: watch::Receiver<Arc<Services>>,
-    wake_on: WakeOn,
-    until: tokio::time::Instant,
-    mut find: impl FnMut() -> Option<T>,
-) -> Option<T> {
-    loop {
-        let now = tokio::time::Instant::now();
-        if now >= until {
-            return find();
+    /// Waits until `find` returns something for the catalog, or `until` has passed.
+    pub(crate) async fn wait_for_endpoint<T>(&self, until: Instant, mut find: impl FnMut() -> Option<T>) -> Option<T> {
+        let mut services = self.subscribe();
+        loop {
+            let found = find();
+            if found.is_some() || Instant::now() >= until {
+                return found;
+            }
+            let _ = tokio::time::timeout_at(until.into(), services.changed()).await;
         }
-        if let Some(found) = find() {
-            return Some(found);
-        }
-
-        let next_check = match wake_on {
-            WakeOn::Catalog => until,
-            WakeOn::Connection => until.min(now + CONNECTION_CHECK_INTERVAL),
-        };
-        let _ = tokio::time::timeout_at(next_check, services.changed()).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use tokio::time::Instant;
-
-    use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn endpoint_that_returns_just_before_the_deadline_is_found() {
-        let services = watch::Sender::default();
-        let until = Instant::now() + Duration::from_secs(1);
-        let returns_at = until - CONNECTION_CHECK_INTERVAL / 2;
-
-        let find = || (Instant::now() >= returns_at).then_some(());
-        assert!(wait_for(services.subscribe(), WakeOn::Connection, until, find).await.is_some());
     }
 }

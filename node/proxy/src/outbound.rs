@@ -1,5 +1,6 @@
 //! Connections of local programs and of clients outside the mesh, and the requests that they send to services.
 
+mod abandonment;
 mod attempts;
 mod call;
 mod caller;
@@ -16,7 +17,7 @@ mod http1_reader;
 mod http2;
 pub(crate) mod listener;
 mod listener_config;
-mod outage;
+mod mesh;
 mod passthrough;
 mod pod_ip;
 mod primary_watch;
@@ -27,14 +28,13 @@ mod resume;
 mod routed;
 mod select;
 mod session;
-mod session_wait;
 mod socks5;
 mod stage;
-mod switchover;
 mod tcp;
 mod tcp_delay;
 mod time_limits;
 pub(crate) mod udp;
+mod waits;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

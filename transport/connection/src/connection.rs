@@ -32,8 +32,6 @@ const PRESENTED_TTL: Duration = Duration::from_hours(1);
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 /// A packet that the peer has sent is expected within this many round trips.
 const IN_FLIGHT_ROUND_TRIPS: u32 = 3;
-/// Interval at which [`Connection::lost`] checks a silent connection.
-const SUSPENSION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A connection to a peer with a valid certificate. Cheap to clone. It closes when the last clone and the last half of
 /// its streams are dropped.
@@ -67,7 +65,7 @@ impl Connection {
             outstanding: AtomicUsize::new(0),
             streams: AtomicUsize::new(0),
             silent: AtomicBool::new(false),
-            became_silent: Notify::new(),
+            outage_changed: Notify::new(),
             outage: Mutex::default(),
             dialed_from: OnceLock::new(),
             probing_port: tokio::sync::Mutex::default(),
@@ -283,11 +281,11 @@ impl Connection {
     /// Waits until the connection is silent. It may recover later, see [`Self::is_silent`].
     pub async fn silent(&self) {
         loop {
-            let became_silent = self.0.became_silent.notified();
+            let outage_changed = self.0.outage_changed.notified();
             if self.is_silent() {
                 return;
             }
-            became_silent.await;
+            outage_changed.await;
         }
     }
 
@@ -306,6 +304,7 @@ impl Connection {
     /// [`Limits::outage_grace`](crate::Limits::outage_grace).
     pub(crate) fn suspend(&self) {
         self.0.outage.lock().suspend();
+        self.0.outage_changed.notify_waiters();
         self.0.expire_outage();
     }
 
@@ -314,17 +313,21 @@ impl Connection {
         self.0.outage.lock().is_suspended()
     }
 
-    /// Whether it is [suspended](Self::is_suspended), or has been silent for `patience`.
-    pub fn is_lost(&self, patience: Duration) -> bool {
-        self.is_suspended() || self.silent_for() >= patience
+    /// Completes when the connection falls silent, is suspended or recovers, at any time after this call.
+    pub fn outage_changed(&self) -> impl Future<Output = ()> {
+        self.0.outage_changed.notified()
     }
 
-    /// Waits until the connection [is lost](Self::is_lost).
+    /// Waits until the connection is [suspended](Self::is_suspended), or has been silent for `patience`.
     pub async fn lost(&self, patience: Duration) {
-        self.silent().await;
-        while !self.is_lost(patience) {
-            tokio::time::sleep(SUSPENSION_CHECK_INTERVAL).await;
+        loop {
             self.silent().await;
+            let changed = self.outage_changed();
+            let remaining = patience.saturating_sub(self.silent_for());
+            if self.is_suspended() || remaining.is_zero() {
+                return;
+            }
+            let _ = tokio::time::timeout(remaining, changed).await;
         }
     }
 
@@ -349,7 +352,11 @@ impl Connection {
             if self.is_silent()
                 && Box::pin(outage::is_port_closed(*local, self.remote_address(), seen.path_rtt())).await
             {
-                self.0.outage.lock().on_port_closed(Instant::now());
+                let mut outage = self.0.outage.lock();
+                outage.on_port_closed(Instant::now());
+                if outage.is_peer_gone() {
+                    self.0.outage_changed.notify_waiters();
+                }
             }
         }
     }
@@ -462,7 +469,7 @@ pub(crate) struct ConnectionInner {
     /// Streams whose receiving half exists.
     streams: AtomicUsize,
     silent: AtomicBool,
-    became_silent: Notify,
+    outage_changed: Notify,
     outage: Mutex<OutageState>,
     /// The local address of a dialed QUIC connection.
     dialed_from: OnceLock<IpAddr>,
@@ -513,8 +520,9 @@ impl ConnectionInner {
         let grace = self.monitor.get().map_or(Duration::ZERO, |monitor| monitor.outage_grace);
 
         let mut outage = self.outage.lock();
-        if outage.silent_for(now) >= MIN_IDLE_TIMEOUT {
+        if outage.silent_for(now) >= MIN_IDLE_TIMEOUT && !outage.is_suspended() {
             outage.suspend();
+            self.outage_changed.notify_waiters();
         }
 
         if outage.is_suspended() && (!self.carries_traffic() || outage.silent_for(now) >= grace) {
@@ -526,9 +534,7 @@ impl ConnectionInner {
     pub(crate) fn set_silent(&self, silent: bool) {
         self.outage.lock().set_silent(silent, Instant::now());
         self.silent.store(silent, Ordering::Relaxed);
-        if silent {
-            self.became_silent.notify_waiters();
-        }
+        self.outage_changed.notify_waiters();
     }
 
     /// Ends silence detection after idle time, unless a request has just begun. Returns true in that case.

@@ -12,12 +12,12 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use rand::RngExt;
 use starling_proto::duration::whole_millis;
-use starling_proto::{ErrorCode, SpiffeId};
+use starling_proto::{ErrorCode, PeerStatus, SpiffeId};
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use self::extra::ExtraConnections;
-use self::state::{Output, PoolLookup, PoolState, PooledConnection, SILENT_CLOSE_DELAY};
+use self::state::{DialError, Output, PoolLookup, PoolState, PooledConnection, SILENT_CLOSE_DELAY};
 use crate::dial_backoff::DialBackoff;
 use crate::{Alpn, CloseReason, ConnectError, Connection, Dialer, PoolTarget, TransportProtocol};
 
@@ -44,6 +44,7 @@ impl ConnectionPool {
             connect_timeout: AtomicU64::new(whole_millis(connect_timeout)),
             wake: Notify::new(),
             changed: Notify::new(),
+            status_changed: watch::Sender::default(),
             connected_peers: watch::channel(Arc::new(BTreeSet::new())).0,
             extra: ExtraConnections::default(),
             down_peers: Mutex::default(),
@@ -90,12 +91,16 @@ impl ConnectionPool {
 
     /// Like [`Self::connection`], but returns `None` instead of waiting; a dial is started.
     pub fn try_connection(&self, target: &PoolTarget) -> Option<Result<Connection, ConnectError>> {
-        let answer = self.0.shared.state.lock().handle_request(&target.spiffe, target.address, Instant::now());
-        match answer {
+        let now = Instant::now();
+        let mut state = self.0.shared.state.lock();
+        match state.handle_request(&target.spiffe, target.address, now) {
             PoolLookup::Ready(connection) => Some(Ok(connection)),
             PoolLookup::Failed(error) => Some(Err(error)),
             PoolLookup::Wait => {
-                self.0.shared.wake.notify_one();
+                // Each turn of the driver wakes the callers that wait, so they would otherwise keep each other busy.
+                if state.is_dial_due(&target.spiffe, now) {
+                    self.0.shared.wake.notify_one();
+                }
                 None
             }
         }
@@ -136,19 +141,8 @@ impl ConnectionPool {
         self.0.shared.wake.notify_one();
     }
 
-    /// Has this peer shut down or started in the last seconds? A peer at its connection limit counts too, since it refuses
-    /// connections in the same way.
-    pub fn is_restarting(&self, spiffe: &SpiffeId) -> bool {
-        self.0.shared.state.lock().is_restarting(spiffe, Instant::now())
-    }
-
-    /// Are all connections to this peer silent? Then another endpoint should be chosen.
-    pub fn is_silent(&self, spiffe: &SpiffeId) -> bool {
-        self.0.shared.state.lock().is_silent(spiffe)
-    }
-
     /// Checks whether the connections to this peer still work, as if a request were outstanding: membership suspects
-    /// the peer, and an idle connection shows nothing. The result appears in [`ConnectionPool::is_silent`] and
+    /// the peer, and an idle connection shows nothing. The result appears in [`ConnectionPool::status`] and
     /// [`ConnectionPool::connected_peers`]. Call it on the worker thread's runtime.
     pub fn probe(&self, spiffe: &SpiffeId) {
         self.0.shared.probe(spiffe);
@@ -163,29 +157,14 @@ impl ConnectionPool {
         *self.0.shared.down_peers.lock() = down;
     }
 
-    /// Would a request to this peer have to wait, because all its connections are silent or draining, or none exists
-    /// yet? False for a peer that was never requested.
-    pub fn is_unusable(&self, spiffe: &SpiffeId) -> bool {
-        self.0.shared.state.lock().is_unusable(spiffe)
+    /// Whether this peer can be reached.
+    pub fn status(&self, spiffe: &SpiffeId, now: Instant) -> PeerStatus {
+        self.0.shared.state.lock().status(spiffe, now)
     }
 
-    /// Is the peer silent, or has the last dial failed?
-    pub fn is_unreachable(&self, spiffe: &SpiffeId, now: Instant) -> bool {
-        self.0.shared.state.lock().is_unreachable(spiffe, now)
-    }
-
-    /// Whether nothing arrives from the peer. False if it refuses connections, and during the first dial.
-    pub fn is_cut_off(&self, spiffe: &SpiffeId) -> bool {
-        let state = self.0.shared.state.lock();
-        match state.dial_error(spiffe) {
-            Some(error) => matches!(error, ConnectError::Timeout(_) | ConnectError::Address { .. }),
-            None => state.is_silent(spiffe),
-        }
-    }
-
-    /// Time since the last connection to this peer worked.
-    pub fn unusable_for(&self, spiffe: &SpiffeId, now: Instant) -> Duration {
-        self.0.shared.state.lock().unusable_for(spiffe, now)
+    /// Notifies when the [status](Self::status) of any peer changes.
+    pub fn status_changes(&self) -> watch::Receiver<()> {
+        self.0.shared.status_changed.subscribe()
     }
 
     /// Peers with a working connection, whenever that changes.
@@ -218,6 +197,7 @@ struct Shared {
     wake: Notify,
     /// A dial has ended, or a connection changed.
     changed: Notify,
+    status_changed: watch::Sender<()>,
     connected_peers: watch::Sender<Arc<BTreeSet<SpiffeId>>>,
     extra: ExtraConnections,
     /// Peers that membership reports as down.
@@ -272,7 +252,7 @@ impl Shared {
         let mut connected = Arc::clone(&changes.borrow_and_update());
         while changes.changed().await.is_ok() {
             let before = std::mem::replace(&mut connected, Arc::clone(&changes.borrow_and_update()));
-            if !before.difference(&connected).any(|lost| self.state.lock().is_silent(lost)) {
+            if !before.difference(&connected).any(|lost| self.state.lock().status(lost, Instant::now()).is_silent) {
                 continue;
             }
 
@@ -338,18 +318,24 @@ impl Driver {
         let mut paths = shared.dialer.udp_reachability().subscribe();
         let mut renewals = shared.dialer.tls().renewals();
         loop {
-            let (outputs, timeout) = {
+            let (outputs, has_changed, timeout) = {
+                let now = Instant::now();
                 let mut state = shared.state.lock();
-                (state.poll_outputs(Instant::now()), state.poll_timeout())
+                (state.poll_outputs(now), state.poll_changes(now), state.poll_timeout())
             };
             for output in outputs {
                 self.perform(output);
             }
             shared.publish();
+            if has_changed {
+                shared.status_changed.send_replace(());
+            }
+
             let timeout = timeout.map(tokio::time::Instant::from_std);
             tokio::select! {
                 () = shared.wake.notified() => {}
-                Ok(()) = silence.changed() => {}
+                // A caller may have seen a silence that is over before the next turn.
+                Ok(()) = silence.changed() => shared.status_changed.send_replace(()),
                 Ok(()) = paths.changed() => {
                     let by_tcp = Arc::clone(&paths.borrow_and_update());
                     shared.state.lock().handle_udp_reachability(|address| by_tcp.contains_key(&address), Instant::now());
@@ -476,6 +462,12 @@ impl PooledConnection for Connection {
 
     fn is_tcp_fallback(&self) -> bool {
         Self::is_tcp_fallback(self)
+    }
+}
+
+impl DialError for ConnectError {
+    fn is_unanswered(&self) -> bool {
+        matches!(self, Self::Timeout(_) | Self::Address { .. })
     }
 }
 

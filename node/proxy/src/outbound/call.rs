@@ -10,8 +10,9 @@ use http::request::Parts;
 use http::{HeaderName, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
+use starling_balancing::recovery::{CallKind, CallProfile, Failover, OtherBackend, Recovery};
 use starling_balancing::{
-    Cluster, Deadline, Outcome, RetryPolicy, RetryState, RoutePolicy, parse_grpc_timeout, parse_timeout,
+    Cluster, Deadline, Outcome, RetryPolicy, RoutePolicy, parse_grpc_timeout, parse_timeout,
 };
 use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
@@ -25,7 +26,6 @@ use starling_telemetry::{BodyKind, Hop, InheritedContext, InheritedDeadline, Req
 use crate::outbound::attempts::{Attempts, NoResponse};
 use crate::outbound::charges::Charges;
 use crate::outbound::exchange::{AttemptResponse, OutboundRequest};
-use crate::outbound::failover::Failover;
 use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::request_body::{ReplayBody, RequestBody};
 use crate::outbound::request_head::{HeadOptions, RequestHeadBuilder};
@@ -63,7 +63,7 @@ pub(super) struct Target<'t> {
     pub(super) settings: Option<&'t RouteSettings>,
     pub(super) failover: Option<Failover>,
     /// Whether another backend of that rule can serve now.
-    pub(super) has_other_backend: &'t (dyn Fn() -> bool + Sync),
+    pub(super) other_backend: &'t (dyn Fn() -> OtherBackend + Sync),
     /// A copy for a mirror adds nothing to the retry budget, and counts in no quota.
     pub(super) is_mirrored: bool,
 }
@@ -71,7 +71,7 @@ pub(super) struct Target<'t> {
 impl<'t> Target<'t> {
     /// All instances of a service.
     pub(super) const fn service(to: &'t Destination, cluster: Arc<Cluster>) -> Self {
-        Self { to, cluster, settings: None, failover: None, has_other_backend: &|| false, is_mirrored: false }
+        Self { to, cluster, settings: None, failover: None, other_backend: &|| OtherBackend::None, is_mirrored: false }
     }
 }
 
@@ -202,7 +202,7 @@ impl<'c> Call<'c> {
     /// Sends the request to endpoints of the target until it has a response.
     pub(super) async fn forward(
         &self,
-        Target { to, cluster, settings, failover, has_other_backend, is_mirrored }: Target<'_>,
+        Target { to, cluster, settings, failover, other_backend, is_mirrored }: Target<'_>,
         parts: &Parts,
         body: Option<ReplayBody<RequestBody>>,
         observer: RequestObserver,
@@ -216,7 +216,7 @@ impl<'c> Call<'c> {
         if options.authenticates_connection {
             caller.authenticated.begin(&mut *context.rng());
         }
-        let RequestOptions { timeout, deadline, inherited_deadline, attempt_timeout, retry_state, priority, .. } =
+        let RequestOptions { timeout, deadline, inherited_deadline, attempt_timeout, retry, priority, .. } =
             options;
         if !cluster.throttle(priority).admit(&mut *context.rng(), started) {
             return error(observer, &throttled(&to.service));
@@ -246,7 +246,7 @@ impl<'c> Call<'c> {
         let request = OutboundRequest {
             context,
             to,
-            has_other_backend,
+            other_backend,
             head,
             body,
             time_limits: TimeLimits::new(timeout, deadline, inherited_deadline, attempt_timeout),
@@ -258,7 +258,9 @@ impl<'c> Call<'c> {
             silent_attempts: AtomicU32::new(0),
             charges: &self.charges,
         };
-        let mut attempts = Attempts::new(&request, cluster, retry_state, session, failover, started);
+        let kind = CallKind::of_request(request.head.method(), &retry);
+        let profile = CallProfile { kind, started, session, is_pinned: to.pin.is_some(), priority, failover };
+        let mut attempts = Attempts::new(&request, cluster, Recovery::new(profile, retry, started));
         match attempts.run().await {
             Ok(response) => {
                 let (cluster, endpoint) = (attempts.into_cluster(), Arc::clone(response.pick.endpoint()));
@@ -292,7 +294,7 @@ struct RequestOptions {
     deadline: Deadline,
     inherited_deadline: Option<InheritedDeadline>,
     attempt_timeout: Option<Duration>,
-    retry_state: RetryState,
+    retry: RetryPolicy,
     /// `None`: the client declares none.
     declared_priority: Option<Priority>,
     priority: Priority,
@@ -351,7 +353,7 @@ impl RequestOptions {
             deadline,
             inherited_deadline: None,
             attempt_timeout: None,
-            retry_state: RetryState::new(retry),
+            retry,
             declared_priority,
             priority,
             authenticates_connection: credentials

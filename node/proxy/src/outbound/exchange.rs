@@ -10,26 +10,25 @@ use std::time::{Duration, Instant};
 use futures_util::FutureExt;
 use http::header::RETRY_AFTER;
 use parking_lot::Mutex;
+use starling_balancing::recovery::{LossStep, OnLoss, OtherBackend, Silence, limits};
 use starling_balancing::{Cluster, Deadline, Outcome, Pick, RetryPolicy};
 use starling_connection::{CloseReason, Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
 use starling_http::bulk_prediction::{BulkPrediction, MIN_LARGE_BYTES};
 use starling_http::{Failure, headers};
 use starling_proto::hop_header::EncodeHeader;
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, EndpointKey, ErrorCode, frame};
+use starling_proto::{EndpointKey, ErrorCode, frame};
 use starling_telemetry::{InheritedDeadline, RequestObserver};
 
-use crate::discovery::CONNECTION_CHECK_INTERVAL;
 use crate::outbound::charges::Charges;
 use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendBodyError, send_body};
 use crate::outbound::request_head::{RemainingMillis, RequestHeadBuilder};
 use crate::outbound::response::InterimResponses;
-use crate::outbound::session_wait::SESSION_WAIT;
+use crate::outbound::mesh::Mesh;
+use crate::outbound::waits::Changes;
 use crate::outbound::time_limits::TimeLimits;
-use crate::outbound::{Context, Destination, outage, select};
+use crate::outbound::{Context, Destination, select};
 
-/// Time that a suspended connection gets to recover after another one has reached its node.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Apache reports its timeout as 502, while the work behind it goes on. One second is the least that it can be set to.
 const MIN_GATEWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -37,7 +36,7 @@ const MIN_GATEWAY_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct OutboundRequest<'c> {
     pub(super) context: &'c Arc<Context>,
     pub(super) to: &'c Destination,
-    pub(super) has_other_backend: &'c (dyn Fn() -> bool + Sync),
+    pub(super) other_backend: &'c (dyn Fn() -> OtherBackend + Sync),
     pub(super) head: RequestHeadBuilder<'c>,
     /// `None`: the request has no body.
     pub(super) body: Option<ReplayBody<RequestBody>>,
@@ -73,19 +72,6 @@ pub(super) struct Attempt {
     pub(super) on_loss: OnLoss,
 }
 
-/// What an attempt does when its connection is suspended.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum OnLoss {
-    /// The request must not be sent again.
-    Wait,
-    /// It ends once another endpoint or backend is reachable.
-    MoveIfPossible,
-    /// The same, but already when its session has waited long enough.
-    MoveSession,
-    /// Another pod of its headless Service is ready.
-    Move,
-}
-
 /// The head of a response, with both directions of its stream.
 struct ResponseStart {
     head: v1::ResponseHead,
@@ -94,7 +80,16 @@ struct ResponseStart {
     remaining_body: Option<BodyTransfer>,
 }
 
-impl OutboundRequest<'_> {
+impl<'c> OutboundRequest<'c> {
+    pub(super) fn mesh(&self) -> Mesh<'c> {
+        Mesh { context: self.context, to: self.to, other_backend: self.other_backend }
+    }
+
+    /// Whether all of the body that was read can be sent again.
+    pub(super) fn can_replay(&self) -> bool {
+        self.body.as_ref().is_none_or(ReplayBody::is_replayable)
+    }
+
     /// Whether the client has sent the whole body, and it was forwarded.
     fn is_fully_sent(&self) -> bool {
         self.body.is_none() || self.time_limits.sent_at.get().is_some()
@@ -182,33 +177,29 @@ impl OutboundRequest<'_> {
         Err(AttemptError { may_resume: was_sent && connection.is_suspended(), ..error(failure) })
     }
 
-    /// Reports the silence of an attempt's connection. Returns once that is suspended, and the request can go elsewhere.
+    /// Reports the silence of an attempt's connection. Returns once the request can go elsewhere.
     async fn leave_lost_node(&self, connection: &Connection, number: u32, cluster: &Cluster, on_loss: OnLoss) {
-        let is_reachable = |on_same_node: bool| {
-            let is_wanted = |endpoint: &Endpoint| (endpoint.spiffe == connection.peer().spiffe) == on_same_node;
-            outage::is_reachable(self.context, self.to, cluster.version(), is_wanted)
-        };
-        let patience = if on_loss == OnLoss::MoveSession { SESSION_WAIT } else { Duration::MAX };
+        let mut changes = Changes::new(self.context);
 
-        while self.body.as_ref().is_none_or(ReplayBody::is_replayable) {
+        loop {
             connection.silent().await;
+            if !self.can_replay() {
+                break;
+            }
             self.silent_attempts.fetch_or(attempt_bit(number), Relaxed);
 
-            if connection.is_lost(patience) && is_reachable(false) {
-                return;
+            let changed = connection.outage_changed();
+            let node = &connection.peer().spiffe;
+            let silence = Silence { node, duration: connection.silent_for(), is_suspended: connection.is_suspended() };
+            let until = match on_loss.step(silence, cluster, &self.mesh(), Instant::now()) {
+                LossStep::Stay(until) => until,
+                LossStep::LeaveUnlessResumed if connection.responds_within(limits::RESUMPTION).await => continue,
+                LossStep::Leave | LossStep::LeaveUnlessResumed => return,
+            };
+            tokio::select! {
+                () = changed => {}
+                () = changes.next(until) => {}
             }
-            if connection.is_suspended() {
-                if on_loss == OnLoss::Move || (self.has_other_backend)() {
-                    return;
-                }
-
-                // If the whole node is back, the request must not run there a second time.
-                if is_reachable(true) && !connection.responds_within(RECOVERY_TIMEOUT).await {
-                    return;
-                }
-            }
-
-            tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
         }
 
         pending::<()>().await;

@@ -1,7 +1,8 @@
-//! When a request leaves its backend for another backend of its rule.
+//! When a request leaves a backend that hangs for another backend of its rule.
 
 use std::time::{Duration, Instant};
 
+use starling_balancing::recovery::Failover;
 use starling_balancing::{Availability, CircuitBreakerState, Cluster, Entry};
 use starling_proto::Endpoint;
 
@@ -10,45 +11,36 @@ use crate::outbound::Context;
 /// Interval at which a waiting request checks whether its backend hangs.
 pub(super) const HANG_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Lets a request go to another backend if its program was not reached, hangs, or its node was lost.
-#[derive(Clone, Copy)]
-pub(super) struct Failover {
-    /// The request tests a backend that has failed before, so it leaves after any failure.
-    pub(super) is_probe: bool,
-}
-
-impl Failover {
-    /// Whether to give up the attempts that wait at the endpoints `waiting` of `backend`, if another backend can serve.
-    ///
-    /// Slowness is no reason: backends are not interchangeable, and a standby would answer each long poll. The backend
-    /// must be one that gets no new requests either. Impatient clients can open its circuit breaker, so that counts only
-    /// with a `try_timeout`.
-    pub(super) fn leaves<'e>(
-        self,
-        context: &Context,
-        backend: &Cluster,
-        mut waiting: impl Iterator<Item = &'e Entry>,
-    ) -> bool {
-        let now = Instant::now();
-        let is_unreachable = |endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now);
-        let has_try_timeout = try_timeout(context, backend).is_some();
-        let hangs = |entry: &Entry| {
-            // A slow probe must be able to succeed, or the circuit breaker would never close.
-            let is_ejected = !self.is_probe && backend.snapshot(entry, now).breaker != CircuitBreakerState::Closed;
-            ignores_health_checks(context, entry.endpoint())
-                || is_unreachable(entry.endpoint())
-                || (has_try_timeout && is_ejected && !backend.is_responsive(entry, now))
-        };
-        if !waiting.all(hangs) {
-            return false;
-        }
-
-        let clusters = context.state.discovery.clusters.load();
-        let current = clusters.successor(backend, now);
-        let can_serve =
-            current.is_some_and(|current| current.availability(is_unreachable, now) == Availability::Usable);
-        !can_serve
+/// Whether to give up the attempts that wait at the endpoints `waiting` of `backend`, if another backend can serve.
+///
+/// Slowness is no reason: backends are not interchangeable, and a standby would answer each long poll. The backend
+/// must be one that gets no new requests either. Impatient clients can open its circuit breaker, so that counts only
+/// with a `try_timeout`.
+pub(super) fn leaves<'e>(
+    failover: Failover,
+    context: &Context,
+    backend: &Cluster,
+    mut waiting: impl Iterator<Item = &'e Entry>,
+) -> bool {
+    let now = Instant::now();
+    let is_unreachable = |endpoint: &Endpoint| context.pool.status(&endpoint.spiffe, now).is_unreachable();
+    let has_try_timeout = try_timeout(context, backend).is_some();
+    let hangs = |entry: &Entry| {
+        // A slow probe must be able to succeed, or the circuit breaker would never close.
+        let is_ejected = !failover.is_probe && backend.snapshot(entry, now).breaker != CircuitBreakerState::Closed;
+        ignores_health_checks(context, entry.endpoint())
+            || is_unreachable(entry.endpoint())
+            || (has_try_timeout && is_ejected && !backend.is_responsive(entry, now))
+    };
+    if !waiting.all(hangs) {
+        return false;
     }
+
+    let clusters = context.state.discovery.clusters.load();
+    let current = clusters.successor(backend, now);
+    let can_serve =
+        current.is_some_and(|current| current.availability(is_unreachable, now) == Availability::Usable);
+    !can_serve
 }
 
 /// The `try_timeout` that a user has set for calls to this cluster. It may be "off".

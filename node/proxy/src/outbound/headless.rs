@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use http::request::Parts;
 use rand::seq::IteratorRandom;
+use starling_balancing::recovery::Failover;
 use starling_balancing::{Cluster, Entry};
 use starling_proto::{Protocol, ServiceName};
 use starling_telemetry::RequestObserver;
 
 use super::call::{Call, Forwarded, Target};
-use super::failover::Failover;
 use super::request_body::{ReplayBody, RequestBody};
 use super::response::ProxyResponse;
 use super::{Destination, pod_ip, request_head};

@@ -2,11 +2,11 @@
 //! tunnels itself.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use starling_balancing::Entry;
 use starling_connection::{ConnectionPool, PoolTarget};
-use starling_proto::{Endpoint, EndpointKey};
+use starling_proto::{Endpoint, EndpointKey, LinkState};
 
 use crate::outbound::Context;
 use crate::state::ProxyState;
@@ -60,14 +60,15 @@ impl PrimaryWatch {
 
     async fn is_reachable(&self) -> bool {
         let is_listed = self.state.discovery.clusters.load().endpoint(&self.endpoint.key).is_some();
-        if !is_listed && self.pool.is_cut_off(&self.endpoint.spiffe) {
+        let is_cut_off = || self.pool.status(&self.endpoint.spiffe, Instant::now()).link == LinkState::CutOff;
+        if !is_listed && is_cut_off() {
             return false;
         }
 
         let target = PoolTarget { spiffe: self.endpoint.spiffe.clone(), address: self.endpoint.address };
         match tokio::time::timeout(PROBE_TIMEOUT, self.pool.connection(&target)).await {
             Ok(Ok(connection)) => connection.responds_within(PROBE_TIMEOUT).await,
-            Ok(Err(_)) => !self.pool.is_cut_off(&target.spiffe),
+            Ok(Err(_)) => !is_cut_off(),
             Err(_) => false,
         }
     }

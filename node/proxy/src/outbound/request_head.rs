@@ -159,10 +159,6 @@ impl<'r> RequestHeadBuilder<'r> {
         exceeds(headers::encoded_len(all)) && exceeds(headers::encoded_len(self.header_lines()))
     }
 
-    pub(super) const fn priority(&self) -> Priority {
-        self.options.priority
-    }
-
     /// What the records of an upgraded connection need after a pause.
     pub(super) fn summary(&self) -> StreamHeader {
         StreamHeader {

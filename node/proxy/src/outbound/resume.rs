@@ -8,6 +8,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use http::{Method, StatusCode};
 use rand::Rng;
+use starling_balancing::recovery::limits;
 use starling_connection::drain::DrainHold;
 use starling_connection::{Connection, PoolTarget};
 use starling_host::half_close;
@@ -16,7 +17,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode, Protocol, ServiceName, frame};
 use starling_telemetry::{BodyKind, Direction, Peer, RequestObserver, RequestRecord};
 
-use crate::discovery::CONNECTION_CHECK_INTERVAL;
+use crate::outbound::waits::Changes;
 use crate::outbound::detect::guard::Guard;
 use crate::outbound::primary_watch::{self, PrimaryWatch};
 use crate::outbound::tcp_delay::{Delayed, TcpFaults};
@@ -145,13 +146,19 @@ impl<'c> ResumedTunnel<'c> {
         }
 
         let Context { state, pool, .. } = &**self.context;
+        let mut changes = Changes::new(self.context);
         loop {
             if let Some(endpoint) = state.discovery.clusters.load().endpoint(&self.key) {
                 self.peer.address = endpoint.address;
             }
 
             match pool.connection(&self.peer).await {
-                Ok(_) if state.drain.is_closing() => {}
+                Ok(_) if state.drain.is_closing() => {
+                    // If this node ends, the tunnel is parked.
+                    if !state.drain.clone().reopened().await {
+                        return std::future::pending().await;
+                    }
+                }
                 Ok(connection) => {
                     // Without a stream, the connection is full or closed, and the pool replaces it.
                     let Some(stream) = connection.open().now_or_never() else { continue };
@@ -165,11 +172,12 @@ impl<'c> ResumedTunnel<'c> {
                             response => return response.map(|hop| (hop, drain_hold)),
                         }
                     }
+                    drop((connection, drain_hold));
+                    tokio::time::sleep(limits::MIN_PAUSE).await;
                 }
                 Err(_) if self.end.to_primary && !primary_watch::is_alone(state, &self.key) => return Err(superseded()),
-                Err(_) => {}
+                Err(_) => changes.next(None).await,
             }
-            tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
         }
     }
 

@@ -14,6 +14,7 @@ use std::time::Instant;
 use http::header::{COOKIE, HOST};
 use http::request::Parts;
 use http::{HeaderValue, Uri};
+use starling_balancing::recovery::{Failover, OtherBackend};
 use starling_balancing::{Availability, Cluster, Clusters, KeyHash, endpoint_tag, is_idempotent};
 use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
@@ -29,9 +30,7 @@ pub(super) use self::outage::wait_out_outage;
 use self::own_response::OwnResponse;
 pub(super) use self::parent_policy::deny;
 use self::user_key::UserKey;
-use crate::discovery::WakeOn;
 use crate::outbound::call::{Call, Forwarded, Target, replayable};
-use crate::outbound::failover::Failover;
 use crate::outbound::headless::HeadlessCall;
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::OriginalTarget;
@@ -264,13 +263,17 @@ impl<'r> RoutedRequest<'r> {
     }
 
     /// Whether a failover from the backend with this index would lead to one that can serve.
-    fn has_other_backend(&self, parts: &Parts, index: usize) -> bool {
+    fn other_backend(&self, parts: &Parts, index: usize) -> OtherBackend {
+        if !self.rule.has_failover {
+            return OtherBackend::None;
+        }
+
         let now = Instant::now();
-        let is_unreachable = |endpoint: &Endpoint| self.call.context.pool.is_unreachable(&endpoint.spiffe, now);
-        self.rule.has_failover
-            && self.choose(parts, Some(index)).is_ok_and(|other| {
-                other.index != index && other.cluster.availability(is_unreachable, now) == Availability::Usable
-            })
+        let is_unreachable = |endpoint: &Endpoint| self.call.context.pool.status(&endpoint.spiffe, now).is_unreachable();
+        let is_usable = self.choose(parts, Some(index)).is_ok_and(|other| {
+            other.index != index && other.cluster.availability(is_unreachable, now) == Availability::Usable
+        });
+        if is_usable { OtherBackend::Usable } else { OtherBackend::Unusable }
     }
 
     fn choose_among(
@@ -294,7 +297,7 @@ impl<'r> RoutedRequest<'r> {
             caller: caller.source.as_ref(),
             clusters,
             parent_cluster,
-            is_unreachable: &|endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now),
+            is_unreachable: &|endpoint: &Endpoint| context.pool.status(&endpoint.spiffe, now).is_unreachable(),
             key: user.map(|user| self.route.sticky_key(user)).or(trace.map(StickyKey::Release)),
             version: self
                 .version_of_session(clusters, parent_cluster, parts, now)
@@ -363,7 +366,7 @@ impl<'r> RoutedRequest<'r> {
             }
         };
         let choose = || self.choose(parts, failed).ok();
-        if let Some(choice) = state.discovery.wait_for_endpoint(WakeOn::Catalog, until, choose).await {
+        if let Some(choice) = state.discovery.wait_for_endpoint(until, choose).await {
             return Ok(choice);
         }
         let parent = &self.call.to.service;
@@ -432,7 +435,7 @@ impl<'r> RoutedRequest<'r> {
             if let Some(unread) = unread.take() {
                 body = replayable(unread, &mut observer);
             }
-            let has_other_backend = || self.has_other_backend(parts, index);
+            let other_backend = || self.other_backend(parts, index);
             let failover = may_fail_over.then_some(Failover { is_probe });
             let settings = (rule.has_settings || to.service != call.to.service).then_some(&rule.settings);
             let target = Target {
@@ -440,7 +443,7 @@ impl<'r> RoutedRequest<'r> {
                 cluster,
                 settings,
                 failover,
-                has_other_backend: &has_other_backend,
+                other_backend: &other_backend,
                 is_mirrored: false,
             };
             match call.forward(target, changed.as_deref().unwrap_or(parts), body.clone(), observer).await {

@@ -1,72 +1,19 @@
-//! Selects an endpoint and the connection to its node, and waits for a node that restarts.
+//! Gets the connection and the stream to an endpoint, and reads what its node says about itself.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use starling_balancing::{Cluster, DownstreamRetryRate, Entry, Pick, PickOptions, Reachability, Session};
+use starling_balancing::{Cluster, DownstreamRetryRate, Pick};
 use starling_connection::{ConnectError, Connection, PoolTarget, RecvHalf, SendHalf, TransportProtocol};
 use starling_http::Failure;
-use starling_proto::error_code::Processed;
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, EndpointKey, ErrorCode};
+use starling_proto::{Endpoint, ErrorCode};
 
-use crate::discovery::WakeOn;
-use crate::outbound::{Caller, Context, Destination, outage, session_wait, switchover};
+use crate::outbound::{Caller, Context, Destination};
 
 /// Minimum age of a connection before it is replaced because its certificate does not name the service.
 const MIN_REPLACEMENT_AGE: Duration = Duration::from_secs(1);
-
-/// Maximum time that a request waits for a restarting node.
-pub(super) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time after the start of this node in which it may not have reached the others yet.
-const START_PERIOD: Duration = Duration::from_secs(10);
-/// Minimum time before the next attempt. It doubles each time: a node that is back may have no program yet.
-pub(super) const MIN_ATTEMPT_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Chooses an endpoint. Those whose connection is silent, or whose node was unreachable just now, are avoided while there are
-/// others. A session waits for its endpoint instead, since the others do not know it, but only for some seconds.
-///
-/// `may_probe`: the request can be retried if it fails, so it is preferred to test an endpoint that failed before.
-pub(super) fn pick(
-    context: &Context,
-    cluster: &Cluster,
-    session: Option<&Session>,
-    exclude: &[EndpointKey],
-    may_probe: bool,
-    now: Instant,
-) -> Result<Pick, Failure> {
-    let options = PickOptions { exclude, may_probe };
-    if let Some(pick) = session.and_then(|session| pick_for_session(context, cluster, session, options, now)) {
-        return Ok(pick);
-    }
-
-    let reachability = |Endpoint { spiffe, .. }: &Endpoint| {
-        if !context.pool.is_unusable(spiffe) {
-            Reachability::Reachable
-        } else if context.pool.is_unreachable(spiffe, now) || context.pool.is_restarting(spiffe) {
-            Reachability::Unreachable
-        } else {
-            Reachability::Connecting
-        }
-    };
-    let picked = cluster.pick(options, reachability, &mut context.rng(), now);
-    picked.map_err(|error| Failure::new(error.code(), error.to_string()))
-}
-
-/// When many hosts fail together, membership and circuit breakers take long to find them all.
-fn pick_for_session(
-    context: &Context,
-    cluster: &Cluster,
-    session: &Session,
-    options: PickOptions<'_>,
-    now: Instant,
-) -> Option<Pick> {
-    let is_unreachable = |endpoint: &Endpoint| context.pool.is_unreachable(&endpoint.spiffe, now);
-    let is_lost = |endpoint: &Endpoint| session_wait::is_lost(context, endpoint, now);
-    cluster.pick_for_session(session, options, is_unreachable, is_lost, now)
-}
 
 /// Applies the limits of a confined container or the network policies of a pod. Returns the `caller_pod` of the stream header.
 #[inline]
@@ -214,90 +161,4 @@ pub(super) async fn sleep_until(until: Option<Instant>) {
         Some(until) => tokio::time::sleep_until(until.into()).await,
         None => std::future::pending().await,
     }
-}
-
-/// A request that may be sent again waits for its node to restart, if no other node serves it meanwhile. After a restart
-/// of this node it waits until the others are reached. Has no cost until all attempts have failed.
-#[derive(Debug, Default)]
-pub(super) struct ReconnectWait {
-    until: Option<Instant>,
-    /// Number of waits so far.
-    count: u32,
-}
-
-impl ReconnectWait {
-    /// Waits until the successor of `cluster` can be reached. `endpoint` is that of the last attempt.
-    ///
-    /// # Errors
-    /// `failure`, if the request must not be sent again, if no restart or switchover explains the failure, or if no
-    /// endpoint is back in time.
-    pub(super) async fn wait(
-        &mut self,
-        context: &Context,
-        endpoint: &EndpointKey,
-        cluster: &Cluster,
-        failure: Failure,
-        is_repeatable: bool,
-        deadline: Option<Instant>,
-    ) -> Result<Arc<Cluster>, Failure> {
-        if cluster.may_be_switchover(failure.code) {
-            let until = *self.until.get_or_insert_with(|| switchover::end_of_wait(deadline));
-            return switchover::wait_after_failure(&context.state.discovery, cluster, failure, until).await;
-        }
-
-        let may_resend =
-            failure.code.processed() == Processed::No || (is_repeatable && failure.code == ErrorCode::ConnectionLost);
-        if !may_resend || !is_caused_by_restart(context, endpoint, failure.code) {
-            return Err(failure);
-        }
-        let until = *self.until.get_or_insert_with(|| {
-            let longest = Instant::now() + RECONNECT_TIMEOUT;
-            deadline.map_or(longest, |deadline| deadline.min(longest))
-        });
-        let next_attempt = Instant::now() + MIN_ATTEMPT_INTERVAL * 2_u32.saturating_pow(self.count);
-        sleep_until(Some(next_attempt.min(until))).await;
-        self.count += 1;
-        if Instant::now() >= until {
-            return Err(failure);
-        }
-
-        let find = || reachable(context, cluster);
-        context.state.discovery.wait_for_endpoint(WakeOn::Connection, until, find).await.ok_or(failure)
-    }
-}
-
-/// Gossip and connections report a restart in any order: an endpoint may be announced again before the refusal by its
-/// previous process arrives.
-fn is_caused_by_restart(context: &Context, endpoint: &EndpointKey, error: ErrorCode) -> bool {
-    let clusters = context.state.discovery.clusters.load();
-    let Some(running) = clusters.endpoint(endpoint).filter(|known| !known.draining) else {
-        // Its successor would decide the same.
-        return !matches!(error, ErrorCode::Denied | ErrorCode::Quota);
-    };
-
-    match error {
-        ErrorCode::Draining => true,
-        ErrorCode::ConnectFailed | ErrorCode::ConnectTimeout => {
-            has_just_started(context, Instant::now()) || context.pool.is_restarting(&running.spiffe)
-        }
-        // After a reboot, the agent may be up before the program.
-        ErrorCode::ConnectionLost | ErrorCode::UpstreamConnect => context.pool.is_restarting(&running.spiffe),
-        _ => false,
-    }
-}
-
-pub(super) fn has_just_started(context: &Context, now: Instant) -> bool {
-    now < context.state.discovery.started + START_PERIOD
-}
-
-/// The service, if a node that offers it, and does not stop, is connected.
-fn reachable(context: &Context, earlier: &Cluster) -> Option<Arc<Cluster>> {
-    let clusters = context.state.discovery.clusters.load();
-    let cluster = Arc::clone(clusters.successor(earlier, Instant::now())?);
-    let is_reached = cluster
-        .candidates()
-        .map(Entry::endpoint)
-        .filter(|endpoint| !endpoint.draining)
-        .any(|endpoint| outage::try_connect(context, endpoint));
-    is_reached.then_some(cluster)
 }

@@ -5,33 +5,30 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use crate::discovery::CONNECTION_CHECK_INTERVAL;
 use crate::relay::{Hop, MAX_REPLAY_BYTES, Relay, Replay, Side, Sink, Source, http2_ends, record_end, stream_ends};
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use http::HeaderMap;
 use rand::Rng;
-use starling_balancing::{
-    Cluster, DEFAULT_DEADLINE, Deadline, FailedAttempt, Outcome, Pick, RetryDecision, RetryState, Session,
-};
+use starling_balancing::recovery::{AttemptFailure, CallKind, CallProfile, MeshView, Recovery, Step, limits};
+use starling_balancing::{Cluster, Deadline, Outcome, Pick};
 use starling_connection::drain::DrainHold;
 use starling_connection::{Connection, RecvHalf, SendHalf};
 use starling_http::stream::MAX_READ_SIZE;
 use starling_http::{Failure, Stream};
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, ErrorCode, Protocol, RouteSettings, frame};
+use starling_proto::{Endpoint, ErrorCode, Priority, Protocol, frame};
 use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
 use tokio::net::TcpStream;
 
 use crate::outbound::charges::may_be_charged;
 use crate::outbound::detect::guard::Guard;
-use crate::outbound::outage::{self, OutageWait};
+use crate::outbound::mesh::Mesh;
 use crate::outbound::primary_watch::PrimaryWatch;
 use crate::outbound::resume::{self, PausedClient};
-use crate::outbound::select::ReconnectWait;
-use crate::outbound::session_wait::{SESSION_WAIT, SessionWait};
 use crate::outbound::tcp_delay::{Delayed, TcpFaults};
-use crate::outbound::{Caller, Context, Destination, Stage, select, session, switchover};
+use crate::outbound::waits::{self, Changes, Recovering, final_failure, pick_failure};
+use crate::outbound::{Caller, Context, Destination, Stage, select, session};
 
 /// Maximum time that an application has to close a connection that was discarded unused.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -59,9 +56,10 @@ pub(super) async fn open_with(
     let (started, telemetry) = (Instant::now(), &context.state.telemetry);
     let record = caller.record(&to.service, protocol);
 
-    let mut outage_wait = OutageWait::new(context, protocol, started);
     let cluster = async {
-        outage_wait.wait(context, to).await?;
+        if protocol != Protocol::Udp {
+            wait_out_outage(Mesh::new(context, to), started).await?;
+        }
         context.state.discovery.cluster(to, protocol).await
     };
     let cluster = match cluster.await {
@@ -73,10 +71,10 @@ pub(super) async fn open_with(
     };
     let observe = if is_speculative { RequestObserver::tentative } else { RequestObserver::new };
     let mut observer = observe(telemetry, record, started);
-    let mut opener = Opener { is_speculative, ..Opener::new(context, caller, to, &cluster, protocol, outage_wait) };
+    let mut opener = Opener { is_speculative, ..Opener::new(context, caller, to, &cluster, protocol, started) };
     match opener.open(cluster, &mut observer).await {
         Ok(stream) => {
-            let opener = opener.retry_state.policy().repeatable.then(|| Box::new(opener));
+            let opener = opener.recovery.retries().policy().repeatable.then(|| Box::new(opener));
             let faults = Some(TcpFaults {
                 context: Arc::clone(context),
                 caller: caller.source.clone(),
@@ -110,11 +108,9 @@ pub(super) struct Opener {
     is_speculative: bool,
     /// A quota may have charged an earlier attempt.
     is_charged: bool,
-    session: Option<Session>,
+    /// By the timeout of the route.
     deadline: Deadline,
-    retry_state: RetryState,
-    reconnect_wait: ReconnectWait,
-    outage_wait: OutageWait,
+    recovery: Recovery,
 }
 
 impl Opener {
@@ -124,9 +120,20 @@ impl Opener {
         to: &Destination,
         cluster: &Cluster,
         protocol: Protocol,
-        outage_wait: OutageWait,
+        started: Instant,
     ) -> Self {
-        cluster.budget().on_request(Instant::now());
+        let now = Instant::now();
+        cluster.budget().on_request(now);
+
+        let timeout = cluster.policy().timeout.unwrap_or(context.state.settings.load().defaults.timeout);
+        let call = CallProfile {
+            kind: if protocol == Protocol::Udp { CallKind::Flow } else { CallKind::Connection },
+            started,
+            session: session::of_request(context, caller, cluster.split_by(), &HeaderMap::new()),
+            is_pinned: to.pin.is_some(),
+            priority: Priority::Normal,
+            failover: None,
+        };
 
         Self {
             context: Arc::clone(context),
@@ -135,49 +142,34 @@ impl Opener {
             protocol,
             is_speculative: false,
             is_charged: false,
-            session: session::of_request(context, caller, cluster.split_by(), &HeaderMap::new()),
-            deadline: opening_deadline(context, cluster, outage_wait.started()),
-            retry_state: RetryState::new(cluster.policy().retry),
-            reconnect_wait: ReconnectWait::default(),
-            outage_wait,
+            deadline: Deadline::undeclared(timeout, started),
+            recovery: Recovery::new(call, cluster.policy().retry, now),
         }
     }
 
     /// Tries one endpoint after the other until one accepts. No data is sent before that, so none is lost.
     async fn open(&mut self, mut cluster: Arc<Cluster>, observer: &mut RequestObserver) -> Result<OpenStream, Failure> {
-        if let Some(session_wait) = self.session_wait() {
-            session_wait.wait(&mut cluster).await;
+        if self.recovery.may_wait_first(&cluster) {
+            let step = self.recovering(&mut cluster).start();
+            Box::pin(self.carry_out(step, &mut cluster, None)).await?;
         }
 
         loop {
-            if switchover::is_pending(&cluster) {
-                let until = switchover::end_of_wait(self.deadline.at());
-                cluster =
-                    Box::pin(switchover::wait_for_healthy(&self.context.state.discovery, &cluster, until)).await?;
-            }
+            let mesh = Mesh::new(&self.context, &self.to);
+            let pick = self.recovery.pick(&cluster, &mesh, &mut *self.context.rng(), Instant::now());
+            let mut pick = pick.map_err(pick_failure)?;
 
-            let (session, excluded) = (self.session.as_ref(), self.retry_state.excluded());
-            let mut pick = select::pick(&self.context, &cluster, session, excluded, true, Instant::now())?;
             match self.attempt(&cluster, pick.endpoint(), observer).await {
                 Ok((hop, end)) => {
                     pick.on_outcome(Outcome::Success, Instant::now());
-                    // A wait would renew the deadline and the retries, which limit replays.
-                    self.outage_wait.end();
+                    self.recovery.on_accepted();
 
                     let primary = PrimaryWatch::new(&self.context, self.to.pinned(), pick.endpoint());
                     return Ok(OpenStream { hop, pick, primary, end });
                 }
-                Err(failure) => self.prepare_retry(&mut cluster, pick, failure, observer).await?,
+                Err(failure) => Box::pin(self.recover(&mut cluster, pick, failure, observer)).await?,
             }
         }
-    }
-
-    /// UDP flows do not wait: their datagrams would be stale.
-    fn session_wait(&self) -> Option<SessionWait<'_>> {
-        if self.protocol == Protocol::Udp {
-            return None;
-        }
-        SessionWait::new(&self.context, &self.to, self.session.as_ref(), self.outage_wait.started(), self.deadline.at())
     }
 
     /// Opens another stream in place of the one to `pick`, which has failed.
@@ -191,7 +183,7 @@ impl Opener {
         let Ok(mut cluster) = self.context.state.discovery.cluster(&self.to, self.protocol).await else {
             return Err(failure);
         };
-        self.prepare_retry(&mut cluster, pick, failure, observer).await?;
+        self.recover(&mut cluster, pick, failure, observer).await?;
         self.open(cluster, observer).await
     }
 
@@ -202,9 +194,11 @@ impl Opener {
         observer: &mut RequestObserver,
     ) -> Result<(Hop, Box<v1::ClientEnd>), Failure> {
         let mut head = self.stream_head(endpoint);
-        let Self { context, caller, to, session, deadline, retry_state, outage_wait, .. } = self;
+        let Self { context, caller, to, recovery, .. } = self;
+        let deadline = recovery.deadline(self.deadline);
 
-        let has_alternative = session.is_none() && retry_state.has_alternative(&endpoint.key, cluster);
+        let has_alternative =
+            recovery.call().session.is_none() && recovery.retries().has_alternative(&endpoint.key, cluster);
         let connect_timeout =
             || deadline.connect_timeout(has_alternative, context.pool.max_dial_time(), Instant::now());
         let primary = select::connect(context, connect_timeout, endpoint).await?;
@@ -214,19 +208,15 @@ impl Opener {
 
         let defaults = &context.state.settings.load_full().defaults;
         let now = Instant::now();
-        let has_timeout = cluster.policy().timeout.unwrap_or(defaults.timeout) < RouteSettings::NO_TIMEOUT;
-        let last_moment = if has_timeout { deadline.at() } else { Some(now + ACCEPT_TIMEOUT) };
-        let until = retry_state.attempt_deadline(&endpoint.key, cluster, *deadline, defaults.try_timeout, now);
+        let until = recovery.retries().attempt_deadline(&endpoint.key, cluster, deadline, defaults.try_timeout, now);
+        let until = until.or(self.deadline.at()).unwrap_or(now + ACCEPT_TIMEOUT);
         let stream = select::open(context, &mut connection, endpoint, connect_timeout).await?;
 
         let leave = async {
-            // Other endpoints do not know the session.
-            if session.is_some() {
-                connection.lost(SESSION_WAIT).await;
-            }
-            outage_wait.leave(context, to, &connection).await;
+            connection.silent().await;
+            Box::pin(leave_silent_node(recovery, Mesh::new(context, to), &connection)).await;
         };
-        let (hop, tunnel) = open_stream(&head, &connection, stream, endpoint, until.or(last_moment), leave)
+        let (hop, tunnel) = open_stream(&head, &connection, stream, endpoint, until, leave)
             .await
             .inspect_err(|failure| select::note_draining(&primary, failure))?;
 
@@ -235,85 +225,68 @@ impl Opener {
     }
 
     /// Records a failed attempt, and waits until the next one may start. Returns `failure` if there is none.
-    async fn prepare_retry(
+    async fn recover(
         &mut self,
         cluster: &mut Arc<Cluster>,
         pick: Pick,
         failure: Failure,
         observer: &mut RequestObserver,
     ) -> Result<(), Failure> {
-        let (context, endpoint) = (&self.context, Arc::clone(pick.endpoint()));
+        let endpoint = Arc::clone(pick.endpoint());
         let outcome = pick.outcome_of(failure.code);
         pick.finish(outcome, Instant::now());
         observer.on_attempt_failed(&endpoint, failure.code);
         // A speculative connection is charged at its first bytes.
         self.is_charged |= !self.is_speculative && may_be_charged(failure.code);
 
-        if let Some(session_wait) = self.session_wait()
-            && Box::pin(session_wait.wait_after(failure.code, cluster)).await
-        {
-            return Ok(());
-        }
+        let failed =
+            AttemptFailure { endpoint: &endpoint.key, cause: failure.code.into(), can_replay: true, may_resume: false };
+        let source = self.caller.source_path().to_owned();
+        let step = self.recovering(cluster).on_failure(failed, &source);
+        self.carry_out(step, cluster, Some(failure)).await
+    }
 
-        if outage::is_caused_by_network(failure.code) || failure.code == ErrorCode::TryTimeout {
-            // Attempts that failed in an outage do not count.
-            if Box::pin(self.outage_wait.wait(context, &self.to)).await? {
-                *cluster = context.state.discovery.cluster(&self.to, self.protocol).await?;
-                self.deadline = opening_deadline(context, cluster, self.outage_wait.started());
-                self.retry_state = RetryState::new(*self.retry_state.policy());
-                return Ok(());
-            }
-
-            // Another endpoint may have become the primary during the attempt.
-            *cluster = context.state.discovery.current(cluster);
+    /// Returns when the next attempt may start. `last`: the error of the last one.
+    async fn carry_out(&mut self, step: Step, cluster: &mut Arc<Cluster>, last: Option<Failure>) -> Result<(), Failure> {
+        match self.recovering(cluster).wait(step).await {
+            Step::GiveUp(error) => Err(final_failure(error, last)),
+            _ => Ok(()),
         }
+    }
 
-        // The application has received no data, or the route allows it to be processed twice.
-        let failed = FailedAttempt {
-            endpoint: &endpoint.key,
-            cause: failure.code.into(),
-            idempotent: true,
-            body_replayable: true,
-        };
-        let decision = self.retry_state.on_failure(failed, cluster, self.deadline, &mut context.rng(), Instant::now());
-        match decision {
-            RetryDecision::Retry { after, .. } => {
-                context.state.downstream_retries.record(self.caller.source_path(), &self.to.service);
-                if !after.is_zero() {
-                    tokio::time::sleep(after).await;
-                }
-            }
-            RetryDecision::GiveUp(_) => {
-                let waiting =
-                    self.reconnect_wait.wait(context, &endpoint.key, cluster, failure, true, self.deadline.at());
-                *cluster = Box::pin(waiting).await?;
-                self.retry_state = RetryState::new(*self.retry_state.policy());
-            }
-        }
-        Ok(())
+    fn recovering<'r>(&'r mut self, cluster: &'r mut Arc<Cluster>) -> Recovering<'r, impl Fn() -> Deadline> {
+        let deadline = self.deadline;
+        let mesh = Mesh::new(&self.context, &self.to);
+        Recovering { recovery: &mut self.recovery, cluster, mesh, deadline: move || deadline }
     }
 
     /// Returns when `connection` is suspended, if the stream can start again elsewhere.
     async fn replay_due(&self, connection: Connection, counts: &ByteCounts) {
+        let retries = self.recovery.retries();
+        let deadline = self.recovery.deadline(self.deadline);
         let can_replay = || {
             counts.received.load(Ordering::Relaxed) == 0
                 && counts.sent.load(Ordering::Relaxed) <= MAX_REPLAY_BYTES as u64
-                && self.retry_state.attempt_number() < self.retry_state.policy().retries
-                && !self.deadline.is_expired(Instant::now())
+                && retries.attempt_number() < retries.policy().retries
+                && !deadline.is_expired(Instant::now())
         };
 
+        let mesh = Mesh::new(&self.context, &self.to);
+        let mut changes = Changes::new(&self.context);
         while can_replay() {
-            if connection.is_suspended() && outage::is_reachable(&self.context, &self.to, None, |_| true) {
+            if !connection.is_suspended() {
+                tokio::select! {
+                    () = connection.suspended() => {}
+                    () = select::sleep_until(deadline.at()) => {}
+                }
+            } else if mesh.any_candidate(None, |endpoint| mesh.connect(endpoint)) {
                 return;
-            }
-
-            tokio::select! {
-                () = connection.silent() => tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await,
-                () = select::sleep_until(self.deadline.at()) => break,
+            } else {
+                changes.next(deadline.at()).await;
             }
         }
 
-        drop(connection);
+        drop((connection, changes));
         pending::<()>().await;
     }
 
@@ -323,7 +296,7 @@ impl Opener {
             source: self.caller.source_path().to_owned(),
             destination: self.to.service.path().to_owned(),
             destination_port: self.to.port.into(),
-            attempt: self.retry_state.attempt_number(),
+            attempt: self.recovery.retries().attempt_number(),
             instance: endpoint.key.instance,
             relay: self.context.rng().next_u64(),
             resumable: self.caller.is_plain_tcp,
@@ -337,13 +310,39 @@ impl Opener {
     }
 }
 
-/// The retries of a connection are always limited in time, even if requests are not. The default limit excludes waits in an outage.
-fn opening_deadline(context: &Context, cluster: &Cluster, started: Instant) -> Deadline {
-    let timeout = cluster.policy().timeout.unwrap_or(context.state.settings.load().defaults.timeout);
-    if timeout == RouteSettings::NO_TIMEOUT {
-        Deadline::undeclared(DEFAULT_DEADLINE, Instant::now())
-    } else {
-        Deadline::undeclared(timeout, started)
+/// Waits while all endpoints are cut off. Returns whether it has waited.
+async fn wait_out_outage(mesh: Mesh<'_>, started: Instant) -> Result<bool, Failure> {
+    let state = &mesh.context.state;
+    let awaited = || {
+        let endpoint = mesh.cut_off_endpoint(None, Instant::now())?;
+
+        // A service whose nodes are all down has no cluster, so the timeout comes from the endpoint.
+        let local = state.discovery.clusters.load().local_route(&endpoint.key.service).and_then(|route| route.timeout);
+        let timeout = local.or(endpoint.route.timeout).unwrap_or_else(|| state.settings.load().defaults.timeout);
+        Some((endpoint, started.checked_add(timeout)))
+    };
+    waits::wait_out_outage(mesh, started, awaited).await
+}
+
+/// Returns when a stream that is not accepted yet should leave its connection: it is silent, and no outage explains that.
+async fn leave_silent_node(recovery: &mut Recovery, mesh: Mesh<'_>, connection: &Connection) {
+    // Other endpoints do not know the session.
+    if recovery.call().session.is_some() {
+        connection.lost(limits::SESSION).await;
+    }
+
+    while recovery.awaits_outages() {
+        connection.silent().await;
+        let waited = wait_out_outage(mesh, recovery.call().started).await;
+
+        // After an outage, a new connection to the node may work before the old one has fully recovered.
+        let now = Instant::now();
+        if !matches!(waited, Ok(false)) || !mesh.context.pool.status(&connection.peer().spiffe, now).is_unusable() {
+            recovery.on_outage(&mesh, now);
+        }
+        if waited.is_err() || connection.is_silent() {
+            return;
+        }
     }
 }
 
@@ -371,7 +370,7 @@ async fn open_stream(
     connection: &Connection,
     (mut send, mut recv): (SendHalf, RecvHalf),
     endpoint: &Endpoint,
-    attempt_deadline: Option<Instant>,
+    attempt_deadline: Instant,
     leave: impl Future<Output = ()>,
 ) -> Result<(Hop, u64), Failure> {
     // Only the opening counts as an outstanding request, since a connection may be idle for hours.
@@ -391,7 +390,7 @@ async fn open_stream(
         () = leave => {
             Err(Failure::new(ErrorCode::ConnectionSilent, format!("{} fell silent", endpoint.address)))
         }
-        () = select::sleep_until(attempt_deadline) => {
+        () = tokio::time::sleep_until(attempt_deadline.into()) => {
             Err(Failure::new(ErrorCode::TryTimeout, format!("{} did not accept in time", endpoint.address)))
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use starling_proto::{IndexMap, SpiffeId};
+use starling_proto::{IndexMap, LinkState, PeerStatus, SpiffeId};
 
 /// Backoff after the first failed dial; doubles with each failure,
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
@@ -38,7 +38,7 @@ pub(crate) struct PoolState<L, E> {
     retired: Vec<u64>,
 }
 
-impl<L: PooledConnection, E: Clone> PoolState<L, E> {
+impl<L: PooledConnection, E: DialError> PoolState<L, E> {
     pub(crate) fn new(max_dials: usize) -> Self {
         Self { max_dials, peers: IndexMap::default(), dialing: 0, next: 0, retired: Vec::new() }
     }
@@ -227,6 +227,16 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
         outputs
     }
 
+    /// Whether the status of a peer has changed since the last call. Call it after [`Self::poll_outputs`].
+    pub(crate) fn poll_changes(&mut self, now: Instant) -> bool {
+        let mut has_changed = false;
+        for peer in self.peers.values_mut() {
+            let status = peer.status(now);
+            has_changed |= std::mem::replace(&mut peer.announced, status) != status;
+        }
+        has_changed
+    }
+
     /// When to call [`Self::poll_outputs`] again.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         let may_dial = self.dialing < self.max_dials;
@@ -237,39 +247,13 @@ impl<L: PooledConnection, E: Clone> PoolState<L, E> {
         self.peers.iter().filter(|(_, peer)| peer.is_connected()).map(|(spiffe, _)| spiffe)
     }
 
-    /// Would a request to this peer have to wait, because no connection works and a dial is in progress or has failed?
-    pub(crate) fn is_unusable(&self, spiffe: &SpiffeId) -> bool {
-        self.peers.get(spiffe).is_some_and(|peer| !peer.is_usable())
+    pub(crate) fn status(&self, spiffe: &SpiffeId, now: Instant) -> PeerStatus {
+        self.peers.get(spiffe).map(|peer| peer.status(now)).unwrap_or_default()
     }
 
-    /// Is the peer silent, or has the last dial failed? Unlike [`Self::is_unusable`], false during the first dial.
-    pub(crate) fn is_unreachable(&self, spiffe: &SpiffeId, now: Instant) -> bool {
-        self.peers.get(spiffe).filter(|peer| !peer.is_usable()).is_some_and(|peer| match peer.dial {
-            _ if peer.is_silent() => true,
-            Dial::Idle => false,
-            Dial::Dialing { .. } => peer.failures > 0,
-            Dial::Waiting { until, .. } => now < until,
-        })
-    }
-
-    /// Why the last dial failed, if no connection works.
-    pub(crate) fn dial_error(&self, spiffe: &SpiffeId) -> Option<&E> {
-        self.peers.get(spiffe).filter(|peer| !peer.is_usable())?.dial_error.as_ref()
-    }
-
-    /// Time since the last connection to this peer worked.
-    pub(crate) fn unusable_for(&self, spiffe: &SpiffeId, now: Instant) -> Duration {
-        let since = self.peers.get(spiffe).and_then(|peer| peer.unusable_since);
-        since.map_or(Duration::ZERO, |since| now.saturating_duration_since(since))
-    }
-
-    pub(crate) fn is_restarting(&self, spiffe: &SpiffeId, now: Instant) -> bool {
-        self.peers.get(spiffe).and_then(|peer| peer.restarting_until).is_some_and(|until| now < until)
-    }
-
-    /// Is the peer connected, but silent on all connections?
-    pub(crate) fn is_silent(&self, spiffe: &SpiffeId) -> bool {
-        self.peers.get(spiffe).is_some_and(Peer::is_silent)
+    /// Whether [`Self::poll_outputs`] would dial this peer now.
+    pub(crate) fn is_dial_due(&self, spiffe: &SpiffeId, now: Instant) -> bool {
+        self.dialing < self.max_dials && self.peers.get(spiffe).is_some_and(|peer| peer.needs_dial(now))
     }
 
     pub(crate) fn connections(&self, spiffe: &SpiffeId) -> Vec<L> {
@@ -294,6 +278,12 @@ pub(crate) trait PooledConnection: Clone {
     fn is_draining(&self) -> bool;
     /// Fallback over TCP: QUIC is to be tried again.
     fn is_tcp_fallback(&self) -> bool;
+}
+
+/// What the pool needs to know of a failed dial.
+pub(crate) trait DialError: Clone {
+    /// Nothing has arrived from the peer, not even a refusal.
+    fn is_unanswered(&self) -> bool;
 }
 
 /// Result of [`PoolState::handle_request`].
@@ -342,11 +332,13 @@ struct Peer<L, E> {
     busy_since: Option<Instant>,
     /// Its connection uses an old certificate of this node.
     is_outdated: bool,
+    /// The status that was last announced.
+    announced: PeerStatus,
     /// Oldest first; usually one.
     connections: Vec<PeerConnection<L>>,
 }
 
-impl<L: PooledConnection, E> Peer<L, E> {
+impl<L: PooledConnection, E: DialError> Peer<L, E> {
     fn new(address: SocketAddr, now: Instant) -> Self {
         Self {
             address,
@@ -362,6 +354,7 @@ impl<L: PooledConnection, E> Peer<L, E> {
             restarting_until: None,
             busy_since: None,
             is_outdated: false,
+            announced: PeerStatus::default(),
             connections: Vec::new(),
         }
     }
@@ -467,6 +460,29 @@ impl<L: PooledConnection, E> Peer<L, E> {
         })
     }
 
+    fn status(&self, now: Instant) -> PeerStatus {
+        let is_restarting = self.restarting_until.is_some_and(|until| now < until);
+        if self.is_usable() {
+            return PeerStatus { link: LinkState::Usable, is_restarting, ..PeerStatus::default() };
+        }
+
+        let is_silent = self.is_silent();
+        let is_backing_off = match self.dial {
+            Dial::Idle => false,
+            Dial::Dialing { .. } => self.failures > 0,
+            Dial::Waiting { until, .. } => now < until,
+        };
+        let link = match &self.dial_error {
+            Some(error) if error.is_unanswered() => LinkState::CutOff,
+            Some(_) => LinkState::Refused,
+            None if is_silent => LinkState::CutOff,
+            // Its connection has ended at once.
+            None if is_backing_off => LinkState::Refused,
+            None => LinkState::Dialing,
+        };
+        PeerStatus { link, unusable_since: self.unusable_since, is_silent, is_backing_off, is_restarting }
+    }
+
     fn is_connected(&self) -> bool {
         self.connections.iter().any(PeerConnection::works)
     }
@@ -568,16 +584,18 @@ impl<L: PooledConnection, E> Peer<L, E> {
     /// Next time at which this peer needs attention; `may_dial`: another dial is allowed.
     fn timeout(&self, may_dial: bool) -> Option<Instant> {
         let retry = match &self.dial {
+            Dial::Waiting { until, .. } if self.announced.is_backing_off => Some(*until),
             Dial::Waiting { until, .. } if may_dial && self.wants_connection() => Some(*until),
             _ => None,
         };
+        let restarted = self.restarting_until.filter(|_| self.announced.is_restarting);
         let better = match self.quic_upgrade {
             QuicUpgrade::Waiting { until } if may_dial => Some(until),
             _ => None,
         };
         let forget = (!self.warm && !self.is_dialing()).then(|| self.used + IDLE_TIMEOUT);
         let given_up = self.unreachable().map(|(_, at)| at).min();
-        [retry, better, given_up, forget].into_iter().flatten().min()
+        [retry, restarted, better, given_up, forget].into_iter().flatten().min()
     }
 }
 

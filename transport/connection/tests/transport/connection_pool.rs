@@ -1,10 +1,10 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use starling_connection::{Alpn, ConnectError, ConnectionPool, Dialer, Limits, PoolTarget};
-use starling_proto::{ErrorCode, SpiffeId};
+use starling_proto::{ErrorCode, LinkState, SpiffeId};
 use tokio::sync::watch;
 
 use crate::fixture::{CONNECT, Mesh, ask, soon, start_node, until};
@@ -98,6 +98,28 @@ async fn concurrent_requests_share_one_connection() {
 }
 
 #[tokio::test]
+async fn caller_sleeps_during_a_dial_and_its_end_is_announced() {
+    let mesh = Mesh::new();
+    let (relay, target) = node(&mesh, "web-1").await;
+    let pool = pool(&mesh);
+    let mut changes = pool.status_changes();
+    relay.cut();
+
+    let mut polls = 0;
+    let mut connecting = std::pin::pin!(pool.connection(&target));
+    let counting = std::future::poll_fn(|cx| {
+        polls += 1;
+        connecting.as_mut().poll(cx)
+    });
+    soon("an error", counting).await.unwrap_err();
+    assert!(polls < 10, "{polls} polls");
+
+    let is_cut_off = |(): &()| pool.status(&target.spiffe, Instant::now()).link == LinkState::CutOff;
+    assert!(changes.has_changed().unwrap());
+    soon("the status", changes.wait_for(is_cut_off)).await.unwrap();
+}
+
+#[tokio::test]
 async fn shutdown_of_a_peer_is_noticed_without_gossip() {
     let mesh = Mesh::new();
     let mut listener = mesh.listener("web-1");
@@ -105,12 +127,12 @@ async fn shutdown_of_a_peer_is_noticed_without_gossip() {
     let (connected, late) = (pool(&mesh), pool(&mesh));
     let (near, _far) =
         soon("a connection", async { tokio::join!(connected.connection(&target), listener.accept()) }).await;
-    assert!(near.is_ok() && !connected.is_restarting(&target.spiffe));
+    assert!(near.is_ok() && !connected.status(&target.spiffe, Instant::now()).is_restarting);
 
     listener.close(ErrorCode::Draining, "this node stops");
-    until("the close is noticed", || connected.is_restarting(&target.spiffe)).await;
+    until("the close is noticed", || connected.status(&target.spiffe, Instant::now()).is_restarting).await;
     assert_eq!(soon("a refusal", late.connection(&target)).await.unwrap_err(), ConnectError::Busy);
-    assert!(late.is_restarting(&target.spiffe));
+    assert!(late.status(&target.spiffe, Instant::now()).is_restarting);
 }
 
 #[tokio::test]
@@ -150,7 +172,7 @@ async fn silent_peer_is_avoided_and_used_again_after_recovery() {
     let request = connection.begin_request();
     soon("silence", connection.silent()).await;
     linked(&mut links, &[]).await;
-    assert!(pool.is_silent(&target.spiffe));
+    assert!(pool.status(&target.spiffe, Instant::now()).is_silent);
     let error = soon("an error", pool.connection(&target)).await.unwrap_err();
     assert!(matches!(error, ConnectError::Timeout(_)), "{error}");
     drop(request);
@@ -173,7 +195,7 @@ async fn probe_detects_a_broken_idle_connection() {
     relay.cut();
     pool.probe(&target.spiffe);
     linked(&mut links, &[]).await;
-    assert!(pool.is_silent(&target.spiffe));
+    assert!(pool.status(&target.spiffe, Instant::now()).is_silent);
 
     relay.heal();
     linked(&mut links, &["web-1"]).await;
@@ -195,7 +217,7 @@ async fn silence_of_one_peer_reveals_other_broken_idle_connections() {
     let _request = pool.connection(&used).await.unwrap().begin_request();
 
     linked(&mut links, &["web-3"]).await;
-    assert!(pool.is_silent(&idle.spiffe), "the connection was probed before its idle timeout");
+    assert!(pool.status(&idle.spiffe, Instant::now()).is_silent, "the connection was probed before its idle timeout");
 }
 
 #[tokio::test]

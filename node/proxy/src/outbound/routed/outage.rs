@@ -1,13 +1,17 @@
 //! A request waits while all backends that could serve it are unreachable.
 
+use std::time::Instant;
+
 use http::request::Parts;
+use starling_balancing::recovery::MeshView;
 use starling_http::Failure;
 use starling_proto::Endpoint;
 use starling_routes::{Rule, Selection};
 
 use crate::outbound::call::Call;
 use crate::outbound::headless::HeadlessCall;
-use crate::outbound::{Destination, outage};
+use crate::outbound::mesh::Mesh;
+use crate::outbound::{Destination, waits};
 
 /// Returns at once if the request has a backend to try, or none that may return. Returns whether it has waited.
 pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts) -> Result<bool, Failure> {
@@ -16,6 +20,7 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts)
     }
 
     let state = &call.context.state;
+    let mesh = Mesh::new(call.context, call.to);
     let awaited = || {
         let table = state.discovery.routes.load();
         let clusters = state.discovery.clusters.load();
@@ -23,7 +28,7 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts)
 
         let (endpoint, settings) = match selection {
             Selection::NoMatch => return None,
-            Selection::Service => (outage::awaited_endpoint(call.context, call.to, None)?, None),
+            Selection::Service => (mesh.cut_off_endpoint(None, Instant::now())?, None),
             Selection::Rule(route, index) => {
                 let rule = &route.rules[index];
                 (awaited_backend(call, rule)?, Some(&rule.settings))
@@ -32,7 +37,7 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts)
         let deadline = call.deadline_at(&endpoint, settings, parts);
         Some((endpoint, deadline))
     };
-    outage::wait_while(call.context, call.started, awaited).await
+    waits::wait_out_outage(mesh, call.started, awaited).await
 }
 
 /// An endpoint of a backend that may return, unless another backend could serve.
@@ -46,9 +51,10 @@ fn awaited_backend(call: &Call<'_>, rule: &Rule) -> Option<Endpoint> {
         let as_version = backend.version_label(&call.to.service).map(|version| (call.to, Some(version)));
 
         for (to, version) in [(&service, None)].into_iter().chain(as_version) {
-            match outage::awaited_endpoint(call.context, to, version) {
+            let mesh = Mesh::new(call.context, to);
+            match mesh.cut_off_endpoint(version, Instant::now()) {
                 Some(endpoint) => awaited = Some(endpoint),
-                None if outage::has_candidate(call.context, to, version, |_| true) => return None,
+                None if mesh.any_candidate(version, |_| true) => return None,
                 None => {}
             }
         }

@@ -34,6 +34,12 @@ impl PooledConnection for Fake {
     }
 }
 
+impl DialError for &'static str {
+    fn is_unanswered(&self) -> bool {
+        *self == "no answer"
+    }
+}
+
 impl PartialEq for Fake {
     fn eq(&self, other: &Self) -> bool {
         Rc::ptr_eq(&self.silent, &other.silent)
@@ -127,6 +133,44 @@ fn waiting_requests_share_one_dial() {
 }
 
 #[test]
+fn each_change_of_a_status_is_announced_once_and_in_time() {
+    let mut bench = Bench::new();
+    let announced = |bench: &mut Bench| {
+        assert!(bench.machine.poll_changes(bench.now) && !bench.machine.poll_changes(bench.now));
+        let status = bench.machine.status(&peer(0), bench.now);
+        (status.link, status.is_unreachable(), status.is_restarting)
+    };
+    let run_timer = |bench: &mut Bench| bench.now = bench.machine.poll_timeout().unwrap();
+
+    bench.request();
+    bench.dial();
+    assert_eq!(announced(&mut bench), (LinkState::Dialing, false, false));
+
+    bench.machine.handle_failed(&peer(0), "no answer", MIDDLE, bench.now);
+    assert_eq!(announced(&mut bench), (LinkState::CutOff, true, false));
+
+    // Nobody has asked for the peer again, so the calls that wait for it must learn when they may.
+    run_timer(&mut bench);
+    assert_eq!(announced(&mut bench), (LinkState::CutOff, false, false));
+
+    bench.request();
+    bench.dial();
+    bench.machine.handle_failed(&peer(0), "busy", MIDDLE, bench.now);
+    assert_eq!(announced(&mut bench), (LinkState::Refused, true, false));
+
+    bench.machine.handle_restarted(&peer(0), bench.now);
+    bench.request();
+    let (_, link) = bench.connected();
+    assert_eq!(announced(&mut bench), (LinkState::Usable, false, true));
+
+    run_timer(&mut bench);
+    assert_eq!(announced(&mut bench), (LinkState::Usable, false, false));
+
+    link.silent.set(true);
+    assert_eq!(announced(&mut bench), (LinkState::CutOff, true, false));
+}
+
+#[test]
 fn dead_peers_do_not_keep_others_from_being_dialed() {
     let mut bench = Bench::new();
     bench.warm(&[0, 1, 2, 3]);
@@ -168,9 +212,9 @@ fn peer_is_restarting_for_a_while_after_its_stop_and_after_its_start() {
     let mut bench = Bench::with_warm_peer();
     bench.fail_dial();
     for event in [PoolState::handle_stopping, PoolState::handle_restarted] {
-        assert!(!bench.machine.is_restarting(&peer(0), bench.now));
+        assert!(!bench.machine.status(&peer(0), bench.now).is_restarting);
         event(&mut bench.machine, &peer(0), bench.now);
-        assert!(bench.machine.is_restarting(&peer(0), bench.now + RESTART_PERIOD / 2));
+        assert!(bench.machine.status(&peer(0), bench.now + RESTART_PERIOD / 2).is_restarting);
         bench.pass(RESTART_PERIOD);
     }
 }
@@ -182,11 +226,11 @@ fn peer_that_keeps_refusing_connections_is_not_restarting() {
     for event in [PoolState::handle_busy, PoolState::handle_stopping, PoolState::handle_restarted] {
         event(&mut bench.machine, &peer(0), bench.now);
         bench.machine.handle_busy(&peer(0), bench.now);
-        assert!(bench.machine.is_restarting(&peer(0), bench.now));
+        assert!(bench.machine.status(&peer(0), bench.now).is_restarting);
 
         bench.pass(MAX_SHUTDOWN_REFUSAL);
         bench.machine.handle_busy(&peer(0), bench.now);
-        assert!(!bench.machine.is_restarting(&peer(0), bench.now));
+        assert!(!bench.machine.status(&peer(0), bench.now).is_restarting);
     }
 }
 
@@ -227,7 +271,7 @@ fn silent_connection_is_replaced() {
     let (first_number, first) = bench.connected();
     assert_eq!(bench.outputs(), []);
     first.silent.set(true);
-    assert!(bench.machine.is_silent(&peer(0)));
+    assert!(bench.machine.status(&peer(0), bench.now).is_silent);
     assert_eq!(bench.machine.connected_peers().count(), 0);
     assert_eq!(bench.request(), PoolLookup::Wait);
     let (_, second) = bench.connected();
@@ -603,6 +647,7 @@ proptest! {
         for act in acts {
             shell.act(&mut bench, act);
             shell.perform(bench.outputs());
+            bench.machine.poll_changes(bench.now);
             let timeout = bench.machine.poll_timeout();
             prop_assert!(timeout.is_none_or(|timeout| timeout > bench.now), "a driver would spin");
         }

@@ -1,0 +1,49 @@
+//! Notices a TCP client that gives up during an outage.
+
+use std::future::pending;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use starling_balancing::recovery::MeshView;
+use starling_host::dial;
+use starling_host::netns::Netns;
+use starling_http::Stream;
+use tokio::io::Interest;
+
+use crate::attest;
+use crate::outbound::mesh::Mesh;
+use crate::outbound::{Context, Destination};
+
+/// The kernel announces neither new bytes behind unread ones, nor that a client closes a socket that it has half-closed.
+const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Returns if a client gives up while `to` is cut off. Without the mesh, its `connect()` would have failed, and nothing would
+/// have been sent.
+///
+/// It has given up if it closes after a silence. One that closes with its last bytes expects no response, and one that still
+/// has its socket in `netns` has only half-closed.
+pub(super) async fn abandoned(context: &Context, to: &Destination, client: &Stream, netns: Option<&Netns>) {
+    let Some(client) = client.plain() else { return pending().await };
+    let has_closed =
+        || matches!(client.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed());
+
+    // The unread bytes at the last two checks.
+    let mut unread = [None; 2];
+    loop {
+        tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
+        if has_closed() {
+            break;
+        }
+        unread = [unread[1], Some(dial::unread_bytes(client))];
+    }
+    if unread[0] != Some(dial::unread_bytes(client)) {
+        return pending().await;
+    }
+
+    let mesh = Mesh::new(context, to);
+    while mesh.cut_off_endpoint(None, Instant::now()).is_none_or(|endpoint| endpoint.draining)
+        || attest::is_client_closed(client, netns).await == Some(false)
+    {
+        tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;
+    }
+}

@@ -1,0 +1,82 @@
+//! The mesh as one call sees it: the connection pool of its thread, the catalog, and the endpoints that have left it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use starling_balancing::recovery::{MeshView, OtherBackend};
+use starling_balancing::{Clusters, Entry};
+use starling_connection::PoolTarget;
+use starling_proto::version::version_name;
+use starling_proto::{Endpoint, PeerStatus, Protocol, VERSION_LABEL};
+
+use crate::outbound::{Context, Destination};
+
+#[derive(Clone, Copy)]
+pub(super) struct Mesh<'c> {
+    pub(super) context: &'c Context,
+    pub(super) to: &'c Destination,
+    pub(super) other_backend: &'c (dyn Fn() -> OtherBackend + Sync),
+}
+
+impl<'c> Mesh<'c> {
+    /// For a call that cannot fail over.
+    pub(super) fn new(context: &'c Context, to: &'c Destination) -> Self {
+        Self { context, to, other_backend: &|| OtherBackend::None }
+    }
+
+    fn can_serve(&self, endpoint: &Endpoint, version: Option<&str>) -> bool {
+        let has_version = version.is_none_or(|version| {
+            endpoint.labels.get(VERSION_LABEL).is_some_and(|label| label == version || version_name(label) == version)
+        });
+        has_version && (self.to.pin.is_some() || endpoint.healthy || (!endpoint.strict && endpoint.responds()))
+    }
+}
+
+impl MeshView for Mesh<'_> {
+    fn clusters(&self) -> Arc<Clusters> {
+        self.context.state.discovery.clusters.load_full()
+    }
+
+    #[inline]
+    fn peer(&self, endpoint: &Endpoint, now: Instant) -> PeerStatus {
+        self.context.pool.status(&endpoint.spiffe, now)
+    }
+
+    fn connect(&self, endpoint: &Endpoint) -> bool {
+        let target = PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address };
+        matches!(self.context.pool.try_connection(&target), Some(Ok(_)))
+    }
+
+    fn any_candidate(&self, version: Option<&str>, mut is_wanted: impl FnMut(&Endpoint) -> bool) -> bool {
+        let Ok(cluster) = self.to.cluster(&self.context.state.discovery.clusters.load(), Protocol::Tcp) else {
+            return false;
+        };
+        cluster.candidates().map(Entry::endpoint).any(|endpoint| self.can_serve(endpoint, version) && is_wanted(endpoint))
+    }
+
+    fn down_endpoint(&self, version: Option<&str>) -> Option<Endpoint> {
+        self.context.state.discovery.down_endpoint(self.to, |endpoint| self.can_serve(endpoint, version))
+    }
+
+    fn restarted_endpoints(&self, version: Option<&str>) -> Vec<Endpoint> {
+        let mut restarted = self.context.state.discovery.restarted_endpoints(self.to);
+        restarted.retain(|endpoint| self.can_serve(endpoint, version));
+        restarted
+    }
+
+    fn other_backend(&self) -> OtherBackend {
+        (self.other_backend)()
+    }
+
+    fn outage_grace(&self) -> Duration {
+        self.context.state.discovery.outage_grace
+    }
+
+    fn started(&self) -> Instant {
+        self.context.state.discovery.started
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.context.state.drain.is_started()
+    }
+}

@@ -1,0 +1,167 @@
+//! Carries out the waits that [`starling_balancing::recovery`] decides on. A call sleeps until its view of the mesh changes.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::future::OptionFuture;
+use rand::SeedableRng;
+use rand::rngs::SmallRng;
+use starling_balancing::recovery::{AttemptFailure, FinalError, MeshView, Recovery, Situation, Step, WaitFor, outage_wait};
+use starling_balancing::{Cluster, Deadline, PickError};
+use starling_connection::drain::DrainWatch;
+use starling_http::Failure;
+use starling_proto::{Endpoint, ErrorCode, Services};
+use tokio::sync::watch;
+
+use crate::outbound::mesh::Mesh;
+use crate::outbound::{Context, select};
+
+/// A [`Recovery`] with its inputs.
+pub(super) struct Recovering<'r, D> {
+    pub(super) recovery: &'r mut Recovery,
+    pub(super) cluster: &'r mut Arc<Cluster>,
+    pub(super) mesh: Mesh<'r>,
+    /// The deadline of a request can change while it waits.
+    pub(super) deadline: D,
+}
+
+impl<'r, D: Fn() -> Deadline> Recovering<'r, D> {
+    pub(super) fn start(&mut self) -> Step {
+        self.decide(Recovery::start)
+    }
+
+    /// `source`: the path of the calling service.
+    pub(super) fn on_failure(&mut self, failure: AttemptFailure<'_>, source: &str) -> Step {
+        let context = self.mesh.context;
+        // The search for another backend locks the shared generator.
+        let mut rng = SmallRng::from_rng(&mut *context.rng());
+
+        let attempts = self.recovery.retries().attempt_number();
+        let step = self.decide(|recovery, at| recovery.on_failure(failure, at, &mut rng));
+        if self.recovery.retries().attempt_number() > attempts {
+            context.state.downstream_retries.record(source, self.cluster.service());
+        }
+        step
+    }
+
+    /// Returns the first step from `step` on that is no wait.
+    pub(super) async fn wait(&mut self, step: Step) -> Step {
+        if !matches!(step, Step::Wait(..)) {
+            return step;
+        }
+
+        let context = self.mesh.context;
+        let cluster = Arc::clone(self.cluster);
+        let throttle = cluster.throttle(self.recovery.call().priority);
+        let mut outage_place = None;
+        let mut capacity_place = None;
+
+        let mut changes = Changes::new(context);
+        loop {
+            let step = self.decide(Recovery::poll);
+            let Step::Wait(reason, until) = step else { return step };
+
+            let has_place = match reason {
+                WaitFor::Outage => keep(&mut outage_place, || context.outage_waits.try_acquire().ok()),
+                WaitFor::Capacity => keep(&mut capacity_place, || throttle.wait_for_capacity(Instant::now())),
+                WaitFor::Backoff | WaitFor::Session | WaitFor::Restart | WaitFor::Switchover => true,
+            };
+            if has_place {
+                changes.next(Some(until)).await;
+            } else if let step @ Step::GiveUp(_) = self.decide(Recovery::on_queue_full) {
+                return step;
+            }
+        }
+    }
+
+    fn decide(&mut self, decide: impl FnOnce(&mut Recovery, &mut Situation<'_, Mesh<'r>>) -> Step) -> Step {
+        let deadline = (self.deadline)();
+        decide(self.recovery, &mut Situation { cluster: self.cluster, mesh: &self.mesh, deadline, now: Instant::now() })
+    }
+}
+
+/// Takes a place unless the call has one. False if none is free.
+fn keep<T>(place: &mut Option<T>, take: impl FnOnce() -> Option<T>) -> bool {
+    *place = place.take().or_else(take);
+    place.is_some()
+}
+
+/// The error for the client. `last`: that of the last attempt, if there was one.
+pub(super) fn final_failure(error: FinalError, last: Option<Failure>) -> Failure {
+    match (error, last) {
+        (FinalError::LastFailure, Some(last)) => last,
+        (FinalError::Unreachable(address), _) => unreachable(address),
+        (FinalError::NoPrimary | FinalError::LastFailure, _) => pick_failure(PickError::NoneHealthy),
+    }
+}
+
+pub(super) fn pick_failure(error: PickError) -> Failure {
+    Failure::new(error.code(), error.to_string())
+}
+
+fn unreachable(address: SocketAddr) -> Failure {
+    Failure::new(ErrorCode::ConnectTimeout, format!("{address} is unreachable"))
+}
+
+/// Waits outside a [`Recovery`] while `awaited` returns an endpoint that is cut off, with the deadline that the call has there.
+/// Returns whether it has waited.
+///
+/// # Errors
+/// If the call [gives up](outage_wait), or too many calls wait already.
+pub(super) async fn wait_out_outage(
+    mesh: Mesh<'_>,
+    started: Instant,
+    mut awaited: impl FnMut() -> Option<(Endpoint, Option<Instant>)>,
+) -> Result<bool, Failure> {
+    if mesh.outage_grace().is_zero() || awaited().is_none() {
+        return Ok(false);
+    }
+
+    Box::pin(async {
+        let place = mesh.context.outage_waits.try_acquire();
+        let mut changes = Changes::new(mesh.context);
+
+        while let Some((endpoint, deadline)) = awaited() {
+            let until = outage_wait(&endpoint, started, deadline, &mesh, Instant::now()).filter(|_| place.is_ok());
+            changes.next(Some(until.ok_or_else(|| unreachable(endpoint.address))?)).await;
+        }
+        Ok(true)
+    })
+    .await
+}
+
+/// The changes of a call's view of the mesh. Create it before looking at the mesh, so that none is missed.
+pub(super) struct Changes<'c> {
+    context: &'c Context,
+    catalog: watch::Receiver<Arc<Services>>,
+    peers: watch::Receiver<()>,
+    /// `None` once this node is known to stop.
+    drain: Option<DrainWatch>,
+    seen: Instant,
+}
+
+impl<'c> Changes<'c> {
+    pub(super) fn new(context: &'c Context) -> Self {
+        Self {
+            context,
+            catalog: context.state.discovery.subscribe(),
+            peers: context.pool.status_changes(),
+            drain: Some(context.state.drain.clone()),
+            seen: Instant::now(),
+        }
+    }
+
+    /// Returns at the next change, or at `until`. Cancel-safe.
+    pub(super) async fn next(&mut self, until: Option<Instant>) {
+        let expiry = self.context.state.discovery.next_expiry(self.seen);
+
+        tokio::select! {
+            Ok(()) = self.catalog.changed() => {}
+            Ok(()) = self.peers.changed() => {}
+            Some(()) = OptionFuture::from(self.drain.as_mut().map(DrainWatch::started)) => self.drain = None,
+            () = select::sleep_until(until.into_iter().chain(expiry).min()) => {}
+        }
+        self.seen = Instant::now();
+    }
+}
