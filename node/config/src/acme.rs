@@ -3,12 +3,12 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use starling_balancing::ingress::{HostPattern, RouteError};
 use starling_proto::{ServiceName, is_public_name};
 
 use super::agent::read_https_url;
 use super::config::Config;
 use super::edge::Ingress;
+use super::ingress::{HostPattern, RouteError};
 use super::raw::{Raw, Value};
 use super::read::{self, Read, invalid};
 use super::schema::{self, Diagnostics, Type, keys};

@@ -2,12 +2,12 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use starling_balancing::ingress::prefix_of_pattern;
 use starling_proto::{Protocol, Seed, ServiceName, SplitBy, SplitKey, TransportMode};
 
 use super::agent::Listen;
 use super::config::Config;
 use super::default::GOSSIP_PORT;
+use super::ingress::prefix_of_pattern;
 use super::problem::{Key, SetValue};
 use super::schema::Diagnostics;
 use super::service::Service;

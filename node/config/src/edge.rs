@@ -5,10 +5,10 @@ use std::path::PathBuf;
 
 use ipnet::IpNet;
 use starling_balancing::ConcurrencyLimit;
-use starling_balancing::ingress::{HostPattern, IngressRule, PathPrefix, RouteError};
 use starling_proto::{Protocol, ServiceName, TraceparentMode};
 
 use super::acme::Acme;
+use super::ingress::{HostPattern, IngressRule, PathPrefix, RouteError};
 use super::raw::{Raw, Value};
 use super::read::{Invalid, Read, invalid};
 use super::schema::{Type, keys};

@@ -14,6 +14,7 @@ mod edge;
 mod health;
 mod host;
 mod hosts_entry;
+pub mod ingress;
 mod loaded;
 mod long_poll;
 mod otlp;

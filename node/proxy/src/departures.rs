@@ -170,12 +170,7 @@ impl Departures {
     }
 
     /// The endpoints of a port that have just left because their agent restarts.
-    pub(crate) fn restarted(
-        &self,
-        service: &ServiceName,
-        port: u16,
-        now: Instant,
-    ) -> impl Iterator<Item = &Endpoint> {
+    pub(crate) fn restarted(&self, service: &ServiceName, port: u16, now: Instant) -> impl Iterator<Item = &Endpoint> {
         self.within(service, limits::RESTART, now)
             .filter(|departed| departed.endpoint.restarting)
             .map(move |departed| port_or_default(&departed.endpoint, port))

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue, LOCATION};
 use http::uri::PathAndQuery;
 use http::{Request, Response, StatusCode};
-use starling_balancing::ingress::{self, IngressRule, NoRoute};
+use starling_config::ingress::{self, IngressRule, NoRoute};
 use starling_connection::edge::EdgeServer;
 use starling_http::headers;
 use starling_proto::{Rejected, TraceparentMode, header_name};

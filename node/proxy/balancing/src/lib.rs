@@ -30,7 +30,6 @@ mod deadline;
 mod endpoint_stats;
 mod entry;
 mod health_check;
-pub mod ingress;
 mod load_balancing;
 mod load_meter;
 mod load_shedding;

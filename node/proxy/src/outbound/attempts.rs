@@ -142,9 +142,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
             };
 
             match event {
-                Event::Ended(Ok(response))
-                    if !response.is_failure(self.policy(), self.is_probe(), started) =>
-                {
+                Event::Ended(Ok(response)) if !response.is_failure(self.policy(), self.is_probe(), started) => {
                     return Ok(Round::Served(response));
                 }
                 Event::Ended(result) => {
@@ -156,7 +154,8 @@ impl<'r, 'c> Attempts<'r, 'c> {
                     if let Ok(response) = result {
                         failed = Some(response);
                         let now = Instant::now();
-                        next_check = Some((now + self.recovery.call().started.elapsed()).max(self.slow_at.unwrap_or(now)));
+                        next_check =
+                            Some((now + self.recovery.call().started.elapsed()).max(self.slow_at.unwrap_or(now)));
                     }
                 }
                 Event::IsSlow if is_hang_check_next => {
@@ -325,9 +324,8 @@ impl<'r, 'c> Attempts<'r, 'c> {
             Duplicate::TryTimeout { probes_breaker } if policy.grants_parallel_attempt(probes_breaker, budget, now) => {
                 pick()?
             }
-            Duplicate::Hedge => {
-                pick().filter(|pick| self.cluster.try_hedge(pick.entry(), self.recovery.call().started.elapsed(), now))?
-            }
+            Duplicate::Hedge => pick()
+                .filter(|pick| self.cluster.try_hedge(pick.entry(), self.recovery.call().started.elapsed(), now))?,
             Duplicate::Silence | Duplicate::TryTimeout { .. } => return None,
         };
 

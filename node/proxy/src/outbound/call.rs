@@ -11,9 +11,7 @@ use http::{HeaderName, StatusCode};
 use http_body::Body;
 use parking_lot::Mutex;
 use starling_balancing::recovery::{CallKind, CallProfile, Failover, OtherBackend, Recovery};
-use starling_balancing::{
-    Cluster, Deadline, Outcome, RetryPolicy, RoutePolicy, parse_grpc_timeout, parse_timeout,
-};
+use starling_balancing::{Cluster, Deadline, Outcome, RetryPolicy, RoutePolicy, parse_grpc_timeout, parse_timeout};
 use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::HopBody;
@@ -216,8 +214,7 @@ impl<'c> Call<'c> {
         if options.authenticates_connection {
             caller.authenticated.begin(&mut *context.rng());
         }
-        let RequestOptions { timeout, deadline, inherited_deadline, attempt_timeout, retry, priority, .. } =
-            options;
+        let RequestOptions { timeout, deadline, inherited_deadline, attempt_timeout, retry, priority, .. } = options;
         if !cluster.throttle(priority).admit(&mut *context.rng(), started) {
             return error(observer, &throttled(&to.service));
         }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout_at};
 use self::first_line::{Detected, MAX_REQUEST_LINE};
 use self::guard::{Guard, OnRequestLine};
 use self::speculation::{Greeting, Speculation};
-use crate::outbound::{Caller, Context, Destination, ListenerRoute, Stage, http1, abandonment};
+use crate::outbound::{Caller, Context, Destination, ListenerRoute, Stage, abandonment, http1};
 
 /// Time for the rest of a first line that may belong to another protocol, whose client would wait for a response.
 const FIRST_LINE_TIMEOUT: Duration = Duration::from_millis(50);

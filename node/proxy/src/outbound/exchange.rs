@@ -21,12 +21,12 @@ use starling_proto::{EndpointKey, ErrorCode, frame};
 use starling_telemetry::{InheritedDeadline, RequestObserver};
 
 use crate::outbound::charges::Charges;
+use crate::outbound::mesh::Mesh;
 use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendBodyError, send_body};
 use crate::outbound::request_head::{RemainingMillis, RequestHeadBuilder};
 use crate::outbound::response::InterimResponses;
-use crate::outbound::mesh::Mesh;
-use crate::outbound::waits::Changes;
 use crate::outbound::time_limits::TimeLimits;
+use crate::outbound::waits::Changes;
 use crate::outbound::{Context, Destination, select};
 
 /// Apache reports its timeout as 502, while the work behind it goes on. One second is the least that it can be set to.

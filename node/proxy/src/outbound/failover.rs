@@ -38,8 +38,7 @@ pub(super) fn leaves<'e>(
 
     let clusters = context.state.discovery.clusters.load();
     let current = clusters.successor(backend, now);
-    let can_serve =
-        current.is_some_and(|current| current.availability(is_unreachable, now) == Availability::Usable);
+    let can_serve = current.is_some_and(|current| current.availability(is_unreachable, now) == Availability::Usable);
     !can_serve
 }
 

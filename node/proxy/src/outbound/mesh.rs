@@ -51,7 +51,10 @@ impl MeshView for Mesh<'_> {
         let Ok(cluster) = self.to.cluster(&self.context.state.discovery.clusters.load(), Protocol::Tcp) else {
             return false;
         };
-        cluster.candidates().map(Entry::endpoint).any(|endpoint| self.can_serve(endpoint, version) && is_wanted(endpoint))
+        cluster
+            .candidates()
+            .map(Entry::endpoint)
+            .any(|endpoint| self.can_serve(endpoint, version) && is_wanted(endpoint))
     }
 
     fn down_endpoint(&self, version: Option<&str>) -> Option<Endpoint> {

@@ -17,10 +17,10 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode, Protocol, ServiceName, frame};
 use starling_telemetry::{BodyKind, Direction, Peer, RequestObserver, RequestRecord};
 
-use crate::outbound::waits::Changes;
 use crate::outbound::detect::guard::Guard;
 use crate::outbound::primary_watch::{self, PrimaryWatch};
 use crate::outbound::tcp_delay::{Delayed, TcpFaults};
+use crate::outbound::waits::Changes;
 use crate::outbound::{Caller, Context, select};
 use crate::parking::{LocalSocket, Parked, Ticket};
 use crate::relay::{Hop, Paused, Relay, Side, direct, record_end, stream_ends};

@@ -269,7 +269,8 @@ impl<'r> RoutedRequest<'r> {
         }
 
         let now = Instant::now();
-        let is_unreachable = |endpoint: &Endpoint| self.call.context.pool.status(&endpoint.spiffe, now).is_unreachable();
+        let is_unreachable =
+            |endpoint: &Endpoint| self.call.context.pool.status(&endpoint.spiffe, now).is_unreachable();
         let is_usable = self.choose(parts, Some(index)).is_ok_and(|other| {
             other.index != index && other.cluster.availability(is_unreachable, now) == Availability::Usable
         });
@@ -438,14 +439,8 @@ impl<'r> RoutedRequest<'r> {
             let other_backend = || self.other_backend(parts, index);
             let failover = may_fail_over.then_some(Failover { is_probe });
             let settings = (rule.has_settings || to.service != call.to.service).then_some(&rule.settings);
-            let target = Target {
-                to: &to,
-                cluster,
-                settings,
-                failover,
-                other_backend: &other_backend,
-                is_mirrored: false,
-            };
+            let target =
+                Target { to: &to, cluster, settings, failover, other_backend: &other_backend, is_mirrored: false };
             match call.forward(target, changed.as_deref().unwrap_or(parts), body.clone(), observer).await {
                 Forwarded::Response(mut response) => {
                     if let Some(new_key) = self.new_key {

@@ -247,7 +247,12 @@ impl Opener {
     }
 
     /// Returns when the next attempt may start. `last`: the error of the last one.
-    async fn carry_out(&mut self, step: Step, cluster: &mut Arc<Cluster>, last: Option<Failure>) -> Result<(), Failure> {
+    async fn carry_out(
+        &mut self,
+        step: Step,
+        cluster: &mut Arc<Cluster>,
+        last: Option<Failure>,
+    ) -> Result<(), Failure> {
         match self.recovering(cluster).wait(step).await {
             Step::GiveUp(error) => Err(final_failure(error, last)),
             _ => Ok(()),

@@ -7,7 +7,9 @@ use std::time::Instant;
 use futures_util::future::OptionFuture;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
-use starling_balancing::recovery::{AttemptFailure, FinalError, MeshView, Recovery, Situation, Step, WaitFor, outage_wait};
+use starling_balancing::recovery::{
+    AttemptFailure, FinalError, MeshView, Recovery, Situation, Step, WaitFor, outage_wait,
+};
 use starling_balancing::{Cluster, Deadline, PickError};
 use starling_connection::drain::DrainWatch;
 use starling_http::Failure;
