@@ -10,7 +10,7 @@ use starling_balancing::{Cluster, Clusters};
 use starling_http::Failure;
 use starling_proto::{ErrorCode, InstancePin, MeshName, Port, Protocol, ServiceName};
 
-use crate::called_address::CalledAddress;
+use crate::pods::called_address::CalledAddress;
 
 /// Where a request or a connection is sent.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -18,11 +18,11 @@ use starling_proto::{Endpoint, Liveness, MeshName, NodeId, Protocol, ServiceName
 use starling_routes::{RouteTable, ServiceRoutes};
 use tokio::sync::watch;
 
-use crate::cluster_ips::ClusterIps;
 use crate::departures::Departures;
 use crate::destination::Destination;
-use crate::pod_directory::PodDirectory;
-use crate::refused_pod_ports::RefusedPodPorts;
+use crate::pods::cluster_ips::ClusterIps;
+use crate::pods::directory::PodDirectory;
+use crate::pods::refused_ports::RefusedPodPorts;
 use crate::shared_routes::SharedRoutes;
 
 /// Maximum time after the start in which requests wait for a service, while the catalog is still loading.

@@ -6,10 +6,7 @@
 //! - [`parking`]: connections that outlive a restart
 //! - [`ProxyState`]: what all shards share, mainly [`Settings`], [`Discovery`] and [`inbound::InboundState`]
 
-mod affinity;
 mod attest;
-mod called_address;
-mod cluster_ips;
 mod departures;
 mod destination;
 mod discovery;
@@ -19,12 +16,9 @@ pub mod ingress;
 mod non_http_clients;
 pub mod outbound;
 pub mod parking;
-mod pod_directory;
-pub mod pod_filter;
-mod pod_networks;
+mod pods;
 mod protection;
 mod public_sites;
-mod refused_pod_ports;
 mod relay;
 mod settings;
 pub mod shard;
@@ -35,14 +29,15 @@ use std::future::Future;
 use std::pin::Pin;
 
 use crate::relay::MAX_REPLAY_BYTES;
-pub use affinity::{Affinities, Affinity};
 pub use attest::Attestor;
-pub use cluster_ips::{ClusterIps, ClusterPort, Upstream};
 pub use discovery::Discovery;
 pub use downstream_retries::DownstreamRetries;
 pub use non_http_clients::NonHttpClients;
-pub use pod_directory::PodDirectory;
-pub use pod_networks::{PodNetwork, PodNetworkTable, PodNetworks};
+pub use pods::affinity::{Affinities, Affinity};
+pub use pods::cluster_ips::{ClusterIps, ClusterPort, Upstream};
+pub use pods::directory::PodDirectory;
+pub use pods::filter as pod_filter;
+pub use pods::networks::{PodNetwork, PodNetworkTable, PodNetworks};
 pub use protection::PolicyTrial;
 pub use public_sites::PublicSites;
 pub use relay::Handovers;

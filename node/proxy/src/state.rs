@@ -17,7 +17,7 @@ use crate::downstream_retries::DownstreamRetries;
 use crate::inbound::{InboundState, LocalServices};
 use crate::non_http_clients::NonHttpClients;
 use crate::parking::Parking;
-use crate::pod_filter::SharedPodFilter;
+use crate::pods::filter::SharedPodFilter;
 use crate::public_sites::PublicSites;
 use crate::relay::datagrams::FlowSettings;
 use crate::relay::{Handovers, Pausable, Pauses};

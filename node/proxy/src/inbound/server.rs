@@ -20,9 +20,9 @@ use super::context::{Context, IncomingStream, Slot};
 use super::local_endpoint::{LocalEndpoint, Readiness};
 use super::request::{ExchangeResult, InboundRequest, report_failure, send_error, wait_until_received};
 use super::{authorization, destination, http1, http2, quota, tcp, tunnel, udp};
-use crate::pod_filter::InboundCall;
+use crate::pods::filter::InboundCall;
 use crate::relay::Hop;
-use crate::{pod_networks, protection};
+use crate::{pods, protection};
 
 /// Time within which a peer must send the head of a stream that it opened, apart from an outage.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -200,7 +200,7 @@ async fn application_for(
     application: &Application,
 ) -> Option<Box<Application>> {
     let state = &context.state;
-    if !pod_networks::may_name_caller(&peer.spiffe, state.identity.load().spiffe()) {
+    if !pods::networks::may_name_caller(&peer.spiffe, state.identity.load().spiffe()) {
         return None;
     }
 

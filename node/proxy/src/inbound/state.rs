@@ -9,7 +9,7 @@ use starling_proto::{TraceparentMode, clock};
 use super::http1_client::Http1Pools;
 use super::local_services::LocalServices;
 use super::start_gate::StartGate;
-use crate::pod_networks::PodNetworks;
+use crate::pods::networks::PodNetworks;
 
 /// What this node serves, and on which terms.
 pub struct InboundState {

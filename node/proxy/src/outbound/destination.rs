@@ -6,7 +6,7 @@ use std::time::Duration;
 use starling_host::capture;
 use starling_proto::{MeshName, ServiceName};
 
-use crate::outbound::pod_ip::endpoint_at;
+use crate::outbound::pods::pod_ip::endpoint_at;
 use crate::outbound::{Context, Destination};
 
 /// Maximum time of a DNS lookup.

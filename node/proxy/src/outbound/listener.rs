@@ -19,9 +19,9 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
 use crate::ingress::{IngressConnection, IngressTarget};
-use crate::outbound::cluster_ip::{self, Selected};
 use crate::outbound::destination::Target;
 use crate::outbound::detect::Undetected;
+use crate::outbound::pods::cluster_ip::{self, Selected};
 use crate::outbound::{
     Caller, Context, Destination, ListenerConfig, ListenerKind, ListenerRoute, LiveListener, Stage, http1, http2,
     passthrough, resume, socks5,

@@ -7,8 +7,8 @@ use starling_proto::{Protocol, ServiceName};
 use tokio_util::sync::CancellationToken;
 
 use super::Destination;
-use crate::called_address::CalledAddress;
 use crate::ingress::IngressConnection;
+use crate::pods::called_address::CalledAddress;
 
 /// A listener for local programs, or for clients outside the mesh.
 #[derive(Debug, Clone)]

@@ -31,7 +31,7 @@ use self::own_response::OwnResponse;
 pub(super) use self::parent_policy::deny;
 use self::user_key::UserKey;
 use crate::outbound::call::{Call, Forwarded, Target, replayable};
-use crate::outbound::headless::HeadlessCall;
+use crate::outbound::pods::headless::HeadlessCall;
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::request_head::OriginalTarget;
 use crate::outbound::response::ProxyResponse;

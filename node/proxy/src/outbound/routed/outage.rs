@@ -9,8 +9,8 @@ use starling_proto::Endpoint;
 use starling_routes::{Rule, Selection};
 
 use crate::outbound::call::Call;
-use crate::outbound::headless::HeadlessCall;
 use crate::outbound::mesh::Mesh;
+use crate::outbound::pods::headless::HeadlessCall;
 use crate::outbound::{Destination, waits};
 
 /// Returns at once if the request has a backend to try, or none that may return. Returns whether it has waited.

@@ -8,7 +8,7 @@ use starling_proto::Pod;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::pod_directory::KnownPod;
+use crate::pods::directory::KnownPod;
 
 /// Minimum lifetime of a connection, so that its client can send requests to a pod that is leaving.
 const MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);

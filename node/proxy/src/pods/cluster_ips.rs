@@ -9,7 +9,7 @@ use arc_swap::ArcSwap;
 use starling_proto::MeshName;
 use tokio_util::sync::CancellationToken;
 
-use crate::affinity::Affinities;
+use crate::pods::affinity::Affinities;
 
 /// Where a connection to a cluster IP goes.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

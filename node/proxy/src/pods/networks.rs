@@ -10,7 +10,7 @@ use starling_host::netns::Netns;
 use starling_proto::{CallerAddress, SpiffeId};
 use tokio::sync::watch;
 
-use crate::pod_directory::namespace_of;
+use crate::pods::directory::namespace_of;
 
 /// Maximum wait for the rules of a pod. After that, the call comes from the node's address.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(3);

@@ -13,16 +13,17 @@ use starling_balancing::{Cluster, Entry};
 use starling_proto::{Protocol, ServiceName};
 use starling_telemetry::RequestObserver;
 
-use super::call::{Call, Forwarded, Target};
-use super::request_body::{ReplayBody, RequestBody};
-use super::response::ProxyResponse;
-use super::{Destination, pod_ip, request_head};
+use super::pod_ip;
+use crate::outbound::call::{Call, Forwarded, Target};
+use crate::outbound::request_body::{ReplayBody, RequestBody};
+use crate::outbound::response::ProxyResponse;
+use crate::outbound::{Destination, request_head};
 
 /// Maximum number of pods that one request tries.
 const MAX_PODS: usize = 3;
 
 /// A request to a pod's address whose `Host` names a Service of that pod, so that any of its pods may respond.
-pub(super) struct HeadlessCall<'c> {
+pub(in crate::outbound) struct HeadlessCall<'c> {
     call: &'c Call<'c>,
     service: &'c ServiceName,
     called: SocketAddr,
@@ -35,7 +36,7 @@ struct Candidate {
 }
 
 impl<'c> HeadlessCall<'c> {
-    pub(super) fn new(call: &'c Call<'c>, parts: &Parts) -> Option<Self> {
+    pub(in crate::outbound) fn new(call: &'c Call<'c>, parts: &Parts) -> Option<Self> {
         let address = call.to.called_address.as_ref()?;
         let pod = &address.pod.as_ref()?.info;
         let called = SocketAddr::from((pod.ip, address.pod_port?));
@@ -47,12 +48,12 @@ impl<'c> HeadlessCall<'c> {
     }
 
     /// The endpoints of the called pod or, if that was withdrawn, of another one.
-    pub(super) fn any_cluster(&self) -> Option<Arc<Cluster>> {
+    pub(in crate::outbound) fn any_cluster(&self) -> Option<Arc<Cluster>> {
         self.first().map(|candidate| candidate.cluster)
     }
 
     /// Sends the request to the called pod, and to others while it reaches no program.
-    pub(super) async fn forward(
+    pub(in crate::outbound) async fn forward(
         &self,
         known: Arc<Cluster>,
         parts: &Parts,

@@ -9,21 +9,21 @@ use rand::seq::IteratorRandom;
 use starling_host::dial::{self, OutgoingConnection};
 
 use super::pod_ip::endpoint_at;
-use super::{Context, Destination, ListenerConfig};
-use crate::affinity::Affinity;
-use crate::called_address::CalledAddress;
-use crate::cluster_ips::{KnownPort, Upstream};
+use crate::outbound::{Context, Destination, ListenerConfig};
+use crate::pods::affinity::Affinity;
+use crate::pods::called_address::CalledAddress;
+use crate::pods::cluster_ips::{KnownPort, Upstream};
 
 /// Time for a pod outside the mesh to accept a connection that the mesh could take. It allows one lost SYN.
 const DIRECT_TIMEOUT: Duration = Duration::from_millis(1500);
 
-pub(super) enum Selected {
+pub(in crate::outbound) enum Selected {
     Mesh(Destination),
     Direct(OutgoingConnection),
 }
 
 /// Selects the upstream of a new connection; `None` if it must be refused.
-pub(super) async fn select(
+pub(in crate::outbound) async fn select(
     context: &Context,
     known: &KnownPort,
     listener: &ListenerConfig,

@@ -5,15 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 
 use starling_proto::{Endpoint, InstancePin, Protocol, ServiceName};
 
-use super::Destination;
 use crate::ProxyState;
-use crate::called_address::CalledAddress;
-use crate::pod_directory::KnownPod;
+use crate::outbound::Destination;
+use crate::pods::called_address::CalledAddress;
+use crate::pods::directory::KnownPod;
 
 /// The destination of a call from `source`; `None` if the address has no endpoint, or several programs.
 ///
 /// The call is pinned, unless it is HTTP to a member.
-pub(super) fn endpoint_at(
+pub(in crate::outbound) fn endpoint_at(
     state: &ProxyState,
     address: SocketAddr,
     source: Option<&ServiceName>,
