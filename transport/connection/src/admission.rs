@@ -168,7 +168,7 @@ impl<K: Ord + Clone> Places<K> {
         let larger = self.by_size.iter().rev().take_while(|(taken, _)| *taken > own).take(MAX_CLIENTS);
         let candidates: Vec<(usize, K)> = larger.cloned().chain([(own, newcomer.clone())]).collect();
         for (taken, key) in candidates {
-            // A client that has more places even then gives one at once.
+            // A client that would still have as many places as the newcomer loses one, however briefly it has been silent.
             let min_silence = if taken > own + 1 { Duration::ZERO } else { MIN_SILENCE };
             if let Some(slot) = self.clients.get_mut(&key).and_then(|client| client.take_silent(min_silence, now)) {
                 self.remove(&key);

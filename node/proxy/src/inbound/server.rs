@@ -13,12 +13,14 @@ use starling_identity::PeerIdentity;
 use starling_policy::authorize::{Permit, check_identity};
 use starling_proto::mesh::v1;
 use starling_proto::{CallerAddress, ErrorCode, Protocol, frame};
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::application::Application;
 use super::authorization::ParentCall;
 use super::context::{Context, IncomingStream, Slot};
 use super::local_endpoint::{LocalEndpoint, Readiness};
 use super::request::{ExchangeResult, InboundRequest, report_failure, send_error, wait_until_received};
+use super::tunnel::Claimed;
 use super::{authorization, destination, http1, http2, quota, tcp, tunnel, udp};
 use crate::pods::filter::InboundCall;
 use crate::relay::Hop;
@@ -97,98 +99,120 @@ async fn serve_stream(
         starling_http::headers::trim_value(&mut field.value);
     }
 
-    let held_back = context.state.drain.is_closing().then(|| context.held_back.token());
-    let mut drain_hold = acquire_drain_hold(context, &peer).await;
-    let held_back = held_back.filter(|_| drain_hold.is_err());
+    let (AdmittedRequest { endpoint, permit, parent_call, audited }, drain_hold, claimed) =
+        match admit_stream(context, slot, recv.connection(), &mut head, &mut send).await {
+            Ok(admitted) => admitted,
+            Err(refusal) => return Box::pin(refuse(context, refusal, &head, send, recv)).await,
+        };
 
-    let mut claimed = None;
-    if head.resumes != 0 && drain_hold.is_ok() {
-        match Box::pin(tunnel::claim(&context.state, &peer.spiffe, &mut head)).await {
-            Ok(tunnel) => claimed = Some(tunnel),
-            Err(failure) => drain_hold = Err(failure),
-        }
+    // More requests would follow, which no policy or quota sees.
+    let is_protected = || endpoint.policy.exists() || endpoint.has_limits() || parent_call.is_some();
+    if head.upgrade.eq_ignore_ascii_case(b"h2c") && is_protected() {
+        head.upgrade.clear();
     }
 
-    let mut admitted =
-        drain_hold.and_then(|drain_hold| Ok((admit(context, slot, recv.connection(), &head)?, drain_hold)));
-    if let Ok((AdmittedRequest { endpoint, .. }, _)) = &admitted
-        && head.pinned.is_empty()
-    {
-        if !endpoint.is_strict() {
-            // A reload may make its check strict.
-            slot.end_when_unhealthy();
-        } else if let Err(refusal) = Box::pin(endpoint.require_healthy()).await {
-            admitted = Err(refusal);
-        } else {
-            slot.end_when_unhealthy();
+    let application_for_caller = if let Some(application) = endpoint.application.called_from_node(&peer.spiffe) {
+        Some(Box::new(application))
+    } else if let Some(caller) = CallerAddress::of_stream(&head) {
+        Box::pin(application_for(context, &peer, caller, &endpoint.application)).await
+    } else {
+        None
+    };
+    let versions = context.state.discovery.routes.versions_of(&head, &endpoint.service);
+    let served = context.state.context_propagation.serve(&endpoint.service, &head, versions, started);
+
+    // Only the calling node enforces an inherited deadline, because only it knows whether that still applies.
+    head.deadline_ms = head.own_deadline_ms.unwrap_or(head.deadline_ms);
+    let can_pause = head.resumable && endpoint.application.tls().is_none();
+    let inbound = InboundRequest {
+        tunnel: if can_pause { rand::rng().next_u64() } else { 0 },
+        context: Arc::clone(context),
+        peer,
+        endpoint,
+        application_for_caller,
+        permit,
+        head,
+        parent_call,
+        served,
+        started,
+        drain_hold,
+        audited,
+        rate_limit_headers: quota::RateLimitHeaders::default(),
+    };
+
+    if let Some(claimed) = claimed {
+        return Box::pin(tunnel::resume(&inbound, *claimed, send, recv)).await;
+    }
+    if inbound.head.protocol() == v1::Protocol::Http2 {
+        inbound.detect_http2(&send).await;
+    }
+    match inbound.upstream_protocol() {
+        Protocol::Tcp => Box::pin(tcp::serve(&inbound, send, recv)).await,
+        Protocol::Udp => Box::pin(udp::serve(&inbound, send, recv)).await,
+        protocol => serve_http(&inbound, protocol, send, recv).await,
+    }
+}
+
+/// Why a stream is not served.
+struct Refusal {
+    failure: Failure,
+    /// It was held back while this node closed, which then waits until the caller has the refusal.
+    held_back: Option<TaskTrackerToken>,
+}
+
+/// Decides whether a stream is served. Also returns the paused tunnel that it resumes, whose head then replaces `head`.
+async fn admit_stream(
+    context: &Context,
+    slot: &Slot,
+    connection: &Connection,
+    head: &mut v1::StreamHeader,
+    send: &mut SendHalf,
+) -> Result<(AdmittedRequest, DrainHold, Option<Box<Claimed>>), Refusal> {
+    let peer = connection.peer();
+    let held_back = context.state.drain.is_closing().then(|| context.held_back.token());
+    let drain_hold = acquire_drain_hold(context, peer).await.map_err(|failure| Refusal { failure, held_back })?;
+
+    let claimed = if head.resumes == 0 {
+        None
+    } else {
+        let claiming = Box::pin(tunnel::claim(&context.state, &peer.spiffe, head));
+        Some(claiming.await.map_err(|failure| Refusal { failure, held_back: None })?)
+    };
+    let is_resumed = claimed.is_some();
+    let refusal = |failure| {
+        if is_resumed {
+            context.state.parking.on_reset();
+        }
+        Refusal { failure, held_back: None }
+    };
+
+    let admitted = admit(context, slot, connection, head).map_err(refusal)?;
+    if head.pinned.is_empty() {
+        if admitted.endpoint.is_strict() {
+            Box::pin(admitted.endpoint.require_healthy()).await.map_err(refusal)?;
             if !head.method.is_empty() {
                 // Callers retry an idempotent request after this code.
                 send.set_drop_code(ErrorCode::UpstreamReset);
             }
         }
+        // A reload may make any check strict.
+        slot.end_when_unhealthy();
     }
+    Ok((admitted, drain_hold, claimed))
+}
 
-    match admitted {
-        Ok((AdmittedRequest { endpoint, permit, parent_call, audited }, drain_hold)) => {
-            // More requests would follow, which no policy or quota sees.
-            let is_protected = || endpoint.policy.exists() || endpoint.has_limits() || parent_call.is_some();
-            if head.upgrade.eq_ignore_ascii_case(b"h2c") && is_protected() {
-                head.upgrade.clear();
-            }
-            let application_for_caller = if let Some(application) = endpoint.application.called_from_node(&peer.spiffe)
-            {
-                Some(Box::new(application))
-            } else if let Some(caller) = CallerAddress::of_stream(&head) {
-                Box::pin(application_for(context, &peer, caller, &endpoint.application)).await
-            } else {
-                None
-            };
-            let versions = context.state.discovery.routes.versions_of(&head, &endpoint.service);
-            let served = context.state.context_propagation.serve(&endpoint.service, &head, versions, started);
-            // Only the calling node enforces an inherited deadline, because only it knows whether that still applies.
-            head.deadline_ms = head.own_deadline_ms.unwrap_or(head.deadline_ms);
-            let can_pause = head.resumable && endpoint.application.tls().is_none();
-            let inbound = InboundRequest {
-                tunnel: if can_pause { rand::rng().next_u64() } else { 0 },
-                context: Arc::clone(context),
-                peer,
-                endpoint,
-                application_for_caller,
-                permit,
-                head,
-                parent_call,
-                served,
-                started,
-                drain_hold,
-                audited,
-                rate_limit_headers: quota::RateLimitHeaders::default(),
-            };
-            if let Some(claimed) = claimed {
-                return Box::pin(tunnel::resume(&inbound, *claimed, send, recv)).await;
-            }
-            if inbound.head.protocol() == v1::Protocol::Http2 {
-                inbound.detect_http2(&send).await;
-            }
-            match inbound.upstream_protocol() {
-                Protocol::Tcp => Box::pin(tcp::serve(&inbound, send, recv)).await,
-                Protocol::Udp => Box::pin(udp::serve(&inbound, send, recv)).await,
-                protocol => serve_http(&inbound, protocol, send, recv).await,
-            }
-        }
-        Err(failure) => {
-            if claimed.is_some() {
-                context.state.parking.on_reset();
-            }
-            if !is_speculative(&head) || failure.code != ErrorCode::Denied {
-                context.state.telemetry.on_refused(failure.code);
-            }
-            tracing::debug!(peer = %peer.spiffe, destination = head.destination, %failure, "a stream is refused");
-            recv.stop(failure.code);
-            send_error(&mut send, failure, None).await;
-            if held_back.is_some() {
-                let _ = Box::pin(send.stopped()).await;
-            }
-        }
+async fn refuse(context: &Context, refusal: Refusal, head: &v1::StreamHeader, mut send: SendHalf, mut recv: RecvHalf) {
+    let Refusal { failure, held_back } = refusal;
+    if !is_speculative(head) || failure.code != ErrorCode::Denied {
+        context.state.telemetry.on_refused(failure.code);
+    }
+    let peer = &recv.connection().peer().spiffe;
+    tracing::debug!(%peer, destination = head.destination, %failure, "a stream is refused");
+
+    recv.stop(failure.code);
+    send_error(&mut send, failure, None).await;
+    if held_back.is_some() {
+        let _ = send.stopped().await;
     }
 }
 
