@@ -131,29 +131,28 @@ impl AdminApi {
         })
     }
 
-    fn render_metrics(&self, format: MetricsFormat) -> String {
+    /// Records the metrics that are read from the state of the node at each scrape or export.
+    fn publish_metrics(&self) {
         let view = self.state.membership.view().load_full();
 
-        self.state.proxy.telemetry.render_as(format, || {
-            node_metrics::describe();
-            for (state, count) in count_members(&view) {
-                metrics::gauge!("starling_members", "state" => state).set(count as f64);
-            }
-            self.state.with_status(node_metrics::publish_gossip);
-            node_metrics::publish_watchdog(&self.state.watchdog);
-            metrics::gauge!("starling_ready").set(f64::from(u8::from(self.state.is_ready().is_ok())));
-            metrics::gauge!("starling_clock_offset_seconds").set(self.state.clock.seconds());
-            for (reason, value) in node_metrics::quic_refusals(&self.state.tls) {
-                metrics::counter!("starling_quic_refused_total", "reason" => reason).absolute(value);
-            }
-            node_metrics::publish_connections(&self.state.tls);
-            node_metrics::publish_services(&self.state.proxy);
-            routes::publish_metrics(&self.state.discovery.routes.load());
-            quotas::publish_metrics(self.state.proxy.inbound.services.quotas());
-            certificates::publish_expiry(&certificates::in_use(&self.state, &self.identity));
-            node_metrics::publish_documents(&self.state);
-            self.state.recorder.publish_metrics();
-        })
+        node_metrics::describe();
+        for (state, count) in count_members(&view) {
+            metrics::gauge!("starling_members", "state" => state).set(count as f64);
+        }
+        self.state.with_status(node_metrics::publish_gossip);
+        node_metrics::publish_watchdog(&self.state.watchdog);
+        metrics::gauge!("starling_ready").set(f64::from(u8::from(self.state.is_ready().is_ok())));
+        metrics::gauge!("starling_clock_offset_seconds").set(self.state.clock.seconds());
+        for (reason, value) in node_metrics::quic_refusals(&self.state.tls) {
+            metrics::counter!("starling_quic_refused_total", "reason" => reason).absolute(value);
+        }
+        node_metrics::publish_connections(&self.state.tls);
+        node_metrics::publish_services(&self.state.proxy);
+        routes::publish_metrics(&self.state.discovery.routes.load());
+        quotas::publish_metrics(self.state.proxy.inbound.services.quotas());
+        certificates::publish_expiry(&certificates::in_use(&self.state, &self.identity));
+        node_metrics::publish_documents(&self.state);
+        self.state.recorder.publish_metrics();
     }
 }
 
@@ -353,7 +352,8 @@ impl Source for AdminApi {
     }
 
     fn metrics(&self, is_open_metrics: bool) -> String {
-        self.render_metrics(if is_open_metrics { MetricsFormat::OpenMetrics } else { MetricsFormat::Prometheus })
+        let format = if is_open_metrics { MetricsFormat::OpenMetrics } else { MetricsFormat::Prometheus };
+        self.state.proxy.telemetry.render_as(format, || self.publish_metrics())
     }
 
     async fn check(&self) -> Vec<CheckReport> {
@@ -532,7 +532,8 @@ impl AdminThread {
         let until = stop.clone();
         let serve = async move {
             let background = tokio::spawn(background);
-            let export = exporter.run(|| source.render_metrics(MetricsFormat::Otlp), &until);
+            let telemetry = &source.state.proxy.telemetry;
+            let export = exporter.run(|points| telemetry.add_points(points, || source.publish_metrics()), &until);
             if let (Err(error), ()) = tokio::join!(server.serve(Arc::clone(&source) as _, until.clone()), export) {
                 tracing::error!(%error, "the admin API has stopped");
             }

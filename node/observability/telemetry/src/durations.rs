@@ -1,6 +1,5 @@
 //! Latency histograms by method, status and port, as OpenTelemetry's conventions for HTTP metrics require.
 
-use std::fmt::{self, Display};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -38,7 +37,6 @@ impl From<&Histogram> for Buckets {
     }
 }
 
-/// Displayed as labels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RequestKind {
     method: &'static str,
@@ -55,22 +53,16 @@ impl RequestKind {
         let error = if CallResult::of(record).is_success() { None } else { record.error };
         Some(Self { method, status: record.status, port: record.port, error })
     }
-}
 
-impl Display for RequestKind {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, r#"method="{}""#, self.method)?;
-        for (name, number) in [("status_code", self.status), ("server_port", self.port)] {
-            if number != 0 {
-                write!(f, r#",{name}="{number}""#)?;
-            }
-        }
+    pub(crate) fn labels(self) -> Vec<(&'static str, String)> {
+        let numbers = [("status_code", self.status), ("server_port", self.port)];
+        let numbers = numbers.into_iter().filter(|(_, number)| *number != 0);
+        let server_error = (self.status >= 500).then(|| self.status.to_string());
 
-        match self.error {
-            Some(error) => write!(f, r#",error="{error}""#),
-            None if self.status >= 500 => write!(f, r#",error="{}""#, self.status),
-            None => Ok(()),
-        }
+        let mut labels = vec![("method", self.method.to_owned())];
+        labels.extend(numbers.map(|(name, number)| (name, number.to_string())));
+        labels.extend(self.error.map(|error| error.to_string()).or(server_error).map(|error| ("error", error)));
+        labels
     }
 }
 

@@ -47,11 +47,14 @@ pub use edge::{Edge, EdgeKey};
 pub use edges::Edges;
 pub use endpoint_traffic::EndpointTraffic;
 use exposition::Exposition;
-pub use exposition::MetricsFormat;
+use exposition::series::SeriesSink;
+pub use exposition::text::MetricsFormat;
+use exposition::text::Text;
 use metrics::{counter, gauge};
 use metrics_exporter_prometheus::BuildError;
 pub use observer::RequestObserver;
 pub use otlp::Exporter;
+pub use otlp::points::MetricPoints;
 use parking_lot::{Mutex, MutexGuard};
 pub use recent_calls::RecentCall;
 use recent_calls::RecentCalls;
@@ -422,11 +425,22 @@ impl Telemetry {
     /// All metrics, and those that `publish` records with the macros of `metrics`. The latter are not kept.
     #[must_use]
     pub fn render_as(&self, format: MetricsFormat, publish: impl FnOnce()) -> String {
+        let mut text = Text::new(format);
+        self.collect(&mut text, publish);
+        text.finish()
+    }
+
+    /// Like [`Self::render_as`], for the export over OTLP.
+    pub fn add_points(&self, points: &mut MetricPoints<'_>, publish: impl FnOnce()) {
+        self.collect(points, publish);
+    }
+
+    fn collect(&self, sink: &mut dyn SeriesSink, publish: impl FnOnce()) {
         self.with(|| {
             self.publish();
             self.observers.lock().iter().for_each(|observer| observer());
         });
-        self.exposition.render(format, &self.edges.all(), publish)
+        self.exposition.collect(sink, &self.edges.all(), publish);
     }
 
     /// Why the access log cannot be written now, and how many lines were lost; `None` without errors.

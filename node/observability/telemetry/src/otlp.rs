@@ -2,6 +2,7 @@
 
 mod client;
 mod encode;
+pub(crate) mod points;
 mod retry_info;
 
 use std::sync::Arc;
@@ -20,6 +21,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
+use self::points::MetricPoints;
 use crate::RequestRecord;
 
 /// Maximum number of queued spans.
@@ -157,8 +159,8 @@ pub(crate) fn open(otlp: &Otlp, node: &str) -> Result<(Queues, Exporter), EdgeEr
 }
 
 impl Exporter {
-    /// Runs until `stop`, and then sends what is left. `open_metrics` renders all metrics as `OpenMetrics`.
-    pub async fn run(self, open_metrics: impl Fn() -> String, stop: &CancellationToken) {
+    /// Runs until `stop`, and then sends what is left. `collect` adds all metrics.
+    pub async fn run(self, collect: impl Fn(&mut MetricPoints<'_>), stop: &CancellationToken) {
         let (resource, started) = (&self.resource, nanos(self.started));
         let spans = drain(self.spans, stop, |batch: &[RequestRecord]| encode::spans(resource, batch));
         let logs =
@@ -168,8 +170,10 @@ impl Exporter {
             let mut is_last = false;
             while !is_last {
                 is_last = stop.run_until_cancelled(sleep(interval)).await.is_none();
-                let requests = encode::metrics(resource, &open_metrics(), started, nanos(SystemTime::now()));
-                for (body, points) in requests {
+                let mut export = MetricPoints::new(resource, started, nanos(SystemTime::now()));
+                collect(&mut export);
+
+                for (body, points) in export.finish() {
                     // Values are cumulative, so the next export replaces one that failed.
                     output.send(&body, points, || false).await;
                 }
@@ -272,7 +276,7 @@ mod tests {
             ca: None,
         };
         let (queues, exporter) = open(&Otlp { collectors: vec![collector], ..Otlp::default() }, "node-1").unwrap();
-        (queues.spans.unwrap(), Box::pin(async move { exporter.run(String::new, &stop).await }))
+        (queues.spans.unwrap(), Box::pin(async move { exporter.run(|_| {}, &stop).await }))
     }
 
     #[test]
