@@ -167,6 +167,7 @@ keys! {
         /// DNS suffix of services: `orders.mesh`, `orders.shop.mesh`.
         suffix: String = Type::new("string", read_suffix).default(DNS_SUFFIX).restart();
         /// Range of virtual IP addresses of services. Any unused range that is not public, from /8 to /26. `starling init` and `starling join` set `240.77.0.0/16` on new hosts, because a container takes a loopback address for its own.
+        /// After a change and a restart, the package's units install the rules for the new range.
         vip_range: VirtualIpRange = Type::new("IPv4 network", read_vip_range).default(VirtualIpRange::default()).restart();
         /// Domains outside the mesh whose names may have addresses of services. The DNS server removes such addresses from other responses. See [DNS rebinding](#dns-rebinding).
         private_domains: Vec<String> = schema::list("list of strings", domain).or_empty().restart();
