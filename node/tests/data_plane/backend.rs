@@ -163,9 +163,11 @@ pub(crate) fn full(text: impl Into<Bytes>) -> AnyBody {
     Full::new(text.into()).map_err(|never: Infallible| match never {}).boxed_unsync()
 }
 
-/// An address without a listener. Its socket stays bound, or the backend of another test could get the port.
+/// An address without a listener. Its socket stays bound, or the backend of another test could get the port. A
+/// listener that names the port can still have it.
 pub(crate) fn closed_port() -> SocketAddr {
     let socket = Box::leak(Box::new(TcpSocket::new_v4().unwrap()));
+    socket.set_reuseaddr(true).unwrap();
     socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
     socket.local_addr().unwrap()
 }

@@ -198,8 +198,7 @@ async fn response_breaks_off_before_the_grace_period_if_its_agent_was_killed() {
     assert!(wait_for("the reset", stream.read_u8()).await.is_err());
 }
 
-#[tokio::test]
-async fn put_that_a_paused_host_may_complete_runs_nowhere_else() {
+async fn check_put_at_a_paused_host(is_declared_down: bool) {
     let (backend, _release, runs) = holding_backend().await;
     let (mesh, web, mut orders) = only_instance(&backend, "[mesh]\noutage_grace = \"5s\"\n").await;
     let mut put = post("/", "");
@@ -210,10 +209,25 @@ async fn put_that_a_paused_host_may_complete_runs_nowhere_else() {
     let other = Backend::fixed("ok").await;
     let _other = mesh.node("orders-2").offers("orders", other.address).start();
     web.wait_for_endpoints("orders", 2).await;
+
+    let (_unblock, blocked) = std::sync::mpsc::channel::<()>();
+    if !is_declared_down {
+        web.runtime.spawn(async move { blocked.recv().ok() });
+    }
     orders.agent.stop();
 
     assert_eq!(put.await.unwrap().error(), (502, "connection-lost"));
     assert!(other.requests().is_empty());
+}
+
+#[tokio::test]
+async fn put_that_a_paused_host_may_complete_runs_nowhere_else() {
+    check_put_at_a_paused_host(true).await;
+}
+
+#[tokio::test]
+async fn put_runs_nowhere_else_after_the_idle_timeout_of_its_connection() {
+    check_put_at_a_paused_host(false).await;
 }
 
 #[tokio::test]

@@ -174,7 +174,10 @@ impl<'c> OutboundRequest<'c> {
             context.state.telemetry.on_hedge_rejected();
         }
         pending.fail(&failure);
-        Err(AttemptError { may_resume: was_sent && connection.is_suspended(), ..error(failure) })
+
+        // With a short grace period, the idle timeout can precede the suspension.
+        let may_be_paused = connection.is_suspended() || connection.close_reason() == Some(CloseReason::TimedOut);
+        Err(AttemptError { may_resume: was_sent && may_be_paused, ..error(failure) })
     }
 
     /// Reports the silence of an attempt's connection. Returns once the request can go elsewhere.
