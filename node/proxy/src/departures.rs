@@ -21,7 +21,7 @@ pub(crate) struct Departures {
     drained: BTreeSet<ServiceName>,
     /// One of the last instances of each service that has lost all of them.
     services: BTreeMap<ServiceName, Departed>,
-    /// The times at which calls stop waiting for an instance.
+    /// The times at which sessions stop waiting for a restarted instance.
     expiries: BTreeSet<Instant>,
 }
 
@@ -66,11 +66,8 @@ impl Departures {
             self.add_differences(before, after, liveness, now);
         }
 
-        let expiry = |departed: &Departed| match departed.reason {
-            Reason::NodeDown => Some(departed.since + self.outage_grace),
-            _ => departed.endpoint.restarting.then(|| departed.since + limits::RESTART),
-        };
-        self.expiries = self.instances.values().flatten().filter_map(expiry).collect();
+        let restarted = self.instances.values().flatten().filter(|departed| departed.endpoint.restarting);
+        self.expiries = restarted.map(|departed| departed.since + limits::RESTART).collect();
     }
 
     fn add_differences(
@@ -116,7 +113,8 @@ impl Departures {
             for down in instances.iter_mut().filter(|departed| departed.reason == Reason::NodeDown) {
                 let key = &down.endpoint.key;
                 let is_back = listed.get(service).is_some_and(|all| all.iter().any(|endpoint| endpoint.key == *key));
-                if is_back || liveness(key.node).is_none() || !down.is_within(self.outage_grace, now) {
+                // A call that begins at the end of the grace period waits for another one.
+                if is_back || liveness(key.node).is_none() || !down.is_within(2 * self.outage_grace, now) {
                     down.reason = Reason::Withdrawn;
                 }
             }
@@ -162,9 +160,9 @@ impl Departures {
         by_key(ports).into_values().cloned().collect()
     }
 
-    /// The endpoints of a port that calls could use if their nodes returned.
-    pub(crate) fn down(&self, service: &ServiceName, port: u16, now: Instant) -> impl Iterator<Item = &Endpoint> {
-        self.within(service, self.outage_grace, now)
+    /// The endpoints of a port that a call could use if their nodes returned. `started`: when the call began.
+    pub(crate) fn down(&self, service: &ServiceName, port: u16, started: Instant) -> impl Iterator<Item = &Endpoint> {
+        self.within(service, self.outage_grace, started)
             .filter(|departed| departed.reason == Reason::NodeDown)
             .map(move |departed| port_or_default(&departed.endpoint, port))
     }
@@ -176,7 +174,7 @@ impl Departures {
             .map(move |departed| port_or_default(&departed.endpoint, port))
     }
 
-    /// The next time after `since` at which the result of [`Self::down`] or [`Self::restarted`] changes by itself.
+    /// The next time after `since` at which the result of [`Self::restarted`] changes by itself.
     pub(crate) fn next_expiry(&self, since: Instant) -> Option<Instant> {
         self.expiries.range(since..).next().copied()
     }
@@ -278,12 +276,23 @@ mod tests {
     }
 
     #[test]
+    fn call_that_began_within_the_grace_period_keeps_waiting() {
+        let now = Instant::now();
+        let empty = Arc::default();
+        let mut departures = after_losing(endpoint("db", 1), DOWN, now);
+        departures.update(&empty, &empty, &|_| DOWN, now + GRACE);
+
+        assert_eq!(departures.down(&db(), 0, now + GRACE / 2).count(), 1);
+        assert_eq!(departures.down(&db(), 0, now + GRACE).count(), 0);
+    }
+
+    #[test]
     fn down_node_is_awaited_until_the_grace_ends_or_it_cannot_return() {
         let now = Instant::now();
         let empty = Arc::default();
 
         for (liveness, age, is_awaited) in
-            [(DOWN, GRACE / 2, true), (DOWN, GRACE, false), (None, Duration::ZERO, false)]
+            [(DOWN, GRACE / 2, true), (DOWN, 2 * GRACE, false), (None, Duration::ZERO, false)]
         {
             let mut departures = after_losing(endpoint("db", 1), DOWN, now);
             departures.update(&empty, &empty, &|_| liveness, now + age);

@@ -211,7 +211,7 @@ impl Discovery {
         }
 
         if to.cluster(&self.clusters.load(), Protocol::Tcp).is_err()
-            && let Some(down) = self.down_endpoint(to, |endpoint| endpoint.protocol != Protocol::Udp)
+            && let Some(down) = self.down_endpoint(to, Instant::now(), |endpoint| endpoint.protocol != Protocol::Udp)
         {
             return Some(down.protocol);
         }
@@ -251,8 +251,13 @@ impl Discovery {
         self.down_endpoints.load(Relaxed) > 0
     }
 
-    /// An endpoint that a call to `to` could use if its node returned.
-    pub(crate) fn down_endpoint(&self, to: &Destination, is_usable: impl Fn(&Endpoint) -> bool) -> Option<Endpoint> {
+    /// An endpoint that a call to `to` could use if its node returned. `started`: when the call began.
+    pub(crate) fn down_endpoint(
+        &self,
+        to: &Destination,
+        started: Instant,
+        is_usable: impl Fn(&Endpoint) -> bool,
+    ) -> Option<Endpoint> {
         let is_meant = |endpoint: &Endpoint| {
             to.pin.as_ref().is_none_or(|pin| {
                 pin.instance == endpoint.instance && pin.node.is_none_or(|node| node == endpoint.key.node)
@@ -260,7 +265,7 @@ impl Discovery {
         };
 
         let departures = self.departures.lock();
-        let mut down = departures.down(&to.service, to.port, Instant::now());
+        let mut down = departures.down(&to.service, to.port, started);
         down.find(|endpoint| is_meant(endpoint) && is_usable(endpoint)).cloned()
     }
 

@@ -106,12 +106,8 @@ async fn calls_fail_if_an_outage_outlasts_the_grace_period() {
     assert_eq!(final_results(&web).await, SERVED);
 
     node.agent.stop();
-    wait_for_silence(&web).await;
-    let [get, post, tcp] = final_results(&web).await;
-
-    // If the node is declared down first, the grace period of its endpoints ends before that of the calls.
-    assert!([get, post].iter().all(|error| ["connect-timeout", "no-such-service"].contains(&&**error)));
-    assert_eq!(tcp, "reset");
+    eventually("orders-1 is down", || web.endpoints("orders").is_empty()).await;
+    assert_eq!(final_results(&web).await, ["connect-timeout", "connect-timeout", "reset"]);
 }
 
 #[tokio::test]

@@ -23,6 +23,7 @@ const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// It has given up if it closes after a silence. One that closes with its last bytes expects no response, and one that still
 /// has its socket in `netns` has only half-closed.
 pub(super) async fn abandoned(context: &Context, to: &Destination, client: &Stream, netns: Option<&Netns>) {
+    let mesh = Mesh::new(context, to, Instant::now());
     let Some(client) = client.plain() else { return pending().await };
     let has_closed =
         || matches!(client.ready(Interest::READABLE).now_or_never(), Some(Ok(ready)) if ready.is_read_closed());
@@ -40,7 +41,6 @@ pub(super) async fn abandoned(context: &Context, to: &Destination, client: &Stre
         return pending().await;
     }
 
-    let mesh = Mesh::new(context, to);
     while mesh.cut_off_endpoint(None, Instant::now()).is_none_or(|endpoint| endpoint.draining)
         || attest::is_client_closed(client, netns).await == Some(false)
     {

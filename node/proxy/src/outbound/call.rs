@@ -243,6 +243,7 @@ impl<'c> Call<'c> {
         let request = OutboundRequest {
             context,
             to,
+            started,
             other_backend,
             head,
             body,

@@ -36,6 +36,7 @@ const MIN_GATEWAY_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct OutboundRequest<'c> {
     pub(super) context: &'c Arc<Context>,
     pub(super) to: &'c Destination,
+    pub(super) started: Instant,
     pub(super) other_backend: &'c (dyn Fn() -> OtherBackend + Sync),
     pub(super) head: RequestHeadBuilder<'c>,
     /// `None`: the request has no body.
@@ -82,7 +83,7 @@ struct ResponseStart {
 
 impl<'c> OutboundRequest<'c> {
     pub(super) fn mesh(&self) -> Mesh<'c> {
-        Mesh { context: self.context, to: self.to, other_backend: self.other_backend }
+        Mesh { context: self.context, to: self.to, call_started: self.started, other_backend: self.other_backend }
     }
 
     /// Whether all of the body that was read can be sent again.

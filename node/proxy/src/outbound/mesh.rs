@@ -15,13 +15,14 @@ use crate::outbound::{Context, Destination};
 pub(super) struct Mesh<'c> {
     pub(super) context: &'c Context,
     pub(super) to: &'c Destination,
+    pub(super) call_started: Instant,
     pub(super) other_backend: &'c (dyn Fn() -> OtherBackend + Sync),
 }
 
 impl<'c> Mesh<'c> {
     /// For a call that cannot fail over.
-    pub(super) fn new(context: &'c Context, to: &'c Destination) -> Self {
-        Self { context, to, other_backend: &|| OtherBackend::None }
+    pub(super) fn new(context: &'c Context, to: &'c Destination, call_started: Instant) -> Self {
+        Self { context, to, call_started, other_backend: &|| OtherBackend::None }
     }
 
     fn can_serve(&self, endpoint: &Endpoint, version: Option<&str>) -> bool {
@@ -58,7 +59,10 @@ impl MeshView for Mesh<'_> {
     }
 
     fn down_endpoint(&self, version: Option<&str>) -> Option<Endpoint> {
-        self.context.state.discovery.down_endpoint(self.to, |endpoint| self.can_serve(endpoint, version))
+        self.context
+            .state
+            .discovery
+            .down_endpoint(self.to, self.call_started, |endpoint| self.can_serve(endpoint, version))
     }
 
     fn restarted_endpoints(&self, version: Option<&str>) -> Vec<Endpoint> {

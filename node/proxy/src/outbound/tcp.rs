@@ -58,7 +58,7 @@ pub(super) async fn open_with(
 
     let cluster = async {
         if protocol != Protocol::Udp {
-            wait_out_outage(Mesh::new(context, to), started).await?;
+            wait_out_outage(Mesh::new(context, to, started)).await?;
         }
         context.state.discovery.cluster(to, protocol).await
     };
@@ -155,7 +155,7 @@ impl Opener {
         }
 
         loop {
-            let mesh = Mesh::new(&self.context, &self.to);
+            let mesh = Mesh::new(&self.context, &self.to, self.recovery.call().started);
             let pick = self.recovery.pick(&cluster, &mesh, &mut *self.context.rng(), Instant::now());
             let mut pick = pick.map_err(pick_failure)?;
 
@@ -214,7 +214,8 @@ impl Opener {
 
         let leave = async {
             connection.silent().await;
-            Box::pin(leave_silent_node(recovery, Mesh::new(context, to), &connection)).await;
+            let mesh = Mesh::new(context, to, recovery.call().started);
+            Box::pin(leave_silent_node(recovery, mesh, &connection)).await;
         };
         let (hop, tunnel) = open_stream(&head, &connection, stream, endpoint, until, leave)
             .await
@@ -261,7 +262,7 @@ impl Opener {
 
     fn recovering<'r>(&'r mut self, cluster: &'r mut Arc<Cluster>) -> Recovering<'r, impl Fn() -> Deadline> {
         let deadline = self.deadline;
-        let mesh = Mesh::new(&self.context, &self.to);
+        let mesh = Mesh::new(&self.context, &self.to, self.recovery.call().started);
         Recovering { recovery: &mut self.recovery, cluster, mesh, deadline: move || deadline }
     }
 
@@ -276,7 +277,7 @@ impl Opener {
                 && !deadline.is_expired(Instant::now())
         };
 
-        let mesh = Mesh::new(&self.context, &self.to);
+        let mesh = Mesh::new(&self.context, &self.to, self.recovery.call().started);
         let mut changes = Changes::new(&self.context);
         while can_replay() {
             if !connection.is_suspended() {
@@ -316,7 +317,7 @@ impl Opener {
 }
 
 /// Waits while all endpoints are cut off. Returns whether it has waited.
-async fn wait_out_outage(mesh: Mesh<'_>, started: Instant) -> Result<bool, Failure> {
+async fn wait_out_outage(mesh: Mesh<'_>) -> Result<bool, Failure> {
     let state = &mesh.context.state;
     let awaited = || {
         let endpoint = mesh.cut_off_endpoint(None, Instant::now())?;
@@ -324,9 +325,9 @@ async fn wait_out_outage(mesh: Mesh<'_>, started: Instant) -> Result<bool, Failu
         // A service whose nodes are all down has no cluster, so the timeout comes from the endpoint.
         let local = state.discovery.clusters.load().local_route(&endpoint.key.service).and_then(|route| route.timeout);
         let timeout = local.or(endpoint.route.timeout).unwrap_or_else(|| state.settings.load().defaults.timeout);
-        Some((endpoint, started.checked_add(timeout)))
+        Some((endpoint, mesh.call_started.checked_add(timeout)))
     };
-    waits::wait_out_outage(mesh, started, awaited).await
+    waits::wait_out_outage(mesh, awaited).await
 }
 
 /// Returns when a stream that is not accepted yet should leave its connection: it is silent, and no outage explains that.
@@ -338,7 +339,7 @@ async fn leave_silent_node(recovery: &mut Recovery, mesh: Mesh<'_>, connection: 
 
     while recovery.awaits_outages() {
         connection.silent().await;
-        let waited = wait_out_outage(mesh, recovery.call().started).await;
+        let waited = wait_out_outage(mesh).await;
 
         // After an outage, a new connection to the node may work before the old one has fully recovered.
         let now = Instant::now();

@@ -113,7 +113,6 @@ fn unreachable(address: SocketAddr) -> Failure {
 /// If the call [gives up](outage_wait), or too many calls wait already.
 pub(super) async fn wait_out_outage(
     mesh: Mesh<'_>,
-    started: Instant,
     mut awaited: impl FnMut() -> Option<(Endpoint, Option<Instant>)>,
 ) -> Result<bool, Failure> {
     if mesh.outage_grace().is_zero() || awaited().is_none() {
@@ -125,7 +124,8 @@ pub(super) async fn wait_out_outage(
         let mut changes = Changes::new(mesh.context);
 
         while let Some((endpoint, deadline)) = awaited() {
-            let until = outage_wait(&endpoint, started, deadline, &mesh, Instant::now()).filter(|_| place.is_ok());
+            let until =
+                outage_wait(&endpoint, mesh.call_started, deadline, &mesh, Instant::now()).filter(|_| place.is_ok());
             changes.next(Some(until.ok_or_else(|| unreachable(endpoint.address))?)).await;
         }
         Ok(true)

@@ -20,7 +20,7 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts)
     }
 
     let state = &call.context.state;
-    let mesh = Mesh::new(call.context, call.to);
+    let mesh = Mesh::new(call.context, call.to, call.started);
     let awaited = || {
         let table = state.discovery.routes.load();
         let clusters = state.discovery.clusters.load();
@@ -37,7 +37,7 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts)
         let deadline = call.deadline_at(&endpoint, settings, parts);
         Some((endpoint, deadline))
     };
-    waits::wait_out_outage(mesh, call.started, awaited).await
+    waits::wait_out_outage(mesh, awaited).await
 }
 
 /// An endpoint of a backend that may return, unless another backend could serve.
@@ -51,7 +51,7 @@ fn awaited_backend(call: &Call<'_>, rule: &Rule) -> Option<Endpoint> {
         let as_version = backend.version_label(&call.to.service).map(|version| (call.to, Some(version)));
 
         for (to, version) in [(&service, None)].into_iter().chain(as_version) {
-            let mesh = Mesh::new(call.context, to);
+            let mesh = Mesh::new(call.context, to, call.started);
             match mesh.cut_off_endpoint(version, Instant::now()) {
                 Some(endpoint) => awaited = Some(endpoint),
                 None if mesh.any_candidate(version, |_| true) => return None,
