@@ -156,8 +156,14 @@ impl<'p> Proposal<'p> {
     }
 }
 
+/// Like [`warn_of_access`], for a deletion or a removal.
+pub(crate) async fn warn_of_ended_policies(global: &Global, before: &Store, after: &Store) {
+    let offered = offered_ports::load(&global.client()).await.unwrap_or_default();
+    warn_of_access(&Policies::of_store(before), &Policies::of_store(after), &offered);
+}
+
 /// Names each service that a change of the policies opens or closes.
-pub(crate) fn warn_of_access(before: &Policies, after: &Policies, offered: &OfferedPorts) {
+fn warn_of_access(before: &Policies, after: &Policies, offered: &OfferedPorts) {
     for (service, access) in before.access_changes(after, offered.services().cloned()) {
         let state = match access {
             Access::Closed => "closed to all callers",

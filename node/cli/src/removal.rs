@@ -1,16 +1,15 @@
 //! Compares the mesh before and after a change that removes an administrator or an authority.
 
 use jiff::Timestamp;
-use starling_apply::{losses, offered_ports, refuse_removal, send, store_of};
+use starling_apply::{losses, refuse_removal, send, store_of};
 use starling_documents::{Document, MESH_KIND, REVOCATION_KIND, Removal, Store};
 use starling_identity::ca::{self, Administrator};
-use starling_policy::Policies;
 use starling_proto::clock;
 
 use crate::args::Global;
 use crate::documents::sign::agent_documents;
 use crate::failure::Failure;
-use crate::protection::warn_of_access;
+use crate::protection::warn_of_ended_policies;
 use crate::revoke::known_certificates;
 
 /// Refuses an ordinary removal that would end something that its signer did not see. Otherwise lists what it ends.
@@ -41,8 +40,7 @@ pub(super) async fn review(
         eprintln!("warning: this removal ends {loss}");
     }
     if !removal.documents.is_empty() {
-        let offered = offered_ports::load(&global.client()).await.unwrap_or_default();
-        warn_of_access(&Policies::of_store(present), &Policies::of_store(&after), &offered);
+        warn_of_ended_policies(global, present, &after).await;
     }
     Ok(())
 }

@@ -30,7 +30,8 @@ fn warning(reports: Vec<CheckReport>, check: &str) -> CheckReport {
 
 #[tokio::test]
 async fn endpoint_is_unhealthy_while_its_program_refuses_connections() {
-    let (dead, backend) = (closed_port(), Backend::fixed("alive").await);
+    let dead = closed_port();
+    let backend = Backend::fixed("alive").await;
     let (_mesh, [_gone, _healthy, web]) = trio([dead, backend.address], "", "").await;
     let state = |node: &str| {
         web.endpoints("orders")

@@ -4,17 +4,16 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::json;
-use starling_apply::{RouteChange, offered_ports};
+use starling_apply::RouteChange;
 use starling_documents::DocumentName;
 use starling_manifest::Manifest;
-use starling_policy::Policies;
 use starling_proto::clock;
 
 use crate::args::{Global, path};
 use crate::documents::name::known_name;
 use crate::documents::sign::{OutArguments, SignerArguments};
 use crate::failure::{Exit, Failure};
-use crate::protection::warn_of_access;
+use crate::protection::warn_of_ended_policies;
 use crate::route_change;
 use crate::trial::{TrialArguments, sign_change};
 
@@ -75,8 +74,7 @@ pub(crate) async fn delete(global: &Global, arguments: &DeleteArguments) -> Resu
     if names.iter().any(|name| name.kind == starling_policy::KIND) && !trial.is_trial() {
         let mut after = signing.present.clone();
         after.merge(signed.clone(), clock::now_secs());
-        let offered = offered_ports::load(&global.client()).await.unwrap_or_default();
-        warn_of_access(&Policies::of_store(&signing.present), &Policies::of_store(&after), &offered);
+        warn_of_ended_policies(global, &signing.present, &after).await;
     }
 
     let published = signing.publish(global, out, &signed).await?;

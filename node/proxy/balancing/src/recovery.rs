@@ -582,7 +582,7 @@ impl Recovery {
         let patience_end = end_of_patience(own, mesh, now).filter(|end| now < *end)?;
 
         let has_departed = restarted.iter().any(|departed| std::ptr::eq(departed, own));
-        let ends = [limit, patience_end, mesh.started() + limits::START_PERIOD];
+        let ends = [limit, patience_end, mesh.node_started() + limits::START_PERIOD];
         ends.into_iter().filter(|end| now < *end).min().filter(|_| has_departed || !mesh.connect(own))
     }
 }
@@ -717,15 +717,15 @@ fn is_caused_by_restart(error: ErrorCode, endpoint: &EndpointKey, mesh: &impl Me
     let is_restarting = mesh.peer(running, now).is_restarting;
     match error {
         ErrorCode::Draining => true,
-        ErrorCode::ConnectFailed | ErrorCode::ConnectTimeout => is_restarting || has_just_started(mesh, now),
+        ErrorCode::ConnectFailed | ErrorCode::ConnectTimeout => is_restarting || has_node_just_started(mesh, now),
         // After a reboot, the agent may be up before the program.
         ErrorCode::ConnectionLost | ErrorCode::UpstreamConnect => is_restarting,
         _ => false,
     }
 }
 
-fn has_just_started(mesh: &impl MeshView, now: Instant) -> bool {
-    now < mesh.started() + limits::START_PERIOD
+fn has_node_just_started(mesh: &impl MeshView, now: Instant) -> bool {
+    now < mesh.node_started() + limits::START_PERIOD
 }
 
 /// Whether a session moves to another endpoint, once it has waited. The node is dialed again, so that the session can return.
@@ -739,7 +739,7 @@ fn end_of_patience(own: &Endpoint, mesh: &impl MeshView, now: Instant) -> Option
     let peer = mesh.peer(own, now);
 
     // Both nodes may have restarted together, so that this one has missed the announcement.
-    let may_restart = has_just_started(mesh, now) && !peer.is_silent;
+    let may_restart = has_node_just_started(mesh, now) && !peer.is_silent;
     let patience = if own.restarting || peer.is_restarting || may_restart {
         limits::RESTART
     } else if peer.link == LinkState::CutOff {

@@ -79,7 +79,7 @@ impl MeshView for Mesh<'_> {
         self.context.state.discovery.outage_grace
     }
 
-    fn started(&self) -> Instant {
+    fn node_started(&self) -> Instant {
         self.context.state.discovery.started
     }
 

@@ -151,7 +151,9 @@ impl Opener {
     async fn open(&mut self, mut cluster: Arc<Cluster>, observer: &mut RequestObserver) -> Result<OpenStream, Failure> {
         if self.recovery.may_wait_first(&cluster) {
             let step = self.recovering(&mut cluster).start();
-            Box::pin(self.carry_out(step, &mut cluster, None)).await?;
+            if step != Step::Attempt {
+                Box::pin(self.carry_out(step, &mut cluster, None)).await?;
+            }
         }
 
         loop {

@@ -45,7 +45,7 @@ pub trait MeshView {
     fn outage_grace(&self) -> Duration;
 
     /// When this node started.
-    fn started(&self) -> Instant;
+    fn node_started(&self) -> Instant;
 
     /// Whether this node shuts down.
     fn is_stopping(&self) -> bool;

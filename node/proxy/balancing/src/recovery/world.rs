@@ -409,7 +409,7 @@ impl MeshView for World<'_> {
         self.at(OUTAGE_GRACE) - self.began
     }
 
-    fn started(&self) -> Instant {
+    fn node_started(&self) -> Instant {
         self.at(-60_000)
     }
 
