@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Counts the instructions of one request through two proxies, at 32 connections, for Starling and for HAProxy with HTTP/2 and TLS.
+"""Counts the instructions and cache misses of one request through two proxies, at 32 connections, for Starling and HAProxy with HTTP/2 and TLS.
 
 Each proxy has one worker thread, and writes no access log. Callgrind counts that thread in user space. Starling's main thread is left out:
-its gossip goes by time, which passes slowly under Callgrind. Prints lines for tests/bench/instructions.
+its gossip goes by time, which passes slowly under Callgrind. The caches are simulated, so the misses are the same on every processor.
+Prints lines for tests/bench/instructions.
 """
 
 import argparse
@@ -11,6 +12,7 @@ import re
 import shutil
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,6 +35,10 @@ BROWSER_HEADERS = [
     "sec-fetch-mode: navigate",
     "sec-fetch-site: same-origin",
 ]
+# First-level caches of 32 KiB, as most server processors have: size, ways and line size.
+CACHES = ["--cache-sim=yes", "--I1=32768,8,64", "--D1=32768,8,64", "--LL=1048576,16,64"]
+# Callgrind's events, by the end of their line in the output.
+MEASURES = {"": ["Ir"], " code misses": ["I1mr"], " data misses": ["D1mr", "D1mw"]}
 WORKLOADS = {"small": [], "browser": BROWSER_HEADERS, "grpc": ["content-type: application/grpc", "te: trailers"]}
 
 
@@ -56,7 +62,7 @@ def running(*command: str | Path) -> Iterator[int]:
 
 
 def callgrind(profile: Path) -> list[str]:
-    return ["valgrind", "--tool=callgrind", "--instr-atstart=no", "--separate-threads=yes", f"--callgrind-out-file={profile}"]
+    return ["valgrind", "--tool=callgrind", "--instr-atstart=no", "--separate-threads=yes", *CACHES, f"--callgrind-out-file={profile}"]
 
 
 @contextlib.contextmanager
@@ -155,7 +161,10 @@ def measure(pair: Pair, workloads: Sequence[str], work: Path, kept: Path | None)
                 give_up(f"{workload}: the requests keep failing")
             time.sleep(1)
 
+        # Valgrind first translates all code anew, which may delay a request beyond its deadline.
         control(pair, "--instr=on")
+        send(pair, workload, 10 * CONNECTIONS, work)
+        control(pair, "--zero")
         if not send(pair, workload, REQUESTS, work):
             give_up(f"{workload}: a request failed")
         control(pair, "--instr=off")
@@ -165,18 +174,26 @@ def measure(pair: Pair, workloads: Sequence[str], work: Path, kept: Path | None)
             # One file for each thread, in the order of their start.
             files = sorted(profile.parent.glob(f"{profile.name}.*-*"))
             workers = files[1:] if pair.has_main_thread else files
-            print(f"{workload} {profile.name}\t{sum(map(instructions, workers)) // REQUESTS}", flush=True)
+            totals = sum(map(events, workers), Counter[str]())
+            for suffix, names in MEASURES.items():
+                print(f"{workload} {profile.name}{suffix}\t{sum(totals[name] for name in names) // REQUESTS}", flush=True)
 
             if kept:
                 kept.mkdir(parents=True, exist_ok=True)
-                shutil.copy(max(workers, key=instructions), kept / f"{workload}-{profile.name}.out")
+                shutil.copy(max(workers, key=lambda file: events(file)["Ir"]), kept / f"{workload}-{profile.name}.out")
             for file in files:
                 file.unlink()
 
 
-def instructions(profile: Path) -> int:
-    found = re.search(r"^totals: (\d+)", profile.read_text(errors="replace"), re.MULTILINE)
-    return int(found[1]) if found else 0
+def events(profile: Path) -> Counter[str]:
+    """The totals of a profile. That of an idle thread has none."""
+    text = profile.read_text(errors="replace")
+    names, totals = (re.search(f"^{key}: (.*)", text, re.MULTILINE) for key in ("events", "totals"))
+    if not names or not totals:
+        return Counter()
+
+    # Callgrind omits the zeros at the end.
+    return Counter(dict(zip(names[1].split(), map(int, totals[1].split()), strict=False)))
 
 
 def main() -> None:
