@@ -6,6 +6,7 @@
 mod field_section;
 mod frame_filter;
 mod hpack;
+mod valid_blocks;
 
 pub use field_section::{InvalidFields, Peer};
 pub use frame_filter::{FrameFilter, is_flood};

@@ -1,5 +1,7 @@
 //! Validation of the headers or trailers of one HTTP/2 message (RFC 9113, sections 8.2 and 8.3).
 
+use std::borrow::Cow;
+
 use http::{HeaderMap, HeaderName, Method, StatusCode};
 
 use super::hpack::{BlockError, field_size, put_literal};
@@ -74,7 +76,8 @@ impl InvalidFields {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     Valid,
-    Corrected,
+    /// The block can be forwarded up to this position. Uncompressed fields replace the rest.
+    Rewritten(usize),
     Invalid(InvalidFields),
 }
 
@@ -104,11 +107,17 @@ impl FieldSection {
             is_head: false,
             is_grpc: false,
             verdict: Verdict::Valid,
-            literals: Vec::with_capacity(512),
+            literals: Vec::new(),
         }
     }
 
-    pub(super) fn add(&mut self, name: &[u8], value: &[u8]) -> Result<(), BlockError> {
+    /// Forwards no part of the block as it is.
+    pub(super) const fn decompress(&mut self) {
+        self.verdict = Verdict::Rewritten(0);
+    }
+
+    /// `position`: where the field begins in its block.
+    pub(super) fn add(&mut self, position: usize, name: &[u8], value: &[u8]) -> Result<(), BlockError> {
         self.size += field_size(name, value);
         self.count += 1;
         if self.size > self.peer.max_block_size() {
@@ -123,9 +132,11 @@ impl FieldSection {
 
         match self.validate(name, value) {
             Ok(corrected) => {
-                put_literal(&mut self.literals, name, corrected);
-                if corrected.len() != value.len() {
-                    self.verdict = Verdict::Corrected;
+                if self.is_valid() && corrected.len() != value.len() {
+                    self.verdict = Verdict::Rewritten(position);
+                }
+                if !self.is_valid() {
+                    put_literal(&mut self.literals, name, corrected);
                 }
             }
             Err(reason) => self.verdict = Verdict::Invalid(reason),
@@ -189,9 +200,13 @@ impl FieldSection {
         self.verdict == Verdict::Valid
     }
 
-    /// An uncompressed block with the corrected fields, or with the reason why they are invalid.
-    pub(super) fn into_block(self) -> Vec<u8> {
-        let Verdict::Invalid(reason) = self.verdict else { return self.literals };
+    /// The block for `h2`: the original, one with corrected fields, or one with the reason why they are invalid.
+    pub(super) fn into_block(self, original: &[u8]) -> Cow<'_, [u8]> {
+        let reason = match self.verdict {
+            Verdict::Valid => return original.into(),
+            Verdict::Rewritten(position) => return [&original[..position], &self.literals].concat().into(),
+            Verdict::Invalid(reason) => reason,
+        };
 
         // The same block serves as trailers, where `h2` ignores pseudo-headers.
         let mut block = Vec::new();
@@ -208,6 +223,6 @@ impl FieldSection {
             put_literal(&mut block, b"content-type", b"application/grpc");
         }
         put_literal(&mut block, MARKER.as_ref(), &reason.marker_value());
-        block
+        block.into()
     }
 }

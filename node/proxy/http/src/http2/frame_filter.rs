@@ -9,6 +9,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::field_section::{FieldSection, Peer};
 use super::hpack::{BlockError, Decoder};
+use super::valid_blocks::ValidBlocks;
 use crate::http1::HTTP2_PREFACE;
 
 // Frame types and flags (RFC 9113, section 6).
@@ -48,6 +49,7 @@ pub struct FrameFilter<S> {
     passing: usize,
     partial_block: Option<Block>,
     decoder: Decoder,
+    valid_blocks: ValidBlocks,
     /// `h2` has missed a block, so its compression table is outdated. It gets all further blocks uncompressed.
     is_decompressing: bool,
     decoded_this_turn: usize,
@@ -73,6 +75,7 @@ impl<S> FrameFilter<S> {
             passing: if peer == Peer::Client { HTTP2_PREFACE.len() } else { 0 },
             partial_block: None,
             decoder: Decoder::new(),
+            valid_blocks: ValidBlocks::default(),
             is_decompressing: false,
             decoded_this_turn: 0,
             error: None,
@@ -82,7 +85,9 @@ impl<S> FrameFilter<S> {
     /// Filters the beginning of the input. Returns false if more input is needed.
     fn filter_input(&mut self) -> Result<bool, BlockError> {
         if self.partial_block.is_none() {
-            let unchanged = pass_frames(&mut self.passing, &self.input);
+            let input = std::mem::take(&mut self.input);
+            let unchanged = self.pass_frames(&input);
+            self.input = input;
             if unchanged > 0 {
                 self.output = self.input.split_to(unchanged);
                 return Ok(true);
@@ -130,17 +135,49 @@ impl<S> FrameFilter<S> {
 
     fn on_block(&mut self, block: &Block) -> Result<(), BlockError> {
         let mut fields = FieldSection::new(self.peer, self.max_header_list_size);
-        self.decoder.decode(&block.bytes, |name, value| fields.add(name, value))?;
-        self.decoded_this_turn += fields.size();
-
         // Huffman coding can inflate valid fields beyond the number of frames that `h2` accepts.
-        self.is_decompressing |= !fields.is_valid() || block.bytes.len() > self.max_header_list_size;
-        if self.is_decompressing {
-            put_block(&mut self.output, block.first_frame, &fields.into_block());
-        } else {
-            put_block(&mut self.output, block.first_frame, &block.bytes);
+        if self.is_decompressing || block.bytes.len() > self.max_header_list_size {
+            fields.decompress();
         }
+
+        let table_version = self.decoder.version();
+        self.decoder.decode(&block.bytes, |position, name, value| fields.add(position, name, value))?;
+        self.decoded_this_turn += fields.size();
+        self.is_decompressing = !fields.is_valid();
+
+        if fields.is_valid() && self.decoder.version() == table_version {
+            self.valid_blocks.add(&block.bytes, fields.size());
+        } else {
+            self.valid_blocks.clear();
+        }
+
+        put_block(&mut self.output, block.first_frame, &fields.into_block(&block.bytes));
         Ok(())
+    }
+
+    /// Returns how many leading bytes pass unchanged.
+    fn pass_frames(&mut self, bytes: &[u8]) -> usize {
+        let mut end = self.passing;
+        while let Some(frame) = bytes.get(end..).and_then(FrameHeader::parse)
+            && (frame.passes_unchanged() || self.repeats_valid_block(frame, &bytes[end + FRAME_HEADER_LENGTH..]))
+        {
+            end += FRAME_HEADER_LENGTH + frame.length;
+        }
+
+        self.passing = end.saturating_sub(bytes.len());
+        end.min(bytes.len())
+    }
+
+    /// `rest`: the bytes after the header of the frame.
+    fn repeats_valid_block(&mut self, frame: FrameHeader, rest: &[u8]) -> bool {
+        let is_whole_block = frame.kind == HEADERS && frame.flags & !END_STREAM == END_HEADERS;
+        if !is_whole_block || self.decoded_this_turn >= MAX_DECODED_PER_TURN {
+            return false;
+        }
+
+        let list_size = rest.get(..frame.length).and_then(|block| self.valid_blocks.find(block));
+        self.decoded_this_turn += list_size.unwrap_or(0);
+        list_size.is_some()
     }
 
     fn fail(&mut self, error: BlockError) {
@@ -191,7 +228,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FrameFilter<S> {
             let read = &buf.filled()[start..];
             let has_ended = read.is_empty();
             let may_pass = this.input.is_empty() && this.partial_block.is_none();
-            let unchanged = if may_pass { pass_frames(&mut this.passing, read) } else { 0 };
+            let unchanged = if may_pass { this.pass_frames(read) } else { 0 };
 
             this.input.extend_from_slice(&read[unchanged..]);
             buf.set_filled(start + unchanged);
@@ -263,19 +300,6 @@ impl FrameHeader {
             _ => true,
         }
     }
-}
-
-/// Returns how many leading bytes pass unchanged. `passing` tracks the remaining bytes of the current frame.
-fn pass_frames(passing: &mut usize, bytes: &[u8]) -> usize {
-    let mut end = *passing;
-    while let Some(frame) = bytes.get(end..).and_then(FrameHeader::parse)
-        && frame.passes_unchanged()
-    {
-        end += FRAME_HEADER_LENGTH + frame.length;
-    }
-
-    *passing = end.saturating_sub(bytes.len());
-    end.min(bytes.len())
 }
 
 /// The payload of a HEADERS frame without its padding and priority; `None` if it is too short for them.

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::VecDeque;
 
-use httlib_huffman::DecoderSpeed;
+use compcol::hpack::huffman;
 
 /// Default of `SETTINGS_HEADER_TABLE_SIZE`, in bytes. The node never announces another size.
 const MAX_TABLE_SIZE: usize = 4096;
@@ -99,19 +99,28 @@ pub(super) struct Decoder {
     table: VecDeque<Entry>,
     size: usize,
     capacity: usize,
+    /// Number of changes of the table.
+    version: u64,
 }
 
 impl Decoder {
     pub(super) const fn new() -> Self {
-        Self { table: VecDeque::new(), size: 0, capacity: MAX_TABLE_SIZE }
+        Self { table: VecDeque::new(), size: 0, capacity: MAX_TABLE_SIZE, version: 0 }
     }
 
-    /// Passes the name and value of each field in a complete block to `on_field` (RFC 7541, section 6).
+    /// While this stays the same, equal blocks have equal fields.
+    pub(super) const fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Passes the position, name and value of each field in a complete block to `on_field` (RFC 7541, section 6).
     pub(super) fn decode(
         &mut self,
         mut block: &[u8],
-        mut on_field: impl FnMut(&[u8], &[u8]) -> Result<(), BlockError>,
+        mut on_field: impl FnMut(usize, &[u8], &[u8]) -> Result<(), BlockError>,
     ) -> Result<(), BlockError> {
+        let length = block.len();
+
         // Size updates precede all fields.
         while let [0x20..0x40, ..] = block {
             self.capacity = take_integer(&mut block, 0x1f)?;
@@ -122,10 +131,11 @@ impl Decoder {
         }
 
         while let Some(first) = block.first() {
+            let position = length - block.len();
             let enters_table = match first {
                 0x80.. => {
                     let (name, value) = self.get(take_integer(&mut block, 0x7f)?)?;
-                    on_field(name, value)?;
+                    on_field(position, name, value)?;
                     continue;
                 }
                 0x40..0x80 => true,
@@ -138,7 +148,7 @@ impl Decoder {
                 index => Cow::Borrowed(self.get(index)?.0),
             };
             let value = take_string(&mut block)?;
-            on_field(&name, &value)?;
+            on_field(position, &name, &value)?;
 
             if enters_table {
                 let entry = Entry { name: name.into_owned(), value: value.into_owned() };
@@ -160,7 +170,9 @@ impl Decoder {
         Ok((&entry.name, &entry.value))
     }
 
+    /// Completes each change of the table.
     fn evict(&mut self) {
+        self.version += 1;
         while self.size > self.capacity
             && let Some(oldest) = self.table.pop_back()
         {
@@ -194,11 +206,7 @@ fn take_string<'b>(block: &mut &'b [u8]) -> Result<Cow<'b, [u8]>, BlockError> {
     if !is_huffman {
         return Ok(Cow::Borrowed(bytes));
     }
-
-    // The shortest code has five bits.
-    let mut decoded = Vec::with_capacity(length * 8 / 5);
-    httlib_huffman::decode(bytes, &mut decoded, DecoderSpeed::FiveBits).map_err(|_| BlockError::Corrupt)?;
-    Ok(Cow::Owned(decoded))
+    huffman::decode(bytes).map(Cow::Owned).map_err(|_| BlockError::Corrupt)
 }
 
 /// Appends a field that neither reads nor changes a compression table (RFC 7541, section 6.2.2).
@@ -239,7 +247,7 @@ mod tests {
             ("a size update after a field", &[0x82, 0x20]),
             ("the end symbol in a string", &[0x01, 0x84, 0xff, 0xff, 0xff, 0xff]),
         ] {
-            assert_eq!(Decoder::new().decode(block, |_, _| Ok(())), Err(BlockError::Corrupt), "{case}");
+            assert_eq!(Decoder::new().decode(block, |_, _, _| Ok(())), Err(BlockError::Corrupt), "{case}");
         }
     }
 
@@ -248,8 +256,7 @@ mod tests {
         for last in 0..=u8::MAX {
             for before in 0..8 {
                 let text = [vec![b'a'; before], vec![last]].concat();
-                let mut coded = Vec::new();
-                httlib_huffman::encode(&text, &mut coded).unwrap();
+                let mut coded = huffman::encode(&text);
                 coded.insert(0, 0x80 | u8::try_from(coded.len()).unwrap());
 
                 assert_eq!(take_string(&mut &coded[..]).unwrap(), text);
@@ -262,7 +269,7 @@ mod tests {
         fn arbitrary_blocks_keep_the_table_within_its_limit(blocks: Vec<Vec<u8>>) {
             let mut decoder = Decoder::new();
             for block in blocks {
-                if decoder.decode(&block, |_, _| Ok(())).is_err() {
+                if decoder.decode(&block, |_, _, _| Ok(())).is_err() {
                     decoder = Decoder::new();
                 }
                 prop_assert!(decoder.size <= MAX_TABLE_SIZE);

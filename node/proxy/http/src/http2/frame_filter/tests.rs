@@ -90,15 +90,43 @@ fn invalid_fields_fail_only_their_request() {
 fn thousands_of_empty_fields_are_not_stored() {
     let mut section = FieldSection::new(Peer::Client, 1 << 20);
     for _ in 0..4_200 {
-        section.add(b"cookie", b"").unwrap();
+        section.add(0, b"cookie", b"").unwrap();
     }
-    assert!(!section.is_valid() && section.into_block().len() < 100);
+    assert!(!section.is_valid() && section.into_block(&[]).len() < 100);
 }
 
 #[test]
 fn invalid_field_stays_invalid_in_the_table() {
     let accepted = accept(&requests(&[&field(b"x", b"\x7f"), NEWEST_ENTRY]), 4096, 2).unwrap();
     assert_eq!(InvalidFields::check(&accepted[1].headers), Err(InvalidFields::Value));
+}
+
+#[test]
+fn repeated_block_is_validated_again_after_its_table_has_changed() {
+    for (changed, expected) in [
+        (field(b"x", b"\x7f"), Err(InvalidFields::Value)),
+        ([field(b"x", b" a"), field(b"x", b"b")].concat(), Ok("b")),
+        (field(b"x", b"c"), Ok("c")),
+    ] {
+        let frames = requests(&[&field(b"x", b"first"), NEWEST_ENTRY, NEWEST_ENTRY, &changed, NEWEST_ENTRY]);
+        let accepted = accept(&frames, 4096, 5).unwrap();
+        let value = |at: usize| {
+            InvalidFields::check(&accepted[at].headers).map(|()| accepted[at].headers["x"].to_str().unwrap())
+        };
+
+        assert_eq!(value(2), Ok("first"));
+        assert_eq!(value(4), expected);
+    }
+}
+
+#[test]
+fn fields_before_a_corrected_one_may_refer_to_the_table() {
+    let corrected = [NEWEST_ENTRY, &field(b"y", b"1"), &field(b"z", b" 2"), &[0xbf]].concat();
+    let accepted = accept(&requests(&[&field(b"x", b"0"), &corrected]), 4096, 2).unwrap();
+
+    let fields: Vec<_> =
+        accepted[1].headers.iter().map(|(name, value)| (name.as_str(), value.to_str().unwrap())).collect();
+    assert_eq!(fields, [("x", "0"), ("y", "1"), ("y", "1"), ("z", "2")]);
 }
 
 #[test]
