@@ -2,9 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use http::HeaderMap;
 use starling_documents::Problem;
-use starling_proto::{ServiceName, joined};
+use starling_proto::{HeaderList, ServiceName, joined};
 use starling_routes::{Backend, Filter, GRPC_ROUTE, Parent, Redirect, Request, Route, RouteTable, Rule, Selection};
 
 use crate::instances::Instances;
@@ -64,7 +63,7 @@ impl<'e> RouteEffect<'e> {
             method: UNLISTED_METHOD,
             target: UNLISTED_PATH,
             authority: None,
-            headers: &HeaderMap::new(),
+            headers: HeaderList::EMPTY,
             is_grpc: scope.is_grpc,
         };
         self.instances.offered.select(routes, &scope.service, scope.port, &request)

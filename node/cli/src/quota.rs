@@ -7,13 +7,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
-use http::HeaderMap;
 use serde::Serialize;
 use starling_admin::Client;
 use starling_apply::{Limits, store_with_trials};
 use starling_history::{KeyView, LimitView, Missing, NodeView};
 use starling_policy::Call;
-use starling_proto::{ServiceName, duration, joined};
+use starling_proto::{HeaderList, ServiceName, duration, joined};
 use starling_quota::{Attribute, QUOTA_KIND, Quota, QuotaBody};
 
 pub(super) use self::plan::plan;
@@ -180,11 +179,11 @@ async fn override_values(client: &Client, service: &ServiceName) -> Option<BTree
 }
 
 /// The names of those limits that have nothing left for this call.
-pub(super) async fn used_up(client: &Client, limits: &Limits, call: &Call<'_>, headers: &HeaderMap) -> Vec<String> {
+pub(super) async fn used_up(client: &Client, limits: &Limits, call: &Call<'_>, headers: &HeaderList) -> Vec<String> {
     let value = |attribute: &Attribute| match attribute {
         Attribute::Method => Some(call.method.as_bytes()),
         Attribute::Path => Some(call.target),
-        Attribute::Header(name) => Some(headers.get(name).map_or(&[][..], |value| value.as_bytes())),
+        Attribute::Header(name) => Some(headers.get(name.as_str()).unwrap_or_default()),
         _ => None,
     };
 

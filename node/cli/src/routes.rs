@@ -3,14 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use http::HeaderMap;
 use serde::Serialize;
 use starling_admin::{CallReport, MemberReport, MemberState, SettingReport};
 use starling_apply::{BackendReport, Instances, destination, parent_port, share, table_of};
 use starling_config::status_codes;
 use starling_documents::{DocumentName, Problem, Store, TrialDocument};
 use starling_manifest::Manifest;
-use starling_proto::{Protocol, RouteSettings, ServiceName, duration, joined, nearest};
+use starling_proto::{HeaderList, Protocol, RouteSettings, ServiceName, duration, joined, nearest};
 use starling_routes::{Authorizer, Filter, Links, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side};
 
 use crate::args::Global;
@@ -249,7 +248,7 @@ async fn settings(
     global: &Global,
     services: [&ServiceName; 2],
     rule: &RouteSettings,
-    headers: &HeaderMap,
+    headers: &HeaderList,
 ) -> Vec<SettingReport> {
     let [parent, backend] = services.map(|service| async move {
         global.client().why(service).await.map(|report| report.settings).unwrap_or_default()
@@ -257,7 +256,7 @@ async fn settings(
     let (parent, mut settings) = (parent.await, backend.await);
     let time =
         |time| if time == RouteSettings::NO_TIMEOUT { "off".to_owned() } else { duration::format_compound(time) };
-    let header = |name: &str| Some(headers.get(name)?.to_str().ok()?.to_owned());
+    let header = |name: &str| Some(str::from_utf8(headers.get(name)?).ok()?.to_owned());
     let sources = [
         ("timeout", header("starling-timeout").or_else(|| header("grpc-timeout")), rule.timeout.map(time)),
         ("try_timeout", None, rule.try_timeout.map(time)),
@@ -340,12 +339,12 @@ pub(super) fn rerouted(
             parents.entry(&backend.service).or_default().insert(parent);
         }
     }
-    let (mut found, headers) = (BTreeMap::new(), HeaderMap::new());
+    let mut found = BTreeMap::new();
     for call in calls.iter().filter(|call| !call.pinned) {
         let Some(method) = &call.method else { continue };
         let is_grpc = offered.protocol(&call.dst, call.port.unwrap_or(0)) == Some(Protocol::Grpc);
         let (caller, target) = (call.src.as_ref(), call.path.as_bytes());
-        let request = Request { caller, method, target, authority: None, headers: &headers, is_grpc };
+        let request = Request { caller, method, target, authority: None, headers: HeaderList::EMPTY, is_grpc };
         for service in parents.get(&call.dst).into_iter().flatten().copied().chain([&call.dst]) {
             let port = authorizers[0].port(service, call.port.unwrap_or(0));
             let [old, new] = [before, after].map(|table| {

@@ -1,14 +1,14 @@
 //! `starling why`: the settings, routes and endpoints of a service, or what happens to one request for it.
 
 use clap::Args;
-use http::{HeaderMap, HeaderName, HeaderValue, header};
+use http::{HeaderName, HeaderValue};
 use serde_json::json;
 use starling_admin::{ClientError, EndpointReport, SettingReport, WhyReport};
 use starling_apply::{Explanation, authorizer, offered_ports, store_with_trials, table_of};
 use starling_config::default;
 use starling_documents::Store;
 use starling_policy::Call;
-use starling_proto::{MeshName, POD_LABEL, POD_SUFFIX, Protocol, ServiceName, joined};
+use starling_proto::{HeaderList, Known, MeshName, POD_LABEL, POD_SUFFIX, Protocol, ServiceName, joined};
 use starling_routes::{Request, RouteTable, ServiceRoutes};
 
 use crate::args::{Global, service};
@@ -132,18 +132,18 @@ async fn explain_request(
     let authorizer = authorizer(store, &[], offered_ports::load(&global.client()).await?);
     let port = authorizer.port(to, arguments.port.unwrap_or(0));
 
-    let headers: HeaderMap = arguments.headers.iter().cloned().collect();
+    let headers: HeaderList = arguments.headers.iter().cloned().collect();
     let mut rule = None;
     let mut route = None;
     if let Some(((method, path), routes)) = http.zip(routes)
         && instance.is_none()
     {
         let name = format!("{to}.{}", default::DNS_SUFFIX);
-        let is_grpc = headers.get(header::CONTENT_TYPE).map_or_else(
+        let is_grpc = headers.get(Known::ContentType).map_or_else(
             || method == "POST" && authorizer.offered().protocol(to, port) == Some(Protocol::Grpc),
-            |kind| kind.as_bytes().starts_with(b"application/grpc"),
+            |kind| kind.starts_with(b"application/grpc"),
         );
-        let authority = (!headers.contains_key(header::HOST)).then_some(name.as_bytes());
+        let authority = (!headers.contains(Known::Host)).then_some(name.as_bytes());
         let request = Request { caller, method, target: path.as_bytes(), authority, headers: &headers, is_grpc };
         rule = authorizer.rule(to, port, &request);
         route = RouteReport::new(global, to, port, routes, &request).await;

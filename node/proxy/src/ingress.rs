@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use http::header::{CONNECTION, HeaderMap, HeaderName, HeaderValue, LOCATION};
-use http::uri::PathAndQuery;
-use http::{Request, Response, StatusCode};
+use http::header::LOCATION;
+use http::uri::{Authority, PathAndQuery};
+use http::{Response, StatusCode};
 use starling_config::ingress::{self, IngressRule, NoRoute};
 use starling_connection::edge::EdgeServer;
-use starling_http::headers;
-use starling_proto::{Rejected, TraceparentMode, header_name};
+use starling_http::{RequestHead, headers};
+use starling_proto::{HeaderList, Known, Rejected, TraceparentMode, header_name};
 
 use crate::outbound::{Destination, ListenerKind, ListenerRoute, LiveListener};
 use crate::public_sites::{CHALLENGE_PATH, PublicSites};
@@ -62,11 +62,8 @@ pub struct IngressConnection {
     listener: Option<LiveListener>,
 }
 
-/// Marks a request from outside the mesh.
-#[derive(Debug, Clone, Copy)]
-pub struct ExternalRequest;
+pub(crate) const FORWARDED_FOR: &str = "x-forwarded-for";
 
-pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// Whether only proxies or services of the mesh may send this header.
 fn is_reserved(name: &str) -> bool {
     let name = header_name::folded(name);
@@ -75,27 +72,29 @@ fn is_reserved(name: &str) -> bool {
 
 /// Removes headers that bypass the other checks: those that CGI-style servers cannot tell from a reserved name, and
 /// reserved names in `Connection`, which would remove the headers set by this node.
-fn remove_bypassing_headers(headers: &mut HeaderMap) {
-    headers::remove(headers, |name| header_name::folded(name.as_str()) != name.as_str() && is_reserved(name.as_str()));
-    if headers::list_members(headers, CONNECTION).any(is_reserved) {
-        let rest: Vec<_> = headers::list_members(headers, CONNECTION).filter(|name| !is_reserved(name)).collect();
-        if let Ok(rest) = HeaderValue::try_from(rest.join(", ")) {
-            headers.insert(CONNECTION, rest);
-        }
+fn remove_bypassing_headers(headers: &mut HeaderList) {
+    let is_disguised = |name: &str| header_name::folded(name) != name && is_reserved(name);
+    headers.retain(|field| !is_disguised(field.name_text()));
+
+    let options = || headers.members(Known::Connection).filter_map(|option| str::from_utf8(option).ok());
+    if options().any(is_reserved) {
+        let rest = options().filter(|name| !is_reserved(name)).collect::<Vec<_>>().join(", ");
+        headers.set(Known::Connection, rest);
     }
 }
 
-fn authority<B>(request: &Request<B>) -> Result<&str, Rejected> {
-    let header = request.headers().get(http::header::HOST).map_or(Ok(""), |host| host.to_str());
-    request.uri().authority().map_or(header, |authority| Ok(authority.as_str())).map_err(|_| Rejected::BadHost)
+fn authority(request: &RequestHead) -> Result<&str, Rejected> {
+    let header =
+        str::from_utf8(request.headers.get(Known::Host).unwrap_or_default()).ok().filter(|host| host.is_ascii());
+    request.uri.authority().map(Authority::as_str).or(header).ok_or(Rejected::BadHost)
 }
 
-fn host<B>(request: &Request<B>) -> Result<&str, Rejected> {
+fn host(request: &RequestHead) -> Result<&str, Rejected> {
     ingress::host_of(authority(request)?).ok_or(Rejected::BadHost)
 }
 
-fn by_routes<B>(routes: &[IngressRule], request: &Request<B>) -> Result<Destination, Rejected> {
-    match ingress::choose(routes, authority(request)?, request.uri().path().as_bytes()) {
+fn by_routes(routes: &[IngressRule], request: &RequestHead) -> Result<Destination, Rejected> {
+    match ingress::choose(routes, authority(request)?, request.uri.path().as_bytes()) {
         Ok(route) => Ok(Destination::new(route.service.clone(), route.port.unwrap_or(0))),
         Err(NoRoute::NoMatch) => Err(Rejected::NoRoute),
         Err(NoRoute::InvalidHost) => Err(Rejected::BadHost),
@@ -104,10 +103,10 @@ fn by_routes<B>(routes: &[IngressRule], request: &Request<B>) -> Result<Destinat
 }
 
 /// With status 308, a client keeps its method and body.
-fn redirect_to_https<B>(request: &Request<B>, host: &str, port: u16) -> Result<Response<Bytes>, Rejected> {
+fn redirect_to_https(request: &RequestHead, host: &str, port: u16) -> Result<Response<Bytes>, Rejected> {
     let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
     let port = if port == 443 { String::new() } else { format!(":{port}") };
-    let target = request.uri().path_and_query().map(PathAndQuery::as_str).filter(|target| target.starts_with('/'));
+    let target = request.uri.path_and_query().map(PathAndQuery::as_str).filter(|target| target.starts_with('/'));
 
     let response = Response::builder().status(StatusCode::PERMANENT_REDIRECT);
     let location = format!("https://{host}{port}{}", target.unwrap_or("/"));
@@ -157,8 +156,8 @@ impl IngressConnection {
     ///
     /// # Errors
     /// If no route matches, or programs could read the host or path in another way than the routes do.
-    pub fn route<B>(&self, request: &Request<B>, sites: &PublicSites) -> Result<Routed, Rejected> {
-        let token = request.uri().path().strip_prefix(CHALLENGE_PATH);
+    pub fn route(&self, request: &RequestHead, sites: &PublicSites) -> Result<Routed, Rejected> {
+        let token = request.uri.path().strip_prefix(CHALLENGE_PATH);
         if let Some(response) =
             token.and_then(|token| sites.key_authorization(host(request).ok()?, token, Instant::now()))
         {
@@ -189,27 +188,28 @@ impl IngressConnection {
     }
 
     /// Removes headers that external clients must not send, and adds `X-Forwarded-*`.
-    pub fn set_forwarded_headers(&self, headers: &mut HeaderMap, host: Option<HeaderValue>) {
+    pub fn set_forwarded_headers(&self, headers: &mut HeaderList, host: Option<&[u8]>) {
         remove_bypassing_headers(headers);
-        headers::remove(headers, |name| headers::is_mesh_header(name.as_str()));
-        if !self.is_trusted() {
-            headers::remove(headers, |name| headers::is_proxy_header(name.as_str()));
-        }
+
+        let is_trusted = self.is_trusted();
+        let is_allowed = |name: &str| !headers::is_mesh_header(name) && (is_trusted || !headers::is_proxy_header(name));
+        headers.retain(|field| is_allowed(field.name_text()));
+
         if let Some(peer) = self.peer {
             // Each proxy may have added a field of its own.
-            let (before, peer) = (headers.get_all(FORWARDED_FOR).iter(), peer.to_string());
-            let chain: Vec<_> = before.filter_map(|value| value.to_str().ok()).chain([&*peer]).collect();
-            if let Ok(chain) = HeaderValue::try_from(chain.join(", ")) {
-                headers.insert(FORWARDED_FOR, chain);
-            }
+            let peer = peer.to_string();
+            let before = headers.get_all(FORWARDED_FOR).filter(|value| value.is_ascii());
+            let chain = before.chain([peer.as_bytes()]).collect::<Vec<_>>().join(&b", "[..]);
+            headers.set(FORWARDED_FOR, chain);
         }
-        if self.ingress.tls.is_some() {
-            headers.entry(headers::FORWARDED_PROTO).or_insert(HeaderValue::from_static("https"));
-        } else {
-            headers::add_plaintext_scheme(headers);
+
+        match self.ingress.tls {
+            Some(_) if !headers.contains(Known::ForwardedProto) => headers.append(Known::ForwardedProto, "https"),
+            None if !headers::states_scheme(headers) => headers.append(Known::ForwardedProto, "http"),
+            _ => {}
         }
-        if let Some(host) = host {
-            headers.entry(headers::FORWARDED_HOST).or_insert(host);
+        if let Some(host) = host.filter(|_| !headers.contains(Known::ForwardedHost)) {
+            headers.append(Known::ForwardedHost, host);
         }
     }
 }
@@ -218,9 +218,8 @@ impl IngressConnection {
 mod tests {
     use super::*;
 
-    fn map(fields: &[(&str, &str)]) -> HeaderMap {
-        let field = |(name, value): &(&str, &str)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap());
-        fields.iter().map(field).collect()
+    fn map(fields: &[(&str, &str)]) -> HeaderList {
+        fields.iter().copied().collect()
     }
 
     fn connection(trusted: &[&str]) -> IngressConnection {
@@ -256,11 +255,11 @@ mod tests {
             ("x_kept", "1"),
         ];
         let mut headers = map(&received);
-        connection(&[]).set_forwarded_headers(&mut headers, Some(HeaderValue::from_static("shop.example")));
+        connection(&[]).set_forwarded_headers(&mut headers, Some(b"shop.example"));
         let expected = [
-            ("connection", "close, x-private"),
             ("x-kept", "1"),
             ("x_kept", "1"),
+            ("connection", "close, x-private"),
             ("x-forwarded-for", "10.0.0.9"),
             ("x-forwarded-proto", "http"),
             ("x-forwarded-host", "shop.example"),
@@ -275,6 +274,6 @@ mod tests {
         let mut headers = map(&received);
         connection(&["10.0.0.0/8"]).set_forwarded_headers(&mut headers, None);
         let chain = "1.2.3.4, 5.6.7.8, 9.9.9.9, 10.0.0.9";
-        assert_eq!(headers, map(&[("x-forwarded-for", chain), ("x-forwarded-proto", "https")]));
+        assert_eq!(headers, map(&[("x-forwarded-proto", "https"), ("x-forwarded-for", chain)]));
     }
 }

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use arc_swap::{ArcSwap, Guard};
-use starling_proto::ServiceName;
-use starling_proto::mesh::v1;
-use starling_routes::{RouteTable, baggage};
+use starling_proto::{HeaderList, Known, ServiceName};
+use starling_routes::RouteTable;
 
 /// The routes and faults of this node.
 #[derive(Debug, Default)]
@@ -41,12 +40,11 @@ impl SharedRoutes {
     }
 
     /// The members of `baggage` that requests inherit from this request of another node.
-    pub(crate) fn versions_of(&self, head: &v1::StreamHeader, service: &ServiceName) -> Option<Arc<[u8]>> {
+    pub(crate) fn versions_of(&self, headers: &HeaderList, service: &ServiceName) -> Option<Arc<[u8]>> {
         if !self.has_affinities.load(Ordering::Relaxed) {
             return None;
         }
-        let fields = head.headers.iter().filter(|field| field.name == baggage::BAGGAGE.as_str().as_bytes());
-        let versions = self.load().versions_in(fields.map(|field| &field.value[..]), service);
+        let versions = self.load().versions_in(headers.get_all(Known::Baggage), service);
         (!versions.is_empty()).then(|| versions.into())
     }
 }

@@ -6,6 +6,8 @@ use std::hint::black_box;
 use bytes::Bytes;
 use gungraun::{library_benchmark, library_benchmark_group, main};
 use starling_bench::{Authorization, Edge, GET, Heads, Metrics, RateLimit, Resilience, Routes};
+use starling_proto::hop_header::Head;
+use starling_proto::mesh::v1;
 
 /// A request as the first one of its connection carries it, and as one that comes later.
 fn request(mut heads: Heads) -> (Heads, Bytes) {
@@ -18,7 +20,7 @@ fn answer(mut heads: Heads) -> (Heads, Bytes) {
     (heads, bytes)
 }
 
-fn read() -> starling_proto::mesh::v1::StreamHeader {
+fn read() -> Head<v1::StreamHeader> {
     let (mut heads, bytes) = request(Heads::default());
     heads.read_request(bytes)
 }
@@ -34,7 +36,7 @@ fn parse(mut edge: Edge) -> Edge {
 // A request, written for the application.
 #[library_benchmark]
 #[bench::get((Edge::default(), read()))]
-fn forward((edge, head): (Edge, starling_proto::mesh::v1::StreamHeader)) -> bytes::BytesMut {
+fn forward((edge, head): (Edge, Head<v1::StreamHeader>)) -> bytes::BytesMut {
     black_box(edge.forward(&head))
 }
 
@@ -49,7 +51,7 @@ fn write_request(mut heads: Heads) -> (Heads, Bytes) {
 #[library_benchmark]
 #[bench::first(request(Heads::default()))]
 #[bench::again(request(Heads::warm()))]
-fn read_request((mut heads, bytes): (Heads, Bytes)) -> (Heads, starling_proto::mesh::v1::StreamHeader) {
+fn read_request((mut heads, bytes): (Heads, Bytes)) -> (Heads, Head<v1::StreamHeader>) {
     let head = heads.read_request(bytes);
     (heads, head)
 }
@@ -65,7 +67,7 @@ fn write_answer(mut heads: Heads) -> (Heads, Bytes) {
 #[library_benchmark]
 #[bench::first(answer(Heads::default()))]
 #[bench::again(answer(Heads::warm()))]
-fn read_answer((mut heads, bytes): (Heads, Bytes)) -> (Heads, starling_proto::mesh::v1::ResponseHead) {
+fn read_answer((mut heads, bytes): (Heads, Bytes)) -> (Heads, Head<v1::ResponseHead>) {
     let head = heads.read_answer(bytes);
     (heads, head)
 }

@@ -5,7 +5,6 @@ use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http::HeaderMap;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde_json::json;
@@ -17,7 +16,7 @@ use starling_documents::DocumentName;
 use starling_policy::{AuthorizationPolicy, Caller, Policies, Request, ServicePolicy};
 use starling_proto::mesh::v1::{self, SavedQuotas};
 use starling_proto::path::comparable;
-use starling_proto::{Endpoint, EndpointKey, NodeId, Priority, ServiceName, SpiffeId};
+use starling_proto::{Endpoint, EndpointKey, HeaderList, NodeId, Priority, ServiceName, SpiffeId};
 use starling_quota::{QUOTA_KIND, Quota, QuotaBody, Quotas, ServiceQuota};
 use starling_routes::{ChoiceOptions, HTTP_ROUTE, Rights, Route, RouteTable, Selection, StickyKey};
 
@@ -197,7 +196,7 @@ impl RateLimit {
             method: b"GET",
             target: b"/",
             authority: b"",
-            headers: &[],
+            headers: HeaderList::EMPTY,
             port: 80,
             routed_from: None,
             is_mirrored: false,
@@ -216,7 +215,7 @@ pub struct Routes {
     clusters: Clusters,
     service: ServiceName,
     path: String,
-    headers: HeaderMap,
+    headers: HeaderList,
     rng: SmallRng,
     now: Instant,
 }
@@ -250,7 +249,7 @@ impl Routes {
             clusters: Clusters::new(now).rebuild(&[(service.clone(), [1, 2].map(instance).into())].into(), now),
             service,
             path: format!("/area-{}/items-{}/1?a=b", routes / 2, rules / 2),
-            headers: HeaderMap::new(),
+            headers: HeaderList::default(),
             rng: SmallRng::seed_from_u64(1),
             now,
         };

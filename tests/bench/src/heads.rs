@@ -5,7 +5,7 @@ use starling_config::Limits;
 use starling_http::http1::{HeadScan, RequestEncoder};
 use starling_proto::frame;
 use starling_proto::hop_header::{
-    DecodeHeader, EncodeHeader, HeaderCompression, RequestHeaderFields, ResponseHeaderFields,
+    DecodeHeader, EncodeHeader, Head, HeaderCompression, RequestHeaderFields, ResponseHeaderFields,
 };
 use starling_proto::mesh::v1;
 
@@ -41,7 +41,7 @@ impl Edge {
     pub fn parse(&mut self, head: &[u8]) -> usize {
         let mut read = BytesMut::from(head);
         let head = self.scan.take(&mut read, &self.limits).expect("a valid head").expect("a complete head");
-        head.parts.headers.len()
+        head.request.headers.len()
     }
 
     /// Encodes the head of a request from another node for the local program.
@@ -49,7 +49,7 @@ impl Edge {
     /// # Panics
     /// If the head is invalid.
     #[must_use]
-    pub fn forward(&self, head: &v1::StreamHeader) -> BytesMut {
+    pub fn forward(&self, head: &Head<v1::StreamHeader>) -> BytesMut {
         let head = RequestEncoder {
             head,
             source: None,
@@ -161,7 +161,7 @@ impl Heads {
     ///
     /// # Panics
     /// If it is none.
-    pub fn read_request(&mut self, bytes: Bytes) -> v1::StreamHeader {
+    pub fn read_request(&mut self, bytes: Bytes) -> Head<v1::StreamHeader> {
         DecodeHeader::read(bytes, frame::MAX_HEAD, &mut self.there).expect("what was written can be read")
     }
 
@@ -169,7 +169,7 @@ impl Heads {
     ///
     /// # Panics
     /// If it is none.
-    pub fn read_answer(&mut self, bytes: Bytes) -> v1::ResponseHead {
+    pub fn read_answer(&mut self, bytes: Bytes) -> Head<v1::ResponseHead> {
         DecodeHeader::read(bytes, frame::MAX_HEAD, &mut self.here).expect("what was written can be read")
     }
 }

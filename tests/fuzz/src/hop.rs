@@ -3,12 +3,14 @@
 use std::iter::once;
 
 use bytes::{Bytes, BytesMut};
+use http::{HeaderName, HeaderValue};
 use prost::Message;
 use starling_connection::raw;
 use starling_http::headers;
 use starling_http::http1::{RequestEncoder, has_only_crlf_line_endings};
+use starling_proto::Known;
 use starling_proto::frame::{self, Kind, MAX_HEAD};
-use starling_proto::hop_header::{DecodeHeader, EncodeHeader, HeaderCompression, ResponseHeaderFields};
+use starling_proto::hop_header::{DecodeHeader, EncodeHeader, Head, HeaderCompression, ResponseHeaderFields};
 use starling_proto::mesh::v1;
 
 use crate::target::{Run, SEPARATOR, Target, small_reads};
@@ -57,15 +59,20 @@ fn start() -> Run {
 }
 
 fn check_request(bytes: &[u8], compression: &mut HeaderCompression) -> bool {
-    let Ok(head) = v1::StreamHeader::read(Bytes::copy_from_slice(bytes), MAX_HEAD, compression) else { return false };
+    let Ok(head) = Head::<v1::StreamHeader>::read(Bytes::copy_from_slice(bytes), MAX_HEAD, compression) else {
+        return false;
+    };
 
     let mut expected = v1::StreamHeader::decode(bytes).expect("prost reads the same messages");
+    let fields = std::mem::take(&mut expected.headers);
     // prost knows neither table indexes nor pseudo-headers.
-    if expected.headers.iter().any(|field| matches!(field.name[..], [] | [b':', ..])) {
-        let v1::StreamHeader { source, destination, authority, headers, .. } = head.clone();
-        expected = v1::StreamHeader { source, destination, authority, headers, ..expected };
+    if fields.iter().any(|field| matches!(field.name[..], [] | [b':', ..])) {
+        let v1::StreamHeader { source, destination, authority, .. } = head.message.clone();
+        expected = v1::StreamHeader { source, destination, authority, ..expected };
+    } else {
+        compare_headers(&head, &fields);
     }
-    assert_eq!(head, expected);
+    assert_eq!(head.message, expected);
 
     let encoder = RequestEncoder { head: &head, source: None, authority: None, traceparent: b"0" };
     if let Ok(encoded) = encoder.encode() {
@@ -82,25 +89,38 @@ fn check_request(bytes: &[u8], compression: &mut HeaderCompression) -> bool {
 }
 
 fn check_response(bytes: &[u8], compression: &mut HeaderCompression) -> bool {
-    let Ok(head) = v1::ResponseHead::read(Bytes::copy_from_slice(bytes), MAX_HEAD, compression) else { return false };
+    let Ok(mut head) = Head::<v1::ResponseHead>::read(Bytes::copy_from_slice(bytes), MAX_HEAD, compression) else {
+        return false;
+    };
 
     let mut expected = v1::ResponseHead::decode(bytes).expect("prost reads the same messages");
-    if expected.headers.iter().any(|field| field.name.is_empty()) {
-        expected.headers.clone_from(&head.headers);
+    let fields = std::mem::take(&mut expected.headers);
+    if fields.iter().all(|field| !field.name.is_empty()) {
+        compare_headers(&head, &fields);
     }
     // Nodes send the load once. prost merges repetitions, while our decoder takes the last one.
     expected.load = head.load;
     assert_eq!(head.encode_to_vec(), expected.encode_to_vec());
 
-    if let Ok(valid) = headers::from_wire(head.headers, 0) {
-        assert!(!valid.contains_key("content-length") && !valid.contains_key("transfer-encoding"));
-
-        let fields = headers::to_wire(&valid);
-        if fields.len() <= 1_000 && headers::encoded_len(lines(&fields)) <= headers::MAX_HEADER_BYTES {
-            send_repeatedly(&fields);
-        }
+    headers::remove_framing(head.status, &mut head.headers);
+    assert!(!head.headers.contains(Known::ContentLength) && !head.headers.contains("transfer-encoding"));
+    if head.headers.len() <= 1_000 && head.headers.max_encoded_length() <= headers::MAX_HEADER_BYTES {
+        send_repeatedly(&v1::ResponseHead::from(head).headers);
     }
     true
+}
+
+/// The list has the fields that the crate `http` accepts, and the head says if there were others.
+fn compare_headers<M>(head: &Head<M>, fields: &[v1::Header]) {
+    let is_valid =
+        |(name, value): &(&[u8], &[u8])| HeaderName::from_bytes(name).is_ok() && HeaderValue::from_bytes(value).is_ok();
+    let valid: Vec<_> = lines(fields).filter(is_valid).collect();
+
+    assert_eq!(head.invalid_header.is_none(), valid.len() == fields.len());
+    assert_eq!(head.headers.len(), valid.len());
+    for (field, (name, value)) in head.headers.iter().zip(valid) {
+        assert_eq!(field.line(), [&name.to_ascii_lowercase(), &b": "[..], value.trim_ascii(), b"\r\n"].concat());
+    }
 }
 
 fn check_stream(bytes: &[u8]) -> bool {

@@ -6,7 +6,7 @@ use bytes::{Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri};
 use starling_config::Limits;
 use starling_http::headers;
-use starling_http::http1::{HeadScan, Payload, Piece, RawTarget, ResponseHead};
+use starling_http::http1::{HeadScan, Payload, Piece, ResponseHead};
 
 use crate::target::{Target, small_reads};
 
@@ -62,7 +62,7 @@ fn check(input: &[u8]) -> bool {
 pub(crate) struct ParsedRequest {
     pub(crate) method: Method,
     pub(crate) uri: Uri,
-    pub(crate) raw_target: Option<RawTarget>,
+    pub(crate) raw_target: Option<Bytes>,
     pub(crate) headers: HeaderMap,
     pub(crate) framing: Payload,
     pub(crate) keeps_alive: bool,
@@ -114,7 +114,7 @@ impl<'a, I: Iterator<Item = &'a [u8]>> Reader<I> {
     fn request(&mut self) -> Option<ParsedRequest> {
         let limits = Limits::default();
         let mut scan = HeadScan::default();
-        let mut head = loop {
+        let head = loop {
             match scan.take(&mut self.buffer, &limits).ok()? {
                 Some(head) => break head,
                 None => self.fill()?,
@@ -122,12 +122,12 @@ impl<'a, I: Iterator<Item = &'a [u8]>> Reader<I> {
         };
 
         Some(ParsedRequest {
-            method: head.parts.method,
-            uri: head.parts.uri,
-            raw_target: head.parts.extensions.remove(),
-            headers: head.parts.headers,
+            method: head.request.method,
+            uri: head.request.uri,
+            raw_target: head.request.raw_target,
+            headers: headers::to_map(head.request.headers.iter(), 0),
             framing: head.payload,
-            keeps_alive: head.keeps_alive,
+            keeps_alive: !head.request.is_last,
             content: self.content(head.payload)?,
         })
     }

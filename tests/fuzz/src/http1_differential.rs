@@ -12,8 +12,11 @@ use bytes::{BufMut, Bytes, BytesMut};
 use http::header::{CONNECTION, CONTENT_LENGTH, HOST, TRANSFER_ENCODING, UPGRADE};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, Method, StatusCode};
-use starling_http::headers::{self, ForwardedHeaders};
-use starling_http::http1::{Payload, RawTarget, RequestEncoder, encode_target, put_header};
+use starling_http::headers;
+use starling_http::http1::{Payload, RequestEncoder, encode_target, put_header};
+use starling_proto::Known;
+use starling_proto::header_list::KnownSet;
+use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
 
 use crate::http1::{Content, ParsedRequest, ParsedResponse, Reader, seeds};
@@ -93,11 +96,11 @@ fn compare_forwarded_requests(requests: &[ParsedRequest]) {
 }
 
 /// The head that the calling node sends to the serving node.
-fn hop_head(request: &ParsedRequest) -> v1::StreamHeader {
+fn hop_head(request: &ParsedRequest) -> Head<v1::StreamHeader> {
     let path = request.uri.path_and_query().map_or("/", PathAndQuery::as_str);
     let target = match &request.raw_target {
         // Nodes forward characters such as `"` unchanged on purpose, although hyper rejects them.
-        Some(RawTarget(target)) => encode_target(target),
+        Some(target) => encode_target(target),
         None if path.starts_with('?') => format!("/{path}").into(),
         None => path.to_owned().into(),
     };
@@ -108,22 +111,21 @@ fn hop_head(request: &ParsedRequest) -> v1::StreamHeader {
         _ => b"orders.mesh",
     };
 
-    let forwarded = ForwardedHeaders::new(&request.headers);
-    let fields = forwarded
-        .lines(|name| name == HOST || name == CONTENT_LENGTH)
-        .map(|(name, value)| v1::Header { name: Bytes::copy_from_slice(name), value: Bytes::copy_from_slice(value) });
-    let length = headers::content_length(&request.headers);
+    let all = headers::from_map(&request.headers);
+    let fields = headers::end_to_end(&all, KnownSet::of(&[Known::Host, Known::ContentLength]));
+    let fields = fields.map(|field| (field.name(), field.value()));
+    let length = headers::single_number(all.get_all(Known::ContentLength));
 
-    v1::StreamHeader {
+    let message = v1::StreamHeader {
         method: request.method.to_string().into(),
         target,
         authority: Bytes::copy_from_slice(authority),
-        headers: fields.collect(),
         no_body: request.framing == Payload::Done,
         content_length: length.unwrap_or(0),
         has_content_length: length.is_some(),
         ..Default::default()
-    }
+    };
+    Head::new(message, fields.collect())
 }
 
 fn compare_original_response(input: &[u8], method: &Method, ours: &ParsedResponse) {
@@ -150,7 +152,7 @@ fn compare_forwarded_response(method: &Method, ours: &ParsedResponse) {
     } else if is_chunked {
         put_header(&mut wire, b"transfer-encoding", b"chunked");
     }
-    put_section(&mut wire, &headers::from_wire(headers::to_wire(&ours.headers), 0).expect("valid headers"));
+    put_section(&mut wire, &headers::to_map(headers::from_map(&ours.headers).iter(), 0));
     put_content(&mut wire, &ours.content, is_chunked);
 
     let theirs = hyper_reader::response(&wire, method, false).unwrap_or_else(|error| panic!("{error:?} for {wire:?}"));

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue};
 use prost::Message as _;
 use serde_json::{Value, json};
 use starling_documents::DocumentName;
 use starling_policy::{AuthorizationPolicy, PathPattern};
 use starling_proto::mesh::v1::{CounterReport, LimitReport, QuotaCount, QuotaReport, QuotaReports, SavedQuotas};
 use starling_proto::path::comparable;
-use starling_proto::{Generation, NodeId};
+use starling_proto::{Generation, HeaderList, NodeId};
 use starling_quota::{Descriptor, Exchange, Member, QUOTA_KIND, Quota, QuotaBody, Quotas, STEP};
 use starling_routes::{
     FAULT_KIND, Fault, FaultBody, Filter, GRPC_ROUTE, HTTP_ROUTE, Request, Rights, Route, RouteBody, RouteTable,
@@ -137,8 +136,7 @@ fn route_runner() -> Run {
     Box::new(|input| {
         let mut lines = input.splitn(3, |byte| *byte == b'\n');
         let [spec, target, field] = [(); 3].map(|()| lines.next().unwrap_or_default());
-        let headers: HeaderMap =
-            HeaderValue::from_bytes(field).map(|value| (baggage::BAGGAGE, value)).into_iter().collect();
+        let headers = HeaderList::from_iter([("baggage", field)]);
         check_baggage(&headers);
         let Ok(spec) = serde_json::from_slice::<Value>(spec) else { return false };
         let fault =
@@ -200,7 +198,7 @@ fn decide(kind: &str, spec: &Value, request: &Request<'_>) -> bool {
 }
 
 /// A client cannot keep a member past an ingress, nor keep a node from adding it.
-fn check_baggage(headers: &HeaderMap) {
+fn check_baggage(headers: &HeaderList) {
     let mut headers = headers.clone();
     baggage::remove(&mut headers, |key| key == b"release");
     assert_eq!(baggage::get(&headers, b"release"), None);

@@ -7,9 +7,9 @@ mod header_compression;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+use prost::encoding::{WireType, encode_key, encoded_len_varint};
 
-pub use self::decoder::DecodeHeader;
+pub use self::decoder::{DecodeHeader, Head};
 pub use self::header_compression::HeaderCompression;
 use self::header_compression::HeaderEncoding;
 use crate::CallerAddress;
@@ -17,6 +17,8 @@ use crate::mesh::v1;
 
 /// Field number of the table index in [`v1::Header`].
 const INDEX_TAG: u32 = 3;
+/// Its key as a varint. An index is below 64, so it takes one byte too.
+const INDEX_KEY: u8 = 3 << 3;
 /// Field numbers of the acknowledged table entries in [`v1::StreamHeader`] and [`v1::ResponseHead`].
 const REQUEST_ACK_TAG: u32 = 22;
 const RESPONSE_ACK_TAG: u32 = 9;
@@ -150,18 +152,39 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for ResponseHead
 #[inline]
 fn number(buffer: &mut BytesMut, tag: u32, value: u64) {
     if value != 0 {
-        encode_key(tag, WireType::Varint, buffer);
-        encode_varint(value, buffer);
+        put_pair(buffer, tag, WireType::Varint, value);
     }
 }
 
 #[inline]
 fn bytes(buffer: &mut BytesMut, tag: u32, value: &[u8]) {
     if !value.is_empty() {
-        encode_key(tag, WireType::LengthDelimited, buffer);
-        encode_varint(value.len() as u64, buffer);
-        buffer.put_slice(value);
+        put_bytes(buffer, tag, value);
     }
+}
+
+/// Shared by all fields, so that the code of a head stays in the instruction cache.
+#[inline(never)]
+fn put_bytes(buffer: &mut BytesMut, tag: u32, value: &[u8]) {
+    put_pair(buffer, tag, WireType::LengthDelimited, value.len() as u64);
+    buffer.extend_from_slice(value);
+}
+
+/// Appends a key, and the value or length after it.
+#[inline(never)]
+fn put_pair(buffer: &mut BytesMut, tag: u32, kind: WireType, number: u64) {
+    varint(buffer, u64::from(tag) << 3 | kind as u64);
+    varint(buffer, number);
+}
+
+#[inline]
+#[allow(clippy::cast_possible_truncation, reason = "each byte takes the low seven bits")]
+fn varint(buffer: &mut BytesMut, mut number: u64) {
+    while number >= 0x80 {
+        buffer.extend_from_slice(&[number as u8 | 0x80]);
+        number >>= 7;
+    }
+    buffer.extend_from_slice(&[number as u8]);
 }
 
 /// Encodes each header as a [`v1::Header`].
@@ -171,28 +194,27 @@ fn put_headers<'a>(
     headers: impl Iterator<Item = (&'a [u8], &'a [u8])>,
     compression: &mut HeaderCompression,
 ) {
-    let len = |part: &[u8]| if part.is_empty() { 0 } else { 1 + encoded_len_varint(part.len() as u64) + part.len() };
     let header_key = short_key(tag, WireType::LengthDelimited);
-    // An index is below 64, so it takes one byte, and its key another.
-    let index_key = short_key(INDEX_TAG, WireType::Varint);
-
     for (name, value) in headers {
-        let index = match compression.encoder.encode(name, value) {
-            HeaderEncoding::Indexed(index) => {
-                buffer.put_slice(&[header_key, 2, index_key, index]);
-                continue;
-            }
-            HeaderEncoding::LiteralWithIndex(index) => Some(index),
-            HeaderEncoding::Literal => None,
-        };
+        put_header(buffer, header_key, name, value, compression);
+    }
+}
 
-        buffer.put_u8(header_key);
-        encode_varint((len(name) + len(value) + index.map_or(0, |_| 2)) as u64, buffer);
-        bytes(buffer, 1, name);
-        bytes(buffer, 2, value);
-        if let Some(index) = index {
-            buffer.put_slice(&[index_key, index]);
-        }
+#[inline(never)]
+fn put_header(buffer: &mut BytesMut, key: u8, name: &[u8], value: &[u8], compression: &mut HeaderCompression) {
+    let index = match compression.encoder.encode(name, value) {
+        HeaderEncoding::Indexed(index) => return buffer.extend_from_slice(&[key, 2, INDEX_KEY, index]),
+        HeaderEncoding::LiteralWithIndex(index) => Some(index),
+        HeaderEncoding::Literal => None,
+    };
+
+    let len = |part: &[u8]| if part.is_empty() { 0 } else { 1 + encoded_len_varint(part.len() as u64) + part.len() };
+    buffer.put_u8(key);
+    varint(buffer, (len(name) + len(value) + index.map_or(0, |_| 2)) as u64);
+    bytes(buffer, 1, name);
+    bytes(buffer, 2, value);
+    if let Some(index) = index {
+        buffer.extend_from_slice(&[INDEX_KEY, index]);
     }
 }
 
@@ -216,6 +238,7 @@ mod tests {
     use super::*;
     use crate::decode;
     use crate::frame::MAX_HEAD;
+    use crate::header_list::InvalidField;
 
     type Field = (Vec<u8>, Vec<u8>);
 
@@ -225,8 +248,8 @@ mod tests {
 
     /// Few distinct fields, so that they repeat.
     fn some_fields() -> impl Strategy<Value = Vec<Field>> {
-        let field = ("[a-c]{1,2}", prop_oneof![Just(Vec::new()), prop::collection::vec(0_u8..3, 1..3), some_bytes()]);
-        prop::collection::vec(field.prop_map(|(name, value)| (name.into_bytes(), value)), 0..5)
+        let field = ("[a-c]{1,2}", "|[a-c]{1,2}|[!-~é]{1,300}");
+        prop::collection::vec(field.prop_map(|(name, value)| (name.into_bytes(), value.into_bytes())), 0..5)
     }
 
     fn headers(fields: &[Field]) -> Vec<v1::Header> {
@@ -436,14 +459,27 @@ mod tests {
     }
 
     #[test]
+    fn invalid_header_is_reported_each_time_it_comes_from_the_table() {
+        let mut compression = HeaderCompression::default();
+        let header = v1::Header { name: "a".into(), value: "1\r\nb: 2".into() };
+
+        for field in [[header.encode_to_vec(), vec![INDEX_KEY, 0]].concat(), vec![INDEX_KEY, 0]] {
+            let mut buffer = BytesMut::new();
+            bytes(&mut buffer, 8, &field);
+
+            let head = Head::<v1::StreamHeader>::read(buffer.freeze(), MAX_HEAD, &mut compression).unwrap();
+            assert_eq!((head.headers.len(), head.invalid_header), (0, Some(InvalidField::Value)));
+        }
+    }
+
+    #[test]
     fn decompressed_size_is_limited() {
-        const KEY: u8 = 3 * 8;
         let mut compression = HeaderCompression::default();
         let line = v1::Header { name: "a".into(), value: vec![b'b'; 900].into() };
         let mut buffer = BytesMut::new();
         // Field 8 with name, value and index; then many with the index alone.
-        bytes(&mut buffer, 8, &[line.encode_to_vec(), vec![KEY, 0]].concat());
-        (0..1_000).for_each(|_| bytes(&mut buffer, 8, &[KEY, 0]));
+        bytes(&mut buffer, 8, &[line.encode_to_vec(), vec![INDEX_KEY, 0]].concat());
+        (0..1_000).for_each(|_| bytes(&mut buffer, 8, &[INDEX_KEY, 0]));
         let error = v1::StreamHeader::read(buffer.freeze(), MAX_HEAD, &mut compression).unwrap_err();
         assert!(matches!(error, decode::DecodeError::TooLarge { limit: MAX_HEAD, .. }), "{error}");
     }

@@ -20,6 +20,7 @@ pub mod duration;
 mod endpoint;
 pub mod error_code;
 pub mod frame;
+pub mod header_list;
 pub mod header_name;
 pub mod hop_header;
 mod instance;
@@ -49,6 +50,7 @@ pub use endpoint::{
     ServiceDirectory, Services, UnknownProtocol, is_large_mesh,
 };
 pub use error_code::ErrorCode;
+pub use header_list::{HeaderList, Known};
 pub use instance::{InstanceName, InstancePin, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, MeshName, POD_LABEL, Port};
 pub use label_set::LabelSet;
 pub use link_effect::{Delay, LinkEffect};

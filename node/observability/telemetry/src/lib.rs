@@ -71,7 +71,7 @@ use starling_logs::Line;
 use starling_proto::{ErrorCode, Rejected, ServiceName, SpiffeId};
 use starling_routes::RouteResult;
 pub use summary::{EdgeStats, RECENT_SECONDS};
-pub use trace::{Hop, Sampler, SpanId, TRACEPARENT, TRACESTATE, TraceContext, TraceId, TraceParentError};
+pub use trace::{Hop, Sampler, SpanId, TraceContext, TraceId, TraceParentError};
 
 /// Eighths of `telemetry.memory` for the history, the breakdowns and recent requests. The rest is for buffers and compression.
 const HISTORY_EIGHTHS: usize = 3;

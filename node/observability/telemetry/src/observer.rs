@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use http::{HeaderMap, StatusCode};
+use http::StatusCode;
 use rand::Rng;
-use starling_proto::{Endpoint, ErrorCode, Protocol, ServiceName};
+use starling_proto::{Endpoint, ErrorCode, HeaderList, Protocol, ServiceName};
 use starling_routes::BackendCounts;
 
 use crate::call_result::{self, CallResult};
@@ -92,7 +92,7 @@ impl RequestObserver {
     }
 
     /// Finds the request's place in its trace from its headers, or begins a trace.
-    pub fn trace_from_headers(&mut self, headers: &HeaderMap, rng: &mut impl Rng) -> Hop {
+    pub fn trace_from_headers(&mut self, headers: &HeaderList, rng: &mut impl Rng) -> Hop {
         let hop = Hop::of_headers(headers, self.0.telemetry.sampler(), rng);
         self.0.record.trace = Some(hop);
         hop

@@ -6,15 +6,9 @@
 
 use std::fmt;
 
-use http::{HeaderMap, HeaderName, HeaderValue};
 use rand::Rng;
-use starling_proto::TraceparentMode;
-use starling_proto::mesh::v1::Header;
-
-/// Header of W3C Trace Context, level 1.
-pub const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
-/// Vendor-specific data; forwarded unchanged, and only with a valid [`TRACEPARENT`].
-pub const TRACESTATE: HeaderName = HeaderName::from_static("tracestate");
+use starling_proto::header_list::KnownSet;
+use starling_proto::{HeaderList, Known, TraceparentMode};
 
 /// Trace id: 16 bytes, not all zero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -260,7 +254,12 @@ impl TraceContext {
     /// A released node does not forward the client's header, and has no private contexts. A host outside of the mesh may refuse
     /// an invalid header. Both cases get this span as the parent.
     #[must_use]
-    pub fn traceparent_for(self, sent: &[Header], mode: TraceparentMode, is_external: bool) -> Option<[u8; Self::LEN]> {
+    pub fn traceparent_for(
+        self,
+        sent: &HeaderList,
+        mode: TraceparentMode,
+        is_external: bool,
+    ) -> Option<[u8; Self::LEN]> {
         if self.is_private {
             return match mode {
                 TraceparentMode::Off => None,
@@ -269,8 +268,8 @@ impl TraceContext {
             };
         }
 
-        let of_client = sent.iter().find(|header| header.name == TRACEPARENT.as_str());
-        let valid = of_client.and_then(|header| header.value.first_chunk()).filter(|text| Self::parse(*text).is_ok());
+        let valid =
+            sent.get(Known::Traceparent).and_then(<[u8]>::first_chunk).filter(|text| Self::parse(*text).is_ok());
         Some(valid.copied().unwrap_or_else(|| self.text()))
     }
 
@@ -309,11 +308,11 @@ impl Hop {
     }
 
     /// The same for a request's headers. A valid `traceparent` has precedence over B3, and B3 over a private one.
-    pub fn of_headers(headers: &HeaderMap, sampler: Sampler, rng: &mut impl Rng) -> Self {
-        let mut values = headers.get_all(TRACEPARENT).iter();
+    pub fn of_headers(headers: &HeaderList, sampler: Sampler, rng: &mut impl Rng) -> Self {
+        let mut values = headers.get_all(Known::Traceparent);
         // Several headers contradict each other, so none is used.
         let incoming = values.next().filter(|_| values.next().is_none());
-        let incoming = incoming.map(HeaderValue::as_bytes).unwrap_or_default();
+        let incoming = incoming.unwrap_or_default();
         if let Ok(parent) = TraceContext::parse(incoming) {
             return Self::below(Some(parent), sampler, rng);
         }
@@ -394,21 +393,8 @@ static PAIRS: [[u8; 2]; 256] = {
     pairs
 };
 
-const B3_SINGLE: &str = "b3";
-const B3_TRACE_ID: &str = "x-b3-traceid";
-const B3_SPAN_ID: &str = "x-b3-spanid";
-const B3_SAMPLED: &str = "x-b3-sampled";
-const B3_FLAGS: &str = "x-b3-flags";
-
-/// Whether the header has a trace id or a sampling decision. Runs for each header of a request, so the length comes first.
-#[inline]
-fn is_b3(name: &[u8]) -> bool {
-    match name.len() {
-        2 => name == B3_SINGLE.as_bytes(),
-        12 => name.starts_with(b"x-b3-"),
-        _ => false,
-    }
-}
+/// The headers with a trace id or a sampling decision.
+const B3_HEADERS: KnownSet = KnownSet::of(&[Known::B3, Known::B3TraceId, Known::B3Sampled, Known::B3Flags]);
 
 /// The B3 headers of a request.
 #[derive(Debug, Default)]
@@ -422,21 +408,21 @@ pub(crate) struct B3 {
 impl B3 {
     /// The single header has precedence. Of repeated headers, the first counts.
     #[inline]
-    pub(crate) fn of_headers(headers: &HeaderMap) -> Option<Self> {
-        headers.keys().any(|name| is_b3(name.as_ref())).then(|| Self::parse(headers))
+    pub(crate) fn of_headers(headers: &HeaderList) -> Option<Self> {
+        headers.contains_any(B3_HEADERS).then(|| Self::parse(headers))
     }
 
     #[cold]
-    fn parse(headers: &HeaderMap) -> Self {
-        let get = |name: &str| headers.get(name).map(http::HeaderValue::as_bytes);
-        let mut single = get(B3_SINGLE).unwrap_or_default().split(|byte| *byte == b'-');
+    fn parse(headers: &HeaderList) -> Self {
+        let get = |name: Known| headers.get(name);
+        let mut single = get(Known::B3).unwrap_or_default().split(|byte| *byte == b'-');
         let (first, span, state) = (single.next(), single.next(), single.next());
         if let Some(ids) = ids(first, span) {
             return Self { ids: Some(ids), sampled: decision(state) };
         }
-        let debug = get(B3_FLAGS).filter(|flags| *flags == b"1");
-        let sampled = decision(first).or(decision(debug)).or(decision(get(B3_SAMPLED)));
-        Self { ids: ids(get(B3_TRACE_ID), get(B3_SPAN_ID)), sampled }
+        let debug = get(Known::B3Flags).filter(|flags| *flags == b"1");
+        let sampled = decision(first).or(decision(debug)).or(decision(get(Known::B3Sampled)));
+        Self { ids: ids(get(Known::B3TraceId), get(Known::B3SpanId)), sampled }
     }
 
     pub(crate) fn context(&self, sampler: Sampler) -> Option<TraceContext> {
@@ -533,9 +519,9 @@ mod tests {
     #[test]
     fn trace_continues_only_with_exactly_one_context() {
         let headers = |parents: &[&[u8]]| {
-            let mut headers = HeaderMap::new();
+            let mut headers = HeaderList::default();
             for parent in parents {
-                headers.append(TRACEPARENT, HeaderValue::from_bytes(parent).unwrap());
+                headers.append(Known::Traceparent, parent);
             }
             headers
         };
@@ -585,7 +571,7 @@ mod tests {
     const SPAN: &str = "e457b5a2e4d86bd1";
 
     fn hop(headers: &[(&'static str, &str)], share: f64) -> Hop {
-        let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+        let headers = headers.iter().copied().collect();
         Hop::of_headers(&headers, Sampler::of_share(share), &mut SmallRng::seed_from_u64(1))
     }
 
@@ -595,10 +581,10 @@ mod tests {
         for (headers, decision) in [
             (&[("b3", &*deferred)][..], None),
             (&[("b3", &debug)], Some(true)),
-            (&[("b3", &denied), (B3_SAMPLED, "1")], Some(false)),
+            (&[("b3", &denied), ("x-b3-sampled", "1")], Some(false)),
             (&[("b3", "0")], Some(false)),
-            (&[(B3_SAMPLED, "true")], Some(true)),
-            (&[(B3_TRACE_ID, TRACE), (B3_SPAN_ID, SPAN), (B3_FLAGS, "1")], Some(true)),
+            (&[("x-b3-sampled", "true")], Some(true)),
+            (&[("x-b3-traceid", TRACE), ("x-b3-spanid", SPAN), ("x-b3-flags", "1")], Some(true)),
         ] {
             let sampled = [0.0, 1.0].map(|share| hop(headers, share).context.is_sampled());
             assert_eq!(sampled, decision.map_or([false, true], |decision| [decision; 2]), "{headers:?}");
@@ -628,12 +614,15 @@ mod tests {
     #[test]
     fn span_of_the_node_is_the_parent_for_released_callers_and_external_hosts() {
         let of_released = TraceContext::parse(SAMPLED).unwrap().child(&mut rng());
-        let forged = [Header { name: "traceparent".into(), value: "\r\n".repeat(30).into() }];
-        assert_eq!(of_released.traceparent_for(&[], TraceparentMode::Off, false), Some(of_released.text()));
+        let forged = HeaderList::from_iter([("traceparent", "x".repeat(60))]);
+        assert_eq!(
+            of_released.traceparent_for(HeaderList::EMPTY, TraceparentMode::Off, false),
+            Some(of_released.text())
+        );
         assert_eq!(of_released.traceparent_for(&forged, TraceparentMode::Off, false), Some(of_released.text()));
 
         let private = TraceContext::start(never(), &mut rng());
-        assert_eq!(private.traceparent_for(&[], TraceparentMode::Private, true), Some(private.text()));
-        assert_eq!(private.traceparent_for(&[], TraceparentMode::Off, true), None);
+        assert_eq!(private.traceparent_for(HeaderList::EMPTY, TraceparentMode::Private, true), Some(private.text()));
+        assert_eq!(private.traceparent_for(HeaderList::EMPTY, TraceparentMode::Off, true), None);
     }
 }

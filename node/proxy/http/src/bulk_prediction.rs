@@ -8,12 +8,10 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
 use foldhash::fast::FixedState;
-use http::header::{ACCEPT, CONTENT_LENGTH, CONTENT_TYPE};
-use http::request::Parts;
-use http::{HeaderValue, Uri};
-use starling_proto::ServiceName;
+use http::Uri;
+use starling_proto::{Known, ServiceName};
 
-use crate::headers;
+use crate::RequestHead;
 
 /// Size from which a body counts as large, in bytes.
 pub const MIN_LARGE_BYTES: u64 = 64 << 10;
@@ -79,23 +77,18 @@ impl BulkPrediction {
 }
 
 impl BulkPredictor {
-    /// Predicts the size of a request to this service and of its response. `is_long_lived`: the request becomes a
-    /// tunnel.
+    /// Predicts the size of a request to this service and of its response.
     #[must_use]
-    pub fn predict(&self, service: &ServiceName, parts: &Parts, has_body: bool, is_long_lived: bool) -> BulkPrediction {
-        let key = PredictionKey::of(service, &parts.uri);
-        let large = if has_body && is_declared_large(parts) {
+    pub fn predict(&self, service: &ServiceName, head: &RequestHead, has_body: bool) -> BulkPrediction {
+        let key = PredictionKey::of(service, &head.uri);
+        let large = if has_body && head.content_length().is_some_and(|length| length >= MIN_LARGE_BYTES) {
             LargePart::Upload
         } else if self.is_set(key) {
             LargePart::Response
         } else {
             LargePart::None
         };
-        BulkPrediction {
-            key,
-            large,
-            is_long_lived: large != LargePart::None && (is_long_lived || may_be_long_lived(parts)),
-        }
+        BulkPrediction { key, large, is_long_lived: large != LargePart::None && may_be_long_lived(head) }
     }
 
     fn is_set(&self, key: PredictionKey) -> bool {
@@ -140,16 +133,10 @@ impl UnknownLength {
     }
 }
 
-fn may_be_long_lived(parts: &Parts) -> bool {
-    let is_grpc = |value: &HeaderValue| value.as_bytes().starts_with(b"application/grpc");
-    let is_event_stream = |kind: &str| kind.starts_with("text/event-stream");
-    parts.headers.get(CONTENT_TYPE).is_some_and(is_grpc)
-        || headers::list_members(&parts.headers, ACCEPT).any(is_event_stream)
-}
-
-fn is_declared_large(parts: &Parts) -> bool {
-    let length = parts.headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-    length.is_some_and(|length: u64| length >= MIN_LARGE_BYTES)
+fn may_be_long_lived(head: &RequestHead) -> bool {
+    head.upgrade.is_some()
+        || head.headers.get(Known::ContentType).is_some_and(|value| value.starts_with(b"application/grpc"))
+        || head.headers.members("accept").any(|kind| kind.starts_with(b"text/event-stream"))
 }
 
 #[cfg(test)]
@@ -162,9 +149,8 @@ mod tests {
         let request = fields.iter().fold(Request::get(path), |request, (name, value)| request.header(*name, *value));
         predictor.predict(
             &service.parse().unwrap(),
-            &request.body(()).unwrap().into_parts().0,
+            &request.body(()).unwrap().into_parts().0.into(),
             !fields.is_empty(),
-            false,
         )
     }
 

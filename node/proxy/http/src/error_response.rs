@@ -11,8 +11,8 @@ use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderVal
 use http::{Response, StatusCode};
 use serde::Serialize;
 use starling_connection::{CloseReason, ConnectError, StreamError};
-use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
+use starling_proto::{ErrorCode, HeaderList, Known};
 
 use crate::headers;
 use crate::headers::{GRPC_STATUS, STARLING_ERROR};
@@ -56,7 +56,7 @@ impl Failure {
         };
         let retry_after = head.headers.iter().find(|header| header.name == RETRY_AFTER.as_str().as_bytes());
         let seconds = |header: &v1::Header| std::str::from_utf8(&header.value).ok()?.parse().ok();
-        let grpc_status = headers::grpc_status(&head.headers);
+        let grpc_status = headers::grpc_status_on_wire(&head.headers);
         Self { code, detail: head.detail, retry_after: retry_after.and_then(seconds), grpc_status }
     }
 
@@ -122,8 +122,9 @@ pub enum ErrorFormat {
 
 impl ErrorFormat {
     /// Format for a request with these headers.
-    pub fn from_headers(headers: &HeaderMap) -> Self {
-        headers.get(CONTENT_TYPE).map_or(Self::Http, |content_type| Self::from_content_type(content_type.as_bytes()))
+    #[inline]
+    pub fn from_headers(headers: &HeaderList) -> Self {
+        headers.get(Known::ContentType).map_or(Self::Http, Self::from_content_type)
     }
 
     /// Format for a request with this `Content-Type`.
@@ -132,12 +133,6 @@ impl ErrorFormat {
         let rest = content_type.strip_prefix(b"application/grpc");
         let is_grpc = rest.is_some_and(|rest| rest.is_empty() || matches!(rest[0], b'+' | b';'));
         if is_grpc { Self::Grpc } else { Self::Http }
-    }
-
-    /// Format for a request received from another node.
-    pub fn from_head(head: &v1::StreamHeader) -> Self {
-        let content_type = head.headers.iter().find(|field| field.name == CONTENT_TYPE.as_str().as_bytes());
-        content_type.map_or(Self::Http, |field| Self::from_content_type(&field.value))
     }
 }
 
@@ -243,7 +238,6 @@ mod tests {
 
     #[test]
     fn grpc_request_gets_a_grpc_error() {
-        let mut headers = HeaderMap::new();
         for (content_type, format) in [
             ("application/grpc", ErrorFormat::Grpc),
             ("application/grpc+proto", ErrorFormat::Grpc),
@@ -251,7 +245,7 @@ mod tests {
             ("application/grpc-web", ErrorFormat::Http),
             ("application/json", ErrorFormat::Http),
         ] {
-            headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+            let headers = HeaderList::from_iter([("content-type", content_type)]);
             assert_eq!(ErrorFormat::from_headers(&headers), format, "{content_type}");
         }
         let response = to_response(&Failure::new(ErrorCode::NoEndpoint, "100 % \u{e9}"), "orders", ErrorFormat::Grpc);

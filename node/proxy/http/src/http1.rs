@@ -4,8 +4,9 @@
 use std::fmt::Write;
 use std::ops::Range;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use http::uri::{InvalidUri, PathAndQuery};
+pub use starling_proto::header_list::{is_token, is_value};
 
 pub use payload::{Payload, Piece};
 pub use reason_phrase::ReasonPhrase;
@@ -47,9 +48,10 @@ pub fn range_in(part: &[u8], whole: &[u8]) -> Range<usize> {
 
 /// Appends a header line.
 pub fn put_header(head: &mut BytesMut, name: &[u8], value: &[u8]) {
-    for part in [name, b": ", value, b"\r\n"] {
-        head.put_slice(part);
-    }
+    head.extend_from_slice(name);
+    head.extend_from_slice(b": ");
+    head.extend_from_slice(value);
+    head.extend_from_slice(b"\r\n");
 }
 
 /// Parses digits without a sign or spaces (RFC 9110, section 8.6).
@@ -58,25 +60,9 @@ fn decimal(text: &[u8]) -> Option<u64> {
     if text.is_empty() { None } else { text.iter().try_fold(0, append) }
 }
 
-/// Whether this is a valid header name or method.
-pub fn is_token(bytes: &[u8]) -> bool {
-    !bytes.is_empty() && bytes.iter().all(|byte| TOKEN[usize::from(*byte)])
-}
-
-/// Whether this is a header name as HTTP/2 and the hop write it.
-pub fn is_lowercase_token(bytes: &[u8]) -> bool {
-    !bytes.is_empty() && bytes.iter().all(|byte| LOWERCASE_TOKEN[usize::from(*byte)])
-}
-
 /// Whether this is a protocol name with an optional version, as in `Upgrade` (RFC 9110, section 7.8).
 pub fn is_protocol(bytes: &[u8]) -> bool {
     bytes.splitn(2, |byte| *byte == b'/').all(is_token)
-}
-
-/// Whether this is a valid header value.
-pub fn is_value(bytes: &[u8]) -> bool {
-    // Without an early exit, the compiler can check many bytes at once.
-    bytes.iter().fold(true, |is_valid, byte| is_valid & matches!(byte, b'\t' | 0x20..=0x7e | 0x80..))
 }
 
 /// Whether this is a valid request target in origin form, or `*`.
@@ -102,27 +88,6 @@ pub fn has_only_crlf_line_endings(head: &[u8]) -> bool {
     }
     true
 }
-
-/// Characters of a token (RFC 9110, section 5.6.2).
-const TOKEN: [bool; 256] = token_table(true);
-const LOWERCASE_TOKEN: [bool; 256] = token_table(false);
-
-const fn token_table(allows_uppercase: bool) -> [bool; 256] {
-    let mut table = [false; 256];
-    let mut byte = 0_u8;
-    while byte.is_ascii() {
-        let is_symbol = matches!(byte, b'!' | b'#'..=b'\'' | b'*' | b'+' | b'-' | b'.' | b'^'..=b'`' | b'|' | b'~');
-        let is_letter = byte.is_ascii_lowercase() || (allows_uppercase && byte.is_ascii_uppercase());
-        table[byte as usize] = is_symbol || is_letter || byte.is_ascii_digit();
-        byte += 1;
-    }
-    table
-}
-
-/// Path and query as the client sent them, if [`Uri`](http::Uri) could hold them only with some characters encoded.
-/// Clients send URLs as they were typed (`?query=up{job="api"}`), and servers accept them.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RawTarget(pub Bytes);
 
 /// Percent-encodes the characters that [`Uri`](http::Uri) rejects (RFC 3986, section 2.1).
 pub fn encode_target(target: &[u8]) -> Bytes {

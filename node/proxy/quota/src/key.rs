@@ -9,10 +9,9 @@ use http::HeaderName;
 use siphasher::sip::SipHasher13;
 use starling_documents::shown;
 use starling_policy::folded;
-use starling_proto::header_name;
-use starling_proto::mesh::v1::Header;
-use starling_proto::nearest;
+use starling_proto::header_list::Field;
 use starling_proto::path::comparable;
+use starling_proto::{HeaderList, header_name, nearest};
 
 /// Key of a limit without `by`.
 pub(crate) const ALL: u64 = 0;
@@ -161,16 +160,16 @@ pub(crate) fn name(key: u64, caller: &str) -> String {
 pub(crate) struct RepeatedHeader;
 
 /// The value of a header; empty if it is missing. All spellings that a server may read as `name` count.
-pub(crate) fn header<'h>(headers: &'h [Header], name: &str) -> Result<&'h [u8], RepeatedHeader> {
-    let is_it = |header: &&Header| header_name::is_alike(&header.name, name.as_bytes());
-    let mut values = headers.iter().filter(is_it).map(|header| &header.value[..]);
+pub(crate) fn header<'h>(headers: &'h HeaderList, name: &str) -> Result<&'h [u8], RepeatedHeader> {
+    let is_it = |field: &Field<'_>| header_name::is_alike(field.name(), name.as_bytes());
+    let mut values = headers.iter().filter(is_it).map(Field::value);
     let first = values.next().unwrap_or_default();
     if values.all(|value| value == first) { Ok(first) } else { Err(RepeatedHeader) }
 }
 
 /// The client in `X-Forwarded-For`: the last address before those of `trusted_hops` proxies, or else the first one.
-pub(crate) fn client_address(headers: &[Header], trusted_hops: u8) -> &[u8] {
-    let fields = headers.iter().rev().filter(|header| header.name == "x-forwarded-for");
-    let addresses = fields.flat_map(|header| header.value.rsplit(|byte| *byte == b','));
+pub(crate) fn client_address(headers: &HeaderList, trusted_hops: u8) -> &[u8] {
+    let fields = headers.get_all("x-forwarded-for").rev();
+    let addresses = fields.flat_map(|value| value.rsplit(|byte| *byte == b','));
     addresses.take(usize::from(trusted_hops) + 1).last().unwrap_or_default()
 }

@@ -1,8 +1,7 @@
 //! A request of the mesh: the limits that apply to it, and its key in each.
 
 use starling_policy::Caller;
-use starling_proto::SpiffeId;
-use starling_proto::mesh::v1::Header;
+use starling_proto::{HeaderList, SpiffeId};
 
 use crate::counters::{Counters, Slot};
 use crate::document::Limit;
@@ -21,8 +20,8 @@ pub struct Request<'r> {
     pub target: &'r [u8],
     /// The `Host` that the program gets.
     pub authority: &'r [u8],
-    /// Names are in lower case.
-    pub headers: &'r [Header],
+    /// The headers.
+    pub headers: &'r HeaderList,
     /// Port of the service.
     pub port: u16,
     /// The port that the client called, if a route has led it to another port of the same service. Limits for either apply.

@@ -14,7 +14,7 @@ use starling_documents::{DocumentName, Problem};
 use starling_policy::Caller;
 use starling_proto::mesh::v1::SavedQuotas;
 use starling_proto::testing::sample;
-use starling_proto::{Generation, NodeId, ServiceName, SpiffeId};
+use starling_proto::{Generation, HeaderList, NodeId, ServiceName, SpiffeId};
 
 use crate::{
     Exchange, Member, QUOTA_KIND, Quota, QuotaBody, Quotas, Refusal, Request, ServiceQuota, max_of_amount,
@@ -60,7 +60,7 @@ pub(crate) fn request(caller: &ServiceName) -> Request<'_> {
         method: b"GET",
         target: b"/",
         authority: b"orders.mesh",
-        headers: &[],
+        headers: HeaderList::EMPTY,
         port: 80,
         routed_from: None,
         is_mirrored: false,

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use starling_documents::Problem;
 use starling_policy::Caller;
 use starling_proto::mesh::v1::{
-    CounterReport, Header, LimitReport, LimitUsage, QuotaCount, QuotaReport, QuotaReports, SavedQuotas,
+    CounterReport, LimitReport, LimitUsage, QuotaCount, QuotaReport, QuotaReports, SavedQuotas,
 };
 use starling_proto::{ServiceName, ServicePatterns};
 
@@ -26,12 +26,7 @@ fn daily(requests: u64, by: &str) -> Value {
 }
 
 fn send_with(mesh: &Mesh, node: usize, fields: &[(&str, &str)]) -> Result<(), Refusal> {
-    let header =
-        |(name, value): &(&str, &str)| Header { name: name.to_string().into(), value: value.to_string().into() };
-    mesh.send(
-        node,
-        &Request { headers: &fields.iter().map(header).collect::<Vec<_>>(), ..request(&service("web.shop")) },
-    )
+    mesh.send(node, &Request { headers: &fields.iter().copied().collect(), ..request(&service("web.shop")) })
 }
 
 fn passes_with_key(mesh: &Mesh, node: usize, key: &str) -> bool {

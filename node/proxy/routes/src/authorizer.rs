@@ -4,10 +4,9 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use http::HeaderMap;
 use starling_documents::DefaultAction;
 use starling_policy::{Call, Decision, Policies, PolicyIndex, PortPolicy, ServedPort};
-use starling_proto::{InstanceName, Protocol, ServiceName};
+use starling_proto::{HeaderList, InstanceName, Protocol, ServiceName};
 
 use crate::filter::Filter;
 use crate::matching::Request;
@@ -140,7 +139,7 @@ impl Authorizer {
             method: call.method,
             target: call.target,
             authority: None,
-            headers: &HeaderMap::new(),
+            headers: HeaderList::EMPTY,
             is_grpc: is_grpc(call.to) || self.routes.service(call.to).is_some_and(has_grpc_backend),
         };
 

@@ -1,9 +1,6 @@
 //! Members of the `baggage` header (W3C Baggage), which carry the version of a release along a call chain.
 
-use http::header::{HeaderMap, HeaderName, HeaderValue};
-
-/// Name of the header.
-pub const BAGGAGE: HeaderName = HeaderName::from_static("baggage");
+use starling_proto::{HeaderList, Known};
 
 /// The members of one field, each with its properties.
 pub fn members(field: &[u8]) -> impl Iterator<Item = &[u8]> {
@@ -18,18 +15,18 @@ pub fn key_and_value(member: &[u8]) -> (&[u8], &[u8]) {
     (next(), next())
 }
 
-pub(crate) fn all_members(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
-    headers.get_all(BAGGAGE).into_iter().flat_map(|field| members(field.as_bytes()))
+pub(crate) fn all_members(headers: &HeaderList) -> impl Iterator<Item = &[u8]> {
+    headers.get_all(Known::Baggage).flat_map(members)
 }
 
 /// Value of the first member with this key.
 #[must_use]
-pub fn get<'h>(headers: &'h HeaderMap, key: &[u8]) -> Option<&'h [u8]> {
+pub fn get<'h>(headers: &'h HeaderList, key: &[u8]) -> Option<&'h [u8]> {
     all_members(headers).map(key_and_value).find(|(name, _)| *name == key).map(|(_, value)| value)
 }
 
 /// Adds those of these members whose key is missing. The result is one field: many programs read only the first.
-pub fn add_missing(headers: &mut HeaderMap, added: &[u8]) {
+pub fn add_missing(headers: &mut HeaderList, added: &[u8]) {
     let missing: Vec<_> = members(added).filter(|member| get(headers, key_and_value(member).0).is_none()).collect();
     if !missing.is_empty() {
         // First, since libraries cut the header at 64 members or 8 KiB.
@@ -39,7 +36,7 @@ pub fn add_missing(headers: &mut HeaderMap, added: &[u8]) {
 }
 
 /// Removes the members whose key meets the condition.
-pub fn remove(headers: &mut HeaderMap, is_removed: impl Fn(&[u8]) -> bool) {
+pub fn remove(headers: &mut HeaderList, is_removed: impl Fn(&[u8]) -> bool) {
     let is_kept = |member: &&[u8]| !is_removed(key_and_value(member).0);
     if !all_members(headers).all(|member| is_kept(&member)) {
         let rest = all_members(headers).filter(is_kept).collect::<Vec<_>>().join(&b',');
@@ -47,10 +44,10 @@ pub fn remove(headers: &mut HeaderMap, is_removed: impl Fn(&[u8]) -> bool) {
     }
 }
 
-fn replace(headers: &mut HeaderMap, members: &[u8]) {
-    match HeaderValue::from_bytes(members) {
-        Ok(value) if !value.is_empty() => drop(headers.insert(BAGGAGE, value)),
-        _ => drop(headers.remove(BAGGAGE)),
+fn replace(headers: &mut HeaderList, members: &[u8]) {
+    headers.remove(Known::Baggage);
+    if !members.is_empty() {
+        headers.append(Known::Baggage, members);
     }
 }
 
@@ -70,14 +67,14 @@ mod tests {
     fn present_member_is_not_replaced() {
         let mut all = headers(&[("baggage", "a=1;p"), ("baggage", "release=v1")]);
         add_missing(&mut all, b"release=v2,train=blue");
-        assert_eq!(all.get_all(BAGGAGE).iter().collect::<Vec<_>>(), ["train=blue,a=1;p,release=v1"]);
+        assert_eq!(all.get_all(Known::Baggage).collect::<Vec<_>>(), [b"train=blue,a=1;p,release=v1"]);
     }
 
     #[test]
     fn each_occurrence_of_a_key_is_removed() {
         let mut all = headers(&[("baggage", "release=v2,a=1"), ("baggage", " release =v2;x")]);
         remove(&mut all, |key| key == b"release");
-        assert_eq!(all.get_all(BAGGAGE).iter().collect::<Vec<_>>(), ["a=1"]);
+        assert_eq!(all.get_all(Known::Baggage).collect::<Vec<_>>(), [b"a=1"]);
         remove(&mut all, |key| key == b"a");
         assert!(all.is_empty());
     }

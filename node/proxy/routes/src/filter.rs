@@ -3,11 +3,13 @@
 use std::fmt;
 
 use http::StatusCode;
-use http::header::{CONNECTION, COOKIE, HeaderMap, HeaderName, HeaderValue, SET_COOKIE};
+use http::header::{COOKIE, HeaderName, HeaderValue, SET_COOKIE};
 use rand::{Rng, RngExt};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use starling_documents::shown;
+use starling_proto::header_list::KnownSet;
+use starling_proto::{HeaderList, Known};
 
 use crate::fault::FAULT_KIND;
 use crate::matching::{Request, check_path, header_name, split_target};
@@ -267,37 +269,40 @@ impl HeaderModifier {
     }
 
     /// Changes the headers.
-    pub fn apply(&self, headers: &mut HeaderMap) {
+    pub fn apply(&self, headers: &mut HeaderList) {
         remove_connection_options(headers);
         for (name, value) in &self.set {
-            headers.insert(name, value.clone());
+            headers.set(name.as_str(), value);
         }
+
         for (name, value) in &self.add {
-            let before = headers.get_all(name).iter().map(HeaderValue::as_bytes);
-            let separator: &[u8] = if name == COOKIE { b"; " } else { b"," };
             // Programs often read only the first field. `Set-Cookie` cannot be joined (RFC 9110, section 5.3).
-            match HeaderValue::from_bytes(&before.chain([value.as_bytes()]).collect::<Vec<_>>().join(separator)) {
-                Ok(joined) if name != SET_COOKIE => drop(headers.insert(name, joined)),
-                _ => drop(headers.append(name, value.clone())),
+            if name == SET_COOKIE {
+                headers.append(name.as_str(), value);
+            } else {
+                let separator: &[u8] = if name == COOKIE { b"; " } else { b"," };
+                let joined =
+                    headers.get_all(name.as_str()).chain([value.as_bytes()]).collect::<Vec<_>>().join(separator);
+                headers.set(name.as_str(), joined);
             }
         }
+
         for name in &self.remove {
-            headers.remove(name);
+            headers.remove(name.as_str());
         }
     }
 }
 
 /// Removes `Connection` and the headers that it names. Otherwise a client could name a header that is set afterwards, and
 /// the proxy would drop it as hop-by-hop (RFC 9110, section 7.6.1).
-pub fn remove_connection_options(headers: &mut HeaderMap) {
-    let fields = headers.get_all(CONNECTION).into_iter();
-    let options = fields.flat_map(|field| field.as_bytes().split(|byte| *byte == b','));
-    let names: Vec<_> = options.filter_map(|name| HeaderName::from_bytes(name.trim_ascii()).ok()).collect();
-    // The proxy still needs `TE: trailers`, `Host` and the length.
-    for name in names.iter().filter(|name| !matches!(name.as_str(), "te" | "host" | "content-length")) {
-        headers.remove(name);
+pub fn remove_connection_options(headers: &mut HeaderList) {
+    /// The proxy still reads these.
+    const NEEDED: KnownSet = KnownSet::of(&[Known::Host, Known::ContentLength]);
+
+    if headers.contains(Known::Connection) {
+        let options = headers.connection_options();
+        headers.retain(|field| field.is_any(NEEDED) || !(field.is(Known::Connection) || options.contains(field)));
     }
-    headers.remove(CONNECTION);
 }
 
 #[derive(Debug)]
@@ -409,7 +414,7 @@ impl Redirect {
     /// Value of `Location`. The scheme of the client is that of `X-Forwarded-Proto`, which an ingress sets.
     #[must_use]
     pub fn location(&self, request: &Request<'_>) -> Vec<u8> {
-        let forwarded = request.headers.get("x-forwarded-proto").and_then(|value| value.as_bytes().get(..5));
+        let forwarded = request.headers.get(Known::ForwardedProto).and_then(|value| value.get(..5));
         let is_https = forwarded.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"https"));
         let is_https = self.scheme.map_or(is_https, |scheme| scheme == Scheme::Https);
         let (scheme, usual_port) = if is_https { ("https", 443) } else { ("http", 80) };

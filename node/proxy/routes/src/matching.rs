@@ -5,15 +5,15 @@ use std::cmp::Reverse;
 use std::fmt;
 use std::sync::Arc;
 
-use http::header::{COOKIE, HOST, HeaderMap, HeaderName};
+use http::header::{COOKIE, HOST, HeaderName};
 use regex_automata::meta::Regex;
 use regex_syntax::hir::{Hir, Look};
 use serde::Deserialize;
 use starling_documents::shown;
-use starling_proto::ServiceName;
 use starling_proto::path::{comparable, plain_path};
+use starling_proto::{HeaderList, Known, ServiceName};
 
-use crate::baggage::{self, BAGGAGE};
+use crate::baggage;
 use crate::validation::Validation;
 
 /// Maximum length of a path or a regular expression, in bytes.
@@ -24,8 +24,6 @@ const MAX_REGEX_MEMORY: usize = 64 << 10;
 const MAX_ROUTE_REGEX_MEMORY: usize = 1 << 20;
 /// Maximum number of headers, and of query parameters, in one match.
 const MAX_CONDITIONS: usize = 16;
-/// Up to this number of headers, comparing all names takes fewer instructions than the hash of one.
-const MAX_SCANNED_HEADERS: usize = 16;
 const METHODS: [&str; 9] = ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH"];
 
 /// The parts of a request that rules read.
@@ -40,7 +38,7 @@ pub struct Request<'r> {
     /// Host and port in the target or in `:authority`, which take precedence over the header `Host`.
     pub authority: Option<&'r [u8]>,
     /// The headers.
-    pub headers: &'r HeaderMap,
+    pub headers: &'r HeaderList,
     /// The content type is that of gRPC.
     pub is_grpc: bool,
 }
@@ -48,7 +46,7 @@ pub struct Request<'r> {
 impl Request<'_> {
     /// Host and port that the client requested.
     pub(crate) fn host(&self) -> &[u8] {
-        self.authority.or_else(|| Some(self.headers.get(HOST)?.as_bytes())).unwrap_or_default()
+        self.authority.or_else(|| self.headers.get(Known::Host)).unwrap_or_default()
     }
 
     /// All fields of a name as one value (RFC 9110, section 5.3).
@@ -57,15 +55,12 @@ impl Request<'_> {
         if *name == HOST {
             return Some(self.host().into());
         }
-        // Most requests lack the headers that rules look for.
-        if self.headers.keys_len() <= MAX_SCANNED_HEADERS && !self.headers.keys().any(|one| one == name) {
-            return None;
-        }
-        let mut fields = self.headers.get_all(name).into_iter();
-        let mut value = Cow::Borrowed(fields.next()?.as_bytes());
+
+        let mut fields = self.headers.get_all(name.as_str());
+        let mut value = Cow::Borrowed(fields.next()?);
         for field in fields {
             value.to_mut().extend_from_slice(if *name == COOKIE { b"; " } else { b"," });
-            value.to_mut().extend_from_slice(field.as_bytes());
+            value.to_mut().extend_from_slice(field);
         }
         Some(value)
     }
@@ -363,7 +358,7 @@ impl Match {
     fn matches(&self, request: &Request<'_>, path: &[u8]) -> bool {
         let grpc_part = |index| path.split(|byte| *byte == b'/').nth(index).unwrap_or_default();
         let header_matches = |(name, pattern): &(HeaderName, Pattern)| {
-            if *name == BAGGAGE && pattern.regex.is_none() {
+            if name == Known::Baggage.as_str() && pattern.regex.is_none() {
                 let wanted = baggage::key_and_value(pattern.text.as_bytes());
                 return baggage::all_members(request.headers).any(|member| baggage::key_and_value(member) == wanted);
             }

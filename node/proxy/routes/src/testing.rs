@@ -1,12 +1,11 @@
 //! Test data.
 
-use http::HeaderMap;
 use jiff::Timestamp;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde_json::{Value, json};
 use starling_documents::{DocumentName, Problem};
-use starling_proto::ServiceName;
+use starling_proto::{HeaderList, ServiceName};
 
 use crate::{HTTP_ROUTE, Request, Rights, Route, RouteBody};
 
@@ -18,11 +17,11 @@ pub(crate) fn service(name: &str) -> ServiceName {
     name.parse().unwrap()
 }
 
-pub(crate) fn headers(fields: &[(&'static str, &str)]) -> HeaderMap {
-    fields.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+pub(crate) fn headers(fields: &[(&'static str, &str)]) -> HeaderList {
+    fields.iter().copied().collect()
 }
 
-pub(crate) fn get<'r>(target: &'r str, headers: &'r HeaderMap) -> Request<'r> {
+pub(crate) fn get<'r>(target: &'r str, headers: &'r HeaderList) -> Request<'r> {
     Request {
         caller: None,
         method: "GET",

@@ -10,8 +10,8 @@ use starling_balancing::{ConcurrencyPermit, Outcome, is_idempotent};
 use starling_connection::{Frame, RecvHalf, SendHalf, StreamError};
 use starling_http::http1::{InvalidResponse, Piece, ReasonPhrase, RequestEncoder, ResponseHead};
 use starling_http::{Failure, headers};
-use starling_proto::ErrorCode;
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
+use starling_proto::{ErrorCode, Known};
 use starling_telemetry::{BodyKind, RequestObserver};
 
 use crate::MAX_REPLAY_BYTES;
@@ -86,11 +86,8 @@ pub(super) async fn exchange(
     }
     forward_response(inbound, &head, &mut exchange, send, observer).await.map_err(ExchangeFailure::DuringResponse)?;
     // Nodes of version 0.2.0 do not name the client's connection.
-    let authenticates_connection = || {
-        inbound.head.headers.iter().any(|field| {
-            field.name.eq_ignore_ascii_case(b"authorization") && headers::authenticates_connection(&field.value)
-        })
-    };
+    let authenticates_connection =
+        || inbound.head.headers.get_all(Known::Authorization).any(headers::authenticates_connection);
     let timeout = context.state.settings.load().limits.body_timeout;
     if closes {
         Box::pin(exchange.close(timeout)).await;

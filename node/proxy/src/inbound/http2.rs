@@ -11,20 +11,21 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use h2::client::ResponseFuture;
 use h2::{Reason, RecvStream};
-use http::header::{self, HeaderMap, HeaderValue};
+use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri, Version};
 use starling_balancing::{ConcurrencyPermit, Outcome};
 use starling_connection::{RecvHalf, SendHalf, StreamError};
 use starling_http::Failure;
 use starling_http::error_response::{self, ErrorFormat};
-use starling_http::headers::{self, ForwardedHeaders, TimeLeft};
+use starling_http::headers::{self, TimeLeft};
 use starling_http::hop_body::{COALESCE_THRESHOLD, coalesce};
 use starling_http::http1::{is_protocol, is_target, is_token, is_value, path_and_query};
 use starling_http::http2::{InvalidFields, is_flood};
-use starling_proto::ErrorCode;
+use starling_proto::header_list::{Field, KnownSet};
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
 use starling_proto::mesh::v1;
-use starling_telemetry::{BodyKind, RequestObserver, TRACEPARENT};
+use starling_proto::{ErrorCode, Known};
+use starling_telemetry::{BodyKind, RequestObserver};
 
 use self::body_writer::{BodyWriter, Upload, has_refused_trailers};
 use crate::inbound::http2_sharing::{MAX_SHARED_FIELD_BYTES, Sharing};
@@ -39,6 +40,11 @@ use crate::inbound::request_body::{BodyReadNotice, HTTP2_READ_THRESHOLD, receive
 /// has sent nothing. Few HTTP/2 applications support `Expect`, and no client may wait indefinitely (RFC 9110, section
 /// 10.1.1). curl uses the same time.
 const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
+
+const FORWARDED_HOST: HeaderName = HeaderName::from_static(Known::ForwardedHost.as_str());
+const FORWARDED_PROTO: HeaderName = HeaderName::from_static(Known::ForwardedProto.as_str());
+const STARLING_SOURCE: HeaderName = HeaderName::from_static(headers::STARLING_SOURCE);
+const TRACEPARENT: HeaderName = HeaderName::from_static(Known::Traceparent.as_str());
 
 /// Sends the request to the application, and forwards its response.
 pub(super) async fn exchange(
@@ -146,7 +152,7 @@ async fn await_response(
     send: &mut SendHalf,
     send_body: &mut BodyWriter,
 ) -> Result<Response<RecvStream>, Failure> {
-    let expects = inbound.head.headers.iter().any(|field| field.name.eq_ignore_ascii_case(b"expect"));
+    let expects = inbound.head.headers.contains(Known::Expect);
     let mut continue_timeout = pin!(tokio::time::sleep(CONTINUE_TIMEOUT));
     let mut awaits_continue = expects && inbound.head.takes_interim;
     let mut interim_responses = 0;
@@ -233,10 +239,14 @@ async fn forward_response(
     };
     let (len, ended) = (data.len(), next_data.is_none() && body.is_end_stream());
     observer.on_response_data(len);
-    let forwarded = ForwardedHeaders::new(&parts.headers);
-    let content_length = headers::content_length(&parts.headers);
+    let content_length =
+        headers::single_number(parts.headers.get_all(header::CONTENT_LENGTH).iter().map(HeaderValue::as_bytes));
     let _streaming = content_length.is_none().then(|| inbound.drain_hold.streaming());
-    let lines = || forwarded.lines(|name| *name == header::CONTENT_LENGTH);
+    // HTTP/2 has no hop-by-hop headers.
+    let lines = || {
+        let fields = parts.headers.iter().filter(|(name, _)| **name != header::CONTENT_LENGTH);
+        fields.map(|(name, value)| (name.as_ref(), value.as_bytes()))
+    };
     let head = HopHead {
         status: parts.status.as_u16(),
         reason: Bytes::new(),
@@ -363,7 +373,7 @@ fn stream_failure(inbound: &InboundRequest, error: &h2::Error) -> Failure {
         }
         _ => ErrorCode::UpstreamReset,
     };
-    let is_reset_call = error.is_reset() && ErrorFormat::from_head(&inbound.head) == ErrorFormat::Grpc;
+    let is_reset_call = error.is_reset() && ErrorFormat::from_headers(&inbound.head.headers) == ErrorFormat::Grpc;
     let grpc_status = error.reason().filter(|_| is_reset_call).map(error_response::grpc_status_of_reset);
     Failure { grpc_status, ..Failure::new(code, format!("{}: {error}", inbound.endpoint.application)) }
 }
@@ -382,29 +392,36 @@ fn request(
     if head.no_body && head.has_content_length && head.content_length != 0 {
         return Err(invalid("it declares the length of a body, but has none"));
     }
-    let traceparent = inbound.begin_span(observer);
-    let mut headers = headers::from_wire(head.headers.clone(), 6).map_err(|error| invalid(&error.to_string()))?;
-    let host = headers.remove(header::HOST);
-    headers::remove(&mut headers, |name| headers::is_source_header(name.as_ref()));
-    if let Some(timeout) = TimeLeft::new(head.deadline_ms) {
-        timeout.update_headers(&mut headers);
+    if let Some(field) = head.invalid_header {
+        return Err(invalid(&field.to_string()));
     }
-    let authority =
-        if head.authority.is_empty() { host } else { HeaderValue::from_maybe_shared(head.authority.clone()).ok() };
+
+    let traceparent = inbound.begin_span(observer);
     let application = &inbound.endpoint.application;
-    if application.is_local() {
-        if let Some(authority) = &authority {
-            headers.entry(headers::FORWARDED_HOST).or_insert_with(|| authority.clone());
+    let mut headers = headers::to_map(head.headers.iter().filter(|field| forwards(*field, application.is_local())), 5);
+    if let Some(time_left) = TimeLeft::new(head.deadline_ms) {
+        for (field, value) in head.headers.iter().filter_map(|field| Some((field, time_left.value_for(field)?))) {
+            if let (Some(sent), Ok(value)) = (headers.get_mut(field.name_text()), value.try_into()) {
+                *sent = value;
+            }
         }
-        headers::add_plaintext_scheme(&mut headers);
+    }
+
+    let authority = if head.authority.is_empty() {
+        head.headers.get(Known::Host).and_then(|host| HeaderValue::from_bytes(host).ok())
+    } else {
+        HeaderValue::from_maybe_shared(head.authority.clone()).ok()
+    };
+    if application.is_local() {
+        if let Some(authority) = authority.as_ref().filter(|_| !head.headers.contains(Known::ForwardedHost)) {
+            headers.insert(FORWARDED_HOST, authority.clone());
+        }
+        if !headers::states_scheme(&head.headers) {
+            headers.insert(FORWARDED_PROTO, HeaderValue::from_static("http"));
+        }
         if let Some(source) = inbound.permit.source() {
             let source = HeaderValue::try_from(source.path()).map_err(|_| invalid("the source"))?;
-            headers.insert(headers::STARLING_SOURCE, source);
-        }
-    } else {
-        // External hosts receive neither names of the mesh nor its control headers.
-        for name in [headers::STARLING_TIMEOUT, headers::STARLING_RETRIES, headers::STARLING_PRIORITY] {
-            headers.remove(name);
+            headers.insert(STARLING_SOURCE, source);
         }
     }
     if let Some(traceparent) = traceparent {
@@ -439,11 +456,21 @@ fn request(
     Ok(request)
 }
 
+/// Whether the application gets this header of the client. External hosts receive no control headers of the mesh.
+fn forwards(field: Field<'_>, is_local: bool) -> bool {
+    const DROPPED: KnownSet = KnownSet::HOP_BY_HOP.with(Known::Host).with(Known::ContentLength);
+
+    if field.is_any(DROPPED) {
+        return field.line() == b"te: trailers\r\n";
+    }
+    !headers::is_source_header(field.name()) && (is_local || !field.is_any(headers::REQUEST_OPTIONS))
+}
+
 /// Builds the head that tells the client's node that the protocol was accepted, in the form of HTTP/1.1.
 fn switched_head(inbound: &InboundRequest, headers: &mut HeaderMap) -> v1::ResponseHead {
-    let key = inbound.head.headers.iter().find(|field| field.name.eq_ignore_ascii_case(b"sec-websocket-key"));
-    if let Some(key) = key {
-        headers.insert(header::SEC_WEBSOCKET_ACCEPT, headers::websocket_accept(&key.value));
+    let accept = inbound.head.headers.get(headers::WEBSOCKET_KEY).map(headers::websocket_accept);
+    if let Some(accept) = accept.and_then(|accept| accept.try_into().ok()) {
+        headers.insert(header::SEC_WEBSOCKET_ACCEPT, accept);
     }
     let load = Some(inbound.load());
     let status = StatusCode::SWITCHING_PROTOCOLS.as_u16().into();

@@ -11,7 +11,7 @@ use starling_http::error_response::{self, ErrorFormat};
 use starling_http::{Failure, headers};
 use starling_policy::Caller;
 use starling_proto::mesh::v1;
-use starling_proto::{ErrorCode, ServiceName};
+use starling_proto::{ErrorCode, HeaderList, ServiceName};
 use starling_quota::{Admission, Receipt, Refusal, Request, STEP, ServiceQuota, Status};
 use starling_telemetry::RequestObserver;
 
@@ -203,7 +203,7 @@ fn check<'c>(
         method: if is_http { &head.method } else { &[] },
         target: if is_http { charge.target } else { &[] },
         authority: if is_http { &head.authority } else { &[] },
-        headers: if is_http { &head.headers } else { &[] },
+        headers: if is_http { &head.headers } else { HeaderList::EMPTY },
         port: charge.port,
         routed_from: within_service.map(|call| call.port),
         is_mirrored: is_http && head.mirrored,
@@ -240,7 +240,8 @@ pub(super) async fn respond(
             return report_failure(inbound, ExchangeFailure::BeforeResponse(failure), observer, send).await;
         }
     };
-    let (failure, format) = (failure(&status), ErrorFormat::from_head(&inbound.head));
+    let failure = failure(&status);
+    let format = ErrorFormat::from_headers(&inbound.head.headers);
     observer.fail(failure.code, &failure);
     let (mut response, body) = error_response::to_response(&failure, "", format).into_parts();
     for (name, number) in NUMBERS.into_iter().zip(numbers(&status)) {
@@ -249,7 +250,7 @@ pub(super) async fn respond(
     if let Some(seconds) = status.retry_after {
         response.headers.insert(header::RETRY_AFTER, seconds.into());
     }
-    allow_origin(&inbound.head, &mut response.headers);
+    allow_origin(&inbound.head.headers, &mut response.headers);
     let head = v1::ResponseHead {
         status: response.status.as_u16().into(),
         headers: headers::to_wire(&response.headers),
@@ -266,9 +267,8 @@ pub(super) async fn respond(
 }
 
 /// Without these headers, a script of another origin sees a network error. The response holds nothing of the application.
-fn allow_origin(request: &v1::StreamHeader, response: &mut HeaderMap) {
-    let origin = request.headers.iter().find(|field| field.name == header::ORIGIN.as_str());
-    if let Some(origin) = origin.and_then(|field| HeaderValue::from_bytes(&field.value).ok()) {
+fn allow_origin(request: &HeaderList, response: &mut HeaderMap) {
+    if let Some(origin) = request.get("origin").and_then(|origin| HeaderValue::from_bytes(origin).ok()) {
         response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
         response.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, HeaderValue::from_static("true"));
         response.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static(EXPOSED));

@@ -13,6 +13,7 @@ use starling_http::error_response::{self, ErrorFormat};
 use starling_http::{Failure, headers};
 use starling_identity::PeerIdentity;
 use starling_policy::authorize::Permit;
+use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Priority, Protocol};
 use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, ServedRequest, TraceContext};
@@ -42,7 +43,7 @@ pub(crate) struct InboundRequest {
     pub(crate) application_for_caller: Option<Box<Application>>,
     /// Proof that the caller may act for its service, and that this node may serve the destination.
     pub(crate) permit: Permit,
-    pub(crate) head: v1::StreamHeader,
+    pub(crate) head: Head<v1::StreamHeader>,
     /// The number by which its connection can be paused; 0: it cannot.
     pub(crate) tunnel: u64,
     /// Set if the route of another service led here.
@@ -193,7 +194,7 @@ impl InboundRequest {
 
     /// Whether this is a gRPC call, which requires HTTP/2.
     fn is_grpc(&self) -> bool {
-        ErrorFormat::from_head(&self.head) == ErrorFormat::Grpc
+        ErrorFormat::from_headers(&self.head.headers) == ErrorFormat::Grpc
     }
 
     /// Detects whether an application supports HTTP/2, unless it declares that. The client's version does not show it: a client

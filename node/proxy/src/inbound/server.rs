@@ -11,6 +11,7 @@ use starling_connection::{Connection, RecvHalf, SendHalf};
 use starling_http::Failure;
 use starling_identity::PeerIdentity;
 use starling_policy::authorize::{Permit, check_identity};
+use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
 use starling_proto::{CallerAddress, ErrorCode, Protocol, frame};
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -87,17 +88,12 @@ async fn serve_stream(
     IncomingStream { peer, mut send, mut recv }: IncomingStream,
 ) {
     let started = Instant::now();
-    let reading = recv.recv_head::<v1::StreamHeader>(frame::MAX_HEAD);
+    let reading = recv.recv_head::<Head<v1::StreamHeader>>(frame::MAX_HEAD);
     let mut head = match tokio::time::timeout(HEAD_TIMEOUT + context.state.discovery.outage_grace, reading).await {
         Ok(Ok(head)) => head,
         Ok(Err(error)) => return reject_without_head(context, send, recv, error.code()),
         Err(_) => return reject_without_head(context, send, recv, ErrorCode::HopProtocol),
     };
-
-    // Policies and quotas must see the values that the application will see.
-    for field in &mut head.headers {
-        starling_http::headers::trim_value(&mut field.value);
-    }
 
     let (AdmittedRequest { endpoint, permit, parent_call, audited }, drain_hold, claimed) =
         match admit_stream(context, slot, recv.connection(), &mut head, &mut send).await {
@@ -118,7 +114,7 @@ async fn serve_stream(
     } else {
         None
     };
-    let versions = context.state.discovery.routes.versions_of(&head, &endpoint.service);
+    let versions = context.state.discovery.routes.versions_of(&head.headers, &endpoint.service);
     let served = context.state.context_propagation.serve(&endpoint.service, &head, versions, started);
 
     // Only the calling node enforces an inherited deadline, because only it knows whether that still applies.
@@ -165,7 +161,7 @@ async fn admit_stream(
     context: &Context,
     slot: &Slot,
     connection: &Connection,
-    head: &mut v1::StreamHeader,
+    head: &mut Head<v1::StreamHeader>,
     send: &mut SendHalf,
 ) -> Result<(AdmittedRequest, DrainHold, Option<Box<Claimed>>), Refusal> {
     let peer = connection.peer();

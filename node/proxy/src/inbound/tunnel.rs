@@ -7,8 +7,9 @@ use bytes::Bytes;
 use http::StatusCode;
 use starling_connection::{RecvHalf, SendHalf};
 use starling_http::{Failure, Stream};
+use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
-use starling_proto::{ErrorCode, ServiceName, SpiffeId};
+use starling_proto::{ErrorCode, HeaderList, ServiceName, SpiffeId};
 use starling_telemetry::{BodyKind, ByteCounts, RequestObserver};
 
 use super::destination;
@@ -86,13 +87,12 @@ fn server_relay<'r>(inbound: &'r InboundRequest, counts: &'r ByteCounts) -> Rela
 
 fn server_end(inbound: &InboundRequest) -> Box<v1::ServerEnd> {
     let head = v1::StreamHeader {
-        headers: Vec::new(),
         trace: Bytes::new(),
         deadline_ms: 0,
         own_deadline_ms: None,
         attempt: 0,
         speculative: false,
-        ..inbound.head.clone()
+        ..inbound.head.message.clone()
     };
 
     Box::new(v1::ServerEnd {
@@ -114,7 +114,7 @@ pub(super) struct Claimed {
 pub(super) async fn claim(
     state: &ProxyState,
     caller: &SpiffeId,
-    head: &mut v1::StreamHeader,
+    head: &mut Head<v1::StreamHeader>,
 ) -> Result<Box<Claimed>, Failure> {
     // The caller's next process may be faster than a busy shard of this one.
     let until = Instant::now() + MAX_PAUSE_TIME;
@@ -124,7 +124,8 @@ pub(super) async fn claim(
 
     let unknown = || Failure::new(ErrorCode::NotServedHere, "this node does not have the paused connection");
     let (socket, end) = state.parking.claim(caller, head.resumes).ok_or_else(unknown)?;
-    *head = v1::StreamHeader { resumes: head.resumes, relay: head.relay, ..end.head.unwrap_or_default() };
+    let opened_by = v1::StreamHeader { resumes: head.resumes, relay: head.relay, ..end.head.unwrap_or_default() };
+    *head = Head::new(opened_by, HeaderList::default());
 
     let service = ServiceName::from_path(&head.destination).map_err(|_| unknown())?;
     let mut changes = state.inbound.services.subscribe();

@@ -5,9 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::{Duration, Instant};
 
-use http::header::{AUTHORIZATION, CONTENT_TYPE};
-use http::request::Parts;
-use http::{HeaderName, StatusCode};
+use http::StatusCode;
 use http_body::Body;
 use parking_lot::Mutex;
 use starling_balancing::recovery::{CallKind, CallProfile, Failover, OtherBackend, Recovery};
@@ -16,8 +14,8 @@ use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::HopBody;
 use starling_http::http1::ReasonPhrase;
-use starling_http::{Failure, ResponseHeaders, headers};
-use starling_proto::{Endpoint, ErrorCode, Priority, RouteSettings, ServiceName};
+use starling_http::{Failure, RequestHead, headers};
+use starling_proto::{Endpoint, ErrorCode, Known, Priority, RouteSettings, ServiceName};
 use starling_routes::baggage;
 use starling_telemetry::{BodyKind, Hop, InheritedContext, InheritedDeadline, RequestObserver};
 
@@ -33,7 +31,7 @@ use crate::outbound::response::{
 use crate::outbound::resume;
 use crate::outbound::tcp::{OpenStream, Tunnel};
 use crate::outbound::time_limits::TimeLimits;
-use crate::outbound::{Caller, Context, Destination, request_head, response, session};
+use crate::outbound::{Caller, Context, Destination, response, session};
 use crate::relay;
 
 /// The properties of a request that do not depend on where it is sent.
@@ -104,7 +102,7 @@ impl<'c> Call<'c> {
         context: &'c Arc<Context>,
         caller: &'c Caller,
         to: &'c Destination,
-        parts: &mut Parts,
+        parts: &mut RequestHead,
         interim_responses: &'c InterimResponses,
     ) -> (Self, RequestObserver) {
         let started = Instant::now();
@@ -144,7 +142,7 @@ impl<'c> Call<'c> {
         &self,
         cluster: &Cluster,
         settings: Option<&RouteSettings>,
-        parts: &Parts,
+        parts: &RequestHead,
     ) -> Option<Instant> {
         self.options(cluster, settings, parts).ok()?.earliest_deadline()
     }
@@ -154,7 +152,7 @@ impl<'c> Call<'c> {
         &self,
         endpoint: &Endpoint,
         settings: Option<&RouteSettings>,
-        parts: &Parts,
+        parts: &RequestHead,
     ) -> Option<Instant> {
         let clusters = self.context.state.discovery.clusters.load();
         let local = [&self.to.service, &endpoint.key.service].map(|service| clusters.local_route(service));
@@ -170,7 +168,7 @@ impl<'c> Call<'c> {
         &self,
         cluster: &Cluster,
         settings: Option<&RouteSettings>,
-        parts: &Parts,
+        parts: &RequestHead,
     ) -> Result<RequestOptions, String> {
         let mut options = if let Some(settings) = settings {
             let clusters = self.context.state.discovery.clusters.load();
@@ -201,7 +199,7 @@ impl<'c> Call<'c> {
     pub(super) async fn forward(
         &self,
         Target { to, cluster, settings, failover, other_backend, is_mirrored }: Target<'_>,
-        parts: &Parts,
+        parts: &RequestHead,
         body: Option<ReplayBody<RequestBody>>,
         observer: RequestObserver,
     ) -> Forwarded {
@@ -239,7 +237,7 @@ impl<'c> Call<'c> {
             let detail = format!("the request head exceeds {} bytes", headers::MAX_HEADER_BYTES);
             return error(observer, &Failure::new(ErrorCode::HeaderTooLarge, detail));
         }
-        let size = context.state.bulk_predictor.predict(&to.service, parts, body.is_some(), head.is_upgrade());
+        let size = context.state.bulk_predictor.predict(&to.service, parts, body.is_some());
         let request = OutboundRequest {
             context,
             to,
@@ -265,7 +263,7 @@ impl<'c> Call<'c> {
                 caller.authenticated.on_response(&endpoint);
                 let mut response = into_proxy_response(request, to, *response, self.error_format);
                 if let (Some(split_by), ProxyResponse::Complete(response)) = (cluster.split_by(), &mut response) {
-                    response.head.headers.edit(|headers| session::set_endpoint_cookies(split_by, &endpoint, headers));
+                    session::set_endpoint_cookies(split_by, &endpoint, &mut response.head.headers);
                 }
                 Forwarded::Response(response)
             }
@@ -301,48 +299,31 @@ struct RequestOptions {
 }
 
 impl RequestOptions {
-    fn new(parts: &Parts, policy: &RoutePolicy, context: &Context, now: Instant) -> Result<Self, String> {
-        // One pass over the headers finds all five. Most requests have none of them.
-        static NAMES: [HeaderName; 5] = [
-            headers::STARLING_TIMEOUT,
-            headers::GRPC_TIMEOUT,
-            headers::STARLING_RETRIES,
-            headers::STARLING_PRIORITY,
-            AUTHORIZATION,
-        ];
-        let mut values = [None; NAMES.len()];
-        for (name, value) in &parts.headers {
-            if let Some(at) = NAMES.iter().position(|known| known == name) {
-                values[at].get_or_insert(value);
-            }
-        }
-        let [timeout_header, grpc_timeout_header, retries, priority, credentials] = values;
-        let timeout = policy.timeout.unwrap_or(context.state.settings.load().defaults.timeout);
+    fn new(parts: &RequestHead, policy: &RoutePolicy, context: &Context, now: Instant) -> Result<Self, String> {
+        let timeout = policy.timeout.unwrap_or_else(|| context.state.settings.load().defaults.timeout);
         let mut declared: Option<Deadline> = None;
-        if let Some(value) = timeout_header {
-            let requested = parse_timeout(value.as_bytes()).map_err(|error| format!("starling-timeout: {error}"))?;
+        if let Some(value) = parts.headers.get(Known::StarlingTimeout) {
+            let requested = parse_timeout(value).map_err(|error| format!("starling-timeout: {error}"))?;
             declared = Some(Deadline::declared(requested, now));
         }
-        if let Some(value) = grpc_timeout_header {
-            let requested =
-                parse_grpc_timeout(value.as_bytes()).ok_or("grpc-timeout: write up to 8 digits and one of HMSmun")?;
+        if let Some(value) = parts.headers.get(Known::GrpcTimeout) {
+            let requested = parse_grpc_timeout(value).ok_or("grpc-timeout: write up to 8 digits and one of HMSmun")?;
             // Clients outside the mesh may shorten the timeout of the service, but not extend it.
-            if !request_head::is_external(parts) || requested < timeout {
+            if !parts.is_external || requested < timeout {
                 let requested = Deadline::declared(requested, now);
                 declared = Some(declared.map_or(requested, |declared| declared.earliest(requested)));
             }
         }
         let deadline = declared.unwrap_or_else(|| Deadline::undeclared(timeout, now));
         let mut retry = policy.retry;
-        if let Some(value) = retries {
-            let retries = RetryPolicy::parse(value.as_bytes()).ok_or("starling-retries: write one digit")?;
+        if let Some(value) = parts.headers.get(Known::StarlingRetries) {
+            let retries = RetryPolicy::parse(value).ok_or("starling-retries: write one digit")?;
             retry = retry.with_retries(retries);
         }
-        let declared_priority = match priority {
-            Some(value) => Some(
-                Priority::from_name(value.as_bytes())
-                    .ok_or("starling-priority: write background, low, normal or high")?,
-            ),
+        let declared_priority = match parts.headers.get(Known::StarlingPriority) {
+            Some(value) => {
+                Some(Priority::from_name(value).ok_or("starling-priority: write background, low, normal or high")?)
+            }
             None => None,
         };
         let priority = declared_priority.unwrap_or(policy.priority);
@@ -354,8 +335,10 @@ impl RequestOptions {
             retry,
             declared_priority,
             priority,
-            authenticates_connection: credentials
-                .is_some_and(|value| headers::authenticates_connection(value.as_bytes())),
+            authenticates_connection: parts
+                .headers
+                .get(Known::Authorization)
+                .is_some_and(headers::authenticates_connection),
         })
     }
 
@@ -401,10 +384,13 @@ fn into_proxy_response(
     let now = Instant::now();
     let status = u16::try_from(head.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
     let grpc_status = headers::grpc_status(&head.headers);
-    // An application may copy this header from a response that it received. It says nothing about this response.
-    head.headers.retain(|field| field.name != headers::STARLING_ERROR.as_str().as_bytes() || head.over_quota);
-    let headers = ResponseHeaders::take_from(&mut head, request_head.is_http2());
-    let (Some(status), Ok(headers)) = (status, headers) else {
+    let mut headers = std::mem::take(&mut head.headers);
+    headers::remove_framing(head.status, &mut headers);
+    if !head.over_quota {
+        // An application may copy this header from a response that it received. It says nothing about this response.
+        headers.remove(Known::StarlingError);
+    }
+    let (Some(status), None) = (status, head.invalid_header) else {
         pick.on_outcome(Outcome::Failure, now);
         let failure = Failure::new(ErrorCode::HopProtocol, "the remote node sent an invalid HTTP response");
         return ProxyResponse::Complete(response::recorded_error(observer, to, &failure, error_format));
@@ -429,7 +415,7 @@ fn into_proxy_response(
     }
 
     let length = if head.no_body { Some(0) } else { head.has_content_length.then_some(head.content_length) };
-    observer.on_response(status, BodyKind::new(length, || headers.get(&CONTENT_TYPE)), now);
+    observer.on_response(status, BodyKind::new(length, || headers.get(Known::ContentType)), now);
     if let Some(status) = grpc_status {
         observer.on_grpc_status(status);
     }
@@ -437,7 +423,12 @@ fn into_proxy_response(
         context.state.bulk_predictor.record(size, head.content_length);
     }
 
-    let client_head = ClientHead { status, reason: ReasonPhrase::new(head.reason), headers };
+    let client_head = ClientHead {
+        status,
+        reason: ReasonPhrase::new(std::mem::take(&mut head.reason)),
+        headers,
+        content_length: head.has_content_length.then_some(head.content_length),
+    };
     if let Some(mut send) = send {
         if status == StatusCode::SWITCHING_PROTOCOLS {
             let drain_hold = context.state.drain.hold();

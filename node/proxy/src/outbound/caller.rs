@@ -6,10 +6,10 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use http::Version;
-use http::request::Parts;
 use http::uri::PathAndQuery;
 use starling_connection::Activity;
 use starling_host::netns::Netns;
+use starling_http::RequestHead;
 use starling_http::error_response::ErrorFormat;
 use starling_proto::{CallerAddress, Protocol, ServiceName, TraceparentMode};
 use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, Telemetry};
@@ -77,18 +77,18 @@ impl Caller {
         &self,
         telemetry: &Arc<Telemetry>,
         to: &ServiceName,
-        parts: &Parts,
+        head: &RequestHead,
         error_format: ErrorFormat,
         started: Instant,
     ) -> RequestObserver {
-        let protocol = match (error_format, parts.version) {
+        let protocol = match (error_format, head.version) {
             (ErrorFormat::Grpc, _) => Protocol::Grpc,
             (ErrorFormat::Http, Version::HTTP_2) => Protocol::Http2,
             (ErrorFormat::Http, _) => Protocol::Http,
         };
-        let target = parts.uri.path_and_query().map_or("/", PathAndQuery::as_str);
+        let target = head.uri.path_and_query().map_or("/", PathAndQuery::as_str);
         let record = RequestRecord {
-            method: Some(parts.method.clone()),
+            method: Some(head.method.clone()),
             target: Bytes::copy_from_slice(target.as_bytes()),
             ..self.record(to, protocol)
         };

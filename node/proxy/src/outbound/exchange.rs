@@ -8,14 +8,13 @@ use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use http::header::RETRY_AFTER;
 use parking_lot::Mutex;
 use starling_balancing::recovery::{LossStep, OnLoss, OtherBackend, Silence, limits};
 use starling_balancing::{Cluster, Deadline, Outcome, Pick, RetryPolicy};
 use starling_connection::{CloseReason, Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
 use starling_http::bulk_prediction::{BulkPrediction, MIN_LARGE_BYTES};
 use starling_http::{Failure, headers};
-use starling_proto::hop_header::EncodeHeader;
+use starling_proto::hop_header::{EncodeHeader, Head};
 use starling_proto::mesh::v1;
 use starling_proto::{EndpointKey, ErrorCode, frame};
 use starling_telemetry::{InheritedDeadline, RequestObserver};
@@ -75,7 +74,7 @@ pub(super) struct Attempt {
 
 /// The head of a response, with both directions of its stream.
 struct ResponseStart {
-    head: v1::ResponseHead,
+    head: Head<v1::ResponseHead>,
     recv: RecvHalf,
     send: Option<SendHalf>,
     remaining_body: Option<BodyTransfer>,
@@ -162,7 +161,7 @@ impl<'c> OutboundRequest<'c> {
             }
             Ok(ResponseStart { head, .. }) => {
                 select::record_load(context, self.head.source(), &cluster, pending.pick(), &head, now);
-                let failure = select::remote_failure(&connection, head);
+                let failure = select::remote_failure(&connection, head.into());
                 select::note_draining(&primary, &failure);
                 failure
             }
@@ -281,11 +280,11 @@ impl<'c> OutboundRequest<'c> {
         &self,
         recv: &mut RecvHalf,
         mut body_transfer: Option<BodyTransfer>,
-    ) -> Result<(v1::ResponseHead, Option<BodyTransfer>), Failure> {
+    ) -> Result<(Head<v1::ResponseHead>, Option<BodyTransfer>), Failure> {
         let request_body = if body_transfer.is_some() { self.body.as_ref() } else { None };
         let mut reading = pin!(async {
             loop {
-                let head = recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await?;
+                let head = recv.recv_head::<Head<v1::ResponseHead>>(frame::MAX_HEAD).await?;
                 if !is_interim(&head) {
                     return Ok::<_, StreamError>(head);
                 }
@@ -337,7 +336,7 @@ pub(super) struct AttemptError {
 pub(super) struct AttemptResponse {
     /// The attempt ran beside another one.
     pub(super) is_hedge: bool,
-    pub(super) head: v1::ResponseHead,
+    pub(super) head: Head<v1::ResponseHead>,
     pub(super) recv: RecvHalf,
     /// Sending direction, for a response that switches protocols.
     pub(super) send: Option<SendHalf>,
@@ -360,7 +359,7 @@ impl AttemptResponse {
     }
 
     fn asks_to_wait(&self) -> bool {
-        self.head.headers.iter().any(|field| field.name == RETRY_AFTER.as_str().as_bytes() && field.value != "0")
+        self.head.headers.get_all("retry-after").any(|value| value != b"0")
     }
 
     /// Cancels the response, since another endpoint is to replace it.

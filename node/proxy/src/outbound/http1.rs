@@ -10,17 +10,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::request::Parts;
-use http::{Method, Request, StatusCode, Version, header};
+use http::{Method, StatusCode, Version};
 use http_body::Body;
 use http_body_util::BodyExt;
 use starling_connection::drain::{DrainHold, DrainWatch};
 use starling_host::dial::OutgoingConnection;
 use starling_http::error_response::ErrorFormat;
-use starling_http::headers::{self, WEBSOCKET};
+use starling_http::headers::WEBSOCKET;
 use starling_http::http1::{Head, is_protocol};
-use starling_http::{Failure, Stream};
-use starling_proto::{ErrorCode, Rejected};
+use starling_http::{Failure, RequestHead, Stream, Upgrade};
+use starling_proto::{ErrorCode, Known, Rejected};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
@@ -32,7 +31,6 @@ use crate::outbound::detect::Undetected;
 use crate::outbound::detect::guard::Guard;
 use crate::outbound::http1_reader::{HeadError, Http1Body, Reader};
 use crate::outbound::request_body::RequestBody;
-use crate::outbound::request_head::{LastRequest, SwitchTo};
 use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse};
 use crate::outbound::tcp::Tunnel;
 use crate::outbound::{Caller, Context, Destination, ListenerRoute, Stage, dispatch, http2, passthrough, response};
@@ -235,18 +233,18 @@ impl Connection {
         interim_responses: &InterimResponses,
         drain_hold: &DrainHold,
     ) -> NextStep {
-        let Head { mut parts, keeps_alive, .. } = head;
+        let mut request = head.request;
         let is_closing = drain_hold.is_draining() || self.route.is_removed();
         // What follows a refused CONNECT may be data for its tunnel, which must not pass for a request (RFC 9931).
-        let is_connect = parts.method == Method::CONNECT;
+        let is_connect = request.method == Method::CONNECT;
         let response_options = ResponseOptions {
-            is_head: parts.method == Method::HEAD,
-            version: parts.version,
-            keeps_alive: keeps_alive && !is_closing && !is_connect,
+            is_head: request.method == Method::HEAD,
+            version: request.version,
+            keeps_alive: !request.is_last && !is_closing && !is_connect,
         };
         let state = &self.context.state;
         let route = if matches!(self.route, ListenerRoute::Proxy) {
-            Box::pin(external::route(&self.context, &self.caller, &mut parts)).await
+            Box::pin(external::route(&self.context, &self.caller, &mut request)).await
         } else {
             ExternalRoute::Mesh
         };
@@ -254,12 +252,12 @@ impl Connection {
         match route {
             ExternalRoute::Mesh => {}
             ExternalRoute::External(dialed) => {
-                return Box::pin(self.forward_external(&mut parts, body, dialed, response_options)).await;
+                return Box::pin(self.forward_external(&mut request, body, dialed, response_options)).await;
             }
             ExternalRoute::Failed(failure) => return self.fail(&failure, response_options).await,
         }
-        let expects_continue = body.is_some() && parts.headers.contains_key(header::EXPECT);
-        let requested_protocol = self.requested_protocol(&parts, body.as_ref());
+        let expects_continue = body.is_some() && request.headers.contains(Known::Expect);
+        let requested_protocol = self.requested_protocol(&request, body.as_ref());
         if let Some(protocol) = &requested_protocol {
             let collected = match body.take() {
                 Some(body) => match Box::pin(body.collect()).await {
@@ -271,16 +269,13 @@ impl Connection {
                 },
                 None => Bytes::new(),
             };
-            parts.extensions.insert(SwitchTo { protocol: protocol.clone(), body: collected });
+            request.upgrade = Some(Box::new(Upgrade { protocol: protocol.clone(), body: collected }));
         }
-        if !keeps_alive {
-            parts.extensions.insert(LastRequest);
-        }
-        let request = Request::from_parts(parts, body.map_or(RequestBody::None, RequestBody::Http1));
+        let body = body.map_or(RequestBody::None, RequestBody::Http1);
         let disabled = InterimResponses::disabled();
         let interim_responses =
             if response_options.version == Version::HTTP_11 { interim_responses } else { &disabled };
-        let Some((response, got_continue)) = self.wait_for_response(request, interim_responses).await else {
+        let Some((response, got_continue)) = self.wait_for_response(request, body, interim_responses).await else {
             return NextStep::Gone;
         };
         match response {
@@ -318,34 +313,34 @@ impl Connection {
 
     /// The protocol that a request upgrades to. Its body, if it has one, must be short: all of it precedes the other
     /// protocol.
-    fn requested_protocol(&self, parts: &Parts, body: Option<&Http1Body>) -> Option<Bytes> {
-        let is_requested = parts.headers.contains_key(header::UPGRADE)
-            && headers::list_contains(&parts.headers, header::CONNECTION, "upgrade");
-        if !is_requested || parts.version != Version::HTTP_11 || parts.method == Method::CONNECT {
+    fn requested_protocol(&self, request: &RequestHead, body: Option<&Http1Body>) -> Option<Bytes> {
+        let is_requested =
+            request.headers.contains(Known::Upgrade) && request.headers.has_member(Known::Connection, "upgrade");
+        if !is_requested || request.version != Version::HTTP_11 || request.method == Method::CONNECT {
             return None;
         }
 
         // With these settings it is an upgrade to HTTP/2 (RFC 7540, section 3.2.1): more requests would follow, which no
         // route or policy sees. An ingress does not rely on its programs to ignore it without them.
-        let is_http2 = parts.headers.contains_key("http2-settings") || matches!(self.route, ListenerRoute::Ingress(_));
+        let is_http2 = request.headers.contains("http2-settings") || matches!(self.route, ListenerRoute::Ingress(_));
         let has_short_body = body.is_none_or(|body| {
             let length = body.size_hint().exact();
-            length.is_some_and(|length| length <= MAX_REPLAY_BYTES as u64)
-                && !parts.headers.contains_key(header::EXPECT)
+            length.is_some_and(|length| length <= MAX_REPLAY_BYTES as u64) && !request.headers.contains(Known::Expect)
         });
-        if has_short_body { choose_protocol(parts, !is_http2) } else { None }
+        if has_short_body { choose_protocol(request, !is_http2) } else { None }
     }
 
     /// Waits for the response, and forwards interim responses. Also returns whether 100 (Continue) was among them.
     /// `None` if the client disconnected.
     async fn wait_for_response(
         &self,
-        request: Request<RequestBody>,
+        mut request: RequestHead,
+        body: RequestBody,
         interim_responses: &InterimResponses,
     ) -> Option<(ProxyResponse, bool)> {
         let mut got_continue = false;
         let mut pending_response = crate::pin_in_place(|| {
-            dispatch::dispatch(&self.context, &self.caller, &self.route, request, interim_responses)
+            dispatch::dispatch(&self.context, &self.caller, &self.route, &mut request, body, interim_responses)
         });
         // Drops late interim responses to the previous request.
         drop(interim_responses.take());
@@ -414,23 +409,23 @@ impl Connection {
     /// another host.
     async fn forward_external(
         &self,
-        parts: &mut Parts,
+        request: &mut RequestHead,
         body: Option<Http1Body>,
         mut dialed: OutgoingConnection,
         options: ResponseOptions,
     ) -> NextStep {
-        if parts.method == Method::CONNECT {
+        if request.method == Method::CONNECT {
             return if self.writer().send_raw(Bytes::from_static(ESTABLISHED)).await.is_ok() {
                 NextStep::Switch(Switch::External(dialed))
             } else {
                 NextStep::Gone
             };
         }
-        if let Some(response) = dispatch::prepare_proxy_request(parts) {
+        if let Some(response) = dispatch::prepare_proxy_request(request) {
             return self.send_last_response(response, options).await;
         }
-        let is_upgrade = self.requested_protocol(parts, body.as_ref()).is_some();
-        if dialed.stream.write_all(&external::request_head(parts, is_upgrade)).await.is_err() {
+        let is_upgrade = self.requested_protocol(request, body.as_ref()).is_some();
+        if dialed.stream.write_all(&external::request_head(request, is_upgrade)).await.is_err() {
             return self
                 .fail(&Failure::new(ErrorCode::ConnectionLost, "the host closed the connection"), options)
                 .await;
@@ -439,7 +434,7 @@ impl Connection {
         let keeps_alive = options.keeps_alive
             && options.version == Version::HTTP_11
             && body.is_none()
-            && !headers::list_contains(&parts.headers, headers::PROXY_CONNECTION, "close");
+            && !request.headers.has_member(Known::ProxyConnection, "close");
         let options = ResponseOptions { keeps_alive, ..options };
         let (read, write) = dialed.stream.split();
         let mut sending = Box::pin(external::send_body(body, write));
@@ -567,8 +562,8 @@ async fn wait_for_outdated_address(state: &ProxyState, route: &ListenerRoute) {
 
 /// Chooses one of the protocols that `Upgrade` lists, since the hop carries only one: `WebSocket`, or else the client's
 /// first choice (RFC 9110, section 7.8).
-fn choose_protocol(parts: &Parts, allows_h2c: bool) -> Option<Bytes> {
-    let offers = || headers::list_members(&parts.headers, header::UPGRADE).map(str::as_bytes);
+fn choose_protocol(request: &RequestHead, allows_h2c: bool) -> Option<Bytes> {
+    let offers = || request.headers.members(Known::Upgrade);
 
     // The remote node recognizes this name in lower case only, to convert the handshake for HTTP/2.
     if offers().any(|offer| offer.eq_ignore_ascii_case(WEBSOCKET)) {

@@ -136,7 +136,7 @@ impl Reader {
                 } else if let Some(head) = state.scan.take(&mut state.read, limits).map_err(HeadError::Rejected)? {
                     state.is_first = false;
                     state.payload = head.payload;
-                    state.is_last = !head.keeps_alive;
+                    state.is_last = head.request.is_last;
                     (state.body_use, state.bytes_read) = (BodyUse::Active, 0);
                     return Poll::Ready(Ok(head));
                 }
@@ -431,7 +431,7 @@ impl Body for Http1Body {
                 }
                 Some(Ok(Frame::data(data)))
             }
-            Ok(Piece::Trailers(trailers)) => Some(match headers::from_wire(trailers.headers, 0) {
+            Ok(Piece::Trailers(trailers)) => Some(match headers::from_wire(trailers.headers) {
                 Ok(headers) => Ok(Frame::trailers(headers)),
                 Err(_) => Err(RequestBodyError::Rejected(Rejected::BadBody)),
             }),

@@ -15,7 +15,7 @@ use crate::relay::{SendDataError, send_data_within};
 use bytes::Bytes;
 use h2::server::{Builder, Connection, SendResponse};
 use h2::{Reason, RecvStream, SendStream};
-use http::header::{CONTENT_LENGTH, UPGRADE};
+use http::header::CONTENT_LENGTH;
 use http::request::Parts;
 use http::{HeaderMap, Method, Request, Response, StatusCode, Version};
 use http_body::Body;
@@ -26,15 +26,14 @@ use starling_http::error_response::{self, ErrorFormat};
 use starling_http::hop_body::HopBodyError;
 use starling_http::http2::{FrameFilter, InvalidFields, Peer, is_flood};
 use starling_http::http2_tunnel::Http2Tunnel;
-use starling_http::{Failure, Rewind, Stream, WriteProgress, headers};
-use starling_proto::{ErrorCode, Rejected};
+use starling_http::{Failure, RequestHead, Rewind, Stream, Upgrade, WriteProgress, headers};
+use starling_proto::{ErrorCode, HeaderList, Known, Rejected};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::Instant;
 
 use self::turns::{TURNS, Turn, Turns};
 use crate::outbound::detect::Undetected;
 use crate::outbound::request_body::{Http2Body, RequestBody};
-use crate::outbound::request_head::SwitchTo;
 use crate::outbound::response::{ClientHead, ClientResponse, InterimResponses, ProxyResponse, ResponseBody};
 use crate::outbound::{Caller, Context, ListenerRoute, Stage, dispatch, response};
 
@@ -275,7 +274,7 @@ async fn serve_request(
     needs_turn: bool,
     drain_hold: &DrainHold,
 ) -> Result<(), StreamReset> {
-    let Shared { context, caller, route, turns, writes, .. } = shared;
+    let Shared { context, caller, turns, writes, .. } = shared;
     let mut turn = Turn::default();
     if needs_turn {
         turn = tokio::select! {
@@ -285,28 +284,29 @@ async fn serve_request(
         };
     }
 
-    let error_format = ErrorFormat::from_headers(request.headers());
     let (mut parts, recv) = request.into_parts();
-    parts.version = Version::HTTP_2;
-    let is_head = parts.method == Method::HEAD;
-    if let Err(failure) = check_head(context, &mut parts) {
+    let checked = check_head(context, &mut parts);
+    let protocol = parts.extensions.remove::<h2::ext::Protocol>();
+    let mut head = RequestHead { version: Version::HTTP_2, ..parts.into() };
+
+    let error_format = ErrorFormat::from_headers(&head.headers);
+    let is_head = head.method == Method::HEAD;
+    if let Err(failure) = checked {
         let response = response::error_response(&failure, "", error_format);
         return send(context, adapt(response, is_head), error_format, respond, turn, drain_hold).await;
     }
 
-    let is_upgrade = parts.extensions.get::<h2::ext::Protocol>().is_some();
-    let (body, recv) = if is_upgrade || parts.method == Method::CONNECT {
+    let is_upgrade = protocol.is_some();
+    let (body, recv) = if is_upgrade || head.method == Method::CONNECT {
         (RequestBody::None, Some(recv))
     } else if recv.is_end_stream() {
         (RequestBody::None, None)
     } else {
         (RequestBody::Http2(Http2Body::new(recv)), None)
     };
-    let request_headers = if is_upgrade { to_http1_upgrade(&mut parts) } else { HeaderMap::new() };
+    let request_headers = protocol.map(|protocol| to_http1_upgrade(&mut head, protocol.as_str())).unwrap_or_default();
     let interim_responses = InterimResponses::new();
-    let request = Request::from_parts(parts, body);
-    let response =
-        wait_for_response(context, caller, route, request, &interim_responses, &mut respond, &mut turn).await?;
+    let response = wait_for_response(shared, head, body, &interim_responses, &mut respond, &mut turn).await?;
     if !matches!(response, ProxyResponse::Complete(_)) {
         // A tunnel may stay open for days.
         turn = Turn::default();
@@ -371,8 +371,8 @@ fn check_head(context: &Context, parts: &mut Parts) -> Result<(), Failure> {
 fn adapt(mut response: ClientResponse, is_head: bool) -> ClientResponse {
     let head = &mut response.head;
     match head.status {
-        StatusCode::NO_CONTENT => drop(head.headers.edit(|headers| headers.remove(CONTENT_LENGTH))),
-        StatusCode::UPGRADE_REQUIRED => drop(head.headers.edit(|headers| headers.remove(UPGRADE))),
+        StatusCode::NO_CONTENT => head.content_length = None,
+        StatusCode::UPGRADE_REQUIRED => head.headers.remove(Known::Upgrade),
         _ => {}
     }
 
@@ -395,40 +395,38 @@ fn is_too_large(parts: &Parts, limits: &Limits) -> bool {
 
 /// Converts an extended CONNECT (RFC 8441, section 4) to an HTTP/1.1 upgrade. Returns the request headers that the
 /// response must match.
-fn to_http1_upgrade(parts: &mut Parts) -> HeaderMap {
-    let protocol = parts.extensions.get::<h2::ext::Protocol>().map_or("", h2::ext::Protocol::as_str);
+fn to_http1_upgrade(head: &mut RequestHead, protocol: &str) -> HeaderList {
     let protocol = Bytes::from(protocol.to_ascii_lowercase());
-    parts.method = Method::GET;
+    head.method = Method::GET;
     if protocol == headers::WEBSOCKET {
-        headers::add_websocket_key(&mut parts.headers);
+        headers::add_websocket_key(&mut head.headers);
     }
-    parts.extensions.insert(SwitchTo { protocol, body: Bytes::new() });
-    parts.headers.clone()
+    head.upgrade = Some(Box::new(Upgrade { protocol, body: Bytes::new() }));
+    head.headers.clone()
 }
 
 /// Converts the head of a response that opens a tunnel to HTTP/2.
-fn tunnel_head(head: ClientHead, request_headers: &HeaderMap, is_upgrade: bool) -> Result<Response<()>, Failure> {
-    let mut headers = head.headers.into_map();
-    let is_websocket = request_headers.contains_key(http::header::SEC_WEBSOCKET_KEY);
+fn tunnel_head(head: ClientHead, request_headers: &HeaderList, is_upgrade: bool) -> Result<Response<()>, Failure> {
+    let mut headers = head.headers;
+    let is_websocket = request_headers.contains(headers::WEBSOCKET_KEY);
     if is_upgrade && is_websocket && !headers::is_websocket_accepted(request_headers, &mut headers) {
         let what = "the application's Sec-WebSocket-Accept does not fit the key (RFC 6455, section 4.1)";
         return Err(Failure::new(ErrorCode::UpstreamProtocol, what));
     }
-    Ok(new_head(StatusCode::OK, headers))
+    Ok(new_head(StatusCode::OK, &headers, head.content_length))
 }
 
 /// Waits for the response, and forwards interim responses.
 async fn wait_for_response(
-    context: &Arc<Context>,
-    caller: &Caller,
-    route: &ListenerRoute,
-    request: Request<RequestBody>,
+    Shared { context, caller, route, .. }: &Shared,
+    mut head: RequestHead,
+    body: RequestBody,
     interim_responses: &InterimResponses,
     respond: &mut SendResponse<Bytes>,
     turn: &mut Turn<'_>,
 ) -> Result<ProxyResponse, StreamReset> {
     let mut pending_response =
-        crate::pin_in_place(|| dispatch::dispatch(context, caller, route, request, interim_responses));
+        crate::pin_in_place(|| dispatch::dispatch(context, caller, route, &mut head, body, interim_responses));
     loop {
         let response = tokio::select! {
             biased;
@@ -439,7 +437,7 @@ async fn wait_for_response(
         };
         for interim in interim_responses.take() {
             // Interim responses are optional, so errors are ignored.
-            let _ = respond.send_informational(new_head(interim.status, interim.headers));
+            let _ = respond.send_informational(new_head(interim.status, &interim.headers, None));
         }
         if let Some(response) = response {
             return Ok(response);
@@ -447,7 +445,12 @@ async fn wait_for_response(
     }
 }
 
-fn new_head(status: StatusCode, headers: HeaderMap) -> Response<()> {
+fn new_head(status: StatusCode, headers: &HeaderList, content_length: Option<u64>) -> Response<()> {
+    let mut headers = headers::to_map(headers.iter(), 1);
+    if let Some(length) = content_length {
+        headers.insert(CONTENT_LENGTH, length.into());
+    }
+
     let mut head = Response::new(());
     *head.version_mut() = Version::HTTP_2;
     *head.status_mut() = status;
@@ -468,7 +471,8 @@ async fn send(
     let deadline = body.deadline();
     let is_external = body.is_external();
     let is_empty = body.is_end_stream();
-    let sent = respond.send_response(new_head(head.status, head.headers.into_map()), is_empty);
+    let sent = respond.send_response(new_head(head.status, &head.headers, head.content_length), is_empty);
+    drop(head);
     let mut stream = sent.map_err(|_| StreamReset::BeforeResponse)?;
     if is_empty {
         return Ok(());

@@ -3,20 +3,15 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use http::header::{EXPECT, HOST, HeaderName};
-use http::request::Parts;
-use http::uri::PathAndQuery;
 use http::{Method, StatusCode, Version};
-use starling_http::headers;
-use starling_http::headers::ForwardedHeaders;
-use starling_http::http1::RawTarget;
-use starling_proto::Priority;
+use starling_http::{RequestHead, headers};
+use starling_proto::header_list::KnownSet;
 use starling_proto::hop_header::RequestHeaderFields;
 use starling_proto::mesh::v1::{Protocol, StreamHeader};
-use starling_telemetry::{Hop, TRACEPARENT, TRACESTATE, TraceContext};
+use starling_proto::{Known, Priority};
+use starling_telemetry::{Hop, TraceContext};
 
 use crate::MAX_REPLAY_BYTES;
-use crate::ingress::ExternalRequest;
 use crate::outbound::{Caller, Context, Destination};
 
 /// Encodes the head of a request, anew for each attempt.
@@ -27,8 +22,7 @@ pub(super) struct RequestHeadBuilder<'r> {
     /// Path of the service that the client called, if its route leads to another service or port.
     parent: &'r str,
     parent_port: u16,
-    parts: &'r Parts,
-    forwarded: ForwardedHeaders<'r>,
+    request: &'r RequestHead,
     target: Cow<'r, [u8]>,
     authority: Cow<'r, [u8]>,
     /// Trace context for the remote node.
@@ -61,30 +55,13 @@ pub(super) struct RemainingMillis {
     pub(super) inherited: Option<u32>,
 }
 
-/// The target that the client sent, if a route has rewritten it.
-#[derive(Debug, Clone)]
-pub(super) struct OriginalTarget(pub(super) Vec<u8>);
-
-/// Marks a request whose client closes its connection after the response.
-#[derive(Debug, Clone)]
-pub(super) struct LastRequest;
-
-/// Marks a request that upgrades its connection.
-#[derive(Debug, Clone)]
-pub(super) struct SwitchTo {
-    /// The protocol, as the client wrote it; `websocket` in lower case.
-    pub(super) protocol: Bytes,
-    /// The whole body of the request.
-    pub(super) body: Bytes,
-}
-
 impl<'r> RequestHeadBuilder<'r> {
     /// `hop`: position of the request in its trace.
     pub(super) fn new(
         context: &'r Context,
         caller: &'r Caller,
         to: &'r Destination,
-        parts: &'r Parts,
+        request: &'r RequestHead,
         hop: Hop,
         options: HeadOptions,
     ) -> Self {
@@ -94,10 +71,9 @@ impl<'r> RequestHeadBuilder<'r> {
             to,
             parent: "",
             parent_port: 0,
-            parts,
-            forwarded: ForwardedHeaders::new(&parts.headers),
-            target: target(parts),
-            authority: authority(context, to, parts),
+            request,
+            target: request.target(),
+            authority: authority(context, to, request),
             trace: hop.context.to_bytes_with(caller.traceparent),
             is_trace_private: hop.context.is_private(),
             options,
@@ -113,7 +89,7 @@ impl<'r> RequestHeadBuilder<'r> {
         if self.parent.is_empty() {
             return &[];
         }
-        self.parts.extensions.get::<OriginalTarget>().map_or(&[], |target| &target.0)
+        self.request.original_target.as_deref().unwrap_or_default()
     }
 
     /// Path of the calling service; empty if unknown.
@@ -123,19 +99,19 @@ impl<'r> RequestHeadBuilder<'r> {
 
     /// Whether a response with this status has no body, even if it declares a length (RFC 9110, section 8.6).
     pub(super) fn is_bodiless(&self, status: StatusCode) -> bool {
-        self.parts.method == Method::HEAD || [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&status)
+        self.request.method == Method::HEAD || [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&status)
     }
 
     pub(super) fn method(&self) -> &'r str {
-        self.parts.method.as_str()
+        self.request.method.as_str()
     }
 
     pub(super) fn is_http2(&self) -> bool {
-        self.parts.version == Version::HTTP_2
+        self.request.version == Version::HTTP_2
     }
 
     pub(super) fn is_external(&self) -> bool {
-        is_external(self.parts)
+        self.request.is_external
     }
 
     pub(super) fn is_upgrade(&self) -> bool {
@@ -143,20 +119,18 @@ impl<'r> RequestHeadBuilder<'r> {
     }
 
     fn upgrade(&self) -> &[u8] {
-        self.parts.extensions.get::<SwitchTo>().map_or(&[], |switch| &switch.protocol)
+        self.request.upgrade.as_ref().map_or(&[], |upgrade| &upgrade.protocol)
     }
 
     /// Body of a request that upgrades its connection.
     pub(super) fn upgrade_body(&self) -> Bytes {
-        self.parts.extensions.get::<SwitchTo>().map_or_else(Bytes::new, |switch| switch.body.clone())
+        self.request.upgrade.as_ref().map_or_else(Bytes::new, |upgrade| upgrade.body.clone())
     }
 
     /// Do the target and the forwarded headers exceed [`headers::MAX_HEADER_BYTES`], as encoded in HTTP/1.1?
     pub(super) fn is_too_large(&self) -> bool {
         let exceeds = |lines: usize| self.target.len() + self.parent_target().len() + lines > headers::MAX_HEADER_BYTES;
-        // Counting all headers is faster than selecting the forwarded ones.
-        let all = self.parts.headers.iter().map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()));
-        exceeds(headers::encoded_len(all)) && exceeds(headers::encoded_len(self.header_lines()))
+        exceeds(self.request.headers.max_encoded_length()) && exceeds(headers::encoded_len(self.header_lines()))
     }
 
     /// What the records of an upgraded connection need after a pause.
@@ -188,7 +162,7 @@ impl<'r> RequestHeadBuilder<'r> {
             destination: self.to.service.path(),
             destination_port: self.to.port,
             instance,
-            method: self.parts.method.as_str().as_bytes(),
+            method: self.request.method.as_str().as_bytes(),
             target: &self.target,
             authority: &self.authority,
             headers: self.header_lines(),
@@ -198,11 +172,12 @@ impl<'r> RequestHeadBuilder<'r> {
             depth: self.options.depth,
             priority: self.options.priority.number(),
             trace: &self.trace,
-            no_body: self.options.no_body && self.upgrade_body().is_empty(),
+            no_body: self.options.no_body
+                && self.request.upgrade.as_ref().is_none_or(|upgrade| upgrade.body.is_empty()),
             content_length: self.content_length(),
             upgrade,
             resumable: !upgrade.is_empty() && self.caller.is_plain_tcp,
-            closes: upgrade.is_empty() && self.parts.extensions.get::<LastRequest>().is_some(),
+            closes: upgrade.is_empty() && self.request.is_last,
             takes_interim: self.options.takes_interim,
             time_runs: time_runs && !self.options.no_body,
             tells_taken: !self.options.no_body && self.may_be_large(),
@@ -221,8 +196,8 @@ impl<'r> RequestHeadBuilder<'r> {
     /// Declared length of the body. POST, PUT and PATCH without a body declare 0, since servers expect a length (RFC
     /// 9110, section 8.6).
     fn content_length(&self) -> Option<u64> {
-        let declared = headers::content_length(&self.parts.headers);
-        let expects_length = || [Method::POST, Method::PUT, Method::PATCH].contains(&self.parts.method);
+        let declared = self.request.content_length();
+        let expects_length = || [Method::POST, Method::PUT, Method::PATCH].contains(&self.request.method);
         if self.options.no_body && !self.is_upgrade() {
             declared.map(|_| 0).or_else(|| expects_length().then_some(0))
         } else {
@@ -232,52 +207,36 @@ impl<'r> RequestHeadBuilder<'r> {
 
     /// Whether the body may exceed [`MAX_REPLAY_BYTES`].
     fn may_be_large(&self) -> bool {
-        headers::content_length(&self.parts.headers).is_none_or(|length| length > MAX_REPLAY_BYTES as u64)
+        self.request.content_length().is_none_or(|length| length > MAX_REPLAY_BYTES as u64)
     }
 
+    /// `TE` is reduced to `trailers`, which the mesh supports.
     fn header_lines(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
-        // `Expect` is removed for clients without interim responses: they would never receive 100 (Continue).
-        let is_excluded = |name: &HeaderName| {
-            is_excluded(name)
-                || (self.is_trace_private && (*name == TRACEPARENT || *name == TRACESTATE))
-                || (!self.options.takes_interim && *name == EXPECT)
-        };
-        self.forwarded.lines(is_excluded)
+        // The hop has separate fields for these.
+        let mut excluded = KnownSet::of(&[Known::Host, Known::ContentLength]);
+        if self.is_trace_private {
+            excluded = excluded.with(Known::Traceparent).with(Known::Tracestate);
+        }
+        if !self.options.takes_interim {
+            // The client would never receive 100 (Continue).
+            excluded = excluded.with(Known::Expect);
+        }
+
+        let fields = headers::end_to_end(&self.request.headers, excluded)
+            .filter(|field| !headers::is_source_header(field.name()));
+        let te = self.request.headers.has_member(Known::Te, "trailers").then_some((&b"te"[..], &b"trailers"[..]));
+        fields.map(|field| (field.name(), field.value())).chain(te)
     }
-}
-
-/// Whether the client is outside the mesh.
-pub(super) fn is_external(parts: &Parts) -> bool {
-    parts.extensions.get::<ExternalRequest>().is_some()
-}
-
-/// Headers that are not forwarded: the hop protocol has separate fields for them, or only the mesh may set them.
-fn is_excluded(name: &HeaderName) -> bool {
-    matches!(name.as_str(), "host" | "content-length") || headers::is_source_header(name.as_ref())
-}
-
-/// Path and query. A target in absolute form may lack the path (RFC 9112, section 3.2.1).
-pub(super) fn target(parts: &Parts) -> Cow<'_, [u8]> {
-    if let Some(RawTarget(target)) = parts.extensions.get() {
-        return target[..].into();
-    }
-    let target = parts.uri.path_and_query().map_or("/", PathAndQuery::as_str);
-    if target.starts_with('?') { format!("/{target}").into_bytes().into() } else { target.as_bytes().into() }
-}
-
-/// Host and port in the target, without user information.
-pub(super) fn target_authority(parts: &Parts) -> Option<&[u8]> {
-    Some(parts.uri.authority()?.as_str().rsplit('@').next()?.as_bytes())
 }
 
 /// Host that the client requested. The authority of the target takes precedence over `Host` (RFC 9112, section 3.2.2).
 /// An HTTP/1.0 request may have neither: it gets the mesh name of the service.
-pub(super) fn authority<'r>(context: &Context, to: &Destination, parts: &'r Parts) -> Cow<'r, [u8]> {
-    if let Some(authority) = target_authority(parts) {
+pub(super) fn authority<'r>(context: &Context, to: &Destination, request: &'r RequestHead) -> Cow<'r, [u8]> {
+    if let Some(authority) = request.target_authority() {
         return authority.into();
     }
-    match parts.headers.get(HOST) {
-        Some(host) if !host.is_empty() => host.as_bytes().into(),
+    match request.headers.get(Known::Host) {
+        Some(host) if !host.is_empty() => host.into(),
         _ => format!("{}.{}", to.name(), context.state.suffix).into_bytes().into(),
     }
 }

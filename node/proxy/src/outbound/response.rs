@@ -16,9 +16,10 @@ use starling_http::bulk_prediction::UnknownLength;
 use starling_http::error_response::ErrorFormat;
 use starling_http::hop_body::{BodyObserver, HopBody, HopBodyError};
 use starling_http::http1::ReasonPhrase;
-use starling_http::{Failure, ResponseHeaders, error_response, headers};
-use starling_proto::Protocol;
+use starling_http::{Failure, error_response, headers};
+use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
+use starling_proto::{HeaderList, Known, Protocol};
 use starling_telemetry::RequestObserver;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep};
@@ -40,9 +41,9 @@ pub(super) enum ProxyResponse {
 }
 
 impl ProxyResponse {
-    pub(super) fn edit_headers(&mut self, change: impl FnOnce(&mut HeaderMap)) {
+    pub(super) fn edit_headers(&mut self, change: impl FnOnce(&mut HeaderList)) {
         match self {
-            Self::Complete(ClientResponse { head, .. }) | Self::Tunnel(head, _) => head.headers.edit(change),
+            Self::Complete(ClientResponse { head, .. }) | Self::Tunnel(head, _) => change(&mut head.headers),
             Self::Connected(..) | Self::Reset => {}
         }
     }
@@ -50,7 +51,9 @@ impl ProxyResponse {
     /// The response for a client outside the mesh: an error response of the mesh has only its code.
     pub(super) fn without_details(mut self) -> Self {
         if let Self::Complete(ClientResponse { head, body: ResponseBody::Generated(Some(body)), .. }) = &mut self {
-            *body = head.headers.edit(error_response::remove_details);
+            let mut headers = headers::to_map(head.headers.iter(), 0);
+            *body = error_response::remove_details(&mut headers);
+            head.headers = headers::from_map(&headers);
         }
         self
     }
@@ -61,12 +64,17 @@ pub(super) struct ClientHead {
     pub(super) status: StatusCode,
     /// `None`: the usual one of the status.
     pub(super) reason: Option<ReasonPhrase>,
-    pub(super) headers: ResponseHeaders,
+    /// Without `Content-Length`.
+    pub(super) headers: HeaderList,
+    pub(super) content_length: Option<u64>,
 }
 
 impl ClientHead {
-    pub(super) fn new(status: StatusCode, headers: HeaderMap) -> Self {
-        Self { status, reason: None, headers: headers.into() }
+    pub(super) fn new(status: StatusCode, headers: &HeaderMap) -> Self {
+        let mut headers = headers::from_map(headers);
+        let content_length = headers::single_number(headers.get_all(Known::ContentLength));
+        headers.remove(Known::ContentLength);
+        Self { status, reason: None, headers, content_length }
     }
 }
 
@@ -77,11 +85,11 @@ pub(super) struct ClientResponse {
 
 impl ClientResponse {
     /// A response of the mesh itself.
-    pub(super) fn generated(status: StatusCode, headers: HeaderMap, body: Option<Bytes>) -> Self {
+    pub(super) fn generated(status: StatusCode, headers: &HeaderMap, body: Option<Bytes>) -> Self {
         Self { head: ClientHead::new(status, headers), body: ResponseBody::Generated(body) }
     }
 
-    /// Frees the head, which shares the buffer of its packet. A body may last for hours.
+    /// Frees the head. A body may last for hours.
     pub(super) fn into_body(self) -> ResponseBody {
         self.body
     }
@@ -90,7 +98,7 @@ impl ClientResponse {
 impl From<Response<Bytes>> for ClientResponse {
     fn from(response: Response<Bytes>) -> Self {
         let (parts, body) = response.into_parts();
-        Self::generated(parts.status, parts.headers, Some(body))
+        Self::generated(parts.status, &parts.headers, Some(body))
     }
 }
 
@@ -182,7 +190,7 @@ impl BodyObserver for ResponseGuard {
                 error_response::remove_details_of_trailers(fields, code);
             }
         }
-        if let Some(status) = headers::grpc_status(fields) {
+        if let Some(status) = headers::grpc_status_on_wire(fields) {
             self.observer.on_grpc_status(status);
             self.pick.on_outcome(Outcome::from_grpc_status(status), std::time::Instant::now());
         }
@@ -238,7 +246,7 @@ impl Body for ResponseBody {
 #[derive(Debug)]
 pub(super) struct InterimResponse {
     pub(super) status: StatusCode,
-    pub(super) headers: HeaderMap,
+    pub(super) headers: HeaderList,
 }
 
 /// Queue of interim responses to the requests of one connection or stream.
@@ -266,12 +274,14 @@ impl InterimResponses {
     }
 
     /// Queues the interim response with this head.
-    pub(super) fn send(&self, head: v1::ResponseHead) {
+    pub(super) fn send(&self, mut head: Head<v1::ResponseHead>) {
         let status = u16::try_from(head.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
-        if let (Some(queue), Some(status), Ok(headers)) = (&self.0, status, headers::from_wire(head.headers, 0)) {
+        if let (Some(queue), Some(status), None) = (&self.0, status, head.invalid_header) {
+            headers::remove_framing(head.status, &mut head.headers);
+
             let mut waiting = queue.waiting.lock();
             if waiting.len() < MAX_QUEUED_INTERIM {
-                waiting.push(InterimResponse { status, headers });
+                waiting.push(InterimResponse { status, headers: head.headers });
                 queue.arrived.notify_one();
             }
         }

@@ -11,15 +11,12 @@ use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 use std::time::Instant;
 
-use http::header::{COOKIE, HOST};
-use http::request::Parts;
 use http::{HeaderValue, Uri};
 use starling_balancing::recovery::{Failover, OtherBackend};
 use starling_balancing::{Availability, Cluster, Clusters, KeyHash, endpoint_tag, is_idempotent};
-use starling_http::Failure;
 use starling_http::error_response::ErrorFormat;
-use starling_http::http1::RawTarget;
-use starling_proto::{Endpoint, ErrorCode, Protocol};
+use starling_http::{Failure, RequestHead};
+use starling_proto::{Endpoint, ErrorCode, Known, Protocol};
 use starling_routes::{
     Backend, Choice, ChoiceError, ChoiceOptions, Fault, Filter, Mirror, Redirect, Request, Rewrite, Route, RouteResult,
     RouteTable, Rule, Selection, ServiceRoutes, StickyKey, baggage, remove_connection_options,
@@ -33,7 +30,6 @@ use self::user_key::UserKey;
 use crate::outbound::call::{Call, Forwarded, Target, replayable};
 use crate::outbound::pods::headless::HeadlessCall;
 use crate::outbound::request_body::RequestBody;
-use crate::outbound::request_head::OriginalTarget;
 use crate::outbound::response::ProxyResponse;
 use crate::outbound::{Destination, request_head, session};
 use crate::shared_routes::RoutesInEffect;
@@ -62,15 +58,15 @@ pub(super) fn decide<'r>(
     table: &'r RoutesInEffect,
     clusters: &Clusters,
     parent: Option<&Arc<Cluster>>,
-    parts: &Parts,
+    head: &RequestHead,
 ) -> Decision<'r> {
     table.count_for_trials(&call.to.service);
     let routes = table.service(&call.to.service);
     let faults = routes.map_or(&[][..], |routes| routes.faults());
-    let selection = select(call, routes, parent, parts);
+    let selection = select(call, routes, parent, head);
 
     if let Selection::Rule(route, index) = selection
-        && let Some(denial) = parent_policy::denial(call, &route.rules[index], clusters, parts)
+        && let Some(denial) = parent_policy::denial(call, &route.rules[index], clusters, head)
     {
         return Decision::Denied(denial);
     }
@@ -78,7 +74,7 @@ pub(super) fn decide<'r>(
     match selection {
         Selection::Rule(route, index) if route.rules[index].filters.is_empty() && faults.is_empty() => {
             let request = RoutedRequest::new(call, table, route, index);
-            let choice = request.choose_among(clusters, parent, parts, None, call.started);
+            let choice = request.choose_among(clusters, parent, head, None, call.started);
             Decision::FastPath(request, choice)
         }
         selection => Decision::SlowPath(SlowPath { call, table, selection, faults }),
@@ -90,11 +86,11 @@ fn select<'r>(
     call: &Call<'_>,
     routes: Option<&'r ServiceRoutes>,
     parent: Option<&Arc<Cluster>>,
-    parts: &Parts,
+    head: &RequestHead,
 ) -> Selection<'r> {
     let (Some(routes), None) = (routes, &call.to.pin) else { return Selection::Service };
 
-    with_request(call, parts, |request| {
+    with_request(call, head, |request| {
         let Some(cluster) = parent else { return routes.select_unoffered(request, call.to.port) };
         match cluster.further_port() {
             Some(port) => routes.select_at(request, port.number),
@@ -105,18 +101,23 @@ fn select<'r>(
 
 impl SlowPath<'_> {
     /// Sends the request, unless a filter or a fault responds.
-    pub(super) async fn run(self, parts: &mut Parts, body: RequestBody, observer: RequestObserver) -> ProxyResponse {
+    pub(super) async fn run(
+        self,
+        head: &mut RequestHead,
+        body: RequestBody,
+        observer: RequestObserver,
+    ) -> ProxyResponse {
         let Self { call, table, selection, faults } = self;
         match selection {
             Selection::Rule(route, index) => {
                 let request = RoutedRequest::new(call, table, route, index);
-                request.filter_and_forward(faults, parts, body, observer).await
+                request.filter_and_forward(faults, head, body, observer).await
             }
             Selection::NoMatch => {
                 let detail = format!("no rule of the routes of {} matches the request", call.to.service);
                 call.fail(observer, &Failure::new(ErrorCode::NoRoute, detail))
             }
-            Selection::Service => send_without_rule(call, faults, parts, body, observer).await,
+            Selection::Service => send_without_rule(call, faults, head, body, observer).await,
         }
     }
 }
@@ -124,12 +125,12 @@ impl SlowPath<'_> {
 async fn send_without_rule(
     call: &Call<'_>,
     faults: &[Arc<Fault>],
-    parts: &Parts,
+    head: &RequestHead,
     body: RequestBody,
     mut observer: RequestObserver,
 ) -> ProxyResponse {
     let state = &call.context.state;
-    let headless = HeadlessCall::new(call, parts);
+    let headless = HeadlessCall::new(call, head);
     let cluster = match headless.as_ref().and_then(HeadlessCall::any_cluster) {
         Some(cluster) => cluster,
         None => match state.discovery.cluster(call.to, Protocol::Http).await {
@@ -139,28 +140,28 @@ async fn send_without_rule(
     };
 
     for fault in faults {
-        if let Break(end) = fault::inject(call, fault, || call.deadline(&cluster, None, parts)).await {
+        if let Break(end) = fault::inject(call, fault, || call.deadline(&cluster, None, head)).await {
             return end.respond(call, observer);
         }
     }
 
     let body = replayable(body, &mut observer);
     if let Some(headless) = headless {
-        return Box::pin(headless.forward(cluster, parts, body, observer)).await;
+        return Box::pin(headless.forward(cluster, head, body, observer)).await;
     }
 
     // Endpoints may have changed during a delay.
     let cluster = call.to.cluster(&state.discovery.clusters.load(), Protocol::Http).unwrap_or(cluster);
-    call.forward(Target::service(call.to, cluster), parts, body, observer).await.into_response()
+    call.forward(Target::service(call.to, cluster), head, body, observer).await.into_response()
 }
 
-fn with_request<T>(call: &Call<'_>, parts: &Parts, read: impl FnOnce(&Request<'_>) -> T) -> T {
+fn with_request<T>(call: &Call<'_>, head: &RequestHead, read: impl FnOnce(&Request<'_>) -> T) -> T {
     read(&Request {
         caller: call.caller.source.as_ref(),
-        method: parts.method.as_str(),
-        target: &request_head::target(parts),
-        authority: request_head::target_authority(parts),
-        headers: &parts.headers,
+        method: head.method.as_str(),
+        target: &head.target(),
+        authority: head.target_authority(),
+        headers: &head.headers,
         is_grpc: call.error_format == ErrorFormat::Grpc,
     })
 }
@@ -185,18 +186,18 @@ impl<'r> RoutedRequest<'r> {
     async fn filter_and_forward(
         &self,
         faults: &[Arc<Fault>],
-        parts: &mut Parts,
+        head: &mut RequestHead,
         mut body: RequestBody,
         mut observer: RequestObserver,
     ) -> ProxyResponse {
-        let mut flow = self.apply(&self.rule.filters, parts, Some(&mut body)).await;
+        let mut flow = self.apply(&self.rule.filters, head, Some(&mut body)).await;
         for fault in faults {
             if flow.is_continue() {
-                flow = fault::inject(self.call, fault, || self.deadline(parts)).await;
+                flow = fault::inject(self.call, fault, || self.deadline(head)).await;
             }
         }
         let mut response = match flow {
-            Continue(()) => self.forward(parts, body, observer, self.choose(parts, None)).await,
+            Continue(()) => self.forward(head, body, observer, self.choose(head, None)).await,
             Break(end) => {
                 observer.on_backend(&self.rule.counts, &self.call.to.service);
                 end.respond(self.call, observer)
@@ -210,21 +211,21 @@ impl<'r> RoutedRequest<'r> {
     async fn apply(
         &self,
         filters: &[Filter<Backend>],
-        parts: &mut Parts,
+        head: &mut RequestHead,
         mut body: Option<&mut RequestBody>,
     ) -> ControlFlow<OwnResponse> {
         for filter in filters {
             match filter {
-                Filter::RequestHeaders(modifier) => modifier.apply(&mut parts.headers),
+                Filter::RequestHeaders(modifier) => modifier.apply(&mut head.headers),
                 Filter::ResponseHeaders(_) => {}
-                Filter::Rewrite(rewrite) => self::rewrite(rewrite, parts),
-                Filter::Redirect(redirect) => return Break(self.redirect(redirect, parts)),
-                Filter::Mirror(mirror) => self.mirror(mirror, parts, body.as_deref_mut()),
+                Filter::Rewrite(rewrite) => self::rewrite(rewrite, head),
+                Filter::Redirect(redirect) => return Break(self.redirect(redirect, head)),
+                Filter::Mirror(mirror) => self.mirror(mirror, head, body.as_deref_mut()),
                 Filter::Fault(name) => {
                     // One that also names the service would hit twice.
                     let fault = self.table.fault(&self.route.name.namespace, name);
                     if let Some(fault) = fault.filter(|fault| !fault.services.contains(&self.call.to.service)) {
-                        fault::inject(self.call, fault, || self.deadline(parts)).await?;
+                        fault::inject(self.call, fault, || self.deadline(head)).await?;
                     }
                 }
             }
@@ -232,38 +233,37 @@ impl<'r> RoutedRequest<'r> {
         Continue(())
     }
 
-    fn redirect(&self, redirect: &Redirect, parts: &Parts) -> OwnResponse {
-        let host = request_head::authority(self.call.context, self.call.to, parts);
-        let location = with_request(self.call, parts, |request| {
-            redirect.location(&Request { authority: Some(&host), ..*request })
-        });
+    fn redirect(&self, redirect: &Redirect, head: &RequestHead) -> OwnResponse {
+        let host = request_head::authority(self.call.context, self.call.to, head);
+        let location =
+            with_request(self.call, head, |request| redirect.location(&Request { authority: Some(&host), ..*request }));
         match HeaderValue::from_bytes(&location) {
             Ok(location) => OwnResponse::Redirect(redirect.status, location),
             Err(_) => OwnResponse::Error(Failure::new(ErrorCode::BadRequest, "the target has a control character")),
         }
     }
 
-    fn mirror(&self, mirror: &Mirror<Backend>, parts: &Parts, body: Option<&mut RequestBody>) {
+    fn mirror(&self, mirror: &Mirror<Backend>, head: &RequestHead, body: Option<&mut RequestBody>) {
         if mirror.backend.is_for(self.call.caller.source.as_ref()) && mirror.is_drawn(&mut *self.call.context.rng()) {
-            mirror::send(self.call, &mirror.backend, parts, body);
+            mirror::send(self.call, &mirror.backend, head, body);
         }
     }
 
     /// The deadline, by the first backend that has instances.
-    fn deadline(&self, parts: &Parts) -> Option<Instant> {
+    fn deadline(&self, head: &RequestHead) -> Option<Instant> {
         let (clusters, now) = (self.call.context.state.discovery.clusters.load(), Instant::now());
         let parent = self.call.to.pool(&clusters);
         let cluster = self.rule.backends.iter().find_map(|one| one.cluster(parent, &clusters, now))?;
-        self.call.deadline(cluster, Some(&self.rule.settings), parts)
+        self.call.deadline(cluster, Some(&self.rule.settings), head)
     }
 
-    fn choose(&self, parts: &Parts, failed: Option<usize>) -> Result<Choice, ChoiceError> {
+    fn choose(&self, head: &RequestHead, failed: Option<usize>) -> Result<Choice, ChoiceError> {
         let clusters = self.call.context.state.discovery.clusters.load();
-        self.choose_among(&clusters, self.call.to.pool(&clusters), parts, failed, Instant::now())
+        self.choose_among(&clusters, self.call.to.pool(&clusters), head, failed, Instant::now())
     }
 
     /// Whether a failover from the backend with this index would lead to one that can serve.
-    fn other_backend(&self, parts: &Parts, index: usize) -> OtherBackend {
+    fn other_backend(&self, head: &RequestHead, index: usize) -> OtherBackend {
         if !self.rule.has_failover {
             return OtherBackend::None;
         }
@@ -271,7 +271,7 @@ impl<'r> RoutedRequest<'r> {
         let now = Instant::now();
         let is_unreachable =
             |endpoint: &Endpoint| self.call.context.pool.status(&endpoint.spiffe, now).is_unreachable();
-        let is_usable = self.choose(parts, Some(index)).is_ok_and(|other| {
+        let is_usable = self.choose(head, Some(index)).is_ok_and(|other| {
             other.index != index && other.cluster.availability(is_unreachable, now) == Availability::Usable
         });
         if is_usable { OtherBackend::Usable } else { OtherBackend::Unusable }
@@ -281,12 +281,12 @@ impl<'r> RoutedRequest<'r> {
         &self,
         clusters: &Clusters,
         parent_cluster: Option<&Arc<Cluster>>,
-        parts: &Parts,
+        head: &RequestHead,
         failed: Option<usize>,
         now: Instant,
     ) -> Result<Choice, ChoiceError> {
         let Call { context, caller, to, hop, .. } = *self.call;
-        let sent = UserKey::read(self.call, self.route, &parts.headers);
+        let sent = UserKey::read(self.call, self.route, &head.headers);
         let user = sent.map(|sent| sent.hash).or_else(|| self.new_key.map(user_key::hash_of_new));
 
         let affinity = self.route.affinity.as_ref();
@@ -301,9 +301,9 @@ impl<'r> RoutedRequest<'r> {
             is_unreachable: &|endpoint: &Endpoint| context.pool.status(&endpoint.spiffe, now).is_unreachable(),
             key: user.map(|user| self.route.sticky_key(user)).or(trace.map(StickyKey::Release)),
             version: self
-                .version_of_session(clusters, parent_cluster, parts, now)
-                .or_else(|| baggage::get(&parts.headers, affinity?.as_bytes())),
-            is_idempotent: is_idempotent(parts.method.as_str()),
+                .version_of_session(clusters, parent_cluster, head, now)
+                .or_else(|| baggage::get(&head.headers, affinity?.as_bytes())),
+            is_idempotent: is_idempotent(head.method.as_str()),
             failed,
             now,
         };
@@ -316,17 +316,17 @@ impl<'r> RoutedRequest<'r> {
         &self,
         clusters: &Clusters,
         parent: Option<&Arc<Cluster>>,
-        parts: &Parts,
+        head: &RequestHead,
         now: Instant,
     ) -> Option<&[u8]> {
-        if !parts.headers.contains_key(COOKIE) {
+        if !head.headers.contains(Known::Cookie) {
             return None;
         }
 
         let holds_session = |backend: &&Backend| {
             backend.cluster(parent, clusters, now).is_some_and(|cluster| {
                 let keys = cluster.split_by().map_or(&[][..], |split_by| split_by.keys());
-                let tag = keys.iter().find_map(|key| session::named_endpoint(key, &parts.headers));
+                let tag = keys.iter().find_map(|key| session::named_endpoint(key, &head.headers));
                 tag.is_some_and(|tag| cluster.entries().iter().any(|entry| endpoint_tag(entry.endpoint()) == tag))
             })
         };
@@ -339,11 +339,11 @@ impl<'r> RoutedRequest<'r> {
     async fn wait_for_backend(
         &self,
         mut chosen: Result<Choice, ChoiceError>,
-        parts: &Parts,
+        head: &RequestHead,
         failed: Option<usize>,
     ) -> Result<Choice, Failure> {
-        if wait_out_outage(self.call, parts).await? {
-            chosen = self.choose(parts, None);
+        if wait_out_outage(self.call, head).await? {
+            chosen = self.choose(head, None);
         }
         let error = match chosen {
             Ok(choice) => return Ok(choice),
@@ -366,7 +366,7 @@ impl<'r> RoutedRequest<'r> {
                 return Err(Failure::new(ErrorCode::Denied, detail));
             }
         };
-        let choose = || self.choose(parts, failed).ok();
+        let choose = || self.choose(head, failed).ok();
         if let Some(choice) = state.discovery.wait_for_endpoint(until, choose).await {
             return Ok(choice);
         }
@@ -392,7 +392,7 @@ impl<'r> RoutedRequest<'r> {
     /// Sends the request to the chosen backend, and to a second one if that cannot be reached or hangs.
     pub(super) async fn forward(
         &self,
-        parts: &Parts,
+        head: &RequestHead,
         body: RequestBody,
         mut observer: RequestObserver,
         mut chosen: Result<Choice, ChoiceError>,
@@ -405,7 +405,7 @@ impl<'r> RoutedRequest<'r> {
         loop {
             let choice = match chosen {
                 Ok(choice) if !choice.is_last_resort => choice,
-                _ => match Box::pin(self.wait_for_backend(chosen, parts, failed)).await {
+                _ => match Box::pin(self.wait_for_backend(chosen, head, failed)).await {
                     Ok(choice) => choice,
                     Err(failure) => {
                         observer
@@ -424,9 +424,9 @@ impl<'r> RoutedRequest<'r> {
             let to = Destination::new(service.clone(), backend.port.unwrap_or(0));
             observer.on_backend(&backend.counts, &to.service);
             // The original stays as it is, for a failover.
-            let mut changed = self.with_version(backend, parts);
+            let mut changed = self.with_version(backend, head);
             if !backend.filters.is_empty() {
-                let changed = changed.get_or_insert_with(|| Box::new(parts.clone()));
+                let changed = changed.get_or_insert_with(|| Box::new(head.clone()));
                 if let Break(end) = Box::pin(self.apply(&backend.filters, changed, unread.as_mut())).await {
                     let mut response = end.respond(call, observer);
                     modify_response(&backend.filters, &mut response);
@@ -436,15 +436,15 @@ impl<'r> RoutedRequest<'r> {
             if let Some(unread) = unread.take() {
                 body = replayable(unread, &mut observer);
             }
-            let other_backend = || self.other_backend(parts, index);
+            let other_backend = || self.other_backend(head, index);
             let failover = may_fail_over.then_some(Failover { is_probe });
             let settings = (rule.has_settings || to.service != call.to.service).then_some(&rule.settings);
             let target =
                 Target { to: &to, cluster, settings, failover, other_backend: &other_backend, is_mirrored: false };
-            match call.forward(target, changed.as_deref().unwrap_or(parts), body.clone(), observer).await {
+            match call.forward(target, changed.as_deref().unwrap_or(head), body.clone(), observer).await {
                 Forwarded::Response(mut response) => {
                     if let Some(new_key) = self.new_key {
-                        let sent = UserKey::read(call, self.route, &parts.headers);
+                        let sent = UserKey::read(call, self.route, &head.headers);
                         response.edit_headers(|headers| user_key::set_cookies(self.route, sent, new_key, headers));
                     }
                     modify_response(&backend.filters, &mut response);
@@ -452,35 +452,35 @@ impl<'r> RoutedRequest<'r> {
                 }
                 Forwarded::FailOver(returned) => (observer, failed) = (returned, Some(index)),
             }
-            chosen = self.choose(parts, failed);
+            chosen = self.choose(head, failed);
         }
     }
 
     /// The request with the version of this backend in its `baggage`, if this is the first split of its release.
     #[inline]
-    fn with_version(&self, backend: &Backend, parts: &Parts) -> Option<Box<Parts>> {
+    fn with_version(&self, backend: &Backend, head: &RequestHead) -> Option<Box<RequestHead>> {
         let name =
-            self.route.affinity.as_ref().filter(|name| baggage::get(&parts.headers, name.as_bytes()).is_none())?;
-        let mut parts = Box::new(parts.clone());
-        remove_connection_options(&mut parts.headers);
+            self.route.affinity.as_ref().filter(|name| baggage::get(&head.headers, name.as_bytes()).is_none())?;
+        let mut head = Box::new(head.clone());
+        remove_connection_options(&mut head.headers);
         baggage::add_missing(
-            &mut parts.headers,
+            &mut head.headers,
             format!("{name}={}", backend.version(&self.call.to.service)).as_bytes(),
         );
-        Some(parts)
+        Some(head)
     }
 }
 
-fn rewrite(rewrite: &Rewrite, parts: &mut Parts) {
-    if let Some(target) = rewrite.target(&request_head::target(parts)) {
-        let original = OriginalTarget(request_head::target(parts).into_owned());
-        parts.extensions.get_or_insert(original);
-        parts.extensions.insert(RawTarget(target.into()));
+fn rewrite(rewrite: &Rewrite, head: &mut RequestHead) {
+    if let Some(target) = rewrite.target(&head.target()) {
+        let original = head.target().into_owned();
+        head.original_target.get_or_insert(original.into());
+        head.raw_target = Some(target.into());
     }
     if let Some(hostname) = &rewrite.hostname {
         // The authority of the target would take precedence.
-        parts.uri = parts.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
-        parts.headers.insert(HOST, hostname.clone());
+        head.uri = head.uri.path_and_query().cloned().map(Uri::from).unwrap_or_default();
+        head.headers.set(Known::Host, hostname);
     }
 }
 

@@ -6,14 +6,14 @@ use std::net::SocketAddr;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use http::header::{COOKIE, HeaderMap, HeaderValue, SET_COOKIE};
 use rand::Rng;
 use starling_balancing::{Session, endpoint_tag};
-use starling_proto::{Endpoint, SplitBy, SplitKey};
+use starling_proto::{Endpoint, HeaderList, Known, SplitBy, SplitKey};
 
 use crate::ingress::FORWARDED_FOR;
 use crate::outbound::{Caller, Context};
 
+pub(super) const SET_COOKIE: &str = "set-cookie";
 /// Prefix of the cookie that names the endpoint of a session, before the name of the application's cookie.
 const ENDPOINT_COOKIE_PREFIX: &str = "starling-";
 
@@ -56,7 +56,7 @@ pub(super) fn of_request(
     context: &Context,
     caller: &Caller,
     split_by: Option<&SplitBy>,
-    headers: &HeaderMap,
+    headers: &HeaderList,
 ) -> Option<Session> {
     caller
         .authenticated
@@ -64,7 +64,7 @@ pub(super) fn of_request(
         .or_else(|| split_by?.keys().iter().find_map(|key| read(context, caller, key, headers)))
 }
 
-fn read(context: &Context, caller: &Caller, key: &SplitKey, headers: &HeaderMap) -> Option<Session> {
+fn read(context: &Context, caller: &Caller, key: &SplitKey, headers: &HeaderList) -> Option<Session> {
     let value = value(context, caller, key, headers).map(Cow::into_owned);
     match named_endpoint(key, headers) {
         Some(tag) => Some(Session::Endpoint { tag, key: value }),
@@ -73,7 +73,7 @@ fn read(context: &Context, caller: &Caller, key: &SplitKey, headers: &HeaderMap)
 }
 
 /// The tag of the endpoint that has set the session cookie of this key.
-pub(super) fn named_endpoint(key: &SplitKey, headers: &HeaderMap) -> Option<u64> {
+pub(super) fn named_endpoint(key: &SplitKey, headers: &HeaderList) -> Option<u64> {
     let SplitKey::Cookie(name) = key else { return None };
     let tag = cookie(headers, &format!("{ENDPOINT_COOKIE_PREFIX}{name}"))?;
     u64::from_str_radix(std::str::from_utf8(tag).ok()?, 16).ok()
@@ -84,14 +84,14 @@ pub(super) fn value<'h>(
     context: &Context,
     caller: &Caller,
     key: &SplitKey,
-    headers: &'h HeaderMap,
+    headers: &'h HeaderList,
 ) -> Option<Cow<'h, [u8]>> {
     match key {
-        SplitKey::Header(name) => Some(headers.get(name)?.as_bytes().into()),
+        SplitKey::Header(name) => Some(headers.get(name.as_str())?.into()),
         SplitKey::Cookie(name) => Some(cookie(headers, name)?.into()),
         SplitKey::Caller => {
             // Behind a trusted proxy, the first address is that of the client.
-            let forwarded = headers.get(FORWARDED_FOR).and_then(|value| value.to_str().ok()?.split(',').next());
+            let forwarded = headers.get(FORWARDED_FOR).and_then(|value| str::from_utf8(value).ok()?.split(',').next());
             let peer = caller.peer.filter(|peer| !peer.ip().is_loopback()).map(|peer| peer.ip().to_string());
             let host = || format!("{} {}", context.state.identity.load().spiffe(), caller.source_path());
             Some(forwarded.map(without_port).or(peer).unwrap_or_else(host).into_bytes().into())
@@ -104,14 +104,14 @@ fn without_port(client: &str) -> String {
     client.trim().parse().map_or_else(|_| client.to_owned(), |address: SocketAddr| address.ip().to_string())
 }
 
-pub(super) fn cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h [u8]> {
-    let pairs = headers.get_all(COOKIE).iter().flat_map(|field| field.as_bytes().split(|byte| *byte == b';'));
+pub(super) fn cookie<'h>(headers: &'h HeaderList, name: &str) -> Option<&'h [u8]> {
+    let pairs = headers.get_all(Known::Cookie).flat_map(|field| field.split(|byte| *byte == b';'));
     let mut values = pairs.filter_map(|pair| pair.trim_ascii().strip_prefix(name.as_bytes())?.strip_prefix(b"="));
     values.next()
 }
 
 /// Adds a cookie that names the endpoint beside each session cookie that the application sets, with the same attributes.
-pub(super) fn set_endpoint_cookies(split_by: &SplitBy, endpoint: &Endpoint, headers: &mut HeaderMap) {
+pub(super) fn set_endpoint_cookies(split_by: &SplitBy, endpoint: &Endpoint, headers: &mut HeaderList) {
     for key in split_by.keys() {
         let SplitKey::Cookie(name) = key else { continue };
         set_cookie_beside(name, headers, || format!("{ENDPOINT_COOKIE_PREFIX}{name}={:x}", endpoint_tag(endpoint)));
@@ -119,11 +119,11 @@ pub(super) fn set_endpoint_cookies(split_by: &SplitBy, endpoint: &Endpoint, head
 }
 
 /// Adds a cookie, as `NAME=VALUE`, wherever a response sets the cookie `name`, with the same attributes.
-pub(super) fn set_cookie_beside(name: &str, headers: &mut HeaderMap, cookie: impl Fn() -> String) {
-    let set = headers.get_all(SET_COOKIE).iter().filter_map(|value| {
-        let rest = value.as_bytes().strip_prefix(name.as_bytes())?.strip_prefix(b"=")?;
+pub(super) fn set_cookie_beside(name: &str, headers: &mut HeaderList, cookie: impl Fn() -> String) {
+    let set = headers.get_all(SET_COOKIE).filter_map(|value| {
+        let rest = value.strip_prefix(name.as_bytes())?.strip_prefix(b"=")?;
         let attributes = rest.iter().position(|byte| *byte == b';').map_or(&[][..], |at| &rest[at..]);
-        HeaderValue::from_bytes(&[cookie().as_bytes(), attributes].concat()).ok()
+        Some([cookie().as_bytes(), attributes].concat())
     });
 
     let added: Vec<_> = set.collect();
@@ -146,16 +146,16 @@ mod tests {
 
     #[test]
     fn endpoint_cookie_has_the_attributes_of_the_session_cookie() {
-        let mut headers = HeaderMap::new();
+        let mut headers = HeaderList::default();
         for value in ["io=abc; Path=/; HttpOnly", "ios=1"] {
-            headers.append(SET_COOKIE, HeaderValue::from_static(value));
+            headers.append(SET_COOKIE, value);
         }
         let endpoint = endpoint("chat", 1);
         set_endpoint_cookies(&"header:x, cookie:io".parse().unwrap(), &endpoint, &mut headers);
         let tag = format!("starling-io={:x}", endpoint_tag(&endpoint));
-        assert_eq!(headers.get_all(SET_COOKIE).iter().next_back().unwrap(), &format!("{tag}; Path=/; HttpOnly"));
+        assert_eq!(headers.get_all(SET_COOKIE).next_back().unwrap(), format!("{tag}; Path=/; HttpOnly").as_bytes());
         assert_eq!(headers.len(), 3);
-        let sent = HeaderMap::from_iter([(COOKIE, HeaderValue::try_from(format!("a=b;io=abc; {tag}")).unwrap())]);
+        let sent = HeaderList::from_iter([("cookie", format!("a=b;io=abc; {tag}"))]);
         assert_eq!([cookie(&sent, "io"), cookie(&sent, "i")], [Some(&b"abc"[..]), None]);
     }
 }

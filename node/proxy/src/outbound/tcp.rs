@@ -8,7 +8,6 @@ use std::time::{Duration, Instant};
 use crate::relay::{Hop, MAX_REPLAY_BYTES, Relay, Replay, Side, Sink, Source, http2_ends, record_end, stream_ends};
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
-use http::HeaderMap;
 use rand::Rng;
 use starling_balancing::recovery::{AttemptFailure, CallKind, CallProfile, MeshView, Recovery, Step, limits};
 use starling_balancing::{Cluster, Deadline, Outcome, Pick};
@@ -17,7 +16,7 @@ use starling_connection::{Connection, RecvHalf, SendHalf};
 use starling_http::stream::MAX_READ_SIZE;
 use starling_http::{Failure, Stream};
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, ErrorCode, Priority, Protocol, frame};
+use starling_proto::{Endpoint, ErrorCode, HeaderList, Priority, Protocol, frame};
 use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
 use tokio::net::TcpStream;
 
@@ -129,7 +128,7 @@ impl Opener {
         let call = CallProfile {
             kind: if protocol == Protocol::Udp { CallKind::Flow } else { CallKind::Connection },
             started,
-            session: session::of_request(context, caller, cluster.split_by(), &HeaderMap::new()),
+            session: session::of_request(context, caller, cluster.split_by(), HeaderList::EMPTY),
             is_pinned: to.pin.is_some(),
             priority: Priority::Normal,
             failover: None,

@@ -1,16 +1,81 @@
 //! Decodes header messages.
 
+use std::ops::{Deref, DerefMut};
+
 use bytes::Bytes;
 use prost::Message;
 
 use super::fields::{Fields, Invalid, Value};
-use super::header_compression::DecoderTable;
-use super::{HeaderCompression, INDEX_TAG, REQUEST_ACK_TAG, RESPONSE_ACK_TAG};
+use super::header_compression::{DecoderTable, ReceivedHeader};
+use super::{HeaderCompression, INDEX_KEY, INDEX_TAG, REQUEST_ACK_TAG, RESPONSE_ACK_TAG};
 use crate::decode::{self, DecodeError};
+use crate::header_list::{Field, HeaderList, InvalidField};
 use crate::mesh::v1;
 
-/// Few messages have more headers.
-const USUAL_HEADERS: usize = 12;
+/// A received [`v1::StreamHeader`] or [`v1::ResponseHead`]. Its `headers` replace those of the message, which are empty.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct Head<M> {
+    /// All other fields.
+    pub message: M,
+    /// The valid headers.
+    pub headers: HeaderList,
+    /// Set if a header was left out. Such a message must not be forwarded.
+    pub invalid_header: Option<InvalidField>,
+}
+
+impl<M> Deref for Head<M> {
+    type Target = M;
+
+    fn deref(&self) -> &M {
+        &self.message
+    }
+}
+
+impl<M> DerefMut for Head<M> {
+    fn deref_mut(&mut self) -> &mut M {
+        &mut self.message
+    }
+}
+
+impl<M> Head<M> {
+    /// `message` must have no headers.
+    pub fn new(message: M, headers: HeaderList) -> Self {
+        Self { message, headers, invalid_header: None }
+    }
+
+    fn wire_headers(&self) -> Vec<v1::Header> {
+        let copy = Bytes::copy_from_slice;
+        self.headers
+            .iter()
+            .map(|field: Field<'_>| v1::Header { name: copy(field.name()), value: copy(field.value()) })
+            .collect()
+    }
+
+    fn add_header(&mut self, name: &[u8], value: &[u8]) {
+        if let Err(invalid) = self.headers.try_append(name, value) {
+            self.invalid_header.get_or_insert(invalid);
+        }
+    }
+
+    fn add_received(&mut self, header: Received<'_>) {
+        match header {
+            Received::Entry(ReceivedHeader { valid: Some(field), .. }) => self.headers.push(field.as_field()),
+            _ => self.add_header(header.name(), header.value()),
+        }
+    }
+}
+
+impl From<Head<v1::StreamHeader>> for v1::StreamHeader {
+    fn from(head: Head<Self>) -> Self {
+        Self { headers: head.wire_headers(), ..head.message }
+    }
+}
+
+impl From<Head<v1::ResponseHead>> for v1::ResponseHead {
+    fn from(head: Head<Self>) -> Self {
+        Self { headers: head.wire_headers(), ..head.message }
+    }
+}
 
 /// A header message that can be decoded.
 pub trait DecodeHeader: Sized {
@@ -33,7 +98,7 @@ macro_rules! plain {
 }
 plain!(ControlRequest ControlResponse ControlPush EnrollRequest EnrollResponse TakeOver PauseNotices);
 
-impl DecodeHeader for v1::StreamHeader {
+impl DecodeHeader for Head<v1::StreamHeader> {
     fn read(bytes: Bytes, limit: usize, compression: &mut HeaderCompression) -> Result<Self, DecodeError> {
         let mut head = Self::default();
         read_request(&mut head, &bytes, limit, compression).map_err(|why| why.into_error("StreamHeader", limit))?;
@@ -41,7 +106,7 @@ impl DecodeHeader for v1::StreamHeader {
     }
 }
 
-impl DecodeHeader for v1::ResponseHead {
+impl DecodeHeader for Head<v1::ResponseHead> {
     fn read(bytes: Bytes, limit: usize, compression: &mut HeaderCompression) -> Result<Self, DecodeError> {
         let mut head = Self::default();
         read_response(&mut head, &bytes, limit, compression).map_err(|why| why.into_error("ResponseHead", limit))?;
@@ -49,8 +114,20 @@ impl DecodeHeader for v1::ResponseHead {
     }
 }
 
+impl DecodeHeader for v1::StreamHeader {
+    fn read(bytes: Bytes, limit: usize, compression: &mut HeaderCompression) -> Result<Self, DecodeError> {
+        Head::<Self>::read(bytes, limit, compression).map(Self::from)
+    }
+}
+
+impl DecodeHeader for v1::ResponseHead {
+    fn read(bytes: Bytes, limit: usize, compression: &mut HeaderCompression) -> Result<Self, DecodeError> {
+        Head::<Self>::read(bytes, limit, compression).map(Self::from)
+    }
+}
+
 fn read_request(
-    head: &mut v1::StreamHeader,
+    head: &mut Head<v1::StreamHeader>,
     message: &Bytes,
     limit: usize,
     compression: &mut HeaderCompression,
@@ -70,11 +147,11 @@ fn read_request(
             7 => head.authority = shared(value)?,
             8 => {
                 let header = headers.decode(value.bytes()?)?;
-                match &header.name[..] {
-                    b":source" => head.source = Value::Bytes(&header.value).string()?,
-                    b":destination" => head.destination = Value::Bytes(&header.value).string()?,
-                    b":authority" => head.authority = header.value,
-                    _ => push(&mut head.headers, header),
+                match header.name() {
+                    name if name == b":source" => head.source = Value::Bytes(header.value()).string()?,
+                    name if name == b":destination" => head.destination = Value::Bytes(header.value()).string()?,
+                    name if name == b":authority" => head.authority = header.shared_value(message),
+                    _ => head.add_received(header),
                 }
             }
             9 => head.deadline_ms = value.u32()?,
@@ -115,7 +192,7 @@ fn read_request(
 }
 
 fn read_response(
-    head: &mut v1::ResponseHead,
+    head: &mut Head<v1::ResponseHead>,
     message: &Bytes,
     limit: usize,
     compression: &mut HeaderCompression,
@@ -126,7 +203,7 @@ fn read_response(
     while let Some((tag, value)) = fields.next()? {
         match tag {
             1 => head.status = value.u32()?,
-            2 => push(&mut head.headers, headers.decode(value.bytes()?)?),
+            2 => head.add_received(headers.decode(value.bytes()?)?),
             3 => head.error = value.string()?,
             4 => head.detail = value.string()?,
             5 => head.no_body = value.bool()?,
@@ -148,33 +225,61 @@ fn read_response(
     Ok(())
 }
 
-/// Appends a header. The vector rarely has to grow, and a message without headers allocates nothing.
-#[inline]
-fn push(headers: &mut Vec<v1::Header>, header: v1::Header) {
-    if headers.is_empty() {
-        *headers = Vec::with_capacity(USUAL_HEADERS);
+/// A header in a message.
+#[derive(Clone, Copy)]
+enum Received<'m> {
+    Literal { name: &'m [u8], value: &'m [u8] },
+    Entry(&'m ReceivedHeader),
+}
+
+impl<'m> Received<'m> {
+    fn name(self) -> &'m [u8] {
+        match self {
+            Self::Literal { name, .. } => name,
+            Self::Entry(entry) => &entry.name,
+        }
     }
-    headers.push(header);
+
+    fn value(self) -> &'m [u8] {
+        match self {
+            Self::Literal { value, .. } => value,
+            Self::Entry(entry) => &entry.value,
+        }
+    }
+
+    fn shared_value(self, message: &Bytes) -> Bytes {
+        match self {
+            Self::Literal { value, .. } => message.slice_ref(value),
+            Self::Entry(entry) => entry.value.clone(),
+        }
+    }
 }
 
 /// Decodes the [`v1::Header`] fields of one message.
-struct HeaderDecoder<'m> {
-    message: &'m Bytes,
-    table: &'m mut DecoderTable,
+struct HeaderDecoder<'t> {
+    table: &'t mut DecoderTable,
     /// Total length of the headers that came from the table. It has the same limit as the message.
     decompressed: usize,
     limit: usize,
 }
 
-impl<'m> HeaderDecoder<'m> {
-    const fn new(message: &'m Bytes, limit: usize, table: &'m mut DecoderTable) -> Result<Self, Invalid> {
+impl<'t> HeaderDecoder<'t> {
+    const fn new(message: &[u8], limit: usize, table: &'t mut DecoderTable) -> Result<Self, Invalid> {
         if message.len() > limit {
             return Err(Invalid::TooLarge(message.len()));
         }
-        Ok(Self { message, table, decompressed: 0, limit })
+        Ok(Self { table, decompressed: 0, limit })
     }
 
-    fn decode(&mut self, header: &[u8]) -> Result<v1::Header, Invalid> {
+    #[inline]
+    fn decode<'h>(&'h mut self, header: &'h [u8]) -> Result<Received<'h>, Invalid> {
+        match *header {
+            [INDEX_KEY, index @ ..0x80] => self.look_up(index.into()),
+            _ => self.decode_fields(header),
+        }
+    }
+
+    fn decode_fields<'h>(&'h mut self, header: &'h [u8]) -> Result<Received<'h>, Invalid> {
         let mut name = &[][..];
         let mut value = &[][..];
         let mut index = None;
@@ -194,16 +299,17 @@ impl<'m> HeaderDecoder<'m> {
             Some(index) => self.table.define(index, name, value).map_err(Invalid::Malformed)?,
             None => {}
         }
-        Ok(v1::Header { name: self.message.slice_ref(name), value: self.message.slice_ref(value) })
+        Ok(Received::Literal { name, value })
     }
 
-    fn look_up(&mut self, index: u64) -> Result<v1::Header, Invalid> {
-        let (name, value) = self.table.entry(index).map_err(Invalid::Malformed)?;
+    #[inline]
+    fn look_up(&mut self, index: u64) -> Result<Received<'_>, Invalid> {
+        let entry = self.table.entry(index).map_err(Invalid::Malformed)?;
 
-        self.decompressed += name.len() + value.len();
+        self.decompressed += entry.name.len() + entry.value.len();
         if self.decompressed > self.limit {
             return Err(Invalid::TooLarge(self.decompressed));
         }
-        Ok(v1::Header { name: name.clone(), value: value.clone() })
+        Ok(Received::Entry(entry))
     }
 }

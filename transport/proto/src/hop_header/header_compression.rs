@@ -4,6 +4,8 @@ use std::hash::{BuildHasher, Hasher};
 use bytes::Bytes;
 use foldhash::fast::RandomState;
 
+use crate::header_list::OwnedField;
+
 /// Maximum number of table entries in each direction.
 const MAX_ENTRIES: usize = 64;
 /// Maximum size of all entries, in bytes of names and values.
@@ -61,11 +63,20 @@ struct TableEntry {
 /// Table of received headers.
 #[derive(Debug, Default)]
 pub(super) struct DecoderTable {
-    lines: Vec<Option<(Bytes, Bytes)>>,
+    lines: Vec<Option<Box<ReceivedHeader>>>,
     size: usize,
     known: u64,
     /// Number of messages that must still carry the acknowledgement.
     acks_left: u8,
+}
+
+/// An entry of that table. Its bytes are copies, so that it does not keep a whole packet in memory.
+#[derive(Debug, Clone)]
+pub(super) struct ReceivedHeader {
+    pub(super) name: Box<[u8]>,
+    pub(super) value: Bytes,
+    /// Spares each use the validation. `None` for an invalid header or a pseudo-header.
+    pub(super) valid: Option<OwnedField>,
 }
 
 impl EncoderTable {
@@ -127,8 +138,8 @@ impl EncoderTable {
 }
 
 impl DecoderTable {
-    pub(super) fn entry(&self, place: u64) -> Result<&(Bytes, Bytes), &'static str> {
-        let line = usize::try_from(place).ok().and_then(|place| self.lines.get(place)?.as_ref());
+    pub(super) fn entry(&self, place: u64) -> Result<&ReceivedHeader, &'static str> {
+        let line = usize::try_from(place).ok().and_then(|place| self.lines.get(place)?.as_deref());
         line.ok_or("a line is named that was never said")
     }
 
@@ -140,16 +151,20 @@ impl DecoderTable {
         if self.lines.len() <= place {
             self.lines.resize(place + 1, None);
         }
-        if let Some((known, same)) = &self.lines[place] {
-            return if known == name && same == value { Ok(()) } else { Err("a place is given to another line") };
+        if let Some(known) = &self.lines[place] {
+            return if *known.name == *name && known.value == value {
+                Ok(())
+            } else {
+                Err("a place is given to another line")
+            };
         }
         self.size += name.len() + value.len();
         if self.size > MAX_TABLE_SIZE {
             return Err("longer lines than may be known");
         }
-        // Copied, so that it does not keep a whole packet in memory.
-        let both = Bytes::from([name, value].concat());
-        self.lines[place] = Some((both.slice(..name.len()), both.slice(name.len()..)));
+        let valid = OwnedField::new(name, value);
+        self.lines[place] =
+            Some(Box::new(ReceivedHeader { name: name.into(), value: Bytes::copy_from_slice(value), valid }));
         self.known |= 1 << place;
         Ok(())
     }

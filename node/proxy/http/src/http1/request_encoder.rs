@@ -1,16 +1,18 @@
-use bytes::{BufMut, Bytes, BytesMut};
-use starling_proto::ServiceName;
+use bytes::{Bytes, BytesMut};
+use starling_proto::header_list::{Field, InvalidField, KnownSet};
+use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
+use starling_proto::{Known, ServiceName};
 
 use crate::headers;
-use crate::headers::{InvalidHeader, TimeLeft};
+use crate::headers::TimeLeft;
 use crate::http1::{is_protocol, is_target, is_token, is_value, put_header};
 
 /// Encodes the head of a request for an application that speaks HTTP/1.1: the head that the client's node sent, and the
 /// headers that the mesh adds.
 pub struct RequestEncoder<'a> {
     /// Head received from the client's node.
-    pub head: &'a v1::StreamHeader,
+    pub head: &'a Head<v1::StreamHeader>,
     /// Verified identity of the calling service.
     pub source: Option<&'a ServiceName>,
     /// Value of `Host` for an external host, in place of the one that the client sent.
@@ -37,9 +39,12 @@ pub enum InvalidRequest {
     /// Malformed value for `Upgrade`.
     #[error("the protocol to switch to is not a token")]
     Upgrade,
-    /// A malformed or forbidden header.
+    /// A malformed header.
     #[error(transparent)]
-    Header(#[from] InvalidHeader),
+    Header(#[from] InvalidField),
+    /// Nodes never send them, and two parsers could interpret them differently.
+    #[error("framing headers are not allowed on the hop")]
+    Framing,
 }
 
 /// Maximum size of what the mesh adds, in bytes, apart from names and values of the head.
@@ -48,7 +53,7 @@ const MAX_ADDED_BYTES: usize = 256;
 impl RequestEncoder<'_> {
     /// Whether the application is told to close the connection, as its client does. A server with few threads would otherwise wait
     /// on an idle one. A new connection to an external host costs too much.
-    pub const fn closes(&self) -> bool {
+    pub fn closes(&self) -> bool {
         self.head.closes && self.authority.is_none() && self.head.upgrade.is_empty()
     }
 
@@ -56,85 +61,101 @@ impl RequestEncoder<'_> {
     pub fn encode(&self) -> Result<BytesMut, InvalidRequest> {
         let head = self.head;
         check(head)?;
-        let header_bytes: usize = head.headers.iter().map(|field| field.name.len() + field.value.len() + 4).sum();
+
+        let header_bytes = head.headers.max_encoded_length();
         let mut buffer =
             BytesMut::with_capacity(head.target.len() + 2 * head.authority.len() + header_bytes + MAX_ADDED_BYTES);
         for part in [&head.method[..], b" ", &head.target, b" HTTP/1.1\r\n"] {
-            buffer.put_slice(part);
-        }
-        let has_authority = !head.authority.is_empty();
-        let host = self.authority.unwrap_or(&head.authority);
-        // External hosts receive neither names of the mesh nor its control headers.
-        let is_external = self.authority.is_some();
-        let mut has_host = !host.is_empty();
-        if has_host {
-            put_header(&mut buffer, b"host", host);
+            buffer.extend_from_slice(part);
         }
 
-        let mut has_forwarded_host = false;
-        let mut has_scheme = false;
-        let mut accepts_trailers = false;
-        for (index, field) in head.headers.iter().enumerate() {
-            let kind = HeaderKind::of(&field.name, &field.value);
-            if kind == HeaderKind::Framing {
-                return Err(InvalidHeader { index, reason: "framing headers are not allowed on the hop" }.into());
-            }
-            let is_control_header = is_external && headers::is_control_header(&field.name);
-            if kind == HeaderKind::Dropped || (kind == HeaderKind::Host && has_host) || is_control_header {
-                continue;
-            }
-            has_host |= kind == HeaderKind::Host;
-            has_forwarded_host |= kind == HeaderKind::ForwardedHost;
-            has_scheme |= kind == HeaderKind::Scheme;
-            accepts_trailers |= kind == HeaderKind::Te;
-            if !is_token(&field.name) {
-                return Err(InvalidHeader { index, reason: "its name is not a token" }.into());
-            }
-            if !is_value(&field.value) {
-                return Err(InvalidHeader { index, reason: "its value holds a control character" }.into());
-            }
-            let remaining = match kind {
-                HeaderKind::Timeout => TimeLeft::new(head.deadline_ms).map(TimeLeft::to_starling_timeout),
-                HeaderKind::GrpcTimeout => TimeLeft::new(head.deadline_ms).map(TimeLeft::to_grpc_timeout),
-                _ => None,
-            };
-            put_header(&mut buffer, &field.name, remaining.as_ref().map_or(&field.value[..], String::as_bytes));
+        let host = Some(&self.authority.unwrap_or(&head.authority)[..]).filter(|host| !host.is_empty());
+        if let Some(host) = host.or_else(|| head.headers.get(Known::Host)) {
+            put_header(&mut buffer, b"host", host);
         }
-        if has_authority && !has_forwarded_host && !is_external {
-            put_header(&mut buffer, headers::FORWARDED_HOST.as_str().as_bytes(), &head.authority);
+        for field in head.headers.iter().filter(|field| self.forwards(*field)) {
+            match TimeLeft::new(head.deadline_ms).and_then(|time_left| time_left.value_for(field)) {
+                Some(value) => put_header(&mut buffer, field.name(), value.as_bytes()),
+                None => buffer.extend_from_slice(field.line()),
+            }
         }
-        if !has_scheme && !is_external {
-            put_header(&mut buffer, headers::FORWARDED_PROTO.as_str().as_bytes(), b"http");
+
+        self.put_caller(&mut buffer);
+        self.put_framing(&mut buffer);
+        buffer.extend_from_slice(b"\r\n");
+        Ok(buffer)
+    }
+
+    /// External hosts receive neither names of the mesh nor its control headers.
+    const fn is_external(&self) -> bool {
+        self.authority.is_some()
+    }
+
+    fn forwards(&self, field: Field<'_>) -> bool {
+        /// Hop-by-hop headers, and those that this node writes itself.
+        const DROPPED: KnownSet = KnownSet::HOP_BY_HOP.with(Known::Host).with(Known::Traceparent);
+
+        if field.is_any(DROPPED) {
+            return is_te_trailers(field);
         }
+        let is_control_header = self.is_external() && headers::is_control_header(field.name());
+        !is_control_header && !headers::is_source_header(field.name())
+    }
+
+    fn put_caller(&self, buffer: &mut BytesMut) {
+        let head = self.head;
+        if !self.is_external() {
+            if !head.authority.is_empty() && !head.headers.contains(Known::ForwardedHost) {
+                put_header(buffer, Known::ForwardedHost.as_str().as_bytes(), &head.authority);
+            }
+            if !headers::states_scheme(&head.headers) {
+                buffer.extend_from_slice(b"x-forwarded-proto: http\r\n");
+            }
+        }
+
         if let Some(source) = self.source {
-            put_header(&mut buffer, headers::STARLING_SOURCE.as_str().as_bytes(), source.path().as_bytes());
+            put_header(buffer, headers::STARLING_SOURCE.as_bytes(), source.path().as_bytes());
         }
         if !self.traceparent.is_empty() {
-            put_header(&mut buffer, b"traceparent", self.traceparent);
+            put_header(buffer, b"traceparent", self.traceparent);
         }
+    }
+
+    fn put_framing(&self, buffer: &mut BytesMut) {
+        let head = self.head;
         if head.has_content_length {
-            put_header(&mut buffer, b"content-length", itoa::Buffer::new().format(head.content_length).as_bytes());
+            put_header(buffer, b"content-length", itoa::Buffer::new().format(head.content_length).as_bytes());
         } else if !head.no_body {
-            buffer.put_slice(b"transfer-encoding: chunked\r\n");
+            buffer.extend_from_slice(b"transfer-encoding: chunked\r\n");
         }
+
         // `TE` is a hop-by-hop header, so `Connection` must name it (RFC 9110, section 10.1.4).
+        let accepts_trailers = head.headers.contains(Known::Te) && head.headers.iter().any(is_te_trailers);
         match (accepts_trailers, head.upgrade.is_empty()) {
-            (false, _) if self.closes() => buffer.put_slice(b"connection: close\r\n"),
-            (true, _) if self.closes() => buffer.put_slice(b"connection: close, te\r\n"),
+            (false, _) if self.closes() => buffer.extend_from_slice(b"connection: close\r\n"),
+            (true, _) if self.closes() => buffer.extend_from_slice(b"connection: close, te\r\n"),
             (false, true) => {}
-            (true, true) => buffer.put_slice(b"connection: te\r\n"),
-            (false, false) => buffer.put_slice(b"connection: upgrade\r\n"),
-            (true, false) => buffer.put_slice(b"connection: upgrade, te\r\n"),
+            (true, true) => buffer.extend_from_slice(b"connection: te\r\n"),
+            (false, false) => buffer.extend_from_slice(b"connection: upgrade\r\n"),
+            (true, false) => buffer.extend_from_slice(b"connection: upgrade, te\r\n"),
         }
         if !head.upgrade.is_empty() {
-            put_header(&mut buffer, b"upgrade", &head.upgrade);
+            put_header(buffer, b"upgrade", &head.upgrade);
         }
-        buffer.put_slice(b"\r\n");
-        Ok(buffer)
     }
 }
 
-fn check(head: &v1::StreamHeader) -> Result<(), InvalidRequest> {
+fn is_te_trailers(field: Field<'_>) -> bool {
+    field.is(Known::Te) && field.value().eq_ignore_ascii_case(b"trailers")
+}
+
+fn check(head: &Head<v1::StreamHeader>) -> Result<(), InvalidRequest> {
+    if let Some(invalid) = head.invalid_header {
+        return Err(invalid.into());
+    }
+    if head.headers.contains(Known::ContentLength) || head.headers.contains(Known::TransferEncoding) {
+        return Err(InvalidRequest::Framing);
+    }
     if !is_token(&head.method) {
         return Err(InvalidRequest::Method);
     }
@@ -151,49 +172,12 @@ fn check(head: &v1::StreamHeader) -> Result<(), InvalidRequest> {
     if is_value(&head.authority) { Ok(()) } else { Err(InvalidRequest::Authority) }
 }
 
-/// How a header of the client is handled.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum HeaderKind {
-    Other,
-    Host,
-    ForwardedHost,
-    /// `X-Forwarded-Proto`, or an equivalent.
-    Scheme,
-    /// `TE: trailers`.
-    Te,
-    /// `starling-timeout`, which is replaced by the remaining time.
-    Timeout,
-    GrpcTimeout,
-    /// Framing headers. Nodes never send them, and two parsers could interpret them differently: the request is
-    /// rejected.
-    Framing,
-    /// Hop-by-hop headers, and headers that only this node may set.
-    Dropped,
-}
-
-impl HeaderKind {
-    fn of(name: &[u8], value: &[u8]) -> Self {
-        // The first letter excludes most headers without further comparisons.
-        let is = |other: &str| name.eq_ignore_ascii_case(other.as_bytes());
-        match name.first().map(u8::to_ascii_lowercase) {
-            Some(b'h') if is("host") => Self::Host,
-            Some(b'x') if is(headers::FORWARDED_HOST.as_str()) => Self::ForwardedHost,
-            Some(b'x' | b'f') if headers::states_scheme(name, value) => Self::Scheme,
-            Some(b's') if headers::is_source_header(name) => Self::Dropped,
-            Some(b's') if is(headers::STARLING_TIMEOUT.as_str()) => Self::Timeout,
-            Some(b'g') if is(headers::GRPC_TIMEOUT.as_str()) => Self::GrpcTimeout,
-            Some(b't') if is("te") && value.eq_ignore_ascii_case(b"trailers") => Self::Te,
-            Some(b't') if is("traceparent") => Self::Dropped,
-            Some(b'c') if is("content-length") => Self::Framing,
-            Some(b't') if is("transfer-encoding") => Self::Framing,
-            Some(b'c' | b'k' | b'p' | b't' | b'u') if headers::is_hop_by_hop(name) => Self::Dropped,
-            _ => Self::Other,
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use prost::Message;
+    use starling_proto::frame::MAX_HEAD;
+    use starling_proto::hop_header::{DecodeHeader, HeaderCompression};
+
     use super::*;
 
     fn head(fields: &[(&'static str, &'static str)]) -> v1::StreamHeader {
@@ -211,7 +195,12 @@ mod tests {
         }
     }
 
+    fn received(head: &v1::StreamHeader) -> Head<v1::StreamHeader> {
+        Head::read(head.encode_to_vec().into(), MAX_HEAD, &mut HeaderCompression::default()).unwrap()
+    }
+
     fn encoded(head: &v1::StreamHeader, source: Option<&str>) -> Result<String, InvalidRequest> {
+        let head = &received(head);
         let source = source.map(|name| name.parse().unwrap());
         let head = RequestEncoder { head, source: source.as_ref(), authority: None, traceparent: b"00-t" };
         head.encode().map(|bytes| String::from_utf8(bytes.to_vec()).unwrap())
@@ -223,6 +212,7 @@ mod tests {
         assert_eq!(encoded(&head, None).unwrap().matches("\r\nhost:").count(), 1);
 
         let external = Bytes::from_static(b"api.example");
+        let head = received(&head);
         let encoder = RequestEncoder { head: &head, source: None, authority: Some(&external), traceparent: b"00-t" };
         assert_eq!(encoder.encode().unwrap(), "GET /a?b=c HTTP/1.1\r\nhost: api.example\r\ntraceparent: 00-t\r\n\r\n");
     }
@@ -256,7 +246,7 @@ mod tests {
         assert_eq!(encoded(&head(&forged), None), encoded(&head(&[]), None));
         for framing in [("Content-Length", "3"), ("transfer-encoding", "chunked")] {
             let refused = encoded(&head(&[("x", "y"), framing]), None);
-            assert!(matches!(refused, Err(InvalidRequest::Header(InvalidHeader { index: 1, .. }))), "{framing:?}");
+            assert_eq!(refused, Err(InvalidRequest::Framing), "{framing:?}");
         }
     }
 
@@ -273,7 +263,7 @@ mod tests {
     #[test]
     fn existing_forwarded_headers_are_kept() {
         let text = encoded(&head(&[("x-forwarded-host", "front"), ("X-Forwarded-Proto", "https")]), None).unwrap();
-        assert!(text.contains("x-forwarded-host: front\r\nX-Forwarded-Proto: https\r\ntraceparent"), "{text}");
+        assert!(text.contains("x-forwarded-host: front\r\nx-forwarded-proto: https\r\ntraceparent"), "{text}");
         let anonymous = v1::StreamHeader { authority: Bytes::new(), ..head(&[("host", "x")]) };
         let text = encoded(&anonymous, None).unwrap();
         assert!(text.contains("\r\nhost: x\r\n") && !text.contains("forwarded-host"), "{text}");
@@ -281,7 +271,7 @@ mod tests {
 
     #[test]
     fn external_host_gets_no_mesh_headers() {
-        let head = head(&[("accept", "a"), ("Starling-Retries", "0"), ("starling-timeout", "2s")]);
+        let head = received(&head(&[("accept", "a"), ("Starling-Retries", "0"), ("starling-timeout", "2s")]));
         let authority = Bytes::from_static(b"api.example");
         let head = RequestEncoder { head: &head, source: None, authority: Some(&authority), traceparent: b"00-t" };
         let text = "GET /a?b=c HTTP/1.1\r\nhost: api.example\r\naccept: a\r\ntraceparent: 00-t\r\n\r\n";
@@ -292,8 +282,8 @@ mod tests {
     fn timeout_headers_contain_the_remaining_time() {
         let fields = [("starling-timeout", "2s"), ("Grpc-Timeout", "2S")];
         let text = encoded(&v1::StreamHeader { deadline_ms: 1_900, ..head(&fields) }, None).unwrap();
-        assert!(text.contains("starling-timeout: 1900ms\r\nGrpc-Timeout: 1900m\r\n"), "{text}");
-        assert!(encoded(&head(&fields), None).unwrap().contains("starling-timeout: 2s\r\nGrpc-Timeout: 2S\r\n"));
+        assert!(text.contains("starling-timeout: 1900ms\r\ngrpc-timeout: 1900m\r\n"), "{text}");
+        assert!(encoded(&head(&fields), None).unwrap().contains("starling-timeout: 2s\r\ngrpc-timeout: 2S\r\n"));
     }
 
     #[test]
@@ -316,8 +306,8 @@ mod tests {
         assert_eq!(error_after(|head| head.target = Bytes::from_static(b"/ HTTP/1.1\r\nx: y")), InvalidRequest::Target);
         assert_eq!(error_after(|head| head.authority = Bytes::from_static(b"a\r\nx: y")), InvalidRequest::Authority);
         let name = error_after(|head| head.headers[1].name = Bytes::from_static(b"x y"));
-        assert!(matches!(name, InvalidRequest::Header(InvalidHeader { index: 1, .. })));
+        assert_eq!(name, InvalidField::Name.into());
         let value = error_after(|head| head.headers[0].value = Bytes::from_static(b"1\r\n2"));
-        assert!(matches!(value, InvalidRequest::Header(InvalidHeader { index: 0, .. })));
+        assert_eq!(value, InvalidField::Value.into());
     }
 }

@@ -4,26 +4,22 @@
 use std::mem::MaybeUninit;
 
 use bytes::{Buf, Bytes, BytesMut};
-use http::header::{HeaderMap, HeaderName, HeaderValue};
-use http::request::Parts;
 use http::uri::Authority;
-use http::{Method, Request, Uri, Version};
+use http::{Method, Uri, Version};
 use memchr::{memchr, memchr3, memrchr};
 use starling_config::{Limits, MAX_HEADER_FIELDS};
-use starling_proto::Rejected;
+use starling_proto::{HeaderList, Known, Rejected};
 
-use crate::headers;
-use crate::http1::{Payload, RawTarget, decimal, encode_target, range_in};
+use crate::RequestHead;
+use crate::http1::{Payload, decimal, encode_target, range_in};
 
 /// Head of a request, and the framing of its body.
 #[derive(Debug)]
 pub struct Head {
     /// Method, target, version and headers.
-    pub parts: Parts,
+    pub request: RequestHead,
     /// Framing of the body.
     pub payload: Payload,
-    /// Whether the connection can be reused after this request.
-    pub keeps_alive: bool,
 }
 
 /// Maximum number of empty lines before a request. Some clients end a body with one (RFC 9112, section 2.2).
@@ -101,35 +97,36 @@ fn parse(block: &Bytes, limits: &Limits) -> Result<Head, Rejected> {
         Ok(uri)
             if method == Method::OPTIONS && uri.authority().is_some() && path_start(&block[path.clone()]).is_none() =>
         {
-            (uri, Some(RawTarget(Bytes::from_static(b"*"))))
+            (uri, Some(Bytes::from_static(b"*")))
         }
         Ok(uri) => (uri, None),
         Err(_) => parse_raw_target(&method, &block.slice(path)).map(|(uri, raw)| (uri, Some(raw)))?,
     };
 
-    let mut headers = HeaderMap::with_capacity(parsed.headers.len());
-    let mut control = ControlFields::default();
+    let mut headers = HeaderList::default();
     for field in parsed.headers.iter() {
-        let name = HeaderName::from_bytes(field.name.as_bytes()).map_err(|_| Rejected::BadHead)?;
-        let value = HeaderValue::from_maybe_shared(block.slice_ref(field.value)).map_err(|_| Rejected::BadHead)?;
-        control.add(&name, field.value);
-        headers.append(name, value);
+        headers.try_append(field.name.as_bytes(), field.value).map_err(|_| Rejected::BadHead)?;
     }
 
     let is_http11 = minor == 1;
-    control.check_host(block, is_http11)?;
-    let payload = control.payload(is_http11)?;
-    let keeps_alive = !control.asks_to_close && (is_http11 || control.asks_to_keep_alive);
+    check_host(&headers, is_http11)?;
+    let payload = payload(&headers, is_http11)?;
 
-    let (mut parts, ()) = Request::new(()).into_parts();
-    parts.method = method;
-    parts.uri = uri;
-    parts.version = if is_http11 { Version::HTTP_11 } else { Version::HTTP_10 };
-    parts.headers = headers;
-    if let Some(raw) = raw {
-        parts.extensions.insert(raw);
-    }
-    Ok(Head { parts, payload, keeps_alive })
+    let has_option = |option| headers.has_member(Known::Connection, option);
+    let is_last = has_option("close") || !(is_http11 || has_option("keep-alive"));
+    let version = if is_http11 { Version::HTTP_11 } else { Version::HTTP_10 };
+    let request = RequestHead {
+        method,
+        uri,
+        version,
+        headers,
+        raw_target: raw,
+        original_target: None,
+        upgrade: None,
+        is_last,
+        is_external: false,
+    };
+    Ok(Head { request, payload })
 }
 
 /// Parses a head whose target is not UTF-8. Older clients send `/caf\xe9`.
@@ -142,8 +139,8 @@ fn parse_latin1(block: &Bytes, limits: &Limits) -> Result<Head, Rejected> {
     }
     let encoded = [&block[..=start], &encode_target(&block[start + 1..end]), &block[end..]].concat();
     let mut head = parse(&encoded.into(), limits)?;
-    let (_, raw) = parse_raw_target(&head.parts.method, &block.slice(start + 1..end))?;
-    head.parts.extensions.insert(raw);
+    let (_, raw) = parse_raw_target(&head.request.method, &block.slice(start + 1..end))?;
+    head.request.raw_target = Some(raw);
     Ok(head)
 }
 
@@ -167,13 +164,13 @@ fn parse_target(method: &Method, bytes: Bytes) -> Result<Uri, Rejected> {
 
 /// Parses a target with characters that should be percent-encoded. The original is kept, to be forwarded unchanged.
 #[cold]
-fn parse_raw_target(method: &Method, bytes: &Bytes) -> Result<(Uri, RawTarget), Rejected> {
+fn parse_raw_target(method: &Method, bytes: &Bytes) -> Result<(Uri, Bytes), Rejected> {
     let path = path_start(bytes).filter(|_| *method != Method::CONNECT).ok_or(Rejected::BadTarget)?;
     let uri = parse_target(method, [&bytes[..path], &encode_target(&bytes[path..])].concat().into())?;
     let end = bytes.iter().position(|byte| *byte == b'#').unwrap_or(bytes.len());
     let raw = &bytes[path..end];
     let raw = if raw.starts_with(b"/") { bytes.slice(path..end) } else { [b"/", raw].concat().into() };
-    Ok((uri, RawTarget(raw)))
+    Ok((uri, raw))
 }
 
 /// Start of the path after an authority, or of the query if there is no path.
@@ -198,73 +195,59 @@ fn is_host_and_port(authority: &Authority) -> bool {
     }
 }
 
-/// The headers that describe the host, the body and the connection of a request.
-#[derive(Default)]
-struct ControlFields<'b> {
-    host: Singleton<'b>,
-    content_length: Singleton<'b>,
-    transfer_encoding: Singleton<'b>,
-    asks_to_close: bool,
-    asks_to_keep_alive: bool,
-}
-
 /// A header that may occur only once.
-#[derive(Default, Clone, Copy)]
-enum Singleton<'b> {
-    #[default]
+enum Singleton<'h> {
     Missing,
-    Value(&'b [u8]),
+    Value(&'h [u8]),
     Repeated,
 }
 
-impl<'b> Singleton<'b> {
-    const fn add(&mut self, value: &'b [u8]) {
-        *self = if matches!(self, Self::Missing) { Self::Value(value) } else { Self::Repeated };
+impl<'h> Singleton<'h> {
+    #[inline]
+    fn of(headers: &'h HeaderList, name: Known) -> Self {
+        let mut values = headers.get_all(name);
+        match values.next() {
+            None => Self::Missing,
+            Some(_) if values.next().is_some() => Self::Repeated,
+            Some(value) => Self::Value(value),
+        }
     }
 }
 
-impl<'b> ControlFields<'b> {
-    fn add(&mut self, name: &HeaderName, value: &'b [u8]) {
-        match name.as_str() {
-            "host" => self.host.add(value),
-            "content-length" => self.content_length.add(value),
-            "transfer-encoding" => self.transfer_encoding.add(value),
-            "connection" => {
-                for option in headers::split_list(value) {
-                    self.asks_to_close |= option.eq_ignore_ascii_case(b"close");
-                    self.asks_to_keep_alive |= option.eq_ignore_ascii_case(b"keep-alive");
-                }
-            }
-            _ => {}
+fn check_host(headers: &HeaderList, is_http11: bool) -> Result<(), Rejected> {
+    let is_valid = match Singleton::of(headers, Known::Host) {
+        Singleton::Missing => !is_http11,
+        Singleton::Value(host) => {
+            is_plain_host(host) || Authority::try_from(host).is_ok_and(|authority| is_host_and_port(&authority))
         }
-    }
+        Singleton::Repeated => false,
+    };
+    if is_valid { Ok(()) } else { Err(Rejected::BadHost) }
+}
 
-    /// `block` is the whole head.
-    fn check_host(&self, block: &Bytes, is_http11: bool) -> Result<(), Rejected> {
-        let is_valid = match self.host {
-            Singleton::Missing => !is_http11,
-            Singleton::Value([]) => true,
-            Singleton::Value(host) => {
-                Authority::from_maybe_shared(block.slice_ref(host)).is_ok_and(|authority| is_host_and_port(&authority))
-            }
-            Singleton::Repeated => false,
-        };
-        if is_valid { Ok(()) } else { Err(Rejected::BadHost) }
+/// Whether this is empty, or a DNS name or an IPv4 address with an optional port. That needs no parser.
+fn is_plain_host(host: &[u8]) -> bool {
+    let name_length =
+        host.iter().take_while(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-')).count();
+    match &host[name_length..] {
+        [] => true,
+        [b':', port @ ..] => name_length > 0 && port.iter().all(u8::is_ascii_digit),
+        _ => false,
     }
+}
 
-    /// Framing of the body (RFC 9112, section 6.3). Ambiguous framing is rejected.
-    fn payload(&self, is_http11: bool) -> Result<Payload, Rejected> {
-        match (self.content_length, self.transfer_encoding) {
-            (Singleton::Missing, Singleton::Missing) => Ok(Payload::Done),
-            (Singleton::Value(length), Singleton::Missing) => parse_length(length).map(Payload::with_length),
-            (Singleton::Value(_), _) => Err(Rejected::LengthAndCoding),
-            (Singleton::Repeated, _) => Err(Rejected::RepeatedLength),
-            // HTTP/1.0 has no transfer codings.
-            (Singleton::Missing, Singleton::Value(coding)) if is_http11 && coding.eq_ignore_ascii_case(b"chunked") => {
-                Ok(Payload::chunked())
-            }
-            (Singleton::Missing, _) => Err(Rejected::BadCoding),
+/// Framing of the body (RFC 9112, section 6.3). Ambiguous framing is rejected.
+fn payload(headers: &HeaderList, is_http11: bool) -> Result<Payload, Rejected> {
+    match (Singleton::of(headers, Known::ContentLength), Singleton::of(headers, Known::TransferEncoding)) {
+        (Singleton::Missing, Singleton::Missing) => Ok(Payload::Done),
+        (Singleton::Value(length), Singleton::Missing) => parse_length(length).map(Payload::with_length),
+        (Singleton::Value(_), _) => Err(Rejected::LengthAndCoding),
+        (Singleton::Repeated, _) => Err(Rejected::RepeatedLength),
+        // HTTP/1.0 has no transfer codings.
+        (Singleton::Missing, Singleton::Value(coding)) if is_http11 && coding.eq_ignore_ascii_case(b"chunked") => {
+            Ok(Payload::chunked())
         }
+        (Singleton::Missing, _) => Err(Rejected::BadCoding),
     }
 }
 
@@ -292,13 +275,13 @@ mod tests {
     #[test]
     fn close_overrides_keep_alive() {
         let head = take(b"GET / HTTP/1.0\r\nConnection: keep-alive, close\r\n\r\n").unwrap().unwrap();
-        assert!(!head.keeps_alive);
+        assert!(head.request.is_last);
     }
 
     #[test]
     fn fragment_after_the_authority_leaves_the_root_path() {
         let head = take(b"GET http://a#\xe9 HTTP/1.0\r\n\r\n").unwrap().unwrap();
-        assert_eq!(head.parts.extensions.get(), Some(&RawTarget("/".into())));
+        assert_eq!(head.request.raw_target, Some("/".into()));
     }
 
     #[test]
@@ -307,10 +290,10 @@ mod tests {
             "\r\nPUT /a?b=%20c HTTP/1.1\r\nHost: a.mesh:80\r\nX-One: 1\r\nx-one:\t2 \r\nContent-Length: 3\r\n\r\nabc";
         let mut read = BytesMut::from(text);
         let head = HeadScan::default().take(&mut read, &Limits::default()).unwrap().unwrap();
-        assert_eq!((head.parts.method.as_str(), head.parts.uri.to_string()), ("PUT", "/a?b=%20c".to_owned()));
-        let ones: Vec<_> = head.parts.headers.get_all("x-one").iter().collect();
-        assert_eq!(ones, ["1", "2"]);
-        assert_eq!((head.payload, head.keeps_alive, &read[..]), (Payload::with_length(3), true, &b"abc"[..]));
+        assert_eq!((head.request.method.as_str(), head.request.uri.to_string()), ("PUT", "/a?b=%20c".to_owned()));
+        let ones: Vec<_> = head.request.headers.get_all("x-one").collect();
+        assert_eq!(ones, [b"1", b"2"]);
+        assert_eq!((head.payload, head.request.is_last, &read[..]), (Payload::with_length(3), false, &b"abc"[..]));
     }
 
     #[test]
@@ -400,11 +383,11 @@ mod tests {
             ("http://a.mesh?\"b\"", "http://a.mesh/?%22b%22", "/?\"b\""),
         ] {
             let head = take(format!("GET {target} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes()).unwrap().unwrap();
-            assert_eq!(head.parts.uri.to_string(), uri);
-            assert_eq!(head.parts.extensions.get::<RawTarget>().unwrap().0, raw);
+            assert_eq!(head.request.uri.to_string(), uri);
+            assert_eq!(head.request.raw_target.unwrap(), raw);
         }
         let latin1 = take(b"GET /caf\xe9 HTTP/1.1\r\nHost: a\r\n\r\n").unwrap().unwrap();
-        assert_eq!(latin1.parts.extensions.get::<RawTarget>().unwrap().0, b"/caf\xe9"[..]);
+        assert_eq!(latin1.request.raw_target.unwrap(), b"/caf\xe9"[..]);
         for bad in ["<a>", "http://<a>/b", "http://a\"b/", "ftp://a/<b>"] {
             let result = take(format!("GET {bad} HTTP/1.1\r\nHost: a\r\n\r\n").as_bytes());
             assert_eq!(result.unwrap_err(), Rejected::BadTarget, "{bad}");
@@ -420,7 +403,7 @@ mod tests {
     #[test]
     fn connection_reuse_follows_the_http_version() {
         let keeps = |version: &str, fields: &str| {
-            take(format!("GET / {version}\r\nHost: a\r\n{fields}\r\n").as_bytes()).unwrap().unwrap().keeps_alive
+            !take(format!("GET / {version}\r\nHost: a\r\n{fields}\r\n").as_bytes()).unwrap().unwrap().request.is_last
         };
         assert!(keeps("HTTP/1.1", "") && !keeps("HTTP/1.1", "Connection: te, Close\r\n"));
         assert!(!keeps("HTTP/1.0", "") && keeps("HTTP/1.0", "Connection: Keep-Alive\r\n"));
@@ -452,7 +435,13 @@ mod tests {
                     break head;
                 }
             };
-            prop_assert_eq!((head.parts.uri.path(), head.payload), ("/x", Payload::with_length(2)));
+            prop_assert_eq!((head.request.uri.path(), head.payload), ("/x", Payload::with_length(2)));
+        }
+
+        #[test]
+        fn plain_host_is_one_that_the_parser_accepts(host in "[a1.:@_\\[\\]-]{1,8}") {
+            let is_valid = Authority::try_from(host.as_str()).is_ok_and(|authority| is_host_and_port(&authority));
+            prop_assert!(is_valid || !is_plain_host(host.as_bytes()));
         }
 
         #[test]

@@ -3,6 +3,7 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use http::StatusCode;
+use starling_proto::header_list::split_list;
 
 use crate::headers::{self, MAX_RESPONSE_HEADERS};
 use crate::http1::{InvalidFraming, Payload, ReasonPhrase, decimal, range_in};
@@ -240,7 +241,7 @@ impl Framing {
     }
 
     fn on_transfer_encoding(&mut self, value: &[u8]) {
-        for coding in headers::split_list(value) {
+        for coding in split_list(value) {
             // Older servers send `identity` for no coding (RFC 2616, section 3.6).
             if self.chunked.is_none() && (coding.is_empty() || coding.eq_ignore_ascii_case(b"identity")) {
                 continue;
@@ -253,7 +254,7 @@ impl Framing {
     }
 
     fn on_connection(&mut self, value: &[u8]) {
-        for option in headers::split_list(value) {
+        for option in split_list(value) {
             if option.eq_ignore_ascii_case(b"close") {
                 self.must_close = true;
             } else if option.eq_ignore_ascii_case(b"keep-alive") {
@@ -286,7 +287,7 @@ impl Framing {
 
 /// Parses a length, or a list that repeats the same length (RFC 9112, section 6.3).
 fn length(value: &[u8]) -> Option<u64> {
-    let mut members = headers::split_list(value).map(decimal);
+    let mut members = split_list(value).map(decimal);
     let first = members.next()??;
     members.all(|other| other == Some(first)).then_some(first)
 }

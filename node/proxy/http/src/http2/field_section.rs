@@ -3,11 +3,11 @@
 use std::borrow::Cow;
 
 use http::{HeaderMap, HeaderName, Method, StatusCode};
+use starling_proto::header_list::{MAX_NAME_LENGTH, is_lowercase_token, is_value};
 
 use super::hpack::{BlockError, field_size, put_literal};
 use crate::error_response::ErrorFormat;
-use crate::headers::{MAX_COOKIES, MAX_NAME_LENGTH, MAX_RESPONSE_HEADERS, is_hop_by_hop};
-use crate::http1::{is_lowercase_token, is_value};
+use crate::headers::{MAX_COOKIES, MAX_RESPONSE_HEADERS, is_hop_by_hop};
 
 /// The field that carries [`InvalidFields`] through `h2`. A peer that sends it fails only its own message.
 static MARKER: HeaderName = HeaderName::from_static("starling-invalid-fields");

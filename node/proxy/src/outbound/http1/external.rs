@@ -4,17 +4,17 @@
 use std::io;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use http::request::Parts;
 use http::uri::{Authority, Uri};
-use http::{Method, StatusCode, Version, header};
+use http::{Method, StatusCode, Version};
 use http_body_util::BodyExt;
 use starling_config::UnknownDestination;
 use starling_host::capture;
 use starling_host::dial::OutgoingConnection;
-use starling_http::Failure;
-use starling_http::headers::ForwardedHeaders;
+use starling_http::headers;
 use starling_http::http1::{InvalidResponse, Payload, Piece, ResponseHead, put_header};
-use starling_proto::ErrorCode;
+use starling_http::{Failure, RequestHead};
+use starling_proto::header_list::KnownSet;
+use starling_proto::{ErrorCode, Known};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 
@@ -22,7 +22,7 @@ use super::writer::{ResponseOptions, Writer};
 use crate::outbound::destination::ProxyTarget;
 use crate::outbound::http1_reader::Http1Body;
 use crate::outbound::passthrough::PassthroughError;
-use crate::outbound::{Caller, Context, Destination, destination, passthrough, request_head};
+use crate::outbound::{Caller, Context, Destination, destination, passthrough};
 
 /// Maximum size of one read of a response, in bytes.
 const READ_SIZE: usize = 64 << 10;
@@ -46,7 +46,7 @@ pub(super) enum AfterExternal {
 /// Finds the destination of a request to the proxy, and connects if it is outside the mesh.
 ///
 /// The address and port of an endpoint stand for its service: the target is rewritten to name it.
-pub(super) async fn route(context: &Context, caller: &Caller, parts: &mut Parts) -> ExternalRoute {
+pub(super) async fn route(context: &Context, caller: &Caller, parts: &mut RequestHead) -> ExternalRoute {
     let state = &context.state;
     let Some(authority) = parts.uri.authority() else { return ExternalRoute::Mesh };
     let is_local = caller.peer.is_some_and(|peer| capture::is_own_address(peer.ip()));
@@ -169,9 +169,9 @@ fn to_service(target: &Uri, authority: &str) -> Uri {
 }
 
 /// The head for the host itself: its target has no authority (RFC 9112, section 3.2.1).
-pub(super) fn request_head(parts: &Parts, is_upgrade: bool) -> Bytes {
+pub(super) fn request_head(parts: &RequestHead, is_upgrade: bool) -> Bytes {
     let mut head = BytesMut::with_capacity(1024);
-    let target = request_head::target(parts);
+    let target = parts.target();
     let version = if parts.version == Version::HTTP_10 { "1.0" } else { "1.1" };
     for part in [parts.method.as_str().as_bytes(), b" ", &target, b" HTTP/", version.as_bytes(), b"\r\n"] {
         head.put_slice(part);
@@ -179,20 +179,18 @@ pub(super) fn request_head(parts: &Parts, is_upgrade: bool) -> Bytes {
     let mut line = |name: &str, value: &[u8]| put_header(&mut head, name.as_bytes(), value);
     // The target takes precedence over `Host` (section 3.2.2).
     line("host", parts.uri.authority().map_or("", |authority| authority.as_str()).as_bytes());
-    let forwarded = ForwardedHeaders::new(&parts.headers);
-    for (name, value) in parts.headers.iter().filter(|(name, _)| **name != header::HOST && forwarded.is_forwarded(name))
-    {
-        line(name.as_str(), value.as_bytes());
+    for field in headers::end_to_end(&parts.headers, KnownSet::of(&[Known::Host])) {
+        line(field.name_text(), field.value());
     }
     // RFC 9110, section 7.6.3. Services of the mesh get none: nginx does not compress responses to requests with it.
     line("via", format!("{version} starling").as_bytes());
-    if let Some(coding) = parts.headers.get(header::TRANSFER_ENCODING) {
-        line("transfer-encoding", coding.as_bytes());
+    if let Some(coding) = parts.headers.get(Known::TransferEncoding) {
+        line("transfer-encoding", coding);
     }
-    match parts.headers.get(header::UPGRADE).filter(|_| is_upgrade) {
+    match parts.headers.get(Known::Upgrade).filter(|_| is_upgrade) {
         Some(protocol) => {
             line("connection", b"upgrade");
-            line("upgrade", protocol.as_bytes());
+            line("upgrade", protocol);
         }
         None => line("connection", b"close"),
     }
@@ -235,13 +233,13 @@ mod tests {
             .header("connection", "x-hop")
             .header("x-hop", "1")
             .header("accept", "*/*");
-        let (parts, ()) = request.body(()).unwrap().into_parts();
+        let parts = RequestHead::from(request.body(()).unwrap().into_parts().0);
         assert_eq!(
             request_head(&parts, false),
             "GET /a?b=c HTTP/1.1\r\nhost: api.example:3000\r\naccept: */*\r\nvia: 1.1 starling\r\nconnection: close\r\n\r\n"
         );
         let (without_path, ()) = Request::get("http://api.example?b=c").body(()).unwrap().into_parts();
-        assert!(request_head(&without_path, false).starts_with(b"GET /?b=c HTTP/1.1\r\n"));
+        assert!(request_head(&without_path.into(), false).starts_with(b"GET /?b=c HTTP/1.1\r\n"));
         let target = to_service(&parts.uri, "orders.default.mesh:80");
         assert_eq!(target, "http://orders.default.mesh:80/a?b=c");
     }

@@ -9,7 +9,6 @@ use std::task::{Context, Poll, Waker};
 use crate::relay::SendTimeout;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::FutureExt;
-use http::header::{self, HeaderMap};
 use http::{StatusCode, Version};
 use http_body::{Body, Frame};
 use jiff::Timestamp;
@@ -18,6 +17,7 @@ use starling_connection::drain::DrainHold;
 use starling_http::hop_body::HopBodyError;
 use starling_http::http1::{ReasonPhrase, put_header};
 use starling_http::{Stream, WriteQueue};
+use starling_proto::{HeaderList, Known};
 use tokio::time::Instant;
 
 use crate::outbound::http1_reader::Reader;
@@ -100,7 +100,7 @@ impl<'s> Writer<'s> {
 
     pub(super) async fn send_interim(&mut self, interim: &InterimResponse) -> io::Result<()> {
         let mut head = status_line(interim.status, None);
-        write_headers(&mut head, &interim.headers);
+        put_headers(&mut head, &interim.headers);
         head.put_slice(CRLF);
         self.queue.push(head.freeze());
         self.flush().await
@@ -109,7 +109,7 @@ impl<'s> Writer<'s> {
     /// Sends a response that switches to `protocol` or, after CONNECT, to any protocol. No HTTP/1 follows it.
     pub(super) async fn send_switch(&mut self, response: &ClientHead, protocol: &[u8]) -> io::Result<()> {
         let mut head = status_line(response.status, response.reason.as_ref());
-        response.headers.put(&mut head);
+        put_headers(&mut head, &response.headers);
         if response.status == StatusCode::SWITCHING_PROTOCOLS {
             put_header(&mut head, b"connection", b"upgrade");
             put_header(&mut head, b"upgrade", protocol);
@@ -212,7 +212,9 @@ impl<'s> Writer<'s> {
             Err(frame) => {
                 if is_chunked {
                     let mut end = BytesMut::from("0\r\n");
-                    write_headers(&mut end, frame.trailers_ref().unwrap_or(&HeaderMap::new()));
+                    for (name, value) in frame.trailers_ref().into_iter().flatten() {
+                        put_header(&mut end, name.as_ref(), value.as_bytes());
+                    }
                     end.put_slice(CRLF);
                     self.queue.push(end.freeze());
                 }
@@ -285,15 +287,15 @@ fn body_framing(response: &ClientResponse, response_options: ResponseOptions) ->
 }
 
 fn encode_head(response: &ClientResponse, framing: BodyFraming, version: Version, keeps_alive: bool) -> BytesMut {
-    let ClientResponse { head: ClientHead { status, reason, headers }, body } = response;
+    let ClientResponse { head: ClientHead { status, reason, headers, content_length }, body } = response;
     let mut head = status_line(*status, reason.as_ref());
-    headers.put(&mut head);
+    put_headers(&mut head, headers);
 
     let length = match framing {
         BodyFraming::Length => body.size_hint().exact(),
         // A response to HEAD declares the length of the omitted body. A 204 response has none to declare (RFC 9110,
         // section 8.6).
-        BodyFraming::None if *status != StatusCode::NO_CONTENT => headers.content_length(),
+        BodyFraming::None if *status != StatusCode::NO_CONTENT => *content_length,
         _ => None,
     };
     if let Some(length) = length {
@@ -303,7 +305,7 @@ fn encode_head(response: &ClientResponse, framing: BodyFraming, version: Version
         head.put_slice(b"transfer-encoding: chunked\r\n");
     }
 
-    if headers.get(&header::DATE).is_none() {
+    if !headers.contains(Known::Date) {
         head.put_slice(b"date: ");
         write_date(&mut head);
         head.put_slice(CRLF);
@@ -314,7 +316,7 @@ fn encode_head(response: &ClientResponse, framing: BodyFraming, version: Version
         (true, Version::HTTP_10) => head.put_slice(b"connection: keep-alive\r\n"),
         (true, _) => {}
     }
-    if *status == StatusCode::UPGRADE_REQUIRED && headers.get(&header::UPGRADE).is_some() {
+    if *status == StatusCode::UPGRADE_REQUIRED && headers.contains(Known::Upgrade) {
         head.put_slice(b"connection: upgrade\r\n");
     }
     head.put_slice(CRLF);
@@ -333,9 +335,9 @@ fn status_line(status: StatusCode, reason: Option<&ReasonPhrase>) -> BytesMut {
     head
 }
 
-fn write_headers(head: &mut BytesMut, headers: &HeaderMap) {
-    for (name, value) in headers {
-        put_header(head, name.as_str().as_bytes(), value.as_bytes());
+fn put_headers(head: &mut BytesMut, headers: &HeaderList) {
+    for field in headers.iter() {
+        head.extend_from_slice(field.line());
     }
 }
 

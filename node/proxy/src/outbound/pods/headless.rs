@@ -6,10 +6,10 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use http::request::Parts;
 use rand::seq::IteratorRandom;
 use starling_balancing::recovery::Failover;
 use starling_balancing::{Cluster, Entry};
+use starling_http::RequestHead;
 use starling_proto::{Protocol, ServiceName};
 use starling_telemetry::RequestObserver;
 
@@ -36,12 +36,12 @@ struct Candidate {
 }
 
 impl<'c> HeadlessCall<'c> {
-    pub(in crate::outbound) fn new(call: &'c Call<'c>, parts: &Parts) -> Option<Self> {
+    pub(in crate::outbound) fn new(call: &'c Call<'c>, head: &RequestHead) -> Option<Self> {
         let address = call.to.called_address.as_ref()?;
         let pod = &address.pod.as_ref()?.info;
         let called = SocketAddr::from((pod.ip, address.pod_port?));
 
-        let authority = request_head::authority(call.context, call.to, parts);
+        let authority = request_head::authority(call.context, call.to, head);
         let host = std::str::from_utf8(&authority).ok()?;
         let service = pod.services.iter().find(|service| is_name_of(host, service))?;
         Some(Self { call, service, called })
@@ -56,7 +56,7 @@ impl<'c> HeadlessCall<'c> {
     pub(in crate::outbound) async fn forward(
         &self,
         known: Arc<Cluster>,
-        parts: &Parts,
+        head: &RequestHead,
         body: Option<ReplayBody<RequestBody>>,
         mut observer: RequestObserver,
     ) -> ProxyResponse {
@@ -74,7 +74,7 @@ impl<'c> HeadlessCall<'c> {
             // It does not leave a pod that hangs: that has accepted the connection, so the client would have stayed.
             let failover = next.is_some().then_some(Failover { is_probe: false });
             let target = Target { failover, ..Target::service(&current.to, current.cluster) };
-            match (self.call.forward(target, parts, body.clone(), observer).await, next) {
+            match (self.call.forward(target, head, body.clone(), observer).await, next) {
                 (Forwarded::FailOver(returned), Some(next)) => {
                     observer = returned;
                     current = next;

@@ -3,16 +3,15 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http::HeaderValue;
-use http::request::Parts;
 use http_body_util::BodyExt;
 use starling_balancing::{Cluster, Outcome};
-use starling_http::headers::{GRPC_STATUS, STARLING_MIRRORED, STARLING_PRIORITY, STARLING_RETRIES};
+use starling_http::RequestHead;
+use starling_http::headers::{self, STARLING_MIRRORED};
+use starling_proto::Known;
 use starling_routes::{Backend, RouteResult, remove_connection_options};
 
 use crate::outbound::call::{Call, Target, replayable};
 use crate::outbound::request_body::RequestBody;
-use crate::outbound::request_head::SwitchTo;
 use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse};
 use crate::outbound::{Caller, Context, Destination};
 
@@ -22,8 +21,8 @@ const MIRROR_TIMEOUT: Duration = Duration::from_secs(10);
 /// Starts to send a copy of a request. `body`: `None` if it is being read already.
 ///
 /// The copy has a task of its own, and never delays or fails the original.
-pub(super) fn send(call: &Call<'_>, backend: &Backend, parts: &Parts, body: Option<&mut RequestBody>) {
-    if parts.headers.contains_key(STARLING_MIRRORED) {
+pub(super) fn send(call: &Call<'_>, backend: &Backend, request: &RequestHead, body: Option<&mut RequestBody>) {
+    if request.headers.contains(STARLING_MIRRORED) {
         return;
     }
 
@@ -33,17 +32,17 @@ pub(super) fn send(call: &Call<'_>, backend: &Backend, parts: &Parts, body: Opti
     let cluster = backend.cluster(call.to.pool(&clusters), &clusters, Instant::now()).cloned();
     let Some(cluster) = cluster else { return counts.add(RouteResult::Failure) };
 
-    let body = body.filter(|_| parts.extensions.get::<SwitchTo>().is_none());
+    let body = body.filter(|_| request.upgrade.is_none());
     let (Some(body), Ok(permit)) = (body, Arc::clone(&context.mirrors).try_acquire_owned()) else {
         return counts.add(RouteResult::Dropped);
     };
 
     let body = body.copy();
-    let mut parts = parts.clone();
-    remove_connection_options(&mut parts.headers);
-    for (name, value) in [(STARLING_MIRRORED, "1"), (STARLING_PRIORITY, "background"), (STARLING_RETRIES, "0")] {
-        parts.headers.insert(name, HeaderValue::from_static(value));
-    }
+    let mut request = request.clone();
+    remove_connection_options(&mut request.headers);
+    request.headers.set(STARLING_MIRRORED, "1");
+    request.headers.set(Known::StarlingPriority, "background");
+    request.headers.set(Known::StarlingRetries, "0");
 
     // The copy must not bind the client's connection to an instance of the mirror.
     let caller = Caller { authenticated: Arc::default(), ..call.caller.clone() };
@@ -55,7 +54,7 @@ pub(super) fn send(call: &Call<'_>, backend: &Backend, parts: &Parts, body: Opti
             return counts.add(RouteResult::Dropped);
         };
         let outcome =
-            tokio::time::timeout(MIRROR_TIMEOUT, exchange(&context, &caller, &to, cluster, parts, body)).await;
+            tokio::time::timeout(MIRROR_TIMEOUT, exchange(&context, &caller, &to, cluster, request, body)).await;
         counts.add(if outcome.is_ok_and(|outcome| outcome.is_some_and(Outcome::is_served)) {
             RouteResult::Success
         } else {
@@ -70,24 +69,23 @@ async fn exchange(
     caller: &Caller,
     to: &Destination,
     cluster: Arc<Cluster>,
-    mut parts: Parts,
+    mut request: RequestHead,
     body: RequestBody,
 ) -> Option<Outcome> {
     let interim_responses = InterimResponses::disabled();
-    let (call, mut observer) = Call::begin(context, caller, to, &mut parts, &interim_responses);
+    let (call, mut observer) = Call::begin(context, caller, to, &mut request, &interim_responses);
     // The success rate of the caller stays that of its own requests.
     observer.discard();
 
     let body = replayable(body, &mut observer);
     let target = Target { is_mirrored: true, ..Target::service(to, cluster) };
-    let response = call.forward(target, &parts, body, observer).await.into_response();
+    let response = call.forward(target, &request, body, observer).await.into_response();
     let ProxyResponse::Complete(ClientResponse { head, mut body }) = response else { return None };
 
-    let mut last_fields = head.headers.into_map();
+    let mut last_fields = head.headers;
     while let Some(frame) = body.frame().await {
-        last_fields = frame.ok()?.into_trailers().unwrap_or(last_fields);
+        last_fields = frame.ok()?.trailers_ref().map_or(last_fields, headers::from_map);
     }
 
-    let grpc_status = last_fields.get(GRPC_STATUS).and_then(|status| status.to_str().ok()?.parse().ok());
-    Some(Outcome::from_response(head.status.as_u16(), grpc_status))
+    Some(Outcome::from_response(head.status.as_u16(), headers::grpc_status(&last_fields)))
 }

@@ -2,9 +2,8 @@
 
 use std::time::Instant;
 
-use http::request::Parts;
 use starling_balancing::recovery::MeshView;
-use starling_http::Failure;
+use starling_http::{Failure, RequestHead};
 use starling_proto::Endpoint;
 use starling_routes::{Rule, Selection};
 
@@ -14,8 +13,8 @@ use crate::outbound::pods::headless::HeadlessCall;
 use crate::outbound::{Destination, waits};
 
 /// Returns at once if the request has a backend to try, or none that may return. Returns whether it has waited.
-pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts) -> Result<bool, Failure> {
-    if HeadlessCall::new(call, parts).is_some_and(|headless| headless.any_cluster().is_some()) {
+pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, head: &RequestHead) -> Result<bool, Failure> {
+    if HeadlessCall::new(call, head).is_some_and(|headless| headless.any_cluster().is_some()) {
         return Ok(false);
     }
 
@@ -24,7 +23,7 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts)
     let awaited = || {
         let table = state.discovery.routes.load();
         let clusters = state.discovery.clusters.load();
-        let selection = super::select(call, table.service(&call.to.service), call.to.pool(&clusters), parts);
+        let selection = super::select(call, table.service(&call.to.service), call.to.pool(&clusters), head);
 
         let (endpoint, settings) = match selection {
             Selection::NoMatch => return None,
@@ -34,7 +33,7 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, parts: &Parts)
                 (awaited_backend(call, rule)?, Some(&rule.settings))
             }
         };
-        let deadline = call.deadline_at(&endpoint, settings, parts);
+        let deadline = call.deadline_at(&endpoint, settings, head);
         Some((endpoint, deadline))
     };
     waits::wait_out_outage(mesh, awaited).await

@@ -34,7 +34,7 @@ impl OwnResponse {
                 observer.on_status(status);
                 observer.on_done();
                 let headers = HeaderMap::from_iter([(LOCATION, location), (CONTENT_LENGTH, 0.into())]);
-                ProxyResponse::Complete(ClientResponse::generated(status, headers, None))
+                ProxyResponse::Complete(ClientResponse::generated(status, &headers, None))
             }
             Self::Reset(failure) => {
                 observer.fail(failure.code, &failure);

@@ -1,20 +1,19 @@
 //! The policies of a called service whose route leads to other services or ports.
 
 use bytes::Bytes;
-use http::request::Parts;
 use starling_balancing::Clusters;
+use starling_http::RequestHead;
 use starling_policy::{Caller, Decision, Request};
 use starling_proto::{Protocol, ServiceName};
 use starling_routes::Rule;
 use starling_telemetry::{RequestObserver, RequestRecord};
 
 use crate::outbound::call::Call;
-use crate::outbound::request_head;
 use crate::outbound::response::ProxyResponse;
 use crate::protection;
 
 /// The decision, if the policies deny the request. The serving node records the requests that they allow.
-pub(super) fn denial(call: &Call<'_>, rule: &Rule, clusters: &Clusters, parts: &Parts) -> Option<Decision> {
+pub(super) fn denial(call: &Call<'_>, rule: &Rule, clusters: &Clusters, head: &RequestHead) -> Option<Decision> {
     let state = &call.context.state;
     let parent = state.inbound.services.parents.find(&call.to.service)?;
     let is_offered = |service: &ServiceName| clusters.has_backend(service);
@@ -25,9 +24,9 @@ pub(super) fn denial(call: &Call<'_>, rule: &Rule, clusters: &Clusters, parts: &
 
     let identity = state.identity.load();
     let caller = call.caller.source.as_ref().map_or(Caller::AnyOf(identity.services()), Caller::Service);
-    let target = request_head::target(parts);
+    let target = head.target();
     let request =
-        || Request::new(caller, parts.method.as_str().as_bytes(), &target, parent.port(clusters, call.to.port));
+        || Request::new(caller, head.method.as_str().as_bytes(), &target, parent.port(clusters, call.to.port));
     let decision = parent.policy.decide(request).filter(|decision| !decision.allowed)?;
 
     parent.policy.count_for_trials(Some(&decision));
@@ -38,7 +37,7 @@ pub(super) fn denial(call: &Call<'_>, rule: &Rule, clusters: &Clusters, parts: &
 pub(in crate::outbound) fn deny(
     call: &Call<'_>,
     decision: &Decision,
-    parts: &Parts,
+    head: &RequestHead,
     mut observer: RequestObserver,
 ) -> ProxyResponse {
     let state = &call.context.state;
@@ -47,8 +46,8 @@ pub(in crate::outbound) fn deny(
     let parent = state.inbound.services.parents.find(service);
     let record = RequestRecord {
         port: parent.map_or(0, |parent| parent.port(&state.discovery.clusters.load(), call.to.port)),
-        method: Some(parts.method.clone()),
-        target: Bytes::copy_from_slice(&request_head::target(parts)),
+        method: Some(head.method.clone()),
+        target: Bytes::copy_from_slice(&head.target()),
         ..call.caller.record(service, Protocol::Http)
     };
 

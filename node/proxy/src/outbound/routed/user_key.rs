@@ -1,10 +1,8 @@
 //! The key that keeps a user at a version, and the cookies that keep a key of the mesh for later requests.
 
-use http::header::{CACHE_CONTROL, HeaderMap, HeaderValue, SET_COOKIE};
 use rand::RngExt;
 use starling_balancing::KeyHash;
-use starling_http::headers::list_members;
-use starling_proto::{SplitBy, SplitKey};
+use starling_proto::{HeaderList, SplitBy, SplitKey};
 use starling_routes::{Route, USER_COOKIE};
 
 use crate::outbound::call::Call;
@@ -25,7 +23,7 @@ pub(super) struct UserKey {
 
 impl UserKey {
     #[inline]
-    pub(super) fn read(call: &Call<'_>, route: &Route, headers: &HeaderMap) -> Option<Self> {
+    pub(super) fn read(call: &Call<'_>, route: &Route, headers: &HeaderList) -> Option<Self> {
         route.split_by.as_ref()?.keys().iter().find_map(|key| {
             let sent = session::value(call.context, call.caller, key, headers).filter(|value| !value.is_empty())?;
             let kept = match key {
@@ -40,7 +38,7 @@ impl UserKey {
     }
 }
 
-fn kept_hash(name: &str, headers: &HeaderMap) -> Option<KeyHash> {
+fn kept_hash(name: &str, headers: &HeaderList) -> Option<KeyHash> {
     let digits = session::cookie(headers, &format!("{KEY_COOKIE_PREFIX}{name}"))?;
     u64::from_str_radix(str::from_utf8(digits).ok()?, 16).ok().map(KeyHash)
 }
@@ -67,7 +65,7 @@ pub(super) fn hash_of_new(key: u128) -> KeyHash {
 }
 
 /// Adds the cookies that keep a key of the mesh to a response. Values of the application are never copied.
-pub(super) fn set_cookies(route: &Route, sent: Option<UserKey>, new_key: u128, response: &mut HeaderMap) {
+pub(super) fn set_cookies(route: &Route, sent: Option<UserKey>, new_key: u128, response: &mut HeaderList) {
     let KeyHash(hash) = match sent {
         Some(UserKey { is_cookie: false, .. }) => return,
         Some(UserKey { hash, .. }) => hash,
@@ -76,12 +74,9 @@ pub(super) fn set_cookies(route: &Route, sent: Option<UserKey>, new_key: u128, r
 
     for name in cookie_names(route) {
         if name == USER_COOKIE {
-            if sent.is_none()
-                && !is_for_shared_caches(response)
-                && let Ok(cookie) =
-                    HeaderValue::try_from(format!("{USER_COOKIE}={}; {USER_COOKIE_ATTRIBUTES}", text(new_key)))
-            {
-                response.append(SET_COOKIE, cookie);
+            if sent.is_none() && !is_for_shared_caches(response) {
+                response
+                    .append(session::SET_COOKIE, format!("{USER_COOKIE}={}; {USER_COOKIE_ATTRIBUTES}", text(new_key)));
             }
         } else if route.keeps_version {
             session::set_cookie_beside(name, response, || format!("{KEY_COOKIE_PREFIX}{name}={hash:016x}"));
@@ -90,9 +85,12 @@ pub(super) fn set_cookies(route: &Route, sent: Option<UserKey>, new_key: u128, r
 }
 
 /// A cache would give its cookie to all users, or stop storing the response.
-fn is_for_shared_caches(response: &HeaderMap) -> bool {
-    let mut names = list_members(response, CACHE_CONTROL).filter_map(|directive| directive.split('=').next());
-    names.any(|name| ["public", "s-maxage"].iter().any(|shared| name.trim().eq_ignore_ascii_case(shared)))
+fn is_for_shared_caches(response: &HeaderList) -> bool {
+    let mut names =
+        response.members("cache-control").filter_map(|directive| directive.split(|byte| *byte == b'=').next());
+    names.any(|name| {
+        ["public", "s-maxage"].iter().any(|shared| name.trim_ascii().eq_ignore_ascii_case(shared.as_bytes()))
+    })
 }
 
 fn cookie_names(route: &Route) -> impl Iterator<Item = &str> {
