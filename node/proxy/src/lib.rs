@@ -28,6 +28,8 @@ mod state;
 use std::future::Future;
 use std::pin::Pin;
 
+use futures_util::future::BoxFuture;
+
 use crate::relay::MAX_REPLAY_BYTES;
 pub use attest::Attestor;
 pub use discovery::Discovery;
@@ -49,4 +51,12 @@ pub use state::{PassthroughCounts, ProxyState};
 /// parts: a future of 4 KB may begin with 300 used bytes.
 pub(crate) fn pin_in_place<F: Future>(make: impl FnOnce() -> F) -> Pin<Box<F>> {
     Box::into_pin(Box::write(Box::new_uninit(), make()))
+}
+
+/// Builds a future that few requests need. Its state stays out of the future that awaits it, and its code out of that function:
+/// the path of a common request should fit into the instruction cache.
+#[cold]
+#[inline(never)]
+pub(crate) fn out_of_line<'f, F: Future + Send + 'f>(make: impl FnOnce() -> F) -> BoxFuture<'f, F::Output> {
+    pin_in_place(make)
 }

@@ -19,6 +19,7 @@ mod mesh;
 mod passthrough;
 mod pods;
 mod primary_watch;
+mod request;
 mod request_body;
 mod request_head;
 mod response;

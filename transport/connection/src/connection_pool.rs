@@ -91,14 +91,23 @@ impl ConnectionPool {
 
     /// Like [`Self::connection`], but returns `None` instead of waiting; a dial is started.
     pub fn try_connection(&self, target: &PoolTarget) -> Option<Result<Connection, ConnectError>> {
-        let now = Instant::now();
+        self.ready_connection(&target.spiffe, target.address, Instant::now())
+    }
+
+    /// The same, for a caller that has read the clock.
+    pub fn ready_connection(
+        &self,
+        peer: &SpiffeId,
+        address: SocketAddr,
+        now: Instant,
+    ) -> Option<Result<Connection, ConnectError>> {
         let mut state = self.0.shared.state.lock();
-        match state.handle_request(&target.spiffe, target.address, now) {
+        match state.handle_request(peer, address, now) {
             PoolLookup::Ready(connection) => Some(Ok(connection)),
             PoolLookup::Failed(error) => Some(Err(error)),
             PoolLookup::Wait => {
                 // Each turn of the driver wakes the callers that wait, so they would otherwise keep each other busy.
-                if state.is_dial_due(&target.spiffe, now) {
+                if state.is_dial_due(peer, now) {
                     self.0.shared.wake.notify_one();
                 }
                 None

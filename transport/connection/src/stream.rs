@@ -100,6 +100,11 @@ impl SendHalf {
         Sent(self)
     }
 
+    /// Completes the writes for which the reader had no room before.
+    pub fn flush(&mut self) -> Sent<'_> {
+        Sent(self)
+    }
+
     /// Sends the trailers and ends the stream. Nothing is sent if they exceed [`MAX_TRAILERS`].
     pub fn send_trailers(&mut self, trailers: &v1::Trailers) -> Sent<'_> {
         let len = trailers.encoded_len();
@@ -287,12 +292,17 @@ impl RecvHalf {
     /// # Errors
     /// If the stream or connection fails, the message is too long or invalid, or the stream ends within it.
     pub async fn recv_head<M: DecodeHeader>(&mut self, limit: usize) -> Result<M, StreamError> {
-        let head = poll_fn(|cx| self.poll_head(cx, limit)).await?;
-        let repeats = &mut self.connection.repeats().lock();
-        Ok(M::read(head, limit, repeats).map_err(MalformedStream::from)?)
+        poll_fn(|cx| self.poll_head(cx, limit)).await
     }
 
-    fn poll_head(&mut self, cx: &mut Context<'_>, limit: usize) -> Poll<Result<Bytes, StreamError>> {
+    /// Like [`Self::recv_head`], as a poll function.
+    pub fn poll_head<M: DecodeHeader>(&mut self, cx: &mut Context<'_>, limit: usize) -> Poll<Result<M, StreamError>> {
+        let head = ready!(self.poll_encoded_head(cx, limit))?;
+        let repeats = &mut self.connection.repeats().lock();
+        Poll::Ready(Ok(M::read(head, limit, repeats).map_err(MalformedStream::from)?))
+    }
+
+    fn poll_encoded_head(&mut self, cx: &mut Context<'_>, limit: usize) -> Poll<Result<Bytes, StreamError>> {
         loop {
             if let Some(head) = self.decoder.poll_head(limit)? {
                 return Poll::Ready(Ok(head));

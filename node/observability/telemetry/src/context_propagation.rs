@@ -98,7 +98,13 @@ impl InheritedDeadline {
         if self.is_provisional && !self.end.initialized() { None } else { self.announced() }
     }
 
-    /// Waits until the parent is answered or given up.
+    /// Whether the parent is answered or given up.
+    #[must_use]
+    pub fn has_parent_ended(&self) -> bool {
+        self.end.initialized()
+    }
+
+    /// Waits for that.
     pub async fn parent_ended(&self) {
         self.end.wait().await;
     }

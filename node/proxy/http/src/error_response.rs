@@ -43,6 +43,7 @@ pub struct Failure {
 
 impl Failure {
     /// A failure without `Retry-After` and `grpc-status`.
+    #[cold]
     pub fn new(code: ErrorCode, detail: impl Into<String>) -> Self {
         Self { code, detail: detail.into(), retry_after: None, grpc_status: None }
     }

@@ -235,17 +235,10 @@ pub async fn read_available(stream: &TcpStream, limit: usize) -> io::Result<Byte
 }
 
 /// Buffers to be written to a connection, in order.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct WriteQueue {
     buffers: VecDeque<Bytes>,
     len: usize,
-}
-
-impl Default for WriteQueue {
-    /// Has capacity for a typical message: a head, a body and its chunk framing.
-    fn default() -> Self {
-        Self { buffers: VecDeque::with_capacity(4), len: 0 }
-    }
 }
 
 impl WriteQueue {

@@ -1,6 +1,8 @@
 //! Requests to local applications that speak HTTP/1.1.
 
+use std::future::poll_fn;
 use std::pin::pin;
+use std::task::Poll;
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
@@ -14,7 +16,6 @@ use starling_proto::hop_header::ResponseHeaderFields as HopHead;
 use starling_proto::{ErrorCode, Known};
 use starling_telemetry::{BodyKind, RequestObserver};
 
-use crate::MAX_REPLAY_BYTES;
 use crate::inbound::application::{ExchangeError, LocalError};
 use crate::inbound::http1_client::{ConnectionUser, Exchange, RequestWriter, ResponseExpectation};
 use crate::inbound::local_endpoint::InFlight;
@@ -23,6 +24,7 @@ use crate::inbound::request::{
     too_many_interim_responses,
 };
 use crate::inbound::request_body::{BodyReadNotice, HTTP1_READ_THRESHOLD, receive_body};
+use crate::{MAX_REPLAY_BYTES, out_of_line};
 
 /// Sends the request to the application, and forwards its response.
 pub(super) async fn exchange(
@@ -41,7 +43,9 @@ pub(super) async fn exchange(
     let (body, recv) = if head.no_body {
         (None, Some(recv))
     } else if allows_switch {
-        append_body(&mut head_bytes, head.content_length, &mut recv).await.map_err(ExchangeFailure::BeforeResponse)?;
+        out_of_line(|| append_body(&mut head_bytes, head.content_length, &mut recv))
+            .await
+            .map_err(ExchangeFailure::BeforeResponse)?;
         (None, Some(recv))
     } else {
         (Some(receive_body(head, recv, notice.clone(), observer)), None)
@@ -79,20 +83,19 @@ pub(super) async fn exchange(
     if head.status == StatusCode::SWITCHING_PROTOCOLS
         && let Some(recv) = recv
     {
-        let head = hop_head(inbound, &head, false);
-        let sent = send.send_head(head).await;
-        sent.map_err(|error| ExchangeFailure::DuringResponse(Failure::new(ErrorCode::Cancelled, error.to_string())))?;
+        let sent = out_of_line(|| send.send_head(hop_head(inbound, &head, false))).await;
+        sent.map_err(|error| ExchangeFailure::DuringResponse(cancelled(error)))?;
         return Ok(ExchangeResult::SwitchedHttp1(Box::new(exchange), recv));
     }
     forward_response(inbound, &head, &mut exchange, send, observer).await.map_err(ExchangeFailure::DuringResponse)?;
     // Nodes of version 0.2.0 do not name the client's connection.
     let authenticates_connection =
         || inbound.head.headers.get_all(Known::Authorization).any(headers::authenticates_connection);
-    let timeout = context.state.settings.load().limits.body_timeout;
+    let timeout = || context.state.settings.load().limits.body_timeout;
     if closes {
-        Box::pin(exchange.close(timeout)).await;
+        out_of_line(|| exchange.close(timeout())).await;
     } else if user != ConnectionUser::Anybody || !authenticates_connection() {
-        context.http1_pool.put_back(inbound.application(), user, exchange, timeout).await;
+        context.http1_pool.put_back(inbound.application(), user, exchange, timeout()).await;
     }
     Ok(ExchangeResult::Complete)
 }
@@ -131,6 +134,31 @@ fn encode_head(inbound: &InboundRequest, observer: &mut RequestObserver) -> Resu
 async fn await_response(
     inbound: &InboundRequest,
     exchange: &mut Exchange,
+    notice: Option<BodyReadNotice>,
+    send: &mut SendHalf,
+) -> Result<ResponseHead, Failure> {
+    let mut first = None;
+    if notice.is_none() && exchange.is_pooled() {
+        let mut stopped = pin!(send.stopped());
+        let head = poll_fn(|cx| match exchange.poll_head(cx) {
+            Poll::Ready(head) => Poll::Ready(head.map_err(|error| exchange_failure(inbound, error))),
+            Poll::Pending => stopped.as_mut().poll(cx).map(|_| Err(caller_has_left())),
+        })
+        .await?;
+
+        if !head.status.is_informational() && !head.has_unsupported_coding {
+            return Ok(head);
+        }
+        first = Some(head);
+    }
+    out_of_line(|| await_final_head(inbound, exchange, first, notice, send)).await
+}
+
+/// The same for a request that needs more than one wait. `next`: a head that was read before.
+async fn await_final_head(
+    inbound: &InboundRequest,
+    exchange: &mut Exchange,
+    mut next: Option<ResponseHead>,
     mut notice: Option<BodyReadNotice>,
     send: &mut SendHalf,
 ) -> Result<ResponseHead, Failure> {
@@ -143,6 +171,7 @@ async fn await_response(
     loop {
         let head = tokio::select! {
             biased;
+            Some(head) = async { next.take() } => head,
             head = exchange.head() => head.map_err(|error| exchange_failure(inbound, error))?,
             () = BodyReadNotice::wait(notice.as_ref()), if notice.is_some() => {
                 notice = None;
@@ -150,7 +179,7 @@ async fn await_response(
                 sent.map_err(|error| exchange_failure(inbound, error))??;
                 continue;
             }
-            _ = send.stopped() => return Err(Failure::new(ErrorCode::Cancelled, "the caller went away")),
+            _ = send.stopped() => return Err(caller_has_left()),
             Some(never) = OptionFuture::from(making_room.as_mut()) => match never {},
         };
         if head.has_unsupported_coding {
@@ -170,6 +199,11 @@ async fn await_response(
     }
 }
 
+fn caller_has_left() -> Failure {
+    Failure::new(ErrorCode::Cancelled, "the caller went away")
+}
+
+#[cold]
 fn exchange_failure(inbound: &InboundRequest, source: ExchangeError) -> Failure {
     LocalError::Exchange { application: inbound.endpoint.application.to_string(), source }.into()
 }
@@ -198,7 +232,6 @@ async fn forward_response(
     observer: &mut RequestObserver,
 ) -> Result<(), Failure> {
     let exchange_failure = |error| exchange_failure(inbound, error);
-    let cancelled = |error: StreamError| Failure::new(ErrorCode::Cancelled, error.to_string());
     // Data that arrived with the head is sent in the same packet.
     let mut next = exchange.buffered_piece().map_err(exchange_failure)?;
     let data = match next.take() {
@@ -210,7 +243,7 @@ async fn forward_response(
     };
     observer.on_response_data(data.len());
     let no_body = next == Some(Piece::End);
-    let mut is_complete = no_body || (next.is_none() && exchange.is_complete());
+    let is_complete = no_body || (next.is_none() && exchange.is_complete());
     let _streaming = head.content_length.is_none().then(|| inbound.drain_hold.streaming());
     let head = hop_head(inbound, head, no_body);
     exchange
@@ -218,10 +251,27 @@ async fn forward_response(
         .await
         .map_err(exchange_failure)?
         .map_err(cancelled)?;
-    // The application may send nothing for a long time: a client that disconnects must be noticed without its next
-    // piece.
+
+    if !is_complete {
+        out_of_line(|| forward_body(inbound, next, exchange, send, observer)).await?;
+    }
+    observer.on_done();
+    Ok(())
+}
+
+/// Forwards the rest of a response body, from the piece `next` on.
+async fn forward_body(
+    inbound: &InboundRequest,
+    mut next: Option<Piece>,
+    exchange: &mut Exchange,
+    send: &mut SendHalf,
+    observer: &mut RequestObserver,
+) -> Result<(), Failure> {
+    let exchange_failure = |error| exchange_failure(inbound, error);
+    // The application may send nothing for a long time: a client that disconnects must be noticed without its next piece.
     let mut disconnected = pin!(send.stopped());
-    while !is_complete {
+
+    loop {
         let piece = if let Some(piece) = next.take() {
             piece
         } else {
@@ -231,7 +281,7 @@ async fn forward_response(
                 result = &mut disconnected => return Err(cancelled(result.err().unwrap_or(StreamError::Closed))),
             }
         };
-        is_complete = !matches!(piece, Piece::Data(_));
+        let is_last = !matches!(piece, Piece::Data(_));
         let sent = match piece {
             Piece::Data(data) => {
                 observer.on_response_data(data.len());
@@ -241,7 +291,13 @@ async fn forward_response(
             Piece::End => Ok(send.finish()),
         };
         sent.map_err(exchange_failure)?.map_err(send_failure)?;
+        if is_last {
+            return Ok(());
+        }
     }
-    observer.on_done();
-    Ok(())
+}
+
+#[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
+fn cancelled(error: StreamError) -> Failure {
+    Failure::new(ErrorCode::Cancelled, error.to_string())
 }

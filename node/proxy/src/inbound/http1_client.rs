@@ -148,7 +148,7 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
         poll_fn(|cx| self.poll_head(cx)).await
     }
 
-    fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<ResponseHead, ExchangeError>> {
+    pub(crate) fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Result<ResponseHead, ExchangeError>> {
         self.poll_upload(cx)?;
         loop {
             if !self.connection.read.is_empty()
@@ -255,7 +255,7 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
 
     /// Returns the connection for reuse, after the whole response was read and the rest of the request was sent.
     async fn into_connection(mut self, timeout: Duration) -> Option<LocalConnection> {
-        let is_sent = self.is_reusable && self.send_rest(timeout).await;
+        let is_sent = self.is_reusable && (self.request.is_done() || Box::pin(self.send_rest(timeout)).await);
         (is_sent && self.is_reusable && !self.is_body_refused && self.connection.is_ready()).then_some(self.connection)
     }
 

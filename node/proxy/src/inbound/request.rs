@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::future::poll_immediate;
 use http::{HeaderMap, Method};
 use starling_balancing::{ConcurrencyPermit, Deadline, Outcome};
 use starling_connection::drain::DrainHold;
@@ -26,6 +27,7 @@ use crate::inbound::http2_client::Lease;
 use crate::inbound::http2_sharing::Sharing;
 use crate::inbound::local_endpoint::{InFlight, LocalEndpoint};
 use crate::inbound::quota::RateLimitHeaders;
+use crate::out_of_line;
 
 /// Response size above which the request stays active until the client's node has received everything, in bytes. A slow
 /// client can leave so much in the buffers of the stream for a long time, and a node that ends must not cut it off.
@@ -120,7 +122,7 @@ impl InboundRequest {
     pub(super) async fn connected<T>(
         &self,
         send: &SendHalf,
-        connecting: Pin<&mut impl Future<Output = Result<T, LocalError>>>,
+        connecting: Pin<&mut (impl Future<Output = Result<T, LocalError>> + Send)>,
     ) -> Result<T, Failure> {
         let result = self.unless_cancelled(send, connecting).await?;
         self.endpoint.on_connect_result(!matches!(result, Err(LocalError::Connect { .. })));
@@ -129,6 +131,17 @@ impl InboundRequest {
 
     /// Ends the wait for a busy application when the caller has left.
     pub(super) async fn unless_cancelled<T>(
+        &self,
+        send: &SendHalf,
+        mut connecting: Pin<&mut (impl Future<Output = T> + Send)>,
+    ) -> Result<T, Failure> {
+        match poll_immediate(connecting.as_mut()).await {
+            Some(result) => Ok(result),
+            None => out_of_line(|| self.wait_for_application(send, connecting)).await,
+        }
+    }
+
+    async fn wait_for_application<T>(
         &self,
         send: &SendHalf,
         connecting: Pin<&mut impl Future<Output = T>>,
@@ -238,7 +251,7 @@ pub(super) async fn wait_until_received(inbound: &InboundRequest, observer: Requ
     let bytes = observer.response_bytes();
     drop(observer);
     if bytes > MAX_UNCONFIRMED_BYTES || inbound.drain_hold.is_draining() {
-        let _ = send.stopped().await;
+        let _ = out_of_line(|| send.stopped()).await;
     }
 }
 
@@ -272,6 +285,7 @@ pub(super) async fn report_failure(
     }
 }
 
+#[cold]
 pub(super) fn before_response(limit_permit: ConcurrencyPermit, failure: Failure) -> ExchangeFailure {
     if failure.code == ErrorCode::Cancelled {
         limit_permit.on_cancelled(Instant::now());

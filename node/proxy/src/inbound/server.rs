@@ -2,9 +2,10 @@
 
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::{self, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use futures_util::future::{Either, select};
+use futures_util::future::{BoxFuture, Either, select};
 use rand::Rng;
 use starling_connection::drain::DrainHold;
 use starling_connection::{Connection, RecvHalf, SendHalf};
@@ -25,7 +26,7 @@ use super::tunnel::Claimed;
 use super::{authorization, destination, http1, http2, quota, tcp, tunnel, udp};
 use crate::pods::filter::InboundCall;
 use crate::relay::Hop;
-use crate::{pods, protection};
+use crate::{out_of_line, pods, protection};
 
 /// Time within which a peer must send the head of a stream that it opened, apart from an outage.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -88,17 +89,21 @@ async fn serve_stream(
     IncomingStream { peer, mut send, mut recv }: IncomingStream,
 ) {
     let started = Instant::now();
-    let reading = recv.recv_head::<Head<v1::StreamHeader>>(frame::MAX_HEAD);
-    let mut head = match tokio::time::timeout(HEAD_TIMEOUT + context.state.discovery.outage_grace, reading).await {
-        Ok(Ok(head)) => head,
-        Ok(Err(error)) => return reject_without_head(context, send, recv, error.code()),
-        Err(_) => return reject_without_head(context, send, recv, ErrorCode::HopProtocol),
+    // The head has usually arrived with its stream.
+    let polled = recv.poll_head(&mut task::Context::from_waker(Waker::noop()), frame::MAX_HEAD);
+    let head = match polled {
+        Poll::Ready(head) => head.map_err(|error| error.code()),
+        Poll::Pending => out_of_line(|| wait_for_head(context, &mut recv)).await,
+    };
+    let mut head = match head {
+        Ok(head) => head,
+        Err(code) => return reject_without_head(context, send, recv, code),
     };
 
     let (AdmittedRequest { endpoint, permit, parent_call, audited }, drain_hold, claimed) =
         match admit_stream(context, slot, recv.connection(), &mut head, &mut send).await {
             Ok(admitted) => admitted,
-            Err(refusal) => return Box::pin(refuse(context, refusal, &head, send, recv)).await,
+            Err(refusal) => return out_of_line(|| refuse(context, refusal, &head, send, recv)).await,
         };
 
     // More requests would follow, which no policy or quota sees.
@@ -110,7 +115,7 @@ async fn serve_stream(
     let application_for_caller = if let Some(application) = endpoint.application.called_from_node(&peer.spiffe) {
         Some(Box::new(application))
     } else if let Some(caller) = CallerAddress::of_stream(&head) {
-        Box::pin(application_for(context, &peer, caller, &endpoint.application)).await
+        out_of_line(|| application_for(context, &peer, caller, &endpoint.application)).await
     } else {
         None
     };
@@ -137,16 +142,22 @@ async fn serve_stream(
     };
 
     if let Some(claimed) = claimed {
-        return Box::pin(tunnel::resume(&inbound, *claimed, send, recv)).await;
+        return out_of_line(|| tunnel::resume(&inbound, *claimed, send, recv)).await;
     }
     if inbound.head.protocol() == v1::Protocol::Http2 {
         inbound.detect_http2(&send).await;
     }
     match inbound.upstream_protocol() {
-        Protocol::Tcp => Box::pin(tcp::serve(&inbound, send, recv)).await,
-        Protocol::Udp => Box::pin(udp::serve(&inbound, send, recv)).await,
+        Protocol::Tcp => out_of_line(|| tcp::serve(&inbound, send, recv)).await,
+        Protocol::Udp => out_of_line(|| udp::serve(&inbound, send, recv)).await,
         protocol => serve_http(&inbound, protocol, send, recv).await,
     }
+}
+
+async fn wait_for_head(context: &Context, recv: &mut RecvHalf) -> Result<Head<v1::StreamHeader>, ErrorCode> {
+    let timeout = HEAD_TIMEOUT + context.state.discovery.outage_grace;
+    let head = tokio::time::timeout(timeout, recv.recv_head(frame::MAX_HEAD)).await;
+    head.map_err(|_| ErrorCode::HopProtocol)?.map_err(|error| error.code())
 }
 
 /// Why a stream is not served.
@@ -165,13 +176,15 @@ async fn admit_stream(
     send: &mut SendHalf,
 ) -> Result<(AdmittedRequest, DrainHold, Option<Box<Claimed>>), Refusal> {
     let peer = connection.peer();
-    let held_back = context.state.drain.is_closing().then(|| context.held_back.token());
-    let drain_hold = acquire_drain_hold(context, peer).await.map_err(|failure| Refusal { failure, held_back })?;
+    if context.state.drain.is_closing() || !context.state.inbound.start_gate.is_open() {
+        out_of_line(|| hold_back(context, peer)).await?;
+    }
+    let drain_hold = context.state.drain.hold();
 
     let claimed = if head.resumes == 0 {
         None
     } else {
-        let claiming = Box::pin(tunnel::claim(&context.state, &peer.spiffe, head));
+        let claiming = out_of_line(|| tunnel::claim(&context.state, &peer.spiffe, head));
         Some(claiming.await.map_err(|failure| Refusal { failure, held_back: None })?)
     };
     let is_resumed = claimed.is_some();
@@ -185,7 +198,7 @@ async fn admit_stream(
     let admitted = admit(context, slot, connection, head).map_err(refusal)?;
     if head.pinned.is_empty() {
         if admitted.endpoint.is_strict() {
-            Box::pin(admitted.endpoint.require_healthy()).await.map_err(refusal)?;
+            out_of_line(|| admitted.endpoint.require_healthy()).await.map_err(refusal)?;
             if !head.method.is_empty() {
                 // Callers retry an idempotent request after this code.
                 send.set_drop_code(ErrorCode::UpstreamReset);
@@ -233,6 +246,7 @@ fn is_speculative(head: &v1::StreamHeader) -> bool {
     head.speculative && !head.takes_over && head.protocol() == v1::Protocol::Tcp
 }
 
+#[cold]
 fn reject_without_head(context: &Context, mut send: SendHalf, mut recv: RecvHalf, code: ErrorCode) {
     // The peer cancelled the stream, or its connection was lost. That is no protocol error.
     if code == ErrorCode::HopProtocol {
@@ -244,20 +258,24 @@ fn reject_without_head(context: &Context, mut send: SendHalf, mut recv: RecvHalf
 
 /// Holds new requests back while the node starts, and while it closes, since it may open again. If it ends, they are refused as not
 /// processed, and the peers retry them.
-async fn acquire_drain_hold(context: &Context, peer: &PeerIdentity) -> Result<DrainHold, Failure> {
-    let (drain, start_gate) = (&context.state.drain, &context.state.inbound.start_gate);
+async fn hold_back(context: &Context, peer: &PeerIdentity) -> Result<(), Refusal> {
+    let drain = &context.state.drain;
+    let start_gate = &context.state.inbound.start_gate;
+    let held_back = drain.is_closing().then(|| context.held_back.token());
+
     if !start_gate.is_open() {
         let is_own = peer.spiffe == *context.state.identity.load().spiffe();
         let mut drain = drain.clone();
         let waited = select(Box::pin(start_gate.opened(is_own)), Box::pin(drain.ended())).await;
         if matches!(waited, Either::Left((false, _))) {
-            return Err(Failure::new(ErrorCode::NotServedHere, "this node has not received the mesh's policies yet"));
+            let failure = Failure::new(ErrorCode::NotServedHere, "this node has not received the mesh's policies yet");
+            return Err(Refusal { failure, held_back });
         }
     }
-    if drain.is_closing() && !Box::pin(drain.clone().reopened()).await {
-        return Err(Failure::new(ErrorCode::Draining, "this node stops"));
+    if drain.is_closing() && !drain.clone().reopened().await {
+        return Err(Refusal { failure: Failure::new(ErrorCode::Draining, "this node stops"), held_back });
     }
-    Ok(drain.hold())
+    Ok(())
 }
 
 /// A request that may be served.
@@ -345,17 +363,19 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
     let mut observer = inbound.observe();
     let limit_permit = match quota::admit(inbound, &mut observer, || inbound.admit()).await {
         Ok(limit_permit) => limit_permit,
-        Err(why) => return Box::pin(quota::respond(inbound, why, observer, send)).await,
+        Err(why) => return out_of_line(|| quota::respond(inbound, why, observer, send)).await,
     };
     let in_flight = inbound.endpoint.begin_request();
     inbound.endpoint.on_http_request();
 
     let is_http2 = matches!(protocol, Protocol::Http2 | Protocol::Grpc);
     let is_fallback =
-        is_http2 && !inbound.head.upgrade.is_empty() && Box::pin(http2::cannot_upgrade(inbound, &send)).await;
+        is_http2 && !inbound.head.upgrade.is_empty() && out_of_line(|| http2::cannot_upgrade(inbound, &send)).await;
     let result = if is_http2 && !is_fallback {
-        crate::pin_in_place(|| http2::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer))
-            .await
+        let exchange: BoxFuture<'_, _> = crate::pin_in_place(|| {
+            http2::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer)
+        });
+        exchange.await
     } else {
         http1::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer).await
     };
@@ -365,16 +385,19 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
             wait_until_received(inbound, observer, &send).await;
         }
         Ok(ExchangeResult::SwitchedHttp1(exchange, recv)) => {
-            let (stream, unsent) = exchange.into_switched();
-            Box::pin(tunnel::relay_switched(inbound, stream, Hop { unsent, ..Hop::new(send, recv) }, observer)).await;
+            out_of_line(|| {
+                let (stream, unsent) = exchange.into_switched();
+                tunnel::relay_switched(inbound, stream, Hop { unsent, ..Hop::new(send, recv) }, observer)
+            })
+            .await;
         }
         Ok(ExchangeResult::SwitchedHttp2(switched)) => {
             let (incoming, outgoing, recv, _lease) = *switched;
-            Box::pin(tunnel::relay_http2(inbound, (incoming, outgoing), Hop::new(send, recv), observer)).await;
+            out_of_line(|| tunnel::relay_http2(inbound, (incoming, outgoing), Hop::new(send, recv), observer)).await;
         }
         Err(failure) if is_fallback => {
-            Box::pin(report_failure(inbound, http2::refused_upgrade(failure), observer, send)).await;
+            out_of_line(|| report_failure(inbound, http2::refused_upgrade(failure), observer, send)).await;
         }
-        Err(failure) => report_failure(inbound, failure, observer, send).await,
+        Err(failure) => out_of_line(|| report_failure(inbound, failure, observer, send)).await,
     }
 }

@@ -5,8 +5,7 @@
 //! ends as it would without the mesh. Only requests that may run twice have parallel attempts (Dean and Barroso, "The
 //! Tail at Scale", CACM 2013).
 
-use std::future::{Future, poll_fn};
-use std::pin::{Pin, pin};
+use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,23 +13,22 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt;
-use futures_util::future::Either;
-use smallvec::SmallVec;
+use futures_util::future::BoxFuture;
 use starling_balancing::recovery::{AttemptFailure, CallKind, FinalError, MeshView, OtherBackend, Recovery, Step};
 use starling_balancing::{Cluster, Deadline, Entry, FailureCause, Pick, PickOptions, RetryPolicy};
 use starling_http::Failure;
 use starling_proto::{Endpoint, ErrorCode, RouteSettings};
 
-use crate::outbound::exchange::{Attempt, AttemptError, AttemptResponse, OutboundRequest, attempt_bit};
+use crate::out_of_line;
+use crate::outbound::exchange::{Attempt, AttemptError, AttemptResponse, AttemptResult, Exchange, earliest};
 use crate::outbound::failover::{self, HANG_CHECK_INTERVAL, ignores_health_checks, try_timeout};
+use crate::outbound::request::{OutboundRequest, attempt_bit};
 use crate::outbound::request_body::ReplayBody;
 use crate::outbound::select;
 use crate::outbound::waits::{Recovering, final_failure, pick_failure};
 
 /// Maximum interval between checks whether another attempt may start beside the running ones.
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-
-type AttemptResult = Result<Box<AttemptResponse>, AttemptError>;
 
 /// The end of the attempts without a response.
 pub(super) enum NoResponse {
@@ -45,8 +43,8 @@ impl From<Failure> for NoResponse {
     }
 }
 
-pub(super) struct Attempts<'r, 'c> {
-    request: &'r OutboundRequest<'c>,
+pub(super) struct Attempts<'r> {
+    request: &'r OutboundRequest<'r>,
     cluster: Arc<Cluster>,
     recovery: Recovery,
     /// Endpoint of the last attempt. Only kept for requests that may have parallel attempts.
@@ -55,8 +53,8 @@ pub(super) struct Attempts<'r, 'c> {
     slow_at: Option<Instant>,
 }
 
-impl<'r, 'c> Attempts<'r, 'c> {
-    pub(super) const fn new(request: &'r OutboundRequest<'c>, cluster: Arc<Cluster>, recovery: Recovery) -> Self {
+impl<'r> Attempts<'r> {
+    pub(super) const fn new(request: &'r OutboundRequest<'r>, cluster: Arc<Cluster>, recovery: Recovery) -> Self {
         Self { request, cluster, recovery, latest: None, slow_at: None }
     }
 
@@ -65,14 +63,30 @@ impl<'r, 'c> Attempts<'r, 'c> {
         if self.recovery.may_wait_first(&self.cluster) {
             let step = self.recovering().start();
             if step != Step::Attempt {
-                Box::pin(self.carry_out(step, None)).await?;
+                out_of_line(|| self.carry_out(step, None)).await?;
             }
         }
 
+        let mut round = self.start_round()?;
+        match round.first.wait(earliest(round.next_check, round.hang_check)).await {
+            Some(Ok(response)) if self.is_served(&response, round.first.attempt.started) => Ok(response),
+            result => out_of_line(|| self.recover(round, result)).await,
+        }
+    }
+
+    /// Goes on after the first attempt has failed with this result, or has become slow or silent.
+    async fn recover(
+        &mut self,
+        mut round: Round<'r>,
+        mut failed: Option<AttemptResult>,
+    ) -> Result<Box<AttemptResponse>, NoResponse> {
         loop {
-            let result = match self.run_round().await? {
-                Round::Served(response) => return Ok(response),
-                Round::Failed(result) => result,
+            let result = match failed.take() {
+                Some(result) => result,
+                None => match self.finish_round(round).await? {
+                    RoundEnd::Served(response) => return Ok(response),
+                    RoundEnd::Failed(result) => result,
+                },
             };
 
             let step = self.on_failure(&result);
@@ -84,11 +98,15 @@ impl<'r, 'c> Attempts<'r, 'c> {
                 }
                 Err(error) => Some(error.failure),
             };
-            Box::pin(self.carry_out(step, last)).await?;
+            self.carry_out(step, last).await?;
+            round = self.start_round()?;
         }
     }
 
-    #[cold]
+    fn is_served(&self, response: &AttemptResponse, started: Instant) -> bool {
+        !response.is_failure(self.policy(), self.is_probe(), started)
+    }
+
     fn on_failure(&mut self, result: &AttemptResult) -> Step {
         let request = self.request;
         request.silent_attempts.store(0, Relaxed);
@@ -119,19 +137,30 @@ impl<'r, 'c> Attempts<'r, 'c> {
         Recovering { recovery: &mut self.recovery, cluster: &mut self.cluster, mesh: request.mesh(), deadline }
     }
 
-    /// Runs one attempt, and those that start beside it.
-    async fn run_round(&mut self) -> Result<Round, NoResponse> {
+    /// Starts an attempt while no other is running.
+    fn start_round(&mut self) -> Result<Round<'r>, Failure> {
         let request = self.request;
-        let attempt = self.begin()?;
-        let Attempt { number, started, .. } = attempt;
-        let probes_breaker = attempt.pick.is_probe();
-        let first = pin!(request.attempt(attempt));
-        let mut running = Running::new(number, self.latest.clone(), first);
+        let now = Instant::now();
+        if request.time_limits.deadline().is_expired(now) {
+            return Err(Failure::new(ErrorCode::Deadline, "the deadline has passed"));
+        }
+
+        let pick = self.recovery.pick(&self.cluster, &request.mesh(), &mut *request.context.rng(), now);
+        let first = self.start(pick.map_err(pick_failure)?, false, now);
+        Ok(Round { first, next_check: self.first_check(now), hang_check: self.next_hang_check() })
+    }
+
+    /// Waits for the first attempt of a round, and for those that start beside it.
+    async fn finish_round(&mut self, round: Round<'r>) -> Result<RoundEnd, NoResponse> {
+        let request = self.request;
+        let Round { first, mut next_check, mut hang_check } = round;
+        let started = first.attempt.started;
+        let probes_breaker = first.pick().is_probe();
+        let mut running = Running::default();
+        running.add(first, self.latest.clone());
 
         // A response that reports a failure, while another attempt may still bring a better one.
         let mut failed = None;
-        let mut next_check = self.first_check(started);
-        let mut hang_check = self.next_hang_check();
         loop {
             let is_hang_check_next = hang_check.is_some_and(|at| next_check.is_none_or(|next| at < next));
             let wake_at = if is_hang_check_next { hang_check } else { next_check };
@@ -142,14 +171,14 @@ impl<'r, 'c> Attempts<'r, 'c> {
             };
 
             match event {
-                Event::Ended(Ok(response)) if !response.is_failure(self.policy(), self.is_probe(), started) => {
-                    return Ok(Round::Served(response));
+                Event::Ended(Ok(response)) if self.is_served(&response, started) => {
+                    return Ok(RoundEnd::Served(response));
                 }
                 Event::Ended(result) => {
                     // A response tells the client more than an error of the mesh.
                     let result = if let Some(response) = failed.take() { result.or(Ok(response)) } else { result };
                     if running.0.is_empty() {
-                        return Ok(Round::Failed(result));
+                        return Ok(RoundEnd::Failed(result));
                     }
                     if let Ok(response) = result {
                         failed = Some(response);
@@ -165,37 +194,25 @@ impl<'r, 'c> Attempts<'r, 'c> {
                     hang_check = self.next_hang_check();
                 }
                 Event::IsSilent => {
-                    if let Some(attempt) = self.begin_beside(&running, Duplicate::Silence) {
-                        running.add(attempt.number, self.latest.clone(), request.attempt(attempt));
+                    if let Some(exchange) = self.start_beside(&running, Duplicate::Silence) {
+                        running.add(exchange, self.latest.clone());
                     }
                 }
                 Event::IsSlow => {
                     next_check = self.next_check();
                     let is_overdue = self.slow_at.is_some_and(|slow_at| Instant::now() >= slow_at);
                     let reason = if is_overdue { Duplicate::TryTimeout { probes_breaker } } else { Duplicate::Hedge };
-                    if let Some(attempt) = self.begin_beside(&running, reason) {
-                        running.add(attempt.number, self.latest.clone(), request.attempt(attempt));
+                    if let Some(exchange) = self.start_beside(&running, reason) {
+                        running.add(exchange, self.latest.clone());
                     } else if let Some(response) = failed.take() {
-                        return Ok(Round::Failed(Ok(response)));
+                        return Ok(RoundEnd::Failed(Ok(response)));
                     }
                 }
             }
         }
     }
 
-    /// Chooses the endpoint of an attempt while no other is running.
-    fn begin(&mut self) -> Result<Attempt, Failure> {
-        let now = Instant::now();
-        if self.request.time_limits.deadline().is_expired(now) {
-            return Err(Failure::new(ErrorCode::Deadline, "the deadline has passed"));
-        }
-        let request = self.request;
-        let pick = self.recovery.pick(&self.cluster, &request.mesh(), &mut *request.context.rng(), now);
-        let pick = pick.map_err(pick_failure)?;
-        Ok(self.attempt(pick, false, now))
-    }
-
-    fn attempt(&mut self, mut pick: Pick, is_hedge: bool, started: Instant) -> Attempt {
+    fn start(&mut self, mut pick: Pick, is_hedge: bool, started: Instant) -> Exchange<'r> {
         if self.request.size.is_large_upload() {
             pick.exempt_from_stall_detection();
         }
@@ -206,7 +223,10 @@ impl<'r, 'c> Attempts<'r, 'c> {
         let call = self.recovery.call();
         let has_alternative = (self.may_follow(number) || call.failover.is_some()) && call.session.is_none();
         let on_loss = self.recovery.on_loss(|| self.request.can_replay(), || self.is_try_timeout_off());
-        Attempt { cluster: Arc::clone(&self.cluster), pick, number, started, is_hedge, has_alternative, on_loss }
+
+        let attempt =
+            Attempt { cluster: Arc::clone(&self.cluster), number, started, is_hedge, has_alternative, on_loss };
+        Exchange::start(self.request, attempt, pick)
     }
 
     /// Whether another endpoint could get the request after the attempt with this number.
@@ -279,13 +299,9 @@ impl<'r, 'c> Attempts<'r, 'c> {
             && (request.other_backend)() == OtherBackend::Usable
     }
 
-    /// Chooses another endpoint for an attempt beside the running ones. `None`: none is needed, or the budgets do not
+    /// Starts an attempt at another endpoint beside the running ones. `None`: none is needed, or the budgets do not
     /// allow it.
-    fn begin_beside(
-        &mut self,
-        running: &Running<'_, impl Future<Output = AttemptResult>>,
-        reason: Duplicate,
-    ) -> Option<Attempt> {
+    fn start_beside(&mut self, running: &Running<'_>, reason: Duplicate) -> Option<Exchange<'r>> {
         let request = self.request;
         let now = Instant::now();
         let latest = self.latest.as_ref()?;
@@ -332,7 +348,7 @@ impl<'r, 'c> Attempts<'r, 'c> {
         let latest = latest.endpoint().key.clone();
         self.recovery.on_parallel_attempt(latest);
         request.context.state.downstream_retries.record(request.head.source(), self.cluster.service());
-        Some(self.attempt(pick, true, now))
+        Some(self.start(pick, true, now))
     }
 
     /// A request without a deadline is a long poll or an event stream if its endpoint responds to others. A `try_timeout`
@@ -353,8 +369,15 @@ impl<'r, 'c> Attempts<'r, 'c> {
     }
 }
 
+/// An attempt, and when to check whether others should start beside it.
+struct Round<'r> {
+    first: Exchange<'r>,
+    next_check: Option<Instant>,
+    hang_check: Option<Instant>,
+}
+
 /// The result of attempts that ran at the same time.
-enum Round {
+enum RoundEnd {
     Served(Box<AttemptResponse>),
     /// The response that reports a failure, or the error of the last attempt.
     Failed(AttemptResult),
@@ -379,23 +402,20 @@ enum Duplicate {
     Hedge,
 }
 
-/// Attempts that run at the same time. Most requests have only one, which needs no allocation.
-struct Running<'p, F>(SmallVec<[RunningAttempt<'p, F>; 1]>);
+/// Attempts that run at the same time.
+#[derive(Default)]
+struct Running<'r>(Vec<RunningAttempt<'r>>);
 
-struct RunningAttempt<'p, F> {
+struct RunningAttempt<'r> {
     number: u32,
     /// Only kept for requests that may have parallel attempts.
     entry: Option<Entry>,
-    result: Either<Pin<&'p mut F>, Pin<Box<F>>>,
+    result: BoxFuture<'r, AttemptResult>,
 }
 
-impl<'p, F: Future<Output = AttemptResult>> Running<'p, F> {
-    fn new(number: u32, entry: Option<Entry>, first: Pin<&'p mut F>) -> Self {
-        Self([RunningAttempt { number, entry, result: Either::Left(first) }].into())
-    }
-
-    fn add(&mut self, number: u32, entry: Option<Entry>, attempt: F) {
-        self.0.push(RunningAttempt { number, entry, result: Either::Right(Box::pin(attempt)) });
+impl<'r> Running<'r> {
+    fn add(&mut self, exchange: Exchange<'r>, entry: Option<Entry>) {
+        self.0.push(RunningAttempt { number: exchange.attempt.number, entry, result: Box::pin(exchange.finish()) });
     }
 
     fn entries(&self) -> impl Iterator<Item = &Entry> {

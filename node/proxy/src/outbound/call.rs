@@ -21,8 +21,9 @@ use starling_telemetry::{BodyKind, Hop, InheritedContext, InheritedDeadline, Req
 
 use crate::outbound::attempts::{Attempts, NoResponse};
 use crate::outbound::charges::Charges;
-use crate::outbound::exchange::{AttemptResponse, OutboundRequest};
+use crate::outbound::exchange::AttemptResponse;
 use crate::outbound::primary_watch::PrimaryWatch;
+use crate::outbound::request::OutboundRequest;
 use crate::outbound::request_body::{ReplayBody, RequestBody};
 use crate::outbound::request_head::{HeadOptions, RequestHeadBuilder};
 use crate::outbound::response::{
@@ -102,18 +103,18 @@ impl<'c> Call<'c> {
         context: &'c Arc<Context>,
         caller: &'c Caller,
         to: &'c Destination,
-        parts: &mut RequestHead,
+        head: &mut RequestHead,
         interim_responses: &'c InterimResponses,
     ) -> (Self, RequestObserver) {
         let started = Instant::now();
-        let error_format = ErrorFormat::from_headers(&parts.headers);
-        let mut observer = caller.observe_request(&context.state.telemetry, &to.service, parts, error_format, started);
-        let hop = observer.trace_from_headers(&parts.headers, &mut *context.rng());
+        let error_format = ErrorFormat::from_headers(&head.headers);
+        let mut observer = caller.observe_request(&context.state.telemetry, &to.service, head, error_format, started);
+        let hop = observer.trace_from_headers(&head.headers, &mut *context.rng());
         let source = caller.source.as_ref().filter(|_| hop.parent.is_some());
         let inherited =
             source.and_then(|source| context.state.context_propagation.inherited(hop.context.trace_id(), source));
         if let Some(InheritedContext { versions: Some(versions), .. }) = &inherited {
-            baggage::add_missing(&mut parts.headers, versions);
+            baggage::add_missing(&mut head.headers, versions);
         }
         (
             Self {
@@ -133,6 +134,7 @@ impl<'c> Call<'c> {
     }
 
     /// An error response of the mesh.
+    #[cold]
     pub(super) fn fail(&self, observer: RequestObserver, failure: &Failure) -> ProxyResponse {
         ProxyResponse::Complete(response::recorded_error(observer, self.to, failure, self.error_format))
     }
@@ -142,9 +144,9 @@ impl<'c> Call<'c> {
         &self,
         cluster: &Cluster,
         settings: Option<&RouteSettings>,
-        parts: &RequestHead,
+        head: &RequestHead,
     ) -> Option<Instant> {
-        self.options(cluster, settings, parts).ok()?.earliest_deadline()
+        self.options(cluster, settings, head).ok()?.earliest_deadline()
     }
 
     /// Like [`Self::deadline`], for an endpoint whose node is down, and which is therefore in no cluster.
@@ -152,14 +154,14 @@ impl<'c> Call<'c> {
         &self,
         endpoint: &Endpoint,
         settings: Option<&RouteSettings>,
-        parts: &RequestHead,
+        head: &RequestHead,
     ) -> Option<Instant> {
         let clusters = self.context.state.discovery.clusters.load();
         let local = [&self.to.service, &endpoint.key.service].map(|service| clusters.local_route(service));
         let mut routes = local.into_iter().chain([settings, Some(&*endpoint.route)]).flatten();
         let policy = RoutePolicy { timeout: routes.find_map(|route| route.timeout), ..RoutePolicy::default() };
 
-        let options = RequestOptions::new(parts, &policy, self.context, self.started).ok()?;
+        let options = RequestOptions::new(head, &policy, self.context, self.started).ok()?;
         options.inherit(self.inherited.as_ref()).earliest_deadline()
     }
 
@@ -168,7 +170,7 @@ impl<'c> Call<'c> {
         &self,
         cluster: &Cluster,
         settings: Option<&RouteSettings>,
-        parts: &RequestHead,
+        head: &RequestHead,
     ) -> Result<RequestOptions, String> {
         let mut options = if let Some(settings) = settings {
             let clusters = self.context.state.discovery.clusters.load();
@@ -176,9 +178,9 @@ impl<'c> Call<'c> {
             let local = clusters.local_route(&self.to.service).map_or_else(|| backend.clone(), |one| one.or(backend));
             let policy = RoutePolicy::from(&local.or(settings).or(owner));
             let attempt_timeout = settings.try_timeout.filter(|_| local.try_timeout.is_none());
-            RequestOptions { attempt_timeout, ..RequestOptions::new(parts, &policy, self.context, self.started)? }
+            RequestOptions { attempt_timeout, ..RequestOptions::new(head, &policy, self.context, self.started)? }
         } else {
-            RequestOptions::new(parts, cluster.policy(), self.context, self.started)?
+            RequestOptions::new(head, cluster.policy(), self.context, self.started)?
         };
         // The timeout begins anew at the end of a request body.
         if let delayed @ 1.. = self.delayed.load(Relaxed)
@@ -199,13 +201,13 @@ impl<'c> Call<'c> {
     pub(super) async fn forward(
         &self,
         Target { to, cluster, settings, failover, other_backend, is_mirrored }: Target<'_>,
-        parts: &RequestHead,
+        head: &RequestHead,
         body: Option<ReplayBody<RequestBody>>,
         observer: RequestObserver,
     ) -> Forwarded {
         let Self { context, caller, interim_responses, started, .. } = *self;
         let error = |observer, failure: &Failure| Forwarded::Response(self.fail(observer, failure));
-        let options = match self.options(&cluster, settings, parts) {
+        let options = match self.options(&cluster, settings, head) {
             Ok(options) => options,
             Err(detail) => return error(observer, &Failure::new(ErrorCode::BadRequest, detail)),
         };
@@ -228,22 +230,22 @@ impl<'c> Call<'c> {
             client_connection: caller.authenticated.number(),
             is_mirrored,
         };
-        let session = session::of_request(context, caller, cluster.split_by(), &parts.headers);
-        let mut head = RequestHeadBuilder::new(context, caller, to, parts, self.hop, head_options);
+        let session = session::of_request(context, caller, cluster.split_by(), &head.headers);
+        let mut builder = RequestHeadBuilder::new(context, caller, to, head, self.hop, head_options);
         if self.is_diverted_to(to, &cluster) {
-            head = head.called_as(self.to);
+            builder = builder.called_as(self.to);
         }
-        if head.is_too_large() {
+        if builder.is_too_large() {
             let detail = format!("the request head exceeds {} bytes", headers::MAX_HEADER_BYTES);
             return error(observer, &Failure::new(ErrorCode::HeaderTooLarge, detail));
         }
-        let size = context.state.bulk_predictor.predict(&to.service, parts, body.is_some());
+        let size = context.state.bulk_predictor.predict(&to.service, head, body.is_some());
         let request = OutboundRequest {
             context,
             to,
             started,
             other_backend,
-            head,
+            head: builder,
             body,
             time_limits: TimeLimits::new(timeout, deadline, inherited_deadline, attempt_timeout),
             retries_timeouts: settings.is_some_and(|settings| settings.retries.is_some()),
@@ -259,10 +261,12 @@ impl<'c> Call<'c> {
         let mut attempts = Attempts::new(&request, cluster, Recovery::new(profile, retry, started));
         match attempts.run().await {
             Ok(response) => {
-                let (cluster, endpoint) = (attempts.into_cluster(), Arc::clone(response.pick.endpoint()));
-                caller.authenticated.on_response(&endpoint);
+                let cluster = attempts.into_cluster();
+                caller.authenticated.on_response(response.pick.endpoint());
+                let session = cluster.split_by().map(|split_by| (split_by, Arc::clone(response.pick.endpoint())));
+
                 let mut response = into_proxy_response(request, to, *response, self.error_format);
-                if let (Some(split_by), ProxyResponse::Complete(response)) = (cluster.split_by(), &mut response) {
+                if let (Some((split_by, endpoint)), ProxyResponse::Complete(response)) = (session, &mut response) {
                     session::set_endpoint_cookies(split_by, &endpoint, &mut response.head.headers);
                 }
                 Forwarded::Response(response)
@@ -299,28 +303,28 @@ struct RequestOptions {
 }
 
 impl RequestOptions {
-    fn new(parts: &RequestHead, policy: &RoutePolicy, context: &Context, now: Instant) -> Result<Self, String> {
+    fn new(head: &RequestHead, policy: &RoutePolicy, context: &Context, now: Instant) -> Result<Self, String> {
         let timeout = policy.timeout.unwrap_or_else(|| context.state.settings.load().defaults.timeout);
         let mut declared: Option<Deadline> = None;
-        if let Some(value) = parts.headers.get(Known::StarlingTimeout) {
+        if let Some(value) = head.headers.get(Known::StarlingTimeout) {
             let requested = parse_timeout(value).map_err(|error| format!("starling-timeout: {error}"))?;
             declared = Some(Deadline::declared(requested, now));
         }
-        if let Some(value) = parts.headers.get(Known::GrpcTimeout) {
+        if let Some(value) = head.headers.get(Known::GrpcTimeout) {
             let requested = parse_grpc_timeout(value).ok_or("grpc-timeout: write up to 8 digits and one of HMSmun")?;
             // Clients outside the mesh may shorten the timeout of the service, but not extend it.
-            if !parts.is_external || requested < timeout {
+            if !head.is_external || requested < timeout {
                 let requested = Deadline::declared(requested, now);
                 declared = Some(declared.map_or(requested, |declared| declared.earliest(requested)));
             }
         }
         let deadline = declared.unwrap_or_else(|| Deadline::undeclared(timeout, now));
         let mut retry = policy.retry;
-        if let Some(value) = parts.headers.get(Known::StarlingRetries) {
+        if let Some(value) = head.headers.get(Known::StarlingRetries) {
             let retries = RetryPolicy::parse(value).ok_or("starling-retries: write one digit")?;
             retry = retry.with_retries(retries);
         }
-        let declared_priority = match parts.headers.get(Known::StarlingPriority) {
+        let declared_priority = match head.headers.get(Known::StarlingPriority) {
             Some(value) => {
                 Some(Priority::from_name(value).ok_or("starling-priority: write background, low, normal or high")?)
             }
@@ -335,7 +339,7 @@ impl RequestOptions {
             retry,
             declared_priority,
             priority,
-            authenticates_connection: parts
+            authenticates_connection: head
                 .headers
                 .get(Known::Authorization)
                 .is_some_and(headers::authenticates_connection),
@@ -366,7 +370,7 @@ fn into_proxy_response(
     response: AttemptResponse,
     error_format: ErrorFormat,
 ) -> ProxyResponse {
-    let AttemptResponse { is_hedge, mut head, recv, send, remaining_body, mut pick, outstanding } = response;
+    let AttemptResponse { is_hedge, at: now, mut head, recv, send, remaining_body, mut pick, outstanding } = response;
     let OutboundRequest { context, head: request_head, body, time_limits, observer, size, .. } = request;
     let mut observer = observer.into_inner();
     if observer.attempts() > 1 {
@@ -381,7 +385,6 @@ fn into_proxy_response(
     if let Some(remaining_body) = remaining_body {
         tokio::spawn(remaining_body);
     }
-    let now = Instant::now();
     let status = u16::try_from(head.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
     let grpc_status = headers::grpc_status(&head.headers);
     let mut headers = std::mem::take(&mut head.headers);
@@ -433,7 +436,7 @@ fn into_proxy_response(
         if status == StatusCode::SWITCHING_PROTOCOLS {
             let drain_hold = context.state.drain.hold();
             let stream = OpenStream {
-                hop: relay::Hop::new(send, recv),
+                hop: relay::Hop::new(*send, recv),
                 primary: PrimaryWatch::new(context, to.pinned(), pick.endpoint()),
                 end: resume::client_end(head.tunnel, request_head.summary(), request_head.caller, pick.endpoint()),
                 pick,

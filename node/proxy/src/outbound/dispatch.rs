@@ -1,5 +1,6 @@
 //! The destination of an HTTP request: by its listener, the routes of an ingress, or its target at the HTTP proxy.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use http::header::ALLOW;
@@ -9,7 +10,8 @@ use starling_http::{Failure, RequestHead};
 use starling_proto::{Known, Port, Protocol, Rejected};
 use starling_routes::baggage;
 
-use crate::ingress::Routed;
+use crate::ingress::{IngressConnection, Routed};
+use crate::out_of_line;
 use crate::outbound::call::{Call, Target, replayable};
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::response::{ClientHead, ClientResponse, InterimResponses, ProxyResponse};
@@ -27,63 +29,86 @@ pub(super) async fn dispatch(
     body: RequestBody,
     interim_responses: &InterimResponses,
 ) -> ProxyResponse {
+    let to = match route {
+        ListenerRoute::Service { destination, .. } if head.method != Method::CONNECT => Cow::Borrowed(destination),
+        _ => match find_destination(context, route, head) {
+            Ok(to) if head.method == Method::CONNECT => return out_of_line(|| connect(context, caller, to)).await,
+            Ok(to) => Cow::Owned(to),
+            Err(response) => return ProxyResponse::Complete(*response),
+        },
+    };
+
+    let is_external = head.is_external;
+    let response = send(context, caller, &to, head, body, interim_responses).await;
+    if is_external { response.without_details() } else { response }
+}
+
+/// Also changes the head as its way into the mesh requires. The error is the response of this node.
+#[inline(never)]
+fn find_destination(
+    context: &Context,
+    route: &ListenerRoute,
+    head: &mut RequestHead,
+) -> Result<Destination, Box<ClientResponse>> {
     let is_connect = head.method == Method::CONNECT;
     match route {
         ListenerRoute::Service { .. } | ListenerRoute::Ingress(_) if is_connect => {
-            reject(context, head, Rejected::Connect, None)
+            Err(reject(context, head, Rejected::Connect, None))
         }
-        ListenerRoute::Service { destination, .. } => {
-            send(context, caller, destination, head, body, interim_responses).await
-        }
+        ListenerRoute::Service { destination, .. } => Ok(destination.clone()),
         ListenerRoute::Ingress(connection) => match connection.route(head, &context.state.sites) {
-            Ok(Routed::Response(response)) => ProxyResponse::Complete((*response).into()),
-            Ok(Routed::Service(destination)) => {
-                let named = head.uri.authority().map(|named| named.as_str().as_bytes());
-                let host = named.or_else(|| head.headers.get(Known::Host)).map(<[u8]>::to_vec);
-                connection.set_forwarded_headers(&mut head.headers, host.as_deref());
-                // Clients must not choose their version.
-                if head.headers.contains(Known::Baggage) && !connection.is_trusted() {
-                    baggage::remove(&mut head.headers, |key| {
-                        context.state.discovery.routes.load().is_affinity(key, &destination.service)
-                    });
-                }
-                head.is_external = true;
-                send(context, caller, &destination, head, body, interim_responses).await.without_details()
+            Ok(Routed::Service(to)) => {
+                prepare_ingress_request(context, connection, &to, head);
+                Ok(to)
             }
-            Err(why) => reject(context, head, why, None),
+            Ok(Routed::Response(response)) => Err(Box::new((*response).into())),
+            Err(why) => Err(reject(context, head, why, None)),
         },
         ListenerRoute::Proxy => match Destination::from_target(&head.uri, &context.state.suffix) {
-            Ok(destination) if is_connect => Box::pin(connect(context, caller, &destination)).await,
-            Ok(destination) => {
-                if let Some(response) = prepare_proxy_request(head) {
-                    return ProxyResponse::Complete(response);
-                }
-                send(context, caller, &destination, head, body, interim_responses).await
-            }
-            Err(error) => reject(context, head, Rejected::NotAMeshName, Some(error.to_string())),
+            Ok(to) if is_connect => Ok(to),
+            Ok(to) => prepare_proxy_request(head).map_or(Ok(to), |response| Err(Box::new(response))),
+            Err(error) => Err(reject(context, head, Rejected::NotAMeshName, Some(error.to_string()))),
         },
+    }
+}
+
+fn prepare_ingress_request(
+    context: &Context,
+    connection: &IngressConnection,
+    to: &Destination,
+    head: &mut RequestHead,
+) {
+    head.is_external = true;
+
+    let named = head.uri.authority().map(|named| named.as_str().as_bytes());
+    let host = named.or_else(|| head.headers.get(Known::Host)).map(<[u8]>::to_vec);
+    connection.set_forwarded_headers(&mut head.headers, host.as_deref());
+
+    // Clients must not choose their version.
+    if head.headers.contains(Known::Baggage) && !connection.is_trusted() {
+        baggage::remove(&mut head.headers, |key| context.state.discovery.routes.load().is_affinity(key, &to.service));
     }
 }
 
 /// Returns an error response. The request has no service, so it is counted instead of written to the access log.
-fn reject(context: &Context, head: &RequestHead, why: Rejected, detail: Option<String>) -> ProxyResponse {
+fn reject(context: &Context, head: &RequestHead, why: Rejected, detail: Option<String>) -> Box<ClientResponse> {
     context.state.telemetry.on_rejected(why);
     let failure = Failure::new(why.code(), detail.unwrap_or_else(|| why.detail().to_owned()));
-    ProxyResponse::Complete(response::error_response(&failure, "", ErrorFormat::from_headers(&head.headers)))
+    Box::new(response::error_response(&failure, "", ErrorFormat::from_headers(&head.headers)))
 }
 
 /// Serves a CONNECT request: a TCP service must accept the connection first.
-async fn connect(context: &Arc<Context>, caller: &Caller, to: &Destination) -> ProxyResponse {
-    if let Some(protocol) = context.state.discovery.protocol(to).await
+async fn connect(context: &Arc<Context>, caller: &Caller, to: Destination) -> ProxyResponse {
+    if let Some(protocol) = context.state.discovery.protocol(&to).await
         && protocol.may_be_http()
     {
-        return ProxyResponse::Connected(to.clone(), protocol);
+        return ProxyResponse::Connected(to, protocol);
     }
 
-    match tcp::open(context, caller, to, Protocol::Tcp).await {
+    match tcp::open(context, caller, &to, Protocol::Tcp).await {
         Ok(tunnel) => ProxyResponse::Tunnel(ClientHead::new(StatusCode::OK, &HeaderMap::new()), Box::new(tunnel)),
         Err((observer, failure)) => {
-            ProxyResponse::Complete(response::recorded_error(observer, to, &failure, ErrorFormat::Http))
+            ProxyResponse::Complete(response::recorded_error(observer, &to, &failure, ErrorFormat::Http))
         }
     }
 }
@@ -121,7 +146,7 @@ async fn send(
 ) -> ProxyResponse {
     let (call, mut observer) = Call::begin(context, caller, to, head, interim_responses);
     if context.state.discovery.has_down_endpoints()
-        && let Err(failure) = Box::pin(routed::wait_out_outage(&call, head)).await
+        && let Err(failure) = out_of_line(|| routed::wait_out_outage(&call, head)).await
     {
         return call.fail(observer, &failure);
     }
@@ -138,7 +163,7 @@ async fn send(
             return match decision {
                 Decision::FastPath(request, choice) => request.forward(head, body, observer, choice).await,
                 Decision::Denied(denial) => routed::deny(&call, &denial, head, observer),
-                Decision::SlowPath(request) => Box::pin(request.run(head, body, observer)).await,
+                Decision::SlowPath(request) => out_of_line(|| request.run(head, body, observer)).await,
             };
         }
     };

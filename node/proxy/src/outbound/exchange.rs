@@ -1,67 +1,40 @@
 //! One attempt: sends a request to an endpoint, and waits for the head of its response.
+//!
+//! If the node is connected, [`Exchange::start`] sends the request at once, and [`Sent::next`] is the only wait.
 
-use std::future::{Future, pending};
-use std::pin::{Pin, pin};
+use std::future::{Future, poll_fn};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU32};
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use futures_util::FutureExt;
-use parking_lot::Mutex;
-use starling_balancing::recovery::{LossStep, OnLoss, OtherBackend, Silence, limits};
-use starling_balancing::{Cluster, Deadline, Outcome, Pick, RetryPolicy};
+use futures_util::future::BoxFuture;
+use starling_balancing::recovery::OnLoss;
+use starling_balancing::{Cluster, Outcome, Pick, RetryPolicy};
 use starling_connection::{CloseReason, Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
-use starling_http::bulk_prediction::{BulkPrediction, MIN_LARGE_BYTES};
+use starling_http::bulk_prediction::MIN_LARGE_BYTES;
 use starling_http::{Failure, headers};
-use starling_proto::hop_header::{EncodeHeader, Head};
+use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
-use starling_proto::{EndpointKey, ErrorCode, frame};
-use starling_telemetry::{InheritedDeadline, RequestObserver};
+use starling_proto::{Endpoint, EndpointKey, ErrorCode, frame};
 
-use crate::outbound::charges::Charges;
-use crate::outbound::mesh::Mesh;
-use crate::outbound::request_body::{OutgoingBody, ReplayBody, RequestBody, SendBodyError, send_body};
-use crate::outbound::request_head::{RemainingMillis, RequestHeadBuilder};
-use crate::outbound::response::InterimResponses;
-use crate::outbound::time_limits::TimeLimits;
-use crate::outbound::waits::Changes;
-use crate::outbound::{Context, Destination, select};
+use crate::out_of_line;
+use crate::outbound::request::OutboundRequest;
+use crate::outbound::request_body::{OutgoingBody, SendBodyError, send_body};
+use crate::outbound::select;
 
 /// Apache reports its timeout as 502, while the work behind it goes on. One second is the least that it can be set to.
 const MIN_GATEWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A request that can be sent to several endpoints.
-pub(super) struct OutboundRequest<'c> {
-    pub(super) context: &'c Arc<Context>,
-    pub(super) to: &'c Destination,
-    pub(super) started: Instant,
-    pub(super) other_backend: &'c (dyn Fn() -> OtherBackend + Sync),
-    pub(super) head: RequestHeadBuilder<'c>,
-    /// `None`: the request has no body.
-    pub(super) body: Option<ReplayBody<RequestBody>>,
-    pub(super) time_limits: TimeLimits,
-    /// Its rule has `retry.attempts`, so an attempt that exceeds `backendRequest` is repeated even at the same endpoint.
-    pub(super) retries_timeouts: bool,
-    pub(super) interim_responses: &'c InterimResponses,
-    pub(super) observer: Mutex<RequestObserver>,
-    pub(super) size: BulkPrediction,
-    /// An attempt has received a response, so the others are cancelled.
-    pub(super) has_response: AtomicBool,
-    /// Bit N is set when attempt N finds its connection silent.
-    pub(super) silent_attempts: AtomicU32,
-    pub(super) charges: &'c Charges,
-}
-
-/// The bit of an attempt in [`OutboundRequest::silent_attempts`].
-pub(super) const fn attempt_bit(number: u32) -> u32 {
-    1_u32.rotate_left(number)
-}
+pub(super) type AttemptResult = Result<Box<AttemptResponse>, AttemptError>;
+type ResponseHead = Head<v1::ResponseHead>;
 
 /// One attempt, before it starts.
 pub(super) struct Attempt {
     pub(super) cluster: Arc<Cluster>,
-    pub(super) pick: Pick,
     /// 0 is the first.
     pub(super) number: u32,
     pub(super) started: Instant,
@@ -72,255 +45,392 @@ pub(super) struct Attempt {
     pub(super) on_loss: OnLoss,
 }
 
-/// The head of a response, with both directions of its stream.
-struct ResponseStart {
-    head: Head<v1::ResponseHead>,
-    recv: RecvHalf,
-    send: Option<SendHalf>,
-    remaining_body: Option<BodyTransfer>,
+/// An attempt that has started. If it is dropped before its result, its endpoint is recorded as not having responded so far.
+pub(super) struct Exchange<'r> {
+    request: &'r OutboundRequest<'r>,
+    pub(super) attempt: Attempt,
+    has_deadline: bool,
+    /// Taken with the result.
+    pick: Option<Pick>,
+    stage: Stage<'r>,
 }
 
-impl<'c> OutboundRequest<'c> {
-    pub(super) fn mesh(&self) -> Mesh<'c> {
-        Mesh { context: self.context, to: self.to, call_started: self.started, other_backend: self.other_backend }
+#[allow(clippy::large_enum_variant, reason = "nearly always the large variant")]
+enum Stage<'r> {
+    Connecting(BoxFuture<'r, Result<Link, Failure>>),
+    Sent(Sent<'r>),
+    Ended,
+}
+
+/// A new stream to the node of an endpoint.
+struct Link {
+    send: SendHalf,
+    recv: RecvHalf,
+    /// The usual connection to the node, if the stream may use another.
+    primary: Option<Connection>,
+    caller_pod: Bytes,
+}
+
+/// A request that waits for its response.
+struct Sent<'r> {
+    recv: RecvHalf,
+    /// Stays open if the request may switch protocols.
+    send: Option<Box<SendHalf>>,
+    primary: Option<Connection>,
+    outstanding: OutstandingRequest,
+    /// The part of the body that did not leave with the head.
+    body_transfer: Option<BodyTransfer>,
+    /// When `backendRequest` of the rule expires.
+    attempt_end: Option<Instant>,
+    /// Set once the connection has been silent.
+    lost: Option<BoxFuture<'r, CloseReason>>,
+}
+
+/// What ends the wait of a request.
+#[allow(clippy::large_enum_variant, reason = "nearly always the large variant")]
+enum Event {
+    Head(Result<ResponseHead, StreamError>),
+    BodySent(Result<(), SendBodyError>),
+    Silence,
+    /// A time has come, or the end of the parent request has changed the deadline.
+    Time,
+}
+
+impl<'r> Exchange<'r> {
+    pub(super) fn start(request: &'r OutboundRequest<'r>, attempt: Attempt, pick: Pick) -> Self {
+        let endpoint = pick.endpoint();
+        let stage = match Link::at_once(request, endpoint, attempt.started) {
+            Some(link) => Stage::Sent(Sent::new(request, link, attempt.number, endpoint, attempt.started)),
+            None => {
+                Stage::Connecting(out_of_line(|| Link::open(request, Arc::clone(endpoint), attempt.has_alternative)))
+            }
+        };
+
+        let has_deadline = request.time_limits.deadline().at().is_some();
+        Self { request, attempt, has_deadline, pick: Some(pick), stage }
     }
 
-    /// Whether all of the body that was read can be sent again.
-    pub(super) fn can_replay(&self) -> bool {
-        self.body.as_ref().is_none_or(ReplayBody::is_replayable)
+    pub(super) const fn pick(&self) -> &Pick {
+        self.pick.as_ref().expect("it has no result yet")
     }
 
-    /// Whether the client has sent the whole body, and it was forwarded.
-    fn is_fully_sent(&self) -> bool {
-        self.body.is_none() || self.time_limits.sent_at.get().is_some()
+    /// Waits for the result.
+    pub(super) async fn finish(mut self) -> AttemptResult {
+        loop {
+            if let Some(result) = self.wait(None).await {
+                return result;
+            }
+        }
     }
 
-    /// Sends the request to an endpoint, and waits for the response head.
-    pub(super) async fn attempt(&self, attempt: Attempt) -> Result<Box<AttemptResponse>, AttemptError> {
-        let Attempt { cluster, pick, number, started, is_hedge, has_alternative, on_loss } = attempt;
-        let context = self.context;
+    /// Waits for the result. Returns `None` at `until`, when the connection falls silent, and after connecting. Cancel-safe.
+    pub(super) async fn wait(&mut self, until: Option<Instant>) -> Option<AttemptResult> {
+        let request = self.request;
+        let Stage::Sent(sent) = &mut self.stage else { return out_of_line(|| self.connect(until)).await };
+
+        loop {
+            let expiry = sent.expiry(request);
+            match sent.next(request, earliest(expiry, until)).await {
+                Event::Head(Ok(head)) if is_interim(&head) => on_interim(request, head),
+                Event::Head(Ok(head)) => return Some(self.on_head(head)),
+                Event::Head(Err(error)) => return Some(Err(self.cancel(error.into()))),
+                Event::BodySent(Err(SendBodyError::Caller(error))) => {
+                    return Some(Err(self.cancel(Failure::new(error.code, error.to_string()))));
+                }
+                // If the stream has failed, reading the response returns the reason.
+                Event::BodySent(_) => request.on_sent(),
+                Event::Silence => {
+                    let Attempt { number, on_loss, ref cluster, .. } = self.attempt;
+                    let connection = sent.recv.connection().clone();
+                    sent.lost = Some(out_of_line(|| request.lost(connection, number, Arc::clone(cluster), on_loss)));
+                    return None;
+                }
+                Event::Time => {
+                    let now = Instant::now();
+                    if let Some(failure) = sent.timeout(request, now) {
+                        return Some(Err(self.cancel(failure)));
+                    }
+                    if until.is_some_and(|until| until <= now) {
+                        return None;
+                    }
+                }
+            }
+        }
+    }
+
+    async fn connect(&mut self, until: Option<Instant>) -> Option<AttemptResult> {
+        let Stage::Connecting(connecting) = &mut self.stage else { unreachable!("an attempt has one result") };
+        let link = tokio::select! {
+            biased;
+            link = connecting => link,
+            () = select::sleep_until(until) => return None,
+        };
+
+        match link {
+            Ok(link) => {
+                let sent = Sent::new(self.request, link, self.attempt.number, self.pick().endpoint(), Instant::now());
+                self.stage = Stage::Sent(sent);
+                None
+            }
+            Err(failure) => Some(Err(self.fail(failure))),
+        }
+    }
+
+    fn on_head(&mut self, head: ResponseHead) -> AttemptResult {
+        if !head.error.is_empty() {
+            return Err(self.on_remote_failure(head));
+        }
+
+        let Self { request, attempt: Attempt { ref cluster, started, is_hedge, .. }, .. } = *self;
+        let pick = self.pick.take().expect("an attempt has one result");
+        let Stage::Sent(sent) = std::mem::replace(&mut self.stage, Stage::Ended) else {
+            unreachable!("it has a response")
+        };
+
+        if head.over_quota {
+            request.charges.on_failed(ErrorCode::Quota);
+        }
+        // On a long path, the next large response should not have to use QUIC either.
+        let is_large = !head.no_body && head.content_length >= MIN_LARGE_BYTES;
+        if is_large && !request.size.prefers_tcp() && sent.primary().is_long_path() {
+            out_of_line(|| select::stream_connection(request.context, sent.primary(), pick.endpoint(), true))
+                .now_or_never();
+        }
+
+        let now = Instant::now();
+        cluster.on_response(now - started, now);
+        request.has_response.store(true, Relaxed);
+        select::record_load(request.context, request.head.source(), cluster, &pick, &head, now);
+
+        let Sent { recv, send, body_transfer: remaining_body, outstanding, .. } = sent;
+        Ok(Box::new(AttemptResponse { is_hedge, at: now, head, recv, send, remaining_body, pick, outstanding }))
+    }
+
+    #[cold]
+    fn on_remote_failure(&mut self, head: ResponseHead) -> AttemptError {
+        let Self { request, stage: Stage::Sent(sent), .. } = &*self else { unreachable!("it has a response") };
+        select::record_load(
+            request.context,
+            request.head.source(),
+            &self.attempt.cluster,
+            self.pick(),
+            &head,
+            Instant::now(),
+        );
+
+        let failure = select::remote_failure(sent.recv.connection(), head.into());
+        select::note_draining(sent.primary(), &failure);
+        self.fail(failure)
+    }
+
+    /// Tells the remote node that nobody waits for the response.
+    #[cold]
+    fn cancel(&mut self, failure: Failure) -> AttemptError {
+        if let Stage::Sent(sent) = &mut self.stage {
+            sent.recv.stop(ErrorCode::Cancelled);
+        }
+        self.fail(failure)
+    }
+
+    fn fail(&mut self, failure: Failure) -> AttemptError {
+        let request = self.request;
+        let mut may_resume = false;
+        if let Stage::Sent(sent) = std::mem::replace(&mut self.stage, Stage::Ended) {
+            request.charges.on_failed(failure.code);
+            // With a short grace period, the idle timeout can precede the suspension.
+            let connection = sent.recv.connection();
+            may_resume = connection.is_suspended() || connection.close_reason() == Some(CloseReason::TimedOut);
+        }
+        if self.attempt.is_hedge && failure.code == ErrorCode::Overloaded {
+            request.context.state.telemetry.on_hedge_rejected();
+        }
+
+        let pick = self.pick.take().expect("an attempt has one result");
         let endpoint = Arc::clone(pick.endpoint());
-        let pending = PendingAttempt::new(pick, &cluster, started, self.time_limits.deadline(), &self.has_response);
-        let connect_timeout = || {
-            self.time_limits.deadline().connect_timeout(has_alternative, context.pool.max_dial_time(), Instant::now())
-        };
-        let error = |failure: Failure| {
-            self.observer.lock().on_attempt_failed(&endpoint, failure.code);
-            AttemptError { endpoint: endpoint.key.clone(), failure, may_resume: false }
-        };
-        let connected = select::connect(context, connect_timeout, &endpoint).await.and_then(|primary| {
-            Ok((select::check_egress(context, self.head.caller, self.to, &primary, &endpoint)?, primary))
-        });
-        let (caller_pod, primary) = match connected {
-            Ok(connected) => connected,
-            Err(failure) => {
-                pending.fail(&failure);
-                return Err(error(failure));
-            }
-        };
-        let is_bulk = self.size.prefers_tcp();
-        let mut connection = select::stream_connection(context, &primary, &endpoint, is_bulk).await;
-        self.observer.lock().on_attempt(&endpoint);
-        let opened = select::open(context, &mut connection, &endpoint, connect_timeout).await;
-        let outstanding = connection.begin_call();
-        let was_sent = opened.is_ok();
-        let lost = async {
-            connection.silent().await;
-            Box::pin(async {
-                tokio::select! {
-                    () = self.leave_lost_node(&connection, number, &cluster, on_loss), if on_loss != OnLoss::Wait => {
-                        CloseReason::Suspended
-                    }
-                    () = connection.peer_gone() => CloseReason::PeerGone,
-                }
-            })
-            .await
-        };
-        let result = match opened {
-            Ok(stream) => tokio::select! {
-                biased;
-                result = self.exchange(stream, number, endpoint.key.instance, &caller_pod) => result,
-                reason = lost => Err(StreamError::from(reason).into()),
-            },
-            Err(failure) => Err(failure),
-        };
+        // The short timeout of one route must not open a circuit breaker for all callers.
+        let outcome =
+            if failure.code == ErrorCode::TryTimeout { Outcome::TimedOut } else { pick.outcome_of(failure.code) };
+        pick.finish(outcome, Instant::now());
 
-        let now = Instant::now();
-        let failure = match result {
-            Ok(ResponseStart { head, recv, send, remaining_body }) if head.error.is_empty() => {
-                if head.over_quota {
-                    self.charges.on_failed(ErrorCode::Quota);
-                }
-                // On a long path, the next large response should not have to use QUIC either.
-                if !is_bulk && !head.no_body && head.content_length >= MIN_LARGE_BYTES && primary.is_long_path() {
-                    select::stream_connection(context, &primary, &endpoint, true).now_or_never();
-                }
-                let pick = pending.responded(now);
-                select::record_load(context, self.head.source(), &cluster, &pick, &head, now);
-                return Ok(Box::new(AttemptResponse { is_hedge, head, recv, send, remaining_body, pick, outstanding }));
-            }
-            Ok(ResponseStart { head, .. }) => {
-                select::record_load(context, self.head.source(), &cluster, pending.pick(), &head, now);
-                let failure = select::remote_failure(&connection, head.into());
-                select::note_draining(&primary, &failure);
-                failure
-            }
-            Err(failure) => failure,
-        };
-        if was_sent {
-            self.charges.on_failed(failure.code);
-        }
-        if is_hedge && failure.code == ErrorCode::Overloaded {
-            context.state.telemetry.on_hedge_rejected();
-        }
-        pending.fail(&failure);
-
-        // With a short grace period, the idle timeout can precede the suspension.
-        let may_be_paused = connection.is_suspended() || connection.close_reason() == Some(CloseReason::TimedOut);
-        Err(AttemptError { may_resume: was_sent && may_be_paused, ..error(failure) })
+        request.observer.lock().on_attempt_failed(&endpoint, failure.code);
+        AttemptError { endpoint: endpoint.key.clone(), failure, may_resume }
     }
 
-    /// Reports the silence of an attempt's connection. Returns once the request can go elsewhere.
-    async fn leave_lost_node(&self, connection: &Connection, number: u32, cluster: &Cluster, on_loss: OnLoss) {
-        let mut changes = Changes::new(self.context);
+    #[cold]
+    fn on_abandoned(&self, pick: Pick) {
+        self.attempt.cluster.on_attempt_timeout(self.attempt.started.elapsed());
+        pick.finish(abandoned_outcome(self.has_deadline, self.request.has_response.load(Relaxed)), Instant::now());
+    }
+}
 
-        loop {
-            connection.silent().await;
-            if !self.can_replay() {
-                break;
-            }
-            self.silent_attempts.fetch_or(attempt_bit(number), Relaxed);
-
-            let changed = connection.outage_changed();
-            let node = &connection.peer().spiffe;
-            let silence = Silence { node, duration: connection.silent_for(), is_suspended: connection.is_suspended() };
-            let until = match on_loss.step(silence, cluster, &self.mesh(), Instant::now()) {
-                LossStep::Stay(until) => until,
-                LossStep::LeaveUnlessResumed if connection.responds_within(limits::RESUMPTION).await => continue,
-                LossStep::Leave | LossStep::LeaveUnlessResumed => return,
-            };
-            tokio::select! {
-                () = changed => {}
-                () = changes.next(until) => {}
-            }
+impl Drop for Exchange<'_> {
+    fn drop(&mut self) {
+        if let Some(pick) = self.pick.take() {
+            self.on_abandoned(pick);
         }
+    }
+}
 
-        pending::<()>().await;
+/// `has_response`: whether another attempt of the request has one.
+const fn abandoned_outcome(has_deadline: bool, has_response: bool) -> Outcome {
+    match (has_response, has_deadline) {
+        (true, _) => Outcome::LostHedge,
+        (false, true) => Outcome::TimedOut,
+        (false, false) => Outcome::Abandoned,
+    }
+}
+
+impl Link {
+    /// `None` if that needs a wait, or fails.
+    fn at_once(request: &OutboundRequest<'_>, endpoint: &Arc<Endpoint>, now: Instant) -> Option<Self> {
+        let connection = select::ready_connection(request.context, endpoint, request.size.prefers_tcp(), now)?;
+        let caller_pod =
+            select::check_egress(request.context, request.head.caller, request.to, &connection, endpoint).ok()?;
+        let (send, recv) = connection.open().now_or_never()?.ok()?;
+
+        request.observer.lock().on_attempt(endpoint);
+        Some(Self { send, recv, primary: None, caller_pod })
     }
 
-    async fn exchange(
-        &self,
-        (mut send, mut recv): (SendHalf, RecvHalf),
-        number: u32,
-        instance: u32,
-        caller_pod: &[u8],
-    ) -> Result<ResponseStart, Failure> {
-        let (remaining_ms, time_runs) = self.remaining_time();
-        let head = self.head.head(number, instance, caller_pod, remaining_ms, time_runs, self.charges.on_sent());
-        let (send, body_transfer) = if self.head.is_upgrade() {
-            let body = self.head.upgrade_body();
-            let sending = async {
-                send.send_head(head).await?;
-                if body.is_empty() { Ok(()) } else { send.send_data(body).await }
-            };
-            tokio::select! {
-                biased;
-                sent = sending => sent?,
-                () = self.time_limits.expired() => {
-                    let why = "the request could not be sent before the deadline";
-                    return Err(Failure::new(ErrorCode::Deadline, why));
-                }
-            }
-            (Some(send), None)
-        } else {
-            (None, self.send_head(head, send)?)
+    async fn open(
+        request: &OutboundRequest<'_>,
+        endpoint: Arc<Endpoint>,
+        has_alternative: bool,
+    ) -> Result<Self, Failure> {
+        let context = request.context;
+        let timeout = || {
+            request.time_limits.deadline().connect_timeout(
+                has_alternative,
+                context.pool.max_dial_time(),
+                Instant::now(),
+            )
         };
-        match self.wait_for_head(&mut recv, body_transfer).await {
-            Ok((head, remaining_body)) => Ok(ResponseStart { head, recv, send, remaining_body }),
-            Err(error) => {
-                recv.stop(ErrorCode::Cancelled);
-                Err(error)
-            }
-        }
+
+        let primary = select::connect(context, timeout, &endpoint).await?;
+        let caller_pod = select::check_egress(context, request.head.caller, request.to, &primary, &endpoint)?;
+        let mut connection = select::stream_connection(context, &primary, &endpoint, request.size.prefers_tcp()).await;
+
+        request.observer.lock().on_attempt(&endpoint);
+        let (send, recv) = select::open(context, &mut connection, &endpoint, timeout).await?;
+        Ok(Self { send, recv, primary: Some(primary), caller_pod })
     }
+}
 
-    /// Remaining time in milliseconds for the remote node, and whether it elapses while the body is still being sent.
-    /// An undeclared timeout starts at the end of the body; the deadline of a parent request is running already.
-    fn remaining_time(&self) -> (RemainingMillis, bool) {
-        let now = Instant::now();
-        let own = self.time_limits.own_deadline();
-        let earliest = own.limited_to(self.time_limits.inherited.as_ref().and_then(InheritedDeadline::announced));
-        let inherited = (earliest != own).then(|| earliest.to_hop_millis(now));
+impl Sent<'_> {
+    /// Sends the head with the available part of the body. If that fails, reading the response returns the reason.
+    fn new(request: &OutboundRequest<'_>, link: Link, number: u32, endpoint: &Endpoint, now: Instant) -> Self {
+        let Link { mut send, recv, primary, caller_pod } = link;
+        let outstanding = recv.connection().begin_call();
+        let mut sent =
+            Self { recv, send: None, primary, outstanding, body_transfer: None, attempt_end: None, lost: None };
 
-        let time_runs = self.is_fully_sent() || own.is_declared() || inherited.is_some();
-        (RemainingMillis { own: own.to_hop_millis(now), inherited }, time_runs)
-    }
+        let is_upgrade = request.head.is_upgrade();
+        let mut body = request.body.clone().map(OutgoingBody::new);
+        let (remaining, time_runs) = request.remaining_time(now);
+        let (data, is_all) = match &mut body {
+            Some(body) => body.take_ready(),
+            None if is_upgrade => (request.head.upgrade_body(), false),
+            None => (Bytes::new(), true),
+        };
 
-    /// Sends the head with the available part of the body. Returns the transfer of the rest, if there is any.
-    fn send_head(&self, head: impl EncodeHeader, mut send: SendHalf) -> Result<Option<BodyTransfer>, StreamError> {
-        let mut body = OutgoingBody::new(self.body.clone());
-        let (data, is_all) = body.take_ready();
-        let sent = send.send_head_and(head, data, is_all).now_or_never().transpose()?;
+        let head = request.head.head(
+            number,
+            endpoint.key.instance,
+            &caller_pod,
+            remaining,
+            time_runs,
+            request.charges.on_sent(),
+        );
+        let written = send.send_head_and(head, data, is_all).now_or_never();
         if is_all {
-            self.on_sent();
+            request.on_sent();
         }
-        Ok(if is_all && sent.is_some() { None } else { Some(Box::pin(send_body(body, send))) })
+
+        match written {
+            _ if is_upgrade => sent.send = Some(Box::new(send)),
+            Some(Ok(())) if is_all => {}
+            Some(Err(_)) => {}
+            Some(Ok(())) | None => sent.body_transfer = Some(out_of_line(|| send_body(body.unwrap_or_default(), send))),
+        }
+        sent
     }
 
-    /// The request was sent. An undeclared timeout starts once the client has sent the whole body.
-    fn on_sent(&self) {
-        if self.body.as_ref().is_some_and(ReplayBody::has_ended) {
-            let _ = self.time_limits.sent_at.set(Instant::now());
-        }
+    fn primary(&self) -> &Connection {
+        self.primary.as_ref().unwrap_or(self.recv.connection())
     }
 
-    /// Waits for the response head while the body is sent. If the head arrives first, the unfinished transfer is
-    /// returned with it.
-    async fn wait_for_head(
-        &self,
-        recv: &mut RecvHalf,
-        mut body_transfer: Option<BodyTransfer>,
-    ) -> Result<(Head<v1::ResponseHead>, Option<BodyTransfer>), Failure> {
-        let request_body = if body_transfer.is_some() { self.body.as_ref() } else { None };
-        let mut reading = pin!(async {
-            loop {
-                let head = recv.recv_head::<Head<v1::ResponseHead>>(frame::MAX_HEAD).await?;
-                if !is_interim(&head) {
-                    return Ok::<_, StreamError>(head);
-                }
-                match request_body {
-                    Some(request_body) if head.taken => request_body.on_accepted(),
-                    _ => self.interim_responses.send(head),
-                }
+    /// The one wait of a request: for its response, the end of its body, the silence of its connection, or `wake_at`.
+    async fn next(&mut self, request: &OutboundRequest<'_>, wake_at: Option<Instant>) -> Event {
+        let Self { recv, send, outstanding, body_transfer, lost, .. } = self;
+        let mut silence = pin!(outstanding.connection().silent());
+        let mut timer = pin!(wake_at.map(|at| tokio::time::sleep_until(at.into())));
+        let mut parent_ended = request.time_limits.running_parent().map(|parent| out_of_line(|| parent.parent_ended()));
+
+        poll_fn(|cx| {
+            if let Poll::Ready(head) = recv.poll_head(cx, frame::MAX_HEAD) {
+                return Poll::Ready(Event::Head(head));
             }
-        });
-        let mut attempt_end = None;
-        loop {
-            let deadline = self.time_limits.deadline();
-            if let Some(timeout) = self.time_limits.attempt_timeout.filter(|_| self.is_fully_sent()) {
-                attempt_end.get_or_insert_with(|| Instant::now() + timeout);
+
+            if let Some(send) = send {
+                let _ = send.flush().poll_unpin(cx);
             }
-            // Without a declared deadline, an upload may take any time.
-            let is_uploading = body_transfer.is_some() && !deadline.is_declared() && !self.is_fully_sent();
-            tokio::select! {
-                biased;
-                head = &mut reading => return Ok((head?, body_transfer)),
-                end = async { body_transfer.as_mut().expect("guarded").await }, if body_transfer.is_some() => {
-                    body_transfer = None;
-                    if let Err(SendBodyError::Caller(error)) = end {
-                        return Err(Failure::new(error.code, error.to_string()));
-                    }
-                    // If the stream failed, reading the response returns the reason.
-                    self.on_sent();
-                }
-                () = self.time_limits.expired(), if !is_uploading => {
-                    return Err(Failure::new(ErrorCode::Deadline, "no response before the deadline"));
-                }
-                () = select::sleep_until(attempt_end) => {
-                    return Err(Failure::new(ErrorCode::TryTimeout, "no response within backendRequest of the route"));
-                }
+            if let Some(Poll::Ready(end)) = body_transfer.as_mut().map(|transfer| transfer.poll_unpin(cx)) {
+                *body_transfer = None;
+                return Poll::Ready(Event::BodySent(end));
             }
+
+            let has_parent_ended = parent_ended.as_mut().is_some_and(|ended| ended.poll_unpin(cx).is_ready());
+            if has_parent_ended || timer.as_mut().as_pin_mut().is_some_and(|timer| timer.poll(cx).is_ready()) {
+                return Poll::Ready(Event::Time);
+            }
+
+            match lost {
+                Some(lost) => lost.poll_unpin(cx).map(|reason| Event::Head(Err(reason.into()))),
+                None => silence.as_mut().poll(cx).map(|()| Event::Silence),
+            }
+        })
+        .await
+    }
+
+    /// Without a declared deadline, an upload may take any time.
+    fn deadline(&self, request: &OutboundRequest<'_>) -> Option<Instant> {
+        let deadline = request.time_limits.deadline();
+        let is_uploading = self.body_transfer.is_some() && !deadline.is_declared() && !request.is_fully_sent();
+        deadline.at().filter(|_| !is_uploading)
+    }
+
+    /// When the attempt times out. Its own timeout starts at the end of the body.
+    fn expiry(&mut self, request: &OutboundRequest<'_>) -> Option<Instant> {
+        if let Some(timeout) = request.time_limits.attempt_timeout.filter(|_| request.is_fully_sent()) {
+            self.attempt_end.get_or_insert_with(|| Instant::now() + timeout);
         }
+        earliest(self.deadline(request), self.attempt_end)
+    }
+
+    #[cold]
+    fn timeout(&self, request: &OutboundRequest<'_>, now: Instant) -> Option<Failure> {
+        let has_passed = |at: Option<Instant>| at.is_some_and(|at| at <= now);
+        if has_passed(self.deadline(request)) {
+            return Some(Failure::new(ErrorCode::Deadline, "no response before the deadline"));
+        }
+        has_passed(self.attempt_end)
+            .then(|| Failure::new(ErrorCode::TryTimeout, "no response within backendRequest of the route"))
+    }
+}
+
+#[cold]
+fn on_interim(request: &OutboundRequest<'_>, head: ResponseHead) {
+    match &request.body {
+        Some(body) if head.taken => body.on_accepted(),
+        _ => request.interim_responses.send(head),
+    }
+}
+
+/// `None` stands for never.
+pub(super) fn earliest(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(one.min(other)),
+        _ => one.or(other),
     }
 }
 
@@ -336,10 +446,12 @@ pub(super) struct AttemptError {
 pub(super) struct AttemptResponse {
     /// The attempt ran beside another one.
     pub(super) is_hedge: bool,
-    pub(super) head: Head<v1::ResponseHead>,
+    /// When the head arrived.
+    pub(super) at: Instant,
+    pub(super) head: ResponseHead,
     pub(super) recv: RecvHalf,
     /// Sending direction, for a response that switches protocols.
-    pub(super) send: Option<SendHalf>,
+    pub(super) send: Option<Box<SendHalf>>,
     /// Transfer of the request body, if it is still running.
     pub(super) remaining_body: Option<BodyTransfer>,
     pub(super) pick: Pick,
@@ -375,89 +487,15 @@ fn is_interim(head: &v1::ResponseHead) -> bool {
     head.error.is_empty() && (100..200).contains(&head.status) && head.status != 101
 }
 
-pub(super) type BodyTransfer = Pin<Box<dyn Future<Output = Result<(), SendBodyError>> + Send>>;
-
-/// A running attempt. If it is dropped, its endpoint is recorded as not having responded so far.
-struct PendingAttempt<'r> {
-    pick: Option<Pick>,
-    cluster: &'r Cluster,
-    started: Instant,
-    has_deadline: bool,
-    /// Whether any attempt of the request has received a response.
-    has_response: &'r AtomicBool,
-}
-
-impl<'r> PendingAttempt<'r> {
-    fn new(
-        pick: Pick,
-        cluster: &'r Cluster,
-        started: Instant,
-        deadline: Deadline,
-        has_response: &'r AtomicBool,
-    ) -> Self {
-        let has_deadline = deadline.at().is_some();
-        Self { pick: Some(pick), cluster, started, has_deadline, has_response }
-    }
-
-    const fn pick(&self) -> &Pick {
-        self.pick.as_ref().expect("it is taken at the end")
-    }
-
-    fn responded(mut self, now: Instant) -> Pick {
-        self.cluster.on_response(now - self.started, now);
-        self.has_response.store(true, Relaxed);
-        self.pick.take().expect("it is taken once")
-    }
-
-    /// Outcome to record if the attempt is abandoned now.
-    fn abandoned_outcome(&self) -> Outcome {
-        match self.has_deadline {
-            _ if self.has_response.load(Relaxed) => Outcome::LostHedge,
-            true => Outcome::TimedOut,
-            false => Outcome::Abandoned,
-        }
-    }
-
-    fn fail(mut self, failure: &Failure) {
-        let pick = self.pick.take().expect("it is taken once");
-        // The short timeout of one route must not open a circuit breaker for all callers.
-        let is_timeout = failure.code == ErrorCode::TryTimeout;
-        let outcome = if is_timeout { Outcome::TimedOut } else { pick.outcome_of(failure.code) };
-        pick.finish(outcome, Instant::now());
-    }
-}
-
-impl Drop for PendingAttempt<'_> {
-    fn drop(&mut self) {
-        let Some(pick) = self.pick.take() else { return };
-        self.cluster.on_attempt_timeout(self.started.elapsed());
-        pick.finish(self.abandoned_outcome(), Instant::now());
-    }
-}
+pub(super) type BodyTransfer = BoxFuture<'static, Result<(), SendBodyError>>;
 
 #[cfg(test)]
 mod tests {
-    use starling_balancing::Clusters;
-    use starling_proto::testing::endpoint;
-    use starling_proto::{ServiceName, Services};
-
     use super::*;
 
     #[test]
     fn slower_of_parallel_attempts_is_not_reported_as_timed_out() {
-        let now = Instant::now();
-        let orders: ServiceName = "orders".parse().unwrap();
-        let services = Services::from([(orders.clone(), [1, 2].map(|n| endpoint("orders", n)).into())]);
-        let clusters = Clusters::new(now).rebuild(&Arc::new(services), now);
-        let cluster = clusters.cluster(&orders).unwrap();
-        let has_response = AtomicBool::new(false);
-        let other_request = AtomicBool::new(false);
-        let deadline = Deadline::default_from(now);
-        let pick = || cluster.pick(&[], |_| false, &mut rand::rng(), now).unwrap();
-        let attempt = |has_response| PendingAttempt::new(pick(), cluster, now, deadline, has_response);
-        let [first, second, other] = [&has_response, &has_response, &other_request].map(attempt);
-        assert_eq!(first.abandoned_outcome(), Outcome::TimedOut);
-        drop(second.responded(now));
-        assert_eq!([first.abandoned_outcome(), other.abandoned_outcome()], [Outcome::LostHedge, Outcome::TimedOut]);
+        assert_eq!(abandoned_outcome(true, false), Outcome::TimedOut);
+        assert_eq!(abandoned_outcome(true, true), Outcome::LostHedge);
     }
 }

@@ -3,47 +3,45 @@
 //! each failure gets an error response of the mesh (decision 15).
 
 mod external;
+mod idle;
 mod writer;
 
+use std::future::poll_fn;
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::future::OptionFuture;
 use http::{Method, StatusCode, Version};
 use http_body::Body;
-use http_body_util::BodyExt;
-use starling_connection::drain::{DrainHold, DrainWatch};
+use http_body_util::{BodyExt, Collected};
+use starling_connection::drain::DrainHold;
 use starling_host::dial::OutgoingConnection;
 use starling_http::error_response::ErrorFormat;
 use starling_http::headers::WEBSOCKET;
-use starling_http::http1::{Head, is_protocol};
+use starling_http::http1::{Head, Payload, is_protocol};
 use starling_http::{Failure, RequestHead, Stream, Upgrade};
 use starling_proto::{ErrorCode, Known, Rejected};
 use tokio::io::AsyncWriteExt;
-use tokio::time::{Instant, Interval, MissedTickBehavior};
+use tokio::time::Instant;
 
 use self::external::{AfterExternal, ExternalRoute};
+use self::idle::IdleWatch;
+pub(super) use self::idle::first_request_timeout;
 use self::writer::{AfterResponse, ResponseOptions, SendError, Writer};
-use crate::MAX_REPLAY_BYTES;
 use crate::non_http_clients::NonHttpBehavior;
 use crate::outbound::detect::Undetected;
 use crate::outbound::detect::guard::Guard;
 use crate::outbound::http1_reader::{HeadError, Http1Body, Reader};
 use crate::outbound::request_body::RequestBody;
-use crate::outbound::response::{ClientResponse, InterimResponses, ProxyResponse};
+use crate::outbound::response::{ClientResponse, InterimResponse, InterimResponses, ProxyResponse};
 use crate::outbound::tcp::Tunnel;
 use crate::outbound::{Caller, Context, Destination, ListenerRoute, Stage, dispatch, http2, passthrough, response};
-use crate::state::ProxyState;
-
-/// Time that a stopping node waits for another request on an open connection. The next response announces the close; to
-/// close at once could lose a request that is on its way.
-const DRAIN_GRACE_PERIOD: Duration = Duration::from_millis(250);
-/// The same for an outdated address whose pods keep running. It ends before their nodes stop serving them.
-const OUTDATED_GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// Time that a stopping node waits for the first request of a new connection, since it was accepted. A client on a busy
-/// host may be slow to send it.
-const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+use crate::{MAX_REPLAY_BYTES, out_of_line};
 
 /// A client that has sent nothing for this time waits for the service to send first.
 const MIN_SILENT_CLIENT_WAIT: Duration = Duration::from_secs(3);
@@ -99,56 +97,13 @@ pub(super) async fn serve(
     route: ListenerRoute,
     caller: Caller,
 ) -> Stage {
-    // Delays the stop of the node until the first request, which is about to arrive. Later, an idle connection delays
-    // nothing.
-    let mut first_request_hold = Some(context.state.drain.hold());
-    let mut is_first = true;
     let connection = Connection::new(context, stream, buffered, route, caller);
-    let interim_responses = InterimResponses::new();
-    let period = connection.context.state.settings.load().limits.header_timeout;
-    let accepted_at = Instant::now();
-    let mut check_interval = tokio::time::interval_at(accepted_at + period, period);
-    let mut first_request_deadline = accepted_at + first_request_timeout(&connection.context.state);
-    // The interval is not polled while a request is served, however long that takes.
-    check_interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        connection.caller.activity.silent();
-        let head = connection.read_head(&mut check_interval, first_request_deadline, &mut first_request_hold).await;
-        connection.caller.activity.busy();
-        first_request_deadline = accepted_at;
-        if std::mem::take(&mut is_first) {
-            connection.watch_protocol(&head, accepted_at);
-        } else if matches!(head, Ok(Some(_))) {
-            connection.context.state.drain.on_reuse();
-        }
-        let drain_hold = first_request_hold.take().unwrap_or_else(|| connection.context.state.drain.hold());
-        let next = match head {
-            Ok(Some(head)) => connection.serve_request(head, &interim_responses, &drain_hold).await,
-            Ok(None) | Err(HeadError::Gone) => {
-                // Dropping a tunnel would reset it, and lose the rest of the last response.
-                if matches!(*connection.stream, Stream::Layered(_)) {
-                    connection.stream.shutdown_write();
-                }
-                NextStep::Gone
-            }
-            Err(HeadError::Http2) => NextStep::Switch(Switch::Http2),
-            Err(HeadError::Rejected(why)) => connection.reject(why, &drain_hold).await,
-        };
-        drop(drain_hold);
-
-        match next {
-            NextStep::Request => {}
-            NextStep::Close => {
-                connection.close().await;
-                return Stage::END;
-            }
-            NextStep::Gone => {
-                connection.reader.cancel_body();
-                return Stage::END;
-            }
-            NextStep::Switch(switch) => return connection.switch(switch),
-        }
+    match connection.serve_requests().await {
+        NextStep::Request | NextStep::Gone => connection.reader.cancel_body(),
+        NextStep::Close => out_of_line(|| connection.close()).await,
+        NextStep::Switch(switch) => return connection.switch(switch),
     }
+    Stage::END
 }
 
 impl Connection {
@@ -158,60 +113,69 @@ impl Connection {
         Self { context, caller, route, stream, reader }
     }
 
-    /// Reads the next request head; `None` if there is none. A timer for each head would cost more than all other work
-    /// on it. Timeouts are checked at an interval instead, so that they take effect after one to two times their value.
-    async fn read_head(
-        &self,
-        check_interval: &mut Interval,
-        first_request_deadline: Instant,
-        first_request_hold: &mut Option<DrainHold>,
-    ) -> Result<Option<Head>, HeadError> {
-        let mut drain = self.context.state.drain.clone();
-        let limits = &self.context.state.settings.load_full().limits;
-        let (mut idle, mut slow, mut was_idle) = (Duration::ZERO, false, false);
+    /// Returns the first step that is no further request.
+    async fn serve_requests(&self) -> NextStep {
+        let state = &*self.context.state;
+        let idle = IdleWatch::new(state, &self.route, &self.reader);
+        let mut idle_end = idle.end();
+
         loop {
-            tokio::select! {
-                biased;
-                head = self.reader.head(limits) => return head.map(Some),
-                () = wait_for_drain(&mut drain, first_request_deadline, first_request_hold),
-                    if !self.reader.has_partial_head() =>
-                {
-                    if !self.reader.has_partial_head() {
-                        return Ok(None);
+            self.caller.activity.silent();
+            let head = poll_fn(|cx| match self.reader.poll_head(cx, &state.settings.load().limits) {
+                Poll::Ready(head) => Poll::Ready(head),
+                Poll::Pending => idle_end.poll_next_unpin(cx).map(|end| match end {
+                    Some(Err(why)) => Err(HeadError::Rejected(why)),
+                    Some(Ok(())) | None => Err(HeadError::Gone),
+                }),
+            })
+            .await;
+            self.caller.activity.busy();
+
+            let (is_first, drain_hold) = idle.on_head();
+            let next = match head {
+                Ok(head) => {
+                    if !is_first {
+                        state.drain.on_reuse();
                     }
+                    self.serve_request(head, &drain_hold).await
                 }
-                () = wait_for_outdated_address(&self.context.state, &self.route), if self.route.called_address().is_some() => {
-                    if !self.reader.has_partial_head() {
-                        return Ok(None);
+                Err(error) => {
+                    if is_first {
+                        self.watch_protocol(&error, idle.accepted_at);
                     }
+                    out_of_line(|| self.on_no_head(error, &drain_hold)).await
                 }
-                _ = check_interval.tick() => {
-                    if self.reader.has_partial_head() {
-                        if std::mem::replace(&mut slow, true) {
-                            return Err(HeadError::Rejected(Rejected::SlowHead));
-                        }
-                    } else if std::mem::replace(&mut was_idle, true) {
-                        idle += check_interval.period();
-                        if idle > limits.idle_timeout {
-                            return Ok(None);
-                        }
-                    }
-                }
+            };
+            if !matches!(next, NextStep::Request) {
+                return next;
             }
         }
     }
 
+    async fn on_no_head(&self, error: HeadError, drain_hold: &DrainHold) -> NextStep {
+        match error {
+            HeadError::Gone => {
+                // Dropping a tunnel would reset it, and lose the rest of the last response.
+                if matches!(*self.stream, Stream::Layered(_)) {
+                    self.stream.shutdown_write();
+                }
+                NextStep::Gone
+            }
+            HeadError::Http2 => NextStep::Switch(Switch::Http2),
+            HeadError::Rejected(why) => self.reject(why, drain_hold).await,
+        }
+    }
+
     /// Detects clients that do not use HTTP, by what they send instead of the first request.
-    fn watch_protocol(&self, head: &Result<Option<Head>, HeadError>, accepted_at: Instant) {
+    #[cold]
+    fn watch_protocol(&self, error: &HeadError, accepted_at: Instant) {
         let ListenerRoute::Service { destination: Destination { service, .. }, .. } = &self.route else { return };
         let state = &self.context.state;
-        match head {
-            Err(HeadError::Rejected(Rejected::BadHead)) => {
+        match error {
+            HeadError::Rejected(Rejected::BadHead) => {
                 state.non_http_clients.on_client(service, NonHttpBehavior::SentOtherProtocol);
             }
-            Ok(None) | Err(HeadError::Gone)
-                if accepted_at.elapsed() >= MIN_SILENT_CLIENT_WAIT && !self.reader.has_partial_head() =>
-            {
+            HeadError::Gone if accepted_at.elapsed() >= MIN_SILENT_CLIENT_WAIT && !self.reader.has_partial_head() => {
                 // If the service receives requests, this may be a spare connection of an HTTP client.
                 let is_used = state
                     .discovery
@@ -227,88 +191,91 @@ impl Connection {
         }
     }
 
-    async fn serve_request(
-        &self,
-        head: Head,
-        interim_responses: &InterimResponses,
-        drain_hold: &DrainHold,
-    ) -> NextStep {
-        let mut request = head.request;
+    /// Sends a request on its way, waits for the response, and writes that.
+    async fn serve_request(&self, Head { mut request, payload }: Head, drain_hold: &DrainHold) -> NextStep {
         let is_closing = drain_hold.is_draining() || self.route.is_removed();
         // What follows a refused CONNECT may be data for its tunnel, which must not pass for a request (RFC 9931).
         let is_connect = request.method == Method::CONNECT;
-        let response_options = ResponseOptions {
+        let mut options = ResponseOptions {
             is_head: request.method == Method::HEAD,
             version: request.version,
             keeps_alive: !request.is_last && !is_closing && !is_connect,
         };
+
         let state = &self.context.state;
-        let route = if matches!(self.route, ListenerRoute::Proxy) {
-            Box::pin(external::route(&self.context, &self.caller, &mut request)).await
-        } else {
-            ExternalRoute::Mesh
-        };
-        let mut body = self.reader.body(state.settings.load().limits.body_timeout, &state.telemetry);
-        match route {
-            ExternalRoute::Mesh => {}
-            ExternalRoute::External(dialed) => {
-                return Box::pin(self.forward_external(&mut request, body, dialed, response_options)).await;
-            }
-            ExternalRoute::Failed(failure) => return self.fail(&failure, response_options).await,
-        }
+        let timeout = || state.settings.load().limits.body_timeout;
+        let mut body = if payload == Payload::Done { None } else { self.reader.body(timeout(), &state.telemetry) };
         let expects_continue = body.is_some() && request.headers.contains(Known::Expect);
-        let requested_protocol = self.requested_protocol(&request, body.as_ref());
-        if let Some(protocol) = &requested_protocol {
-            let collected = match body.take() {
-                Some(body) => match Box::pin(body.collect()).await {
-                    Ok(body) => body.to_bytes(),
-                    Err(error) => {
-                        let failure = Failure::new(error.code(), error.to_string());
-                        return self.fail(&failure, response_options).await;
-                    }
-                },
-                None => Bytes::new(),
-            };
-            request.upgrade = Some(Box::new(Upgrade { protocol: protocol.clone(), body: collected }));
+
+        if matches!(self.route, ListenerRoute::Proxy) || request.headers.contains(Known::Upgrade) {
+            let prepared = out_of_line(|| self.prepare(&mut request, &mut body, options)).await;
+            if let Break(next) = prepared {
+                return next;
+            }
         }
+
         let body = body.map_or(RequestBody::None, RequestBody::Http1);
-        let disabled = InterimResponses::disabled();
-        let interim_responses =
-            if response_options.version == Version::HTTP_11 { interim_responses } else { &disabled };
-        let Some((response, got_continue)) = self.wait_for_response(request, body, interim_responses).await else {
+        let Some((response, got_continue)) = self.wait_for_response(&mut request, body).await else {
             return NextStep::Gone;
         };
-        match response {
-            ProxyResponse::Complete(response) => {
-                // The body is not forwarded. The client may never send or complete it, and what follows would be read
-                // as a part of it (RFC 9110, section 10.1.1).
-                let may_withhold_body = expects_continue && !got_continue && self.reader.body_bytes_read() == 0;
-                let may_discard_body = may_withhold_body || response.head.status.as_u16() >= 400;
-                let forwards_body = !may_discard_body || self.reader.is_body_complete();
-                let response_options =
-                    ResponseOptions { keeps_alive: response_options.keeps_alive && forwards_body, ..response_options };
-                self.send_response(response, response_options, forwards_body, drain_hold).await
-            }
-            ProxyResponse::Tunnel(head, tunnel) => {
-                let protocol = requested_protocol.unwrap_or_default();
-                match self.writer().send_switch(&head, &protocol).await {
-                    Ok(()) => NextStep::Switch(Switch::Tunnel(tunnel)),
-                    Err(_) => NextStep::Gone,
+        let ProxyResponse::Complete(response) = response else {
+            return out_of_line(|| self.switch_or_reset(response, request)).await;
+        };
+        // A response may last for hours.
+        drop(request);
+
+        // The body is not forwarded. The client may never send or complete it, and what follows would be read as a part of it
+        // (RFC 9110, section 10.1.1).
+        let may_withhold_body = expects_continue && !got_continue && self.reader.body_bytes_read() == 0;
+        let may_discard_body = may_withhold_body || response.head.status.as_u16() >= 400;
+        let forwards_body = !may_discard_body || self.reader.is_body_complete();
+        options.keeps_alive &= forwards_body;
+        self.send_response(response, options, forwards_body, drain_hold).await
+    }
+
+    /// Serves a request to the HTTP proxy for a host outside the mesh. Reads the body of a request that upgrades its connection.
+    async fn prepare(
+        &self,
+        request: &mut RequestHead,
+        body: &mut Option<Http1Body>,
+        options: ResponseOptions,
+    ) -> ControlFlow<NextStep> {
+        if matches!(self.route, ListenerRoute::Proxy) {
+            match external::route(&self.context, &self.caller, request).await {
+                ExternalRoute::Mesh => {}
+                ExternalRoute::External(dialed) => {
+                    return Break(Box::pin(self.forward_external(request, body.take(), dialed, options)).await);
                 }
-            }
-            ProxyResponse::Connected(to, protocol) => {
-                let tunnel = Undetected::local(Arc::clone(&self.context), self.caller.clone(), to, protocol);
-                let tunnel = Box::new(tunnel);
-                match self.writer().send_raw(Bytes::from_static(ESTABLISHED)).await {
-                    Ok(()) => NextStep::Switch(Switch::Connected(tunnel)),
-                    Err(_) => NextStep::Gone,
-                }
-            }
-            ProxyResponse::Reset => {
-                self.stream.abort();
-                NextStep::Gone
+                ExternalRoute::Failed(failure) => return Break(self.fail(&failure, options).await),
             }
         }
+
+        let Some(protocol) = self.requested_protocol(request, body.as_ref()) else { return Continue(()) };
+        let body = match OptionFuture::from(body.take().map(BodyExt::collect)).await.transpose() {
+            Ok(collected) => collected.map_or_else(Bytes::new, Collected::to_bytes),
+            Err(error) => return Break(self.fail(&Failure::new(error.code(), error.to_string()), options).await),
+        };
+        request.upgrade = Some(Box::new(Upgrade { protocol, body }));
+        Continue(())
+    }
+
+    /// Carries out a response after which no HTTP/1 follows.
+    async fn switch_or_reset(&self, response: ProxyResponse, request: RequestHead) -> NextStep {
+        let (sent, switch) = match response {
+            ProxyResponse::Tunnel(head, tunnel) => {
+                let protocol = request.upgrade.map(|upgrade| upgrade.protocol).unwrap_or_default();
+                (self.writer().send_switch(&head, &protocol).await, Switch::Tunnel(tunnel))
+            }
+            ProxyResponse::Connected(to, protocol) => {
+                let tunnel = Box::new(Undetected::local(Arc::clone(&self.context), self.caller.clone(), to, protocol));
+                (self.writer().send_raw(Bytes::from_static(ESTABLISHED)).await, Switch::Connected(tunnel))
+            }
+            ProxyResponse::Reset | ProxyResponse::Complete(_) => {
+                self.stream.abort();
+                return NextStep::Gone;
+            }
+        };
+        if sent.is_ok() { NextStep::Switch(switch) } else { NextStep::Gone }
     }
 
     /// The protocol that a request upgrades to. Its body, if it has one, must be short: all of it precedes the other
@@ -332,34 +299,38 @@ impl Connection {
 
     /// Waits for the response, and forwards interim responses. Also returns whether 100 (Continue) was among them.
     /// `None` if the client disconnected.
-    async fn wait_for_response(
-        &self,
-        mut request: RequestHead,
-        body: RequestBody,
-        interim_responses: &InterimResponses,
-    ) -> Option<(ProxyResponse, bool)> {
-        let mut got_continue = false;
+    async fn wait_for_response(&self, request: &mut RequestHead, body: RequestBody) -> Option<(ProxyResponse, bool)> {
+        let interim_responses = InterimResponses::new(request.version == Version::HTTP_11);
+        // Boxed, so that an idle connection does not hold its memory.
         let mut pending_response = crate::pin_in_place(|| {
-            dispatch::dispatch(&self.context, &self.caller, &self.route, &mut request, body, interim_responses)
+            dispatch::dispatch(&self.context, &self.caller, &self.route, request, body, &interim_responses)
         });
-        // Drops late interim responses to the previous request.
-        drop(interim_responses.take());
+        let mut client_closed = pin!(self.reader.client_closed());
+
+        let mut got_continue = false;
         loop {
-            let response = tokio::select! {
-                biased;
-                response = &mut pending_response => Some(response),
-                () = interim_responses.arrived() => None,
-                () = self.reader.client_closed() => return None,
-            };
+            let response = poll_fn(|cx| match interim_responses.poll_with(pending_response.as_mut(), cx) {
+                Poll::Ready(response) => Poll::Ready(Some(response)),
+                Poll::Pending => client_closed.as_mut().poll(cx).map(|()| None),
+            })
+            .await?;
+
             // Interim responses must precede the response.
-            for interim in interim_responses.take() {
-                got_continue |= interim.status == StatusCode::CONTINUE;
-                self.writer().send_interim(&interim).await.ok()?;
+            if interim_responses.has_any() {
+                got_continue |= out_of_line(|| self.send_interim(interim_responses.take())).await?;
             }
             if let Some(response) = response {
                 return Some((response, got_continue));
             }
         }
+    }
+
+    /// Returns whether 100 (Continue) is among them; `None` if the client has disconnected.
+    async fn send_interim(&self, responses: Vec<InterimResponse>) -> Option<bool> {
+        for interim in &responses {
+            self.writer().send_interim(interim).await.ok()?;
+        }
+        Some(responses.iter().any(|interim| interim.status == StatusCode::CONTINUE))
     }
 
     /// Sends the response. If it precedes the end of the request body, the rest is still forwarded to the service if
@@ -371,8 +342,15 @@ impl Connection {
         forwards_body: bool,
         drain_hold: &DrainHold,
     ) -> NextStep {
-        let timeout = self.context.state.settings.load().limits.body_timeout;
         match self.writer().send(response, response_options, &self.reader, drain_hold).await {
+            Ok(AfterResponse::Request) if self.reader.is_body_complete() => NextStep::Request,
+            sent => out_of_line(|| self.after_response(sent, forwards_body)).await,
+        }
+    }
+
+    async fn after_response(&self, sent: Result<AfterResponse, SendError>, forwards_body: bool) -> NextStep {
+        let timeout = self.context.state.settings.load().limits.body_timeout;
+        match sent {
             Ok(AfterResponse::Request) if self.reader.finish_body(timeout).await => NextStep::Request,
             Ok(after) => {
                 if forwards_body {
@@ -465,7 +443,7 @@ impl Connection {
     }
 
     fn writer(&self) -> Writer<'_> {
-        Writer::new(&self.stream, self.context.send_timeout())
+        Writer::new(&self.stream, &self.context)
     }
 
     /// Responds to an invalid request, and closes the connection.
@@ -529,35 +507,6 @@ impl Connection {
             }
         }
     }
-}
-
-/// Time for which a new connection without a request delays the stop of the node.
-pub(super) fn first_request_timeout(state: &ProxyState) -> Duration {
-    FIRST_REQUEST_TIMEOUT.min(state.settings.load().defaults.drain_timeout / 2)
-}
-
-/// Waits until the node stops, and then for the first request or for one that is on its way.
-async fn wait_for_drain(
-    drain: &mut DrainWatch,
-    first_request_deadline: Instant,
-    first_request_hold: &mut Option<DrainHold>,
-) {
-    if first_request_hold.is_some() {
-        drain.started().await;
-        tokio::time::sleep_until(first_request_deadline).await;
-        *first_request_hold = None;
-    }
-    drain.closing().await;
-    tokio::time::sleep(DRAIN_GRACE_PERIOD).await;
-}
-
-/// Returns when an idle connection to an address is to be closed. A busy one gets `Connection: close` before.
-async fn wait_for_outdated_address(state: &ProxyState, route: &ListenerRoute) {
-    Box::pin(route.removed()).await;
-
-    let pod = route.called_address().and_then(|address| state.discovery.pods.find(address.pod.as_ref()?.info.ip));
-    let is_terminating = pod.is_some_and(|known| known.pod.info.is_terminating);
-    tokio::time::sleep(if is_terminating { DRAIN_GRACE_PERIOD } else { OUTDATED_GRACE_PERIOD }).await;
 }
 
 /// Chooses one of the protocols that `Upgrade` lists, since the hop carries only one: `WebSocket`, or else the client's

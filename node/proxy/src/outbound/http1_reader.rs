@@ -20,8 +20,8 @@ use starling_telemetry::Telemetry;
 use tokio::sync::Notify;
 use tokio::time::Sleep;
 
-use crate::attest;
 use crate::outbound::request_body::RequestBodyError;
+use crate::{attest, out_of_line};
 
 /// Maximum size of pipelined requests that are read ahead while a request is served, in bytes.
 const MAX_READ_AHEAD: usize = 64 * 1024;
@@ -121,34 +121,33 @@ impl Reader {
         self.0.state.lock()
     }
 
-    /// Reads the next head. Cancel safe.
+    /// Reads the next head.
     ///
     /// # Errors
     /// If there is none.
-    pub(super) async fn head(&self, limits: &Limits) -> Result<Head, HeadError> {
-        poll_fn(|cx| {
-            let state = &mut *self.lock();
-            loop {
-                if state.is_first && state.begins_http2() {
-                    if state.read.len() >= HTTP2_PREFACE.len() {
-                        return Poll::Ready(Err(HeadError::Http2));
-                    }
-                } else if let Some(head) = state.scan.take(&mut state.read, limits).map_err(HeadError::Rejected)? {
-                    state.is_first = false;
-                    state.payload = head.payload;
-                    state.is_last = head.request.is_last;
-                    (state.body_use, state.bytes_read) = (BodyUse::Active, 0);
-                    return Poll::Ready(Ok(head));
+    pub(super) fn poll_head(&self, cx: &mut Context<'_>, limits: &Limits) -> Poll<Result<Head, HeadError>> {
+        let state = &mut *self.lock();
+        loop {
+            if state.is_first && state.begins_http2() {
+                if state.read.len() >= HTTP2_PREFACE.len() {
+                    return Poll::Ready(Err(HeadError::Http2));
                 }
-                if state.is_first && is_other_protocol(&state.read) {
-                    return Poll::Ready(Err(HeadError::Rejected(Rejected::BadHead)));
-                }
-                if state.has_ended || ready!(self.poll_more(state, cx)).map_err(|_| HeadError::Gone)? == 0 {
-                    return Poll::Ready(Err(HeadError::Gone));
-                }
+            } else if !state.read.is_empty()
+                && let Some(head) = state.scan.take(&mut state.read, limits).map_err(HeadError::Rejected)?
+            {
+                state.is_first = false;
+                state.payload = head.payload;
+                state.is_last = head.request.is_last;
+                (state.body_use, state.bytes_read) = (BodyUse::Active, 0);
+                return Poll::Ready(Ok(head));
             }
-        })
-        .await
+            if state.is_first && is_other_protocol(&state.read) {
+                return Poll::Ready(Err(HeadError::Rejected(Rejected::BadHead)));
+            }
+            if state.has_ended || ready!(self.poll_more(state, cx)).map_err(|_| HeadError::Gone)? == 0 {
+                return Poll::Ready(Err(HeadError::Gone));
+            }
+        }
     }
 
     pub(super) fn has_partial_head(&self) -> bool {
@@ -214,6 +213,20 @@ impl Reader {
 
     /// Waits until the client has disconnected. A half-closed connection is still open, and is kept alive.
     pub(super) async fn client_closed(&self) {
+        poll_fn(|cx| self.poll_activity(cx)).await;
+        out_of_line(|| self.watch_client()).await;
+    }
+
+    /// Pending while a client that has sent its whole request only waits, as most do.
+    fn poll_activity(&self, cx: &mut Context<'_>) -> Poll<()> {
+        let state = self.lock();
+        match &*self.0.stream {
+            Stream::Plain(stream) if state.is_released() && !state.has_ended => stream.poll_read_ready(cx).map(drop),
+            _ => Poll::Ready(()),
+        }
+    }
+
+    async fn watch_client(&self) {
         tokio::select! {
             biased;
             () = self.wait_for_disconnect() => {}

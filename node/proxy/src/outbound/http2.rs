@@ -305,7 +305,7 @@ async fn serve_request(
         (RequestBody::Http2(Http2Body::new(recv)), None)
     };
     let request_headers = protocol.map(|protocol| to_http1_upgrade(&mut head, protocol.as_str())).unwrap_or_default();
-    let interim_responses = InterimResponses::new();
+    let interim_responses = InterimResponses::new(true);
     let response = wait_for_response(shared, head, body, &interim_responses, &mut respond, &mut turn).await?;
     if !matches!(response, ProxyResponse::Complete(_)) {
         // A tunnel may stay open for days.
@@ -430,14 +430,15 @@ async fn wait_for_response(
     loop {
         let response = tokio::select! {
             biased;
-            response = &mut pending_response => Some(response),
-            () = interim_responses.arrived() => None,
+            response = poll_fn(|cx| interim_responses.poll_with(pending_response.as_mut(), cx)) => response,
             _ = poll_fn(|cx| respond.poll_reset(cx)) => return Err(StreamReset::BeforeResponse),
             never = turn.wait_for_service() => match never {},
         };
-        for interim in interim_responses.take() {
-            // Interim responses are optional, so errors are ignored.
-            let _ = respond.send_informational(new_head(interim.status, &interim.headers, None));
+        if interim_responses.has_any() {
+            for interim in interim_responses.take() {
+                // Interim responses are optional, so errors are ignored.
+                let _ = respond.send_informational(new_head(interim.status, &interim.headers, None));
+            }
         }
         if let Some(response) = response {
             return Ok(response);

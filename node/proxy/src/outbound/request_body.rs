@@ -501,7 +501,8 @@ pub(super) enum SendBodyError {
 /// `None` is the end of the body.
 type Next = Option<Result<Piece, CallerError>>;
 
-/// The body of one attempt, read from its beginning.
+/// The body of one attempt, read from its beginning. The default is empty.
+#[derive(Default)]
 pub(super) struct OutgoingBody {
     /// `None`: there is no body.
     request_body: Option<ReplayBody<RequestBody>>,
@@ -512,8 +513,8 @@ pub(super) struct OutgoingBody {
 }
 
 impl OutgoingBody {
-    pub(super) fn new(request_body: Option<ReplayBody<RequestBody>>) -> Self {
-        Self { request_body, cursor: Cursor::default(), ready: None, sent: 0 }
+    pub(super) fn new(request_body: ReplayBody<RequestBody>) -> Self {
+        Self { request_body: Some(request_body), ..Self::default() }
     }
 
     /// The first piece, if it is available, and whether it is the whole body: it can be sent together with the head.

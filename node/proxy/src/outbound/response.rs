@@ -2,7 +2,8 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
@@ -21,7 +22,6 @@ use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
 use starling_proto::{HeaderList, Known, Protocol};
 use starling_telemetry::RequestObserver;
-use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep};
 
 use super::Destination;
@@ -103,6 +103,7 @@ impl From<Response<Bytes>> for ClientResponse {
 }
 
 /// An error response of the mesh, recorded by `observer`.
+#[cold]
 pub(super) fn recorded_error(
     mut observer: RequestObserver,
     to: &Destination,
@@ -113,6 +114,7 @@ pub(super) fn recorded_error(
     error_response(failure, &to.service.to_string(), error_format)
 }
 
+#[cold]
 pub(super) fn error_response(failure: &Failure, service: &str, error_format: ErrorFormat) -> ClientResponse {
     error_response::to_response(failure, service, error_format).into()
 }
@@ -249,53 +251,52 @@ pub(super) struct InterimResponse {
     pub(super) headers: HeaderList,
 }
 
-/// Queue of interim responses to the requests of one connection or stream.
-#[derive(Debug, Clone)]
-pub(super) struct InterimResponses(Option<Arc<Queue>>);
-
+/// Queue of interim responses to the requests of one connection or stream. The task that waits for the response also fills it.
 #[derive(Debug, Default)]
-struct Queue {
+pub(super) struct InterimResponses {
+    is_enabled: bool,
+    has_any: AtomicBool,
     waiting: Mutex<Vec<InterimResponse>>,
-    arrived: Notify,
 }
 
 impl InterimResponses {
-    pub(super) fn new() -> Self {
-        Self(Some(Arc::default()))
-    }
-
-    /// For HTTP/1.0 clients, which do not support interim responses.
-    pub(super) const fn disabled() -> Self {
-        Self(None)
+    /// HTTP/1.0 clients and mirrors take none.
+    pub(super) fn new(is_enabled: bool) -> Self {
+        Self { is_enabled, ..Self::default() }
     }
 
     pub(super) const fn is_enabled(&self) -> bool {
-        self.0.is_some()
+        self.is_enabled
     }
 
     /// Queues the interim response with this head.
     pub(super) fn send(&self, mut head: Head<v1::ResponseHead>) {
         let status = u16::try_from(head.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
-        if let (Some(queue), Some(status), None) = (&self.0, status, head.invalid_header) {
+        let mut waiting = self.waiting.lock();
+        if let (Some(status), None) = (status, head.invalid_header)
+            && self.is_enabled
+            && waiting.len() < MAX_QUEUED_INTERIM
+        {
             headers::remove_framing(head.status, &mut head.headers);
-
-            let mut waiting = queue.waiting.lock();
-            if waiting.len() < MAX_QUEUED_INTERIM {
-                waiting.push(InterimResponse { status, headers: head.headers });
-                queue.arrived.notify_one();
-            }
+            waiting.push(InterimResponse { status, headers: head.headers });
+            self.has_any.store(true, Relaxed);
         }
     }
 
-    /// Waits until a response is queued.
-    pub(super) async fn arrived(&self) {
-        match &self.0 {
-            Some(queue) => queue.arrived.notified().await,
-            None => std::future::pending().await,
+    /// Polls the future that fills the queue. Ready with `None` if there are only interim responses so far.
+    pub(super) fn poll_with<F: Future>(&self, response: Pin<&mut F>, cx: &mut Context<'_>) -> Poll<Option<F::Output>> {
+        match response.poll(cx) {
+            Poll::Pending if self.has_any() => Poll::Ready(None),
+            polled => polled.map(Some),
         }
+    }
+
+    pub(super) fn has_any(&self) -> bool {
+        self.has_any.load(Relaxed)
     }
 
     pub(super) fn take(&self) -> Vec<InterimResponse> {
-        self.0.as_ref().map_or_else(Vec::new, |queue| std::mem::take(&mut *queue.waiting.lock()))
+        self.has_any.store(false, Relaxed);
+        std::mem::take(&mut *self.waiting.lock())
     }
 }

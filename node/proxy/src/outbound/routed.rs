@@ -27,6 +27,7 @@ pub(super) use self::outage::wait_out_outage;
 use self::own_response::OwnResponse;
 pub(super) use self::parent_policy::deny;
 use self::user_key::UserKey;
+use crate::out_of_line;
 use crate::outbound::call::{Call, Forwarded, Target, replayable};
 use crate::outbound::pods::headless::HeadlessCall;
 use crate::outbound::request_body::RequestBody;
@@ -405,7 +406,7 @@ impl<'r> RoutedRequest<'r> {
         loop {
             let choice = match chosen {
                 Ok(choice) if !choice.is_last_resort => choice,
-                _ => match Box::pin(self.wait_for_backend(chosen, head, failed)).await {
+                _ => match out_of_line(|| self.wait_for_backend(chosen, head, failed)).await {
                     Ok(choice) => choice,
                     Err(failure) => {
                         observer
@@ -427,7 +428,7 @@ impl<'r> RoutedRequest<'r> {
             let mut changed = self.with_version(backend, head);
             if !backend.filters.is_empty() {
                 let changed = changed.get_or_insert_with(|| Box::new(head.clone()));
-                if let Break(end) = Box::pin(self.apply(&backend.filters, changed, unread.as_mut())).await {
+                if let Break(end) = out_of_line(|| self.apply(&backend.filters, changed, unread.as_mut())).await {
                     let mut response = end.respond(call, observer);
                     modify_response(&backend.filters, &mut response);
                     return response;

@@ -36,6 +36,21 @@ pub(super) fn check_egress(
     Ok(context.state.pod_filter.check_outbound(caller.netns.as_deref(), connection.peer(), endpoint, to.port)?)
 }
 
+/// The connection for the next stream to an endpoint, if [`connect`] and [`stream_connection`] would return its usual one at once.
+pub(super) fn ready_connection(
+    context: &Context,
+    endpoint: &Endpoint,
+    is_bulk: bool,
+    now: Instant,
+) -> Option<Connection> {
+    let connection = context.pool.ready_connection(&endpoint.spiffe, endpoint.address, now)?.ok()?;
+    (connection.peer().may_run(&endpoint.key.service) && !needs_extra(&connection, is_bulk)).then_some(connection)
+}
+
+fn needs_extra(primary: &Connection, is_bulk: bool) -> bool {
+    is_bulk || (primary.protocol() != TransportProtocol::Quic && primary.is_long_path())
+}
+
 /// Returns the connection to the node of `endpoint`, and opens one if there is none. The certificate of the node must
 /// name the service.
 pub(super) async fn connect(
@@ -106,7 +121,7 @@ pub(super) async fn stream_connection(
     endpoint: &Endpoint,
     is_bulk: bool,
 ) -> Connection {
-    if !is_bulk && (primary.protocol() == TransportProtocol::Quic || !primary.is_long_path()) {
+    if !needs_extra(primary, is_bulk) {
         return primary.clone();
     }
 

@@ -6,8 +6,6 @@ use std::time::{Duration, Instant};
 use starling_balancing::Deadline;
 use starling_telemetry::InheritedDeadline;
 
-use crate::outbound::select;
-
 /// Time limits of a request.
 pub(super) struct TimeLimits {
     /// Time limit, unless the client declares one.
@@ -40,16 +38,8 @@ impl TimeLimits {
         self.sent_at.get().map_or(self.deadline, |sent_at| self.deadline.for_response(self.timeout, *sent_at))
     }
 
-    /// Waits until the deadline has passed, and follows its change at the end of the parent request.
-    pub(super) async fn expired(&self) {
-        if let Some(inherited) = &self.inherited {
-            tokio::select! {
-                biased;
-                () = inherited.parent_ended() => {}
-                () = select::sleep_until(self.deadline().at()) => return,
-            }
-        }
-
-        select::sleep_until(self.deadline().at()).await;
+    /// The inherited deadline, while the end of its request can still change [`Self::deadline`].
+    pub(super) fn running_parent(&self) -> Option<&InheritedDeadline> {
+        self.inherited.as_ref().filter(|inherited| !inherited.has_parent_ended())
     }
 }

@@ -73,8 +73,7 @@ impl Http1Pool {
                 Err((_, error)) => return Err(failed(error)),
             }
         }
-        // Boxed: this is rare, and would enlarge the future of every request.
-        let connection = Box::pin(LocalConnection::open(application, resolver)).await?;
+        let connection = crate::out_of_line(|| LocalConnection::open(application, resolver)).await?;
         Exchange::begin(connection, request, expected).map_err(|(_, error)| failed(error))
     }
 

@@ -2,12 +2,11 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
-use std::io;
+use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 
-use crate::relay::SendTimeout;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::FutureExt;
 use http::{StatusCode, Version};
 use http_body::{Body, Frame};
@@ -20,6 +19,8 @@ use starling_http::{Stream, WriteQueue};
 use starling_proto::{HeaderList, Known};
 use tokio::time::Instant;
 
+use crate::out_of_line;
+use crate::outbound;
 use crate::outbound::http1_reader::Reader;
 use crate::outbound::response::{ClientHead, ClientResponse, InterimResponse, ResponseBody};
 
@@ -81,16 +82,15 @@ enum BodyFraming {
 /// A piece of a body; `None` is its end.
 type Next = Option<Result<Frame<Bytes>, HopBodyError>>;
 
-#[derive(Debug)]
 pub(super) struct Writer<'s> {
     pub(super) stream: &'s Stream,
-    send_timeout: SendTimeout<'s>,
+    context: &'s outbound::Context,
     queue: WriteQueue,
 }
 
 impl<'s> Writer<'s> {
-    pub(super) fn new(stream: &'s Stream, send_timeout: SendTimeout<'s>) -> Self {
-        Self { stream, send_timeout, queue: WriteQueue::default() }
+    pub(super) fn new(stream: &'s Stream, context: &'s outbound::Context) -> Self {
+        Self { stream, context, queue: WriteQueue::default() }
     }
 
     pub(super) async fn send_raw(&mut self, bytes: Bytes) -> io::Result<()> {
@@ -101,7 +101,7 @@ impl<'s> Writer<'s> {
     pub(super) async fn send_interim(&mut self, interim: &InterimResponse) -> io::Result<()> {
         let mut head = status_line(interim.status, None);
         put_headers(&mut head, &interim.headers);
-        head.put_slice(CRLF);
+        head.extend_from_slice(CRLF);
         self.queue.push(head.freeze());
         self.flush().await
     }
@@ -114,7 +114,7 @@ impl<'s> Writer<'s> {
             put_header(&mut head, b"connection", b"upgrade");
             put_header(&mut head, b"upgrade", protocol);
         }
-        head.put_slice(CRLF);
+        head.extend_from_slice(CRLF);
         self.queue.push(head.freeze());
         self.flush().await
     }
@@ -135,28 +135,55 @@ impl<'s> Writer<'s> {
         };
         let mut head = encode_head(&response, framing, response_options.version, keeps_alive);
         let mut body = response.into_body();
-        if framing == BodyFraming::None {
+
+        // Available body data is sent together with the head.
+        let mut next = if framing == BodyFraming::None { None } else { poll_ready_frame(Pin::new(&mut body)) };
+        let is_whole = match &mut next {
+            // Short data goes into the same piece, since one piece is cheaper to write than two.
+            Some(Some(Ok(frame))) if framing == BodyFraming::Length => {
+                let data = frame.data_mut().filter(|data| data.len() <= MAX_COPIED_BODY);
+                data.map(|data| head.extend_from_slice(&std::mem::take(data))).is_some() && body.is_end_stream()
+            }
+            Some(None) => framing == BodyFraming::Length,
+            _ => framing == BodyFraming::None,
+        };
+
+        if !is_whole {
             self.queue.push(head.freeze());
-            self.flush().await?;
-            return Ok(after);
+            out_of_line(|| self.send_body(Pin::new(&mut body), next, framing, reader, drain_hold)).await?;
+        } else if !self.write_at_once(&mut head)? {
+            self.queue.push(head.freeze());
+            out_of_line(|| self.flush_until(body.deadline().filter(|_| framing != BodyFraming::None))).await?;
         }
+        Ok(after)
+    }
+
+    /// Returns whether the socket has taken all of it, as it usually does. Otherwise `bytes` keeps the rest.
+    fn write_at_once(&self, bytes: &mut BytesMut) -> io::Result<bool> {
+        if self.stream.plain().is_some()
+            && let Poll::Ready(written) =
+                self.stream.poll_write(&mut Context::from_waker(Waker::noop()), &[IoSlice::new(bytes)])
+        {
+            bytes.advance(written?);
+        }
+        Ok(bytes.is_empty())
+    }
+
+    /// Sends the queued head, and the body from the piece `next` on.
+    async fn send_body(
+        &mut self,
+        mut body: Pin<&mut ResponseBody>,
+        mut next: Option<Next>,
+        framing: BodyFraming,
+        reader: &Reader,
+        drain_hold: &DrainHold,
+    ) -> Result<(), SendError> {
         if framing == BodyFraming::UntilClose {
             self.stream.set_incomplete(true);
         }
-
         let _streaming = (framing != BodyFraming::Length).then(|| drain_hold.streaming());
         let deadline = body.deadline();
-        let mut body = Pin::new(&mut body);
-        // Available body data is sent together with the head.
-        let mut next = poll_ready_frame(body.as_mut());
-        // Short data goes into the same piece, since one piece is cheaper to write than two.
-        if let Some(Some(Ok(frame))) = &mut next
-            && framing == BodyFraming::Length
-            && let Some(data) = frame.data_mut().filter(|data| data.len() <= MAX_COPIED_BODY)
-        {
-            head.put_slice(&data.split_off(0));
-        }
-        self.queue.push(head.freeze());
+
         loop {
             let frame = if let Some(frame) = next.take() {
                 frame
@@ -174,7 +201,7 @@ impl<'s> Writer<'s> {
             if framing == BodyFraming::UntilClose {
                 self.stream.set_incomplete(is_last.is_err());
             }
-            return is_last.map(|_| after);
+            return is_last.map(drop);
         }
     }
 
@@ -230,7 +257,7 @@ impl<'s> Writer<'s> {
     async fn flush(&mut self) -> io::Result<()> {
         // Usually the socket accepts everything at once, and no timer is needed.
         while self.poll_flush(&mut Context::from_waker(Waker::noop()))?.is_pending() {
-            let send_timeout = self.send_timeout;
+            let send_timeout = self.context.send_timeout();
             let progress = poll_fn(|cx| self.poll_flush_some(cx));
             send_timeout.wait(progress).await.ok_or(io::ErrorKind::TimedOut)??;
         }
@@ -302,24 +329,24 @@ fn encode_head(response: &ClientResponse, framing: BodyFraming, version: Version
         put_header(&mut head, b"content-length", itoa::Buffer::new().format(length).as_bytes());
     }
     if framing == BodyFraming::Chunked {
-        head.put_slice(b"transfer-encoding: chunked\r\n");
+        head.extend_from_slice(b"transfer-encoding: chunked\r\n");
     }
 
     if !headers.contains(Known::Date) {
-        head.put_slice(b"date: ");
+        head.extend_from_slice(b"date: ");
         write_date(&mut head);
-        head.put_slice(CRLF);
+        head.extend_from_slice(CRLF);
     }
 
     match (keeps_alive, version) {
-        (false, _) => head.put_slice(b"connection: close\r\n"),
-        (true, Version::HTTP_10) => head.put_slice(b"connection: keep-alive\r\n"),
+        (false, _) => head.extend_from_slice(b"connection: close\r\n"),
+        (true, Version::HTTP_10) => head.extend_from_slice(b"connection: keep-alive\r\n"),
         (true, _) => {}
     }
     if *status == StatusCode::UPGRADE_REQUIRED && headers.contains(Known::Upgrade) {
-        head.put_slice(b"connection: upgrade\r\n");
+        head.extend_from_slice(b"connection: upgrade\r\n");
     }
-    head.put_slice(CRLF);
+    head.extend_from_slice(CRLF);
     head
 }
 
@@ -327,11 +354,11 @@ fn status_line(status: StatusCode, reason: Option<&ReasonPhrase>) -> BytesMut {
     let usual = status.canonical_reason().unwrap_or_default();
 
     let mut head = BytesMut::with_capacity(512);
-    head.put_slice(b"HTTP/1.1 ");
-    head.put_slice(status.as_str().as_bytes());
+    head.extend_from_slice(b"HTTP/1.1 ");
+    head.extend_from_slice(status.as_str().as_bytes());
     head.put_u8(b' ');
-    head.put_slice(reason.map_or(usual.as_bytes(), ReasonPhrase::as_bytes));
-    head.put_slice(CRLF);
+    head.extend_from_slice(reason.map_or(usual.as_bytes(), ReasonPhrase::as_bytes));
+    head.extend_from_slice(CRLF);
     head
 }
 
@@ -354,7 +381,7 @@ fn write_date(head: &mut BytesMut) {
             *second = now.as_second();
             *text = DateTimePrinter::new().timestamp_to_rfc9110_string(&now).unwrap_or_default();
         }
-        head.put_slice(text.as_bytes());
+        head.extend_from_slice(text.as_bytes());
     });
 }
 

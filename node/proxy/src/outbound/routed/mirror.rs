@@ -72,7 +72,7 @@ async fn exchange(
     mut request: RequestHead,
     body: RequestBody,
 ) -> Option<Outcome> {
-    let interim_responses = InterimResponses::disabled();
+    let interim_responses = InterimResponses::new(false);
     let (call, mut observer) = Call::begin(context, caller, to, &mut request, &interim_responses);
     // The success rate of the caller stays that of its own requests.
     observer.discard();
