@@ -6,6 +6,7 @@
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4, SocketAddrV6};
 use std::os::fd::AsFd;
+use std::pin::pin;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -29,7 +30,10 @@ const FIRST_UNPRIVILEGED_FILE: &str = "/proc/sys/net/ipv4/ip_unprivileged_port_s
 /// A port that only the redirect uses (port 1 was tcpmux, RFC 1078).
 const PROBE_PORT: u16 = 1;
 const GREETING: &[u8; 16] = b"starling capture";
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A probe fails after this many intervals. They are counted, so that a stall of the agent, which also responds to the probe, does not
+/// use up the time.
+const PROBE_INTERVALS: u32 = 20;
+const PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The port that traffic is redirected to: the configured one if it is reserved itself, else `reserved`.
 pub const fn reserved_port(configured: u16, reserved: u16) -> u16 {
@@ -69,28 +73,35 @@ pub fn original_destination(stream: &impl AsFd) -> io::Result<SocketAddr> {
 ///
 /// False if the redirect is missing, or no node responds within a second.
 pub async fn redirect_works(range: VirtualIpRange) -> bool {
-    is_greeted_at(range.probe_address()).await
+    is_greeted_at((range.probe_address(), PROBE_PORT).into()).await
 }
 
 /// Are the rules for this range? Those of another one may redirect the same probe address.
 pub async fn redirect_covers(range: VirtualIpRange) -> bool {
     for address in range.ends() {
         // Without a route to the range, the probe would leave the host.
-        if !is_own_address(address.into()) || !is_greeted_at(address).await {
+        if !is_own_address(address.into()) || !is_greeted_at((address, PROBE_PORT).into()).await {
             return false;
         }
     }
     true
 }
 
-async fn is_greeted_at(address: Ipv4Addr) -> bool {
+async fn is_greeted_at(address: SocketAddr) -> bool {
     let greeted = async {
-        let mut stream = TcpStream::connect((address, PROBE_PORT)).await?;
+        let mut stream = TcpStream::connect(address).await?;
         let mut greeting = [0; GREETING.len()];
         stream.read_exact(&mut greeting).await?;
         io::Result::Ok(greeting == *GREETING)
     };
-    matches!(tokio::time::timeout(PROBE_TIMEOUT, greeted).await, Ok(Ok(true)))
+
+    let mut greeted = pin!(greeted);
+    for _ in 0..PROBE_INTERVALS {
+        if let Ok(result) = tokio::time::timeout(PROBE_INTERVAL, &mut greeted).await {
+            return matches!(result, Ok(true));
+        }
+    }
+    false
 }
 
 /// Is this the original destination of a connection from [`redirect_works`] or [`redirect_covers`]?
@@ -112,7 +123,36 @@ pub(super) fn was_dropped(sent: &io::Result<usize>) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use tokio::net::TcpListener;
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn probe_outlasts_a_stall_of_the_thread_that_responds_to_it() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        // While a blocking task runs, the clock does not skip ahead of the sockets.
+        let (_running, ended) = std::sync::mpsc::channel::<()>();
+        tokio::task::spawn_blocking(move || ended.recv());
+
+        let probe = is_greeted_at(listener.local_addr().unwrap());
+        let agent = async {
+            let (stream, _) = listener.accept().await.unwrap();
+            tokio::time::advance(Duration::from_secs(5)).await;
+            tokio::task::yield_now().await;
+            answer_probe(stream).await.unwrap();
+        };
+
+        assert!(tokio::join!(probe, agent).0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn probe_of_a_silent_listener_fails_after_a_second() {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let started = tokio::time::Instant::now();
+
+        assert!(!is_greeted_at(listener.local_addr().unwrap()).await);
+        assert_eq!(started.elapsed().as_secs(), 1);
+    }
 
     #[test]
     fn every_user_may_take_a_configured_port_but_not_the_one_that_traffic_leads_to() {
