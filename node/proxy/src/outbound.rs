@@ -17,6 +17,7 @@ pub(crate) mod listener;
 mod listener_config;
 mod mesh;
 mod passthrough;
+mod pending_pick;
 mod pods;
 mod primary_watch;
 mod request;

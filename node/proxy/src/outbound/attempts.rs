@@ -22,6 +22,7 @@ use starling_proto::{Endpoint, ErrorCode, RouteSettings};
 use crate::out_of_line;
 use crate::outbound::exchange::{Attempt, AttemptError, AttemptResponse, AttemptResult, Exchange, earliest};
 use crate::outbound::failover::{self, HANG_CHECK_INTERVAL, ignores_health_checks, try_timeout};
+use crate::outbound::pending_pick::PendingPick;
 use crate::outbound::request::{OutboundRequest, attempt_bit};
 use crate::outbound::request_body::ReplayBody;
 use crate::outbound::select;
@@ -69,7 +70,7 @@ impl<'r> Attempts<'r> {
 
         let mut round = self.start_round()?;
         match round.first.wait(earliest(round.next_check, round.hang_check)).await {
-            Some(Ok(response)) if self.is_served(&response, round.first.attempt.started) => Ok(response),
+            Some(Ok(response)) if self.is_served(&response, round.first.pending.started) => Ok(response),
             result => out_of_line(|| self.recover(round, result)).await,
         }
     }
@@ -154,8 +155,8 @@ impl<'r> Attempts<'r> {
     async fn finish_round(&mut self, round: Round<'r>) -> Result<RoundEnd, NoResponse> {
         let request = self.request;
         let Round { first, mut next_check, mut hang_check } = round;
-        let started = first.attempt.started;
-        let probes_breaker = first.pick().is_probe();
+        let started = first.pending.started;
+        let probes_breaker = first.pending.pick().is_probe();
         let mut running = Running::default();
         running.add(first, self.latest.clone());
 
@@ -224,9 +225,10 @@ impl<'r> Attempts<'r> {
         let has_alternative = (self.may_follow(number) || call.failover.is_some()) && call.session.is_none();
         let on_loss = self.recovery.on_loss(|| self.request.can_replay(), || self.is_try_timeout_off());
 
-        let attempt =
-            Attempt { cluster: Arc::clone(&self.cluster), number, started, is_hedge, has_alternative, on_loss };
-        Exchange::start(self.request, attempt, pick)
+        let request = self.request;
+        let pending =
+            PendingPick::new(pick, &self.cluster, started, request.time_limits.deadline(), &request.has_response);
+        Exchange::start(request, Attempt { number, is_hedge, has_alternative, on_loss }, pending)
     }
 
     /// Whether another endpoint could get the request after the attempt with this number.

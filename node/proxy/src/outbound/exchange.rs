@@ -5,7 +5,6 @@
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -13,7 +12,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use starling_balancing::recovery::OnLoss;
-use starling_balancing::{Cluster, Outcome, Pick, RetryPolicy};
+use starling_balancing::{Outcome, Pick, RetryPolicy};
 use starling_connection::{CloseReason, Connection, OutstandingRequest, RecvHalf, SendHalf, StreamError};
 use starling_http::bulk_prediction::MIN_LARGE_BYTES;
 use starling_http::{Failure, headers};
@@ -22,6 +21,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, EndpointKey, ErrorCode, frame};
 
 use crate::out_of_line;
+use crate::outbound::pending_pick::PendingPick;
 use crate::outbound::request::OutboundRequest;
 use crate::outbound::request_body::{OutgoingBody, SendBodyError, send_body};
 use crate::outbound::select;
@@ -34,10 +34,8 @@ type ResponseHead = Head<v1::ResponseHead>;
 
 /// One attempt, before it starts.
 pub(super) struct Attempt {
-    pub(super) cluster: Arc<Cluster>,
     /// 0 is the first.
     pub(super) number: u32,
-    pub(super) started: Instant,
     /// It runs beside another attempt.
     pub(super) is_hedge: bool,
     /// Another endpoint can be tried if this one cannot be reached.
@@ -45,13 +43,11 @@ pub(super) struct Attempt {
     pub(super) on_loss: OnLoss,
 }
 
-/// An attempt that has started. If it is dropped before its result, its endpoint is recorded as not having responded so far.
+/// An attempt that has started.
 pub(super) struct Exchange<'r> {
     request: &'r OutboundRequest<'r>,
     pub(super) attempt: Attempt,
-    has_deadline: bool,
-    /// Taken with the result.
-    pick: Option<Pick>,
+    pub(super) pending: PendingPick<'r>,
     stage: Stage<'r>,
 }
 
@@ -97,21 +93,16 @@ enum Event {
 }
 
 impl<'r> Exchange<'r> {
-    pub(super) fn start(request: &'r OutboundRequest<'r>, attempt: Attempt, pick: Pick) -> Self {
-        let endpoint = pick.endpoint();
-        let stage = match Link::at_once(request, endpoint, attempt.started) {
-            Some(link) => Stage::Sent(Sent::new(request, link, attempt.number, endpoint, attempt.started)),
+    pub(super) fn start(request: &'r OutboundRequest<'r>, attempt: Attempt, pending: PendingPick<'r>) -> Self {
+        let endpoint = pending.pick().endpoint();
+        let stage = match Link::at_once(request, endpoint, pending.started) {
+            Some(link) => Stage::Sent(Sent::new(request, link, attempt.number, endpoint, pending.started)),
             None => {
                 Stage::Connecting(out_of_line(|| Link::open(request, Arc::clone(endpoint), attempt.has_alternative)))
             }
         };
 
-        let has_deadline = request.time_limits.deadline().at().is_some();
-        Self { request, attempt, has_deadline, pick: Some(pick), stage }
-    }
-
-    pub(super) const fn pick(&self) -> &Pick {
-        self.pick.as_ref().expect("it has no result yet")
+        Self { request, attempt, pending, stage }
     }
 
     /// Waits for the result.
@@ -140,9 +131,10 @@ impl<'r> Exchange<'r> {
                 // If the stream has failed, reading the response returns the reason.
                 Event::BodySent(_) => request.on_sent(),
                 Event::Silence => {
-                    let Attempt { number, on_loss, ref cluster, .. } = self.attempt;
+                    let Attempt { number, on_loss, .. } = self.attempt;
+                    let cluster = Arc::clone(&self.pending.cluster);
                     let connection = sent.recv.connection().clone();
-                    sent.lost = Some(out_of_line(|| request.lost(connection, number, Arc::clone(cluster), on_loss)));
+                    sent.lost = Some(out_of_line(|| request.lost(connection, number, cluster, on_loss)));
                     return None;
                 }
                 Event::Time => {
@@ -168,8 +160,8 @@ impl<'r> Exchange<'r> {
 
         match link {
             Ok(link) => {
-                let sent = Sent::new(self.request, link, self.attempt.number, self.pick().endpoint(), Instant::now());
-                self.stage = Stage::Sent(sent);
+                let endpoint = self.pending.pick().endpoint();
+                self.stage = Stage::Sent(Sent::new(self.request, link, self.attempt.number, endpoint, Instant::now()));
                 None
             }
             Err(failure) => Some(Err(self.fail(failure))),
@@ -181,8 +173,9 @@ impl<'r> Exchange<'r> {
             return Err(self.on_remote_failure(head));
         }
 
-        let Self { request, attempt: Attempt { ref cluster, started, is_hedge, .. }, .. } = *self;
-        let pick = self.pick.take().expect("an attempt has one result");
+        let Self { request, attempt: Attempt { is_hedge, .. }, .. } = *self;
+        let now = Instant::now();
+        let pick = self.pending.on_response(now);
         let Stage::Sent(sent) = std::mem::replace(&mut self.stage, Stage::Ended) else {
             unreachable!("it has a response")
         };
@@ -197,10 +190,7 @@ impl<'r> Exchange<'r> {
                 .now_or_never();
         }
 
-        let now = Instant::now();
-        cluster.on_response(now - started, now);
-        request.has_response.store(true, Relaxed);
-        select::record_load(request.context, request.head.source(), cluster, &pick, &head, now);
+        select::record_load(request.context, request.head.source(), &self.pending.cluster, &pick, &head, now);
 
         let Sent { recv, send, body_transfer: remaining_body, outstanding, .. } = sent;
         Ok(Box::new(AttemptResponse { is_hedge, at: now, head, recv, send, remaining_body, pick, outstanding }))
@@ -212,8 +202,8 @@ impl<'r> Exchange<'r> {
         select::record_load(
             request.context,
             request.head.source(),
-            &self.attempt.cluster,
-            self.pick(),
+            &self.pending.cluster,
+            self.pending.pick(),
             &head,
             Instant::now(),
         );
@@ -245,7 +235,7 @@ impl<'r> Exchange<'r> {
             request.context.state.telemetry.on_hedge_rejected();
         }
 
-        let pick = self.pick.take().expect("an attempt has one result");
+        let pick = self.pending.take();
         let endpoint = Arc::clone(pick.endpoint());
         // The short timeout of one route must not open a circuit breaker for all callers.
         let outcome =
@@ -254,29 +244,6 @@ impl<'r> Exchange<'r> {
 
         request.observer.lock().on_attempt_failed(&endpoint, failure.code);
         AttemptError { endpoint: endpoint.key.clone(), failure, may_resume }
-    }
-
-    #[cold]
-    fn on_abandoned(&self, pick: Pick) {
-        self.attempt.cluster.on_attempt_timeout(self.attempt.started.elapsed());
-        pick.finish(abandoned_outcome(self.has_deadline, self.request.has_response.load(Relaxed)), Instant::now());
-    }
-}
-
-impl Drop for Exchange<'_> {
-    fn drop(&mut self) {
-        if let Some(pick) = self.pick.take() {
-            self.on_abandoned(pick);
-        }
-    }
-}
-
-/// `has_response`: whether another attempt of the request has one.
-const fn abandoned_outcome(has_deadline: bool, has_response: bool) -> Outcome {
-    match (has_response, has_deadline) {
-        (true, _) => Outcome::LostHedge,
-        (false, true) => Outcome::TimedOut,
-        (false, false) => Outcome::Abandoned,
     }
 }
 
@@ -488,14 +455,3 @@ fn is_interim(head: &v1::ResponseHead) -> bool {
 }
 
 pub(super) type BodyTransfer = BoxFuture<'static, Result<(), SendBodyError>>;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn slower_of_parallel_attempts_is_not_reported_as_timed_out() {
-        assert_eq!(abandoned_outcome(true, false), Outcome::TimedOut);
-        assert_eq!(abandoned_outcome(true, true), Outcome::LostHedge);
-    }
-}
