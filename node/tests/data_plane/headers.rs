@@ -55,6 +55,26 @@ async fn hop_by_hop_headers_are_removed_in_both_directions() {
 }
 
 #[tokio::test]
+async fn external_http2_host_gets_no_control_headers() {
+    let host = h2_backend(|request, mut respond| async move {
+        let names: Vec<_> = request.headers().keys().map(http::HeaderName::as_str).collect();
+        let response = Response::builder().header("x-names", names.join(" ")).body(()).unwrap();
+        respond.send_response(response, true).unwrap();
+    })
+    .await;
+    let mesh = TestMesh::new();
+    let egress = format!("[[egress]]\nname = \"orders\"\naddress = \"{}\"\nprotocol = \"http2\"\n", host.address);
+    let web = mesh.node("web-1").may_run("orders").with_listener("orders").with(&egress).start();
+    web.wait_for_endpoints("orders", 1).await;
+
+    let sent = [("starling-retries", "0"), ("starling-mirrored", "1"), ("x-kept", "1")];
+    let response = web.call(with_headers(get("/"), &sent)).await;
+
+    let names = response.header("x-names").unwrap();
+    assert!(names.contains("x-kept") && !names.contains("starling-"), "{names}");
+}
+
+#[tokio::test]
 async fn reason_phrase_is_kept_unless_it_is_missing_or_too_long() {
     let backend = Backend::raw(|mut stream| async move {
         let head = read_head(&mut stream).await;

@@ -112,8 +112,7 @@ fn hop_head(request: &ParsedRequest) -> Head<v1::StreamHeader> {
     };
 
     let all = headers::from_map(&request.headers);
-    let fields = headers::end_to_end(&all, KnownSet::of(&[Known::Host, Known::ContentLength]));
-    let fields = fields.map(|field| (field.name(), field.value()));
+    let fields = headers::for_hop(&all, KnownSet::of(&[Known::Host, Known::ContentLength]));
     let length = headers::single_number(all.get_all(Known::ContentLength));
 
     let message = v1::StreamHeader {

@@ -54,7 +54,9 @@ pub(crate) struct OwnedField {
 impl OwnedField {
     /// `None` if it is invalid.
     pub(crate) fn new(name: &[u8], value: &[u8]) -> Option<Self> {
-        let list = HeaderList::from_iter([(name, value)]);
+        let mut list = HeaderList::default();
+        list.try_append(name, value).ok()?;
+
         let Field { line, name_length, known } = list.iter().next()?;
         Some(Self { line: line.into(), name_length, known })
     }
@@ -183,9 +185,10 @@ impl HeaderList {
         Ok(())
     }
 
-    /// Adds a field that is made of valid parts. An invalid one is left out.
+    /// Adds a field that is made of valid parts.
     pub fn append(&mut self, name: impl Name, value: impl AsRef<[u8]>) {
-        let _ = self.try_append(name.text().as_bytes(), value.as_ref());
+        let result = self.try_append(name.text().as_bytes(), value.as_ref());
+        debug_assert_eq!(result, Ok(()), "{}", name.text());
     }
 
     /// Like [`Self::append`], in place of all fields of this name.

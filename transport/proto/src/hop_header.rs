@@ -7,7 +7,7 @@ mod header_compression;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encoded_len_varint};
+use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
 pub use self::decoder::{DecodeHeader, Head};
 pub use self::header_compression::HeaderCompression;
@@ -18,7 +18,7 @@ use crate::mesh::v1;
 /// Field number of the table index in [`v1::Header`].
 const INDEX_TAG: u32 = 3;
 /// Its key as a varint. An index is below 64, so it takes one byte too.
-const INDEX_KEY: u8 = 3 << 3;
+const INDEX_KEY: u8 = short_key(INDEX_TAG, WireType::Varint);
 /// Field numbers of the acknowledged table entries in [`v1::StreamHeader`] and [`v1::ResponseHead`].
 const REQUEST_ACK_TAG: u32 = 22;
 const RESPONSE_ACK_TAG: u32 = 9;
@@ -173,18 +173,8 @@ fn put_bytes(buffer: &mut BytesMut, tag: u32, value: &[u8]) {
 /// Appends a key, and the value or length after it.
 #[inline(never)]
 fn put_pair(buffer: &mut BytesMut, tag: u32, kind: WireType, number: u64) {
-    varint(buffer, u64::from(tag) << 3 | kind as u64);
-    varint(buffer, number);
-}
-
-#[inline]
-#[allow(clippy::cast_possible_truncation, reason = "each byte takes the low seven bits")]
-fn varint(buffer: &mut BytesMut, mut number: u64) {
-    while number >= 0x80 {
-        buffer.extend_from_slice(&[number as u8 | 0x80]);
-        number >>= 7;
-    }
-    buffer.extend_from_slice(&[number as u8]);
+    encode_key(tag, kind, buffer);
+    encode_varint(number, buffer);
 }
 
 /// Encodes each header as a [`v1::Header`].
@@ -210,7 +200,7 @@ fn put_header(buffer: &mut BytesMut, key: u8, name: &[u8], value: &[u8], compres
 
     let len = |part: &[u8]| if part.is_empty() { 0 } else { 1 + encoded_len_varint(part.len() as u64) + part.len() };
     buffer.put_u8(key);
-    varint(buffer, (len(name) + len(value) + index.map_or(0, |_| 2)) as u64);
+    encode_varint((len(name) + len(value) + index.map_or(0, |_| 2)) as u64, buffer);
     bytes(buffer, 1, name);
     bytes(buffer, 2, value);
     if let Some(index) = index {
@@ -220,8 +210,10 @@ fn put_header(buffer: &mut BytesMut, key: u8, name: &[u8], value: &[u8], compres
 
 /// The key of a field whose tag is below 16.
 #[inline]
-fn short_key(tag: u32, kind: WireType) -> u8 {
-    u8::try_from(tag << 3 | kind as u32).expect("the tag is a small constant")
+#[allow(clippy::cast_possible_truncation, reason = "the assertion excludes it")]
+const fn short_key(tag: u32, kind: WireType) -> u8 {
+    assert!(tag < 16);
+    (tag << 3 | kind as u32) as u8
 }
 
 fn put_acknowledged(buffer: &mut BytesMut, tag: u32, compression: &mut HeaderCompression) {
@@ -238,7 +230,7 @@ mod tests {
     use super::*;
     use crate::decode;
     use crate::frame::MAX_HEAD;
-    use crate::header_list::InvalidField;
+    use crate::header_list::{InvalidField, is_value};
 
     type Field = (Vec<u8>, Vec<u8>);
 
@@ -406,6 +398,25 @@ mod tests {
             prop_assert_eq!(&v1::StreamHeader::read(encoded(&request, compression), MAX_HEAD, compression).unwrap(), &request);
             let answer = v1::ResponseHead { status, headers: headers(&fields), error, detail, load, ..Default::default() };
             prop_assert_eq!(&v1::ResponseHead::read(encoded(&answer, compression), MAX_HEAD, compression).unwrap(), &answer);
+        }
+
+        /// Invalid values also enter the table, and must be reported each time.
+        #[test]
+        fn each_header_arrives_or_is_reported(
+            values in prop::collection::vec(prop_oneof![prop::collection::vec(8_u8..12, 0..3), some_bytes()], 1..40),
+        ) {
+            let (mut here, mut there) = (HeaderCompression::default(), HeaderCompression::default());
+            for value in values.iter().cycle().take(4 * values.len()) {
+                let request = v1::StreamHeader { headers: headers(&[(b"a".to_vec(), value.clone())]), ..Default::default() };
+                let read = Head::<v1::StreamHeader>::read(write_request(&request, &mut here), MAX_HEAD, &mut there).unwrap();
+
+                let expected = if is_value(value) { (Some(value.trim_ascii()), None) } else { (None, Some(InvalidField::Value)) };
+                prop_assert_eq!((read.headers.get("a"), read.invalid_header), expected);
+
+                // It acknowledges the new entries.
+                let answer = ResponseHeaderFields { status: 200, reason: Bytes::new(), headers: borrowed(&[]), no_body: true, content_length: None, load: v1::Load::default(), tunnel: 0 };
+                v1::ResponseHead::read(encoded(answer, &mut there), MAX_HEAD, &mut here).unwrap();
+            }
         }
 
         /// Both accept the same messages without table entries; nothing panics.

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::header;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use rand::RngExt;
-use starling_proto::header_list::{Field, KnownSet};
+use starling_proto::header_list::{Field, KnownSet, is_value};
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, HeaderList, Known, header_name};
 
@@ -26,16 +26,12 @@ pub const STARLING_MIRRORED: &str = "starling-mirrored";
 pub const GRPC_STATUS: HeaderName = HeaderName::from_static(Known::GrpcStatus.as_str());
 
 /// The options of a request that its client may set.
-pub const REQUEST_OPTIONS: KnownSet =
-    KnownSet::of(&[Known::StarlingTimeout, Known::StarlingRetries, Known::StarlingPriority]);
+const REQUEST_OPTIONS: [Known; 3] = [Known::StarlingTimeout, Known::StarlingRetries, Known::StarlingPriority];
 
 /// The key of a `WebSocket` handshake.
 pub const WEBSOCKET_KEY: &str = "sec-websocket-key";
 const WEBSOCKET_ACCEPT: &str = "sec-websocket-accept";
 const WEBSOCKET_VERSION: &str = "sec-websocket-version";
-
-/// Hop-by-hop headers (RFC 9110, section 7.6.1). `Connection` can name more.
-const HOP_BY_HOP: [&str; 6] = ["connection", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
 
 /// Maximum number of `Cookie` fields in one request. Browsers send each cookie in a field of its own, and keep up to 180
 /// cookies for a site.
@@ -175,11 +171,13 @@ pub fn from_wire(fields: Vec<v1::Header>) -> Result<HeaderMap, InvalidHeader> {
         if name == header::CONTENT_LENGTH || is_hop_by_hop(name.as_ref()) {
             continue;
         }
+        if !is_value(&value) {
+            return Err(InvalidHeader { index, reason: "its value holds a control character" });
+        }
 
         // HTTP/2 forbids whitespace around a value (RFC 9113, section 8.2.1).
-        let value = HeaderValue::from_maybe_shared(value.slice_ref(value.trim_ascii()));
-        headers
-            .append(name, value.map_err(|_| InvalidHeader { index, reason: "its value holds a control character" })?);
+        let value = value.slice_ref(value.trim_ascii());
+        headers.append(name, HeaderValue::from_maybe_shared(value).expect("it is valid"));
     }
     Ok(headers)
 }
@@ -227,12 +225,11 @@ pub fn error_code(fields: &[v1::Header]) -> Option<ErrorCode> {
 /// Whether this is a hop-by-hop header.
 #[must_use]
 pub fn is_hop_by_hop(name: &[u8]) -> bool {
-    HOP_BY_HOP.iter().any(|field| name.eq_ignore_ascii_case(field.as_bytes()))
+    Known::HOP_BY_HOP.iter().any(|known| name.eq_ignore_ascii_case(known.as_str().as_bytes()))
 }
 
 /// Whether this header controls the mesh, such as `starling-timeout`.
-#[must_use]
-pub fn is_control_header(name: &[u8]) -> bool {
+fn is_control_header(name: &[u8]) -> bool {
     name.get(..9).is_some_and(|prefix| prefix.eq_ignore_ascii_case(b"starling-"))
 }
 
@@ -241,6 +238,34 @@ pub fn end_to_end(headers: &HeaderList, excluded: KnownSet) -> impl Iterator<Ite
     let excluded = excluded.union(KnownSet::HOP_BY_HOP);
     let options = headers.connection_options();
     headers.iter().filter(move |field| !field.is_any(excluded) && !options.contains(*field))
+}
+
+/// The names and values that the calling node sends: the end-to-end headers without the `excluded` ones, and without a claimed source.
+/// `TE` is reduced to `trailers`, which the mesh supports.
+pub fn for_hop(headers: &HeaderList, excluded: KnownSet) -> impl Iterator<Item = (&[u8], &[u8])> {
+    let fields = end_to_end(headers, excluded).filter(|field| !is_source_header(field.name()));
+    let te = headers.has_member(Known::Te, "trailers").then_some((&b"te"[..], &b"trailers"[..]));
+    fields.map(|field| (field.name(), field.value())).chain(te)
+}
+
+/// Whether the serving node passes this header of a request on. An external host gets no control headers of the mesh.
+#[inline]
+pub fn reaches_application(field: Field<'_>, is_external: bool) -> bool {
+    /// Hop-by-hop headers, and those that the node writes itself.
+    const DROPPED: KnownSet =
+        KnownSet::HOP_BY_HOP.with(Known::Host).with(Known::ContentLength).with(Known::Traceparent);
+
+    if field.is_any(DROPPED) {
+        return is_te_trailers(field);
+    }
+
+    let is_internal = is_external && is_control_header(field.name());
+    !is_internal && !is_source_header(field.name())
+}
+
+/// Whether this is the one form of `TE` that HTTP/2 allows.
+pub(crate) fn is_te_trailers(field: Field<'_>) -> bool {
+    field.line() == b"te: trailers\r\n"
 }
 
 /// Size of these headers in HTTP/1.1, in bytes.
@@ -303,8 +328,7 @@ pub fn states_scheme(headers: &HeaderList) -> bool {
 /// Whether only services of the mesh may send this header. `name` is in lower case.
 #[must_use]
 pub fn is_mesh_header(name: &str) -> bool {
-    let options = [Known::StarlingTimeout, Known::StarlingRetries, Known::StarlingPriority].map(Known::as_str);
-    options.contains(&name) || [STARLING_SOURCE, STARLING_MIRRORED].contains(&name)
+    REQUEST_OPTIONS.map(Known::as_str).contains(&name) || [STARLING_SOURCE, STARLING_MIRRORED].contains(&name)
 }
 
 /// Whether a field, in lower case, may be sent as a trailer: not if it describes framing, routing, authentication, the
@@ -414,7 +438,11 @@ mod tests {
             value: Bytes::from_static(value),
         };
         assert!(from_wire(vec![field(b"x y", b"1")]).is_err());
-        assert_eq!(from_wire(vec![field(b"a", b"1"), field(b"x", b"1\r\n2")]).unwrap_err().index, 1);
+        for value in [&b"1\r\n2"[..], b"1\r\n", b"\x0c1"] {
+            assert_eq!(from_wire(vec![field(b"a", b"1"), field(b"x", value)]).unwrap_err().index, 1);
+        }
+        assert_eq!(from_wire(vec![field(b"x", b" 1\t")]).unwrap()["x"], "1");
+
         let framing = vec![field(b"content-length", b"3"), field(b"transfer-encoding", b"chunked")];
         assert!(from_wire(framing).unwrap().is_empty());
     }
@@ -452,6 +480,13 @@ mod tests {
         ]);
         let forwarded: Vec<_> = end_to_end(&headers, KnownSet::of(&[Known::Host])).map(Field::line).collect();
         assert_eq!(forwarded, [b"x-public: 2\r\n"]);
+    }
+
+    #[test]
+    fn te_is_reduced_to_trailers() {
+        let headers = list(&[("connection", "TE"), ("te", "gzip, Trailers")]);
+        let forwarded: HeaderList = for_hop(&headers, KnownSet::default()).collect();
+        assert_eq!(forwarded, list(&[("te", "trailers")]));
     }
 
     #[test]

@@ -20,8 +20,8 @@ use crate::inbound::application::{ExchangeError, LocalError};
 use crate::inbound::http1_client::{ConnectionUser, Exchange, RequestWriter, ResponseExpectation};
 use crate::inbound::local_endpoint::InFlight;
 use crate::inbound::request::{
-    ExchangeFailure, ExchangeResult, InboundRequest, before_response, max_interim_responses, send_failure,
-    too_many_interim_responses,
+    ExchangeFailure, ExchangeResult, InboundRequest, before_response, caller_has_left, cancelled,
+    max_interim_responses, send_failure, too_many_interim_responses,
 };
 use crate::inbound::request_body::{BodyReadNotice, HTTP1_READ_THRESHOLD, receive_body};
 use crate::{MAX_REPLAY_BYTES, out_of_line};
@@ -91,11 +91,11 @@ pub(super) async fn exchange(
     // Nodes of version 0.2.0 do not name the client's connection.
     let authenticates_connection =
         || inbound.head.headers.get_all(Known::Authorization).any(headers::authenticates_connection);
-    let timeout = || context.state.settings.load().limits.body_timeout;
+    let timeout = context.state.settings.load().limits.body_timeout;
     if closes {
-        out_of_line(|| exchange.close(timeout())).await;
+        out_of_line(|| exchange.close(timeout)).await;
     } else if user != ConnectionUser::Anybody || !authenticates_connection() {
-        context.http1_pool.put_back(inbound.application(), user, exchange, timeout()).await;
+        context.http1_pool.put_back(inbound.application(), user, exchange, timeout).await;
     }
     Ok(ExchangeResult::Complete)
 }
@@ -199,10 +199,6 @@ async fn await_final_head(
     }
 }
 
-fn caller_has_left() -> Failure {
-    Failure::new(ErrorCode::Cancelled, "the caller went away")
-}
-
 #[cold]
 fn exchange_failure(inbound: &InboundRequest, source: ExchangeError) -> Failure {
     LocalError::Exchange { application: inbound.endpoint.application.to_string(), source }.into()
@@ -295,9 +291,4 @@ async fn forward_body(
             return Ok(());
         }
     }
-}
-
-#[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
-fn cancelled(error: StreamError) -> Failure {
-    Failure::new(ErrorCode::Cancelled, error.to_string())
 }

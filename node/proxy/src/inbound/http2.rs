@@ -21,7 +21,6 @@ use starling_http::headers::{self, TimeLeft};
 use starling_http::hop_body::{COALESCE_THRESHOLD, coalesce};
 use starling_http::http1::{is_protocol, is_target, is_token, is_value, path_and_query};
 use starling_http::http2::{InvalidFields, is_flood};
-use starling_proto::header_list::{Field, KnownSet};
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, Known};
@@ -31,8 +30,8 @@ use self::body_writer::{BodyWriter, Upload, has_refused_trailers};
 use crate::inbound::http2_sharing::{MAX_SHARED_FIELD_BYTES, Sharing};
 use crate::inbound::local_endpoint::InFlight;
 use crate::inbound::request::{
-    ExchangeFailure, ExchangeResult, InboundRequest, before_response, max_interim_responses, send_failure,
-    too_many_interim_responses,
+    ExchangeFailure, ExchangeResult, InboundRequest, before_response, caller_has_left, cancelled,
+    max_interim_responses, send_failure, too_many_interim_responses,
 };
 use crate::inbound::request_body::{BodyReadNotice, HTTP2_READ_THRESHOLD, receive_body};
 
@@ -105,7 +104,7 @@ pub(super) async fn exchange(
     {
         let head = switched_head(inbound, &mut parts.headers);
         let sent = send.send_head(&head).await;
-        sent.map_err(|error| ExchangeFailure::DuringResponse(Failure::new(ErrorCode::Cancelled, error.to_string())))?;
+        sent.map_err(|error| ExchangeFailure::DuringResponse(cancelled(error)))?;
         return Ok(ExchangeResult::SwitchedHttp2(Box::new((incoming, outgoing, recv, lease))));
     }
     forward_response(inbound, &parts, incoming, send, observer, &mut send_body)
@@ -163,7 +162,7 @@ async fn await_response(
                 interim = poll_fn(|cx| poll_head(&mut response, cx)) => Ok(interim),
                 () = continue_timeout.as_mut(), if awaits_continue => Ok(HeadEvent::ContinueTimeout),
                 () = BodyReadNotice::wait(notice.as_ref()), if notice.is_some() => Ok(HeadEvent::BodyRead),
-                _ = send.stopped() => Err(Failure::new(ErrorCode::Cancelled, "the caller went away")),
+                _ = send.stopped() => Err(caller_has_left()),
             }
         });
         match interim.await? {
@@ -225,7 +224,6 @@ async fn forward_response(
     observer: &mut RequestObserver,
     send_body: &mut BodyWriter,
 ) -> Result<(), Failure> {
-    let cancelled = |error: StreamError| Failure::new(ErrorCode::Cancelled, error.to_string());
     let to_failure = |error: h2::Error| stream_failure(inbound, &error);
     let no_body = body.is_end_stream();
     // Data that arrived with the head is sent in the same packet.
@@ -398,7 +396,8 @@ fn request(
 
     let traceparent = inbound.begin_span(observer);
     let application = &inbound.endpoint.application;
-    let mut headers = headers::to_map(head.headers.iter().filter(|field| forwards(*field, application.is_local())), 5);
+    let forwarded = head.headers.iter().filter(|field| headers::reaches_application(*field, !application.is_local()));
+    let mut headers = headers::to_map(forwarded, 5);
     if let Some(time_left) = TimeLeft::new(head.deadline_ms) {
         for (field, value) in head.headers.iter().filter_map(|field| Some((field, time_left.value_for(field)?))) {
             if let (Some(sent), Ok(value)) = (headers.get_mut(field.name_text()), value.try_into()) {
@@ -454,16 +453,6 @@ fn request(
     }
     *request.headers_mut() = headers;
     Ok(request)
-}
-
-/// Whether the application gets this header of the client. External hosts receive no control headers of the mesh.
-fn forwards(field: Field<'_>, is_local: bool) -> bool {
-    const DROPPED: KnownSet = KnownSet::HOP_BY_HOP.with(Known::Host).with(Known::ContentLength);
-
-    if field.is_any(DROPPED) {
-        return field.line() == b"te: trailers\r\n";
-    }
-    !headers::is_source_header(field.name()) && (is_local || !field.is_any(headers::REQUEST_OPTIONS))
 }
 
 /// Builds the head that tells the client's node that the protocol was accepted, in the form of HTTP/1.1.

@@ -156,7 +156,7 @@ impl InboundRequest {
         tokio::select! {
             biased;
             result = connecting => Ok(result),
-            _ = cancelled => Err(Failure::new(ErrorCode::Cancelled, "the caller went away")),
+            _ = cancelled => Err(caller_has_left()),
         }
     }
 
@@ -298,8 +298,17 @@ pub(super) fn send_failure(error: StreamError) -> Failure {
     match error {
         // The trailers exceed the limit of the hop.
         StreamError::MalformedStream(too_large) => Failure::new(ErrorCode::UpstreamProtocol, too_large.to_string()),
-        error => Failure::new(ErrorCode::Cancelled, error.to_string()),
+        error => cancelled(error),
     }
+}
+
+#[allow(clippy::needless_pass_by_value, reason = "for `map_err`")]
+pub(super) fn cancelled(error: StreamError) -> Failure {
+    Failure::new(ErrorCode::Cancelled, error.to_string())
+}
+
+pub(super) fn caller_has_left() -> Failure {
+    Failure::new(ErrorCode::Cancelled, "the caller went away")
 }
 
 /// Ends a flood, but not the progress reports of a long request.

@@ -43,7 +43,8 @@ pub(super) async fn dispatch(
     if is_external { response.without_details() } else { response }
 }
 
-/// Also changes the head as its way into the mesh requires. The error is the response of this node.
+/// For all but the plain requests to the listener of a service. Also changes the head as its way into the mesh requires.
+/// The error is the response of this node.
 #[inline(never)]
 fn find_destination(
     context: &Context,
@@ -52,11 +53,7 @@ fn find_destination(
 ) -> Result<Destination, Box<ClientResponse>> {
     let is_connect = head.method == Method::CONNECT;
     match route {
-        ListenerRoute::Service { .. } | ListenerRoute::Ingress(_) if is_connect => {
-            Err(reject(context, head, Rejected::Connect, None))
-        }
-        ListenerRoute::Service { destination, .. } => Ok(destination.clone()),
-        ListenerRoute::Ingress(connection) => match connection.route(head, &context.state.sites) {
+        ListenerRoute::Ingress(connection) if !is_connect => match connection.route(head, &context.state.sites) {
             Ok(Routed::Service(to)) => {
                 prepare_ingress_request(context, connection, &to, head);
                 Ok(to)
@@ -69,6 +66,9 @@ fn find_destination(
             Ok(to) => prepare_proxy_request(head).map_or(Ok(to), |response| Err(Box::new(response))),
             Err(error) => Err(reject(context, head, Rejected::NotAMeshName, Some(error.to_string()))),
         },
+        ListenerRoute::Service { .. } | ListenerRoute::Ingress(_) => {
+            Err(reject(context, head, Rejected::Connect, None))
+        }
     }
 }
 

@@ -210,7 +210,6 @@ impl<'r> RequestHeadBuilder<'r> {
         self.request.content_length().is_none_or(|length| length > MAX_REPLAY_BYTES as u64)
     }
 
-    /// `TE` is reduced to `trailers`, which the mesh supports.
     fn header_lines(&self) -> impl Iterator<Item = (&[u8], &[u8])> {
         // The hop has separate fields for these.
         let mut excluded = KnownSet::of(&[Known::Host, Known::ContentLength]);
@@ -222,10 +221,7 @@ impl<'r> RequestHeadBuilder<'r> {
             excluded = excluded.with(Known::Expect);
         }
 
-        let fields = headers::end_to_end(&self.request.headers, excluded)
-            .filter(|field| !headers::is_source_header(field.name()));
-        let te = self.request.headers.has_member(Known::Te, "trailers").then_some((&b"te"[..], &b"trailers"[..]));
-        fields.map(|field| (field.name(), field.value())).chain(te)
+        headers::for_hop(&self.request.headers, excluded)
     }
 }
 

@@ -67,20 +67,19 @@ known! {
     ForwardedSsl = "x-forwarded-ssl",
 }
 
+impl Known {
+    /// The hop-by-hop headers (RFC 9110, section 7.6.1). `Connection` can name more.
+    pub const HOP_BY_HOP: [Self; 6] =
+        [Self::Connection, Self::KeepAlive, Self::ProxyConnection, Self::Te, Self::TransferEncoding, Self::Upgrade];
+}
+
 /// Several [`Known`] names.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct KnownSet(u64);
 
 impl KnownSet {
-    /// The hop-by-hop headers (RFC 9110, section 7.6.1). `Connection` can name more.
-    pub const HOP_BY_HOP: Self = Self::of(&[
-        Known::Connection,
-        Known::KeepAlive,
-        Known::ProxyConnection,
-        Known::Te,
-        Known::TransferEncoding,
-        Known::Upgrade,
-    ]);
+    /// See [`Known::HOP_BY_HOP`].
+    pub const HOP_BY_HOP: Self = Self::of(&Known::HOP_BY_HOP);
 
     /// The set of these names.
     pub const fn of(names: &[Known]) -> Self {

@@ -1,5 +1,5 @@
 use bytes::{Bytes, BytesMut};
-use starling_proto::header_list::{Field, InvalidField, KnownSet};
+use starling_proto::header_list::InvalidField;
 use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
 use starling_proto::{Known, ServiceName};
@@ -73,7 +73,7 @@ impl RequestEncoder<'_> {
         if let Some(host) = host.or_else(|| head.headers.get(Known::Host)) {
             put_header(&mut buffer, b"host", host);
         }
-        for field in head.headers.iter().filter(|field| self.forwards(*field)) {
+        for field in head.headers.iter().filter(|field| headers::reaches_application(*field, self.is_external())) {
             match TimeLeft::new(head.deadline_ms).and_then(|time_left| time_left.value_for(field)) {
                 Some(value) => put_header(&mut buffer, field.name(), value.as_bytes()),
                 None => buffer.extend_from_slice(field.line()),
@@ -89,17 +89,6 @@ impl RequestEncoder<'_> {
     /// External hosts receive neither names of the mesh nor its control headers.
     const fn is_external(&self) -> bool {
         self.authority.is_some()
-    }
-
-    fn forwards(&self, field: Field<'_>) -> bool {
-        /// Hop-by-hop headers, and those that this node writes itself.
-        const DROPPED: KnownSet = KnownSet::HOP_BY_HOP.with(Known::Host).with(Known::Traceparent);
-
-        if field.is_any(DROPPED) {
-            return is_te_trailers(field);
-        }
-        let is_control_header = self.is_external() && headers::is_control_header(field.name());
-        !is_control_header && !headers::is_source_header(field.name())
     }
 
     fn put_caller(&self, buffer: &mut BytesMut) {
@@ -130,7 +119,7 @@ impl RequestEncoder<'_> {
         }
 
         // `TE` is a hop-by-hop header, so `Connection` must name it (RFC 9110, section 10.1.4).
-        let accepts_trailers = head.headers.contains(Known::Te) && head.headers.iter().any(is_te_trailers);
+        let accepts_trailers = head.headers.contains(Known::Te) && head.headers.iter().any(headers::is_te_trailers);
         match (accepts_trailers, head.upgrade.is_empty()) {
             (false, _) if self.closes() => buffer.extend_from_slice(b"connection: close\r\n"),
             (true, _) if self.closes() => buffer.extend_from_slice(b"connection: close, te\r\n"),
@@ -143,10 +132,6 @@ impl RequestEncoder<'_> {
             put_header(buffer, b"upgrade", &head.upgrade);
         }
     }
-}
-
-fn is_te_trailers(field: Field<'_>) -> bool {
-    field.is(Known::Te) && field.value().eq_ignore_ascii_case(b"trailers")
 }
 
 fn check(head: &Head<v1::StreamHeader>) -> Result<(), InvalidRequest> {
