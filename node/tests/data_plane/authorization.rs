@@ -2,12 +2,14 @@
 
 use bytes::Bytes;
 use starling_proto::mesh::v1;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
 
-use super::backend::Backend;
+use super::backend::{Backend, read_head};
 use super::client::{call, exchange, get};
 use super::grpc::buy;
-use super::http2::{connect, h2_backend};
-use super::nodes::{TestMesh, eventually, pair, pair_with_protocol, wait_for};
+use super::http2::{connect, fetch, h2_backend, request};
+use super::nodes::{TestMesh, eventually, pair, pair_with_protocol, trio, wait_for};
 use super::peers::{header, peer, send_stream};
 use super::udp;
 
@@ -25,6 +27,39 @@ async fn denied_grpc_call_has_the_status_permission_denied() {
     let response = buy(&mut connect(web.listener("orders")).await, &[]).await;
     assert_eq!(response.headers()["grpc-status"], "7");
     assert_eq!(response.headers()["starling-error"], "denied");
+}
+
+#[tokio::test]
+async fn revocation_applies_to_the_next_request_of_an_open_connection() {
+    let backends = [Backend::fixed("ok").await, Backend::fixed("ok").await];
+    let (mesh, [_one, two, web]) = trio([backends[0].address, backends[1].address], "", "").await;
+    let mut http1 = TcpStream::connect(web.listener("orders")).await.unwrap();
+    let mut http2 = connect(web.listener("orders")).await;
+    let mut statuses = async || {
+        http1.write_all(b"HEAD / HTTP/1.1\r\nhost: orders.mesh\r\n\r\n").await.unwrap();
+        let head = wait_for("a response", read_head(&mut http1)).await;
+        let response = fetch(&mut http2, request("HEAD", "/")).await;
+        [head.split(' ').nth(1).unwrap().parse().unwrap(), response.status().as_u16()]
+    };
+    let served = || backends.each_ref().map(|backend| backend.requests().len());
+
+    wait_for("requests at both hosts", async {
+        while served().contains(&0) {
+            assert_eq!(statuses().await, [200; 2]);
+        }
+    })
+    .await;
+
+    mesh.signed(&web, "revoke orders-1").await.succeeds();
+    let [first, second] = served();
+    for _ in 0..10 {
+        assert_eq!(statuses().await, [200; 2]);
+    }
+    assert_eq!(served(), [first, second + 20]);
+
+    mesh.signed(&two, "revoke web-1").await.succeeds();
+    assert_eq!(statuses().await, [503; 2]);
+    assert_eq!(served(), [first, second + 20]);
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ mod features;
 #[path = "matrix/server.rs"]
 mod server;
 
+use std::collections::HashMap;
 use std::net::{IpAddr, TcpListener};
 use std::path::Path;
 
@@ -17,6 +18,7 @@ use futures_util::future::LocalBoxFuture;
 use serde_json::Value;
 use starling_launcher::{Node, NodeConfig};
 
+use self::client::Client;
 pub(crate) use self::client::Connection;
 use self::features::{Cell, FEATURES, Feature};
 use crate::wait::eventually;
@@ -143,6 +145,8 @@ pub(crate) async fn run(ca: &Path, caller: &Node, server: &Node, ways: &[Way<'_>
     })
     .await;
 
+    let mut clients = open_connections(&all, ways).await;
+
     let applicable = all.iter().filter(|service| service.exemption().is_none());
     let documents = applicable.flat_map(|service| service.feature.documents.iter().map(|document| document(service)));
     let file = caller.dir.join("matrix.yaml");
@@ -165,8 +169,27 @@ pub(crate) async fn run(ca: &Path, caller: &Node, server: &Node, ways: &[Way<'_>
             }
 
             println!("{}, {}", way.name, service.name);
-            (service.feature.check)(&Cell { way, service, caller, server, why_open: &why[0], why_secret: &why[1] })
-                .await;
+            let older = clients.remove(&(way.name, service.port)).into();
+            let cell = Cell { way, service, older, caller, server, why_open: &why[0], why_secret: &why[1] };
+            (service.feature.check)(&cell).await;
         }
     }
+}
+
+/// Opens an HTTP connection for each cell that has documents, and sends a request. The documents must then apply to its next one.
+async fn open_connections<'c>(
+    services: &'c [Service],
+    ways: &'c [Way<'c>],
+) -> HashMap<(&'static str, u16), Client<'c>> {
+    let is_changed = |service: &&Service| service.protocol != Protocol::Tcp && !service.feature.documents.is_empty();
+    let mut clients = HashMap::new();
+
+    for service in services.iter().filter(is_changed) {
+        for way in ways {
+            let mut client = Client::connect(way, service).await;
+            assert_eq!(client.send("/secret").await.outcome, "stable", "{}, {}", way.name, service.name);
+            clients.insert((way.name, service.port), client);
+        }
+    }
+    clients
 }

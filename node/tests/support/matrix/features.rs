@@ -1,5 +1,6 @@
 //! The features of the pipeline: their documents, and the effect that each cell asserts.
 
+use std::cell::RefCell;
 use std::time::{Duration, Instant};
 
 use futures_util::future::LocalBoxFuture;
@@ -76,6 +77,8 @@ fn route(service: &Service) -> Value {
 pub(super) struct Cell<'c> {
     pub(super) way: &'c Way<'c>,
     pub(super) service: &'c Service,
+    /// A connection that carried a request before the documents were applied.
+    pub(super) older: RefCell<Option<Client<'c>>>,
     pub(super) caller: &'c Node,
     pub(super) server: &'c Node,
     /// The output of `starling why` for each path.
@@ -86,7 +89,11 @@ pub(super) struct Cell<'c> {
 impl Cell<'_> {
     /// Sends requests for these paths on one connection.
     async fn send(&self, paths: &[&str]) -> Vec<Reply> {
-        let mut client = Client::connect(self.way, self.service).await;
+        let mut client = match self.older.take() {
+            Some(client) => client,
+            None => Client::connect(self.way, self.service).await,
+        };
+
         let mut replies = Vec::new();
         for path in paths {
             replies.push(client.send(path).await);
