@@ -17,7 +17,7 @@ use starling_proto::NodeId;
 use crate::admission::Proof;
 use crate::context::Context;
 use crate::rate_limit::{RateLimit, TokenBucket};
-use crate::{CredentialVerifier, Event, Output, VerifiedCredential, Violation};
+use crate::{CredentialVerifier, Event, Output, Rejection, VerifiedCredential, Violation};
 
 /// Credential checks caused by datagrams, all together: a mesh of 500 may start at once.
 const CHECK_RATE: RateLimit = RateLimit { burst: 512, interval: Duration::from_millis(10) };
@@ -29,6 +29,8 @@ const MIN_RENEWAL_REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 const EXPIRED_REQUEST_INTERVAL: Duration = Duration::from_mins(4);
 /// A credential that was issued so many seconds ahead of the clock is from a time when clocks were wrong.
 const MAX_AHEAD: u64 = if cfg!(test) { 20 } else { 300 };
+/// The end of validity that marks a credential which is no longer accepted.
+const REFUSED: u64 = 0;
 /// Time for an owner to present a certificate that allows its services.
 const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between requests in that time.
@@ -83,8 +85,8 @@ impl Certificates {
     pub(crate) fn verify(&self, cx: &Context, node: NodeId, credential: &Bytes) -> Result<Proof, String> {
         if let Some(known) = cx.admission.get(node).filter(|peer| peer.credential == *credential) {
             if cx.has_expired(&known.verified) {
-                // `recheck` marks refused credentials as expired. The verifier knows the real reason.
-                if known.verified.not_after == 0 {
+                // The verifier knows the real reason.
+                if known.verified.not_after == REFUSED {
                     self.verifier.verify(credential)?;
                 }
                 return Err("its certificate has ended".to_owned());
@@ -147,16 +149,22 @@ impl Certificates {
         true
     }
 
-    /// A signed packet arrived, which may carry a renewed credential. False if the sender's certificate has expired.
-    pub(crate) fn check_sender(&mut self, cx: &mut Context, sender: NodeId, credential: &Bytes) -> bool {
+    /// A signed packet arrived, which may carry a renewed credential.
+    pub(crate) fn check_sender(
+        &mut self,
+        cx: &mut Context,
+        sender: NodeId,
+        credential: &Bytes,
+    ) -> Result<(), Rejection> {
         if is_other_credential(cx, sender, credential) && self.allow_check(cx.now) {
             self.update(cx, sender, credential, true);
         }
-        let Some(peer) = cx.admission.get(sender).filter(|peer| cx.has_expired(&peer.verified)) else { return true };
+        let Some(peer) = cx.admission.get(sender).filter(|peer| cx.has_expired(&peer.verified)) else { return Ok(()) };
+        let rejection = if peer.verified.not_after == REFUSED { Rejection::Refused } else { Rejection::Expired };
         if peer.request_certificate_after <= cx.now {
             self.request_renewed(cx, sender, EXPIRED_REQUEST_INTERVAL);
         }
-        false
+        Err(rejection)
     }
 
     pub(crate) fn on_wall_clock(&mut self, cx: &mut Context, unix: u64) {
@@ -194,7 +202,7 @@ impl Certificates {
             match self.verifier.verify(&peer.credential) {
                 Ok(verified) => peer.verified = verified,
                 Err(reason) => {
-                    peer.verified.not_after = 0;
+                    peer.verified.not_after = REFUSED;
                     if peer.state.is_up() {
                         mark_down(cx, node, |name| Event::CertificateRefused { node, name, reason });
                     }

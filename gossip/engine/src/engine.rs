@@ -927,6 +927,23 @@ mod tests {
     }
 
     #[test]
+    fn datagram_of_a_revoked_member_does_not_count_as_expired() {
+        let mut world = World::mesh(1, 2);
+        let revoked = Revoked(world.nodes[1].id);
+        world.input(0, Input::WallClock(1));
+
+        let engine = &mut world.nodes[0].engine;
+        engine.certificates = Certificates::new(Box::new(revoked));
+        let members = engine.verified_nodes();
+        world.input(0, Input::TrustChanged { members });
+        world.run_for(Duration::from_secs(5));
+
+        let rejected = world.nodes[0].engine.counters().rejected;
+        let reasons: Vec<_> = rejected.keys().map(|reason| reason.as_str()).collect();
+        assert_eq!(reasons, ["refused-certificate"]);
+    }
+
+    #[test]
     fn node_that_is_revoked_before_its_first_response_does_not_become_a_member() {
         let mut world = World::mesh(1, 2);
         let late = [world.add("revoked"), world.add("valid")];

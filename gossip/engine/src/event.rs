@@ -220,6 +220,8 @@ starling_proto::labels! {
         BadSignature = "bad-signature",
         /// The sender's certificate expired.
         Expired = "expired-certificate",
+        /// The sender's certificate is no longer accepted, for example because its key is revoked.
+        Refused = "refused-certificate",
         /// The source address is not that of the identity that signed it.
         WrongSource = "wrong-source",
         /// The SWIM part is malformed or speaks for another node.

@@ -101,9 +101,7 @@ impl Engine {
         if !opened.is_signed_by(&key.ok_or(Rejection::UnknownSender)?) {
             return Err(Rejection::BadSignature);
         }
-        if !self.certificates.check_sender(cx, sender, &packet.credential) {
-            return Err(Rejection::Expired);
-        }
+        self.certificates.check_sender(cx, sender, &packet.credential)?;
         let (swim, proven) = read_identity(opened, known.as_ref()).inspect_err(|reason| {
             if *reason == Rejection::BadSwim {
                 cx.report_violation(sender, Violation::Datagram);
