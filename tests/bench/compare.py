@@ -3,6 +3,8 @@
 
 Tests:
   sat, low          closed loop over 32 connections, or one
+  post              as `sat`, with a body of 1,000 bytes
+  guarded           as `sat`; Starling also applies a policy and a route (guarded.yaml)
   rate              open loop, 2,000 requests a second
   conn, connop      a new connection for each request, proxied as HTTP or as opaque TCP
   bulk, bulkr       one TCP upload, or download

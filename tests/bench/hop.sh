@@ -36,6 +36,7 @@ listener = [
   { address = "127.0.0.1:8081", service = "iperf" },
   { address = "127.0.0.1:8082", service = "backend-tcp" },
   { address = "127.0.0.1:8083", service = "grpc" },
+  { address = "127.0.0.1:8084", service = "guarded", source = "web" },
 ]
 END
 cat >>"$work/b.toml" <<END
@@ -44,6 +45,7 @@ service = [
   { name = "backend-tcp", address = "127.0.0.1:9000", protocol = "tcp", port = 9000 },
   { name = "iperf", address = "10.77.0.2:5201", protocol = "tcp", port = 5201 },
   { name = "grpc", address = "127.0.0.1:9100", protocol = "grpc", port = 9100 },
+  { name = "guarded", address = "127.0.0.1:9001", protocol = "http", port = 80 },
 ]
 END
 
@@ -54,7 +56,7 @@ node() {
   echo "sh -c 'setsid -f python3 tests/bench/otlp_sink.py \$\$; exec $launcher $starling $work $1 $flags'"
 }
 a=$(node a 10.77.0.1 web)
-b=$(node b 10.77.0.2 backend backend-tcp iperf grpc)
+b=$(node b 10.77.0.2 backend backend-tcp iperf grpc guarded)
 pairs=(--starling "$a" "$b")
 IFS=, read -ra baselines <<<"${BASELINE_BIN:-}"
 for baseline in "${baselines[@]}"; do
@@ -65,4 +67,5 @@ if [[ $* == *grpc* && -z ${BENCH_GRPC:-} ]]; then
   BENCH_GRPC=$(cargo metadata --format-version 1 --no-deps | jq -r .target_directory)/release/starling-bench-grpc
   export BENCH_GRPC
 fi
+export BENCH_APPLY="$starling apply --force -f $PWD/tests/bench/guarded.yaml --dir $work/ca --admin $work/a/admin.sock"
 tests/bench/compare.py "${pairs[@]}" --vs "${VS-haproxy-h2}" "$@"

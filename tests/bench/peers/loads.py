@@ -1,7 +1,9 @@
 """Load generators and the basic tests. A test sends one kind of load through a pair, and returns its metrics."""
 import functools
 import json
+import os
 import re
+import shlex
 import subprocess
 from argparse import Namespace
 from collections.abc import Callable
@@ -14,6 +16,8 @@ Metrics = dict[str, float]
 Test = Callable[[Pair, str, Namespace], Metrics]
 
 MAX_OVERRUN_SECS = 15
+POST_BYTES = 1_000
+GUARDED_ENTRY = "127.0.0.1:8084"
 
 
 def measure(pair: Pair, command: list[str], secs: int) -> tuple[str, Usage]:
@@ -49,12 +53,15 @@ def with_cost(metrics: Metrics, usage: Usage, count: float, unit: str = "us_per_
     return {**metrics, **cost, "contended": usage.is_contended()}
 
 
-def wrk(pair: Pair, entry: str, connections: int, secs: int, path: str = "/", headers: dict[str, str] | None = None) -> Metrics:
+def wrk(pair: Pair, entry: str, connections: int, secs: int, path: str = "/", headers: dict[str, str] | None = None, post_bytes: int = 0) -> Metrics:
     """Closed loop: each connection sends its next request after the previous response."""
     command = ["wrk", "-t1", f"-c{connections}", f"-d{secs}s", "--timeout", "20s", "-s", str(HERE / "wrk.lua")]
     for name, value in (headers or {}).items():
         command += ["-H", f"{name}: {value}"]
-    output, usage = measure(pair, [*command, f"http://{entry}{path}"], secs)
+    command.append(f"http://{entry}{path}")
+    if post_bytes:
+        command += ["--", str(post_bytes)]
+    output, usage = measure(pair, command, secs)
 
     metrics = parse(output)
     metrics["rps"] = metrics["requests"] * 1e6 / metrics["duration_us"]
@@ -63,6 +70,26 @@ def wrk(pair: Pair, entry: str, connections: int, secs: int, path: str = "/", he
 
 def saturate(pair: Pair, entry: str, options: Namespace) -> Metrics:
     wrk(pair, entry, options.conns, min(2, options.secs))  # Warm-up.
+    return wrk(pair, entry, options.conns, options.secs)
+
+
+def post(pair: Pair, entry: str, options: Namespace) -> Metrics:
+    wrk(pair, entry, options.conns, 1, post_bytes=POST_BYTES)  # Warm-up.
+    return wrk(pair, entry, options.conns, options.secs, post_bytes=POST_BYTES)
+
+
+def guarded(pair: Pair, entry: str, options: Namespace) -> Metrics:
+    """Small requests to a service with a policy and a route. The other proxies get plain ones."""
+    if pair.peer.a_cmd and not pair.peer.conf:
+        entry = GUARDED_ENTRY
+        pair.wait_until_ready(entry)
+        applied = subprocess.run(shlex.split(os.environ["BENCH_APPLY"]), capture_output=True, text=True, check=False)
+
+        allowed, denied = (NODE_A.attempt("curl", "-si", f"http://{entry}{path}").stdout for path in ("/", "/secret"))
+        if not (allowed.startswith("HTTP/1.1 200") and "x-route: default" in allowed and denied.startswith("HTTP/1.1 403")):
+            raise RuntimeError(f"the documents do not have their effect: {applied.stderr}{allowed}{denied}")
+
+    wrk(pair, entry, options.conns, 1)  # Warm-up.
     return wrk(pair, entry, options.conns, options.secs)
 
 
@@ -105,6 +132,8 @@ def bulk(pair: Pair, entry: str, options: Namespace, download: bool = False) -> 
 # Each test with the field of `Peer` that has its address. compare.py adds more.
 TESTS: dict[str, tuple[str, Test]] = {
     "sat": ("entry", saturate),
+    "post": ("entry", post),
+    "guarded": ("entry", guarded),
     "low": ("entry", one_connection),
     "rate": ("entry", rate),
     "conn": ("entry", new_connections),

@@ -1,3 +1,11 @@
+-- An argument is the size of a body to POST, in bytes.
+function init(arguments)
+  if arguments[1] then
+    wrk.method = "POST"
+    wrk.body = string.rep("x", tonumber(arguments[1]))
+  end
+end
+
 -- Prints the result of wrk as one line for loads.py. Times are in microseconds.
 function done(summary, latency)
   local errors = summary.errors
