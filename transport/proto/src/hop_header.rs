@@ -405,7 +405,9 @@ mod tests {
         fn each_header_arrives_or_is_reported(
             values in prop::collection::vec(prop_oneof![prop::collection::vec(8_u8..12, 0..3), some_bytes()], 1..40),
         ) {
-            let (mut here, mut there) = (HeaderCompression::default(), HeaderCompression::default());
+            let mut here = HeaderCompression::default();
+            let mut there = HeaderCompression::default();
+
             for value in values.iter().cycle().take(4 * values.len()) {
                 let request = v1::StreamHeader { headers: headers(&[(b"a".to_vec(), value.clone())]), ..Default::default() };
                 let read = Head::<v1::StreamHeader>::read(write_request(&request, &mut here), MAX_HEAD, &mut there).unwrap();
