@@ -68,14 +68,9 @@ def wrk(pair: Pair, entry: str, connections: int, secs: int, path: str = "/", he
     return with_cost(metrics, usage, metrics["requests"])
 
 
-def saturate(pair: Pair, entry: str, options: Namespace) -> Metrics:
-    wrk(pair, entry, options.conns, min(2, options.secs))  # Warm-up.
-    return wrk(pair, entry, options.conns, options.secs)
-
-
-def post(pair: Pair, entry: str, options: Namespace) -> Metrics:
-    wrk(pair, entry, options.conns, 1, post_bytes=POST_BYTES)  # Warm-up.
-    return wrk(pair, entry, options.conns, options.secs, post_bytes=POST_BYTES)
+def saturate(pair: Pair, entry: str, options: Namespace, post_bytes: int = 0) -> Metrics:
+    wrk(pair, entry, options.conns, min(2, options.secs), post_bytes=post_bytes)  # Warm-up.
+    return wrk(pair, entry, options.conns, options.secs, post_bytes=post_bytes)
 
 
 def guarded(pair: Pair, entry: str, options: Namespace) -> Metrics:
@@ -89,8 +84,7 @@ def guarded(pair: Pair, entry: str, options: Namespace) -> Metrics:
         if not (allowed.startswith("HTTP/1.1 200") and "x-route: default" in allowed and denied.startswith("HTTP/1.1 403")):
             raise RuntimeError(f"the documents do not have their effect: {applied.stderr}{allowed}{denied}")
 
-    wrk(pair, entry, options.conns, 1)  # Warm-up.
-    return wrk(pair, entry, options.conns, options.secs)
+    return saturate(pair, entry, options)
 
 
 def one_connection(pair: Pair, entry: str, options: Namespace) -> Metrics:
@@ -132,7 +126,7 @@ def bulk(pair: Pair, entry: str, options: Namespace, download: bool = False) -> 
 # Each test with the field of `Peer` that has its address. compare.py adds more.
 TESTS: dict[str, tuple[str, Test]] = {
     "sat": ("entry", saturate),
-    "post": ("entry", post),
+    "post": ("entry", functools.partial(saturate, post_bytes=POST_BYTES)),
     "guarded": ("entry", guarded),
     "low": ("entry", one_connection),
     "rate": ("entry", rate),

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use http::header;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use rand::RngExt;
-use starling_proto::header_list::{Field, KnownSet, is_value};
+use starling_proto::header_list::{Field, KnownSet};
 use starling_proto::mesh::v1;
 use starling_proto::{ErrorCode, HeaderList, Known, header_name};
 
@@ -171,15 +171,21 @@ pub fn from_wire(fields: Vec<v1::Header>) -> Result<HeaderMap, InvalidHeader> {
         if name == header::CONTENT_LENGTH || is_hop_by_hop(name.as_ref()) {
             continue;
         }
-        if !is_value(&value) {
-            return Err(InvalidHeader { index, reason: "its value holds a control character" });
-        }
 
         // HTTP/2 forbids whitespace around a value (RFC 9113, section 8.2.1).
-        let value = value.slice_ref(value.trim_ascii());
-        headers.append(name, HeaderValue::from_maybe_shared(value).expect("it is valid"));
+        let value = HeaderValue::from_maybe_shared(value.slice_ref(trim_blanks(&value)));
+        headers
+            .append(name, value.map_err(|_| InvalidHeader { index, reason: "its value holds a control character" })?);
     }
     Ok(headers)
+}
+
+/// Unlike `trim_ascii`, it leaves line breaks, which make a value invalid.
+fn trim_blanks(mut value: &[u8]) -> &[u8] {
+    while let [b' ' | b'\t', rest @ ..] | [rest @ .., b' ' | b'\t'] = value {
+        value = rest;
+    }
+    value
 }
 
 /// Removes what another node must not say about the client's connection, or about the length of a response. Status 426 keeps its
@@ -259,8 +265,8 @@ pub fn reaches_application(field: Field<'_>, is_external: bool) -> bool {
         return is_te_trailers(field);
     }
 
-    let is_internal = is_external && is_control_header(field.name());
-    !is_internal && !is_source_header(field.name())
+    let is_withheld = is_external && is_control_header(field.name());
+    !is_withheld && !is_source_header(field.name())
 }
 
 /// Whether this is the one form of `TE` that HTTP/2 allows.

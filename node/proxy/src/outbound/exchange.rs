@@ -173,7 +173,8 @@ impl<'r> Exchange<'r> {
             return Err(self.on_remote_failure(head));
         }
 
-        let Self { request, attempt: Attempt { is_hedge, .. }, .. } = *self;
+        let request = self.request;
+        let is_hedge = self.attempt.is_hedge;
         let now = Instant::now();
         let pick = self.pending.on_response(now);
         let Stage::Sent(sent) = std::mem::replace(&mut self.stage, Stage::Ended) else {
