@@ -1,25 +1,29 @@
 //! The account at a certificate authority, and the steps of an order.
 
+use std::ops::Range;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow};
 use async_trait::async_trait;
 use instant_acme::{
-    Account, AuthorizationStatus, ChallengeType, Error, Identifier, NewAccount, NewOrder, Order, OrderStatus,
-    RetryPolicy,
+    Account, AuthorizationStatus, CertificateIdentifier, ChallengeType, Error, Identifier, NewAccount, NewOrder, Order,
+    OrderStatus, RetryPolicy,
 };
 use rcgen::{CertificateParams, DistinguishedName, KeyPair};
 use serde::{Deserialize, Serialize};
 use starling_config::Acme;
 use starling_connection::edge::ServerCertificate;
 use starling_proto::mesh::v1::AcmeChallenge;
+use tokio::sync::Semaphore;
 
 use crate::https::Https;
 use crate::store::Store;
 
 const ACCOUNT_FILE: &str = "account.json";
 const POLLING: RetryPolicy = RetryPolicy::new().backoff(1.5).timeout(Duration::from_mins(2));
+/// Maximum number of orders that begin at a time. Let's Encrypt allows bursts of ten requests for a nonce.
+const MAX_ORDERS: usize = 4;
 
 /// The server that uses the certificates.
 #[async_trait]
@@ -37,6 +41,7 @@ pub struct Authority {
     pub(crate) store: Store,
     /// As JSON. Locked while the account is created, so that all names share one.
     credentials: tokio::sync::Mutex<Option<String>>,
+    turns: Semaphore,
 }
 
 /// Stored before the certificate is requested. Authorities issue only a few for a name, so a crash must not lose one.
@@ -53,17 +58,44 @@ pub(crate) fn order_file(host: &str) -> String {
 impl Authority {
     /// Keeps its files below `directory`. Sends nothing yet.
     pub fn new(settings: Acme, directory: &Path) -> Self {
-        Self { store: Store::new(directory, &settings.directory), settings, credentials: None.into() }
+        Self {
+            store: Store::new(directory, &settings.directory),
+            settings,
+            credentials: None.into(),
+            turns: Semaphore::new(MAX_ORDERS),
+        }
     }
 
-    /// Returns a new key and its chain, in PEM.
-    pub(crate) async fn order(&self, host: &str, https: &Https, ingress: &dyn Ingress) -> anyhow::Result<String> {
+    /// The time in which the authority wants a certificate renewed, and when to ask again (RFC 9773).
+    pub(crate) async fn renewal_window(
+        &self,
+        certificate: &ServerCertificate,
+    ) -> anyhow::Result<(Range<SystemTime>, Duration)> {
+        let identifier = CertificateIdentifier::try_from(certificate.leaf()).map_err(anyhow::Error::msg)?;
+
+        let _turn = self.turns.acquire().await?;
+        let account = self.account(&Https::new(self.settings.directory_ca.clone())).await?;
+        let (info, interval) = account.renewal_info(&identifier).await?;
+        Ok((info.suggested_window.start.into()..info.suggested_window.end.into(), interval))
+    }
+
+    /// Returns a new key and its chain, in PEM. `replaced`: the certificate in use.
+    pub(crate) async fn order(
+        &self,
+        host: &str,
+        replaced: Option<&ServerCertificate>,
+        https: &Https,
+        ingress: &dyn Ingress,
+    ) -> anyhow::Result<String> {
+        let turn = self.turns.acquire().await?;
         let account = self.account(https).await?;
-        if let Some(issued) = self.resume(&account, host).await? {
+        if let Some(issued) = self.resume(&account, host, https).await? {
             return Ok(issued);
         }
 
-        let ordered = account.new_order(&NewOrder::new(&[Identifier::Dns(host.to_owned())])).await;
+        let ordered = new_order(&account, host, replaced, https).await;
+        // A name whose validation takes minutes must not hold up the others.
+        drop(turn);
         if matches!(&ordered, Err(error) if is_problem(error, &["accountDoesNotExist", "unauthorized"])) {
             self.store.remove(ACCOUNT_FILE).await;
             *self.credentials.lock().await = None;
@@ -107,14 +139,14 @@ impl Authority {
     }
 
     /// Fetches the certificate of an order that was interrupted, if the authority has issued it.
-    async fn resume(&self, account: &Account, host: &str) -> anyhow::Result<Option<String>> {
+    async fn resume(&self, account: &Account, host: &str, https: &Https) -> anyhow::Result<Option<String>> {
         let stored = self.store.read(&order_file(host)).await;
         let Some(PendingOrder { url, key }) = stored.and_then(|text| serde_json::from_str(&text).ok()) else {
             return Ok(None);
         };
 
         let mut order = match account.order(url).await {
-            Err(error @ Error::Other(_)) => return Err(error.into()),
+            Err(error) if matches!(error, Error::Other(_)) || https.was_unavailable() => return Err(error.into()),
             Err(_) => return Ok(None),
             Ok(order) => order,
         };
@@ -123,6 +155,25 @@ impl Authority {
             _ => Ok(None),
         }
     }
+}
+
+/// Renewals that name their predecessor are exempt from the rate limits of Let's Encrypt.
+async fn new_order(
+    account: &Account,
+    host: &str,
+    replaced: Option<&ServerCertificate>,
+    https: &Https,
+) -> Result<Order, Error> {
+    let names = [Identifier::Dns(host.to_owned())];
+
+    if let Some(replaced) = replaced.and_then(|replaced| CertificateIdentifier::try_from(replaced.leaf()).ok()) {
+        match account.new_order(&NewOrder::new(&names).replaces(replaced)).await {
+            // The authority may lack the extension, or know the certificate under another account.
+            Err(_) if !https.was_unavailable() => {}
+            ordered => return ordered,
+        }
+    }
+    account.new_order(&NewOrder::new(&names)).await
 }
 
 fn is_problem(error: &Error, kinds: &[&str]) -> bool {

@@ -2,13 +2,15 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, anyhow, ensure};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::header::{HOST, RETRY_AFTER};
-use http::{Request, Response, Uri};
+use http::{Request, Response, StatusCode, Uri};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::TokioIo;
 use instant_acme::{BodyWrapper, BytesResponse, Error, HttpClient};
@@ -28,16 +30,23 @@ pub(crate) struct Https {
     roots: Option<PathBuf>,
     /// The errors of `instant_acme` lack this header.
     retry_after: Arc<Mutex<Option<Duration>>>,
+    /// They lack the status too, unless the body repeats it.
+    was_unavailable: Arc<AtomicBool>,
 }
 
 impl Https {
     pub(crate) fn new(roots: Option<PathBuf>) -> Self {
-        Self { roots, retry_after: Arc::default() }
+        Self { roots, retry_after: Arc::default(), was_unavailable: Arc::default() }
     }
 
     /// The wait that the last response has asked for.
     pub(crate) fn retry_after(&self) -> Option<Duration> {
         *self.retry_after.lock()
+    }
+
+    /// Whether the last response had status 429 or 5xx, which says nothing about the request.
+    pub(crate) fn was_unavailable(&self) -> bool {
+        self.was_unavailable.load(Relaxed)
     }
 
     async fn send(self, mut request: Request<BodyWrapper<Bytes>>) -> anyhow::Result<Response<Full<Bytes>>> {
@@ -58,6 +67,8 @@ impl Https {
             let (head, body) = sender.send_request(request).await?.into_parts();
             let header = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
             *self.retry_after.lock() = header.and_then(|text| read_retry_after(text, SystemTime::now()));
+            let is_unavailable = head.status == StatusCode::TOO_MANY_REQUESTS || head.status.is_server_error();
+            self.was_unavailable.store(is_unavailable, Relaxed);
 
             let body = Limited::new(body, MAX_BODY).collect().await.map_err(anyhow::Error::from_boxed)?;
             Ok(Response::from_parts(head, Full::new(body.to_bytes())))

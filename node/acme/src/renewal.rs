@@ -1,5 +1,6 @@
 //! Keeps the certificate of one name current. Each name has its own task, so one that fails delays no other.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -7,6 +8,7 @@ use anyhow::ensure;
 use parking_lot::Mutex;
 use starling_connection::edge::{CertificateFile, ServerCertificate};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::authority::{Authority, Ingress, order_file};
 use crate::https::Https;
@@ -16,6 +18,11 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_hours(3);
 /// The clock is polled, because hosts get suspended and clocks get set. Storing is repeated at the same interval.
 const POLL_INTERVAL: Duration = Duration::from_mins(1);
+/// Limits of the interval at which the authority is asked when to renew. Let's Encrypt asks for six hours.
+const MIN_ADVICE_INTERVAL: Duration = Duration::from_mins(1);
+const MAX_ADVICE_INTERVAL: Duration = Duration::from_hours(12);
+/// The interval after an error.
+const ADVICE_RETRY_INTERVAL: Duration = Duration::from_hours(6);
 
 /// The certificate of one name.
 pub struct Renewal {
@@ -60,9 +67,17 @@ impl Renewal {
     pub async fn run(&self, ingress: &dyn Ingress) {
         let mut due = self.status().certificate.map_or(SystemTime::UNIX_EPOCH, |stored| renewal_time(stored.file()));
         let mut unstored = None;
+        let mut advice_due = Instant::now();
 
         loop {
             while let Ok(left) = due.duration_since(SystemTime::now()) {
+                if advice_due <= Instant::now() {
+                    let (advised, interval) = self.advice().await;
+                    due = advised.map_or(due, |advised| advised.min(due));
+                    advice_due = Instant::now() + interval;
+                    continue;
+                }
+
                 tokio::time::sleep(left.min(POLL_INTERVAL)).await;
                 self.store(&mut unstored).await;
             }
@@ -71,6 +86,8 @@ impl Renewal {
             tracing::info!(host = self.host, "got a certificate");
             ingress.serve(&self.host, &certificate);
             due = next_order(certificate.file(), SystemTime::now());
+            // An authority that wants each new certificate replaced at once must not cause a loop of orders.
+            advice_due = Instant::now() + ADVICE_RETRY_INTERVAL;
             *self.status.lock() = Status { certificate: Some(certificate), ..Status::default() };
 
             unstored = Some(text);
@@ -79,18 +96,34 @@ impl Renewal {
         }
     }
 
+    /// When the authority wants the certificate renewed, such as before it revokes that, and the time until the next question.
+    async fn advice(&self) -> (Option<SystemTime>, Duration) {
+        let Some(certificate) = self.status().certificate else { return (None, ADVICE_RETRY_INTERVAL) };
+
+        match self.authority.renewal_window(&certificate).await {
+            Ok((window, interval)) => {
+                (time_within(&window, position(&certificate)), interval.clamp(MIN_ADVICE_INTERVAL, MAX_ADVICE_INTERVAL))
+            }
+            Err(error) => {
+                tracing::debug!(host = self.host, "the authority does not say when to renew: {error:#}");
+                (None, ADVICE_RETRY_INTERVAL)
+            }
+        }
+    }
+
     async fn order_until_issued(&self, ingress: &dyn Ingress) -> (ServerCertificate, String) {
         let mut delay = FIRST_RETRY_DELAY;
         loop {
             let https = Https::new(self.authority.settings.directory_ca.clone());
-            let ordered = self.authority.order(&self.host, &https, ingress).await;
+            let ordered = self.authority.order(&self.host, self.status().certificate.as_ref(), &https, ingress).await;
             match ordered.and_then(|text| Ok((self.parse(&text)?, text))) {
                 Ok(issued) => return issued,
                 Err(error) => self.status.lock().failure = Some(format!("{error:#}").replace(char::is_control, " ")),
             }
 
             let demanded = https.retry_after().unwrap_or_default();
-            let backoff = tokio::time::timeout(delay, self.retry.notified());
+            // Names that have failed together must not try again together.
+            let backoff = tokio::time::timeout(delay.mul_f64(rand::random_range(1.0..1.25)), self.retry.notified());
             _ = tokio::join!(tokio::time::sleep(demanded), backoff);
             delay = (delay * 4).min(MAX_RETRY_DELAY);
         }
@@ -123,6 +156,17 @@ fn renewal_time(certificate: &CertificateFile) -> SystemTime {
     certificate.not_before + lifetime(certificate) * 2 / 3
 }
 
+/// A random point from 0 to 1 that stays the same for a certificate: the end of its signature.
+fn position(certificate: &ServerCertificate) -> f64 {
+    f64::from(certificate.leaf().last().copied().unwrap_or(0)) / 256.0
+}
+
+/// `None` if the window is invalid (RFC 9773, section 4.2).
+fn time_within(window: &Range<SystemTime>, position: f64) -> Option<SystemTime> {
+    let length = window.end.duration_since(window.start).ok().filter(|length| !length.is_zero())?;
+    Some(window.start + length.mul_f64(position))
+}
+
 /// A clock that is far ahead must not cause a loop of orders.
 fn next_order(new: &CertificateFile, now: SystemTime) -> SystemTime {
     renewal_time(new).max(now + (lifetime(new) / 3).max(FIRST_RETRY_DELAY))
@@ -134,6 +178,12 @@ mod tests {
 
     fn day(number: u64) -> SystemTime {
         SystemTime::UNIX_EPOCH + Duration::from_hours(24 * number)
+    }
+
+    #[test]
+    fn renewal_time_is_within_a_valid_window() {
+        assert_eq!(time_within(&(day(2)..day(6)), 0.25), Some(day(3)));
+        assert_eq!(time_within(&(day(6)..day(2)), 0.25), None);
     }
 
     #[test]

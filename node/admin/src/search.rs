@@ -12,8 +12,10 @@ use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use starling_documents::VERSION_PATHS_PATH;
 use starling_history::{
-    HOUR, MemberState, Missing, MissingReason, NO_BREAKDOWNS, NodeBreakdown, Span, SpanKind, StatusPattern,
+    Dimension, HOUR, MemberState, Missing, MissingReason, NO_BREAKDOWNS, NodeBreakdown, Span, SpanKind, StatusPattern,
+    VersionPaths,
 };
 use starling_logs::{Level, Position};
 use starling_proto::{NO_HISTORY, ServiceName};
@@ -281,7 +283,7 @@ impl MeshSearch {
         // The cursors pass all items, so a reader that follows gets all of them.
         let limit = if cursors.is_some() { usize::MAX } else { search_bounds(None, query.limit).1 };
         let target = |_: &str, after| path(REQUESTS_PATH, &RequestsQuery { after, ..query.clone() });
-        let (mut found, nodes) = self.ask_nodes::<Span, _>(target, only, cursors).await?;
+        let (mut found, nodes) = self.ask_nodes::<Span, _>(target, all_or(only), cursors).await?;
 
         for node in nodes {
             for mut span in node.items {
@@ -315,7 +317,7 @@ impl MeshSearch {
         let follows = cursors.as_ref().is_some_and(|cursors| !cursors.0.is_empty());
         let limit = if follows { usize::MAX } else { search_bounds(None, query.limit).1 };
         let target = |node: &str, after| path(LOGS_PATH, &query.for_node(node, after));
-        let (found, nodes) = self.ask_nodes(target, only, cursors).await?;
+        let (found, nodes) = self.ask_nodes(target, all_or(only), cursors).await?;
         Ok(LogPage::merge(&query, limit, started, found, nodes))
     }
 
@@ -325,7 +327,7 @@ impl MeshSearch {
         query: &BreakdownQuery,
         only: Option<&str>,
     ) -> Result<MeshFound<(String, NodeBreakdown)>, ClientError> {
-        let (mut found, nodes) = self.ask_nodes(|_, _| path(PATHS_PATH, query), only, None).await?;
+        let (mut found, nodes) = self.ask_nodes(|_, _| path(PATHS_PATH, query), all_or(only), None).await?;
         for NodeItems { name, items, .. } in nodes {
             found.items.extend(items.into_iter().map(|table| (name.clone(), table)));
         }
@@ -336,15 +338,28 @@ impl MeshSearch {
         Ok(found)
     }
 
+    /// The attempts that the instances of a service on these nodes have received in the last seconds, by version and path.
+    pub async fn version_paths(
+        &self,
+        service: &ServiceName,
+        seconds: u64,
+        nodes: &BTreeSet<&str>,
+    ) -> Result<MeshFound<VersionPaths>, ClientError> {
+        let query = BreakdownQuery { service: service.clone(), by: Dimension::Path, since: Some(seconds) };
+        let target = |_: &str, _| path(VERSION_PATHS_PATH, &query);
+        let (found, nodes) = self.ask_nodes::<_, VersionPaths>(target, |node| nodes.contains(node), None).await?;
+        Ok(MeshFound { items: nodes.into_iter().flat_map(|node| node.items).collect(), ..found })
+    }
+
     /// Returns a result without items, and the items of each node. `target` gets the node and its cursor.
     async fn ask_nodes<T: DeserializeOwned + Send + 'static, M>(
         &self,
         target: impl Fn(&str, Option<String>) -> String,
-        only: Option<&str>,
+        is_asked: impl Fn(&str) -> bool,
         mut cursors: Option<&mut Cursors>,
     ) -> Result<(MeshFound<M>, Vec<NodeItems<T>>), ClientError> {
         let members = self.members().await?;
-        let is_meant = |node: &&String| only.is_none_or(|only| only == *node);
+        let is_meant = |node: &&String| is_asked(node);
         let (asked, locked): (Vec<_>, Vec<_>) =
             members.up.iter().filter(is_meant).cloned().partition(|node| self.key.is_some() || *node == members.this);
         let ask = |node: &str| {
@@ -411,6 +426,10 @@ impl MeshSearch {
         *self.members.lock() = Some((Instant::now(), Arc::clone(&names)));
         Ok(names)
     }
+}
+
+fn all_or(only: Option<&str>) -> impl Fn(&str) -> bool {
+    move |node| only.is_none_or(|only| only == node)
 }
 
 /// Why a node was not searched, without its name.

@@ -25,7 +25,7 @@ use starling_admin::{
 };
 use starling_admin_server::{Inventory, MeshView, RemoteReader, Server, Source};
 use starling_gossip::{KeyReport, State as GossipState, View};
-use starling_history::{Dimension, NodeBreakdown, Span};
+use starling_history::{Dimension, NodeBreakdown, Span, VersionPaths};
 use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
 use starling_proto::mesh::v1;
 use starling_proto::{Endpoint, ServiceName};
@@ -319,6 +319,10 @@ impl Source for AdminApi {
         [false, true]
             .map(|is_inbound| breakdowns.report(&service.to_string(), is_inbound, Dimension::Path, seconds))
             .into()
+    }
+
+    fn version_paths(&self, service: &ServiceName, seconds: u64) -> Vec<VersionPaths> {
+        self.state.proxy.telemetry.breakdowns().received(&service.to_string(), seconds)
     }
 
     async fn logs(&self, query: LogsQuery) -> Found<LogLine> {

@@ -5,12 +5,15 @@
 mod check;
 mod compose_names;
 mod labels;
+mod lifecycle;
+mod releases;
 mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt;
@@ -19,20 +22,24 @@ use jiff::Timestamp;
 use starling_admin::{CheckReport, CheckState};
 use starling_config::Config;
 use starling_containers::{
-    Channel, ContainerKey, Inventory, Project, Report, Request, WantedCapture, log_file, socket_path,
+    Channel, ContainerKey, Exit, Inventory, Project, Report, Request, WantedCapture, log_file, socket_path,
 };
+use starling_history::EventKind;
 use starling_host::capture::{DirectReading, HeldLookups, IpProtocol, PodSockets};
 use starling_identity::Identity;
 use starling_logs::{ServiceLog, Source};
-use starling_proto::PortGuard;
+use starling_proto::{MeshName, PortGuard};
+use starling_proxy::inbound::Readiness;
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 use tokio::time::Instant;
 use tokio_util::sync::DropGuard;
 
-use self::compose_names::ComposeNames;
+use self::compose_names::{ComposeNames, LocalNames};
+use self::lifecycle::{Exits, Starting};
+use self::releases::Releases;
 use self::workload::Workload;
-use crate::registry::{InstanceSource, Registry};
+use crate::registry::{Instance, InstanceSource, Registry};
 use crate::workloads::Workloads;
 use crate::workloads::direct::DirectCallers;
 
@@ -55,6 +62,11 @@ pub(crate) struct Containers {
     workloads: BTreeMap<ContainerKey, Workload>,
     /// The workloads whose instances the node offers.
     offered: BTreeSet<ContainerKey>,
+    starting: Starting,
+    /// Those that the connector has reported since the last update.
+    new_exits: Vec<Exit>,
+    exits: Exits,
+    releases: Releases,
     /// Why a container is not in the mesh.
     problems: BTreeMap<ContainerKey, String>,
     /// By namespace.
@@ -77,6 +89,7 @@ struct Captured {
     sockets: PodSockets,
     /// With the value of [`Workload::is_confined`] that applies to its calls.
     serving: Option<(DropGuard, bool)>,
+    names: Arc<LocalNames>,
 }
 
 impl Captured {
@@ -84,7 +97,8 @@ impl Captured {
         let mut fds = fds.into_iter();
         // Tokio has no other safe way to wait for any descriptor.
         let process = pipe::Receiver::from_owned_fd_unchecked(fds.next().ok_or(io::ErrorKind::InvalidData)?)?;
-        Ok(Self { process, sockets: PodSockets::from_fds(fds).ok_or(io::ErrorKind::InvalidData)?, serving: None })
+        let sockets = PodSockets::from_fds(fds).ok_or(io::ErrorKind::InvalidData)?;
+        Ok(Self { process, sockets, serving: None, names: Arc::default() })
     }
 }
 
@@ -99,6 +113,10 @@ impl Containers {
             ended: BTreeSet::new(),
             workloads: BTreeMap::new(),
             offered: BTreeSet::new(),
+            starting: Starting::default(),
+            new_exits: Vec::new(),
+            exits: Exits::default(),
+            releases: Releases::default(),
             problems: BTreeMap::new(),
             projects: BTreeMap::new(),
             held: HeldLookups::default(),
@@ -145,11 +163,15 @@ impl Containers {
                     self.ended.insert(key);
                     true
                 }
+                key = self.starting.next_listener(&self.workloads) => {
+                    self.on_listening(&node, &key);
+                    true
+                }
                 Ok(()) = policy_changes.changed() => true,
                 Ok(()) = services.changed(), if !self.projects.is_empty() => {
-                    if self.update_projects(&node) {
-                        self.request_captures(&node);
-                    }
+                    self.update_projects(&node);
+                    self.update_addresses(&node, Vec::new());
+                    self.request_captures(&node);
                     self.report(&node);
                     false
                 }
@@ -184,6 +206,7 @@ impl Containers {
                 Err(error) => tracing::warn!(%key, %error, "the sockets of a container cannot be used"),
             },
             Some((Report::Inventory(inventory), _)) => self.on_inventory(inventory),
+            Some((Report::Exited(exit), _)) => self.new_exits.push(*exit),
             Some((Report::Direct(_), _)) => {}
             None => {
                 self.connector = None;
@@ -215,13 +238,41 @@ impl Containers {
         self.ended.retain(|key| listed.contains_key(key));
     }
 
-    /// Offers the captured containers, and withdraws the others.
+    fn on_listening(&self, node: &Workloads, key: &ContainerKey) {
+        if let Some(workload) = self.workloads.get(key) {
+            let text = "accepts connections";
+            node.state.recorder.on_container(EventKind::Listening, &workload.name(), &workload.container.name, text);
+        }
+    }
+
+    fn record_exits(&mut self, node: &Workloads) {
+        for exit in std::mem::take(&mut self.new_exits) {
+            if let Some((service, _)) = labels::identity(&exit.container)
+                && node.may_run(&service)
+                && self.exits.add(&exit, Instant::now())
+            {
+                let instance = Some(workload::instance_name(&exit.container, &node.state.config.load().node.name));
+                let name = MeshName { service, instance };
+                node.state.recorder.on_container(
+                    EventKind::Exit,
+                    &name,
+                    &exit.container.name,
+                    &lifecycle::describe(&exit),
+                );
+            }
+        }
+    }
+
+    /// Offers the captured containers before the node runs.
     pub(crate) async fn offer(&mut self, registry: &Registry, config: &Config, identity: &Identity) {
+        let before = self.read_workloads(config, identity).await;
+        self.update_instances(registry, &before).await;
+    }
+
+    /// Returns the previous workloads.
+    async fn read_workloads(&mut self, config: &Config, identity: &Identity) -> BTreeMap<ContainerKey, Workload> {
         let before = std::mem::take(&mut self.workloads);
         self.problems.clear();
-        if before.is_empty() && self.inventory.containers.is_empty() {
-            return;
-        }
 
         for (key, container) in self.inventory.containers.iter().filter(|(key, _)| !self.ended.contains(key)) {
             match Workload::of(container, config, before.get(key)) {
@@ -239,10 +290,20 @@ impl Containers {
             }
         }
 
+        self.starting.update(&self.workloads, &before).await;
+        before
+    }
+
+    /// Offers the captured containers, and withdraws the others.
+    async fn update_instances(&mut self, registry: &Registry, before: &BTreeMap<ContainerKey, Workload>) {
+        if before.is_empty() && self.workloads.is_empty() {
+            return;
+        }
+
         // Only the rules of a captured container keep callers from bypassing its policies.
-        let captured = self.workloads.iter().filter(|(key, _)| self.captured.contains_key(key));
+        let captured = self.workloads.keys().filter(|key| self.captured.contains_key(key));
         let (keys, instances): (Vec<_>, Vec<_>) =
-            captured.filter_map(|(key, workload)| Some((key.clone(), workload.instance.clone()?))).unzip();
+            captured.filter_map(|key| Some((key.clone(), self.instance(key)?))).unzip();
 
         self.offered = keys.iter().cloned().collect();
         for refusal in registry.update(InstanceSource::Containers, instances, |_| false).await {
@@ -251,16 +312,27 @@ impl Containers {
         }
     }
 
+    fn instance(&self, key: &ContainerKey) -> Option<Instance> {
+        let mut instance = self.workloads.get(key)?.instance.clone()?;
+        if instance.readiness == Readiness::Ready && self.starting.time_of(key).is_some() {
+            instance.readiness = Readiness::Starting;
+        }
+        Some(instance)
+    }
+
     async fn update(&mut self, node: &Workloads) {
         // First, because a container may be about to start.
         self.update_projects(node);
 
         let identity = node.state.proxy.identity.load_full();
-        self.offer(node.registry(), &node.state.config.load_full(), &identity).await;
+        let mut before = self.read_workloads(&node.state.config.load_full(), &identity).await;
+        let was_offered = self.offered.clone();
+        self.update_instances(node.registry(), &before).await;
+        self.record_exits(node);
 
         // Before any rule leads to these addresses.
-        node.set_cluster_ips(self.offered_workloads().flat_map(Workload::own_addresses).collect());
-        node.dns.syn_filters.update();
+        before.retain(|key, _| was_offered.contains(key) && !self.workloads.contains_key(key));
+        self.update_addresses(node, before.into_values().collect());
         self.serve(node).await;
 
         // Before the connector creates the files, so that they are read from their beginning.
@@ -269,14 +341,23 @@ impl Containers {
         self.report(node);
     }
 
-    /// Returns whether they have changed.
-    fn update_projects(&mut self, node: &Workloads) -> bool {
+    /// Tells the proxy where the addresses of containers lead. `ended`: the containers that have just ended.
+    fn update_addresses(&mut self, node: &Workloads, ended: Vec<Workload>) {
+        let discovery = &node.state.discovery;
+        self.releases.update(ended, &self.inventory, discovery);
+
+        discovery.siblings.set(self.releases.siblings(self.offered_workloads(), &self.inventory, discovery));
+        node.set_cluster_ips(self.reachable_workloads().flat_map(Workload::own_addresses).collect());
+        node.dns.syn_filters.update();
+    }
+
+    fn update_projects(&mut self, node: &Workloads) {
         let names = |(name, local): (&String, &Project)| {
             let namespace = labels::as_label(name);
             let services = node.state.discovery.vips.services_in(&namespace, SystemTime::now());
             (namespace, ComposeNames { services, local: local.clone() })
         };
-        let before = std::mem::replace(&mut self.projects, self.inventory.projects.iter().map(names).collect());
+        self.projects = self.inventory.projects.iter().map(names).collect();
 
         let mut held = HeldLookups::default();
         self.projects.values().for_each(|project| project.hold(&mut held, &node.state.proxy.suffix));
@@ -284,11 +365,15 @@ impl Containers {
             connector.send(&Request::Hold(held.clone()), &[]);
             self.held = held;
         }
-        before != self.projects
     }
 
     fn offered_workloads(&self) -> impl Iterator<Item = &Workload> {
         self.offered.iter().filter_map(|key| self.workloads.get(key))
+    }
+
+    /// Those whose addresses lead into the mesh.
+    fn reachable_workloads(&self) -> impl Iterator<Item = &Workload> {
+        self.releases.departed().chain(self.offered_workloads())
     }
 
     async fn serve(&mut self, node: &Workloads) {
@@ -297,7 +382,7 @@ impl Containers {
             captured.serving.take_if(|(_, is_confined)| workload.is_none_or(|one| one.is_confined != *is_confined));
             let Some(workload) = workload.filter(|_| captured.serving.is_none()) else { continue };
 
-            let aliases = compose_names::lookup(workload.project.clone());
+            let aliases = compose_names::lookup(workload.project.clone(), Arc::clone(&captured.names));
             match node.serve_container(&captured.sockets, &workload.service, workload.is_confined, aliases).await {
                 Ok(serving) => captured.serving = Some((serving, workload.is_confined)),
                 Err(error) => drop(self.problems.insert(key.clone(), format!("its calls are not served: {error}"))),
@@ -323,16 +408,22 @@ impl Containers {
             return;
         };
 
-        let offered: Vec<_> = self.offered_workloads().collect();
+        let reachable: Vec<_> = self.reachable_workloads().collect();
         let is_protected = |guard: &PortGuard| node.is_protected(&guard.service, guard.further_port);
         let capture = |(key, workload): (&ContainerKey, &Workload)| {
             let mut rules = node.pod_rules();
             if let Some(project) = workload.project.as_ref().and_then(|project| self.projects.get(project)) {
-                rules.aliases = project.aliases(&workload.networks, &self.inventory.names);
+                rules.aliases = project.aliases(&workload.container.networks, &self.inventory.names);
             }
-            Some((key.clone(), workload.capture(self.inventory.containers.get(key)?, rules, &offered, is_protected)))
+
+            if let Some(captured) = self.captured.get(key) {
+                let (targets, answered) = self.releases.names_for(workload, self.workloads.values());
+                captured.names.store(Arc::new(targets));
+                rules.aliases.extend(answered);
+            }
+            (key.clone(), workload.capture(rules, &reachable, is_protected))
         };
-        let wanted: BTreeMap<_, _> = self.workloads.iter().filter_map(capture).collect();
+        let wanted: BTreeMap<_, _> = self.workloads.iter().map(capture).collect();
 
         if self.requested.as_ref() != Some(&wanted) {
             connector.send(&Request::Capture(wanted.clone()), &[]);
@@ -379,11 +470,21 @@ impl Containers {
 
         let without_ports = self.workloads.iter().filter_map(|(key, one)| Some((name(key)?, one.without_ports?)));
 
+        let is_silent = |key: &&ContainerKey| self.starting.time_of(key) >= Some(check::SLOW_START);
+        let services = node.state.discovery.services();
+        let crashes = self.exits.crashes(Instant::now()).filter(|(service, _)| {
+            let has_ready_instance = services.get(service).is_some_and(|all| all.iter().any(|one| one.healthy));
+            let only_calls = self.workloads.values().any(|one| one.service == *service && one.instance.is_none());
+            !has_ready_instance && !only_calls
+        });
+
         let reports = check::reports(&check::Facts {
+            silent: self.offered.iter().filter(is_silent).filter_map(name).map(str::to_owned).collect(),
+            crashed: crashes.map(|(_, exit)| (exit.container.name.as_str(), lifecycle::describe(exit))).collect(),
             without_ports: without_ports.collect(),
             opened,
             namespaces: self.workloads.values().map(|workload| workload.service.namespace()).collect(),
-            services: &node.state.discovery.services(),
+            services: &services,
             inventory: self.is_current.then_some(&self.inventory),
             captured: self.captured.values().filter(|captured| captured.serving.is_some()).count(),
             problems: problems.filter_map(|(key, problem)| Some((name(key)?, problem.as_str()))).collect(),

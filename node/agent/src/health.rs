@@ -9,6 +9,7 @@ mod monitor;
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_proto::CONTAINER_LABEL;
 use starling_proxy::ProxyState;
 use starling_proxy::inbound::{HealthState, LocalEndpoint, Readiness, Resolver};
 use tokio::sync::mpsc;
@@ -17,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::monitor::{Monitor, Transition};
 use crate::recorder::{HealthChange, Recorder};
-use crate::registry::{CONTAINER_LABEL, Registry};
+use crate::registry::Registry;
 
 /// Maximum interval between the checks of a program that is not offered yet.
 const STARTING_INTERVAL: Duration = Duration::from_millis(250);
@@ -93,7 +94,7 @@ async fn run_monitors(
 
 async fn publish(endpoint: &LocalEndpoint, transition: &Transition, registry: &Registry, recorder: &Recorder) {
     let is_first_pass = transition.from == HealthState::Unknown && transition.to == HealthState::Healthy;
-    if !is_first_pass {
+    if !is_first_pass && endpoint.readiness != Readiness::Starting {
         report(endpoint, transition, recorder);
     }
     if !is_first_pass || endpoint.is_strict() {

@@ -132,11 +132,7 @@ pub(crate) fn configured(loaded: &Loaded) -> Result<Vec<ListenerSpec>, ConfigErr
         all.push(spec(ingress, configured.address, "address"));
         if let Some(address) = config.redirect_address(configured) {
             let target = IngressTarget::Redirect(configured.routes.clone(), configured.address.port());
-            all.push(spec(
-                Ingress { tls: None, target, trusted_proxies: Vec::new(), traceparent: None },
-                address,
-                "acme",
-            ));
+            all.push(spec(ingress_of(configured, None, target), address, "acme"));
         }
     }
     let proxies = [
@@ -368,7 +364,7 @@ pub(crate) fn ingresses(loaded: &Loaded) -> Result<Vec<Ingress>, ConfigError> {
                 let destination = Destination::new(service.clone(), configured.port.unwrap_or(0));
                 (IngressTarget::Service(destination), EdgeProtocol::Opaque)
             }
-            None if configured.acme.is_some() => (IngressTarget::Sites(configured.routes.clone()), EdgeProtocol::Http),
+            None if configured.serves_claims() => (IngressTarget::Sites(configured.routes.clone()), EdgeProtocol::Http),
             None => (IngressTarget::Routes(configured.routes.clone()), EdgeProtocol::Http),
         };
         let load = || EdgeServer::load(&configured.tls, protocol);
@@ -377,9 +373,20 @@ pub(crate) fn ingresses(loaded: &Loaded) -> Result<Vec<Ingress>, ConfigError> {
             let hint = "write files in PEM: the chain with the leaf first, and its key";
             tls_problem(&loaded.key(&format!("ingress[{index}].address")), ("address", "tls"), &error, hint)
         })?;
-        Ok(Ingress { tls, target, trusted_proxies: configured.trusted.clone(), traceparent: configured.traceparent })
+        Ok(ingress_of(configured, tls, target))
     };
     loaded.config.ingresses.iter().enumerate().map(read).collect()
+}
+
+fn ingress_of(configured: &starling_config::Ingress, tls: Option<EdgeServer>, target: IngressTarget) -> Ingress {
+    Ingress {
+        tls,
+        target,
+        trusted_proxies: configured.trusted.clone(),
+        has_proxy_protocol: configured.proxy_protocol,
+        health_path: configured.health_path.clone(),
+        traceparent: configured.traceparent,
+    }
 }
 
 /// Loads the TLS roots of the egresses.

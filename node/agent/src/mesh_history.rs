@@ -15,7 +15,7 @@ use starling_history::{
     UNKNOWN,
 };
 use starling_membership::{HistoryReader, RemoteReadError};
-use starling_proto::{ServiceName, VERSION_LABEL, clock};
+use starling_proto::{CONTAINER_LABEL, ServiceName, VERSION_LABEL, clock};
 use starling_proxy::PublicSites;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -153,7 +153,7 @@ fn mark_edges(route: &mut RouteReport, config: &Config, sites: &PublicSites, def
     for ingress in &config.ingresses {
         let mut services = ingress.service.iter().chain(ingress.routes.iter().map(|route| &route.service));
         let source = ingress.source.as_ref().map_or_else(|| UNKNOWN.to_owned(), ToString::to_string);
-        let is_site = ingress.acme.is_some() && sites.leads_to(&pair.destination);
+        let is_site = ingress.serves_claims() && sites.leads_to(&pair.destination);
         if source == pair.source && (is_site || services.any(|service| service.to_string() == pair.destination)) {
             route.is_ingress = true;
             route.is_plaintext |= !ingress.has_tls();
@@ -170,6 +170,7 @@ fn service(instances: &[starling_proto::Endpoint]) -> Option<Service> {
     for endpoint in instances.iter().flat_map(starling_proto::Endpoint::all_ports) {
         let state = match endpoint {
             _ if endpoint.is_standby() => Endpoint::Standby,
+            _ if endpoint.is_starting() => Endpoint::Starting,
             _ if !endpoint.healthy => Endpoint::Unhealthy,
             _ if endpoint.draining => Endpoint::Draining,
             _ => Endpoint::Ready,
@@ -178,6 +179,9 @@ fn service(instances: &[starling_proto::Endpoint]) -> Option<Service> {
         service.endpoints.insert(endpoint.into(), state);
         if let Some(version) = endpoint.labels.get(VERSION_LABEL) {
             service.versions.insert(endpoint.into(), version.to_owned());
+        }
+        if let Some(container) = endpoint.labels.get(CONTAINER_LABEL) {
+            service.containers.insert(endpoint.into(), container.to_owned());
         }
     }
     Some(service)

@@ -168,7 +168,9 @@ pub(crate) fn publish_services(proxy: &ProxyState) {
             gauge!("starling_breaker_state", "dst" => dst.clone(), "state" => state).set(f64::from(endpoints));
         }
         gauge!("starling_retry_budget_remaining", "dst" => dst.clone()).set(cluster.budget().remaining(now) as f64);
-        gauge!("starling_endpoints", "dst" => dst.clone()).set(cluster.len() as f64);
+        // A worker may expose a port that it never opens.
+        let started = cluster.entries().iter().filter(|entry| !entry.endpoint().is_starting()).count();
+        gauge!("starling_endpoints", "dst" => dst.clone()).set(started as f64);
         gauge!("starling_usable_endpoints", "dst" => dst.clone()).set(cluster.usable_endpoints() as f64);
         let standbys = cluster.entries().iter().filter(|entry| entry.endpoint().is_standby()).count();
         gauge!("starling_standby_endpoints", "dst" => dst.clone()).set(standbys as f64);

@@ -22,13 +22,10 @@ use starling_admin::ChangeReport;
 use starling_config::Node;
 use starling_membership::Membership;
 use starling_proto::departure::INSTANCE_TTL;
-use starling_proto::{Endpoint, POD_SUFFIX, Port, Protocol, ServiceName};
+use starling_proto::{CONTAINER_LABEL, Endpoint, POD_SUFFIX, Port, Protocol, ServiceName};
 use starling_proxy::ProxyState;
 use starling_proxy::inbound::{EndpointChange, LocalEndpoint};
 use tokio::sync::Mutex;
-
-/// The endpoint label with the name of a container.
-pub(crate) const CONTAINER_LABEL: &str = "container";
 
 /// Where instances come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -1,10 +1,12 @@
 //! Routes and faults on this node: applies their documents, and reports on them in metrics, `check` and the dashboard.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Instant;
 
 use metrics::{counter, gauge};
 use starling_admin::CheckReport;
+use starling_balancing::Cluster;
 use starling_dashboard::{BackendView, MAX_RULES, RuleView};
 use starling_documents::{Period, Store, TrialDocument};
 use starling_gossip::View;
@@ -17,6 +19,9 @@ use starling_routes::{
 };
 
 use crate::name_list::list;
+
+/// The role of the backend for other versions on the dashboard.
+const FALLBACK_ROLE: &str = "fallback";
 
 /// The times of all faults that end by themselves.
 pub(crate) fn fault_periods(store: &Store) -> Vec<Period> {
@@ -142,7 +147,7 @@ pub(crate) fn check_backends(discovery: &Discovery) -> Option<CheckReport> {
         .then(|| CheckReport::warning("routes", format!("routes lead to no instance: {}", list(&found)), hint))
 }
 
-/// The rules that send requests to backends, for the diagnosis. A standby counts only if it has to serve.
+/// The rules that send requests to backends, for the diagnosis. Other versions and a standby count only if they have to serve.
 pub(crate) fn weighted_rules(discovery: &Discovery) -> Vec<RouteRule> {
     let table = discovery.routes.load();
     let clusters = discovery.clusters.load();
@@ -150,8 +155,7 @@ pub(crate) fn weighted_rules(discovery: &Discovery) -> Vec<RouteRule> {
 
     let mut rules = Vec::new();
     for (parent, routes) in table.services() {
-        let describe = |backend: &Backend| {
-            let cluster = backend.cluster(clusters.cluster(parent), &clusters, now);
+        let describe_as = |backend: &Backend, cluster: Option<&Arc<Cluster>>| {
             let endpoint = cluster.and_then(|cluster| Some(cluster.entries().first()?.endpoint()));
             let is_version = cluster.is_some_and(|cluster| cluster.version().is_some());
             RouteBackend {
@@ -163,6 +167,8 @@ pub(crate) fn weighted_rules(discovery: &Discovery) -> Vec<RouteRule> {
                     .map(str::to_owned),
             }
         };
+        let describe =
+            |backend: &Backend| describe_as(backend, backend.cluster(clusters.cluster(parent), &clusters, now));
 
         for (route, _, rule) in routes.rules() {
             let mut backends: Vec<_> = rule.backends.iter().filter(|one| rule.share(one) > 0.0).map(describe).collect();
@@ -171,6 +177,10 @@ pub(crate) fn weighted_rules(discovery: &Discovery) -> Vec<RouteRule> {
             }
 
             if backends.iter().all(|backend| backend.service.is_none()) {
+                if let Some((index, others)) = rule.fallback().zip(rule.fallback_cluster(clusters.cluster(parent), now))
+                {
+                    backends = vec![describe_as(&rule.backends[index], Some(&others))];
+                }
                 backends.extend(rule.backends.iter().filter(|backend| backend.is_standby).map(describe));
             }
             rules.push(RouteRule { route: route.name.to_string(), parent: parent.to_string(), backends });
@@ -183,8 +193,14 @@ pub(crate) fn weighted_rules(discovery: &Discovery) -> Vec<RouteRule> {
 fn destinations<'r>(
     (route, index, rule): (&'r Route, usize, &'r Rule),
 ) -> impl Iterator<Item = (String, &'r Backend, &'static str, f64)> {
-    let backends =
-        rule.backends.iter().map(|one| (one, if one.is_standby { "standby" } else { "backend" }, rule.share(one)));
+    let backends = rule.backends.iter().enumerate().map(|(at, one)| {
+        let role = match one.is_standby {
+            true => "standby",
+            false if rule.other_versions == Some(at) => FALLBACK_ROLE,
+            false => "backend",
+        };
+        (one, role, rule.share(one))
+    });
     let mirrors = rule.all_filters().filter_map(|filter| match filter {
         Filter::Mirror(mirror) => Some((&mirror.backend, "mirror", mirror.share())),
         _ => None,
@@ -264,18 +280,23 @@ fn affected_services(table: &RouteTable, fault: &Fault) -> BTreeSet<String> {
 pub(crate) fn views(discovery: &Discovery, service: &str) -> Vec<RuleView> {
     let (table, clusters, now) = (discovery.routes.load(), discovery.clusters.load(), Instant::now());
     let Ok(parent) = service.parse() else { return Vec::new() };
-    let backend = |(id, backend, role, share): (String, &Backend, _, _)| {
-        let cluster = backend.cluster(clusters.cluster(&parent), &clusters, now);
+    let backend = |rule: &Rule, (id, backend, role, share): (String, &Backend, _, _)| {
+        let cluster = if role == FALLBACK_ROLE {
+            Some(rule.fallback_cluster(clusters.cluster(&parent), now)?)
+        } else {
+            backend.cluster(clusters.cluster(&parent), &clusters, now).cloned()
+        };
+
         let entries = cluster.iter().flat_map(|cluster| cluster.entries());
         let endpoints = entries.filter(|entry| !entry.endpoint().is_standby()).count();
         let usable = cluster.map_or(0, |cluster| cluster.usable_endpoints());
-        BackendView { id, name: backend.to_string(), role, share, endpoints, usable, ..BackendView::default() }
+        Some(BackendView { id, name: backend.to_string(), role, share, endpoints, usable, ..BackendView::default() })
     };
     let view = |(route, index, rule): (&Route, usize, &Rule)| RuleView {
         route: route.name.to_string(),
         conditions: rule.conditions(),
         filters: rule.filters.iter().filter(|one| !matches!(one, Filter::Mirror(_))).map(ToString::to_string).collect(),
-        backends: destinations((route, index, rule)).map(backend).collect(),
+        backends: destinations((route, index, rule)).filter_map(|one| backend(rule, one)).collect(),
     };
     rules(&table, service).map(view).collect()
 }

@@ -9,9 +9,8 @@ use starling_admin::{
     EndpointReport, EndpointState, PodReport, PortReport, ReportedLoad, ServiceReport, SiblingReport,
 };
 use starling_balancing::{CircuitBreakerState, Cluster, Entry, Explanation};
-use starling_proto::{Endpoint, NodeId, Port};
+use starling_proto::{CONTAINER_LABEL, Endpoint, NodeId, Port};
 
-use crate::registry::CONTAINER_LABEL;
 use crate::state::State;
 
 /// The endpoints of all services, by the node and the address of their program.
@@ -159,6 +158,7 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
         _ if is_flapping(state, &endpoint) => {
             (EndpointState::Unhealthy, chosen, "its node keeps failing: avoided until it is steady for 30 s".to_owned())
         }
+        _ if endpoint.is_starting() => (EndpointState::Starting, chosen, "it has not opened a port yet".to_owned()),
         _ if !endpoint.healthy && endpoint.labels.get(CONTAINER_LABEL).is_some() => {
             (EndpointState::Unhealthy, chosen, format!("{why}; the HEALTHCHECK of a container counts too"))
         }

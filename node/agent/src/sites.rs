@@ -1,4 +1,4 @@
-//! The public sites of an ingress with `acme`: follows the claims in the catalog, and keeps a certificate for each name
+//! The public sites of an ingress: follows the claims in the catalog, and with `acme` keeps a certificate for each name
 //! (decision 96).
 
 mod challenges;
@@ -18,7 +18,7 @@ use starling_proxy::ProxyState;
 use tokio_util::task::AbortOnDropHandle;
 
 use self::challenges::PeeredIngress;
-use self::claims::{Claims, Owners};
+use self::claims::{Assignment, Claims, Owner, Owners};
 use crate::certificates::date;
 use crate::state::State;
 
@@ -40,6 +40,8 @@ pub(crate) struct Sites {
     /// By host name.
     renewals: BTreeMap<String, RunningRenewal>,
     claim_reports: Vec<CheckReport>,
+    /// A name has a second claimant, whose turn may come without a change of the catalog.
+    is_contested: bool,
 }
 
 struct RunningRenewal {
@@ -61,6 +63,7 @@ impl Sites {
             owners: serde_json::from_slice(&stored).unwrap_or_default(),
             renewals: BTreeMap::new(),
             claim_reports: Vec::new(),
+            is_contested: false,
         };
 
         sites.configure(config).await;
@@ -79,7 +82,7 @@ impl Sites {
 
         let mut scanned_on = today();
         loop {
-            let is_public = self.authority.is_some();
+            let is_public = state.config.load().public_ingress().is_some();
             let must_scan = tokio::select! {
                 Ok(()) = reloads.changed() => {
                     self.configure(&state.config.load_full()).await;
@@ -87,7 +90,7 @@ impl Sites {
                 }
                 Ok(()) = services.changed(), if is_public => true,
                 Ok(()) = policies.changed(), if is_public => true,
-                () = tokio::time::sleep(REPORT_INTERVAL), if is_public => scanned_on != today(),
+                () = tokio::time::sleep(REPORT_INTERVAL), if is_public => scanned_on != today() || self.is_contested,
             };
 
             if must_scan {
@@ -101,7 +104,7 @@ impl Sites {
     }
 
     async fn configure(&mut self, config: &Config) {
-        let Some((ingress, acme)) = config.public_ingress() else {
+        let Some((ingress, acme)) = config.public_ingress().and_then(|one| Some((one, one.acme.as_ref()?))) else {
             self.authority = None;
             return;
         };
@@ -127,7 +130,9 @@ impl Sites {
         let mut hosts = BTreeSet::new();
         self.claim_reports.clear();
 
-        if let Some((ingress, acme)) = config.public_ingress() {
+        if let Some(ingress) = config.public_ingress() {
+            let discovery = Arc::clone(&self.proxy.discovery);
+            let is_restarting = &|service: &ServiceName| discovery.is_restarting(service);
             let policies = self.proxy.inbound.services.policies();
             let admits_clients = &|service: &ServiceName| {
                 ingress.source.as_ref().is_some_and(|source| policies.allows_caller(service, source))
@@ -138,11 +143,18 @@ impl Sites {
             established
                 .retain(|host, _| self.renewals.get(host).is_none_or(|one| one.renewal.status().certificate.is_some()));
 
-            let (owners, reports) =
-                Claims { ingress, acme, services, admits_clients, today: today() }.assign(&established);
+            let claims = Claims { ingress, services, admits_clients, is_restarting, today: today() };
+            let Assignment { owners, sites, reports } = claims.assign(&established);
             self.claim_reports = reports;
-            self.proxy.sites.set_owners(owners.iter().map(|(host, one)| (host.clone(), one.service.clone())).collect());
-            hosts.extend(owners.keys().chain(ingress.routed_hosts()).filter(|host| is_public_name(host)).cloned());
+            self.is_contested = sites.values().any(|site| site.successor.is_some());
+            self.proxy.sites.set_sites(sites);
+
+            if ingress.acme.is_some() {
+                hosts.extend(owners.keys().chain(ingress.routed_hosts()).filter(|host| is_public_name(host)).cloned());
+            } else {
+                let served = |(host, owner): (&String, &Owner)| format!("{host} ({}) is served", owner.service);
+                self.claim_reports.extend(owners.iter().map(|site| CheckReport::ok(CHECK, served(site))));
+            }
             self.set_owners(owners).await;
         }
         hosts.retain(|host| self.files.as_ref().is_none_or(|files| !files.covers(host)));

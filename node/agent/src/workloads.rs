@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use starling_admin::CheckReport;
 use starling_host::capture::{PodRules, PodSockets};
-use starling_host::dns::{CanonicalName, DnsServer, Zone};
+use starling_host::dns::{DnsServer, OutsideNames, Zone};
 use starling_host::netns::Netns;
 use starling_proto::{Endpoint, POD_LABEL, POD_SUFFIX, Port, Protocol, ServiceName};
 use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener};
@@ -81,12 +81,12 @@ impl Workloads {
         sockets: &PodSockets,
         netns: &Arc<Netns>,
         source: &ServiceName,
-        aliases: CanonicalName,
+        aliases: OutsideNames,
     ) -> io::Result<DropGuard> {
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
 
-        let zone = self.zone()?.with_canonical_names(aliases);
+        let zone = self.zone()?.with_aliases(aliases);
         for socket in &sockets.dns {
             let server = DnsServer::for_pod(socket.try_clone()?, netns, zone.clone(), &self.dns.pod_counts).await?;
             tokio::spawn(server.run(stop.clone()));
@@ -107,12 +107,12 @@ impl Workloads {
         sockets: &PodSockets,
         source: &ServiceName,
         is_confined: bool,
-        aliases: CanonicalName,
+        aliases: OutsideNames,
     ) -> io::Result<DropGuard> {
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
 
-        let zone = self.zone()?.with_canonical_names(aliases);
+        let zone = self.zone()?.with_aliases(aliases);
         for socket in &sockets.dns {
             let server = DnsServer::for_container(socket.try_clone()?, zone.clone(), Arc::clone(&self.dns.pod_counts))?;
             tokio::spawn(stop.clone().run_until_cancelled_owned(server));

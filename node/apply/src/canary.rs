@@ -66,14 +66,16 @@ impl Canary {
         let old: Vec<_> = others.clone().map(instance_set).collect();
 
         let has_all_versions = old.iter().any(|set| set.service == new.service && set.version.is_none());
-        let is_unsplit = has_all_versions || (old.is_empty() && weight == 0);
+        let successors = split.previous_rule().map(|rule| instances.successors(service, called, rule));
+        let successors = successors.unwrap_or_default();
+        let is_unsplit = has_all_versions || (old.is_empty() && weight == 0) || !successors.is_empty();
         if !is_unsplit {
             let kept = others.map(|backend| Assignment::weight(backend.service.name(), backend.weight));
             let fallback = kept.chain([Assignment::weight(&assignment.version, weight)]).collect();
             return Self { new, old, share, fallback }.with_running_baseline(service, instances);
         }
 
-        let old = current_version(service, &new, instances)?;
+        let old = current_version(service, &new, successors, instances)?;
         let name = old.version.as_deref().unwrap_or(service.name());
         let fallback = vec![Assignment::percent(name, 100), Assignment::percent(&assignment.version, 0)];
         Self { new, old: vec![old], share: 0.0, fallback }.with_running_baseline(service, instances)
@@ -107,9 +109,14 @@ fn check_running(canary: &BackendReport, service: &ServiceName, instances: &Inst
     Err(Refusal::new(kind, format!("{} cannot take requests: {reason}", canary.name), hint))
 }
 
-/// The instances that serve while no route tells the versions apart.
-fn current_version(service: &ServiceName, new: &InstanceSet, instances: &Instances) -> Result<InstanceSet, Refusal> {
-    if new.service != *service {
+/// The instances that serve while no weight tells the versions apart. `successors`: those of the versions in a split, if any.
+fn current_version(
+    service: &ServiceName,
+    new: &InstanceSet,
+    successors: BTreeSet<&str>,
+    instances: &Instances,
+) -> Result<InstanceSet, Refusal> {
+    if new.service != *service && successors.is_empty() {
         return Ok(InstanceSet { service: service.clone(), version: None, port: String::new() });
     }
 
@@ -119,9 +126,11 @@ fn current_version(service: &ServiceName, new: &InstanceSet, instances: &Instanc
         return refuse(format!("an instance of {service} has no version"), hint);
     }
 
-    let others: BTreeSet<_> = instances.versions(service).filter(|one| Some(*one) != new.version.as_deref()).collect();
+    let mut others = if successors.is_empty() { instances.versions(service).collect() } else { successors };
+    others.retain(|version| Some(*version) != new.version.as_deref());
+
     match Vec::from_iter(others)[..] {
-        [old] => Ok(InstanceSet { version: Some(old.to_owned()), ..new.clone() }),
+        [old] => Ok(InstanceSet { service: service.clone(), version: Some(old.to_owned()), port: new.port.clone() }),
         [] => refuse(format!("{service} has no other version to compare it with"), "start the old version"),
         ref several => {
             let hint = format!("choose the old one first: `starling split {service} VERSION=100%`");
@@ -136,7 +145,7 @@ mod tests {
     use starling_manifest::Manifest;
 
     use super::*;
-    use crate::fixture::{instances, orders, route, rule, store};
+    use crate::fixture::{instances, orders, route, rule, split_rule, store};
     use crate::preview::table_of;
 
     /// The old versions for the canary v2, and the weights of the fallback. The error is the message.
@@ -158,7 +167,7 @@ mod tests {
 
         let mut weights = String::new();
         with_weights(&canary.fallback, &mut |_, route| {
-            weights = joined(route.rules[0].backends.iter().map(|backend| format!("{backend}={}", backend.weight)));
+            weights = joined(route.rules[0].destinations().map(|backend| format!("{backend}={}", backend.weight)));
         });
         Ok((joined(canary.old.iter().map(InstanceSet::name)), weights))
     }
@@ -175,6 +184,14 @@ mod tests {
             let documents = Vec::from_iter(before.map(|weights| route(&[rule(weights)])));
             assert_eq!(start(&documents, &["v1", "v2"]), Ok((old.to_owned(), fallback.to_owned())));
         }
+    }
+
+    #[test]
+    fn release_after_a_plain_deployment_compares_with_the_deployed_version() {
+        let promoted = [route(&[split_rule("orders-r0=0 orders-r1=100")])];
+        let fallback = "orders-r0=0, orders-r1=0, orders-v1=100, orders-v2=0";
+
+        assert_eq!(start(&promoted, &["r0", "v1", "v2"]), Ok(("v1".to_owned(), fallback.to_owned())));
     }
 
     #[test]

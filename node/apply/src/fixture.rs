@@ -77,6 +77,15 @@ pub(crate) fn rule(weights: &str) -> Value {
     json!({"backendRefs": weights.split_whitespace().map(backend).collect::<Vec<_>>()})
 }
 
+/// The same as `starling split` writes it.
+pub(crate) fn split_rule(weights: &str) -> Value {
+    let fallback = json!({"group": "starling.mesh", "kind": "OtherVersions", "name": "other-versions", "weight": 0});
+
+    let mut rule = rule(weights);
+    rule["backendRefs"].as_array_mut().unwrap().push(fallback);
+    rule
+}
+
 pub(crate) fn rule_at(prefix: &str, weights: &str) -> Value {
     let mut rule = rule(weights);
     rule["matches"] = json!([{"path": {"type": "PathPrefix", "value": prefix}}]);

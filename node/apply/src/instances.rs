@@ -1,11 +1,11 @@
 //! Compares routes with the instances that the mesh has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use starling_admin::{Client, EndpointReport, EndpointState};
 use starling_documents::Problem;
-use starling_proto::version::label_named;
+use starling_proto::version::{label_named, version_name};
 use starling_proto::{ServiceName, VERSION_LABEL, nearest};
 use starling_routes::{Backend, OfferedPorts, Parent, Route, Rule};
 
@@ -42,12 +42,19 @@ pub struct BackendReport {
     pub share: f64,
     /// Why it gets no requests.
     pub left_out: Option<String>,
+    /// It stands for the versions that its rule does not name.
+    #[serde(skip)]
+    pub is_other_versions: bool,
 }
 
 impl BackendReport {
     /// Such as `2 instances of orders.shop with version v2`.
     pub fn meaning(&self) -> String {
-        let version = self.version.as_ref().map(|version| format!(" with version {version}")).unwrap_or_default();
+        let version = match &self.version {
+            Some(version) => format!(" with version {version}"),
+            None if self.is_other_versions => " whose version the rule does not name".to_owned(),
+            None => String::new(),
+        };
         let plural = if self.instances == 1 { "" } else { "s" };
         format!("{} instance{plural} of {}{version}", self.instances, self.service)
     }
@@ -209,7 +216,54 @@ impl Instances {
         let name = backend.service.clone();
         let version = version.map(|name| self.label_named(service, name).unwrap_or(name).to_owned());
         let service = service.clone();
-        BackendReport { name, service, version, instances: endpoints.len(), usable, is_running, share, left_out }
+        let instances = endpoints.len();
+        BackendReport {
+            name,
+            service,
+            version,
+            instances,
+            usable,
+            is_running,
+            share,
+            left_out,
+            is_other_versions: false,
+        }
+    }
+
+    /// The instances of `parent` whose version the rule does not name.
+    fn unnamed(&self, parent: &ServiceName, rule: &Rule) -> Vec<&EndpointReport> {
+        let named: Vec<_> = rule.backends.iter().filter_map(|backend| backend.version_label(parent)).collect();
+        let is_named = |one: &&EndpointReport| {
+            one.labels.get(VERSION_LABEL).is_some_and(|label| named.contains(&&*version_name(label)))
+        };
+        self.endpoints.get(parent).into_iter().flatten().filter(|one| !is_named(one)).collect()
+    }
+
+    /// The versions that serve in place of the weighted ones, because none of those has an instance.
+    pub(crate) fn successors(&self, parent: &ServiceName, called: u16, rule: &Rule) -> BTreeSet<&str> {
+        let mut weighted = rule.backends.iter().filter(|backend| rule.share(backend) > 0.0);
+        if rule.fallback().is_none() || weighted.any(|backend| self.backend(parent, called, backend, 0.0).instances > 0)
+        {
+            return BTreeSet::new();
+        }
+        self.unnamed(parent, rule).into_iter().filter_map(|one| Some(&**one.labels.get(VERSION_LABEL)?)).collect()
+    }
+
+    fn other_versions(&self, parent: &ServiceName, rule: &Rule, backend: &Backend) -> BackendReport {
+        let endpoints = self.unnamed(parent, rule);
+        let usable = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready).count();
+
+        BackendReport {
+            name: backend.service.clone(),
+            service: parent.clone(),
+            version: None,
+            instances: endpoints.len(),
+            usable,
+            is_running: endpoints.into_iter().any(is_running),
+            share: 0.0,
+            left_out: (usable == 0).then(|| "it has no ready instance".to_owned()),
+            is_other_versions: true,
+        }
     }
 
     /// The backends of a rule, each with the share that it gets now from this caller.
@@ -226,12 +280,17 @@ impl Instances {
             if backend.is_for(caller) { report } else { BackendReport { left_out: Some(foreign()), ..report } }
         };
         let mut all: Vec<_> = rule.backends.iter().map(report).collect();
+        if let Some(index) = rule.other_versions {
+            all[index] = self.other_versions(parent, rule, &rule.backends[index]);
+        }
         let shares = rule.effective_shares(caller, |index| all[index].left_out.is_none());
 
         for ((one, backend), share) in all.iter_mut().zip(&rule.backends).zip(shares) {
             one.share = share;
             if backend.is_standby && one.left_out.is_none() && share == 0.0 {
                 one.left_out = Some("it is the standby".to_owned());
+            } else if one.is_other_versions && one.left_out.is_none() && share == 0.0 {
+                one.left_out = Some("it serves only if no weighted version runs".to_owned());
             }
         }
         all

@@ -8,7 +8,8 @@ use starling_manifest::to_manifest;
 use starling_proto::version::version_name;
 use starling_proto::{ServiceName, SplitBy, SplitKey, joined};
 use starling_routes::{
-    AFFINITY, Backend, GATEWAY_API_GROUP, HTTP_ROUTE, KEEP_VERSION, MAX_BACKENDS, Route, RouteTable, Rule, SPLIT_BY,
+    AFFINITY, Backend, GATEWAY_API_GROUP, HTTP_ROUTE, KEEP_VERSION, MAX_BACKENDS, OTHER_VERSIONS_GROUP,
+    OTHER_VERSIONS_KIND, Route, RouteTable, Rule, SPLIT_BY,
 };
 
 use crate::instances::Instances;
@@ -16,6 +17,8 @@ use crate::route_effect::parent_port;
 
 /// Port of the backends if no instance tells it.
 const DEFAULT_PORT: u16 = 80;
+/// The name of the backend of the kind [`OTHER_VERSIONS_KIND`], as metrics show it.
+const OTHER_VERSIONS: &str = "other-versions";
 
 /// The weight of one version.
 #[derive(Debug, Clone)]
@@ -151,9 +154,11 @@ impl<'s> Split<'s> {
     fn set_weights(&mut self, instances: Option<&Instances>) {
         let parent = self.service;
         let called = self.previous.map_or(0, |route| parent_port(route, parent));
+        let is_new_rule = self.previous_rule().is_none();
         let rules = list(&mut self.document["spec"]["rules"]);
         rules.resize(rules.len().max(self.index + 1), json!({}));
         let backends = list(&mut rules[self.index]["backendRefs"]);
+        let previous_fallback = backends.extract_if(.., |backend| backend["kind"] == OTHER_VERSIONS_KIND).last();
         let offered =
             |name: &str| instances?.offered.resolve(&ServiceName::try_new(parent.namespace(), name).ok()?, called);
 
@@ -178,6 +183,17 @@ impl<'s> Split<'s> {
             backends.push(json!({ "name": name, "port": port, "weight": weight }));
         }
 
+        // Without an agent, a version cannot be told from a service of that name.
+        let is_version = |backend: &Value| {
+            let name = backend["name"].as_str().unwrap_or_default();
+            name.strip_prefix(parent.name()).is_some_and(|rest| rest.starts_with('-')) && offered(name).is_none()
+        };
+        let needs_fallback = match instances {
+            Some(_) => backends.iter().filter(|backend| backend["weight"] != 0).all(is_version),
+            None if is_new_rule => backends.iter().all(is_version),
+            None => previous_fallback.is_some(),
+        };
+
         // Each release leaves a backend with weight 0 behind. The oldest ones make room.
         let is_retired = |backend: &Value| {
             let is_named = |one: &Assignment| {
@@ -185,10 +201,15 @@ impl<'s> Split<'s> {
             };
             backend["weight"] == 0 && !self.weights.iter().any(is_named)
         };
-        while backends.len() > MAX_BACKENDS
+        while backends.len() + usize::from(needs_fallback) > MAX_BACKENDS
             && let Some(oldest) = backends.iter().position(is_retired)
         {
             backends.remove(oldest);
+        }
+
+        if needs_fallback && backends.len() < MAX_BACKENDS {
+            let new = || json!({ "group": OTHER_VERSIONS_GROUP, "kind": OTHER_VERSIONS_KIND, "name": OTHER_VERSIONS, "weight": 0 });
+            backends.push(previous_fallback.unwrap_or_else(new));
         }
     }
 
@@ -240,7 +261,11 @@ impl<'s> Split<'s> {
         }
 
         let port = parent_port(route, service);
-        if used.iter().any(|backend| instances.backend(service, port, backend, 0.0).instances > 0) {
+        let has_instances = |backend: &&Backend| instances.backend(service, port, backend, 0.0).instances > 0;
+        if used.iter().any(has_instances) {
+            if let Some(absent) = used.iter().find(|backend| !has_instances(backend)) {
+                self.check_successors(absent, port, instances)?;
+            }
             return self.check_rollback(instances);
         }
 
@@ -251,6 +276,19 @@ impl<'s> Split<'s> {
         };
         let message = format!("all requests would fail: there is no instance of {}; --force applies it", joined(used));
         Err(Refusal::new(RefusalKind::NotFound, message, hint))
+    }
+
+    /// Refuses to leave weight with a version that a deployment has replaced. Its share would go to the named versions, and its
+    /// successor would get nothing.
+    fn check_successors(&self, replaced: &Backend, port: u16, instances: &Instances) -> Result<(), Refusal> {
+        let service = self.service;
+        let successors = self.previous_rule().map(|rule| instances.successors(service, port, rule)).unwrap_or_default();
+        let is_unnamed = |version: &&str| self.weights.iter().all(|one| one.name != version_name(version));
+        let Some(successor) = successors.into_iter().find(is_unnamed) else { return Ok(()) };
+
+        let message = format!("{replaced} would keep a share, but version {successor} has replaced it");
+        let hint = format!("run `starling split {service} {successor}=100%` first; --force applies it");
+        Err(Refusal::new(RefusalKind::Denied, message, hint))
     }
 
     /// Refuses weight 0 for a version that nobody knows while a backend keeps its share: that is a misspelled rollback.

@@ -211,7 +211,8 @@ impl RouteReport {
         let rewritten = rule
             .all_filters()
             .find_map(|one| if let Filter::Rewrite(one) = one { one.target(request.target) } else { None });
-        let backends = instances.shares(service, port, rule, request.caller);
+        let mut backends = instances.shares(service, port, rule, request.caller);
+        backends.retain(|backend| !backend.is_other_versions || backend.instances > 0);
         let most = backends.iter().max_by(|a, b| a.share.total_cmp(&b.share));
         Some(Self {
             route: Some(route.name.to_string()),

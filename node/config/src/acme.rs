@@ -1,4 +1,4 @@
-//! `ingress.acme`: certificates from a public authority, and the names that services may claim.
+//! `ingress.acme` and `ingress.hosts`: certificates from a public authority, and the names that services may claim.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ keys! {
         /// Contact of a new account at the authority.
         email: Option<String> = Type::new("string", read_email).optional("none");
         /// Who may claim which names, such as `{ "*.example.com" = "shop", "example.com" = "web.shop" }`: a namespace, or a service with its namespace. A pattern matches one label.
-        hosts: Vec<(HostPattern, Claimant)> = Type::new("table of strings", read_hosts).or_empty();
+        hosts: Vec<(HostPattern, Claimant)> = hosts_type().or_empty();
         /// The nodes whose ingresses serve the same names. They answer each other's challenges.
         peers: Vec<String> = schema::list("list of node names", |name| Ok(name.to_owned())).or_empty();
         /// Directory of the authority. Setting `acme` accepts its terms of service.
@@ -55,16 +55,32 @@ impl Claimant {
     }
 }
 
-impl Acme {
+impl Ingress {
+    /// Whether it serves the names that services claim.
+    #[must_use]
+    pub const fn serves_claims(&self) -> bool {
+        self.acme.is_some() || !self.hosts.is_empty()
+    }
+
     /// Who may claim a name, by the most specific pattern.
     #[must_use]
     pub fn claimant(&self, host: &str) -> Option<&Claimant> {
-        let matching = self.hosts.iter().filter(|(pattern, _)| pattern.matches(host));
+        let matching = self.claimants().iter().filter(|(pattern, _)| pattern.matches(host));
         matching.max_by_key(|(pattern, _)| pattern.rank()).map(|(_, claimant)| claimant)
     }
-}
 
-impl Ingress {
+    /// Who may claim which names.
+    #[must_use]
+    pub fn claimants(&self) -> &[(HostPattern, Claimant)] {
+        self.acme.as_ref().map_or(&self.hosts, |acme| &acme.hosts)
+    }
+
+    /// The key of [`Self::claimants`].
+    #[must_use]
+    pub const fn hosts_key(&self) -> &'static str {
+        if self.acme.is_some() { "acme.hosts" } else { "ingress.hosts" }
+    }
+
     /// Whether its clients use TLS.
     #[must_use]
     pub const fn has_tls(&self) -> bool {
@@ -80,10 +96,10 @@ impl Ingress {
 }
 
 impl Config {
-    /// The one ingress that has `acme`.
+    /// The one ingress that serves claimed names.
     #[must_use]
-    pub fn public_ingress(&self) -> Option<(&Ingress, &Acme)> {
-        self.ingresses.iter().find_map(|ingress| Some((ingress, ingress.acme.as_ref()?)))
+    pub fn public_ingress(&self) -> Option<&Ingress> {
+        self.ingresses.iter().find(|ingress| ingress.serves_claims())
     }
 
     /// The address that redirects to this ingress; `None` without `acme`, or if another ingress has the address.
@@ -95,13 +111,19 @@ impl Config {
 }
 
 pub(crate) fn check(config: &Config, diagnostics: &Diagnostics<'_>) {
-    let public = config.ingresses.iter().enumerate().filter(|(_, ingress)| ingress.acme.is_some());
+    let public = config.ingresses.iter().enumerate().filter(|(_, ingress)| ingress.serves_claims());
     for (count, (index, ingress)) in public.enumerate() {
+        let key = if ingress.hosts.is_empty() { "acme" } else { "hosts" };
         let report =
-            |cause, hint| diagnostics.report(diagnostics.key(&format!("ingress[{index}].acme")).problem(cause, hint));
+            |cause, hint| diagnostics.report(diagnostics.key(&format!("ingress[{index}].{key}")).problem(cause, hint));
 
         if count > 0 {
-            report("is set for a second ingress", "use one, with the address \"0.0.0.0:443\" or \"[::]:443\"");
+            let hint =
+                "only one ingress serves claimed names; give it an address such as \"0.0.0.0:443\" or \"[::]:443\"";
+            report("is set for a second ingress", hint);
+        }
+        if ingress.acme.is_some() && !ingress.hosts.is_empty() {
+            report("cannot be combined with acme", "write the names in acme.hosts");
         }
         if !diagnostics.is_set(&format!("ingress[{index}].source")) {
             report(
@@ -124,6 +146,10 @@ fn read_email(raw: &Raw) -> Read<String> {
         return Err(invalid(format!("'{text}' is not an email address"), "write one, such as \"ops@example.com\""));
     }
     Ok(text.to_owned())
+}
+
+pub(super) fn hosts_type() -> Type<Vec<(HostPattern, Claimant)>> {
+    Type::new("table of strings", read_hosts)
 }
 
 fn read_hosts(raw: &Raw) -> Read<Vec<(HostPattern, Claimant)>> {
@@ -166,6 +192,11 @@ mod tests {
             (&format!("{PUBLIC}acme.directory = 'http://ca.example/'"), "ingress[0].acme.directory"),
             (&format!("{PUBLIC}[[listener]]\naddress = '127.0.0.1:80'\nservice = 'web'"), "is taken by"),
             (&format!("{PUBLIC}[[ingress]]\naddress = '10.0.0.9:8443'\n{PUBLIC}"), "second ingress"),
+            ("hosts = { 'a.example' = 'shop' }", "needs source"),
+            (&format!("{PUBLIC}hosts = {{ 'a.example' = 'shop' }}"), "cannot be combined with acme"),
+            (&format!("{PUBLIC}proxy_protocol = true"), "needs trusted"),
+            (&format!("{PUBLIC}proxy_protocol = true\ntrusted = ['0.0.0.0/0']"), "every client choose its address"),
+            (&format!("{PUBLIC}health_path = '/'"), "not a path of its own"),
         ] {
             let error = Files::new(&format!("{INGRESS}{keys}")).load().unwrap_err().to_string();
             assert!(error.contains(cause), "{keys}: {error}");

@@ -224,6 +224,8 @@ flow_timeout = "1m"
 [[ingress]]
 address = "127.0.0.1:7"
 trusted = ["10.0.0.0/8", "127.0.0.1"]
+proxy_protocol = true
+health_path = "/.health"
 traceparent = "off"
 source = "web"
 [[ingress.tls]]
@@ -301,11 +303,11 @@ http = "0.0.0.0:8080"
         assert!(config.services[0].ports[0].1.health.as_ref().unwrap().strict);
         assert_eq!(config.services[0].public.as_ref().unwrap().to_string(), "db.example.com,example.com");
 
-        let (ingress, acme) = config.public_ingress().unwrap();
+        let ingress = config.public_ingress().unwrap();
         assert_eq!(config.redirect_address(ingress), "0.0.0.0:8080".parse().ok());
-        assert_eq!(acme.claimant("db.example.com"), Some(&crate::Claimant::Service("db".parse().unwrap())));
-        assert_eq!(acme.claimant("www.example.com"), Some(&crate::Claimant::Namespace("shop".to_owned())));
-        assert_eq!(acme.claimant("example.com"), None);
+        assert_eq!(ingress.claimant("db.example.com"), Some(&crate::Claimant::Service("db".parse().unwrap())));
+        assert_eq!(ingress.claimant("www.example.com"), Some(&crate::Claimant::Namespace("shop".to_owned())));
+        assert_eq!(ingress.claimant("example.com"), None);
 
         let pods = config.identity.pods.unwrap();
         assert_eq!((pods.keys.as_deref(), pods.url_ca.as_deref()), (Some(r#"{"keys": []}"#), Some("PEM")));
@@ -386,6 +388,7 @@ http = "0.0.0.0:8080"
         let ingress = &config.ingresses[0];
         assert_eq!(ingress.tls, [(files.path("shop.pem"), files.path("shop.key"))]);
         assert_eq!(ingress.trusted, ["10.0.0.0/8".parse().unwrap(), "127.0.0.1/32".parse().unwrap()]);
+        assert_eq!((ingress.proxy_protocol, ingress.health_path.as_deref()), (true, Some("/.health")));
         let routes = &ingress.routes;
         let route = (routes[0].host.to_string(), routes[0].path.to_string(), routes[0].service.to_string());
         assert_eq!(route, ("*.shop.example".to_owned(), "/api/".to_owned(), "orders".to_owned()));

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use starling_balancing::ConcurrencyLimit;
 use starling_proto::{Protocol, ServiceName, TraceparentMode};
 
-use super::acme::Acme;
+use super::acme::{Acme, Claimant, hosts_type};
 use super::ingress::{HostPattern, IngressRule, PathPrefix, RouteError};
 use super::raw::{Raw, Value};
 use super::read::{Invalid, Read, invalid};
@@ -31,6 +31,8 @@ keys! {
         });
         /// Serve the names that services claim, with certificates from an authority such as Let's Encrypt. See [Public sites](../guides/public-sites.md).
         acme: Option<Acme> = schema::table();
+        /// Serve the names that services claim, without ordering certificates. It has the format of `acme.hosts`. See [Behind a load balancer](../guides/public-sites.md#behind-a-load-balancer).
+        hosts: Vec<(HostPattern, Claimant)> = hosts_type().or_empty();
         /// `[[ingress.route]]`: routes by host and path.
         routes: Vec<IngressRule> = schema::tables("none").key("route");
         /// Service that gets all connections, instead of routes. HTTP is [detected](#protocols); other protocols are relayed.
@@ -38,7 +40,7 @@ keys! {
             const HINT: &str = "write service = \"front\" for all connections, or [[ingress.route]] with host, path and service";
             match (service, routes.as_ref().is_none_or(Vec::is_empty)) {
                 (Some(_), false) => section.report("service", "cannot be combined with [[ingress.route]]", HINT),
-                (None, true) if !section.is_set("acme") => section.report("service", "is missing, and there is no route", HINT),
+                (None, true) if !section.is_set("acme") && !section.is_set("hosts") => section.report("service", "is missing, and there is no route", HINT),
                 _ => {}
             }
         });
@@ -50,6 +52,19 @@ keys! {
         });
         /// Proxies in front of this ingress, whose [forwarding headers](headers-and-errors.md#forwarding-headers) are kept.
         trusted: Vec<IpNet> = Type::new("list of IP addresses and networks", networks).or_empty();
+        /// Connections from `trusted` addresses must begin with a header of the PROXY protocol, version 1 or 2, which names the client.
+        proxy_protocol: bool = schema::boolean().default(false).check(|section, is_on| {
+            const HINT: &str = "write the addresses of the load balancer, such as trusted = [\"10.0.0.2\"]";
+            match trusted.as_deref() {
+                Some([]) if *is_on => section.report("proxy_protocol", "needs trusted", HINT),
+                Some(all) if *is_on && all.iter().any(|network| network.prefix_len() == 0) => {
+                    section.report("proxy_protocol", "would let every client choose its address, because all are trusted", HINT);
+                }
+                _ => {}
+            }
+        });
+        /// Path at which the ingress itself responds with 200 for any host, for the health checks of a load balancer.
+        health_path: Option<String> = Type::new("string", read_health_path).optional("none");
         /// Header that programs get if a request has no trace context, unless their service sets this key. See [Trace context](observability.md#trace-context).
         traceparent: Option<TraceparentMode> = traceparent_type().optional("that of the mesh");
         /// Calling service of the requests. The certificate must name it.
@@ -96,6 +111,18 @@ fn public_address(raw: &Raw) -> Read<SocketAddr> {
         Some(port) => Invalid { hint: format!("did you mean \"0.0.0.0:{port}\"?"), ..invalid },
         None => invalid,
     })
+}
+
+fn read_health_path(raw: &Raw) -> Read<String> {
+    let text = read::text(raw)?;
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic() && !b"?#".contains(&byte));
+    if text.len() < 2 || !text.starts_with('/') || !is_plain {
+        return Err(invalid(
+            format!("'{text}' is not a path of its own"),
+            "write one that no site uses, such as \"/.health\"",
+        ));
+    }
+    Ok(text.to_owned())
 }
 
 fn networks(raw: &Raw) -> Read<Vec<IpNet>> {

@@ -19,7 +19,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::capture::{self, Capture};
 use crate::channel::Channel;
-use crate::container::{Container, ContainerKey};
+use crate::container::{Container, ContainerKey, Exit};
 use crate::engine::Engine;
 use crate::fallback::{self, AGENT_GRACE};
 use crate::known;
@@ -34,6 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1_500);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum number of `nft` processes at a time.
 const MAX_CONCURRENT_NFT: usize = 4;
+/// Maximum number of exits that wait for an agent: the latest.
+const MAX_EXITS: usize = 100;
 
 struct Connector {
     engine_count: usize,
@@ -41,6 +43,8 @@ struct Connector {
     agent: Option<Channel<Request, Report>>,
     /// The last inventory that the agent has got.
     reported: Option<Inventory>,
+    /// Those that no agent has got yet.
+    exits: Vec<Exit>,
     /// The last request of an agent.
     wanted: BTreeMap<ContainerKey, WantedCapture>,
     /// Whether the connected agent has sent it.
@@ -78,6 +82,7 @@ pub async fn run(sockets: Vec<EngineSocket>, user: &User, stop: impl Future) -> 
         engines: BTreeMap::new(),
         agent: None,
         reported: None,
+        exits: Vec::new(),
         wanted: BTreeMap::new(),
         is_current: false,
         absent_at: Some(Instant::now() + AGENT_GRACE),
@@ -186,7 +191,9 @@ impl Connector {
         self.engines.len() == self.engine_count
     }
 
-    fn on_snapshot(&mut self, socket: PathBuf, snapshot: EngineSnapshot) {
+    fn on_snapshot(&mut self, socket: PathBuf, mut snapshot: EngineSnapshot) {
+        self.exits.append(&mut snapshot.exits);
+        self.exits.drain(..self.exits.len().saturating_sub(MAX_EXITS));
         self.engines.insert(socket, snapshot);
 
         if self.has_all_engines()
@@ -253,6 +260,7 @@ impl Connector {
             inventory.engines.extend(snapshot.state.clone().map(|state| (socket.clone(), state)));
             inventory.containers.extend(snapshot.containers.values().map(|one| (one.key(), one.clone())));
             inventory.projects.extend(snapshot.projects.clone());
+            inventory.addresses.extend(snapshot.addresses.clone());
             for (network, names) in &snapshot.names {
                 inventory.names.entry(network.clone()).or_default().extend(names.iter().cloned());
             }
@@ -276,6 +284,10 @@ impl Connector {
                 agent.send(&Report::Captured(key.clone()), &capture.fds());
                 slot.is_announced = true;
             }
+        }
+
+        for exit in self.exits.drain(..) {
+            agent.send(&Report::Exited(exit.into()), &[]);
         }
 
         let inventory = self.inventory();

@@ -27,8 +27,8 @@ pub type NetworkNames = BTreeMap<String, BTreeSet<String>>;
 pub struct ContainerKey(String);
 
 impl ContainerKey {
-    /// The part that all runs of a container share.
-    pub(crate) fn short_id(&self) -> &str {
+    /// The part that all runs of a container share. By default, that is its host name.
+    pub fn short_id(&self) -> &str {
         self.0.split('-').next().unwrap_or_default()
     }
 }
@@ -84,6 +84,19 @@ pub enum Lifecycle {
     Stopping,
 }
 
+/// The end of a container's main process.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exit {
+    /// Only its id, name and labels are known.
+    pub container: Container,
+    /// The exit code.
+    pub code: i32,
+    /// It had got its stop signal.
+    pub was_stopped: bool,
+    /// The kernel has killed one of its processes for lack of memory.
+    pub is_out_of_memory: bool,
+}
+
 /// The address of a container in one network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Network {
@@ -112,6 +125,12 @@ impl Network {
 }
 
 impl Container {
+    /// One of which a listing or an event tells only this much. It may not run.
+    pub(crate) fn named(id: &str, name: &str, mut labels: BTreeMap<String, String>) -> Self {
+        labels.retain(|key, _| is_own_label(key) || key.starts_with(COMPOSE_LABEL_PREFIX));
+        Self { id: id.to_owned(), name: name.trim_start_matches('/').to_owned(), labels, ..Self::default() }
+    }
+
     /// The key of this run.
     pub fn key(&self) -> ContainerKey {
         let id: String = self.id.chars().filter(char::is_ascii_alphanumeric).take(SHORT_ID).collect();
@@ -253,6 +272,12 @@ pub(crate) struct Attachment {
     aliases: Vec<String>,
 }
 
+impl NetworkSettings {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = Ipv4Addr> {
+        self.networks.values().filter_map(|attachment| attachment.address.parse().ok())
+    }
+}
+
 impl Inspection {
     pub(crate) fn names(&self) -> NetworkNames {
         let service = service_alias(&self.config.labels);
@@ -289,16 +314,10 @@ impl Inspection {
             })
         });
 
-        let mut labels = config.labels;
-        labels.retain(|key, _| is_own_label(key) || key.starts_with(COMPOSE_LABEL_PREFIX));
-
         Some(Container {
-            id,
-            name: name.trim_start_matches('/').to_owned(),
             pid: state.pid,
             start_ticks: start_ticks(state.pid),
             started: state.started_at.parse().unwrap_or_default(),
-            labels,
             exposed_ports: config.exposed_ports.keys().cloned().collect(),
             lifecycle,
             is_unchecked: state.status == "running" && state.health.status == "starting",
@@ -310,6 +329,7 @@ impl Inspection {
                 .filter(|one| one.is_writable && !one.source.is_empty())
                 .map(|one| one.source)
                 .collect(),
+            ..Container::named(&id, &name, config.labels)
         })
     }
 }

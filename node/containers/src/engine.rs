@@ -26,6 +26,8 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_DOCUMENT: usize = 64 << 20;
 /// Without a limit, Docker decodes its whole log file to find the lines after a time.
 const MAX_BACKFILL_LINES: usize = 10_000;
+/// The state in [`Engine::list`] of a container that has got its stop signal from Podman.
+pub(crate) const STOPPING: &str = "stopping";
 const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";
 
 /// An engine that has responded.
@@ -43,6 +45,9 @@ pub(crate) struct Engine {
 pub(crate) struct Summary {
     pub(crate) id: String,
     pub(crate) state: String,
+    /// For users, such as `Up 5 minutes`.
+    #[serde(default)]
+    status: String,
     /// In seconds since the epoch.
     #[serde(default)]
     pub(crate) created: i64,
@@ -55,6 +60,12 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
+    /// Since Podman 5.6, only this field tells a stopping container from a running one.
+    fn into_state(self) -> (String, String) {
+        let state = if self.status.starts_with("Stopping") { STOPPING.to_owned() } else { self.state };
+        (self.id, state)
+    }
+
     pub(crate) fn is_labelled(&self) -> bool {
         self.labels.keys().any(|key| is_own_label(key))
     }
@@ -108,6 +119,17 @@ impl Event {
         self.actor.attributes.keys().any(|key| is_own_label(key))
     }
 
+    /// The container and its exit code, if this event reports the end of a labelled one. Podman has its own names for both.
+    pub(crate) fn exit(&self) -> Option<(Container, i32)> {
+        if !matches!(&*self.action, "die" | "died") || !self.is_labelled() {
+            return None;
+        }
+
+        let Actor { id, attributes } = &self.actor;
+        let code = attributes.get("exitCode").or_else(|| attributes.get("containerExitCode"))?.parse().ok()?;
+        Some((Container::named(id, attributes.get("name")?, attributes.clone()), code))
+    }
+
     /// The signal that Docker has sent. Podman names none.
     pub(crate) fn signal(&self) -> Option<i32> {
         self.actor.attributes.get("signal").filter(|_| self.action == "kill")?.parse().ok()
@@ -130,7 +152,7 @@ impl Engine {
         let all: Vec<Summary> = self.document("/containers/json").await?.context("it lists no containers")?;
 
         let labelled = all.into_iter().filter(Summary::is_labelled);
-        Ok(labelled.map(|summary| (summary.id, summary.state)).collect())
+        Ok(labelled.map(Summary::into_state).collect())
     }
 
     /// `None` if the container is gone, does not run, or has no label of Starling.

@@ -19,7 +19,7 @@ mod watcher;
 
 pub use channel::Channel;
 pub use connector::{release, run};
-pub use container::{Container, ContainerKey, LABEL_PREFIX, Lifecycle, Network, NetworkNames};
+pub use container::{Container, ContainerKey, Exit, LABEL_PREFIX, Lifecycle, Network, NetworkNames};
 pub use projects::{Project, Projects};
 pub use protocol::{DIRECTORY, EngineState, Inventory, Report, Request, WantedCapture, log_file, socket_path};
 pub use watcher::EngineSocket;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::container::{compose_label, service_alias};
+use crate::container::{Container, compose_label, service_alias};
 use crate::engine::Summary;
 
 /// How long a new container counts as starting. Compose lets it wait for the health of its dependencies.
@@ -21,6 +21,9 @@ pub struct Project {
     pub names: BTreeSet<String>,
     /// Set while a labelled container of it starts: the names whose lookups the host must not hold back.
     pub starting: Option<BTreeSet<String>>,
+    /// Its labelled containers, whether they run or not. Only their ids, names and labels are known.
+    #[serde(default)]
+    pub containers: Vec<Container>,
 }
 
 /// `is_starting` gets an id. Only with Podman do the lookups of siblings pass the host's rules.
@@ -33,6 +36,10 @@ pub(crate) fn find(all: &[Summary], is_podman: bool, is_starting: impl Fn(&str) 
     for one in all {
         if let Some(project) = project_of(one).and_then(|name| projects.get_mut(&name)) {
             project.names.extend(names(one));
+            if one.is_labelled() {
+                let name = one.names.first().map_or("", String::as_str);
+                project.containers.push(Container::named(&one.id, name, one.labels.clone()));
+            }
         }
     }
 

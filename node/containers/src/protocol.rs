@@ -1,12 +1,13 @@
 //! The messages between the connector and the agent, and the files that they share. Both are the same program.
 
 use std::collections::BTreeMap;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use starling_host::capture::{DirectReading, HeldLookups, PodRules, Redirects};
 
-use crate::container::{Container, ContainerKey, NetworkNames};
+use crate::container::{Container, ContainerKey, Exit, NetworkNames};
 use crate::projects::Projects;
 
 /// The directory of the connector. Only root and the agent's group can read it.
@@ -34,6 +35,8 @@ pub enum Report {
     Captured(ContainerKey),
     /// Sent to a new agent after all [`Report::Captured`], and after each change.
     Inventory(Inventory),
+    /// A labelled container has ended.
+    Exited(Box<Exit>),
     /// The traffic that has reached containers around the mesh since the last such report.
     Direct(BTreeMap<ContainerKey, DirectReading>),
 }
@@ -71,6 +74,9 @@ pub struct Inventory {
     /// The Compose projects.
     #[serde(default)]
     pub projects: Projects,
+    /// The addresses of all containers, labelled or not, each with the id of its container.
+    #[serde(default)]
+    pub addresses: BTreeMap<Ipv4Addr, String>,
     /// Why the rules of a container are missing or outdated.
     pub failures: BTreeMap<ContainerKey, String>,
 }

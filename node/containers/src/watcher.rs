@@ -6,14 +6,15 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::container::{Container, Lifecycle, NetworkNames};
-use crate::engine::{Engine, Event, Summary};
+use crate::container::{Container, Exit, Lifecycle, NetworkNames};
+use crate::engine::{Engine, Event, STOPPING, Summary};
 use crate::projects::{self, Projects};
 use crate::protocol::EngineState;
 
@@ -75,6 +76,10 @@ pub(crate) struct EngineSnapshot {
     /// The names in their networks.
     pub(crate) names: NetworkNames,
     pub(crate) projects: Projects,
+    /// See [`Inventory::addresses`](crate::Inventory::addresses).
+    pub(crate) addresses: BTreeMap<Ipv4Addr, String>,
+    /// Those since the previous snapshot.
+    pub(crate) exits: Vec<Exit>,
 }
 
 pub(crate) struct Watcher {
@@ -82,8 +87,10 @@ pub(crate) struct Watcher {
     snapshot: EngineSnapshot,
     /// The state of each container in the last listing.
     listed: BTreeMap<String, String>,
-    /// When Docker has sent a process its stop signal. The inspection does not show that.
-    stopping: BTreeMap<i32, Instant>,
+    /// When containers have got their stop signal, by id and process. The inspection does not show that.
+    stopping: BTreeMap<(String, i32), Instant>,
+    /// The containers in which the kernel has killed a process for lack of memory since their start, by id.
+    out_of_memory: BTreeSet<String>,
     /// The names of all containers in the networks of the labelled ones, by id.
     neighbours: BTreeMap<String, NetworkNames>,
     /// The end of the [`START_PERIOD`] of containers, by id.
@@ -105,6 +112,7 @@ impl Watcher {
             snapshot: EngineSnapshot { containers: known, ..EngineSnapshot::default() },
             listed: BTreeMap::new(),
             stopping: BTreeMap::new(),
+            out_of_memory: BTreeSet::new(),
             neighbours: BTreeMap::new(),
             starting: BTreeMap::new(),
             changes,
@@ -184,6 +192,9 @@ impl Watcher {
             listed.keys().chain(known.keys()).filter(|id| inspects_all || !is_unchanged(id)).cloned().collect();
 
         for id in ids {
+            if listed.get(&id).is_some_and(|state| state == STOPPING) {
+                self.on_stop_signal(&id);
+            }
             self.inspect(engine, &id).await?;
         }
         self.listed = listed;
@@ -204,6 +215,7 @@ impl Watcher {
         }
 
         let id = event.container_id();
+        self.note_exit(event);
         if START_EVENTS.contains(&&*event.action) {
             self.starting.insert(id.to_owned(), Instant::now() + START_PERIOD);
             self.update_projects(engine).await?;
@@ -216,12 +228,11 @@ impl Watcher {
         }
 
         let known = self.snapshot.containers.get(id);
-        if let Some(container) =
-            known.filter(|container| event.signal().is_some_and(|signal| container.is_stopped_by(signal)))
-        {
-            self.stopping.insert(container.pid, Instant::now());
+        let is_known = known.is_some();
+        if known.zip(event.signal()).is_some_and(|(container, signal)| container.is_stopped_by(signal)) {
+            self.on_stop_signal(id);
         }
-        if known.is_some() || event.is_labelled() {
+        if is_known || event.is_labelled() {
             self.inspect(engine, id).await?;
         }
 
@@ -233,6 +244,27 @@ impl Watcher {
             self.update_names(engine).await?;
         }
         Ok(())
+    }
+
+    fn on_stop_signal(&mut self, id: &str) {
+        if let Some(container) = self.snapshot.containers.get(id) {
+            self.stopping.insert((id.to_owned(), container.pid), Instant::now());
+        }
+    }
+
+    /// Only the event has the exit code of a container that is restarted or removed at once.
+    fn note_exit(&mut self, event: &Event) {
+        let id = event.container_id();
+        if event.action == "oom" && event.is_labelled() {
+            self.out_of_memory.insert(id.to_owned());
+        } else if NAME_EVENTS.contains(&&*event.action) {
+            self.out_of_memory.remove(id);
+        }
+
+        let Some((container, code)) = event.exit() else { return };
+        let was_stopped = self.stopping.extract_if(.., |(stopped, _), _| stopped == id).count() > 0;
+        let is_out_of_memory = self.out_of_memory.remove(id);
+        self.snapshot.exits.push(Exit { container, code, was_stopped, is_out_of_memory });
     }
 
     fn networks(&self) -> impl Iterator<Item = &String> {
@@ -249,6 +281,9 @@ impl Watcher {
 
         let all = engine.list_all().await?;
         self.snapshot.projects = projects::find(&all, engine.is_podman, |id| self.starting.contains_key(id));
+
+        let addresses = all.iter().flat_map(|one| one.network_settings.addresses().map(|ip| (ip, one.id.clone())));
+        self.snapshot.addresses = addresses.collect();
         Ok(all)
     }
 
@@ -277,14 +312,12 @@ impl Watcher {
         self.stopping.retain(|_, since| since.elapsed() < STOP_TIMEOUT);
 
         let Some((mut container, names)) = engine.inspect(id).await? else {
-            if let Some(ended) = self.snapshot.containers.remove(id) {
-                self.stopping.remove(&ended.pid);
-            }
+            self.snapshot.containers.remove(id);
             return Ok(());
         };
 
         let takes_requests = container.lifecycle == Lifecycle::Ready || container.is_unchecked;
-        if self.stopping.contains_key(&container.pid) && takes_requests {
+        if self.stopping.contains_key(&(id.to_owned(), container.pid)) && takes_requests {
             container.lifecycle = Lifecycle::Stopping;
         }
         self.snapshot.containers.insert(id.to_owned(), container);
@@ -297,8 +330,10 @@ impl Watcher {
 
     async fn publish(&mut self) {
         if self.sent.as_ref() != Some(&self.snapshot) {
+            let exits = std::mem::take(&mut self.snapshot.exits);
             self.sent = Some(self.snapshot.clone());
-            let _ = self.changes.send((self.socket.path.clone(), self.snapshot.clone())).await;
+            let _ =
+                self.changes.send((self.socket.path.clone(), EngineSnapshot { exits, ..self.snapshot.clone() })).await;
         }
     }
 }

@@ -24,4 +24,4 @@ pub use rebinding::{LeadsIntoMesh, RebindingGuard};
 pub use server::{DnsCounts, DnsServer, ListenerRequest, OnDemandListeners};
 pub use upstream::Upstreams;
 pub use virtual_ip::{TableChanges, VirtualIpTable};
-pub use zone::{AGENT_NAME, CanonicalName, Zone, ZoneError, ZoneResponse};
+pub use zone::{AGENT_NAME, AliasTarget, OutsideNames, Zone, ZoneError, ZoneResponse};

@@ -24,6 +24,7 @@ use crate::pods::cluster_ips::ClusterIps;
 use crate::pods::directory::PodDirectory;
 use crate::pods::refused_ports::RefusedPodPorts;
 use crate::shared_routes::SharedRoutes;
+use crate::siblings::SupersededSiblings;
 
 /// Maximum time after the start in which requests wait for a service, while the catalog is still loading.
 const LOADING_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,6 +42,8 @@ pub struct Discovery {
     pub(crate) refused_pod_ports: RefusedPodPorts,
     /// The cluster IPs that pods call through the mesh.
     pub cluster_ips: ClusterIps,
+    /// The containers of this host whose Compose names follow a split.
+    pub siblings: SupersededSiblings,
     /// When the node started.
     pub started: Instant,
     /// `mesh.outage_grace`.
@@ -68,6 +71,7 @@ impl Discovery {
             pods: PodDirectory::default(),
             refused_pod_ports: RefusedPodPorts::default(),
             cluster_ips: ClusterIps::default(),
+            siblings: SupersededSiblings::default(),
             started: now,
             outage_grace: config.mesh.outage_grace,
             services: watch::Sender::default(),
@@ -168,6 +172,13 @@ impl Discovery {
     /// Whether a name may be missing only because its agent or this one restarts.
     pub fn may_appear(&self, name: &MeshName) -> bool {
         !self.has_all_services() || Instant::now() < self.return_deadline(name)
+    }
+
+    /// Whether a service may lack instances only because one of their agents or this one restarts.
+    pub fn is_restarting(&self, service: &ServiceName) -> bool {
+        let is_listed = self.services().get(service).is_some_and(|all| all.iter().any(|endpoint| endpoint.restarting));
+        let has_left = || self.departures.lock().restarted(service, 0, Instant::now()).next().is_some();
+        is_listed || !self.has_all_services() || has_left()
     }
 
     /// Whether the node of a missing instance was declared down within `mesh.outage_grace`.

@@ -1,20 +1,23 @@
 //! Ingress for clients outside the mesh: TLS by server name or plaintext, and routing of requests to services.
 
+pub(crate) mod proxy_protocol;
+
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use http::header::LOCATION;
+use http::header::{CACHE_CONTROL, LOCATION};
 use http::uri::{Authority, PathAndQuery};
-use http::{Response, StatusCode};
+use http::{HeaderValue, Response, StatusCode};
 use starling_config::ingress::{self, IngressRule, NoRoute};
 use starling_connection::edge::EdgeServer;
 use starling_http::{RequestHead, headers};
 use starling_proto::{HeaderList, Known, Rejected, TraceparentMode, header_name};
 
+use self::proxy_protocol::Proxied;
 use crate::outbound::{Destination, ListenerKind, ListenerRoute, LiveListener};
-use crate::public_sites::{CHALLENGE_PATH, PublicSites};
+use crate::public_sites::{CHALLENGE_PATH, PublicSites, Site};
 
 /// An address that accepts clients outside the mesh.
 #[derive(Debug)]
@@ -25,6 +28,10 @@ pub struct Ingress {
     pub target: IngressTarget,
     /// Networks of proxies whose `X-Forwarded-*` headers are accepted.
     pub trusted_proxies: Vec<ipnet::IpNet>,
+    /// Those proxies begin each connection with the PROXY protocol.
+    pub has_proxy_protocol: bool,
+    /// The path at which the ingress itself responds to health checks.
+    pub health_path: Option<String>,
     /// Overrides the setting of the mesh.
     pub traceparent: Option<TraceparentMode>,
 }
@@ -38,7 +45,7 @@ pub enum IngressTarget {
     Service(Destination),
     /// Like `Routes`, but also serves the [`PublicSites`], with their certificates.
     Sites(Vec<IngressRule>),
-    /// Redirects the requests that such an ingress would serve to its port.
+    /// Redirects the requests that such an ingress would serve to its port, unless a load balancer has ended their TLS.
     Redirect(Vec<IngressRule>, u16),
 }
 
@@ -47,6 +54,8 @@ pub enum IngressTarget {
 pub enum Routed {
     /// It is sent there.
     Service(Destination),
+    /// It is for a public name.
+    Site(Site),
     /// The ingress responds itself.
     Response(Box<Response<Bytes>>),
 }
@@ -58,6 +67,8 @@ pub struct IngressConnection {
     ingress: Arc<Ingress>,
     /// IP address of the client or proxy.
     peer: Option<IpAddr>,
+    /// Set if a load balancer has named the client.
+    proxied: Option<Proxied>,
     /// The listener of the ingress, whose configuration may change while the connection is open.
     listener: Option<LiveListener>,
 }
@@ -102,6 +113,20 @@ fn by_routes(routes: &[IngressRule], request: &RequestHead) -> Result<Destinatio
     }
 }
 
+fn by_claims(routes: &[IngressRule], request: &RequestHead, sites: &PublicSites) -> Result<Routed, Rejected> {
+    match sites.site(host(request)?) {
+        Some(site) => Ok(Routed::Site(site)),
+        None => by_routes(routes, request).map(Routed::Service),
+    }
+}
+
+/// It says nothing about services: one that is down must not take all sites out of the load balancer.
+fn health_response() -> Routed {
+    let mut response = Response::new(Bytes::from_static(b"ok\n"));
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    Routed::Response(response.into())
+}
+
 /// With status 308, a client keeps its method and body.
 fn redirect_to_https(request: &RequestHead, host: &str, port: u16) -> Result<Response<Bytes>, Rejected> {
     let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
@@ -115,14 +140,24 @@ fn redirect_to_https(request: &RequestHead, host: &str, port: u16) -> Result<Res
 
 impl From<Ingress> for IngressConnection {
     fn from(ingress: Ingress) -> Self {
-        Self { ingress: Arc::new(ingress), peer: None, listener: None }
+        Self { ingress: Arc::new(ingress), peer: None, proxied: None, listener: None }
     }
 }
 
 impl IngressConnection {
     /// A connection that `listener` has accepted.
     pub(crate) fn accepted(&self, peer: Option<IpAddr>, listener: &LiveListener) -> Self {
-        Self { ingress: Arc::clone(&self.ingress), peer, listener: Some(listener.clone()) }
+        Self { ingress: Arc::clone(&self.ingress), peer, proxied: None, listener: Some(listener.clone()) }
+    }
+
+    /// Whether the connection must begin with the PROXY protocol. Guessing would let a client send the header itself.
+    pub(crate) fn expects_proxy_header(&self) -> bool {
+        self.ingress.has_proxy_protocol && self.is_trusted()
+    }
+
+    /// The same connection as that of the client which its header names.
+    pub(crate) fn proxied(self, proxied: Proxied) -> Self {
+        Self { peer: proxied.client.map(|client| client.ip()).or(self.peer), proxied: Some(proxied), ..self }
     }
 
     /// The ingress as it was when the connection was accepted.
@@ -164,16 +199,21 @@ impl IngressConnection {
             return Ok(Routed::Response(Response::new(response.into()).into()));
         }
 
-        match &self.current().target {
+        let ingress = self.current();
+        if ingress.health_path.as_deref() == Some(request.uri.path()) {
+            return Ok(health_response());
+        }
+
+        match &ingress.target {
             IngressTarget::Service(destination) => Ok(Routed::Service(destination.clone())),
             IngressTarget::Routes(routes) => by_routes(routes, request).map(Routed::Service),
-            IngressTarget::Sites(routes) => match sites.owner(host(request)?) {
-                Some(service) => Ok(Routed::Service(Destination::new(service, 0))),
-                None => by_routes(routes, request).map(Routed::Service),
-            },
+            IngressTarget::Sites(routes) => by_claims(routes, request, sites),
+            IngressTarget::Redirect(routes, _) if self.reports_https(&request.headers) => {
+                by_claims(routes, request, sites)
+            }
             IngressTarget::Redirect(routes, port) => {
                 let host = host(request)?;
-                let is_served = sites.owner(host).is_some() || routes.iter().any(|route| route.host.matches(host));
+                let is_served = sites.site(host).is_some() || routes.iter().any(|route| route.host.matches(host));
                 if !is_served || token.is_some() || host.is_empty() {
                     return Err(Rejected::NoRoute);
                 }
@@ -182,9 +222,20 @@ impl IngressConnection {
         }
     }
 
-    /// Is the peer one of `ingress.trusted`?
+    /// Whether the peer is one of `ingress.trusted`. A client whose address the load balancer does not know is not.
     pub(crate) fn is_trusted(&self) -> bool {
-        self.peer.is_some_and(|peer| self.current().trusted_proxies.iter().any(|net| net.contains(&peer)))
+        let is_listed = |peer: IpAddr| self.current().trusted_proxies.iter().any(|net| net.contains(&peer));
+        self.peer.is_some_and(is_listed) && self.proxied.is_none_or(|proxied| proxied.client.is_some())
+    }
+
+    /// Whether a load balancer says that the client uses HTTPS.
+    fn reports_https(&self, headers: &HeaderList) -> bool {
+        let scheme = headers.members(Known::ForwardedProto).next().filter(|_| self.is_trusted());
+        scheme.map_or(self.is_proxied_https(), |scheme| scheme.eq_ignore_ascii_case(b"https"))
+    }
+
+    fn is_proxied_https(&self) -> bool {
+        self.proxied.is_some_and(|proxied| proxied.is_https)
     }
 
     /// Removes headers that external clients must not send, and adds `X-Forwarded-*`.
@@ -203,9 +254,9 @@ impl IngressConnection {
             headers.set(FORWARDED_FOR, chain);
         }
 
-        match self.ingress.tls {
-            Some(_) if !headers.contains(Known::ForwardedProto) => headers.append(Known::ForwardedProto, "https"),
-            None if !headers::states_scheme(headers) => headers.append(Known::ForwardedProto, "http"),
+        match self.ingress.tls.is_some() || self.is_proxied_https() {
+            true if !headers.contains(Known::ForwardedProto) => headers.append(Known::ForwardedProto, "https"),
+            false if !headers::states_scheme(headers) => headers.append(Known::ForwardedProto, "http"),
             _ => {}
         }
         if let Some(host) = host.filter(|_| !headers.contains(Known::ForwardedHost)) {
@@ -228,6 +279,8 @@ mod tests {
             tls: None,
             target: IngressTarget::Routes(Vec::new()),
             trusted_proxies: trusted,
+            has_proxy_protocol: false,
+            health_path: None,
             traceparent: None,
         };
         IngressConnection { peer: Some([10, 0, 0, 9].into()), ..IngressConnection::from(ingress) }
@@ -265,6 +318,17 @@ mod tests {
             ("x-forwarded-host", "shop.example"),
         ];
         assert_eq!(headers, map(&expected));
+    }
+
+    #[test]
+    fn client_behind_the_proxy_protocol_cannot_forge_its_address() {
+        for (client, address) in [(Some("203.0.113.7:1"), "203.0.113.7"), (None, "10.0.0.9")] {
+            let proxied = Proxied { client: client.map(|client| client.parse().unwrap()), is_https: true };
+            let mut headers = map(&[("x-forwarded-for", "6.6.6.6"), ("x-forwarded-proto", "http")]);
+
+            connection(&["10.0.0.0/8"]).proxied(proxied).set_forwarded_headers(&mut headers, None);
+            assert_eq!(headers, map(&[("x-forwarded-for", address), ("x-forwarded-proto", "https")]));
+        }
     }
 
     #[test]

@@ -23,6 +23,7 @@ mod relay;
 mod settings;
 pub mod shard;
 mod shared_routes;
+mod siblings;
 mod state;
 
 use std::future::Future;
@@ -41,10 +42,11 @@ pub use pods::directory::PodDirectory;
 pub use pods::filter as pod_filter;
 pub use pods::networks::{PodNetwork, PodNetworkTable, PodNetworks};
 pub use protection::PolicyTrial;
-pub use public_sites::PublicSites;
+pub use public_sites::{PublicSites, Site};
 pub use relay::Handovers;
 pub use settings::Settings;
 pub use shared_routes::SharedRoutes;
+pub use siblings::{Sibling, SupersededSiblings};
 pub use state::{PassthroughCounts, ProxyState};
 
 /// Builds a future directly on the heap. `Box::pin` builds it on the stack and copies all of it, including unused

@@ -28,6 +28,8 @@ mod resume;
 mod routed;
 mod select;
 mod session;
+mod sibling;
+mod site;
 mod socks5;
 mod stage;
 mod tcp;

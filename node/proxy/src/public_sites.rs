@@ -1,4 +1,4 @@
-//! What an ingress with `acme` needs for its requests: the owner and the certificate of each name, and the open challenges.
+//! What an ingress needs for claimed names: the service and the certificate of each, and the open challenges.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,10 +18,19 @@ const MAX_CHALLENGES: usize = 4_096;
 /// Real ones have about 90 bytes.
 const MAX_KEY_AUTHORIZATION: usize = 512;
 
+/// The services behind a public name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Site {
+    /// It gets the requests.
+    pub owner: ServiceName,
+    /// The only other service that claims the name and may do so. It gets the requests that the owner cannot take.
+    pub successor: Option<ServiceName>,
+}
+
 /// Host names are in lower case.
 #[derive(Debug, Default)]
 pub struct PublicSites {
-    owners: ArcSwap<BTreeMap<String, ServiceName>>,
+    sites: ArcSwap<BTreeMap<String, Site>>,
     certificates: ArcSwap<BTreeMap<String, ServerCertificate>>,
     /// The response and its expiry, by host and token.
     challenges: Mutex<BTreeMap<(String, String), (String, Instant)>>,
@@ -29,13 +38,13 @@ pub struct PublicSites {
 
 impl PublicSites {
     /// Replaces the services that get the requests for each name.
-    pub fn set_owners(&self, owners: BTreeMap<String, ServiceName>) {
-        self.owners.store(Arc::new(owners));
+    pub fn set_sites(&self, sites: BTreeMap<String, Site>) {
+        self.sites.store(Arc::new(sites));
     }
 
     /// Whether this service gets the requests for some name.
     pub fn leads_to(&self, service: &str) -> bool {
-        self.owners.load().values().any(|owner| owner.to_string() == service)
+        self.sites.load().values().any(|site| site.owner.to_string() == service)
     }
 
     /// Applies to later handshakes.
@@ -70,13 +79,14 @@ impl PublicSites {
         Ok(())
     }
 
-    pub(crate) fn owner(&self, host: &str) -> Option<ServiceName> {
-        self.owners.load().get(&host.to_ascii_lowercase()).cloned()
+    pub(crate) fn site(&self, host: &str) -> Option<Site> {
+        self.sites.load().get(&host.to_ascii_lowercase()).cloned()
     }
 
-    /// rustls reports server names in lower case.
-    pub(crate) fn certificate(&self, server_name: &str) -> Option<ServerCertificate> {
-        self.certificates.load().get(server_name).cloned()
+    /// rustls reports server names in lower case. A client without one, such as a load balancer, gets the first certificate.
+    pub(crate) fn certificate(&self, server_name: Option<&str>) -> Option<ServerCertificate> {
+        let certificates = self.certificates.load();
+        server_name.map_or_else(|| certificates.values().next(), |name| certificates.get(name)).cloned()
     }
 
     pub(crate) fn key_authorization(&self, host: &str, token: &str, now: Instant) -> Option<String> {

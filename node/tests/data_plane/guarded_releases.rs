@@ -3,7 +3,7 @@
 use http::Response;
 
 use super::backend::{Backend, full};
-use super::client::get;
+use super::client::{get, post};
 use super::nodes::{CommandOutput, TestMesh, TestNode, wait_for};
 use super::routes::{fixed_versions, text, versions};
 
@@ -61,6 +61,51 @@ async fn bad_canary_also_loses_the_share_that_it_had_before() {
 }
 
 #[tokio::test]
+async fn editor_rolls_back_a_canary_that_breaks_one_path() {
+    let broken = Backend::http(|request| {
+        Response::builder().status(if request.head.method == "POST" { 500 } else { 200 }).body(full("v2")).unwrap()
+    });
+    let (mesh, [_one, _two, web]) = versions([Backend::fixed("v1").await.address, broken.await.address], "").await;
+
+    let key = mesh.path("alice.key").display().to_string();
+    web.starling(&format!("admin key {key}")).await.succeeds();
+    mesh.signed(&web, &format!("admin add alice {key}.pub --role editor --namespace default")).await.succeeds();
+
+    let load = async {
+        for count in 0.. {
+            web.call(if count % 10 == 0 { post("/checkout", "cart") } else { get("/") }).await;
+        }
+    };
+    let release = format!("{} --tolerance 30 --key {key}", RELEASE.replace("--min-requests 10", "--min-requests 200"));
+    let output = tokio::select! {
+        output = web.starling(&release) => output,
+        () = load => unreachable!(),
+    };
+
+    output.fails(1, "v2 is rolled back");
+    assert!(output.stdout.contains("v2 fails more often than v1 on POST /checkout"), "{output:?}");
+}
+
+#[tokio::test]
+async fn next_version_serves_once_the_promoted_one_has_stopped() {
+    let (mesh, [_one, two, web]) = fixed_versions("").await;
+    mesh.signed(&web, "split orders v1=0% v2=100%").await.succeeds();
+
+    let next = mesh.node("orders-3").offers("orders", Backend::fixed("v3").await.address);
+    let _three = next.with("labels = { version = \"v3\" }\n").start();
+    web.wait_for_endpoints("orders", 3).await;
+    for _ in 0..20 {
+        assert_eq!(text(&web.call(get("/")).await), "v2");
+    }
+
+    two.stop().await.unwrap();
+    for _ in 0..20 {
+        assert_eq!(text(&web.call(post("/", "order")).await), "v3");
+    }
+    assert!(web.starling("why orders GET /").await.succeeds().stdout.contains("other-versions  100%"));
+}
+
+#[tokio::test]
 async fn release_that_cannot_begin_changes_nothing() {
     let (mesh, [_one, _two, web]) = fixed_versions("").await;
 
@@ -74,7 +119,7 @@ async fn release_that_cannot_begin_changes_nothing() {
 #[tokio::test]
 async fn check_names_a_route_that_leads_to_no_instance() {
     let (mesh, [_one, _two, web]) = fixed_versions("").await;
-    mesh.signed(&web, "split orders v0=100 --force").await.succeeds();
+    mesh.signed(&web, "split orders v0=100 v1=0 v2=0 --force").await.succeeds();
 
     let check = web.starling("check").await;
     assert!(check.stdout.contains("routes lead to no instance: HTTPRoute default/orders (orders-v0)"), "{check:?}");

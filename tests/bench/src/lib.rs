@@ -39,6 +39,7 @@ impl Metrics {
             src: "web".parse().ok(),
             dst: "orders".parse().expect("a name"),
             endpoint: "spiffe://bench.example/node/b".parse().ok(),
+            version: None,
             port: 80,
             is_pinned: false,
             peer: Peer::Unknown,

@@ -15,7 +15,7 @@ use rustls::client::WebPkiServerVerifier;
 use rustls::server::{Acceptor, ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
-use rustls_pki_types::ServerName;
+use rustls_pki_types::{CertificateDer, ServerName};
 use starling_identity::certificate::validity;
 use starling_identity::pem::{self, PemError};
 use starling_proto::text_file;
@@ -156,16 +156,20 @@ impl EdgeServer {
         self.certificates.0.load().iter().any(|certificate| certificate.is_for(name))
     }
 
-    /// Like [`Self::accept`], but `find` may supply the certificate for a name that no file covers.
+    /// Like [`Self::accept`], but `find` may supply the certificate for a name that no file covers. Without files, it is also asked
+    /// for a client that sends no name.
     pub async fn accept_with(
         &self,
         stream: TcpStream,
-        find: impl FnOnce(&str) -> Option<ServerCertificate>,
+        find: impl FnOnce(Option<&str>) -> Option<ServerCertificate>,
     ) -> io::Result<EdgeStream> {
         let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
 
         let mut config = Arc::clone(&self.config);
-        if let Some(found) = handshake.client_hello().server_name().filter(|name| !self.covers(name)).and_then(find) {
+        let hello = handshake.client_hello();
+        let name = hello.server_name();
+        let has_file = name.map_or_else(|| !self.certificates.0.load().is_empty(), |name| self.covers(name));
+        if !has_file && let Some(found) = find(name) {
             Arc::make_mut(&mut config).cert_resolver = Arc::new(SingleCertAndKey::from(found.certified));
         }
 
@@ -299,6 +303,11 @@ impl ServerCertificate {
     /// Reads a key and its chain from one text. `path` names it in errors.
     pub fn from_pem(path: &Path, text: &str) -> Result<Self, EdgeError> {
         Self::new((path, text), (path, text))
+    }
+
+    /// The certificate itself, without its chain.
+    pub fn leaf(&self) -> &CertificateDer<'static> {
+        &self.certified.cert[0]
     }
 
     /// Its file and validity.

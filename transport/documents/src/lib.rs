@@ -27,7 +27,8 @@ pub use document::{
 pub use keys::{Hash, PublicKey, Signer};
 pub use mesh::{
     Administrator, Authority, Authorization, CALLS_PATH, CERTIFICATES_PATH, Change, DefaultAction, Enroller, MESH_KIND,
-    MeshDocument, MeshSpec, REVOCATION_KIND, Removed, Revocation, Revocations, Role, TRIALS_PATH, read_message,
+    MeshDocument, MeshSpec, REVOCATION_KIND, Removed, Revocation, Revocations, Role, TRIALS_PATH, VERSION_PATHS_PATH,
+    read_message,
 };
 pub use refusal::{Refusal, RefusalKind};
 pub use removal::{Intent, Removal};

@@ -27,6 +27,8 @@ pub const CALLS_PATH: &str = "/v1/calls";
 pub const CERTIFICATES_PATH: &str = "/v1/certificates";
 /// Admin route with the changes on trial, and the requests that met them.
 pub const TRIALS_PATH: &str = "/v1/trials";
+/// Path of the attempts that the instances of a service have received, by version and path.
+pub const VERSION_PATHS_PATH: &str = "/v1/paths/versions";
 
 /// Body of the `Mesh` document. Fields that this version does not know are kept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,12 +93,14 @@ impl MeshSpec {
     }
 
     /// May this key read the admin API of other nodes? Editors may read [`CALLS_PATH`], for `starling plan`,
-    /// and [`TRIALS_PATH`], for `starling confirm`; operators [`CERTIFICATES_PATH`], for `starling revoke`.
+    /// [`TRIALS_PATH`], for `starling confirm`, and [`VERSION_PATHS_PATH`], for `starling split`; operators [`CERTIFICATES_PATH`], for `starling revoke`.
     #[must_use]
     pub fn may_read(&self, key: PublicKey, path: &str) -> bool {
         let may_read = |administrator: &Administrator| match administrator.role {
             Role::Auditor => true,
-            Role::Editor => [CALLS_PATH, TRIALS_PATH].contains(&path),
+            Role::Editor => {
+                [CALLS_PATH, TRIALS_PATH].contains(&path) || path.split('?').next() == Some(VERSION_PATHS_PATH)
+            }
             Role::Operator => path == CERTIFICATES_PATH,
             Role::Unknown => false,
         };

@@ -12,6 +12,10 @@ use crate::{Generation, InstanceName, LabelSet, NodeId, POD_SUFFIX, Port, RouteS
 
 /// Label of a service instance whose program responds, but reports in its health check that it is unhealthy.
 pub const CHECK_FAILS_LABEL: &str = "starling.mesh/check-fails";
+/// Label of an instance that is unhealthy only because it has not opened a port yet.
+pub const STARTING_LABEL: &str = "starling.mesh/starting";
+/// The label with the name of an instance's container.
+pub const CONTAINER_LABEL: &str = "container";
 /// The label of an instance that serves only its own namespace, and the callers that a policy allows.
 pub const PRIVATE_LABEL: &str = "starling.mesh/private";
 
@@ -222,6 +226,12 @@ impl Endpoint {
     #[must_use]
     pub fn is_standby(&self) -> bool {
         self.strict && !self.healthy && self.responds()
+    }
+
+    /// Whether its program has not opened a port yet.
+    #[must_use]
+    pub fn is_starting(&self) -> bool {
+        !self.healthy && self.labels.contains_key(STARTING_LABEL)
     }
 
     /// Does its program respond? It may be unhealthy by its own report.

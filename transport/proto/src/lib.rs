@@ -46,8 +46,8 @@ pub mod version;
 pub use account::account_label;
 pub use direct::{DirectResult, PortGuard};
 pub use endpoint::{
-    CHECK_FAILS_LABEL, Endpoint, EndpointKey, LARGE_MESH_INSTANCES, Liveness, NodeStatus, PRIVATE_LABEL, Protocol,
-    ServiceDirectory, Services, UnknownProtocol, is_large_mesh,
+    CHECK_FAILS_LABEL, CONTAINER_LABEL, Endpoint, EndpointKey, LARGE_MESH_INSTANCES, Liveness, NodeStatus,
+    PRIVATE_LABEL, Protocol, STARTING_LABEL, ServiceDirectory, Services, UnknownProtocol, is_large_mesh,
 };
 pub use error_code::ErrorCode;
 pub use header_list::{HeaderList, Known};

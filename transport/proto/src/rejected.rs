@@ -74,6 +74,8 @@ rejected! {
     Http2 = "http2", BadRequest, "the connection breaks the rules of HTTP/2";
     /// Excessive stream resets (CVE-2023-44487).
     RapidReset = "rapid-reset", BadRequest, "streams of HTTP/2 are opened and reset over and over";
+    /// A load balancer has sent no valid header of the PROXY protocol.
+    ProxyProtocol = "proxy-protocol", BadRequest, "a connection from ingress.trusted does not begin with the PROXY protocol";
     /// A failed TLS handshake.
     Tls = "tls", BadRequest, "the TLS handshake came to nothing";
     /// Frames that are more expensive for this node than for the sender: endless or huge headers, streams reset early

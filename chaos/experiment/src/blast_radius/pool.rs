@@ -44,7 +44,8 @@ impl Loss {
 impl Pool {
     /// The endpoints of `hidden` hosts keep their status if they are missing.
     pub(super) fn update(&mut self, current: &[&EndpointReport], hidden: &BTreeSet<String>) {
-        let serves = |endpoint: &EndpointReport| endpoint.state != EndpointState::Unhealthy;
+        let serves =
+            |endpoint: &EndpointReport| !matches!(endpoint.state, EndpointState::Unhealthy | EndpointState::Starting);
         self.has_served |= current.iter().copied().any(serves);
 
         for (_, status) in self.endpoints.iter_mut().filter(|((host, _), _)| !hidden.contains(host)) {

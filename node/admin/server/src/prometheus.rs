@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 
 use serde::{Deserialize, Serialize};
 use starling_admin::MemberState;
-use starling_proto::{CHECK_FAILS_LABEL, Endpoint, MeshName, NodeId, Protocol, ServiceName};
+use starling_proto::{CHECK_FAILS_LABEL, Endpoint, MeshName, NodeId, Protocol, STARTING_LABEL, ServiceName};
 
 /// The port of `admin.listen` unless it is configured.
 const DEFAULT_ADMIN_PORT: u16 = 4191;
@@ -154,7 +154,8 @@ impl Inventory {
         group.label("strict", &endpoint.strict);
 
         // With `labelmap`, a label that follows the health would start new series.
-        for (key, value) in endpoint.labels.iter().filter(|(key, _)| *key != CHECK_FAILS_LABEL) {
+        for (key, value) in endpoint.labels.iter().filter(|(key, _)| ![CHECK_FAILS_LABEL, STARTING_LABEL].contains(key))
+        {
             group.label(&format!("label_{key}"), &value);
         }
         group

@@ -20,7 +20,7 @@ use starling_admin::{
     ServiceChange,
 };
 use starling_dashboard::{CONTENT_SECURITY_POLICY, FILES, PageQuery};
-use starling_documents::{CERTIFICATES_PATH, TRIALS_PATH};
+use starling_documents::{CERTIFICATES_PATH, TRIALS_PATH, VERSION_PATHS_PATH};
 use starling_history::{Dimension, HOUR, QuotaQuery, TimelineQuery};
 use starling_proto::ServiceName;
 
@@ -81,6 +81,7 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
             .route(REQUESTS_PATH, requests)
             .route(LOGS_PATH, logs)
             .route(PATHS_PATH, get(paths))
+            .route(VERSION_PATHS_PATH, get(version_paths))
             .route("/v1/documents", get(documents))
             .route("/v1/tokens", tokens)
             .route("/v1/exposure", get(|State(node): State<Node>| async move { Json(node.exposure()) }))
@@ -131,6 +132,20 @@ async fn calls(State(node): State<Node>, readable: Option<Extension<ReadableName
 
 async fn paths(State(node): State<Node>, Query(query): Query<BreakdownQuery>) -> impl IntoResponse {
     Json(Found::complete(node.paths(&query.service, query.since.unwrap_or(LIVE_SECONDS))))
+}
+
+async fn version_paths(
+    State(node): State<Node>,
+    Query(BreakdownQuery { service, since, .. }): Query<BreakdownQuery>,
+    readable: Option<Extension<ReadableNamespaces>>,
+) -> Response {
+    if let Some(Extension(ReadableNamespaces(Some(namespaces)))) = readable
+        && !namespaces.iter().any(|namespace| namespace == service.namespace())
+    {
+        return error_response(StatusCode::FORBIDDEN, format!("this key may not read the paths of {service}"), "");
+    }
+
+    Json(Found::complete(node.version_paths(&service, since.unwrap_or(LIVE_SECONDS)))).into_response()
 }
 
 /// Length of a period in seconds.
@@ -384,7 +399,7 @@ fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/ports /v1/pods /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/breakdown /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/mesh/attempts/SERVICE /v1/requests /v1/paths /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
+    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/ports /v1/pods /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/breakdown /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/mesh/attempts/SERVICE /v1/requests /v1/paths /v1/paths/versions /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
     error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 

@@ -11,7 +11,7 @@ use starling_admin::{
     RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceChange, ServiceReport,
     StatusReport, TokenReport, WhyReport,
 };
-use starling_history::{NodeBreakdown, Span};
+use starling_history::{NodeBreakdown, Span, VersionPaths};
 use starling_proto::ServiceName;
 
 use crate::mesh_view::MeshView;
@@ -50,6 +50,10 @@ pub trait Source: Send + Sync {
     async fn requests(&self, query: RequestsQuery) -> Found<Span>;
     /// The requests to a service in the last seconds by path: those that this node has sent, and those that it has received.
     fn paths(&self, _service: &ServiceName, _seconds: u64) -> Vec<NodeBreakdown> {
+        Vec::new()
+    }
+    /// The attempts that the local instances of a service have received in the last seconds.
+    fn version_paths(&self, _service: &ServiceName, _seconds: u64) -> Vec<VersionPaths> {
         Vec::new()
     }
     /// Searches the log lines of this node.

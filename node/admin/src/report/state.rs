@@ -8,6 +8,8 @@ states! {
     pub enum EndpointState {
         /// Can receive requests.
         Ready = "ready",
+        /// Its container has not opened a port yet.
+        Starting = "starting",
         /// Fails its health check, or accepts no connections.
         Unhealthy = "unhealthy",
         /// Finishes its requests, and takes no new ones.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use starling_admin::{CheckReport, CheckState};
 use starling_containers::{DIRECTORY, EngineState, Inventory};
@@ -13,6 +14,8 @@ use crate::name_list::list;
 const CHECK: &str = "containers";
 /// Maximum number of containers whose problems are listed.
 const MAX_LISTED: usize = 20;
+/// Time after which a container that has not opened a port is reported.
+pub(super) const SLOW_START: Duration = Duration::from_mins(2);
 
 pub(super) struct Facts<'f> {
     /// `None` without a connection to the connector.
@@ -22,6 +25,10 @@ pub(super) struct Facts<'f> {
     pub(super) problems: Vec<(&'f str, &'f str)>,
     /// The name of a container that only calls, and why.
     pub(super) without_ports: Vec<(&'f str, &'f str)>,
+    /// The containers that have not opened a port for [`SLOW_START`].
+    pub(super) silent: Vec<String>,
+    /// The name of a container that has ended by itself and left its service without instances, and how.
+    pub(super) crashed: Vec<(&'f str, String)>,
     /// The containers whose internal networks only `starling.port` has opened.
     pub(super) opened: Vec<String>,
     /// Those of the containers on this host.
@@ -63,6 +70,15 @@ pub(super) fn reports(facts: &Facts<'_>) -> Vec<CheckReport> {
         let names: Vec<_> = facts.without_ports.iter().map(|(name, cause)| format!("{name} ({cause})")).collect();
         let found = format!("these containers only call, and have no name in the mesh: {}", list(&names));
         reports.push(CheckReport::new(CHECK, CheckState::Ok, found, "to offer one, label it with starling.port"));
+    }
+    if !facts.silent.is_empty() {
+        let found = format!("these containers have not opened any of their ports: {}", list(&facts.silent));
+        let hint = "let the program listen on all addresses; if it only calls, add the label starling.port: none";
+        reports.push(CheckReport::warning(CHECK, found, hint));
+    }
+    for (name, how) in facts.crashed.iter().take(MAX_LISTED) {
+        let found = format!("container {name} {how}, and its service has no ready instance");
+        reports.push(CheckReport::warning(CHECK, found, "`starling logs` shows its last output"));
     }
     if !facts.opened.is_empty() {
         let found = format!("starling.port opens the internal networks of {} to all projects", list(&facts.opened));

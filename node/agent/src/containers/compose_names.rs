@@ -1,11 +1,12 @@
 //! Compose names across hosts: `db` leads to the service `db.PROJECT` if no container of this host has that name.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use starling_containers::{Network, NetworkNames, Project};
 use starling_host::capture::HeldLookups;
-use starling_host::dns::CanonicalName;
+use starling_host::dns::{AliasTarget, OutsideNames};
 use starling_proto::ServiceName;
 
 use super::labels::as_label;
@@ -44,11 +45,15 @@ impl ComposeNames {
     }
 }
 
-/// Answers what the rules for [`ComposeNames::aliases`] redirect.
-pub(super) fn lookup(project: Option<String>) -> CanonicalName {
+/// What the Compose names of this host lead to, for one container.
+pub(super) type LocalNames = ArcSwap<BTreeMap<String, AliasTarget>>;
+
+/// Answers the lookups that the rules of a container redirect.
+pub(super) fn lookup(project: Option<String>, local: Arc<LocalNames>) -> OutsideNames {
     Arc::new(move |labels| {
         let [name] = labels else { return None };
-        ServiceName::try_new(project.as_ref()?, &as_label(name)).ok().map(Into::into)
+        let of_project = || ServiceName::try_new(project.as_ref()?, &as_label(name)).ok();
+        local.load().get(*name).cloned().or_else(|| Some(AliasTarget::Name(of_project()?.into())))
     })
 }
 
@@ -59,7 +64,8 @@ mod tests {
     #[test]
     fn only_names_that_no_sibling_has_lead_to_the_mesh() {
         let services = ["db.shop", "cache.shop", "job-queue.shop"].map(|name| name.parse().unwrap()).into();
-        let names = ComposeNames { services, local: Project { names: ["cache".to_owned()].into(), starting: None } };
+        let names =
+            ComposeNames { services, local: Project { names: ["cache".to_owned()].into(), ..Project::default() } };
         let address = "10.0.0.2/24".parse().unwrap();
         let networks =
             [Network { name: "net".to_owned(), address, gateway: None, is_internal: false, is_isolated: false }];

@@ -63,7 +63,7 @@ pub(super) struct PortMapping {
 impl Labels {
     /// `None` if the container has opted out. The error names the label.
     pub(super) fn of(container: &Container) -> Result<Option<Self>, String> {
-        let label = |key: &str| container.labels.get(&format!("{LABEL_PREFIX}{key}")).map(|value| value.trim());
+        let label = |key: &str| label(container, key);
         let invalid = |key: &str, cause: String| format!("{LABEL_PREFIX}{key}: {cause}");
 
         let not_boolean = |key: &str| invalid(key, "write \"true\" or \"false\"".to_owned());
@@ -81,12 +81,7 @@ impl Labels {
         }
         flag("enable")?.ok_or_else(|| not_boolean("enable"))?;
 
-        let service = match label("service") {
-            Some(name) => name.parse().map_err(|error| invalid("service", format!("{error}")))?,
-            None => {
-                default_service(container).map_err(|error| invalid("service", format!("needed, because {error}")))?
-            }
-        };
+        let service = service(container).map_err(|cause| invalid("service", cause))?;
 
         let protocol = label("protocol").map_or(Ok(Protocol::Detect), str::parse);
         let protocol = protocol.map_err(|error| invalid("protocol", format!("{error}")))?;
@@ -150,6 +145,24 @@ impl Labels {
             without_ports,
         }))
     }
+}
+
+fn label<'c>(container: &'c Container, key: &str) -> Option<&'c str> {
+    container.labels.get(&format!("{LABEL_PREFIX}{key}")).map(|value| value.trim())
+}
+
+fn service(container: &Container) -> Result<ServiceName, String> {
+    match label(container, "service") {
+        Some(name) => name.parse().map_err(|error| format!("{error}")),
+        None => default_service(container).map_err(|error| format!("needed, because {error}")),
+    }
+}
+
+/// The service and the version that a container stands for, even if it does not run. `None` for a one-off container.
+pub(super) fn identity(container: &Container) -> Option<(ServiceName, Option<&str>)> {
+    let is_enabled = label(container, "enable").is_some_and(|value| value.eq_ignore_ascii_case("true"));
+    let service = service(container).ok().filter(|_| is_enabled && !container.is_one_off())?;
+    Some((service, label(container, "version")))
 }
 
 /// Makes the port of a public site the default one. `is_ordered`: a label has listed the ports.

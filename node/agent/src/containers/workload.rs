@@ -9,14 +9,14 @@ use starling_config::{Config, Health, probe_keys, read_service};
 use starling_containers::{Container, Lifecycle, Network, WantedCapture};
 use starling_host::capture::{PodRules, Redirects};
 use starling_proto::{
-    InstanceName, MeshName, PRIVATE_LABEL, PUBLIC_LABEL, PortGuard, Protocol, ServiceName, TRACEPARENT_LABEL,
-    VERSION_LABEL, VOLUMES_LABEL, label_value,
+    CONTAINER_LABEL, InstanceName, MeshName, PRIVATE_LABEL, PUBLIC_LABEL, PortGuard, Protocol, ServiceName,
+    TRACEPARENT_LABEL, VERSION_LABEL, VOLUMES_LABEL, label_value,
 };
 use starling_proxy::inbound::Readiness;
 use starling_proxy::{ClusterPort, Upstream};
 
 use super::labels::{Labels, PortMapping, Reach, as_label};
-use crate::registry::{CONTAINER_LABEL, Instance, InstancePort};
+use crate::registry::{Instance, InstancePort};
 
 /// A container that belongs in the mesh.
 #[derive(Debug)]
@@ -31,7 +31,8 @@ pub(super) struct Workload {
     /// See [`Labels::without_ports`].
     pub(super) without_ports: Option<&'static str>,
     ports: Vec<PortMapping>,
-    pub(super) networks: Vec<Network>,
+    /// The state that the engine has reported last.
+    pub(super) container: Container,
 }
 
 impl Workload {
@@ -61,12 +62,31 @@ impl Workload {
             is_opened_by_port: labels.is_opened_by_port,
             without_ports: labels.without_ports,
             ports: labels.ports,
-            networks: container.networks.clone(),
+            container: container.clone(),
         }))
     }
 
+    /// The name of its instance; that of its service if it only calls.
+    pub(super) fn name(&self) -> MeshName {
+        MeshName {
+            service: self.service.clone(),
+            instance: self.instance.as_ref().map(|instance| instance.name.clone()),
+        }
+    }
+
+    /// The addresses at which the agent reaches its TCP ports.
+    pub(super) fn tcp_targets(&self) -> Vec<SocketAddr> {
+        let ports = self.instance.iter().flat_map(|instance| instance.ports(0)).map(|(_, port)| port);
+        ports.filter(|port| port.protocol != Protocol::Udp).filter_map(InstancePort::address).collect()
+    }
+
+    /// Its networks in which `caller` may reach it.
+    pub(super) fn networks_shared_with(&self, caller: &Self) -> impl Iterator<Item = &Network> {
+        self.container.networks.iter().filter(|network| caller.is_on(network) && !network.is_isolated)
+    }
+
     pub(super) fn has_address(&self, address: IpAddr) -> bool {
-        self.networks.iter().any(|network| network.address.addr() == address)
+        self.container.networks.iter().any(|network| network.address.addr() == address)
     }
 
     /// The services whose protection shuts a port of the program.
@@ -81,10 +101,8 @@ impl Workload {
 
     /// Where calls to its own addresses lead: to this very instance, as they would without the mesh.
     pub(super) fn own_addresses(&self) -> impl Iterator<Item = (SocketAddrV4, ClusterPort)> {
-        let name = self.instance.as_ref().map(|instance| instance.name.clone());
-        let name = MeshName { service: self.service.clone(), instance: name };
-
-        self.networks.iter().flat_map(|network| self.tcp_ports(network)).map(move |(address, port)| {
+        let name = self.name();
+        self.container.networks.iter().flat_map(|network| self.tcp_ports(network)).map(move |(address, port)| {
             let upstreams = BTreeMap::from([(address, Upstream::Service(name.clone(), port))]);
             (address, ClusterPort { upstreams, affinity: None })
         })
@@ -99,25 +117,27 @@ impl Workload {
     /// Completes `rules`. Calls to those `offered` containers that share a network with this one are captured.
     pub(super) fn capture(
         &self,
-        container: &Container,
         mut rules: PodRules,
         offered: &[&Self],
         is_protected: impl Fn(&PortGuard) -> bool,
     ) -> WantedCapture {
         let targets = self.ports.iter().map(|mapping| mapping.target);
         let shut_ports = targets.filter(|target| self.guards(*target).iter().any(&is_protected));
-        rules.inbound = container.inbound_rules(shut_ports.collect());
+        rules.inbound = self.container.inbound_rules(shut_ports.collect());
 
         let mut services = BTreeSet::new();
         for other in offered {
-            let shared = other.networks.iter().filter(|network| self.is_on(network) && !network.is_isolated);
+            let shared = other.networks_shared_with(self);
             services.extend(shared.flat_map(|network| other.tcp_ports(network)).map(|(address, _)| address));
         }
         WantedCapture { rules, redirects: Redirects { services, ..Redirects::default() } }
     }
 
     fn is_on(&self, network: &Network) -> bool {
-        self.networks.iter().any(|own| own.name == network.name && own.address.contains(&network.address.addr()))
+        self.container
+            .networks
+            .iter()
+            .any(|own| own.name == network.name && own.address.contains(&network.address.addr()))
     }
 }
 
@@ -151,8 +171,7 @@ fn instance(
         default_port.health = health.map_err(|cause| format!("starling.health: {cause}"))?;
     }
 
-    // Compose gives its containers the same names on all hosts.
-    let name = InstanceName::from_lossy(&format!("{}-{}", container.name, config.node.name));
+    let name = instance_name(container, &config.node.name);
     Ok(Some(Instance {
         labels: endpoint_labels(container, labels, default.protocol),
         readiness: match container.lifecycle {
@@ -165,6 +184,11 @@ fn instance(
         further_ports: further.iter().map(port).collect(),
         ..Instance::new(labels.service.clone(), name, default_port)
     }))
+}
+
+/// Compose gives its containers the same names on all hosts.
+pub(super) fn instance_name(container: &Container, node: &str) -> InstanceName {
+    InstanceName::from_lossy(&format!("{}-{node}", container.name))
 }
 
 fn endpoint_labels(container: &Container, labels: &Labels, protocol: Protocol) -> BTreeMap<String, String> {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use starling_history::{EndpointId, EventKind, Instance, Query};
 use starling_host::sock_diag::{Transport, receivers};
-use starling_proto::{Protocol, ServiceName};
+use starling_proto::{CONTAINER_LABEL, MeshName, Protocol, ServiceName};
 use starling_proxy::inbound::{LocalEndpoint, Readiness};
 
 use super::Recorder;
@@ -80,7 +80,18 @@ impl Recorder {
 
     fn add_local_event(&self, kind: EventKind, endpoint: &LocalEndpoint, text: &str) {
         let (service, id) = self.key(endpoint);
-        self.add_endpoint_event(kind, &service, &id, format!("{service} on host {id} {text}"));
+        let subject = match endpoint.labels.get(CONTAINER_LABEL) {
+            Some(container) => id.in_container(container),
+            None => format!("{service} on host {id}"),
+        };
+        self.add_endpoint_event(kind, &service, &id, format!("{subject} {text}"));
+    }
+
+    /// `text` says what has happened to the container of this instance.
+    pub(crate) fn on_container(&self, kind: EventKind, instance: &MeshName, container: &str, text: &str) {
+        let Some(name) = &instance.instance else { return };
+        let id = EndpointId::new(&self.node, name, 0, "");
+        self.add_endpoint_event(kind, &instance.service, &id, format!("{} {text}", id.in_container(container)));
     }
 
     fn key(&self, endpoint: &LocalEndpoint) -> (ServiceName, EndpointId) {

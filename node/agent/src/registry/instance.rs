@@ -9,7 +9,7 @@ use starling_config::{Egress, Health, HostPort, Service, ServicePort, SourceAddr
 use starling_connection::edge::EdgeClient;
 use starling_proto::{
     InstanceName, MeshName, POD_LABEL, PRIVATE_LABEL, PUBLIC_LABEL, PodInfo, Port, Protocol, RouteSettings,
-    SPLIT_BY_LABEL, ServiceName, TRACEPARENT_LABEL,
+    SPLIT_BY_LABEL, ServiceName, TRACEPARENT_LABEL, VERSION_LABEL,
 };
 use starling_proxy::inbound::{Application, LocalEndpoint, Readiness};
 
@@ -205,6 +205,7 @@ impl Instance {
         endpoint.port_name = port.name.as_str().into();
         endpoint.readiness = self.readiness;
         endpoint.labels.clone_from(&self.labels);
+        endpoint.version = self.labels.get(VERSION_LABEL).map(|version| version.as_str().into());
         endpoint.traceparent = self.labels.get(TRACEPARENT_LABEL).and_then(|mode| mode.parse().ok());
         endpoint.is_private = self.labels.contains_key(PRIVATE_LABEL);
         endpoint.health.clone_from(&port.health);

@@ -3,8 +3,8 @@
 use prost::Message as _;
 use starling_config::{Health, Node};
 use starling_gossip::catalog::{Key, signed_size};
-use starling_proto::CHECK_FAILS_LABEL;
 use starling_proto::mesh::v1;
+use starling_proto::{CHECK_FAILS_LABEL, STARTING_LABEL};
 use starling_proxy::inbound::Readiness;
 
 use super::instance::{Instance, InstancePort};
@@ -40,6 +40,9 @@ pub(super) fn build(
     let mut labels = instance.labels.clone();
     if default.check_fails {
         labels.insert(CHECK_FAILS_LABEL.to_owned(), "true".to_owned());
+    }
+    if instance.readiness == Readiness::Starting {
+        labels.insert(STARTING_LABEL.to_owned(), "true".to_owned());
     }
 
     v1::ServiceRecord {

@@ -33,7 +33,8 @@ impl starling_acme::Ingress for PeeredIngress {
             shared.err().map(|cause| format!("the peer {name} did not take the challenge: {cause}"))
         };
 
-        let peers = config.public_ingress().map_or(&[][..], |(_, acme)| &acme.peers);
+        let peers =
+            config.public_ingress().and_then(|ingress| ingress.acme.as_ref()).map_or(&[][..], |acme| &acme.peers);
         let others: Vec<_> = peers.iter().filter(|name| **name != config.node.name).map(share).collect();
         join_all(others).await.into_iter().flatten().collect()
     }
@@ -46,13 +47,16 @@ impl starling_acme::Ingress for PeeredIngress {
 pub(super) fn receive(state: &Weak<State>, sender: &str, challenge: AcmeChallenge) -> Result<(), &'static str> {
     let state = state.upgrade().ok_or("the node stops")?;
     let config = state.config.load();
-    let (ingress, acme) = config.public_ingress().ok_or("it has no ingress with acme")?;
+    let with_acme = config.public_ingress().and_then(|ingress| Some((ingress, ingress.acme.as_ref()?)));
+    let (ingress, acme) = with_acme.ok_or("it has no ingress with acme")?;
 
     if !acme.peers.iter().any(|peer| peer == sender) {
         return Err("its acme.peers lacks this node");
     }
     let host = &challenge.host;
-    if !is_public_name(host) || (acme.claimant(host).is_none() && ingress.routed_hosts().all(|routed| routed != host)) {
+    if !is_public_name(host)
+        || (ingress.claimant(host).is_none() && ingress.routed_hosts().all(|routed| routed != host))
+    {
         return Err("its acme.hosts lacks this name");
     }
     state.proxy.sites.add_challenge(challenge, Instant::now())

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use starling_admin::{CheckReport, CheckState};
-use starling_config::{Acme, Ingress};
+use starling_config::Ingress;
 use starling_proto::{Endpoint, PRIVATE_LABEL, PUBLIC_LABEL, PublicNames, ServiceName, Services};
+use starling_proxy::Site;
 
 use super::CHECK;
 use crate::name_list::list;
@@ -23,45 +24,67 @@ pub(super) struct Owner {
     pub(super) service: ServiceName,
     /// The last day on which it claimed the name, since 1970.
     claimed_on: u64,
+    /// The owner from which it has taken the name. That may only have been down, so it gets the name back if it returns.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    predecessor: Option<Box<Self>>,
 }
 
 pub(super) struct Claims<'c> {
     pub(super) ingress: &'c Ingress,
-    pub(super) acme: &'c Acme,
     pub(super) services: &'c Services,
     /// Whether an Allow rule of a service matches the clients of the ingress.
     pub(super) admits_clients: &'c (dyn Fn(&ServiceName) -> bool + Sync),
+    /// Whether a service may be missing only because an agent restarts.
+    pub(super) is_restarting: &'c (dyn Fn(&ServiceName) -> bool + Sync),
     pub(super) today: u64,
 }
 
+/// The result of the claims.
+#[derive(Default)]
+pub(super) struct Assignment {
+    pub(super) owners: Owners,
+    /// By host name.
+    pub(super) sites: BTreeMap<String, Site>,
+    /// The claims that have no effect.
+    pub(super) reports: Vec<CheckReport>,
+}
+
 impl Claims<'_> {
-    /// The new owners, and the claims that have no effect.
-    pub(super) fn assign(&self, before: &Owners) -> (Owners, Vec<CheckReport>) {
-        let claims = self.claims();
-        let mut owners: Owners =
-            before.iter().filter_map(|(host, owner)| Some((host.clone(), self.kept(host, owner, &claims)?))).collect();
-
+    pub(super) fn assign(&self, before: &Owners) -> Assignment {
         let mut reports = Vec::new();
-        for (host, services) in claims {
-            let (allowed, refused): (Vec<_>, Vec<_>) = services.into_iter().partition(|one| self.may_own(&host, one));
-            reports.extend(refused.into_iter().map(|service| self.refusal(&host, service)));
+        let mut claims = self.claims();
+        for (host, services) in &mut claims {
+            let refused = services.extract_if(.., |service| !self.may_own(host, service));
+            reports.extend(refused.map(|service| self.refusal(host, service)));
+        }
+        claims.retain(|_, services| !services.is_empty());
 
-            match (owners.get(&host), &allowed[..]) {
-                (_, []) => {}
+        let claimants = |host: &str| claims.get(host).map_or(&[][..], Vec::as_slice);
+        let next =
+            |(host, owner): (&String, &Owner)| Some((host.clone(), self.next_owner(host, owner, claimants(host))?));
+        let mut owners: Owners = before.iter().filter_map(next).collect();
+
+        for (host, services) in &claims {
+            match (owners.get(host), &services[..]) {
                 (Some(owner), [only]) if owner.service == **only => {}
                 (None, [only]) if owners.len() < MAX_SITES => {
-                    owners.insert(host, Owner { service: (*only).clone(), claimed_on: self.today });
+                    owners.insert(host.clone(), self.new_owner(only, None));
                 }
                 (None, [_]) => {
                     let found = format!("{host} is not served: an ingress has at most {MAX_SITES} sites");
                     reports.push(CheckReport::warning(CHECK, found, "use certificate files and routes for more"));
                 }
-                (owner, rivals) => reports.push(conflict(&host, owner, rivals)),
+                (owner, rivals) => reports.push(self.conflict(host, owner, rivals)),
             }
         }
-
         reports.extend(owners.iter().filter_map(|(host, owner)| self.weakness(host, &owner.service)));
-        (owners, reports)
+
+        let site = |(host, owner): (&String, &Owner)| {
+            let others: Vec<_> = claimants(host).iter().filter(|service| ***service != owner.service).collect();
+            let successor = if let [only] = others[..] { Some((*only).clone()) } else { None };
+            (host.clone(), Site { owner: owner.service.clone(), successor })
+        };
+        Assignment { sites: owners.iter().map(site).collect(), owners, reports }
     }
 
     /// Why a site that is served may fail.
@@ -85,27 +108,56 @@ impl Claims<'_> {
         Some(CheckReport::warning(CHECK, found, "give all instances the same public names"))
     }
 
-    fn claims(&self) -> BTreeMap<String, BTreeSet<&ServiceName>> {
-        let mut claims: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    /// The services that claim each name, sorted.
+    fn claims(&self) -> BTreeMap<String, Vec<&ServiceName>> {
+        let mut claims: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (service, instances) in self.services {
-            for host in instances.iter().flat_map(claimed_by) {
-                claims.entry(host).or_default().insert(service);
+            for host in instances.iter().flat_map(claimed_by).collect::<BTreeSet<_>>() {
+                claims.entry(host).or_default().push(service);
             }
         }
         claims
     }
 
+    fn new_owner(&self, service: &ServiceName, predecessor: Option<&Owner>) -> Owner {
+        Owner { service: service.clone(), claimed_on: self.today, predecessor: predecessor.cloned().map(Box::new) }
+    }
+
     /// A service that runs without the label is no longer public.
-    fn kept(&self, host: &str, owner: &Owner, claims: &BTreeMap<String, BTreeSet<&ServiceName>>) -> Option<Owner> {
-        let service = owner.service.clone();
-        if !self.may_own(host, &service) {
-            None
-        } else if claims.get(host).is_some_and(|services| services.contains(&service)) {
-            Some(Owner { service, claimed_on: self.today })
-        } else {
-            let may_return = !self.services.contains_key(&service) && self.today < owner.claimed_on + RETENTION_DAYS;
-            may_return.then(|| owner.clone())
+    fn may_return(&self, host: &str, owner: &Owner) -> bool {
+        self.may_own(host, &owner.service)
+            && !self.services.contains_key(&owner.service)
+            && self.today < owner.claimed_on + RETENTION_DAYS
+    }
+
+    /// `claimants`: the services that claim the name now, and may.
+    fn next_owner(&self, host: &str, owner: &Owner, claimants: &[&ServiceName]) -> Option<Owner> {
+        let predecessor = owner.predecessor.as_deref().filter(|one| self.today < one.claimed_on + RETENTION_DAYS);
+        if let Some(returned) = predecessor.filter(|one| claimants.contains(&&one.service)) {
+            return Some(self.new_owner(&returned.service, None));
         }
+        if claimants.contains(&&owner.service) {
+            return Some(self.new_owner(&owner.service, predecessor));
+        }
+
+        match claimants {
+            _ if !self.may_return(host, owner) => None,
+            [only] if !(self.is_restarting)(&owner.service) => {
+                Some(self.new_owner(only, Some(&Owner { predecessor: None, ..owner.clone() })))
+            }
+            _ => Some(owner.clone()),
+        }
+    }
+
+    fn conflict(&self, host: &str, owner: Option<&Owner>, rivals: &[&ServiceName]) -> CheckReport {
+        let rivals: Vec<_> = rivals.iter().map(ToString::to_string).collect();
+        let result = owner
+            .map_or("none is served".to_owned(), |owner| format!("it stays with {} while that runs", owner.service));
+        let hint = format!(
+            "remove a claim, or name the owner in {}: \"{host}\" = \"SERVICE.NAMESPACE\"",
+            self.ingress.hosts_key()
+        );
+        CheckReport::warning(CHECK, format!("{host} is claimed by {}; {result}", list(&rivals)), hint)
     }
 
     fn is_routed(&self, host: &str) -> bool {
@@ -113,7 +165,7 @@ impl Claims<'_> {
     }
 
     fn may_own(&self, host: &str, service: &ServiceName) -> bool {
-        !self.is_routed(host) && self.acme.claimant(host).is_some_and(|claimant| claimant.includes(service))
+        !self.is_routed(host) && self.ingress.claimant(host).is_some_and(|claimant| claimant.includes(service))
     }
 
     fn refusal(&self, host: &str, service: &ServiceName) -> CheckReport {
@@ -122,32 +174,21 @@ impl Claims<'_> {
             return CheckReport::warning(CHECK, found, "remove the route or the claim");
         }
 
-        let found = format!("{service} claims {host}, which acme.hosts does not allow it here");
-        if self.acme.claimant(host).is_some() {
+        let key = self.ingress.hosts_key();
+        let found = format!("{service} claims {host}, which {key} does not allow it here");
+        if self.ingress.claimant(host).is_some() {
             return CheckReport::warning(CHECK, found, "remove the claim: the name belongs to another service");
         }
 
         // Both the name and the service may belong to other ingresses.
-        let is_ours = self.acme.hosts.iter().any(|(_, claimant)| claimant.includes(service));
+        let is_ours = self.ingress.claimants().iter().any(|(_, claimant)| claimant.includes(service));
         let state = if is_ours { CheckState::Warning } else { CheckState::Ok };
-        CheckReport::new(
-            CHECK,
-            state,
-            found,
-            format!("correct the name, or add \"{host}\" = \"{service}\" to acme.hosts"),
-        )
+        CheckReport::new(CHECK, state, found, format!("correct the name, or add \"{host}\" = \"{service}\" to {key}"))
     }
 }
 
 fn claimed_by(instance: &Endpoint) -> impl Iterator<Item = String> + use<> {
     instance.labels.get(PUBLIC_LABEL).and_then(|names| names.parse::<PublicNames>().ok()).into_iter().flatten()
-}
-
-fn conflict(host: &str, owner: Option<&Owner>, rivals: &[&ServiceName]) -> CheckReport {
-    let rivals: Vec<_> = rivals.iter().map(ToString::to_string).collect();
-    let result = owner.map_or("none is served".to_owned(), |owner| format!("it stays with {}", owner.service));
-    let hint = format!("remove a claim, or name the owner in acme.hosts: \"{host}\" = \"SERVICE.NAMESPACE\"");
-    CheckReport::warning(CHECK, format!("{host} is claimed by {}; {result}", list(&rivals)), hint)
 }
 
 #[cfg(test)]
@@ -161,22 +202,26 @@ mod tests {
 
     /// The owner of [`HOST`] and the warnings, if services with these labels run on that day.
     fn assign(owners: &mut Owners, running: &[(&str, &str)], today: u64) -> (Option<String>, usize) {
-        let acme = Acme {
-            email: None,
-            hosts: vec![("*.example.com".parse().unwrap(), Claimant::Namespace("shop".to_owned()))],
-            peers: Vec::new(),
-            directory: http::Uri::default(),
-            directory_ca: None,
-            http: None,
-        };
+        assign_while(owners, running, today, &|_| false)
+    }
+
+    fn assign_while(
+        owners: &mut Owners,
+        running: &[(&str, &str)],
+        today: u64,
+        is_restarting: &(dyn Fn(&ServiceName) -> bool + Sync),
+    ) -> (Option<String>, usize) {
         let ingress = Ingress {
-            address: "0.0.0.0:443".parse().unwrap(),
+            address: "0.0.0.0:80".parse().unwrap(),
             tls: Vec::new(),
             acme: None,
+            hosts: vec![("*.example.com".parse().unwrap(), Claimant::Namespace("shop".to_owned()))],
             routes: Vec::new(),
             service: None,
             port: None,
             trusted: Vec::new(),
+            proxy_protocol: false,
+            health_path: None,
             traceparent: None,
             source: None,
         };
@@ -186,21 +231,40 @@ mod tests {
         };
         let services = running.iter().map(instance).collect();
 
-        let reports;
-        (*owners, reports) =
-            Claims { ingress: &ingress, acme: &acme, services: &services, admits_clients: &|_| false, today }
-                .assign(owners);
-        let warnings = reports.iter().filter(|report| report.state == CheckState::Warning).count();
+        let claims =
+            Claims { ingress: &ingress, services: &services, admits_clients: &|_| false, is_restarting, today };
+        let assignment = claims.assign(owners);
+        *owners = assignment.owners;
+        let warnings = assignment.reports.iter().filter(|report| report.state == CheckState::Warning).count();
         (owners.get(HOST).map(|owner| owner.service.to_string()), warnings)
     }
 
     #[test]
-    fn rival_takes_nothing_from_the_owner_even_while_that_is_away() {
+    fn rival_takes_nothing_from_an_owner_that_runs_or_whose_agent_restarts() {
         let owners = &mut Owners::new();
         assert_eq!(assign(owners, &[("web.shop", HOST)], 0), (Some("web.shop".to_owned()), 0));
         assert_eq!(assign(owners, &[("web.shop", HOST), ("admin.shop", HOST)], 1), (Some("web.shop".to_owned()), 1));
-        assert_eq!(assign(owners, &[("admin.shop", HOST)], RETENTION_DAYS), (Some("web.shop".to_owned()), 1));
-        assert_eq!(assign(owners, &[("admin.shop", HOST)], RETENTION_DAYS + 1), (Some("admin.shop".to_owned()), 0));
+        assert_eq!(assign_while(owners, &[("admin.shop", HOST)], 1, &|_| true), (Some("web.shop".to_owned()), 1));
+    }
+
+    #[test]
+    fn only_claimant_takes_over_until_the_departed_owner_returns() {
+        let both = [("web.shop", HOST), ("app.shop", HOST)];
+
+        for (day, owner) in [(RETENTION_DAYS - 1, "web.shop"), (RETENTION_DAYS, "app.shop")] {
+            let owners = &mut Owners::new();
+            assign(owners, &[("web.shop", HOST)], 0);
+            assert_eq!(assign(owners, &[("app.shop", HOST)], 0), (Some("app.shop".to_owned()), 0));
+            assert_eq!(assign(owners, &both, day), (Some(owner.to_owned()), 1));
+        }
+    }
+
+    #[test]
+    fn name_without_claimants_is_kept_for_its_owner() {
+        let owners = &mut Owners::new();
+        assign(owners, &[("web.shop", HOST)], 0);
+        assert_eq!(assign(owners, &[], RETENTION_DAYS - 1), (Some("web.shop".to_owned()), 0));
+        assert_eq!(assign(owners, &[], RETENTION_DAYS), (None, 0));
     }
 
     #[test]

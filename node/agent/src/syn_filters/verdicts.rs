@@ -61,7 +61,9 @@ impl CalledInstances {
         let of_containers = containers.iter().filter_map(|&(address, ref name, port)| {
             let instance = instances_of(&name.service).find(|one| Some(&one.instance) == name.instance.as_ref())?;
             let is_closed = instance.all_ports().any(|endpoint| endpoint.port == port && endpoint.closed);
-            is_closed.then(|| (address, self.of_closed(instance.key.node)))
+            // The requests to a superseded container need not reach it.
+            (is_closed && self.discovery.siblings.get(name).is_none())
+                .then(|| (address, self.of_closed(instance.key.node)))
         });
         closed.into_iter().chain(missing).chain(of_pods).chain(of_containers).take(MAX_VERDICTS).collect()
     }

@@ -1,7 +1,7 @@
 use starling_manifest::Manifest;
 
 use super::*;
-use crate::fixture::{annotated, instances, orders, route, rule, rule_at, store};
+use crate::fixture::{annotated, instances, orders, route, rule, rule_at, split_rule, store};
 use crate::preview::table_of;
 
 const VERSIONS: &[&str] = &["v1", "v2", "1.5.0", "2.0", "2_0"];
@@ -29,14 +29,14 @@ fn with_split<T>(
 fn weights_after(rules: &[Value], rule: Option<&str>, weights: &str) -> Result<Vec<String>, Refusal> {
     let weight = |backend: &Backend| format!("{}={}", backend.service.name(), backend.weight);
     with_split(&[route(rules)], rule, weights, |_, route| {
-        route.rules.iter().map(|rule| joined(rule.backends.iter().map(weight))).collect()
+        route.rules.iter().map(|rule| joined(rule.destinations().map(weight))).collect()
     })
 }
 
 #[test]
 fn service_without_a_route_gets_one_at_its_port() {
     let document = with_split(&[], None, "v1=95 1.5.0=5", |split, _| split.document).unwrap();
-    assert_eq!(document, route(&[rule("orders-v1=95 orders-1-5-0=5")]));
+    assert_eq!(document, route(&[split_rule("orders-v1=95 orders-1-5-0=5")]));
 }
 
 #[test]
@@ -81,12 +81,33 @@ fn backend_that_is_listed_twice_gets_the_weight_once() {
 }
 
 #[test]
-fn full_rule_drops_its_oldest_retired_backend() {
+fn full_rule_drops_its_oldest_retired_backends() {
     let retired: Vec<_> = (1..MAX_BACKENDS).map(|release| format!("orders-r{release}=0")).collect();
     let rules = [rule(&format!("orders-v1=1 {}", retired.join(" ")))];
 
     let weights = weights_after(&rules, None, "v1=0 v2=1").unwrap();
-    assert_eq!(weights, [format!("orders-v1=0, {}, orders-v2=1", joined(&retired[1..]))]);
+    assert_eq!(weights, [format!("orders-v1=0, {}, orders-v2=1", joined(&retired[2..]))]);
+}
+
+#[test]
+fn only_a_split_of_versions_falls_back_to_other_versions() {
+    for (before, weights, after) in [
+        (rule("orders=1"), "v1=100%", split_rule("orders=0 orders-v1=100")),
+        (split_rule("orders-v1=1"), "v2=100%", split_rule("orders-v1=0 orders-v2=100")),
+        (split_rule("orders-v1=1"), "orders=100%", rule("orders-v1=0 orders=100")),
+    ] {
+        let document = with_split(&[route(&[before])], None, weights, |split, _| split.document).unwrap();
+        assert_eq!(document["spec"]["rules"][0], after, "{weights}");
+    }
+}
+
+#[test]
+fn share_is_not_left_with_a_version_that_a_deployment_has_replaced() {
+    let replaced = [split_rule("orders-r1=100")];
+
+    let refusal = weights_after(&replaced, None, "v2=5%").unwrap_err();
+    assert!(refusal.message.starts_with("orders-r1 would keep a share, but version"), "{refusal}");
+    assert_eq!(weights_after(&replaced, None, "v1=95% v2=5%").unwrap(), ["orders-r1=0, orders-v1=95, orders-v2=5"]);
 }
 
 #[test]

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use starling_admin::{ClientError, DocumentsReport, SharedSigner};
 use starling_apply::{RouteChange, check_mesh, merge_checked, present, store_of, store_of_file, verified_documents};
 use starling_documents::{Author, Document, DocumentName, MESH_KIND, Store};
+use starling_identity::SigningKey;
 use starling_identity::ca::{self, Administrator, CaError, MeshChange, RecoveryKey};
 use starling_proto::{TrustDomain, atomic_file, clock, text_file};
 use tokio::time::Instant;
@@ -169,6 +170,14 @@ impl Signing {
         }
         let present = present(&store, known);
         Ok(Self { signer: Arc::new(administrator), present, store, dir: Some(dir.to_owned()), source: None })
+    }
+
+    /// The same key for reading other nodes. It does not keep the directory of the authority locked.
+    pub(crate) fn into_reader(self) -> Result<SharedSigner, Failure> {
+        match &self.dir {
+            Some(dir) => Ok(Arc::new(SigningKey::read(&dir.join(ca::name::ADMIN_KEY))?)),
+            None => Ok(self.signer),
+        }
     }
 
     /// The key and the documents at the current time.

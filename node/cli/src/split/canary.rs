@@ -1,12 +1,14 @@
 //! `starling split --canary`: raises the share of a version in steps, and promotes it or rolls it back (decision 50).
 
 mod evidence;
+mod paths;
 mod report;
 mod weights;
 
 use std::time::Duration;
 
 use clap::Args;
+use starling_admin::MeshSearch;
 use starling_apply::{Assignment, Canary, InstanceSet, Instances, Split, table_of};
 use starling_documents::Refusal;
 use starling_history::{CanaryJudge, Criteria, Tolerance, Verdict};
@@ -14,6 +16,7 @@ use starling_proto::{ServiceName, joined};
 use tokio::time::Instant;
 
 use self::evidence::Evidence;
+use self::paths::Paths;
 use self::report::{Outcome, Report};
 use self::weights::Weights;
 use crate::args::{Global, duration};
@@ -124,19 +127,19 @@ pub(super) async fn run(
     // An agent that cannot judge must fail before anything has changed.
     let mut evidence = Evidence::open(client, &canary).await?;
     commit(&signing, &canary.fallback).await?;
-    drop(signing);
+    let mut paths = Paths::new(MeshSearch::new(global.agent_client(), Some(signing.into_reader()?)));
     if canary.old.is_empty() {
         return report.finish(global, Outcome::Unchanged, weights.describe().await);
     }
 
     let mut signals = ShutdownSignals::listen_with_hangup()?;
-    let mut judge = CanaryJudge::new(criteria, names, evidence.baseline().await);
+    let mut judge = CanaryJudge::new(criteria, names, evidence.baseline(&mut paths).await);
     let steps = async {
         let mut steps = arguments.steps_from(canary.share).into_iter().peekable();
         while let Some(percent) = steps.next() {
             report.begin_step(percent);
             judge.begin_step(steps.peek().is_none());
-            run_step(percent, &mut weights, &mut evidence, &mut judge, &mut report).await?;
+            run_step(percent, &mut weights, &mut evidence, &mut paths, &mut judge, &mut report).await?;
         }
         Ok(())
     };
@@ -197,6 +200,7 @@ async fn run_step(
     percent: u32,
     weights: &mut Weights<'_>,
     evidence: &mut Evidence<'_>,
+    paths: &mut Paths,
     judge: &mut CanaryJudge,
     report: &mut Report,
 ) -> Result<(), Outcome> {
@@ -207,8 +211,9 @@ async fn run_step(
     let mut next_progress = began + PROGRESS_INTERVAL;
     loop {
         // While the agent restarts, there is nothing to judge.
-        if let Some(endpoints) = evidence.next().await {
+        if let Some((endpoints, by_path)) = evidence.next(paths).await {
             judge.record(&endpoints);
+            judge.record_paths(&by_path);
             report.update_step(began.elapsed(), judge.attempts());
 
             match judge.verdict(began.elapsed()) {

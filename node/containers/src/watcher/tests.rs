@@ -50,7 +50,7 @@ impl Docker {
 
         let listed = Arc::clone(&inspection);
         let list = async move || {
-            let summary = |one: &Value| json!({ "Id": ID, "State": "running", "Labels": one["Config"]["Labels"], "NetworkSettings": one["NetworkSettings"] });
+            let summary = |one: &Value| json!({ "Id": ID, "State": "running", "Status": one["ListedStatus"].as_str().unwrap_or("Up"), "Labels": one["Config"]["Labels"], "NetworkSettings": one["NetworkSettings"] });
             Json(
                 listed
                     .lock()
@@ -167,4 +167,50 @@ async fn containers_stay_while_the_engine_restarts() {
     assert!(matches!(snapshot.state, Some(EngineState::Failed(_))) && snapshot.containers.contains_key(ID));
 
     assert_eq!(docker.next().await.state, Some(EngineState::Connected));
+}
+
+#[tokio::test]
+async fn exit_has_its_code_and_says_whether_the_container_was_stopped() {
+    for (before, attribute, was_stopped, is_out_of_memory) in [
+        (("kill", "15"), "exitCode", true, false),
+        (("kill", "9"), "exitCode", false, false),
+        (("oom", ""), "containerExitCode", false, true),
+    ] {
+        let mut docker = Docker::start("1.41");
+        docker.next().await;
+
+        let (action, signal) = before;
+        docker.emit(action, ID, json!({ "starling.enable": "true", "signal": signal }));
+        docker.emit(
+            "die",
+            ID,
+            json!({ "starling.enable": "true", "name": "shop-orders-1", attribute: "137", "password": "x" }),
+        );
+        let exit = loop {
+            if let Some(exit) = docker.next().await.exits.pop() {
+                break exit;
+            }
+        };
+
+        let container = Container::named(ID, "shop-orders-1", [("starling.enable".into(), "true".into())].into());
+        assert_eq!(exit, Exit { container, code: 137, was_stopped, is_out_of_memory });
+    }
+}
+
+#[tokio::test]
+async fn container_that_only_the_listing_shows_as_stopping_takes_no_requests() {
+    let mut docker = Docker::start("1.44");
+    docker.next().await;
+
+    docker.inspection.lock().as_mut().unwrap()["ListedStatus"] = json!("Stopping");
+    // A new connection begins with a listing.
+    docker.events.send(None).unwrap();
+
+    let snapshot = loop {
+        let snapshot = docker.next().await;
+        if snapshot.state == Some(EngineState::Connected) {
+            break snapshot;
+        }
+    };
+    assert_eq!(snapshot.containers[ID].lifecycle, Lifecycle::Stopping);
 }

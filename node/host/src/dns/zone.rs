@@ -49,11 +49,20 @@ const OTHER_ERROR: [u8; 2] = [0, 0];
 pub struct Zone {
     suffix: Name,
     vips: Arc<VirtualIpTable>,
-    canonical_name: Option<CanonicalName>,
+    aliases: Option<OutsideNames>,
 }
 
-/// Gets the labels of a name outside the zone, in lower case, and returns the mesh name that it stands for.
-pub type CanonicalName = Arc<dyn Fn(&[&str]) -> Option<MeshName> + Send + Sync>;
+/// Gets the labels of a name outside the zone, in lower case, and returns what it stands for.
+pub type OutsideNames = Arc<dyn Fn(&[&str]) -> Option<AliasTarget> + Send + Sync>;
+
+/// What a name outside the zone stands for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AliasTarget {
+    /// The response has a CNAME record.
+    Name(MeshName),
+    /// The response has these addresses.
+    Addresses(Vec<Ipv4Addr>),
+}
 
 /// How to respond to a query.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,13 +94,13 @@ impl Zone {
         if name.is_root() || !name.iter().all(usable) {
             return Err(wrong());
         }
-        Ok(Self { suffix: name, vips, canonical_name: None })
+        Ok(Self { suffix: name, vips, aliases: None })
     }
 
-    /// Also answers these names, with a CNAME record.
+    /// Also answers these names.
     #[must_use]
-    pub fn with_canonical_names(self, lookup: CanonicalName) -> Self {
-        Self { canonical_name: Some(lookup), ..self }
+    pub fn with_aliases(self, lookup: OutsideNames) -> Self {
+        Self { aliases: Some(lookup), ..self }
     }
 
     /// Domain of the services.
@@ -121,8 +130,7 @@ impl Zone {
         }
         let [query] = &request.queries[..] else { return reply(&response(&request, ResponseCode::FormErr)) };
         let Some(found) = self.find(query.name(), now) else {
-            let aliased = self.canonical_name(query.name()).and_then(|name| self.answer_as(&request, query, name, now));
-            return aliased.unwrap_or(ZoneResponse::Forward);
+            return self.answer_alias(&request, query, now).unwrap_or(ZoneResponse::Forward);
         };
         if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) {
             return reply(&response(&request, ResponseCode::BADVERS));
@@ -149,7 +157,7 @@ impl Zone {
 
     /// Whether a message asks for a name below the suffix, or one that stands for it.
     pub(super) fn is_asked(&self, bytes: &[u8]) -> bool {
-        let is_ours = |query: &Query| self.suffix.zone_of(query.name()) || self.canonical_name(query.name()).is_some();
+        let is_ours = |query: &Query| self.suffix.zone_of(query.name()) || self.alias(query.name()).is_some();
         Message::from_vec(bytes).is_ok_and(|request| request.queries.iter().any(is_ours))
     }
 

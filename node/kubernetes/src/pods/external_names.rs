@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use starling_host::dns::CanonicalName;
+use starling_host::dns::{AliasTarget, OutsideNames};
 use starling_proto::{MeshName, ServiceName};
 use tokio::sync::watch;
 
@@ -17,11 +17,11 @@ impl ExternalNames {
         targets.keys().map(|service| format!("{}.{}.svc", service.name(), service.namespace())).collect()
     }
 
-    pub(super) fn lookup(&self) -> CanonicalName {
+    pub(super) fn lookup(&self) -> OutsideNames {
         let targets = self.0.subscribe();
         Arc::new(move |labels| {
             let [name, namespace, "svc", ..] = labels else { return None };
-            targets.borrow().get(&ServiceName::try_new(namespace, name).ok()?).cloned()
+            targets.borrow().get(&ServiceName::try_new(namespace, name).ok()?).cloned().map(AliasTarget::Name)
         })
     }
 }

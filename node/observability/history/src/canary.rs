@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::comparison::{Comparison, Regression, Tolerance};
+use crate::path_comparison::{PathComparison, PathCounts};
 use crate::{Counts, EndpointAttempts};
 
 /// The canary is unstable if each of its instances has stopped this many times as often as one of the old version.
@@ -43,6 +44,7 @@ pub enum Verdict {
 pub struct CanaryJudge {
     criteria: Criteria,
     step: Comparison,
+    paths: PathComparison,
     /// All steps together. Rare errors add up only here.
     release: Comparison,
     versions: [Version; 2],
@@ -96,13 +98,21 @@ impl CanaryJudge {
         for (version, endpoints) in versions.iter_mut().zip(endpoints) {
             version.update(endpoints);
         }
-        Self { criteria, step: Comparison::default(), release: Comparison::default(), versions, is_last_step: false }
+        Self {
+            criteria,
+            step: Comparison::default(),
+            paths: PathComparison::default(),
+            release: Comparison::default(),
+            versions,
+            is_last_step: false,
+        }
     }
 
     /// Of the steps before, only the errors still count.
     pub fn begin_step(&mut self, is_last: bool) {
         self.is_last_step = is_last;
         self.step = Comparison::default();
+        self.paths = PathComparison::default();
         self.versions.iter_mut().for_each(|version| version.stops = 0);
     }
 
@@ -116,6 +126,11 @@ impl CanaryJudge {
         }
         self.step.add(&counts);
         self.release.add(&counts);
+    }
+
+    /// Adds the same attempts by path, as far as their nodes have told them.
+    pub fn record_paths(&mut self, paths: &[PathCounts; 2]) {
+        self.paths.add(paths);
     }
 
     /// The attempts of this step.
@@ -138,6 +153,7 @@ impl CanaryJudge {
         regressions.extend(
             self.release.regressions(&self.criteria.tolerance).into_iter().filter(|one| one.criterion.is_error()),
         );
+        regressions.extend(self.paths.regressions(&self.criteria.tolerance));
         regressions.sort_by_key(|regression| (!regression.is_certain, regression.criterion));
         let worst = regressions.first().filter(|regression| regression.is_certain);
 
@@ -156,7 +172,7 @@ impl CanaryJudge {
         let has_time = elapsed < self.criteria.max_step_time;
         let doubt = regressions.first().filter(|_| has_time || self.is_last_step);
         let doubt = doubt.map(|regression| format!("{}, which may be chance", describe(regression)));
-        match self.missing_evidence().or(doubt) {
+        match self.missing_evidence(elapsed).or(doubt) {
             None => Verdict::Passed,
             Some(reason) if has_time => Verdict::Pending(reason),
             Some(reason) => Verdict::Inconclusive(reason),
@@ -175,7 +191,7 @@ impl CanaryJudge {
             .then(|| format!("{name} has no ready instance"))
     }
 
-    fn missing_evidence(&self) -> Option<String> {
+    fn missing_evidence(&self, elapsed: Duration) -> Option<String> {
         let [canary, old] = &self.versions;
         if self.needs_canary() {
             return Some(format!("{} has no ready instance to compare with", old.name));
@@ -189,6 +205,14 @@ impl CanaryJudge {
 
         let needed = self.criteria.min_attempts;
         let (version, count) = self.versions.iter().zip(self.step.compared()).find(|(_, count)| *count < needed)?;
-        Some(format!("too little traffic: {count} of {needed} attempts of {} were compared", version.name))
+        let reason = format!("too little traffic: {count} of {needed} attempts of {} were compared", version.name);
+
+        let expected = count as f64 * self.criteria.max_step_time.div_duration_f64(elapsed);
+        let is_hopeless = elapsed < self.criteria.max_step_time && expected < needed as f64;
+        Some(if is_hopeless {
+            format!("{reason}; at this rate the step is inconclusive, so raise --steps")
+        } else {
+            reason
+        })
     }
 }

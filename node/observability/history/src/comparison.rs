@@ -13,7 +13,7 @@ const MIN_PERIOD_ATTEMPTS: u64 = 50;
 /// [Evidence](Excess::evidence) from which a difference may be real. Chance gives it in about one of 50 comparisons.
 const SUSPICIOUS: f64 = 2.0;
 /// Evidence from which a difference is real. Chance gives it in less than one of 1,000 comparisons.
-const CONVINCING: f64 = 7.0;
+pub(crate) const CONVINCING: f64 = 7.0;
 
 /// How much worse a version may be.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -28,7 +28,7 @@ pub struct Tolerance {
 
 impl Tolerance {
     /// The highest latency that passes beside this one.
-    fn limit(&self, old: Duration) -> Duration {
+    pub(crate) fn limit(&self, old: Duration) -> Duration {
         old.mul_f64(self.slowdown).max(old + self.delay)
     }
 }
@@ -58,7 +58,9 @@ pub(crate) struct Regression {
     /// Otherwise more attempts may show that it was chance.
     pub(crate) is_certain: bool,
     /// The value of the new version, and that of the old one.
-    figures: [String; 2],
+    pub(crate) figures: [String; 2],
+    /// The method and path that it is limited to.
+    pub(crate) path: Option<String>,
 }
 
 impl Regression {
@@ -72,7 +74,8 @@ impl Regression {
             Criterion::Latency(percentile) => ("is slower", format!("p{percentile} ")),
             Criterion::Unanswered => ("leaves more requests unanswered", String::new()),
         };
-        format!("{new} {verb} than {old} ({measure}{of_new} against {of_old})")
+        let path = self.path.as_ref().map(|path| format!(" on {path}")).unwrap_or_default();
+        format!("{new} {verb} than {old}{path} ({measure}{of_new} against {of_old})")
     }
 }
 
@@ -168,7 +171,7 @@ impl Comparison {
 }
 
 /// A request over its quota says nothing about a version.
-fn attempts(counts: &Counts) -> u64 {
+pub(crate) fn attempts(counts: &Counts) -> u64 {
     counts.requests.saturating_sub(counts.over_quota())
 }
 
@@ -229,6 +232,6 @@ impl Excess {
 
     fn regression(&self, criterion: Criterion, figures: [String; 2]) -> Option<Regression> {
         let is_certain = self.evidence >= CONVINCING;
-        (self.evidence >= SUSPICIOUS).then_some(Regression { criterion, is_certain, figures })
+        (self.evidence >= SUSPICIOUS).then_some(Regression { criterion, is_certain, figures, path: None })
     }
 }

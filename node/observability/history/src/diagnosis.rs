@@ -8,6 +8,7 @@ mod causes;
 mod dependencies;
 mod ended;
 mod endpoints;
+mod exits;
 mod injected;
 mod members;
 pub(crate) mod problem;
@@ -27,7 +28,7 @@ use starling_proto::IndexMap;
 use self::problem::{Finding, MeshProblem};
 use crate::EndpointId;
 use crate::mesh::{Call, Mesh};
-use crate::message::{EventKind, FailedAttempts, Pair};
+use crate::message::{Event, EventKind, FailedAttempts, Pair};
 
 /// Breakers are reported at once, but the failed calls that may explain them only after the next tick.
 const MIN_EJECTION_SECONDS: u64 = 2;
@@ -45,6 +46,8 @@ pub struct Diagnosis<'m> {
     health_events: BTreeMap<(&'m str, String, EndpointId), u64>,
     /// Time of the last start of each agent.
     starts: BTreeMap<&'m str, u64>,
+    /// The last exit of each container that has not returned, by service. Oldest first.
+    exits: BTreeMap<&'m str, Vec<&'m Event>>,
     /// Why each member that is down does not respond.
     outages: BTreeMap<&'m str, Finding>,
 }
@@ -86,6 +89,7 @@ impl<'m> Diagnosis<'m> {
             ejections,
             health_events,
             starts,
+            exits: exits::by_service(mesh),
             outages: BTreeMap::new(),
         };
         diagnosis.outages = diagnosis.find_outages();

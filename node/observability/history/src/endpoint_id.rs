@@ -31,6 +31,12 @@ impl EndpointId {
         Self { node: node.to_owned(), instance: InstanceName::default_for(node, None), port: String::new() }
     }
 
+    /// Such as `container shop-db-1 on host a`, if the instance is this container.
+    pub fn in_container(&self, container: &str) -> String {
+        let port = if self.port.is_empty() { String::new() } else { format!(" (port {})", self.port) };
+        format!("container {container} on host {}{port}", self.node)
+    }
+
     /// The name of the instance, unless it is named after its node.
     pub fn own_name(&self) -> Option<&InstanceName> {
         (self.instance != InstanceName::default_for(&self.node, None)).then_some(&self.instance)

@@ -15,6 +15,7 @@ mod faults;
 mod mesh;
 mod message;
 mod node_history;
+mod path_comparison;
 mod quotas;
 mod span;
 mod states;
@@ -45,6 +46,7 @@ pub use message::{
     SeriesQuery, TcpReport, TimelineQuery, TimelineRange, UNKNOWN,
 };
 pub use node_history::{EndpointHistory, History, Sample};
+pub use path_comparison::{PathCounts, VersionPaths};
 pub use quotas::{CallersReport, KeyView, LimitView, NodeView, UsageReport};
 pub use span::{
     AttemptRef, FailedAttempt, MAX_ATTEMPTS, Span, SpanDirection, SpanFilter, SpanKind, SpanRef, SpanVerdict,

@@ -566,6 +566,10 @@ labels! {
         Standby = "standby",
         /// A program has opened its port again.
         Restart = "restart",
+        /// A container has opened its first port.
+        Listening = "listening",
+        /// A container has ended.
+        Exit = "exit",
         /// A circuit breaker opened.
         Breaker = "breaker",
         /// A member is down.

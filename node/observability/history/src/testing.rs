@@ -137,6 +137,17 @@ impl Simulation {
         self.histories.get_mut(recorder).unwrap().add_event(event);
     }
 
+    /// The container of a service ends, and its endpoint leaves the catalog.
+    #[cfg(test)]
+    pub(crate) fn exit(&mut self, service: &str, node: &str, code: i32) {
+        let id = EndpointId::of_node(node);
+        let text = format!("{} exited with code {code}", id.in_container(&format!("{service}-1")));
+        let event = Event::of_endpoint(self.now * 1_000, EventKind::Exit, &service.parse().unwrap(), &id, text);
+
+        self.histories.get_mut(node).unwrap().add_event(event);
+        self.catalog.services.get_mut(service).unwrap().endpoints.remove(&id);
+    }
+
     pub(crate) fn set_endpoint(&mut self, service: &str, node: &str, state: Endpoint) {
         self.catalog.services.get_mut(service).unwrap().endpoints.insert(EndpointId::of_node(node), state);
     }

@@ -51,6 +51,8 @@ struct Sum {
 struct RequestNames {
     status: String,
     path: String,
+    /// See [`RequestRecord::version`].
+    version: Option<Arc<str>>,
 }
 
 impl BreakdownRecorder {
@@ -77,10 +79,11 @@ impl BreakdownRecorder {
     ) {
         let Some(method) = record.method.as_ref().map(method_class) else { return };
 
-        // A sum keeps its edge and its endpoint alive, so their addresses are unique.
+        // A sum keeps its edge, its endpoint and its version alive, so their addresses are unique. A request has only one of the last two.
+        let called = record.called.as_ref().map(|endpoint| Arc::as_ptr(endpoint).addr());
         let kind = (
             Arc::as_ptr(edge),
-            record.called.as_ref().map(Arc::as_ptr),
+            called.or_else(|| record.version.as_ref().map(|version| version.as_ptr().addr())),
             record.status,
             record.grpc_status,
             record.error,
@@ -104,7 +107,8 @@ impl BreakdownRecorder {
                 } else {
                     OTHER.to_owned()
                 };
-                Sum::new(edge, record.called.as_ref(), Some(RequestNames { status: status_name(record), path }))
+                let names = RequestNames { status: status_name(record), path, version: record.version.clone() };
+                Sum::new(edge, record.called.as_ref(), Some(names))
             });
             count(&mut sum.counts, record, result);
         }
@@ -140,11 +144,11 @@ impl Sum {
     fn add_to(mut self, tables: &mut Breakdowns) {
         let route = &self.edge.id;
 
-        if let Some(RequestNames { status, path }) = &self.request {
-            tables.add(route, Dimension::Path, path, &self.counts);
+        if let Some(RequestNames { status, path, version }) = &self.request {
             if route.inbound {
-                return;
+                return tables.add_received(&route.pair.destination, version.as_deref(), path, &self.counts);
             }
+            tables.add(route, Dimension::Path, path, &self.counts);
             tables.add(route, Dimension::Status, status, &self.counts);
 
             // Retries count for the instances that made them necessary.

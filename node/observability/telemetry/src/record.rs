@@ -89,6 +89,8 @@ pub struct RequestRecord {
     pub endpoint: Option<SpiffeId>,
     /// The endpoint that this node has called.
     pub called: Option<Arc<Endpoint>>,
+    /// The label `version` of the local instance that has received it.
+    pub version: Option<Arc<str>>,
     /// Peer that sent it to this node.
     pub peer: Peer,
     /// Method; `None` for TCP.
@@ -147,6 +149,7 @@ impl RequestRecord {
             is_pinned: false,
             endpoint: None,
             called: None,
+            version: None,
             peer: Peer::Unknown,
             method: None,
             target: Bytes::new(),

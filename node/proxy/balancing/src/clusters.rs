@@ -289,7 +289,7 @@ impl Clusters {
 
     /// The current endpoints of the port, version or instance that an earlier cluster had.
     #[must_use]
-    pub fn successor(&self, earlier: &Cluster, now: Instant) -> Option<&Arc<Cluster>> {
+    pub fn successor(&self, earlier: &Cluster, now: Instant) -> Option<Arc<Cluster>> {
         if earlier.entries().first().is_some_and(|entry| Port::is_undeclared(entry.endpoint().key.instance)) {
             return earlier.successor_in(self.undeclared_ports(earlier.service())?, now);
         }

@@ -591,14 +591,14 @@ impl<M: MeshView> Situation<'_, M> {
     /// Takes the current endpoints, unless the service has none.
     fn refresh(&mut self) {
         if let Some(current) = self.mesh.clusters().successor(self.cluster, self.now) {
-            *self.cluster = Arc::clone(current);
+            *self.cluster = current;
         }
     }
 
     /// The current endpoints, if one that may be chosen is wanted.
     fn successor_with(&self, is_wanted: impl Fn(&Entry) -> bool) -> Option<Arc<Cluster>> {
         let clusters = self.mesh.clusters();
-        clusters.successor(self.cluster, self.now).filter(|current| current.candidates().any(is_wanted)).cloned()
+        clusters.successor(self.cluster, self.now).filter(|current| current.candidates().any(is_wanted))
     }
 }
 

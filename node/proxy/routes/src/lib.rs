@@ -35,6 +35,7 @@ pub use route::{
     SPLIT_BY, USER_COOKIE,
 };
 pub use rule::{
-    Backend, BackendCounts, Choice, ChoiceError, ChoiceOptions, MAX_BACKENDS, RouteResult, Rule, StickyKey,
+    Backend, BackendCounts, Choice, ChoiceError, ChoiceOptions, MAX_BACKENDS, OTHER_VERSIONS_GROUP,
+    OTHER_VERSIONS_KIND, RouteResult, Rule, StickyKey,
 };
 pub use table::{RouteTable, RoutedPorts, Selection, ServiceRoutes};

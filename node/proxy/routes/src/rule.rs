@@ -1,6 +1,10 @@
 //! A rule of a route with its backends and their counters, and the choice of a backend: by weight, sticky key or version,
 //! with failover.
 
+#[cfg(test)]
+mod tests;
+mod versions;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
@@ -15,6 +19,7 @@ use serde::de::IgnoredAny;
 use starling_balancing::{Availability, Cluster, Clusters, KeyHash};
 use starling_proto::{Endpoint, Port, RetryOn, RouteSettings, ServiceName};
 
+pub use self::versions::{OTHER_VERSIONS_GROUP, OTHER_VERSIONS_KIND};
 use crate::filter::{Filter, FilterScope, FilterSpec, Redirect, read_filters};
 use crate::matching::{Match, MatchSpec};
 use crate::rights::Rights;
@@ -57,6 +62,12 @@ pub(crate) struct BackendSpec {
     weight: Option<u32>,
     #[serde(default)]
     filters: Vec<FilterSpec<Self>>,
+}
+
+impl BackendSpec {
+    fn is_other_versions(&self) -> bool {
+        self.group.as_deref() == Some(OTHER_VERSIONS_GROUP) && self.kind.as_deref() == Some(OTHER_VERSIONS_KIND)
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -103,11 +114,13 @@ impl RuleReader<'_> {
         let prefix_segments = if let [only] = &matches[..] { only.prefix_segments() } else { None };
         let scope = FilterScope { is_grpc: self.is_grpc, prefix_segments };
         let filters = self.filters(validation, spec.filters, scope);
+        let other_versions = spec.backend_refs.iter().position(BackendSpec::is_other_versions);
         let mut backends = validation.list("backendRefs", spec.backend_refs, MAX_BACKENDS, |validation, mut one| {
             let (filters, weight) = (std::mem::take(&mut one.filters), one.weight.take().unwrap_or(1));
             if weight > MAX_WEIGHT {
                 validation.error("weight", format!("a weight is 0 to {MAX_WEIGHT}"), "");
             }
+            let weight = if one.is_other_versions() { 0 } else { weight };
             let filters = self.filters(validation, filters, scope);
             Some(Backend { weight, filters, ..self.backend(validation, &one, false)? })
         });
@@ -137,6 +150,7 @@ impl RuleReader<'_> {
             settings,
             counts: self.counts(String::new(), false),
             has_failover: self.has_failover,
+            other_versions,
         };
         match (rule.redirect(), rule.total_weight()) {
             (Some(_), _) if !rule.backends.is_empty() => {
@@ -164,9 +178,9 @@ impl RuleReader<'_> {
 
     fn backend(&mut self, validation: &mut Validation, spec: &BackendSpec, is_mirror: bool) -> Option<Backend> {
         let is_service = validation.is_service(spec.group.as_deref(), spec.kind.as_deref().unwrap_or("Service"));
-        if !is_service {
+        if !is_service && (is_mirror || !spec.is_other_versions()) {
             validation.warn("kind", "only a Service can be a backend: this one never gets a request", "");
-        } else if spec.port.is_none() {
+        } else if is_service && spec.port.is_none() {
             validation.error("", "a Service as backend needs a port", "`starling services` shows it");
         }
         let port = validation.port(spec.port);
@@ -250,6 +264,8 @@ pub struct Rule {
     pub counts: Arc<BackendCounts>,
     /// Other backends take the share of one that cannot serve.
     pub has_failover: bool,
+    /// The index of the backend of the kind [`OTHER_VERSIONS_KIND`].
+    pub other_versions: Option<usize>,
 }
 
 /// The value that keeps requests at a backend.
@@ -343,13 +359,14 @@ impl Rule {
         self.filters.iter().chain(self.backends.iter().flat_map(|backend| &backend.filters))
     }
 
-    /// The backends and mirrors.
+    /// The backends and mirrors that name their instances.
     pub fn destinations(&self) -> impl Iterator<Item = &Backend> {
         let mirrors = self.all_filters().filter_map(|filter| match filter {
             Filter::Mirror(mirror) => Some(&mirror.backend),
             _ => None,
         });
-        self.backends.iter().chain(mirrors)
+        let named = self.backends.iter().enumerate().filter(|(index, _)| self.other_versions != Some(*index));
+        named.map(|(_, backend)| backend).chain(mirrors)
     }
 
     /// Whether a request or its copy may go to another service than `parent`, or to another of its ports. The calling node
@@ -381,12 +398,11 @@ impl Rule {
         let (weighted, standby) = candidates(&self.backends, caller);
         let mut shares = vec![0.0; self.backends.len()];
 
-        if let Some(standby) = standby
+        if let Some(substitute) = self.fallback().into_iter().chain(standby).find(|index| can_serve(*index))
             && weighted.len() > 0
-            && can_serve(standby)
             && !weighted.iter().any(&can_serve)
         {
-            shares[standby] = 1.0;
+            shares[substitute] = 1.0;
             return shares;
         }
 
@@ -405,10 +421,12 @@ impl Rule {
         let Some(first) = self.draw(left, options, rng) else {
             return Err(if self.total_weight() == 0 { ChoiceError::NoBackend } else { ChoiceError::Forbidden });
         };
-        let may_fail_over = options.failed.is_none() && self.has_failover && (left.len() > 1 || standby.is_some());
+        let has_alternative = self.has_failover && (left.len() > 1 || standby.is_some());
         let serving = |index: usize| {
             let (cluster, is_probe) =
                 self.backends[index].serving(options).filter(|_| options.failed != Some(index))?;
+            let may_fail_over =
+                options.failed.is_none() && (has_alternative || (!is_probe && self.may_fall_back(&cluster, options)));
             Some(Choice { index, cluster, is_probe, may_fail_over, is_last_resort: false })
         };
         let is_pinned =
@@ -429,8 +447,11 @@ impl Rule {
             left.remove(index);
             next = self.draw(left, options, rng);
         }
-        let others = all.iter().chain(standby).filter(|_| self.has_failover);
+
+        let fallback = self.due_fallback(options);
+        let others = all.iter().chain(fallback).chain(standby).filter(|_| self.has_failover);
         recovering
+            .or_else(|| self.fall_back(fallback?, options))
             .or_else(|| serving(standby?))
             .map_or_else(|| self.last_resort([first].into_iter().chain(others), options), Ok)
     }
@@ -444,21 +465,24 @@ impl Rule {
         let mut unhealthy = None;
         for index in indexes {
             let backend = &self.backends[index];
-            if let Some(cluster) = backend.cluster(options.parent_cluster, options.clusters, options.now) {
-                let choice = Choice {
-                    index,
-                    cluster: Arc::clone(cluster),
-                    is_probe: false,
-                    may_fail_over: false,
-                    is_last_resort: true,
-                };
-                if cluster.entries().iter().any(|entry| entry.endpoint().healthy) {
+            if let Some(cluster) = self.cluster_of(index, options.parent_cluster, options.clusters, options.now) {
+                let is_healthy = cluster.entries().iter().any(|entry| entry.endpoint().healthy);
+                let choice = Choice { index, cluster, is_probe: false, may_fail_over: false, is_last_resort: true };
+                if is_healthy {
                     return Ok(choice);
                 }
                 unhealthy.get_or_insert(choice);
-            } else if error == ChoiceError::NoBackend {
-                let since = backend.outage.lock().map_or(options.now, |outage| outage.since);
-                error = ChoiceError::NoInstance(index, since + MISSING_TIMEOUT);
+                continue;
+            }
+
+            let until = backend.outage.lock().map_or(options.now, |outage| outage.since) + MISSING_TIMEOUT;
+            match &mut error {
+                // The weighted versions may have been gone for months.
+                ChoiceError::NoInstance(_, latest) if self.other_versions == Some(index) => {
+                    *latest = until.max(*latest);
+                }
+                ChoiceError::NoInstance(..) => {}
+                _ => error = ChoiceError::NoInstance(index, until),
             }
         }
         unhealthy.ok_or(error)
@@ -678,6 +702,14 @@ impl Backend {
         self.has_outage.store(false, Relaxed);
         1.0
     }
+
+    fn end_outage(&self) {
+        if self.has_outage.load(Relaxed) {
+            let mut outage = self.outage.lock();
+            *outage = None;
+            self.has_outage.store(false, Relaxed);
+        }
+    }
 }
 
 impl fmt::Display for Backend {
@@ -685,9 +717,6 @@ impl fmt::Display for Backend {
         self.service.fmt(f)
     }
 }
-
-#[cfg(test)]
-mod tests;
 
 /// Result of a request at a backend or a mirror.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

@@ -147,6 +147,8 @@ impl LocalEndpoint {
     pub(super) fn with_health_of(mut self, previous: Option<&Self>) -> Self {
         if let Some(previous) = previous
             && previous.readiness != Readiness::NotReady
+            // Without a check of its own, the refusals of its start would count against it.
+            && (previous.readiness != Readiness::Starting || self.health.is_some())
             && self.application.is_local()
             && self.application.address() == previous.application.address()
         {
@@ -175,7 +177,7 @@ impl LocalEndpoint {
     /// Whether it is announced as healthy. Only a strict check must pass first: a restart does not withdraw other services.
     pub fn is_healthy(&self) -> bool {
         match self.health_state() {
-            _ if self.readiness == Readiness::NotReady => false,
+            _ if matches!(self.readiness, Readiness::NotReady | Readiness::Starting) => false,
             HealthState::Unknown => !self.is_strict(),
             HealthState::Healthy => true,
             HealthState::Unhealthy { .. } => false,

@@ -40,6 +40,8 @@ pub struct LocalEndpoint {
     pub port_name: Arc<str>,
     /// Labels for endpoint selection.
     pub labels: BTreeMap<String, String>,
+    /// The value of its label `version`.
+    pub version: Option<Arc<str>>,
     /// Overrides the setting of the mesh and of an ingress.
     pub traceparent: Option<TraceparentMode>,
     /// Callers of other namespaces need an Allow rule.
@@ -81,6 +83,8 @@ pub(super) struct SiblingQuota {
 pub enum Readiness {
     /// Serves requests.
     Ready,
+    /// Announced as unhealthy, because it has not opened a port yet. It may do so before its callers know.
+    Starting,
     /// Announced as unhealthy; its requests are refused.
     NotReady,
     /// Announced as draining; serves requests only while no other endpoint can.
@@ -133,6 +137,7 @@ impl LocalEndpoint {
             port,
             port_name: Arc::default(),
             labels: BTreeMap::new(),
+            version: None,
             traceparent: None,
             is_private: false,
             health: None,

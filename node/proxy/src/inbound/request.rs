@@ -84,6 +84,7 @@ impl InboundRequest {
             target: self.head.target.clone(),
             peer: Peer::Node(self.peer.spiffe.clone()),
             endpoint: Some(self.context.state.identity.load().spiffe().clone()),
+            version: self.endpoint.version.clone(),
             attempts: 1,
             policy: self.audited.clone(),
             port: self.endpoint.port,

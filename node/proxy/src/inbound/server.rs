@@ -341,7 +341,7 @@ fn admit(
     };
 
     let takes_requests = match endpoint.readiness {
-        Readiness::Ready => true,
+        Readiness::Ready | Readiness::Starting => true,
         Readiness::NotReady => false,
         // Its program may get SIGTERM before callers know.
         Readiness::Terminating => {

@@ -13,10 +13,10 @@ use starling_routes::baggage;
 use crate::ingress::{IngressConnection, Routed};
 use crate::out_of_line;
 use crate::outbound::call::{Call, Target, replayable};
-use crate::outbound::request_body::RequestBody;
+use crate::outbound::request_body::{ReplayBody, RequestBody};
 use crate::outbound::response::{ClientHead, ClientResponse, InterimResponses, ProxyResponse};
 use crate::outbound::routed::Decision;
-use crate::outbound::{Caller, Context, Destination, ListenerRoute, response, routed, tcp};
+use crate::outbound::{Caller, Context, Destination, ListenerRoute, response, routed, sibling, site, tcp};
 
 const MAX_FORWARDS: &str = "max-forwards";
 
@@ -30,10 +30,20 @@ pub(super) async fn dispatch(
     interim_responses: &InterimResponses,
 ) -> ProxyResponse {
     let to = match route {
-        ListenerRoute::Service { destination, .. } if head.method != Method::CONNECT => Cow::Borrowed(destination),
+        ListenerRoute::Service { destination, .. } if head.method != Method::CONNECT => {
+            if destination.pin.is_some() && sibling::follows_split(context, caller, destination, head) {
+                Cow::Owned(Destination::new(destination.service.clone(), destination.port))
+            } else {
+                Cow::Borrowed(destination)
+            }
+        }
         _ => match find_destination(context, route, head) {
-            Ok(to) if head.method == Method::CONNECT => return out_of_line(|| connect(context, caller, to)).await,
-            Ok(to) => Cow::Owned(to),
+            Ok((to, _)) if head.method == Method::CONNECT => return out_of_line(|| connect(context, caller, to)).await,
+            Ok((to, None)) => Cow::Owned(to),
+            Ok((to, Some(successor))) => {
+                let sending = || send_to_either(context, caller, [to, successor], head, body, interim_responses);
+                return out_of_line(sending).await.without_details();
+            }
             Err(response) => return ProxyResponse::Complete(*response),
         },
     };
@@ -44,26 +54,31 @@ pub(super) async fn dispatch(
 }
 
 /// For all but the plain requests to the listener of a service. Also changes the head as its way into the mesh requires.
-/// The error is the response of this node.
+/// A second destination is the successor of a [site](site::destinations). The error is the response of this node.
 #[inline(never)]
 fn find_destination(
     context: &Context,
     route: &ListenerRoute,
     head: &mut RequestHead,
-) -> Result<Destination, Box<ClientResponse>> {
+) -> Result<(Destination, Option<Destination>), Box<ClientResponse>> {
     let is_connect = head.method == Method::CONNECT;
     match route {
         ListenerRoute::Ingress(connection) if !is_connect => match connection.route(head, &context.state.sites) {
             Ok(Routed::Service(to)) => {
                 prepare_ingress_request(context, connection, &to, head);
-                Ok(to)
+                Ok((to, None))
+            }
+            Ok(Routed::Site(site)) => {
+                let (to, successor) = site::destinations(context, site);
+                prepare_ingress_request(context, connection, &to, head);
+                Ok((to, successor))
             }
             Ok(Routed::Response(response)) => Err(Box::new((*response).into())),
             Err(why) => Err(reject(context, head, why, None)),
         },
         ListenerRoute::Proxy => match Destination::from_target(&head.uri, &context.state.suffix) {
-            Ok(to) if is_connect => Ok(to),
-            Ok(to) => prepare_proxy_request(head).map_or(Ok(to), |response| Err(Box::new(response))),
+            Ok(to) if is_connect => Ok((to, None)),
+            Ok(to) => prepare_proxy_request(head).map_or(Ok((to, None)), |response| Err(Box::new(response))),
             Err(error) => Err(reject(context, head, Rejected::NotAMeshName, Some(error.to_string()))),
         },
         ListenerRoute::Service { .. } | ListenerRoute::Ingress(_) => {
@@ -133,6 +148,27 @@ pub(super) fn prepare_proxy_request(head: &mut RequestHead) -> Option<ClientResp
     // The credentials were for this proxy.
     head.headers.remove("proxy-authorization");
     None
+}
+
+/// Sends a request to the second service if it reaches no program of the first.
+async fn send_to_either(
+    context: &Arc<Context>,
+    caller: &Caller,
+    [first, second]: [Destination; 2],
+    head: &mut RequestHead,
+    body: RequestBody,
+    interim_responses: &InterimResponses,
+) -> ProxyResponse {
+    let body = ReplayBody::new(body);
+
+    // Routes may change the head.
+    let mut response = send(context, caller, &first, &mut head.clone(), body.reader(), interim_responses).await;
+    if site::is_unreached(&response) && body.is_replayable() {
+        response = send(context, caller, &second, head, body.reader(), interim_responses).await;
+    }
+
+    body.on_response(false);
+    response
 }
 
 /// Sends a request to the service `to` and returns the response.

@@ -10,7 +10,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use socket2::{Domain, Socket, Type};
 use starling_connection::drain::DrainWatch;
-use starling_connection::edge::EdgeStream;
 use starling_connection::{Activity, Admission, Place};
 use starling_host::{capture, dial, fd_limit, loopback};
 use starling_http::Stream;
@@ -18,7 +17,7 @@ use starling_proto::{Protocol, Rejected};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
 
-use crate::ingress::{IngressConnection, IngressTarget};
+use crate::ingress::{IngressConnection, IngressTarget, proxy_protocol};
 use crate::outbound::destination::Target;
 use crate::outbound::detect::Undetected;
 use crate::outbound::pods::cluster_ip::{self, Selected};
@@ -273,10 +272,19 @@ fn is_served_by_pods(context: &Context, to: &Destination) -> bool {
 /// Serves a connection of a client outside the mesh, after its TLS handshake if the ingress has TLS.
 async fn serve_ingress(
     context: Arc<Context>,
-    stream: TcpStream,
-    connection: IngressConnection,
-    caller: Caller,
+    mut stream: TcpStream,
+    mut connection: IngressConnection,
+    mut caller: Caller,
 ) -> Stage {
+    if connection.expects_proxy_header() {
+        let reading = Box::pin(proxy_protocol::read(&mut stream));
+        let Some(Some(proxied)) = complete(&context, reading, &caller, Rejected::ProxyProtocol).await else {
+            return Stage::END;
+        };
+        connection = connection.proxied(proxied);
+        caller.peer = proxied.client.or(caller.peer);
+    }
+
     let ingress = Arc::clone(connection.ingress());
     let caller = Caller { traceparent: ingress.traceparent, is_plain_tcp: ingress.tls.is_none(), ..caller };
     let route = ListenerRoute::Ingress(connection);
@@ -299,7 +307,9 @@ async fn serve_ingress(
                     tls.accept(stream).await
                 }
             };
-            let Some(stream) = Box::pin(accept_tls(&context, handshake, &caller)).await else { return Stage::END };
+            let Some(stream) = Box::pin(complete(&context, handshake, &caller, Rejected::Tls)).await else {
+                return Stage::END;
+            };
             if stream.is_http2() {
                 return http2::serve_stream(context, stream.into(), Bytes::new(), route, caller);
             }
@@ -315,12 +325,13 @@ async fn serve_ingress(
     }
 }
 
-/// Performs the handshake of an ingress, and counts its failure.
-async fn accept_tls(
+/// Completes a step before the first request to an ingress, or counts its failure for this reason.
+async fn complete<T>(
     context: &Context,
-    handshake: impl Future<Output = io::Result<EdgeStream>>,
+    handshake: impl Future<Output = io::Result<T>>,
     caller: &Caller,
-) -> Option<EdgeStream> {
+    reason: Rejected,
+) -> Option<T> {
     let timeout = context.state.settings.load().limits.header_timeout;
 
     caller.activity.silent();
@@ -328,10 +339,10 @@ async fn accept_tls(
     caller.activity.busy();
 
     match result {
-        Ok(Ok(stream)) => return Some(stream),
+        Ok(Ok(result)) => return Some(result),
         Ok(Err(error)) => {
-            tracing::debug!(%error, peer = ?caller.peer, "a client's TLS handshake failed");
-            context.state.telemetry.on_rejected(Rejected::Tls);
+            tracing::debug!(%error, peer = ?caller.peer, "{reason}");
+            context.state.telemetry.on_rejected(reason);
         }
         Err(_) => context.state.telemetry.on_rejected(Rejected::SlowHead),
     }

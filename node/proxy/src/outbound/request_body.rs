@@ -49,6 +49,8 @@ pub(crate) enum RequestBody {
     Mirrored(Box<MirroredBody>),
     /// Such a copy.
     Copy(Box<std::vec::IntoIter<Piece>>),
+    /// The body of a client whose request may be sent to a second service.
+    Replayed(Box<ReplayedBody>),
 }
 
 impl RequestBody {
@@ -57,6 +59,7 @@ impl RequestBody {
         match self {
             Self::Http1(body) => Some(body.reader().clone()),
             Self::Mirrored(mirrored) => mirrored.body.reader(),
+            Self::Replayed(replayed) => replayed.body.with_body(Self::reader),
             Self::None | Self::Http2(_) | Self::Copy(_) => None,
         }
     }
@@ -75,6 +78,34 @@ impl RequestBody {
             }
         }
         copy.map(|pieces| Some(Self::Copy(Box::new(pieces.ok()?.into_iter()))))
+    }
+}
+
+/// One reading of a body from its beginning.
+#[derive(Debug)]
+pub(crate) struct ReplayedBody {
+    body: ReplayBody<RequestBody>,
+    cursor: Cursor,
+}
+
+impl ReplayBody<RequestBody> {
+    /// The whole body, while it [is replayable](Self::is_replayable). Only one of these may be read at a time.
+    pub(super) fn reader(&self) -> RequestBody {
+        RequestBody::Replayed(Box::new(ReplayedBody { body: self.clone(), cursor: Cursor::default() }))
+    }
+}
+
+impl ReplayedBody {
+    fn is_end_stream(&self) -> bool {
+        let state = self.body.lock();
+        state.has_ended && self.cursor.next >= state.buffered.len()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        let state = self.body.lock();
+        let length = |piece: &Piece| if let Piece::Data(data) = piece { data.len() as u64 } else { 0 };
+        let buffered: u64 = state.buffered.iter().skip(self.cursor.next).map(length).sum();
+        state.body.size_hint().exact().map_or_else(SizeHint::default, |unread| SizeHint::with_exact(unread + buffered))
     }
 }
 
@@ -122,6 +153,8 @@ pub(crate) enum RequestBodyError {
     Connection(#[from] io::Error),
     #[error("the stream was reset: {0}")]
     Stream(#[from] h2::Error),
+    #[error("{}", .0.what)]
+    Replayed(#[from] CallerError),
 }
 
 impl From<InvalidFraming> for RequestBodyError {
@@ -141,6 +174,7 @@ impl RequestBodyError {
             Self::Trailers(InvalidFields::TooLarge) => ErrorCode::HeaderTooLarge,
             Self::Trailers(_) => ErrorCode::BadRequest,
             Self::Truncated | Self::Connection(_) | Self::Stream(_) => ErrorCode::Cancelled,
+            Self::Replayed(error) => error.code,
         }
     }
 }
@@ -159,10 +193,11 @@ impl Body for RequestBody {
                 mirrored.on_frame(frame.as_ref());
                 Poll::Ready(frame)
             }
-            Self::Copy(pieces) => Poll::Ready(pieces.next().map(|piece| match piece {
-                Piece::Data(data) => Ok(Frame::data(data)),
-                Piece::Trailers(trailers) => Ok(Frame::trailers(trailers)),
-            })),
+            Self::Copy(pieces) => Poll::Ready(pieces.next().map(|piece| Ok(to_frame(piece)))),
+            Self::Replayed(replayed) => {
+                let piece = ready!(replayed.body.poll_next(&mut replayed.cursor, cx));
+                Poll::Ready(piece.map(|piece| Ok(to_frame(piece?))))
+            }
         }
     }
 
@@ -173,6 +208,7 @@ impl Body for RequestBody {
             Self::Http2(body) => body.is_end_stream(),
             Self::Mirrored(mirrored) => mirrored.body.is_end_stream(),
             Self::Copy(pieces) => pieces.as_slice().is_empty(),
+            Self::Replayed(replayed) => replayed.is_end_stream(),
         }
     }
 
@@ -183,6 +219,7 @@ impl Body for RequestBody {
             Self::Http2(body) => body.size_hint(),
             Self::Mirrored(mirrored) => mirrored.body.size_hint(),
             Self::Copy(_) => SizeHint::default(),
+            Self::Replayed(replayed) => replayed.size_hint(),
         }
     }
 }
@@ -426,6 +463,13 @@ impl<B: Body<Data = Bytes, Error = RequestBodyError> + Unpin> ReplayBody<B> {
 
     fn lock(&self) -> parking_lot::MutexGuard<'_, State<B>> {
         self.state.0.lock()
+    }
+}
+
+fn to_frame(piece: Piece) -> Frame<Bytes> {
+    match piece {
+        Piece::Data(data) => Frame::data(data),
+        Piece::Trailers(trailers) => Frame::trailers(trailers),
     }
 }
 

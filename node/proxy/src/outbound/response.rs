@@ -20,7 +20,7 @@ use starling_http::http1::ReasonPhrase;
 use starling_http::{Failure, error_response, headers};
 use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
-use starling_proto::{HeaderList, Known, Protocol};
+use starling_proto::{ErrorCode, HeaderList, Known, Protocol};
 use starling_telemetry::RequestObserver;
 use tokio::time::{Instant, Sleep};
 
@@ -41,6 +41,12 @@ pub(super) enum ProxyResponse {
 }
 
 impl ProxyResponse {
+    /// The error, if this node has made the response.
+    pub(super) fn error(&self) -> Option<ErrorCode> {
+        let Self::Complete(ClientResponse { head, body: ResponseBody::Generated(_) }) = self else { return None };
+        ErrorCode::from_name(str::from_utf8(head.headers.get(Known::StarlingError)?).ok()?)
+    }
+
     pub(super) fn edit_headers(&mut self, change: impl FnOnce(&mut HeaderList)) {
         match self {
             Self::Complete(ClientResponse { head, .. }) | Self::Tunnel(head, _) => change(&mut head.headers),

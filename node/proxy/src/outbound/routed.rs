@@ -32,7 +32,7 @@ use crate::outbound::call::{Call, Forwarded, Target, replayable};
 use crate::outbound::pods::headless::HeadlessCall;
 use crate::outbound::request_body::RequestBody;
 use crate::outbound::response::ProxyResponse;
-use crate::outbound::{Destination, request_head, session};
+use crate::outbound::{Caller, Destination, request_head, session};
 use crate::shared_routes::RoutesInEffect;
 
 /// The decision of the routes on a request.
@@ -91,13 +91,19 @@ fn select<'r>(
 ) -> Selection<'r> {
     let (Some(routes), None) = (routes, &call.to.pin) else { return Selection::Service };
 
-    with_request(call, head, |request| {
-        let Some(cluster) = parent else { return routes.select_unoffered(request, call.to.port) };
-        match cluster.further_port() {
-            Some(port) => routes.select_at(request, port.number),
-            None => routes.select(request, |port| cluster.has_port(port)),
-        }
+    with_request(call.caller, call.error_format, head, |request| match parent {
+        Some(cluster) => select_at(routes, cluster, request),
+        None => routes.select_unoffered(request, call.to.port),
     })
+}
+
+/// The rule for a request to the port of this cluster.
+#[inline]
+pub(super) fn select_at<'r>(routes: &'r ServiceRoutes, cluster: &Cluster, request: &Request<'_>) -> Selection<'r> {
+    match cluster.further_port() {
+        Some(port) => routes.select_at(request, port.number),
+        None => routes.select(request, |port| cluster.has_port(port)),
+    }
 }
 
 impl SlowPath<'_> {
@@ -156,14 +162,19 @@ async fn send_without_rule(
     call.forward(Target::service(call.to, cluster), head, body, observer).await.into_response()
 }
 
-fn with_request<T>(call: &Call<'_>, head: &RequestHead, read: impl FnOnce(&Request<'_>) -> T) -> T {
+pub(super) fn with_request<T>(
+    caller: &Caller,
+    format: ErrorFormat,
+    head: &RequestHead,
+    read: impl FnOnce(&Request<'_>) -> T,
+) -> T {
     read(&Request {
-        caller: call.caller.source.as_ref(),
+        caller: caller.source.as_ref(),
         method: head.method.as_str(),
         target: &head.target(),
         authority: head.target_authority(),
         headers: &head.headers,
-        is_grpc: call.error_format == ErrorFormat::Grpc,
+        is_grpc: format == ErrorFormat::Grpc,
     })
 }
 
@@ -236,8 +247,9 @@ impl<'r> RoutedRequest<'r> {
 
     fn redirect(&self, redirect: &Redirect, head: &RequestHead) -> OwnResponse {
         let host = request_head::authority(self.call.context, self.call.to, head);
-        let location =
-            with_request(self.call, head, |request| redirect.location(&Request { authority: Some(&host), ..*request }));
+        let location = with_request(self.call.caller, self.call.error_format, head, |request| {
+            redirect.location(&Request { authority: Some(&host), ..*request })
+        });
         match HeaderValue::from_bytes(&location) {
             Ok(location) => OwnResponse::Redirect(redirect.status, location),
             Err(_) => OwnResponse::Error(Failure::new(ErrorCode::BadRequest, "the target has a control character")),
@@ -254,8 +266,9 @@ impl<'r> RoutedRequest<'r> {
     fn deadline(&self, head: &RequestHead) -> Option<Instant> {
         let (clusters, now) = (self.call.context.state.discovery.clusters.load(), Instant::now());
         let parent = self.call.to.pool(&clusters);
-        let cluster = self.rule.backends.iter().find_map(|one| one.cluster(parent, &clusters, now))?;
-        self.call.deadline(cluster, Some(&self.rule.settings), head)
+        let cluster =
+            (0..self.rule.backends.len()).find_map(|index| self.rule.cluster_of(index, parent, &clusters, now))?;
+        self.call.deadline(&cluster, Some(&self.rule.settings), head)
     }
 
     fn choose(&self, head: &RequestHead, failed: Option<usize>) -> Result<Choice, ChoiceError> {

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use starling_admin::{Client, ClientError};
 use starling_apply::{Canary, InstanceSet};
-use starling_history::EndpointAttempts;
+use starling_history::{EndpointAttempts, PathCounts};
 use tokio::time::Instant;
 
+use super::paths::Paths;
 use crate::failure::{Exit, Failure};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -40,8 +41,8 @@ impl<'c> Evidence<'c> {
     }
 
     /// The endpoints before the first step. Waits one poll, so that their nodes have noticed the restart that deployed the canary.
-    pub(super) async fn baseline(&mut self) -> &Endpoints {
-        self.next().await;
+    pub(super) async fn baseline(&mut self, paths: &mut Paths) -> &Endpoints {
+        self.next(paths).await;
         &self.last
     }
 
@@ -49,13 +50,16 @@ impl<'c> Evidence<'c> {
         self.counted_until = Instant::now();
     }
 
-    /// Waits, and returns the attempts since the last call; `None` if the agent does not respond.
-    pub(super) async fn next(&mut self) -> Option<Endpoints> {
+    /// Waits, and returns the attempts since the last call, also by path; `None` if the agent does not respond.
+    pub(super) async fn next(&mut self, paths: &mut Paths) -> Option<(Endpoints, [PathCounts; 2])> {
         tokio::time::sleep_until(self.counted_until + POLL_INTERVAL).await;
 
-        let endpoints = self.poll(self.counted_until.elapsed().as_secs()).await;
+        let seconds = self.counted_until.elapsed().as_secs();
+        let canary = self.canary;
+        let known = self.last.clone();
+        let (endpoints, paths) = tokio::join!(self.poll(seconds), paths.poll(canary, &known, seconds));
         self.skip_to_now();
-        endpoints.inspect_err(|error| eprintln!("warning: {error}")).ok()
+        Some((endpoints.inspect_err(|error| eprintln!("warning: {error}")).ok()?, paths))
     }
 
     async fn poll(&mut self, seconds: u64) -> Result<Endpoints, ClientError> {

@@ -7,7 +7,7 @@ use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, CNAME};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
-use super::{Entry, TTL, Zone, ZoneResponse, reply, response};
+use super::{AliasTarget, Entry, TTL, Zone, ZoneResponse, reply, response};
 
 impl Zone {
     /// Handles a mesh name with the first search domain of a pod, such as `web.mesh.shop.svc.cluster.local`. An address
@@ -18,21 +18,22 @@ impl Zone {
         self.answer_as(&request, query, self.without_search_domain(query.name())?, now)
     }
 
-    pub(super) fn canonical_name(&self, name: &Name) -> Option<Name> {
-        let lookup = self.canonical_name.as_ref()?;
+    pub(super) fn alias(&self, name: &Name) -> Option<AliasTarget> {
+        let lookup = self.aliases.as_ref()?;
         let name = name.to_lowercase();
         let labels: Option<Vec<_>> = name.iter().map(|label| str::from_utf8(label).ok()).collect();
-        self.host_name(&lookup(&labels?)?)
+        lookup(&labels?)
+    }
+
+    pub(super) fn answer_alias(&self, request: &Message, query: &Query, now: SystemTime) -> Option<ZoneResponse> {
+        match self.alias(query.name())? {
+            AliasTarget::Name(name) => self.answer_as(request, query, self.host_name(&name)?, now),
+            AliasTarget::Addresses(addresses) => Some(reply(&address_response(request, query, &addresses))),
+        }
     }
 
     /// Answers with a CNAME record, and the records of `name`.
-    pub(super) fn answer_as(
-        &self,
-        request: &Message,
-        query: &Query,
-        name: Name,
-        now: SystemTime,
-    ) -> Option<ZoneResponse> {
+    fn answer_as(&self, request: &Message, query: &Query, name: Name, now: SystemTime) -> Option<ZoneResponse> {
         let found = self.find(&name, now)?;
         if matches!(found.entry, Entry::Unknown) {
             return Some(reply(&response(request, ResponseCode::ServFail)));
@@ -69,14 +70,18 @@ impl Zone {
     pub(in crate::dns) fn with_address(bytes: &[u8], address: Ipv4Addr) -> Option<Vec<u8>> {
         let request = Message::from_vec(bytes).ok()?;
         let query = request.queries.first()?;
-
-        let mut answer = response(&request, ResponseCode::NoError);
-        answer.metadata.authoritative = true;
-        if query.query_type() == RecordType::A {
-            answer.add_answer(Record::from_rdata(query.name().clone(), TTL, RData::A(A(address))));
-        }
-        answer.to_vec().ok()
+        address_response(&request, query, &[address]).to_vec().ok()
     }
+}
+
+fn address_response(request: &Message, query: &Query, addresses: &[Ipv4Addr]) -> Message {
+    let mut answer = response(request, ResponseCode::NoError);
+    answer.metadata.authoritative = true;
+    if query.query_type() == RecordType::A {
+        let record = |address: &Ipv4Addr| Record::from_rdata(query.name().clone(), TTL, RData::A(A(*address)));
+        answer.add_answers(addresses.iter().map(record));
+    }
+    answer
 }
 
 #[cfg(test)]

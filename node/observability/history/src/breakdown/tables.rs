@@ -7,6 +7,7 @@ use starling_proto::labels;
 use super::folding;
 use crate::counts::{Counts, Periods};
 use crate::message::{NodeBreakdown, RouteId};
+use crate::path_comparison::VersionPaths;
 use crate::windows::{HOUR, MINUTE};
 
 /// Maximum number of rows of a table. A full table is folded to half as many.
@@ -55,6 +56,8 @@ struct TableId {
     service: String,
     is_inbound: bool,
     by: Dimension,
+    /// The version of the instances that have received the requests.
+    version: Option<String>,
 }
 
 impl Breakdowns {
@@ -65,11 +68,25 @@ impl Breakdowns {
 
     /// Adds requests to the second that the next tick completes.
     pub fn add(&mut self, route: &RouteId, by: Dimension, name: &str, counts: &Counts) {
+        let id = TableId { service: route.pair.destination.clone(), is_inbound: route.inbound, by, version: None };
+        self.add_to(id, name, counts);
+    }
+
+    /// The same for a path that a local instance of this version has received.
+    pub fn add_received(&mut self, service: &str, version: Option<&str>, path: &str, counts: &Counts) {
+        let version = version.map(str::to_owned);
+        self.add_to(
+            TableId { service: service.to_owned(), is_inbound: true, by: Dimension::Path, version },
+            path,
+            counts,
+        );
+    }
+
+    fn add_to(&mut self, id: TableId, name: &str, counts: &Counts) {
         if self.bytes > self.max_bytes {
             self.fit_budget();
         }
 
-        let id = TableId { service: route.pair.destination.clone(), is_inbound: route.inbound, by };
         let table = self.tables.entry(id).or_insert_with(|| Table { created: self.second, rows: BTreeMap::new() });
         if !table.rows.contains_key(name) {
             self.bytes += ROW_BYTES + name.len();
@@ -104,17 +121,39 @@ impl Breakdowns {
         let first = (self.second + 1).saturating_sub(seconds.min(HOUR));
         let first = if is_short { first } else { first / MINUTE * MINUTE };
 
-        let table = self.tables.get(&TableId { service: service.to_owned(), is_inbound, by });
-        let sum = |row: &Row| if is_short { row.seconds.sum(first) } else { row.sum_of_minutes(first / MINUTE) };
-        let rows = table.iter().flat_map(|table| &table.rows).map(|(name, row)| (name.clone(), sum(row)));
+        let tables = || self.tables_of(service, is_inbound, by).map(|(_, table)| table);
+        let mut rows: BTreeMap<_, Counts> = BTreeMap::new();
+        for (name, row) in tables().flat_map(|table| &table.rows) {
+            let sum = if is_short { row.seconds.sum(first) } else { row.sum_of_minutes(first / MINUTE) };
+            rows.entry(name.clone()).or_default().add(&sum);
+        }
+        rows.retain(|_, counts| !counts.is_empty());
 
         NodeBreakdown {
             by: by.to_string(),
             seconds: (self.second + 1 - first).min(self.second - self.began),
-            rows: rows.filter(|(_, counts)| !counts.is_empty()).collect(),
-            is_incomplete: self.last_eviction >= Some(first) && table.is_none_or(|table| table.created >= first),
+            rows,
+            is_incomplete: self.last_eviction >= Some(first) && tables().all(|table| table.created >= first),
             is_inbound,
         }
+    }
+
+    /// The requests that the local instances of a service have received in the last `seconds`, at most a minute.
+    pub fn received(&self, service: &str, seconds: u64) -> Vec<VersionPaths> {
+        let first = (self.second + 1).saturating_sub(seconds.min(MINUTE));
+        let of_version = |(id, table): (&TableId, &Table)| {
+            let rows = table.rows.iter().map(|(name, row)| (name.clone(), row.seconds.sum(first)));
+            VersionPaths { version: id.version.clone(), paths: rows.filter(|(_, counts)| !counts.is_empty()).collect() }
+        };
+        self.tables_of(service, true, Dimension::Path).map(of_version).collect()
+    }
+
+    /// One table for each version.
+    fn tables_of(&self, service: &str, is_inbound: bool, by: Dimension) -> impl Iterator<Item = (&TableId, &Table)> {
+        let first = TableId { service: service.to_owned(), is_inbound, by, version: None };
+        self.tables
+            .range(first..)
+            .take_while(move |(id, _)| id.service == service && id.is_inbound == is_inbound && id.by == by)
     }
 
     /// Memory in use, in bytes.

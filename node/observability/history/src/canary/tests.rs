@@ -1,3 +1,4 @@
+use rand::distr::weighted::WeightedIndex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use starling_proto::testing::sample;
@@ -55,24 +56,53 @@ fn with_canary(canary: Program) -> Moment {
     Moment { programs: [canary, HEALTHY], share: None }
 }
 
+/// A path with its share of the requests, and how both versions behave on it if that differs from their other paths.
+struct Path {
+    name: String,
+    weight: f64,
+    programs: Option<[Program; 2]>,
+}
+
+/// 200 paths with a Zipf distribution. In both versions, some fail, some get many 4xx responses, and some are slow.
+fn many_paths() -> Vec<Path> {
+    let path = |rank: u32| {
+        let program = match rank % 10 {
+            0 => Program { failures: 0.3, ..HEALTHY },
+            3 => Program { client_errors: 0.5, ..HEALTHY },
+            5 | 7 => Program { mean_millis: 500.0, ..HEALTHY },
+            _ => Program { failures: 0.005, ..HEALTHY },
+        };
+        Path { name: format!("GET /page-{rank}"), weight: 1.0 / f64::from(rank), programs: Some([program; 2]) }
+    };
+    (1..=200).map(path).collect()
+}
+
 /// Runs all steps at `rate` requests a second. `at` gets the seconds since the start of the release.
 fn release(seed: u64, rate: u32, at: impl Fn(u32) -> Moment) -> Verdict {
+    release_with(&[Path { name: "GET /".to_owned(), weight: 1.0, programs: None }], seed, rate, at)
+}
+
+fn release_with(paths: &[Path], seed: u64, rate: u32, at: impl Fn(u32) -> Moment) -> Verdict {
     let mut rng = StdRng::seed_from_u64(seed);
+    let mut visitors = StdRng::seed_from_u64(!seed);
+    let popularity = WeightedIndex::new(paths.iter().map(|path| path.weight)).unwrap();
+
     let mut open = [0, 0];
     let mut second = 0;
     let mut poll = |share: f64, second: u32| {
         let moment = at(second);
-        let mut counts: [Counts; 2] = Default::default();
+        let mut by_path: [PathCounts; 2] = Default::default();
 
         for _ in 0..rate * POLL_SECONDS {
             let version = usize::from(!rng.random_bool(moment.share.unwrap_or(share)));
-            let program = moment.programs[version];
+            let path = &paths[visitors.sample(&popularity)];
+            let program = path.programs.unwrap_or(moment.programs)[version];
             if rng.random_bool(program.hangs) {
                 open[version] += 1;
                 continue;
             }
 
-            let counts = &mut counts[version];
+            let counts = by_path[version].entry(path.name.clone()).or_default();
             if program.timeouts > 0.0 && rng.random_bool(program.timeouts) {
                 counts.add(&Counts { cancelled: 1, ..requests(1, 1_000) });
                 continue;
@@ -89,21 +119,28 @@ fn release(seed: u64, rate: u32, at: impl Fn(u32) -> Moment) -> Verdict {
                 .record_latency(Duration::from_secs_f64(-(1.0 - rng.random::<f64>()).ln() * program.mean_millis / 1e3));
         }
 
-        [0, 1].map(|version| {
+        let endpoints = [0, 1].map(|version| {
             let Program { restarts, is_ready, is_reported, .. } = moment.programs[version];
             let name = ["new-host", "old-host"][version].to_owned();
-            let counts = is_reported.then(|| counts[version].clone());
+
+            let mut total = Counts::default();
+            by_path[version].values().for_each(|counts| total.add(counts));
+            let counts = is_reported.then_some(total);
             vec![EndpointAttempts { name, is_ready, restarts, open: open[version], counts, ..Default::default() }]
-        })
+        });
+        (endpoints, by_path)
     };
 
-    let mut judge = CanaryJudge::new(CRITERIA, ["v2", "v1"].map(str::to_owned), &poll(0.0, 0));
+    let mut judge = CanaryJudge::new(CRITERIA, ["v2", "v1"].map(str::to_owned), &poll(0.0, 0).0);
     for (index, share) in STEPS.into_iter().enumerate() {
         judge.begin_step(index + 1 == STEPS.len());
         let began = second;
         loop {
             second += POLL_SECONDS;
-            judge.record(&poll(share, second));
+            let (endpoints, by_path) = poll(share, second);
+            judge.record(&endpoints);
+            judge.record_paths(&by_path);
+
             match judge.verdict(Duration::from_secs((second - began).into())) {
                 Verdict::Pending(_) => {}
                 Verdict::Passed => break,
@@ -131,6 +168,42 @@ fn identical_versions_are_promoted_in_99_of_100_releases() {
             ends.len()
         );
         assert!(stopped.len() * 100 < ends.len(), "{stopped:#?}");
+    }
+}
+
+#[test]
+fn identical_versions_with_200_paths_are_promoted_in_99_of_100_releases() {
+    let paths = many_paths();
+
+    for rate in [3, 30, 100] {
+        let ends: Vec<_> =
+            sample(0..300).map(|seed| release_with(&paths, seed, rate, |_| with_canary(HEALTHY))).collect();
+        let stopped: Vec<_> = ends.iter().filter(|end| **end != Verdict::Passed).collect();
+
+        println!("{rate} a second, 200 paths: {} of {} were not promoted", stopped.len(), ends.len());
+        assert!(stopped.len() * 100 < ends.len(), "{stopped:#?}");
+    }
+}
+
+#[test]
+fn canary_that_breaks_one_rare_path_fails() {
+    for (share, checkout, reason) in [
+        (0.006, Program { failures: 1.0, ..HEALTHY }, "v2 fails more often than v1 on POST /checkout (100 % against"),
+        (0.006, Program { client_errors: 1.0, ..HEALTHY }, "v2 responds with 4xx more often than v1 on POST /checkout"),
+        (0.015, Program { mean_millis: 3_000.0, ..HEALTHY }, "v2 is slower than v1 on POST /checkout (p50"),
+    ] {
+        let mut paths = many_paths();
+        let weight = share * paths.iter().map(|path| path.weight).sum::<f64>();
+        let old = Program { client_errors: 0.0, ..HEALTHY };
+        paths.push(Path { name: "POST /checkout".to_owned(), weight, programs: Some([checkout, old]) });
+
+        for seed in 0..5 {
+            let end = release_with(&paths, seed, 100, |_| with_canary(HEALTHY));
+            assert!(
+                matches!(&end, Verdict::Failed(text) if text.starts_with(reason)),
+                "{reason}, seed {seed}: {end:?}"
+            );
+        }
     }
 }
 

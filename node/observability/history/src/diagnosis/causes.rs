@@ -85,6 +85,14 @@ impl Diagnosis<'_> {
                 return injected.unwrap_or_else(|| plain(Cause::InjectedFault, "a fault was injected"));
             }
             ErrorCode::NoBackend => return plain(Cause::Mesh, "a rule of its route has no usable backend"),
+            ErrorCode::NoEndpoint
+            | ErrorCode::NoSuchService
+            | ErrorCode::UpstreamConnect
+            | ErrorCode::NotServedHere
+                if let Some(exit) = self.exit_of(health, since) =>
+            {
+                return exit;
+            }
             ErrorCode::NoEndpoint | ErrorCode::NoSuchService
                 if recent_loss(health, since).is_none()
                     && let Some(route) = self.route_to_nowhere(health.name, since) =>

@@ -1,5 +1,6 @@
 //! Finds the called service that explains the trouble of its caller. It must fit in kind, in size and in time.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::time::Duration;
 
@@ -118,14 +119,14 @@ impl Harm {
 struct Trouble {
     symptom: Option<Symptom>,
     since: u64,
-    text: &'static str,
+    text: Cow<'static, str>,
     /// See [`Dependency::explains`].
     explains: Option<u64>,
 }
 
 impl Trouble {
     const fn uncounted(symptom: Symptom, since: u64, text: &'static str) -> Self {
-        Self { symptom: Some(symptom), since, text, explains: None }
+        Self { symptom: Some(symptom), since, text: Cow::Borrowed(text), explains: None }
     }
 }
 
@@ -176,8 +177,14 @@ impl<'m> Diagnosis<'m> {
 
         for (count, run, symptom, text) in counted {
             if let Some(since) = harm.explained_by(count, run, traffic) {
-                return Some(Trouble { symptom, since, text, explains: harm.part_explained_by(count, since, traffic) });
+                let explains = harm.part_explained_by(count, since, traffic);
+                return Some(Trouble { symptom, since, text: text.into(), explains });
             }
+        }
+
+        if let Some(exit) = self.exit_of_dependency(&pair.destination, call, harm.since) {
+            let text = format!("whose {}", exit.text).into();
+            return Some(Trouble { symptom: None, since: exit.at / 1_000, text, explains: None });
         }
 
         let since = self.health(&pair.destination)?.out_since()?;

@@ -111,6 +111,9 @@ impl<'m> Diagnosis<'m> {
         for (id, state) in &service.endpoints {
             let port = ports.entry(&id.port).or_insert_with(|| PortHealth { name: &id.port, ..PortHealth::default() });
             let fault = self.of_endpoint(name, id, *state);
+            if *state == Endpoint::Starting && fault.is_none() {
+                continue;
+            }
 
             port.endpoints += 1;
             if let Some(fault) = fault {
@@ -142,10 +145,14 @@ impl<'m> Diagnosis<'m> {
         let program = self.mesh.program(service, id);
         let in_program = |kind, at, text: &str| {
             let evidence = Evidence::Logs { service: service.to_owned(), node: Some(node.to_owned()) };
-            let fault =
-                Finding::new(kind, at, format!("{} {text}", self.server(service, &format!("host {id}"))), evidence);
+            let fault = Finding::new(kind, at, format!("{} {text}", self.server_at(service, id)), evidence);
             Finding { program: Some((id.clone(), text.to_owned())), ..fault }
         };
+        if state == Endpoint::Starting {
+            // A worker may expose a port that it never opens.
+            let missed = active(program?.traffic.failing).filter(|_| program.is_some_and(|one| !one.is_shared))?;
+            return Some(in_program(Cause::ProgramStopped, missed.first, "has not opened a port yet"));
+        }
         if let Some(since) = program.and_then(|program| program.hangs_since) {
             return Some(in_program(Cause::ProgramHangs, since, "accepts requests but does not respond"));
         }
@@ -275,6 +282,14 @@ impl<'m> Diagnosis<'m> {
         if endpoints.len() > 1 {
             faults[0].text = format!("{} {text}", self.server(service, &hosts(endpoints.into_iter())));
             faults[0].evidence = Evidence::Logs { service: service.to_owned(), node: None };
+        }
+    }
+
+    /// Like [`Self::server`] for one endpoint, but names its container.
+    fn server_at(&self, service: &str, id: &EndpointId) -> String {
+        match self.mesh.catalog.services.get(service).and_then(|service| service.containers.get(id)) {
+            Some(container) => format!("its {}", id.in_container(container)),
+            None => self.server(service, &format!("host {id}")),
         }
     }
 

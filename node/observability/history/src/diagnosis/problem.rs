@@ -193,7 +193,7 @@ pub(super) enum Symptom {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Dependency {
     pub(super) service: String,
-    /// `None` if it is healthy, but the calls are refused.
+    /// `None` if it has no problem of its own: the calls are refused, or never reach the mesh.
     pub(super) symptom: Option<Symptom>,
     pub(super) since: u64,
     /// The part of the caller's failures that it explains at most, in percent; `None` if they cannot be counted.

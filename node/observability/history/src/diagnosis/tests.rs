@@ -769,3 +769,35 @@ fn called_service_takes_only_its_part_of_the_blame() {
     );
     assert_eq!(problems(40)[1].cause, "it calls db, which fails; that explains at most 66 % of the failures");
 }
+
+#[test]
+fn exit_of_a_container_explains_failed_calls_to_it() {
+    let mut mesh = shop();
+    mesh.exit("db", "d", 137);
+
+    let fault = |mesh: &mut Simulation| mesh.sent("b", "orders", "db", errors(10, ErrorCode::NoSuchService));
+    let headline = "db fails 100 % of requests: its container db-1 on host d exited with code 137";
+    check(mesh, fault, (Cause::ProgramStopped, headline), |mesh| mesh.set_endpoint("db", "d", Endpoint::Ready));
+}
+
+#[test]
+fn exit_of_a_sibling_explains_failures_although_no_call_reaches_the_mesh() {
+    let mut mesh = shop();
+    mesh.exit("db", "d", 137);
+    mesh.run(10, |mesh| mesh.call("a", "front", "b", "orders", &program_errors(10)));
+
+    let headline = mesh.merged().stats().headline.unwrap();
+    assert!(headline.ends_with("it calls db, whose container db-1 on host d exited with code 137"), "{headline}");
+}
+
+#[test]
+fn exit_or_start_of_a_container_is_no_problem_while_nothing_fails() {
+    let mut mesh = shop();
+    mesh.exit("orders", "c", 0);
+    mesh.run(10, only_b);
+    assert_eq!(mesh.merged().problems, []);
+
+    mesh.set_endpoint("orders", "c", Endpoint::Starting);
+    mesh.run(60, only_b);
+    assert_eq!(mesh.merged().problems, []);
+}

@@ -129,6 +129,8 @@ pub struct Service {
     pub endpoints: BTreeMap<EndpointId, Endpoint>,
     /// The label `version` of the endpoints that have one.
     pub versions: BTreeMap<EndpointId, String>,
+    /// The names of the containers of the endpoints that have one.
+    pub containers: BTreeMap<EndpointId, String>,
 }
 
 /// An endpoint, as this node sees it.
@@ -136,6 +138,8 @@ pub struct Service {
 pub enum Endpoint {
     /// The endpoint can get requests.
     Ready,
+    /// The container has not opened a port yet.
+    Starting,
     /// The program fails the health check, or accepts no connections.
     Unhealthy,
     /// The program responds, but does not pass its strict health check.

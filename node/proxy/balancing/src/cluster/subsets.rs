@@ -1,7 +1,7 @@
 //! The parts of a service that a call can name: a port, and within it a version or one instance.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, PoisonError};
 use std::time::Instant;
 
 use starling_proto::version::{label_named, version_name};
@@ -10,19 +10,24 @@ use starling_proto::{Endpoint, IndexMap, InstanceName, InstancePin, Port, VERSIO
 use super::{Cluster, ClusterSummary};
 use crate::Entry;
 use crate::locality::PriorityLevels;
-use crate::sync::AtomicBool;
+use crate::sync::{AtomicBool, Mutex};
+
+/// Maximum number of cached results of [`Cluster::without_versions`]. Each rule that splits a service may need one.
+const MAX_REMAINDERS: usize = 16;
 
 /// Which endpoints of its service a cluster has. By default, the default port of each instance.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Scope {
     port: Option<Port>,
     version: Option<Box<str>>,
+    /// The names of the versions that it leaves out.
+    excluded: Option<Box<[Box<str>]>>,
     pin: Option<InstancePin>,
 }
 
 impl Scope {
     pub(super) const fn is_whole_port(&self) -> bool {
-        self.version.is_none() && self.pin.is_none()
+        self.version.is_none() && self.excluded.is_none() && self.pin.is_none()
     }
 }
 
@@ -31,6 +36,8 @@ impl Scope {
 pub(super) struct Subsets {
     ports: BTreeMap<Port, Arc<Cluster>>,
     versions: OnceLock<IndexMap<Box<str>, Arc<Cluster>>>,
+    /// The results of [`Cluster::without_versions`], which may be empty.
+    remainders: Mutex<Vec<Arc<Cluster>>>,
     /// One cluster for each owner of a name.
     instances: OnceLock<IndexMap<InstanceName, Vec<Arc<Cluster>>>>,
 }
@@ -127,16 +134,17 @@ impl Cluster {
     }
 
     /// The same port, version and instance in a later cluster of the service.
-    pub(crate) fn successor_in<'c>(&self, service: &'c Arc<Self>, now: Instant) -> Option<&'c Arc<Self>> {
+    pub(crate) fn successor_in(&self, service: &Arc<Self>, now: Instant) -> Option<Arc<Self>> {
         let cluster = match self.scope.port {
             Some(port) => Some(service.for_port(port)).filter(|cluster| cluster.has_port(port.number))?,
             None => service,
         };
 
-        match (&self.scope.version, &self.scope.pin) {
-            (Some(version), _) => cluster.of_version(version, now),
-            (_, Some(pin)) => cluster.of_instance(pin, now).ok(),
-            (None, None) => Some(cluster),
+        match &self.scope {
+            Scope { version: Some(version), .. } => cluster.of_version(version, now).cloned(),
+            Scope { excluded: Some(names), .. } => cluster.without_versions(names.iter().map(|name| &**name), now),
+            Scope { pin: Some(pin), .. } => cluster.of_instance(pin, now).ok().cloned(),
+            _ => Some(Arc::clone(cluster)),
         }
     }
 
@@ -168,6 +176,37 @@ impl Cluster {
             subsets
         });
         versions.get(version)
+    }
+
+    /// The endpoints that have none of the versions with these [names](version_name), including those without a version.
+    #[must_use]
+    pub fn without_versions<'n>(
+        &self,
+        names: impl Iterator<Item = &'n str> + Clone,
+        now: Instant,
+    ) -> Option<Arc<Self>> {
+        self.refresh_summary(now);
+
+        let mut remainders = self.subsets.remainders.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_wanted = |one: &&Arc<Self>| one.scope.excluded.iter().flatten().map(|name| &**name).eq(names.clone());
+        let remainder = remainders.iter().find(is_wanted).cloned().unwrap_or_else(|| {
+            let remainder = Arc::new(self.remainder(names.map(Box::from).collect()));
+            remainders.truncate(MAX_REMAINDERS - 1);
+            remainders.push(Arc::clone(&remainder));
+            remainder
+        });
+
+        (!remainder.entries.is_empty()).then_some(remainder)
+    }
+
+    fn remainder(&self, excluded: Box<[Box<str>]>) -> Self {
+        let remains = |entry: &&Entry| {
+            let version = entry.endpoint().labels.get(VERSION_LABEL).map(version_name);
+            version.is_none_or(|version| !excluded.contains(&version.into()))
+        };
+
+        let entries = self.entries.iter().filter(remains).cloned().collect();
+        self.subset(Scope { excluded: Some(excluded), ..self.scope.clone() }, entries)
     }
 
     fn subset(&self, scope: Scope, mut entries: Box<[Entry]>) -> Self {

@@ -58,11 +58,14 @@ impl Mesh {
     }
 }
 
-fn split(weights: &[u32], annotations: &[(&str, &str)]) -> Route {
+fn backends(weights: &[u32]) -> Vec<Value> {
     let backend =
         |(at, weight): (usize, &u32)| json!({ "name": format!("orders-v{}", at + 1), "port": 80, "weight": weight });
-    let backends: Vec<Value> = weights.iter().enumerate().map(backend).collect();
-    read(&body(&json!([{ "backendRefs": backends }]), annotations)).unwrap()
+    weights.iter().enumerate().map(backend).collect()
+}
+
+fn split(weights: &[u32], annotations: &[(&str, &str)]) -> Route {
+    read(&body(&json!([{ "backendRefs": backends(weights) }]), annotations)).unwrap()
 }
 
 fn count(chosen: &[usize], index: usize) -> usize {
@@ -210,4 +213,86 @@ fn effective_shares_are_those_that_requests_get() {
             assert!((measured - share).abs() < 0.04, "{annotations:?} {versions:?} {index}: {measured} {share}");
         }
     }
+}
+
+/// As `starling split` writes it.
+fn promoted(weights: &[u32], annotations: &[(&str, &str)]) -> Route {
+    let mut backends = backends(weights);
+    backends.push(json!({ "group": "starling.mesh", "kind": "OtherVersions", "name": "other-versions", "weight": 0 }));
+    read(&body(&json!([{ "backendRefs": backends }]), annotations)).unwrap()
+}
+
+fn versions_of(choice: &Choice) -> Vec<&str> {
+    let mut versions: Vec<_> =
+        choice.cluster.entries().iter().filter_map(|entry| entry.endpoint().labels.get("version")).collect();
+    versions.sort_unstable();
+    versions
+}
+
+#[test]
+fn unnamed_versions_serve_only_while_no_weighted_one_runs() {
+    let route = promoted(&[0, 100], &[]);
+    assert_eq!(route.warnings, []);
+
+    for (running, serving) in [(&["v1", "v2", "v3"][..], &["v2"][..]), (&["v1", "v3", "v4"], &["v3", "v4"])] {
+        assert_eq!(versions_of(&Mesh::new(running).try_choose(&route, |_| {}).unwrap()), serving);
+    }
+}
+
+#[test]
+fn retired_version_and_plain_route_get_no_fallback() {
+    for (route, running) in [
+        (promoted(&[0, 100], &[]), "v1"),
+        (split(&[0, 100], &[]), "v3"),
+        (promoted(&[0, 100], &[("failover", "off")]), "v3"),
+    ] {
+        let error = Mesh::new(&[running]).try_choose(&route, |_| {}).unwrap_err();
+        assert!(matches!(error, ChoiceError::NoInstance(1, _)), "{error:?}");
+    }
+}
+
+#[test]
+fn request_that_misses_the_last_promoted_instance_goes_to_the_next_version() {
+    let route = promoted(&[0, 100], &[]);
+    assert!(!Mesh::new(&["v1", "v2"]).try_choose(&route, |_| {}).unwrap().may_fail_over);
+
+    let mesh = Mesh::new(&["v2", "v3"]);
+    assert!(mesh.try_choose(&route, |_| {}).unwrap().may_fail_over);
+    assert_eq!(versions_of(&mesh.try_choose(&route, |options| options.failed = Some(1)).unwrap()), ["v3"]);
+}
+
+#[test]
+fn requests_wait_for_a_restart_of_the_next_version_long_after_the_promoted_one_has_gone() {
+    let route = promoted(&[0, 100], &[]);
+    let mut mesh = Mesh::new(&["v3"]);
+
+    for _ in 0..2 {
+        mesh.set(&["v3"]);
+        mesh.try_choose(&route, |_| {}).unwrap();
+
+        mesh.now += Duration::from_hours(1);
+        mesh.set(&[]);
+        let error = mesh.try_choose(&route, |_| {}).unwrap_err();
+        assert_eq!(error, ChoiceError::NoInstance(1, mesh.now + MISSING_TIMEOUT));
+    }
+}
+
+#[test]
+fn split_supersedes_a_version_that_it_has_retired_or_that_has_a_weighted_rival() {
+    for (route, running, expected) in [
+        (promoted(&[95, 5], &[]), &["v1", "v2"][..], true),
+        (split(&[95, 5], &[]), &["v1", "v2"], true),
+        (promoted(&[0, 100], &[]), &["v1"], true),
+        (promoted(&[100, 0], &[]), &["v1", "v2"], false),
+        (promoted(&[95, 5], &[]), &["v1"], false),
+    ] {
+        let mesh = Mesh::new(running);
+        let orders = mesh.clusters.cluster(&service("orders")).unwrap();
+        assert_eq!(route.rules[0].supersedes(Some("v1"), orders, mesh.now), expected, "{running:?} {route:?}");
+    }
+
+    // A rule for testers is no split.
+    let mesh = Mesh::new(&["v1", "v2"]);
+    let orders = mesh.clusters.cluster(&service("orders")).unwrap();
+    assert!(!split(&[1], &[]).rules[0].supersedes(Some("v2"), orders, mesh.now));
 }

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use starling_balancing::Availability;
 use starling_balancing::recovery::MeshView;
 use starling_http::{Failure, RequestHead};
 use starling_proto::Endpoint;
@@ -59,5 +60,14 @@ fn awaited_backend(call: &Call<'_>, rule: &Rule) -> Option<Endpoint> {
         }
     }
 
-    awaited
+    if rule.fallback().is_none() {
+        return awaited;
+    }
+
+    let now = Instant::now();
+    let is_unreachable = |endpoint: &Endpoint| call.context.pool.status(&endpoint.spiffe, now).is_unreachable();
+    match rule.fallback_cluster(call.to.pool(&call.context.state.discovery.clusters.load()), now) {
+        Some(others) if others.availability(is_unreachable, now) == Availability::Usable => None,
+        _ => awaited.or_else(|| Mesh::new(call.context, call.to, call.started).cut_off_endpoint(None, now)),
+    }
 }

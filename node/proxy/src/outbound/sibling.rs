@@ -1,0 +1,38 @@
+//! Requests to the address of a container on this host.
+
+use std::time::Instant;
+
+use starling_http::RequestHead;
+use starling_http::error_response::ErrorFormat;
+use starling_routes::Selection;
+
+use crate::outbound::{Caller, Context, Destination, request_head, routed};
+
+/// Whether a request leaves the container for the split of its service. Under any other rule it stays, because the data of
+/// another instance may differ.
+#[inline(never)]
+pub(super) fn follows_split(context: &Context, caller: &Caller, to: &Destination, head: &RequestHead) -> bool {
+    let discovery = &context.state.discovery;
+    let Some(sibling) = to.called_address.as_ref().and_then(|_| discovery.siblings.get(&to.name())) else {
+        return false;
+    };
+
+    if sibling.is_meant_by(&String::from_utf8_lossy(&request_head::authority(context, to, head))) {
+        return false;
+    }
+    if sibling.is_gone {
+        return true;
+    }
+
+    let table = discovery.routes.load();
+    let clusters = discovery.clusters.load();
+    let Some((routes, parent)) = table.service(&to.service).zip(to.pool(&clusters)) else { return false };
+    let format = ErrorFormat::from_headers(&head.headers);
+
+    match routed::with_request(caller, format, head, |request| routed::select_at(routes, parent, request)) {
+        Selection::Rule(route, index) => {
+            route.rules[index].supersedes(sibling.version.as_deref(), parent, Instant::now())
+        }
+        Selection::Service | Selection::NoMatch => false,
+    }
+}
