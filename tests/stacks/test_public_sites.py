@@ -127,18 +127,21 @@ def test_restart_and_unknown_server_name_order_nothing(mesh):
     assert mesh.pebble.orders() == orders
 
 
-def test_site_without_instances_keeps_its_name_against_a_rival(mesh):
+def test_site_without_instances_keeps_its_certificate_and_returns_to_its_owner(mesh):
+    b = mesh["b"]
+    orders = mesh.pebble.orders()
     mesh["a"].run("starling", "deregister", "web.shop")
-    register(mesh, "rival.shop", SHOP)
-    mesh["b"].stop("agent")
-    mesh["b"].start_agent()
+    b.stop("agent")
+    b.start_agent()
+    until("it responds with 503", lambda: status(mesh.pebble, b, f"https://{SHOP}/") == "503")
 
-    until("check names the rival", lambda: "claimed by rival.shop; it stays with web.shop" in mesh["b"].problems("sites"))
-    until("it responds with 503", lambda: status(mesh.pebble, mesh["b"], f"https://{SHOP}/") == "503")
+    register(mesh, "renamed.shop", SHOP)
+    wait_for_site(mesh.pebble, b, SHOP)
 
-    mesh["a"].run("starling", "deregister", "rival.shop")
     register(mesh, "web.shop", SHOP)
-    wait_for_site(mesh.pebble, mesh["b"], SHOP)
+    until("check names both", lambda: "it stays with web.shop" in b.problems("sites"))
+    mesh["a"].run("starling", "deregister", "renamed.shop")
+    assert mesh.pebble.orders() == orders
 
 
 def test_wrong_names_delay_no_other_and_a_deny_stops_no_challenge(mesh):
@@ -148,6 +151,7 @@ def test_wrong_names_delay_no_other_and_a_deny_stops_no_challenge(mesh):
     register(mesh, "broken.shop", "nowhere.example.com")
     until("check names the failure", lambda: "nowhere.example.com (broken.shop) has no valid certificate" in mesh["b"].problems("sites"))
     assert "web.blog claims blog.example.com" in mesh["b"].problems("sites")
+    assert "on host b refuses the claim of web.blog" in mesh["a"].run("starling", "events", "web.blog")
 
     mesh["a"].start("closed", sys.executable, "-c", ECHO.replace("8080", "8081"))
     mesh.pebble.point("closed.example.com", mesh["b"])

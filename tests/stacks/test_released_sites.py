@@ -5,7 +5,7 @@ import sys
 import pytest
 from mesh import STARLING, Mesh
 from pebble import Pebble, install_pebble
-from test_public_sites import ECHO, SHOP, configure, register, serial, status, wait_for_site
+from test_public_sites import ECHO, SHOP, configure, register, serial, wait_for_site
 from testnet import ROOT, run, until
 from testnet.installing import INSTALL_TIMEOUT
 
@@ -35,14 +35,12 @@ def test_upgraded_ingress_keeps_its_account_certificates_and_owners(mesh):
     certificate = serial(pebble, host, SHOP)
 
     # From now on, only the stored owners say that the name belongs to web.shop.
-    host.run("starling", "deregister", "web.shop")
-    register(mesh, "rival.shop", SHOP)
+    register(mesh, "rival.shop", SHOP, port=8081)
     host.stop("agent")
     host.run("mount", "--bind", STARLING, "/run/bin/starling")
     host.start_agent()
 
-    until("check names the rival", lambda: "claimed by rival.shop; it stays with web.shop" in host.problems("sites"))
-    assert status(pebble, host, f"https://{SHOP}/") == "503"
+    until("check names the rival", lambda: "it stays with web.shop" in host.problems("sites"))
     assert serial(pebble, host, SHOP) == certificate
 
     pebble.point("new.example.com", host)

@@ -9,11 +9,11 @@ from testnet import MAX_WAIT_SECONDS
 ERRORS = (OSError, http.client.HTTPException)
 
 
-def request(host, url, method="GET", body=None):
+def request(host, url, method="GET", body=None, headers=None):
     """Returns the status and body of a request over a new connection."""
     parts = urlsplit(url)
     with host.network(), contextlib.closing(http.client.HTTPConnection(parts.netloc, timeout=MAX_WAIT_SECONDS)) as connection:
-        connection.request(method, url.removeprefix(f"http://{parts.netloc}"), body)
+        connection.request(method, url.removeprefix(f"http://{parts.netloc}"), body, headers or {})
         response = connection.getresponse()
         return response.status, response.read().decode()
 

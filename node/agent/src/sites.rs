@@ -13,6 +13,7 @@ use starling_acme::{Authority, Renewal, Status};
 use starling_admin::{CheckReport, CheckState};
 use starling_config::{Acme, Config};
 use starling_connection::edge::{EdgeProtocol, EdgeServer};
+use starling_history::EventKind;
 use starling_proto::{ServiceName, Services, atomic_file, is_public_name};
 use starling_proxy::ProxyState;
 use tokio_util::task::AbortOnDropHandle;
@@ -40,6 +41,9 @@ pub(crate) struct Sites {
     /// By host name.
     renewals: BTreeMap<String, RunningRenewal>,
     claim_reports: Vec<CheckReport>,
+    /// The claims that are refused, and those of them that are events already.
+    refused: BTreeSet<(ServiceName, String)>,
+    recorded: BTreeSet<(ServiceName, String)>,
     /// A name has a second claimant, whose turn may come without a change of the catalog.
     is_contested: bool,
 }
@@ -63,6 +67,8 @@ impl Sites {
             owners: serde_json::from_slice(&stored).unwrap_or_default(),
             renewals: BTreeMap::new(),
             claim_reports: Vec::new(),
+            refused: BTreeSet::new(),
+            recorded: BTreeSet::new(),
             is_contested: false,
         };
 
@@ -97,6 +103,7 @@ impl Sites {
                 scanned_on = today();
                 self.update(&state.config.load_full(), &state.discovery.services()).await;
                 self.start_renewals(&state);
+                self.record_refusals(&state);
             }
             self.report(&state);
             tokio::time::sleep(SCAN_INTERVAL).await;
@@ -129,6 +136,7 @@ impl Sites {
     async fn update(&mut self, config: &Config, services: &Services) {
         let mut hosts = BTreeSet::new();
         self.claim_reports.clear();
+        self.refused.clear();
 
         if let Some(ingress) = config.public_ingress() {
             let discovery = Arc::clone(&self.proxy.discovery);
@@ -144,7 +152,8 @@ impl Sites {
                 .retain(|host, _| self.renewals.get(host).is_none_or(|one| one.renewal.status().certificate.is_some()));
 
             let claims = Claims { ingress, services, admits_clients, is_restarting, today: today() };
-            let Assignment { owners, sites, reports } = claims.assign(&established);
+            let Assignment { owners, sites, reports, refused } = claims.assign(&established);
+            self.refused = refused;
             self.claim_reports = reports;
             self.is_contested = sites.values().any(|site| site.successor.is_some());
             self.proxy.sites.set_sites(sites);
@@ -194,6 +203,18 @@ impl Sites {
                 renewal.run(&ingress).await;
             })));
         }
+    }
+
+    /// Only an ingress knows its `hosts`. Events tell the people at the service's own host.
+    fn record_refusals(&mut self, state: &State) {
+        let node = &state.config.load().node.name;
+        for (service, host) in self.refused.difference(&self.recorded) {
+            let text = format!(
+                "the ingress on host {node} refuses the claim of {service} to {host}; `starling check` there says why"
+            );
+            state.recorder.add_event(EventKind::Claim, node, &service.to_string(), text);
+        }
+        self.recorded.clone_from(&self.refused);
     }
 
     fn report(&self, state: &State) {

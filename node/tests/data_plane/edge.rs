@@ -295,3 +295,22 @@ mod system {
         );
     }
 }
+
+#[tokio::test]
+async fn browser_at_an_ingress_gets_an_error_page() {
+    let mesh = TestMesh::new();
+    let config = format!("[[ingress]]\naddress = \"<ip>:{INGRESS}\"\n[[ingress.route]]\nservice = \"front\"\n");
+    let edge = mesh.node("edge-1").offers("front", closed_port()).with(&config).start();
+    edge.wait_for_endpoints("front", 1).await;
+
+    for (accept, content_type, start) in [
+        ("text/html,application/xhtml+xml,*/*;q=0.8", "text/html; charset=utf-8", "<!doctype html>"),
+        ("text/html, image/gif, */*; q=.2", "application/json", "{"),
+    ] {
+        let response = call(ingress(&edge), with_headers(get("/"), &[("accept", accept)])).await;
+
+        assert!(response.status.is_server_error() && response.header("starling-error").is_some(), "{response:?}");
+        assert_eq!(response.header("content-type"), Some(content_type));
+        assert!(response.body.starts_with(start.as_bytes()), "{response:?}");
+    }
+}

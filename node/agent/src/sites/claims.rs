@@ -47,15 +47,23 @@ pub(super) struct Assignment {
     pub(super) sites: BTreeMap<String, Site>,
     /// The claims that have no effect.
     pub(super) reports: Vec<CheckReport>,
+    /// The names that their services may not claim.
+    pub(super) refused: BTreeSet<(ServiceName, String)>,
 }
 
 impl Claims<'_> {
     pub(super) fn assign(&self, before: &Owners) -> Assignment {
         let mut reports = Vec::new();
+        let mut refused = BTreeSet::new();
         let mut claims = self.claims();
         for (host, services) in &mut claims {
-            let refused = services.extract_if(.., |service| !self.may_own(host, service));
-            reports.extend(refused.map(|service| self.refusal(host, service)));
+            for service in services.extract_if(.., |service| !self.may_own(host, service)) {
+                let report = self.refusal(host, service);
+                if report.state != CheckState::Ok {
+                    refused.insert((service.clone(), host.clone()));
+                }
+                reports.push(report);
+            }
         }
         claims.retain(|_, services| !services.is_empty());
 
@@ -84,7 +92,7 @@ impl Claims<'_> {
             let successor = if let [only] = others[..] { Some((*only).clone()) } else { None };
             (host.clone(), Site { owner: owner.service.clone(), successor })
         };
-        Assignment { sites: owners.iter().map(site).collect(), owners, reports }
+        Assignment { sites: owners.iter().map(site).collect(), owners, reports, refused }
     }
 
     /// Why a site that is served may fail.

@@ -82,9 +82,6 @@ fn context(text: &str) -> Result<usize, String> {
 
 pub(crate) async fn logs(global: &Global, arguments: LogsArguments) -> Result<(), Failure> {
     let LogsArguments { service, grep, trace, level, only, since, until, limit, follow, .. } = arguments;
-    if let Some(service) = &service {
-        warn_of_unknown(global, service).await?;
-    }
     let only = only.map(|kind| if matches!(kind, Kind::Program) { LogKind::Program } else { LogKind::Access });
     let query = LogsQuery {
         service,
@@ -111,6 +108,10 @@ pub(crate) async fn logs(global: &Global, arguments: LogsArguments) -> Result<()
 
     let page = search.logs(&query, node, Some(&mut cursors)).await?;
     warnings.check(global, &page.found)?;
+    if let Some(service) = query.service.as_ref().filter(|_| page.found.items.is_empty()) {
+        warn_of_unknown(global, service).await?;
+    }
+
     print_stream(global.output, page.found.items.iter().filter(|line| printed.insert(line)), format_line)?;
     if !follow {
         print_coverage(&page);

@@ -20,6 +20,7 @@ const MAX_TRACE_ROWS = 100;
 const MAX_INDENT = 8;
 /** Choices for the number of lines on each side of an entry; the first is the default. */
 const CONTEXT_LINES = ['10', '30', '100'];
+const MAX_UNFOLDED_LINES = 8;
 const TRACE_ID = /^[0-9a-f]{32}$/i;
 
 /** The trace that is shown while none is chosen. It stays when newer ones arrive. */
@@ -135,6 +136,21 @@ function highlighted(text, searched) {
 }
 
 /**
+ * Folds a long entry, such as a stack trace, unless the search has matched below its first line.
+ * @param {string} text
+ * @param {string} searched
+ */
+function entryText(text, searched) {
+  const [first, ...rest] = text.split('\n');
+  if (rest.length < MAX_UNFOLDED_LINES) return highlighted(text, searched);
+
+  const below = highlighted(rest.join('\n'), searched);
+  return h('details', { open: Array.isArray(below) || null },
+    h('summary', highlighted(first, searched), h('span.muted', ` (${rest.length} more lines)`)),
+    below);
+}
+
+/**
  * The time of an entry, as a link to its context if the host can find that.
  * @param {LogEntry} line
  */
@@ -161,7 +177,7 @@ export function logTable(lines, { searched = '', isBrief = false, isOldestFirst 
     h('td.message',
       ['warning', 'error'].includes(line.level) && [glyph(line.level === 'error' ? 'failing' : 'degraded', line.level), ' '],
       line.kind === 'access' && h('span.muted', { title: 'The agent recorded this request' }, 'access '),
-      highlighted(line.text, searched)));
+      entryText(line.text, searched)));
   return table(columns, isOldestFirst ? lines.map(row) : rowsWithFault(lines, columns.length, row), 'log');
 }
 

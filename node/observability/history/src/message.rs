@@ -570,6 +570,8 @@ labels! {
         Listening = "listening",
         /// A container has ended.
         Exit = "exit",
+        /// An ingress does not serve a public name that a service claims.
+        Claim = "claim",
         /// A circuit breaker opened.
         Breaker = "breaker",
         /// A member is down.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use h2::Reason;
-use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
+use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
 use serde::Serialize;
 use starling_connection::{CloseReason, ConnectError, StreamError};
@@ -182,6 +182,24 @@ pub fn remove_details(headers: &mut HeaderMap) -> Bytes {
         return Bytes::new();
     }
     body(code.to_str().unwrap_or_default(), "", "")
+}
+
+/// Replaces the JSON of an error response with a page, if a browser has navigated to the URL. Returns the new body.
+pub fn page_for(request: &HeaderList, status: StatusCode, headers: &mut HeaderMap) -> Option<Bytes> {
+    // Java's HTTP client also prefers `text/html`, but only browsers name XHTML next.
+    let is_browser = request.get(ACCEPT.as_str())?.starts_with(b"text/html,application/xhtml+xml");
+    let code = headers.get(STARLING_ERROR).filter(|_| is_browser && !headers.contains_key(GRPC_STATUS))?;
+    let code = ErrorCode::from_name(code.to_str().ok()?)?;
+
+    let is_temporary = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
+    let advice = if is_temporary { "<p>Please try again in a moment.</p>\n" } else { "" };
+    let page = format!(
+        "<!doctype html>\n<html lang=\"en\">\n<meta name=\"viewport\" content=\"width=device-width\">\n\
+         <title>{status}</title>\n<h1>{status}</h1>\n{advice}<p>Error code: <code>{code}</code></p>\n"
+    );
+
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("text/html; charset=utf-8"));
+    Some(page.into())
 }
 
 /// As [`remove_details`], for trailers in which a node reports an error.

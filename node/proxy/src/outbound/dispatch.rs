@@ -42,7 +42,8 @@ pub(super) async fn dispatch(
             Ok((to, None)) => Cow::Owned(to),
             Ok((to, Some(successor))) => {
                 let sending = || send_to_either(context, caller, [to, successor], head, body, interim_responses);
-                return out_of_line(sending).await.without_details();
+                let response = out_of_line(sending).await;
+                return response.without_details(&head.headers);
             }
             Err(response) => return ProxyResponse::Complete(*response),
         },
@@ -50,7 +51,7 @@ pub(super) async fn dispatch(
 
     let is_external = head.is_external;
     let response = send(context, caller, &to, head, body, interim_responses).await;
-    if is_external { response.without_details() } else { response }
+    if is_external { response.without_details(&head.headers) } else { response }
 }
 
 /// For all but the plain requests to the listener of a service. Also changes the head as its way into the mesh requires.

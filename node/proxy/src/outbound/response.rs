@@ -55,10 +55,11 @@ impl ProxyResponse {
     }
 
     /// The response for a client outside the mesh: an error response of the mesh has only its code.
-    pub(super) fn without_details(mut self) -> Self {
+    pub(super) fn without_details(mut self, request: &HeaderList) -> Self {
         if let Self::Complete(ClientResponse { head, body: ResponseBody::Generated(Some(body)), .. }) = &mut self {
             let mut headers = headers::to_map(head.headers.iter(), 0);
-            *body = error_response::remove_details(&mut headers);
+            let plain = error_response::remove_details(&mut headers);
+            *body = error_response::page_for(request, head.status, &mut headers).unwrap_or(plain);
             head.headers = headers::from_map(&headers);
         }
         self

@@ -3,7 +3,7 @@
 import assert from 'node:assert/strict';
 import { execFileSync, spawn, spawnSync } from 'node:child_process';
 import { once } from 'node:events';
-import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
+import { appendFileSync, mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { createInterface } from 'node:readline';
 import { after, before, test } from 'node:test';
@@ -89,4 +89,18 @@ test('time of an entry leads to the lines around it, and back to the search', as
 
   await page.click('text=Back to the search');
   await sees(page, 'main', '1 line,');
+});
+
+test('long stack trace is folded until it is opened', async () => {
+  const frames = Array.from({ length: 20 }, (_, index) => `  File "view.py", line ${index}`);
+  appendFileSync(`${work}/orders.log`, `WARNING slow view\n${frames.join('\n')}\nINFO done\n`);
+  await waitForLogs(({ stdout }) => stdout.includes('INFO done'));
+
+  await page.evaluate(() => (location.hash = '#/logs?level=warning'));
+  await sees(page, '.log summary', 'slow view (20 more lines)');
+  assert.doesNotMatch((await shownEntries())[0], /view\.py/);
+
+  await page.click('.log summary');
+  assert.match((await shownEntries())[0], /line 19/);
+  await assertAccessible(page);
 });
