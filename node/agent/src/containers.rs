@@ -344,7 +344,10 @@ impl Containers {
     /// Tells the proxy where the addresses of containers lead. `ended`: the containers that have just ended.
     fn update_addresses(&mut self, node: &Workloads, ended: Vec<Workload>) {
         let discovery = &node.state.discovery;
-        self.releases.update(ended, &self.inventory, discovery);
+        let started =
+            self.workloads.iter().filter(|(key, _)| self.offered.contains(key) && self.starting.time_of(key).is_none());
+        let listening: Vec<_> = started.map(|(_, workload)| &workload.container).collect();
+        self.releases.update(ended, &listening, &self.inventory, discovery);
 
         discovery.siblings.set(self.releases.siblings(self.offered_workloads(), &self.inventory, discovery));
         node.set_cluster_ips(self.reachable_workloads().flat_map(Workload::own_addresses).collect());
@@ -417,7 +420,8 @@ impl Containers {
             }
 
             if let Some(captured) = self.captured.get(key) {
-                let (targets, answered) = self.releases.names_for(workload, self.workloads.values());
+                let running = self.workloads.iter().map(|(key, other)| (other, self.starting.time_of(key).is_none()));
+                let (targets, answered) = self.releases.names_for(workload, running);
                 captured.names.store(Arc::new(targets));
                 rules.aliases.extend(answered);
             }

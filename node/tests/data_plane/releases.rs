@@ -151,7 +151,7 @@ async fn running_release_without_the_annotation_keeps_its_hash() {
     mesh.apply_text(&web, &route("orders", annotations, rule)).await.succeeds();
 
     let again = mesh.signed(&web, "split orders v1=95 v2=5 --by header:x-user-id --affinity release").await.succeeds();
-    assert!(again.stderr.contains("unchanged"), "{again:?}");
+    assert!(!again.stdout.contains("keep-version"), "{again:?}");
     assert_eq!(text(&web.call(of_user("user41")).await), "v2");
 }
 

@@ -15,27 +15,46 @@ use super::workload::Workload;
 /// What the splits of the mesh mean for the containers of this host.
 #[derive(Default)]
 pub(super) struct Releases {
-    /// Superseded containers that have ended. Their addresses keep working, because clients such as nginx and gRPC keep them.
-    departed: Vec<Workload>,
+    departed: Vec<Departed>,
     /// The Compose names that follow a split, by project. Each has the service to use while none of its containers runs.
     names: BTreeMap<String, BTreeMap<String, Option<ServiceName>>>,
 }
 
+/// A superseded container that has ended. Its address keeps working, because clients such as nginx and gRPC keep it.
+struct Departed {
+    workload: Workload,
+    /// A container with its Compose name has begun to listen since.
+    is_succeeded: bool,
+}
+
 impl Releases {
-    /// Takes the containers that have just ended.
-    pub(super) fn update(&mut self, ended: Vec<Workload>, inventory: &Inventory, discovery: &Discovery) {
+    /// Takes the containers that have just ended, and those that accept connections.
+    pub(super) fn update(
+        &mut self,
+        ended: Vec<Workload>,
+        listening: &[&Container],
+        inventory: &Inventory,
+        discovery: &Discovery,
+    ) {
         let services = discovery.services();
 
-        self.departed.extend(ended.into_iter().filter(|workload| is_superseded(&workload.container, discovery)));
-        self.departed.retain(|workload| {
+        let superseded = ended.into_iter().filter(|workload| is_superseded(&workload.container, discovery));
+        self.departed.extend(superseded.map(|workload| Departed { workload, is_succeeded: false }));
+        self.departed.retain_mut(|departed| {
+            let Workload { service, container, .. } = &departed.workload;
+            departed.is_succeeded |= listening.iter().any(|other| has_same_name(container, other));
+
             // The only host of the new version may just restart.
-            let is_released =
-                !services.contains_key(&workload.service) || is_superseded(&workload.container, discovery);
-            is_released && !is_replaced(&workload.container, inventory)
+            let is_released = !services.contains_key(service) || is_superseded(container, discovery);
+            is_released && !departed.has_lost_its_address(inventory)
         });
 
-        let names = |project: &Project| {
+        let names = |(project_name, project): (&String, &Project)| {
             let superseded = project.containers.iter().filter(|container| is_superseded(container, discovery));
+            let unsucceeded = self.departed.iter().filter(|one| !one.is_succeeded).map(|one| &one.workload.container);
+            let unsucceeded =
+                unsucceeded.filter(|one| one.compose_service().is_some_and(|(own, _)| own == project_name));
+
             let name = |container: &Container| {
                 let (service, _) = labels::identity(container)?;
                 let name = compose_name(container).filter(|_| !is_second_name(container, &service, project))?;
@@ -44,13 +63,13 @@ impl Releases {
                 let mut ports = services.get(&service)?.iter().flat_map(Endpoint::all_ports);
                 Some((name, ports.all(|port| port.protocol.may_be_http()).then_some(service)))
             };
-            superseded.filter_map(name).collect()
+            (as_label(project_name), superseded.chain(unsucceeded).filter_map(name).collect())
         };
-        self.names = inventory.projects.iter().map(|(name, project)| (as_label(name), names(project))).collect();
+        self.names = inventory.projects.iter().map(names).collect();
     }
 
     pub(super) fn departed(&self) -> impl Iterator<Item = &Workload> {
-        self.departed.iter()
+        self.departed.iter().map(|departed| &departed.workload)
     }
 
     /// The containers whose requests the proxy may send elsewhere.
@@ -77,19 +96,20 @@ impl Releases {
     }
 
     /// What the Compose names of its project lead to for `caller`, and which of them the agent must answer. It does so before their
-    /// containers stop, because the engine forgets a name sooner than the rules could change.
+    /// containers stop, because the engine forgets a name sooner than the rules could change. `running` says which ones listen.
     pub(super) fn names_for<'w>(
         &self,
         caller: &Workload,
-        running: impl Iterator<Item = &'w Workload>,
+        running: impl Iterator<Item = (&'w Workload, bool)>,
     ) -> (BTreeMap<String, AliasTarget>, BTreeSet<String>) {
         let Some(following) = caller.project.as_ref().and_then(|project| self.names.get(project)) else {
             return Default::default();
         };
 
         let mut addresses = BTreeMap::<_, Vec<_>>::new();
-        for sibling in running.filter(|sibling| sibling.project == caller.project) {
-            if let Some(name) = compose_name(&sibling.container) {
+        for (sibling, listens) in running.filter(|(sibling, _)| sibling.project == caller.project) {
+            let is_wanted = |name: &String| listens || following.get(name).is_none_or(Option::is_none);
+            if let Some(name) = compose_name(&sibling.container).filter(is_wanted) {
                 let shared = sibling.networks_shared_with(caller).next();
                 addresses.entry(name).or_default().extend(shared.map(|network| network.address.addr()));
             }
@@ -118,16 +138,28 @@ fn is_superseded(container: &Container, discovery: &Discovery) -> bool {
     routes.rules().any(|(_, _, rule)| rule.supersedes(version, cluster, Instant::now()))
 }
 
-/// Whether a container that has ended runs again, or another one has one of its addresses.
-fn is_replaced(ended: &Container, inventory: &Inventory) -> bool {
-    let addresses = || ended.networks.iter().map(|network| network.address.addr());
-    let takes_over = |other: &Container| {
-        other.id == ended.id
-            || other.networks.iter().any(|network| addresses().any(|own| own == network.address.addr()))
-    };
+impl Departed {
+    /// Whether another container has one of its addresses. Its successor takes that over only when it listens.
+    fn has_lost_its_address(&self, inventory: &Inventory) -> bool {
+        let ended = &self.workload.container;
+        let addresses = || ended.networks.iter().map(|network| network.address.addr());
 
-    addresses().any(|address| inventory.addresses.get(&address).is_some_and(|id| *id != ended.id))
-        || inventory.containers.values().any(|other| other.key() != ended.key() && takes_over(other))
+        let is_awaited = |id: &str| {
+            let mut known = inventory.projects.values().flat_map(|project| &project.containers);
+            !self.is_succeeded && known.any(|other| other.id == id && has_same_name(ended, other))
+        };
+        let takes_over = |other: &Container| {
+            let has_address = other.networks.iter().any(|network| addresses().any(|own| own == network.address.addr()));
+            other.key() != ended.key() && (other.id == ended.id || has_address) && !is_awaited(&other.id)
+        };
+
+        let mut holders = addresses().filter_map(|address| inventory.addresses.get(&address));
+        holders.any(|id| *id != ended.id && !is_awaited(id)) || inventory.containers.values().any(takes_over)
+    }
+}
+
+fn has_same_name(ended: &Container, other: &Container) -> bool {
+    ended.compose_service().is_some() && other.compose_service() == ended.compose_service() && !other.is_one_off()
 }
 
 fn compose_name(container: &Container) -> Option<String> {

@@ -48,11 +48,10 @@ impl PathComparison {
     pub(crate) fn add(&mut self, paths: &[PathCounts; 2]) {
         let mut old = Counts::default();
         paths[1].values().for_each(|counts| old.add(counts));
-        if old.requests == 0 || old.share(old.failed_or_refused()) >= OUTAGE_SHARE {
-            return;
-        }
+        let is_outage = old.requests == 0 || old.share(old.failed_or_refused()) >= OUTAGE_SHARE;
 
-        for (version, paths) in paths.iter().enumerate() {
+        // The old version always counts: leaving out the seconds in which it fails would make it look better than it is.
+        for (version, paths) in paths.iter().enumerate().skip(usize::from(is_outage)) {
             for (path, counts) in paths.iter().filter(|(path, _)| *path != OTHER) {
                 if self.0.len() < MAX_PATHS || self.0.contains_key(path) {
                     self.0.entry(path.clone()).or_default()[version].add(counts);

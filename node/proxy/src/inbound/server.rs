@@ -302,7 +302,10 @@ fn admit(
         path => Some(context.service_names.parse(path).map_err(|e| invalid("source", e))?),
     };
     let state = &context.state;
-    let permit = check_identity(&peer.services, state.identity.load().services(), source.as_ref(), &destination)
+    let identity = state.identity.load();
+    // Another thread closes the connections of a revoked node, a moment later.
+    identity.trust().check_revoked(peer).map_err(|refusal| Failure::new(ErrorCode::Revoked, refusal.to_string()))?;
+    let permit = check_identity(&peer.services, identity.services(), source.as_ref(), &destination)
         .map_err(|denied| Failure::new(denied.code(), denied.to_string()))?;
     let endpoint = destination::find(state, &destination, head)?;
 
