@@ -10,13 +10,15 @@ from test_public_sites import SHOP, configure, register, wait_for_site
 from testnet import Host, until
 from testnet.installing import install_packages
 
-FORGED = ["--header", "X-Forwarded-For: 6.6.6.6", "--header", "X-Forwarded-Proto: forged"]
+FORGED_NAMES = ["X-Forwarded-For", "X-Forwarded-Proto", "X-Forwarded-Host", "Forwarded", "X-Real-IP", "X-Original-URL", "X-Host"]
+FORGED = [argument for name in FORGED_NAMES for argument in ("--header", f"{name}: forged")]
 FORWARDED = """
 from http.server import *
 class Echo(BaseHTTPRequestHandler):
     def do_GET(self):
         self.rfile.read(int(self.headers["Content-Length"] or 0))
         fields = ["X-Forwarded-For", "X-Forwarded-Proto"] if self.path == "/client" else ["Host", "X-Forwarded-Proto"]
+        fields += [name for name, value in self.headers.items() if "forged" in value]
         self.send_response(200); self.end_headers(); self.wfile.write(" ".join(self.headers[field] for field in fields).encode())
     do_POST = do_GET
 ThreadingHTTPServer(("127.0.0.1", 8080), Echo).serve_forever()
@@ -32,6 +34,7 @@ listen site
 HTTP_MODE = [
     "mode http",
     "option httpchk GET /.health",
+    "http-request del-header ^(x-)?forwarded|^x-(original-|rewrite-url|host|http-host-|(url-)?scheme|envoy-)|-ip$|^front-end-https -m reg",
     "http-request set-header X-Forwarded-For %[src]",
     "http-request set-header X-Forwarded-Proto %[ssl_fc,iif(https,http)]",
 ]
@@ -108,6 +111,13 @@ def test_tcp_mode(mesh, version, bind, port):
     assert_real_client_is_seen(mesh)
     for host in mesh.balancer, mesh["a"]:
         assert client_of(mesh, host, "https", "--haproxy-protocol") == ""
+
+
+def test_http_mode_with_the_proxy_protocol(mesh):
+    set_keys(mesh, "proxy_protocol = true")
+    start_haproxy(mesh, "mode http", "bind :443 ssl crt /run/site.pem", f"server a {mesh['a'].address}:80 check send-proxy-v2-ssl")
+
+    assert_real_client_is_seen(mesh)
 
 
 def test_trusted_alone_does_not_enable_the_proxy_protocol(mesh):

@@ -266,7 +266,7 @@ impl<'s> Split<'s> {
             if let Some(absent) = used.iter().find(|backend| !has_instances(backend)) {
                 self.check_successors(absent, port, instances)?;
             }
-            return self.check_rollback(instances);
+            return self.check_rollback(&used, instances);
         }
 
         let hint = if instances.is_offered(service) {
@@ -292,7 +292,7 @@ impl<'s> Split<'s> {
     }
 
     /// Refuses weight 0 for a version that nobody knows while a backend keeps its share: that is a misspelled rollback.
-    fn check_rollback(&self, instances: &Instances) -> Result<(), Refusal> {
+    fn check_rollback(&self, used: &[&Backend], instances: &Instances) -> Result<(), Refusal> {
         let Some(before) = self.previous_rule() else { return Ok(()) };
         let Self { service, weights, .. } = self;
 
@@ -300,12 +300,10 @@ impl<'s> Split<'s> {
             !before.backends.iter().any(|backend| one.names(backend, service))
                 && instances.label_named(service, &one.name).is_none()
         };
-        let is_unnamed = |backend: &&Backend| !weights.iter().any(|one| one.names(backend, service));
+        let is_unnamed = |backend: &&&Backend| !weights.iter().any(|one| one.names(backend, service));
 
         let Some(unknown) = weights.iter().filter(|one| one.weight == 0).find(is_unknown) else { return Ok(()) };
-        let Some(kept) = before.backends.iter().filter(|one| before.share(one) > 0.0).find(is_unnamed) else {
-            return Ok(());
-        };
+        let Some(kept) = used.iter().find(is_unnamed) else { return Ok(()) };
         let message = format!("{service} has no version {}, and {kept} would keep its weight", unknown.version);
         Err(Refusal::new(RefusalKind::Denied, message, "correct the name; --force applies it"))
     }

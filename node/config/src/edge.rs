@@ -63,7 +63,7 @@ keys! {
                 _ => {}
             }
         });
-        /// Path at which the ingress itself responds with 200 for any host, for the health checks of a load balancer.
+        /// Path at which the ingress itself responds to the health checks of a load balancer, for any host: with 200, or with 503 if it reaches the host of none of its services.
         health_path: Option<String> = Type::new("string", read_health_path).optional("none");
         /// Header that programs get if a request has no trace context, unless their service sets this key. See [Trace context](observability.md#trace-context).
         traceparent: Option<TraceparentMode> = traceparent_type().optional("that of the mesh");

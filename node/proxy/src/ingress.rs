@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use http::header::{CACHE_CONTROL, LOCATION};
+use http::header::LOCATION;
 use http::uri::{Authority, PathAndQuery};
-use http::{HeaderValue, Response, StatusCode};
+use http::{Response, StatusCode};
 use starling_config::ingress::{self, IngressRule, NoRoute};
 use starling_connection::edge::EdgeServer;
 use starling_http::{RequestHead, headers};
-use starling_proto::{HeaderList, Known, Rejected, TraceparentMode, header_name};
+use starling_proto::{HeaderList, Known, Rejected, ServiceName, TraceparentMode, header_name};
 
 use self::proxy_protocol::Proxied;
 use crate::outbound::{Destination, ListenerKind, ListenerRoute, LiveListener};
@@ -56,6 +56,8 @@ pub enum Routed {
     Service(Destination),
     /// It is for a public name.
     Site(Site),
+    /// It is a health check of an ingress that serves these.
+    Health(Vec<ServiceName>),
     /// The ingress responds itself.
     Response(Box<Response<Bytes>>),
 }
@@ -120,11 +122,16 @@ fn by_claims(routes: &[IngressRule], request: &RequestHead, sites: &PublicSites)
     }
 }
 
-/// It says nothing about services: one that is down must not take all sites out of the load balancer.
-fn health_response() -> Routed {
-    let mut response = Response::new(Bytes::from_static(b"ok\n"));
-    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    Routed::Response(response.into())
+impl IngressTarget {
+    /// All services to which it sends requests.
+    fn services(&self, sites: &PublicSites) -> Vec<ServiceName> {
+        let routed = |routes: &[IngressRule]| routes.iter().map(|route| route.service.clone()).collect::<Vec<_>>();
+        match self {
+            Self::Service(destination) => vec![destination.service.clone()],
+            Self::Routes(routes) => routed(routes),
+            Self::Sites(routes) | Self::Redirect(routes, _) => [routed(routes), sites.services()].concat(),
+        }
+    }
 }
 
 /// With status 308, a client keeps its method and body.
@@ -201,7 +208,7 @@ impl IngressConnection {
 
         let ingress = self.current();
         if ingress.health_path.as_deref() == Some(request.uri.path()) {
-            return Ok(health_response());
+            return Ok(Routed::Health(ingress.target.services(sites)));
         }
 
         match &ingress.target {
@@ -230,8 +237,7 @@ impl IngressConnection {
 
     /// Whether a load balancer says that the client uses HTTPS.
     fn reports_https(&self, headers: &HeaderList) -> bool {
-        let scheme = headers.members(Known::ForwardedProto).next().filter(|_| self.is_trusted());
-        scheme.map_or(self.is_proxied_https(), |scheme| scheme.eq_ignore_ascii_case(b"https"))
+        headers.reports_tls().filter(|_| self.is_trusted()).unwrap_or_else(|| self.is_proxied_https())
     }
 
     fn is_proxied_https(&self) -> bool {
@@ -318,6 +324,20 @@ mod tests {
             ("x-forwarded-host", "shop.example"),
         ];
         assert_eq!(headers, map(&expected));
+    }
+
+    #[test]
+    fn only_a_trusted_proxy_reports_https() {
+        for (header, is_https) in [
+            (("x-forwarded-proto", "HTTPS, http"), true),
+            (("x-forwarded-proto", "wss"), true),
+            (("x-forwarded-proto", "ws"), false),
+            (("forwarded", "for=192.0.2.1; Proto=\"https\", proto=http"), true),
+            (("forwarded", "for=192.0.2.1, proto=https"), false),
+        ] {
+            assert_eq!(connection(&["10.0.0.0/8"]).reports_https(&map(&[header])), is_https, "{header:?}");
+            assert!(!connection(&[]).reports_https(&map(&[header])));
+        }
     }
 
     #[test]

@@ -79,6 +79,10 @@ impl PublicSites {
         Ok(())
     }
 
+    pub(crate) fn services(&self) -> Vec<ServiceName> {
+        self.sites.load().values().flat_map(|site| site.successor.iter().chain([&site.owner])).cloned().collect()
+    }
+
     pub(crate) fn site(&self, host: &str) -> Option<Site> {
         self.sites.load().get(&host.to_ascii_lowercase()).cloned()
     }

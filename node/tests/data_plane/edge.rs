@@ -1,5 +1,6 @@
 //! Ingress and egress: traffic from and to hosts outside the mesh.
 
+use std::cell::Cell;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -313,4 +314,61 @@ async fn browser_at_an_ingress_gets_an_error_page() {
         assert_eq!(response.header("content-type"), Some(content_type));
         assert!(response.body.starts_with(start.as_bytes()), "{response:?}");
     }
+}
+
+const SITES: &str = "[[ingress]]\naddress = \"<ip>:8443\"\nsource = \"public\"\nhealth_path = \"/.health\"\n\
+                     hosts = { \"*.example.com\" = \"default\" }\n";
+
+#[tokio::test]
+async fn request_that_waits_for_a_stopped_site_goes_to_its_next_owner() {
+    let backend = Backend::echo_body().await;
+    let mesh = TestMesh::new();
+    let edge = mesh.node("edge-1").may_run("public").may_run("web").may_run("app").with(SITES).start();
+    let register = |name| format!("register {name} --address {} --public shop.example.com", backend.address);
+    let order = || {
+        call(
+            ingress(&edge),
+            Request::post("/").header("host", "shop.example.com").body(Full::new(Bytes::from("cart"))).unwrap(),
+        )
+    };
+
+    edge.starling(&register("web")).await.succeeds();
+    wait_for("the site", async { while order().await.status != 200 {} }).await;
+    edge.starling("deregister web").await.succeeds();
+
+    // Requests follow each other without a gap, so one waits when the claim arrives. One that fails has ended before that.
+    let has_claimed = Cell::new(false);
+    let load = async {
+        loop {
+            let response = order().await;
+            if response.status == 200 || has_claimed.get() {
+                return response;
+            }
+        }
+    };
+    let rename = async {
+        edge.starling(&register("app")).await.succeeds();
+        wait_for("the claim", async { while !edge.starling("check").await.stdout.contains("(app) is served") {} })
+            .await;
+        has_claimed.set(true);
+    };
+
+    let (response, ()) = tokio::join!(load, rename);
+    assert_eq!((response.status.as_u16(), &response.body[..]), (200, &b"cart"[..]));
+}
+
+#[tokio::test]
+async fn health_check_fails_only_while_the_ingress_reaches_the_host_of_no_service() {
+    let mesh = TestMesh::new();
+    let edge = mesh.node("edge-1").may_run("public").with(SITES).start();
+    let health = async || call(ingress(&edge), get("/.health")).await.status;
+    assert_eq!(health().await, 200);
+
+    let web = mesh.node("web-1").offers("web", closed_port()).with("public = \"shop.example.com\"\n").start();
+    wait_for("the claim", async { while call(ingress(&edge), to("shop.example.com", "/")).await.status == 404 {} })
+        .await;
+    assert_eq!(health().await, 200);
+
+    web.stop().await.unwrap();
+    wait_for("a failed check", async { while health().await != 503 {} }).await;
 }

@@ -242,6 +242,20 @@ impl HeaderList {
         self.get_all(name).flat_map(split_list)
     }
 
+    /// Whether the first proxy says that its client uses TLS; `None` if none names a scheme. Traefik writes `wss` for an upgrade.
+    #[must_use]
+    pub fn reports_tls(&self) -> Option<bool> {
+        let of_forwarded = || {
+            let mut pairs = self.members(Known::Forwarded).next()?.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
+            let (_, scheme) = pairs
+                .find_map(|pair| pair.split_at_checked(6).filter(|(key, _)| key.eq_ignore_ascii_case(b"proto=")))?;
+            Some(scheme.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(scheme))
+        };
+
+        let scheme = self.members(Known::ForwardedProto).next().or_else(of_forwarded)?;
+        Some(scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss"))
+    }
+
     /// Whether these members include `word`, ignoring case.
     #[inline]
     pub fn has_member(&self, name: impl Name, word: &str) -> bool {

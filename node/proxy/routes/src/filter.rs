@@ -414,8 +414,7 @@ impl Redirect {
     /// Value of `Location`. The scheme of the client is that of `X-Forwarded-Proto`, which an ingress sets.
     #[must_use]
     pub fn location(&self, request: &Request<'_>) -> Vec<u8> {
-        let forwarded = request.headers.get(Known::ForwardedProto).and_then(|value| value.get(..5));
-        let is_https = forwarded.is_some_and(|scheme| scheme.eq_ignore_ascii_case(b"https"));
+        let is_https = request.headers.reports_tls().unwrap_or(false);
         let is_https = self.scheme.map_or(is_https, |scheme| scheme == Scheme::Https);
         let (scheme, usual_port) = if is_https { ("https", 443) } else { ("http", 80) };
         let authority = http::uri::Authority::try_from(request.host()).ok();

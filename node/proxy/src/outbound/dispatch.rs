@@ -40,8 +40,8 @@ pub(super) async fn dispatch(
         _ => match find_destination(context, route, head) {
             Ok((to, _)) if head.method == Method::CONNECT => return out_of_line(|| connect(context, caller, to)).await,
             Ok((to, None)) => Cow::Owned(to),
-            Ok((to, Some(successor))) => {
-                let sending = || send_to_either(context, caller, [to, successor], head, body, interim_responses);
+            Ok((to, Some(ingress))) => {
+                let sending = || send_to_site(context, caller, ingress, to, head, body, interim_responses);
                 let response = out_of_line(sending).await;
                 return response.without_details(&head.headers);
             }
@@ -55,13 +55,13 @@ pub(super) async fn dispatch(
 }
 
 /// For all but the plain requests to the listener of a service. Also changes the head as its way into the mesh requires.
-/// A second destination is the successor of a [site](site::destinations). The error is the response of this node.
+/// It returns the ingress too if a [second service](site::first_choice) may take the request. The error is the response of this node.
 #[inline(never)]
-fn find_destination(
+fn find_destination<'r>(
     context: &Context,
-    route: &ListenerRoute,
+    route: &'r ListenerRoute,
     head: &mut RequestHead,
-) -> Result<(Destination, Option<Destination>), Box<ClientResponse>> {
+) -> Result<(Destination, Option<&'r IngressConnection>), Box<ClientResponse>> {
     let is_connect = head.method == Method::CONNECT;
     match route {
         ListenerRoute::Ingress(connection) if !is_connect => match connection.route(head, &context.state.sites) {
@@ -70,10 +70,11 @@ fn find_destination(
                 Ok((to, None))
             }
             Ok(Routed::Site(site)) => {
-                let (to, successor) = site::destinations(context, site);
+                let (to, may_move) = site::first_choice(context, &site);
                 prepare_ingress_request(context, connection, &to, head);
-                Ok((to, successor))
+                Ok((to, may_move.then_some(connection)))
             }
+            Ok(Routed::Health(services)) => Err(Box::new(site::health(context, &services).into())),
             Ok(Routed::Response(response)) => Err(Box::new((*response).into())),
             Err(why) => Err(reject(context, head, why, None)),
         },
@@ -151,11 +152,12 @@ pub(super) fn prepare_proxy_request(head: &mut RequestHead) -> Option<ClientResp
     None
 }
 
-/// Sends a request to the second service if it reaches no program of the first.
-async fn send_to_either(
+/// Sends a request for a public name to the next owner of that name if it reaches no program of the `first`.
+async fn send_to_site(
     context: &Arc<Context>,
     caller: &Caller,
-    [first, second]: [Destination; 2],
+    ingress: &IngressConnection,
+    first: Destination,
     head: &mut RequestHead,
     body: RequestBody,
     interim_responses: &InterimResponses,
@@ -164,7 +166,11 @@ async fn send_to_either(
 
     // Routes may change the head.
     let mut response = send(context, caller, &first, &mut head.clone(), body.reader(), interim_responses).await;
-    if site::is_unreached(&response) && body.is_replayable() {
+    if site::is_unreached(&response)
+        && body.is_replayable()
+        && let Ok(Routed::Site(site)) = ingress.route(head, &context.state.sites)
+        && let Some(second) = site::second_choice(context, &site, &first.service)
+    {
         response = send(context, caller, &second, head, body.reader(), interim_responses).await;
     }
 

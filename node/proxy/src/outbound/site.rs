@@ -1,7 +1,11 @@
-//! Requests for a public name while a second service claims it, as during the renaming of a service (decision 96).
+//! What an ingress knows about the services behind it: which one takes the requests for a public name while that changes hands, as
+//! during the renaming of a service, and whether it reaches any (decision 96).
 
 use std::time::Instant;
 
+use bytes::Bytes;
+use http::header::CACHE_CONTROL;
+use http::{HeaderValue, Response, StatusCode};
 use starling_balancing::Availability;
 use starling_proto::{Endpoint, ErrorCode, ServiceName};
 
@@ -9,16 +13,25 @@ use crate::Site;
 use crate::outbound::response::ProxyResponse;
 use crate::outbound::{Context, Destination};
 
-/// Where a request goes first, and where it goes if it reaches no program there.
-pub(super) fn destinations(context: &Context, site: Site) -> (Destination, Option<Destination>) {
-    let Site { owner, successor } = site;
-    let discovery = &context.state.discovery;
-    let at_default_port = |service| Destination::new(service, 0);
-
-    match successor.filter(|successor| can_serve(context, successor) && !discovery.is_restarting(&owner)) {
-        Some(successor) if !is_running(context, &owner) => (at_default_port(successor), None),
-        successor => (at_default_port(owner), successor.map(at_default_port)),
+/// Where a request goes first, and whether another service may take it if it reaches no program there.
+pub(super) fn first_choice(context: &Context, site: &Site) -> (Destination, bool) {
+    let is_running = is_running(context, &site.owner);
+    match ready_successor(context, site) {
+        Some(successor) if !is_running => (Destination::new(successor.clone(), 0), false),
+        // A successor may appear while the request waits for the owner.
+        successor => (Destination::new(site.owner.clone(), 0), successor.is_some() || !is_running),
     }
+}
+
+/// Where it goes after it has reached no program of `failed`.
+pub(super) fn second_choice(context: &Context, site: &Site, failed: &ServiceName) -> Option<Destination> {
+    let service = if site.owner == *failed { ready_successor(context, site)? } else { &site.owner };
+    Some(Destination::new(service.clone(), 0))
+}
+
+fn ready_successor<'s>(context: &Context, site: &'s Site) -> Option<&'s ServiceName> {
+    let discovery = &context.state.discovery;
+    site.successor.as_ref().filter(|successor| can_serve(context, successor) && !discovery.is_restarting(&site.owner))
 }
 
 fn can_serve(context: &Context, service: &ServiceName) -> bool {
@@ -31,8 +44,9 @@ fn can_serve(context: &Context, service: &ServiceName) -> bool {
 
 /// An owner that fails its health check keeps its requests.
 fn is_running(context: &Context, service: &ServiceName) -> bool {
-    let services = context.state.discovery.services();
-    services.get(service).is_some_and(|all| all.iter().any(|instance| !instance.draining && !instance.is_starting()))
+    let clusters = context.state.discovery.clusters.load();
+    let mut instances = clusters.cluster(service).into_iter().flat_map(|cluster| cluster.entries());
+    instances.any(|entry| !entry.endpoint().draining && !entry.endpoint().is_starting())
 }
 
 /// Whether the owner had no program for the request, or that has just stopped listening.
@@ -40,4 +54,30 @@ pub(super) fn is_unreached(response: &ProxyResponse) -> bool {
     use ErrorCode::{NoEndpoint, NoSuchService, NotServedHere, UpstreamConnect};
 
     matches!(response.error(), Some(NoEndpoint | NoSuchService | NotServedHere | UpstreamConnect))
+}
+
+/// A health check fails if the ingress reaches the host of none of its services. The state of their programs does not count: it is
+/// the same for all ingresses, and one site that is down must not take the others out of the load balancer.
+pub(super) fn health(context: &Context, services: &[ServiceName]) -> Response<Bytes> {
+    let discovery = &context.state.discovery;
+    let now = Instant::now();
+    let catalog = discovery.services();
+    let routes = discovery.routes.load();
+
+    let is_reachable =
+        |endpoint: &Endpoint| endpoint.restarting || !context.pool.status(&endpoint.spiffe, now).is_unreachable();
+    let reaches = |service: &ServiceName| catalog.get(service).is_some_and(|all| all.iter().any(is_reachable));
+    let reaches_backend = |service: &ServiceName| {
+        let rules = routes.service(service).into_iter().flat_map(|routes| routes.rules());
+        rules.flat_map(|(_, _, rule)| &rule.backends).any(|backend| reaches(&backend.service))
+    };
+    let is_served = |service| reaches(service) || reaches_backend(service) || discovery.is_restarting(service);
+
+    let mut response = Response::new(Bytes::from_static(b"ok\n"));
+    if !services.is_empty() && !services.iter().any(is_served) {
+        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
+        *response.body_mut() = Bytes::from_static(b"no service is reachable\n");
+    }
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
 }

@@ -87,7 +87,9 @@ impl Harm {
 
     /// See [`Dependency::explains`].
     fn part_explained_by(&self, count: u64, since: u64, traffic: &Traffic) -> Option<u64> {
-        let is_countable = self.last_failure != 0 && !self.is_outage(count, since, traffic);
+        // So many requests show that the caller does not back off. One connection may stand for any number of them.
+        let keeps_calling = traffic.recent.requests > 0 && self.is_matched_by(count);
+        let is_countable = self.last_failure != 0 && (keeps_calling || !self.is_outage(count, since, traffic));
         count.saturating_mul(100).checked_div(self.requests).filter(|_| is_countable).map(|part| part.min(100))
     }
 

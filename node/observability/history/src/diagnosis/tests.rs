@@ -771,6 +771,21 @@ fn called_service_takes_only_its_part_of_the_blame() {
 }
 
 #[test]
+fn outage_of_a_called_service_explains_all_failures_only_if_its_caller_backs_off() {
+    for (failing_calls, ending) in [(20, "that explains at most 33 % of the failures"), (2, "it calls db, which fails")]
+    {
+        let mut mesh = shop();
+        mesh.run(10, |mesh| {
+            mesh.call("a", "front", "b", "orders", &Counts { failed: 60, ..requests(100, 5) });
+            mesh.call("b", "orders", "d", "db", &program_errors(failing_calls));
+        });
+
+        let problem = mesh.merged().problems.into_iter().find(|problem| problem.subject == "orders").unwrap();
+        assert!(problem.cause.ends_with(ending), "{}", problem.cause);
+    }
+}
+
+#[test]
 fn exit_of_a_container_explains_failed_calls_to_it() {
     let mut mesh = shop();
     mesh.exit("db", "d", 137);
