@@ -152,6 +152,18 @@ def test_first_call_of_a_container_works(mesh):
         assert a.start_service("job.shop", ENABLED, FRONT, script=calls, detach=False).split() == ["ledger", "ledger"]
 
 
+def test_sibling_that_restarts_without_the_connector_is_reached(mesh):
+    a = mesh.engines[0]
+    a.host.stop("connector")
+    a.run("restart", "--time=0", "shop-cache-1")
+    until("the agent has withdrawn it", lambda: not instances(a.host, "cache.shop"))
+    expect(a, "shop-late-1", "cache", "cached")
+
+    start_connector(a.host)
+    expect(a, "shop-late-1", "cache.shop.mesh", "cached")
+    expect(a, "shop-cache-1", "late.shop.mesh", "late")
+
+
 def test_siblings_keep_talking_without_the_agent_and_protected_ports_stay_shut(mesh):
     a, b = mesh.engines
 

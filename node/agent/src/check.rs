@@ -147,6 +147,7 @@ impl Checker {
         reports.extend(tokens::check(&token_uses, |id| view.members.get(&id).is_some_and(|one| one.state.is_up())));
         reports.extend(crate::routes::check(&self.state.discovery.routes.load(), &self.state.config.load().routes));
         reports.extend(crate::routes::check_backends(&self.state.discovery));
+        reports.extend(crate::routes::check_waiting_versions(&self.state.discovery));
         reports.extend(crate::quotas::check(self.state.proxy.inbound.services.quotas()));
         reports.extend(crate::traceparent::check(&self.state.proxy, &store));
         reports.extend(protection::check(&self.state.proxy, &view));

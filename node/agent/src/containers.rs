@@ -30,6 +30,7 @@ use starling_identity::Identity;
 use starling_logs::{ServiceLog, Source};
 use starling_proto::{MeshName, PortGuard};
 use starling_proxy::inbound::Readiness;
+use starling_proxy::{ClusterPort, Upstream};
 use tokio::net::UnixStream;
 use tokio::net::unix::pipe;
 use tokio::time::Instant;
@@ -67,6 +68,8 @@ pub(crate) struct Containers {
     new_exits: Vec<Exit>,
     exits: Exits,
     releases: Releases,
+    /// The containers that have ended while the connector was away. They may run again, and their addresses still lead to the agent.
+    unwatched: Vec<Workload>,
     /// Why a container is not in the mesh.
     problems: BTreeMap<ContainerKey, String>,
     /// By namespace.
@@ -117,6 +120,7 @@ impl Containers {
             new_exits: Vec::new(),
             exits: Exits::default(),
             releases: Releases::default(),
+            unwatched: Vec::new(),
             problems: BTreeMap::new(),
             projects: BTreeMap::new(),
             held: HeldLookups::default(),
@@ -343,6 +347,12 @@ impl Containers {
 
     /// Tells the proxy where the addresses of containers lead. `ended`: the containers that have just ended.
     fn update_addresses(&mut self, node: &Workloads, ended: Vec<Workload>) {
+        if self.is_current {
+            self.unwatched.clear();
+        } else {
+            self.unwatched.extend(ended.iter().cloned());
+        }
+
         let discovery = &node.state.discovery;
         let started =
             self.workloads.iter().filter(|(key, _)| self.offered.contains(key) && self.starting.time_of(key).is_none());
@@ -350,7 +360,12 @@ impl Containers {
         self.releases.update(ended, &listening, &self.inventory, discovery);
 
         discovery.siblings.set(self.releases.siblings(self.offered_workloads(), &self.inventory, discovery));
-        node.set_cluster_ips(self.reachable_workloads().flat_map(Workload::own_addresses).collect());
+
+        let is_protected = |guard: &PortGuard| node.is_protected(&guard.service, guard.further_port);
+        let direct = self.unwatched.iter().flat_map(|workload| workload.open_addresses(is_protected)).map(|address| {
+            (address, ClusterPort { upstreams: [(address, Upstream::Direct(address))].into(), affinity: None })
+        });
+        node.set_cluster_ips(direct.chain(self.reachable_workloads().flat_map(Workload::own_addresses)).collect());
         node.dns.syn_filters.update();
     }
 

@@ -12,6 +12,7 @@ use starling_documents::{Period, Store, TrialDocument};
 use starling_gossip::View;
 use starling_history::{BackendCount, FaultCount, InjectedFault, RouteBackend, RouteCounts, RouteRule};
 use starling_membership::Trials;
+use starling_proto::version::version_name;
 use starling_proto::{RouteSettings, ServiceName, VERSION_LABEL, joined};
 use starling_proxy::Discovery;
 use starling_routes::{
@@ -145,6 +146,35 @@ pub(crate) fn check_backends(discovery: &Discovery) -> Option<CheckReport> {
     let hint = "start that version, or give another one the weight with `starling split`";
     (!found.is_empty())
         .then(|| CheckReport::warning("routes", format!("routes lead to no instance: {}", list(&found)), hint))
+}
+
+/// Warns of a deployment that has no effect, because a split prefers a version that still runs.
+pub(crate) fn check_waiting_versions(discovery: &Discovery) -> Option<CheckReport> {
+    let table = discovery.routes.load();
+    let clusters = discovery.clusters.load();
+    let now = Instant::now();
+
+    let mut found = BTreeSet::new();
+    for (parent, routes) in table.services() {
+        let cluster = clusters.cluster(parent);
+        let rules = || routes.rules().map(|(_, _, rule)| rule);
+        let is_named = |label: &&str| {
+            rules().flat_map(Rule::destinations).any(|one| one.version_label(parent) == Some(&*version_name(label)))
+        };
+        let is_served = |rule: &&Rule| {
+            rule.backends.iter().any(|one| rule.share(one) > 0.0 && one.cluster(cluster, &clusters, now).is_some())
+        };
+
+        for others in rules().filter(is_served).filter_map(|rule| rule.fallback_cluster(cluster, now)) {
+            let labels = others.entries().iter().filter_map(|entry| entry.endpoint().labels.get(VERSION_LABEL));
+            found.extend(labels.filter(|label| !is_named(label)).map(|label| format!("{label} of {parent}")));
+        }
+    }
+
+    let found = Vec::from_iter(found);
+    let hint = "stop the version that has the weight, or give this one a weight with `starling split`";
+    (!found.is_empty())
+        .then(|| CheckReport::warning("routes", format!("a split gives no requests to version {}", list(&found)), hint))
 }
 
 /// The rules that send requests to backends, for the diagnosis. Other versions and a standby count only if they have to serve.

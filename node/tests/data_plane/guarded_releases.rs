@@ -97,12 +97,15 @@ async fn next_version_serves_once_the_promoted_one_has_stopped() {
     for _ in 0..20 {
         assert_eq!(text(&web.call(get("/")).await), "v2");
     }
+    let waits = async || web.starling("check").await.stdout.contains("gives no requests to version v3 of orders");
+    assert!(waits().await);
 
     two.stop().await.unwrap();
     for _ in 0..20 {
         assert_eq!(text(&web.call(post("/", "order")).await), "v3");
     }
     assert!(web.starling("why orders GET /").await.succeeds().stdout.contains("other-versions  100%"));
+    assert!(!waits().await);
 }
 
 #[tokio::test]

@@ -19,7 +19,7 @@ use super::labels::{Labels, PortMapping, Reach, as_label};
 use crate::registry::{Instance, InstancePort};
 
 /// A container that belongs in the mesh.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Workload {
     pub(super) service: ServiceName,
     /// `None` if it only calls.
@@ -106,6 +106,15 @@ impl Workload {
             let upstreams = BTreeMap::from([(address, Upstream::Service(name.clone(), port))]);
             (address, ClusterPort { upstreams, affinity: None })
         })
+    }
+
+    /// Its addresses that no policy protects.
+    pub(super) fn open_addresses(
+        &self,
+        is_protected: impl Fn(&PortGuard) -> bool,
+    ) -> impl Iterator<Item = SocketAddrV4> {
+        let addresses = self.own_addresses().map(|(address, _)| address);
+        addresses.filter(move |address| !self.guards(address.port()).iter().any(&is_protected))
     }
 
     /// The addresses of its TCP ports in a network, each with its port in the mesh.

@@ -8,6 +8,7 @@ use http::header::CACHE_CONTROL;
 use http::{HeaderValue, Response, StatusCode};
 use starling_balancing::Availability;
 use starling_proto::{Endpoint, ErrorCode, ServiceName};
+use starling_routes::ServiceRoutes;
 
 use crate::Site;
 use crate::outbound::response::ProxyResponse;
@@ -68,7 +69,7 @@ pub(super) fn health(context: &Context, services: &[ServiceName]) -> Response<By
         |endpoint: &Endpoint| endpoint.restarting || !context.pool.status(&endpoint.spiffe, now).is_unreachable();
     let reaches = |service: &ServiceName| catalog.get(service).is_some_and(|all| all.iter().any(is_reachable));
     let reaches_backend = |service: &ServiceName| {
-        let rules = routes.service(service).into_iter().flat_map(|routes| routes.rules());
+        let rules = routes.service(service).into_iter().flat_map(ServiceRoutes::rules);
         rules.flat_map(|(_, _, rule)| &rule.backends).any(|backend| reaches(&backend.service))
     };
     let is_served = |service| reaches(service) || reaches_backend(service) || discovery.is_restarting(service);
