@@ -90,8 +90,14 @@ impl Releases {
             Some((workload.name(), Arc::new(Sibling { version, own_names, is_gone })))
         };
 
-        let running = offered.filter(|workload| is_superseded(&workload.container, discovery));
-        let departed = self.departed().filter_map(|workload| sibling(workload, true));
+        // An old address leads to the successor if that has the same instance name.
+        let offered: Vec<_> = offered.collect();
+        let is_taken_over =
+            |one: &&Departed| one.is_succeeded && offered.iter().any(|other| other.name() == one.workload.name());
+        let departed = self.departed.iter().filter(|one| !is_taken_over(one));
+        let departed = departed.filter_map(|one| sibling(&one.workload, true));
+
+        let running = offered.iter().filter(|workload| is_superseded(&workload.container, discovery));
         departed.chain(running.filter_map(|workload| sibling(workload, false))).collect()
     }
 
