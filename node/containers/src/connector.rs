@@ -261,6 +261,7 @@ impl Connector {
             inventory.containers.extend(snapshot.containers.values().map(|one| (one.key(), one.clone())));
             inventory.projects.extend(snapshot.projects.clone());
             inventory.addresses.extend(snapshot.addresses.clone());
+            inventory.labelled.extend(snapshot.labelled.clone());
             for (network, names) in &snapshot.names {
                 inventory.names.entry(network.clone()).or_default().extend(names.iter().cloned());
             }

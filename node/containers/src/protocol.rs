@@ -1,6 +1,6 @@
 //! The messages between the connector and the agent, and the files that they share. Both are the same program.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
@@ -77,6 +77,9 @@ pub struct Inventory {
     /// The addresses of all containers, labelled or not, each with the id of its container.
     #[serde(default)]
     pub addresses: BTreeMap<Ipv4Addr, String>,
+    /// The ids of the containers that have a label of Starling, whether they run or not.
+    #[serde(default)]
+    pub labelled: BTreeSet<String>,
     /// Why the rules of a container are missing or outdated.
     pub failures: BTreeMap<ContainerKey, String>,
 }

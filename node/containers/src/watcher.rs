@@ -78,6 +78,8 @@ pub(crate) struct EngineSnapshot {
     pub(crate) projects: Projects,
     /// See [`Inventory::addresses`](crate::Inventory::addresses).
     pub(crate) addresses: BTreeMap<Ipv4Addr, String>,
+    /// See [`Inventory::labelled`](crate::Inventory::labelled).
+    pub(crate) labelled: BTreeSet<String>,
     /// Those since the previous snapshot.
     pub(crate) exits: Vec<Exit>,
 }
@@ -284,6 +286,7 @@ impl Watcher {
 
         let addresses = all.iter().flat_map(|one| one.network_settings.addresses().map(|ip| (ip, one.id.clone())));
         self.snapshot.addresses = addresses.collect();
+        self.snapshot.labelled = all.iter().filter(|one| one.is_labelled()).map(|one| one.id.clone()).collect();
         Ok(all)
     }
 
