@@ -13,7 +13,7 @@ const MIN_PERIOD_ATTEMPTS: u64 = 50;
 /// [Evidence](Excess::evidence) from which a difference may be real. Chance gives it in about one of 50 comparisons.
 const SUSPICIOUS: f64 = 2.0;
 /// Evidence from which a difference is real. Chance gives it in less than one of 1,000 comparisons.
-pub(crate) const CONVINCING: f64 = 7.0;
+const CONVINCING: f64 = 7.0;
 
 /// How much worse a version may be.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::Counts;
-use crate::comparison::{CONVINCING, Criterion, Regression, Tolerance, attempts};
+use crate::comparison::{Criterion, Regression, Tolerance, attempts};
 use crate::message::OTHER;
 use crate::text::{latency, percent};
 
@@ -16,6 +16,8 @@ use crate::text::{latency, percent};
 const MAX_PATHS: usize = 5_000;
 /// Evidence from which a difference on the only suspect path may be real.
 const SUSPICIOUS: f64 = 3.0;
+/// Evidence from which it is real. The totals need less, because their test is not exact but cautious.
+const CONVINCING: f64 = 10.0;
 /// Share of a path's attempts by which its failures must exceed those of the old version, unless the tolerance is wider.
 const MIN_FAILURE_EXCESS: f64 = 0.1;
 /// The same for 4xx responses. A single client with an expired login causes many.

@@ -177,7 +177,7 @@ fn identical_versions_with_200_paths_are_promoted_in_99_of_100_releases() {
 
     for rate in [3, 30] {
         let ends: Vec<_> =
-            sample(0..150).map(|seed| release_with(&paths, seed, rate, |_| with_canary(HEALTHY))).collect();
+            sample(0..300).map(|seed| release_with(&paths, seed, rate, |_| with_canary(HEALTHY))).collect();
         let stopped: Vec<_> = ends.iter().filter(|end| **end != Verdict::Passed).collect();
 
         println!("{rate} a second, 200 paths: {} of {} were not promoted", stopped.len(), ends.len());
