@@ -14,6 +14,8 @@ use super::internal::InternalCommand;
 
 /// Variable with the process id of a run, in the commands of its steps and probes.
 pub(crate) const RUN_VARIABLE: &str = "CHAOS_RUN";
+/// The same for the guard. Its parent may be another process already, if the run is killed early.
+const GUARDED_VARIABLE: &str = "CHAOS_GUARDED_RUN";
 
 /// A process that restores the hosts if its standard input ends without a byte.
 pub struct RestoreGuard(Child);
@@ -23,13 +25,14 @@ impl RestoreGuard {
     pub fn start() -> io::Result<Self> {
         let mut command = Command::new("env");
         InternalCommand::Restore.append_to(&mut command)?;
+        command.env(GUARDED_VARIABLE, std::process::id().to_string());
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         command.spawn().map(Self)
     }
 
     /// The body of that process.
     pub(super) async fn serve() -> anyhow::Result<()> {
-        let marker = format!("{RUN_VARIABLE}={}", Pid::parent());
+        let marker = format!("{RUN_VARIABLE}={}", std::env::var(GUARDED_VARIABLE)?);
         if io::stdin().read(&mut [0])? > 0 {
             return Ok(());
         }
