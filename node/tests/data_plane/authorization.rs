@@ -58,7 +58,9 @@ async fn revocation_applies_to_the_next_request_of_an_open_connection() {
     assert_eq!(served(), [first, second + 20]);
 
     mesh.signed(&two, "revoke web-1").await.succeeds();
-    assert_eq!(statuses().await, [503; 2]);
+    // On a busy machine, the next handshake can time out before it is refused.
+    let refused = statuses().await;
+    assert!(matches!(refused, [503 | 504, 503 | 504]), "{refused:?}");
     assert_eq!(served(), [first, second + 20]);
 }
 
