@@ -35,6 +35,8 @@ pub(super) struct Harm {
     last_failure: u64,
     /// Number of the affected requests.
     requests: u64,
+    /// Nearly all requests fail.
+    is_total: bool,
     /// The time that they have waited beyond the usual; `None` if they fail at once.
     delay: Option<Duration>,
 }
@@ -46,7 +48,8 @@ impl Harm {
         let have_waited = waiting.requests.saturating_mul(2) >= requests;
 
         let last_failure = traffic.failing.map_or(0, |run| run.last);
-        Self { last_failure, requests, delay: if have_waited { waiting.delay } else { None }, ..waiting }
+        let is_total = requests.saturating_mul(100) >= traffic.recent.calls().saturating_mul(WHOLE_CAUSE_PERCENT);
+        Self { last_failure, requests, is_total, delay: if have_waited { waiting.delay } else { None }, ..waiting }
     }
 
     pub(super) fn of_waiting(traffic: &Traffic, since: u64) -> Self {
@@ -61,6 +64,7 @@ impl Harm {
             first_request,
             last_failure: 0,
             requests: recent.slow.saturating_add(recent.cancelled),
+            is_total: false,
             delay: Some(traffic.delay()),
         }
     }
@@ -70,7 +74,7 @@ impl Harm {
     }
 
     pub(super) const fn of_tcp_delay(delay: Duration, since: u64) -> Self {
-        Self { since, first_request: since, last_failure: 0, requests: 0, delay: Some(delay) }
+        Self { since, first_request: since, last_failure: 0, requests: 0, is_total: false, delay: Some(delay) }
     }
 
     /// The start of `run`, if its `count` recent calls explain the harm.
@@ -87,8 +91,8 @@ impl Harm {
 
     /// See [`Dependency::explains`].
     fn part_explained_by(&self, count: u64, since: u64, traffic: &Traffic) -> Option<u64> {
-        // So many requests show that the caller does not back off. One connection may stand for any number of them.
-        let keeps_calling = traffic.recent.requests > 0 && self.is_matched_by(count);
+        // A caller that still serves, and makes so many requests, does not back off. One connection may stand for any number of them.
+        let keeps_calling = !self.is_total && traffic.recent.requests > 0 && self.is_matched_by(count);
         let is_countable = self.last_failure != 0 && (keeps_calling || !self.is_outage(count, since, traffic));
         count.saturating_mul(100).checked_div(self.requests).filter(|_| is_countable).map(|part| part.min(100))
     }
