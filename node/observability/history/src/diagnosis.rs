@@ -27,7 +27,7 @@ use starling_proto::IndexMap;
 
 use self::problem::{Finding, MeshProblem};
 use crate::EndpointId;
-use crate::mesh::{Call, Mesh};
+use crate::mesh::{Call, Endpoint, Mesh};
 use crate::message::{Event, EventKind, FailedAttempts, Pair};
 
 /// Breakers are reported at once, but the failed calls that may explain them only after the next tick.
@@ -89,7 +89,7 @@ impl<'m> Diagnosis<'m> {
             ejections,
             health_events,
             starts,
-            exits: exits::by_service(mesh),
+            exits: exits_by_service(mesh),
             outages: BTreeMap::new(),
         };
         diagnosis.outages = diagnosis.find_outages();
@@ -115,4 +115,17 @@ impl<'m> Diagnosis<'m> {
         problems.extend(self.ended_incidents());
         self.rank(problems)
     }
+}
+
+fn exits_by_service(mesh: &Mesh) -> BTreeMap<&str, Vec<&Event>> {
+    let has_returned = |(service, id)| {
+        let state = mesh.catalog.services.get::<String>(&service).and_then(|service| service.endpoints.get(&id));
+        state.is_some_and(|state| *state != Endpoint::Starting)
+    };
+
+    let mut exits = BTreeMap::<_, Vec<_>>::new();
+    for event in mesh.events.iter().filter(|event| event.is(EventKind::Exit) && !event.endpoints().any(has_returned)) {
+        exits.entry(&*event.services).or_default().push(event);
+    }
+    exits
 }

@@ -1,31 +1,16 @@
 //! Containers that have ended. Jobs and old versions do that too, so an exit is no problem, but it may explain one.
 
-use std::collections::BTreeMap;
-
 use super::Diagnosis;
 use super::endpoints::ServiceHealth;
 use super::problem::{Cause, Evidence, Finding};
 use super::symptoms::ONSET_SECONDS;
-use crate::mesh::{Call, Endpoint, Mesh};
-use crate::message::{Event, EventKind};
+use crate::mesh::{Call, Endpoint};
+use crate::message::Event;
 
 /// A service that was not called for this many seconds before its exit was no longer in use.
 const MAX_IDLE_SECONDS: u64 = 600;
 /// An exit is recorded up to this many seconds after its first consequence.
 const MAX_EVENT_DELAY: u64 = 3;
-
-pub(super) fn by_service(mesh: &Mesh) -> BTreeMap<&str, Vec<&Event>> {
-    let has_returned = |(service, id)| {
-        let state = mesh.catalog.services.get::<String>(&service).and_then(|service| service.endpoints.get(&id));
-        state.is_some_and(|state| *state != Endpoint::Starting)
-    };
-
-    let mut exits = BTreeMap::<_, Vec<_>>::new();
-    for event in mesh.events.iter().filter(|event| event.is(EventKind::Exit) && !event.endpoints().any(has_returned)) {
-        exits.entry(&*event.services).or_default().push(event);
-    }
-    exits
-}
 
 impl<'m> Diagnosis<'m> {
     /// The exit that explains why the mesh fails calls to a service since this time.
