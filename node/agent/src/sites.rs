@@ -41,8 +41,7 @@ pub(crate) struct Sites {
     /// By host name.
     renewals: BTreeMap<String, RunningRenewal>,
     claim_reports: Vec<CheckReport>,
-    /// The claims that are refused, and those of them that are events already.
-    refused: BTreeSet<(ServiceName, String)>,
+    /// The refused claims that are events already.
     recorded: BTreeSet<(ServiceName, String)>,
     /// A name has a second claimant, whose turn may come without a change of the catalog.
     is_contested: bool,
@@ -67,7 +66,6 @@ impl Sites {
             owners: serde_json::from_slice(&stored).unwrap_or_default(),
             renewals: BTreeMap::new(),
             claim_reports: Vec::new(),
-            refused: BTreeSet::new(),
             recorded: BTreeSet::new(),
             is_contested: false,
         };
@@ -101,9 +99,9 @@ impl Sites {
 
             if must_scan {
                 scanned_on = today();
-                self.update(&state.config.load_full(), &state.discovery.services()).await;
+                let refused = self.update(&state.config.load_full(), &state.discovery.services()).await;
                 self.start_renewals(&state);
-                self.record_refusals(&state);
+                self.record_refusals(&state, refused);
             }
             self.report(&state);
             tokio::time::sleep(SCAN_INTERVAL).await;
@@ -133,10 +131,11 @@ impl Sites {
         self.authority = Some((acme.clone(), authority));
     }
 
-    async fn update(&mut self, config: &Config, services: &Services) {
+    /// Returns the refused claims.
+    async fn update(&mut self, config: &Config, services: &Services) -> BTreeSet<(ServiceName, String)> {
         let mut hosts = BTreeSet::new();
+        let mut refused_claims = BTreeSet::new();
         self.claim_reports.clear();
-        self.refused.clear();
 
         if let Some(ingress) = config.public_ingress() {
             let discovery = Arc::clone(&self.proxy.discovery);
@@ -153,7 +152,7 @@ impl Sites {
 
             let claims = Claims { ingress, services, admits_clients, is_restarting, today: today() };
             let Assignment { owners, sites, reports, refused } = claims.assign(&established);
-            self.refused = refused;
+            refused_claims = refused;
             self.claim_reports = reports;
             self.is_contested = sites.values().any(|site| site.successor.is_some());
             self.proxy.sites.set_sites(sites);
@@ -171,13 +170,14 @@ impl Sites {
         for (host, _) in self.renewals.extract_if(.., |host, _| !hosts.contains(host)) {
             self.proxy.sites.set_certificate(&host, None);
         }
-        let Some((_, authority)) = &self.authority else { return };
+        let Some((_, authority)) = &self.authority else { return refused_claims };
         for host in hosts {
             if !self.renewals.contains_key(&host) {
                 let renewal = open_renewal(&self.proxy, authority, &host).await;
                 self.renewals.insert(host, RunningRenewal { renewal, task: None });
             }
         }
+        refused_claims
     }
 
     async fn set_owners(&mut self, owners: Owners) {
@@ -206,15 +206,15 @@ impl Sites {
     }
 
     /// Only an ingress knows its `hosts`. Events tell the people at the service's own host.
-    fn record_refusals(&mut self, state: &State) {
+    fn record_refusals(&mut self, state: &State, refused: BTreeSet<(ServiceName, String)>) {
         let node = &state.config.load().node.name;
-        for (service, host) in self.refused.difference(&self.recorded) {
+        for (service, host) in refused.difference(&self.recorded) {
             let text = format!(
                 "the ingress on host {node} refuses the claim of {service} to {host}; `starling check` there says why"
             );
             state.recorder.add_event(EventKind::Claim, node, &service.to_string(), text);
         }
-        self.recorded.clone_from(&self.refused);
+        self.recorded = refused;
     }
 
     fn report(&self, state: &State) {

@@ -13,6 +13,7 @@ mod failover;
 mod http1;
 mod http1_reader;
 mod http2;
+mod ingress_health;
 pub(crate) mod listener;
 mod listener_config;
 mod mesh;

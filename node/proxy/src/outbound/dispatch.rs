@@ -16,7 +16,9 @@ use crate::outbound::call::{Call, Target, replayable};
 use crate::outbound::request_body::{ReplayBody, RequestBody};
 use crate::outbound::response::{ClientHead, ClientResponse, InterimResponses, ProxyResponse};
 use crate::outbound::routed::Decision;
-use crate::outbound::{Caller, Context, Destination, ListenerRoute, response, routed, sibling, site, tcp};
+use crate::outbound::{
+    Caller, Context, Destination, ListenerRoute, ingress_health, response, routed, sibling, site, tcp,
+};
 
 const MAX_FORWARDS: &str = "max-forwards";
 
@@ -74,7 +76,7 @@ fn find_destination<'r>(
                 prepare_ingress_request(context, connection, &to, head);
                 Ok((to, may_move.then_some(connection)))
             }
-            Ok(Routed::Health(services)) => Err(Box::new(site::health(context, &services).into())),
+            Ok(Routed::Health(services)) => Err(Box::new(ingress_health::response(context, &services).into())),
             Ok(Routed::Response(response)) => Err(Box::new((*response).into())),
             Err(why) => Err(reject(context, head, why, None)),
         },

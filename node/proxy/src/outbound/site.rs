@@ -1,14 +1,9 @@
-//! What an ingress knows about the services behind it: which one takes the requests for a public name while that changes hands, as
-//! during the renaming of a service, and whether it reaches any (decision 96).
+//! Which service takes the requests for a public name while that changes hands, as when a service is renamed (decision 96).
 
 use std::time::Instant;
 
-use bytes::Bytes;
-use http::header::CACHE_CONTROL;
-use http::{HeaderValue, Response, StatusCode};
 use starling_balancing::Availability;
 use starling_proto::{Endpoint, ErrorCode, ServiceName};
-use starling_routes::ServiceRoutes;
 
 use crate::Site;
 use crate::outbound::response::ProxyResponse;
@@ -55,30 +50,4 @@ pub(super) fn is_unreached(response: &ProxyResponse) -> bool {
     use ErrorCode::{NoEndpoint, NoSuchService, NotServedHere, UpstreamConnect};
 
     matches!(response.error(), Some(NoEndpoint | NoSuchService | NotServedHere | UpstreamConnect))
-}
-
-/// A health check fails if the ingress reaches the host of none of its services. The state of their programs does not count: it is
-/// the same for all ingresses, and one site that is down must not take the others out of the load balancer.
-pub(super) fn health(context: &Context, services: &[ServiceName]) -> Response<Bytes> {
-    let discovery = &context.state.discovery;
-    let now = Instant::now();
-    let catalog = discovery.services();
-    let routes = discovery.routes.load();
-
-    let is_reachable =
-        |endpoint: &Endpoint| endpoint.restarting || !context.pool.status(&endpoint.spiffe, now).is_unreachable();
-    let reaches = |service: &ServiceName| catalog.get(service).is_some_and(|all| all.iter().any(is_reachable));
-    let reaches_backend = |service: &ServiceName| {
-        let rules = routes.service(service).into_iter().flat_map(ServiceRoutes::rules);
-        rules.flat_map(|(_, _, rule)| &rule.backends).any(|backend| reaches(&backend.service))
-    };
-    let is_served = |service| reaches(service) || reaches_backend(service) || discovery.is_restarting(service);
-
-    let mut response = Response::new(Bytes::from_static(b"ok\n"));
-    if !services.is_empty() && !services.iter().any(is_served) {
-        *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
-        *response.body_mut() = Bytes::from_static(b"no service is reachable\n");
-    }
-    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    response
 }
