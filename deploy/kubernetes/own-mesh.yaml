@@ -104,6 +104,18 @@ metadata:
 data:
   purpose: By default, node agents enforce NetworkPolicies if this object is as old as their DaemonSet. Do not recreate it.
 ---
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: starling-safeguards
+  namespace: starling
+  labels:
+    app.kubernetes.io/name: starling
+    app.kubernetes.io/component: safeguards
+    app.kubernetes.io/version: "0.3.0"
+data:
+  purpose: If an upgrade has added this object, older databases stay pooled, and sidecars only audit NetworkPolicies. Do not recreate it.
+---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
@@ -242,6 +254,7 @@ rules:
   # For `starling check`, which warns that the mesh bypasses them.
   - { apiGroups: [cilium.io], resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies], verbs: [list] }
   - { apiGroups: [crd.projectcalico.org], resources: [networkpolicies, globalnetworkpolicies], verbs: [list] }
+  - { apiGroups: [networking.k8s.aws], resources: [applicationnetworkpolicies, clusternetworkpolicies], verbs: [list] }
   - { apiGroups: [policy.networking.k8s.io], resources: [adminnetworkpolicies, baselineadminnetworkpolicies, clusternetworkpolicies], verbs: [list] }
   - { apiGroups: [""], resources: [nodes], verbs: [get] }
   - { apiGroups: [""], resources: [namespaces], resourceNames: [starling], verbs: [get] }
@@ -255,7 +268,8 @@ metadata:
     app.kubernetes.io/component: webhook
     app.kubernetes.io/version: "0.3.0"
 rules:
-  - { apiGroups: [""], resources: [services, pods], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [services, pods, namespaces], verbs: [list, watch] }
+  - { apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - { apiGroups: [""], resources: [pods, namespaces, nodes], verbs: [get] }
   - apiGroups: [admissionregistration.k8s.io]
@@ -357,7 +371,7 @@ metadata:
     app.kubernetes.io/component: node
     app.kubernetes.io/version: "0.3.0"
 rules:
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-network-policies], verbs: [get] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-network-policies, starling-safeguards], verbs: [get] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [list, watch] }
   - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
 ---
@@ -371,8 +385,11 @@ metadata:
     app.kubernetes.io/component: webhook
     app.kubernetes.io/version: "0.3.0"
 rules:
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses], verbs: [get] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-safeguards], verbs: [get] }
+  - { apiGroups: [""], resources: [secrets], resourceNames: [starling-webhook], verbs: [get, create, patch] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-network-policies], verbs: [patch] }
+  # A replica that shares its node with another one deletes itself.
+  - { apiGroups: [""], resources: [pods], verbs: [delete] }
   - { apiGroups: [apps], resources: [daemonsets, deployments], resourceNames: [starling-node, starling-webhook], verbs: [get] }
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -724,6 +741,7 @@ spec:
     spec:
       serviceAccountName: starling-webhook
       enableServiceLinks: false
+      tolerations: [{"effect":"NoExecute","key":"node.kubernetes.io/not-ready","operator":"Exists","tolerationSeconds":5},{"effect":"NoExecute","key":"node.kubernetes.io/unreachable","operator":"Exists","tolerationSeconds":5}]
       nodeSelector: { kubernetes.io/os: linux }
       topologySpreadConstraints:
         - maxSkew: 1
@@ -847,11 +865,11 @@ spec:
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: starling-bootstrap-36feb3af
+  name: starling-bootstrap-b9470a2b
   namespace: starling
   labels:
     app.kubernetes.io/name: starling
-    app.kubernetes.io/component: bootstrap-36feb3af
+    app.kubernetes.io/component: bootstrap-b9470a2b
     app.kubernetes.io/version: "0.3.0"
 spec:
   template:
@@ -885,6 +903,8 @@ metadata:
     app.kubernetes.io/name: starling
     app.kubernetes.io/component: webhook
     app.kubernetes.io/version: "0.3.0"
+  # Otherwise AKS rewrites the selectors, which then conflict with the next upgrade.
+  annotations: { admissions.enforcer/disabled: "true" }
 webhooks:
   - name: namespace.sidecar.starling.mesh
     admissionReviewVersions: [v1]
@@ -910,7 +930,13 @@ webhooks:
     failurePolicy: Fail
     timeoutSeconds: 10
     clientConfig: { service: { name: starling-webhook, namespace: starling, path: /place } }
-    matchConditions: [{ name: names-a-node, expression: "request.kind.kind == 'Binding' || has(object.spec.nodeName)" }]
+    matchConditions:
+      - { name: names-a-node, expression: "request.kind.kind == 'Binding' || has(object.spec.nodeName)" }
+      # False once the webhook's Role is gone, so that this object blocks no pod if it outlives the installation.
+      - name: is-installed
+        expression: >-
+          authorizer.serviceAccount('starling', 'starling-webhook').group('').resource('configmaps')
+          .namespace('starling').name('starling-network-policies').check('patch').allowed()
     namespaceSelector:
       matchExpressions: [{"key":"kubernetes.io/metadata.name","operator":"NotIn","values":["kube-system","starling"]}, { key: starling.mesh/inject, operator: In, values: [enabled] }]
   - name: namespace.placement.starling.mesh
@@ -920,7 +946,8 @@ webhooks:
     timeoutSeconds: 10
     clientConfig: { service: { name: starling-webhook, namespace: starling, path: /place } }
     rules: [{ apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods, pods/binding] }]
-    matchConditions: [{ name: names-a-node, expression: "request.kind.kind == 'Binding' || has(object.spec.nodeName)" }]
+    matchConditions:
+      - { name: names-a-node, expression: "request.kind.kind == 'Binding' || has(object.spec.nodeName)" }
     namespaceSelector:
       matchExpressions: [{"key":"kubernetes.io/metadata.name","operator":"NotIn","values":["kube-system","starling"]}, { key: starling.mesh/inject, operator: In, values: [enabled] }]
   - name: pod.placement.starling.mesh
@@ -930,7 +957,8 @@ webhooks:
     timeoutSeconds: 2
     clientConfig: { service: { name: starling-webhook, namespace: starling, path: /place } }
     rules: [{ apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods, pods/binding] }]
-    matchConditions: [{ name: names-a-node, expression: "request.kind.kind == 'Binding' || has(object.spec.nodeName)" }]
+    matchConditions:
+      - { name: names-a-node, expression: "request.kind.kind == 'Binding' || has(object.spec.nodeName)" }
     namespaceSelector:
       matchExpressions: [{"key":"kubernetes.io/metadata.name","operator":"NotIn","values":["kube-system","starling"]}, { key: starling.mesh/inject, operator: NotIn, values: [enabled] }]
   - name: headroom.starling.mesh

@@ -38,6 +38,8 @@ webhook:
   placementFailurePolicy: auto
   port: 10250
   replicas: 2
+  networkPolicies: auto
+  sidecar: {}
 gateway:
   enabled: true
   replicas: 2
@@ -45,5 +47,7 @@ controller:
   enabled: true
   replicas: 1
 enroller:
+  enabled: false
+  services: []
   trustDomain: cluster.local
   hostNetwork: true

@@ -9,6 +9,7 @@ image:
   repository: localhost/starling
   # Default: the version of the chart.
   tag: ""
+# Pods with a sidecar get them too, so copy these Secrets to their namespaces.
 imagePullSecrets: []
 
 # TOML that is added to the configuration of all agents.
@@ -68,6 +69,11 @@ webhook:
   # The API server must reach this port of the pods. Private GKE clusters allow only 443 and 10250.
   port: 10250
   replicas: 2
+  # NetworkPolicies for calls to sidecars: enforce, audit, ignore or auto. auto is enforce, or audit if the installation began with a
+  # chart that lacked this value. It is never stricter than nodeAgent.networkPolicies.
+  networkPolicies: auto
+  # Merged into the container of each new sidecar, such as { resources: { limits: { memory: 512Mi } } }. Lists are appended.
+  sidecar: {}
 
 # Serves Services with the annotation starling.mesh/import. Needs node agents.
 gateway:
@@ -82,6 +88,10 @@ controller:
 
 # The two enrollers of a cluster without seeds.
 enroller:
+  # Also run them in a mesh that this cluster has joined, with the identities in the Secrets starling-enroller-0 and -1. Seeds are then optional.
+  enabled: false
+  # What node agents may run and call as, like `starling k8s trust --service`. Default: all services.
+  services: []
   trustDomain: cluster.local
   # They use UDP 7950 and 7951, and UDP and TCP 7960 and 7961, of their nodes. Gossip does not pass the NAT of pod networks.
   hostNetwork: true

@@ -170,6 +170,12 @@ pub fn known_addresses(data_dir: &Path) -> Vec<SocketAddr> {
     members.iter().map(|member| member.address.quic()).collect()
 }
 
+/// Whether a node has ever started with this data directory.
+#[must_use]
+pub fn has_run(data_dir: &Path) -> bool {
+    data_dir.join(GENERATION).exists()
+}
+
 /// The file with the generation, which only increases.
 #[derive(Debug)]
 pub(super) struct GenerationFile {

@@ -2,6 +2,7 @@
 
 mod balancing;
 mod connectivity;
+mod databases;
 mod direct;
 mod enrollment;
 mod host_setup;
@@ -153,6 +154,7 @@ impl Checker {
         reports.extend(protection::check(&self.state.proxy, &view));
         reports.extend(direct::check(&self.state.direct_calls.load(), &policies, jiff::Timestamp::now()));
         reports.extend(instances::check(&view));
+        reports.extend(databases::check(&view.services));
         reports.extend(balancing::check(&self.state));
         reports.extend(self.policy_bypasses());
         reports.extend(self.unblocked_ports());

@@ -2,6 +2,7 @@
 //! every week, so they are downloaded when a pod joins.
 
 use std::error::Error;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,7 @@ use arc_swap::ArcSwapOption;
 use async_trait::async_trait;
 use bytes::Bytes;
 use http::header::{AUTHORIZATION, HOST};
-use http::{Request, Uri};
+use http::{Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use starling_config::Pods;
@@ -57,7 +58,11 @@ impl ClusterKeys {
             last.attempted.elapsed() >= if is_outdated || last.key_set.is_none() { MIN_INTERVAL } else { MAX_AGE }
         };
         if last.as_ref().is_none_or(is_due) {
-            let result = tokio::time::timeout(TIMEOUT, download(url, config)).await;
+            let result = tokio::time::timeout(
+                TIMEOUT,
+                download(url, config.url_ca.as_deref(), config.url_token_file.as_deref()),
+            )
+            .await;
             let key_set = result.unwrap_or_else(|_| Err("no response".into())).inspect_err(|error| {
                 tracing::warn!(%url, %error, "cannot download the keys of the cluster; the known ones stay in use");
             });
@@ -90,15 +95,36 @@ fn pod_rules(config: &Pods, key_set: Option<String>) -> PodRules {
     PodRules { issuer: config.issuer.clone(), key_set, accounts: accounts.collect() }
 }
 
-async fn download(url: &Uri, config: &Pods) -> Result<String, Box<dyn Error + Send + Sync>> {
+/// Tries to download a cluster's keys without credentials. 403 counts as a success, because the chart grants the right.
+///
+/// # Errors
+/// Why an enroller could not read this URL from here.
+pub async fn check_key_url(url: &str, roots: Option<&str>) -> Result<(), String> {
+    let url = url.parse::<Uri>().map_err(|error| error.to_string())?;
+    match tokio::time::timeout(TIMEOUT, download(&url, roots, None)).await {
+        Ok(Err(error)) if error.downcast_ref() != Some(&Refused(StatusCode::FORBIDDEN)) => Err(error.to_string()),
+        Ok(_) => Ok(()),
+        Err(_) => Err("no response".to_owned()),
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("status {0}")]
+struct Refused(StatusCode);
+
+async fn download(
+    url: &Uri,
+    roots: Option<&str>,
+    token_file: Option<&Path>,
+) -> Result<String, Box<dyn Error + Send + Sync>> {
     let authority = url.authority().ok_or("the URL has no host")?;
     let host = authority.host().trim_matches(['[', ']']);
-    let tls = match &config.url_ca {
+    let tls = match roots {
         Some(roots) => EdgeClient::with_roots(host, roots, EdgeProtocol::Http1)?,
         None => EdgeClient::load(host, None, EdgeProtocol::Http1)?,
     };
     let mut request = Request::get(url.path_and_query().map_or("/", |path| path.as_str()));
-    if let Some(file) = &config.url_token_file {
+    if let Some(file) = token_file {
         request = request.header(AUTHORIZATION, format!("Bearer {}", ca::read(file)?.trim()));
     }
     let request = request.header(HOST, authority.as_str()).body(Empty::<Bytes>::new())?;
@@ -107,7 +133,7 @@ async fn download(url: &Uri, config: &Pods) -> Result<String, Box<dyn Error + Se
     let exchange = async move {
         let response = sender.send_request(request).await?;
         if !response.status().is_success() {
-            return Err(format!("status {}", response.status()).into());
+            return Err(Refused(response.status()).into());
         }
         let body = Limited::new(response.into_body(), MAX_SIZE).collect().await?.to_bytes();
         let key_set: serde_json::Value = serde_json::from_slice(&body)?;

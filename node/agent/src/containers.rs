@@ -307,7 +307,7 @@ impl Containers {
         // Only the rules of a captured container keep callers from bypassing its policies.
         let captured = self.workloads.keys().filter(|key| self.captured.contains_key(key));
         let (keys, instances): (Vec<_>, Vec<_>) =
-            captured.filter_map(|key| Some((key.clone(), self.instance(key)?))).unzip();
+            captured.filter_map(|key| Some((key.clone(), self.instance(key, registry)?))).unzip();
 
         self.offered = keys.iter().cloned().collect();
         for refusal in registry.update(InstanceSource::Containers, instances, |_| false).await {
@@ -316,8 +316,10 @@ impl Containers {
         }
     }
 
-    fn instance(&self, key: &ContainerKey) -> Option<Instance> {
-        let mut instance = self.workloads.get(key)?.instance.clone()?;
+    fn instance(&self, key: &ContainerKey, registry: &Registry) -> Option<Instance> {
+        let workload = self.workloads.get(key)?;
+        let mut instance = workload.instance.clone()?;
+        instance.is_pooled = registry.upgraded.is_some_and(|upgraded| workload.container.created < upgraded);
         if instance.readiness == Readiness::Ready && self.starting.time_of(key).is_some() {
             instance.readiness = Readiness::Starting;
         }

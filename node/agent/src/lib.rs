@@ -56,6 +56,7 @@ use bind::BoundSockets;
 pub use certificates::certificate_warnings;
 use check::Checker;
 use cluster_keys::ClusterKeys;
+pub use cluster_keys::check_key_url;
 use containers::Containers;
 use data_plane::Shards;
 use dns::DnsServers;
@@ -160,6 +161,8 @@ impl Node {
         drop(std::mem::take(&mut bound.inherited_fds));
         let mut containers = if programs == Programs::Host { Some(Containers::connect().await) } else { None };
 
+        let holds = registry::holds::Holds::load(&config.node.data_dir);
+
         // Join last, so that peers never see a failed start.
         let membership = Box::pin(Membership::start(membership_config(&config, &identity, &tls))).await;
         let membership = membership.map_err(|error| membership_error(loaded, error))?;
@@ -184,7 +187,7 @@ impl Node {
             proxy.parking.restore(parcel);
         }
 
-        let registry = Registry::new(&config.node, &proxy, &membership);
+        let registry = Registry::new(&config.node, &proxy, &membership, holds);
         let mut registrations = Registrations::load(&registry);
         registrations.apply_configuration(&config, instances).await;
         let local_programs = local_programs::LocalPrograms::new(&proxy, &recorder);
@@ -223,6 +226,7 @@ impl Node {
         spawn(updates::publish_load(Arc::clone(&proxy), membership.clone()));
         spawn(updates::exchange_breaker_trips(Arc::clone(&proxy), membership.clone(), Arc::clone(&recorder)));
         spawn(health::watch(Arc::clone(&proxy), registry.clone(), Arc::clone(&recorder), is_restart, stop.clone()));
+        spawn(stop.clone().run_until_cancelled_owned(registry::holds::follow(registry.clone())));
         spawn(memory::release_free_memory(stop.clone()));
 
         let redirects = Redirects::new(&bound, &config);

@@ -3,6 +3,8 @@
 
 mod admission;
 pub(crate) mod configured;
+mod established;
+pub(crate) mod holds;
 mod instance;
 mod record;
 pub(crate) mod registered;
@@ -15,6 +17,7 @@ use std::sync::Arc;
 use admission::{Admitted, Entry};
 pub use admission::{Refusal, RefusalCause};
 use arc_swap::ArcSwap;
+use holds::Holds;
 pub use instance::{ExternalHost, Instance, InstancePort, Target};
 use record::PortHealth;
 use saved_numbers::SavedNumbers;
@@ -60,17 +63,25 @@ pub struct Registry {
     node: Arc<Node>,
     admitted: Arc<ArcSwap<Admitted>>,
     /// Locked for a whole change, so that an outdated record never follows a newer one.
-    saved: Arc<Mutex<SavedNumbers>>,
+    saved: Arc<Mutex<Saved>>,
+    /// When this node was upgraded from a version that held no databases.
+    pub(crate) upgraded: Option<jiff::Timestamp>,
+}
+
+struct Saved {
+    numbers: SavedNumbers,
+    holds: Holds,
 }
 
 impl Registry {
-    pub(crate) fn new(node: &Node, proxy: &Arc<ProxyState>, membership: &Membership) -> Self {
+    pub(crate) fn new(node: &Node, proxy: &Arc<ProxyState>, membership: &Membership, holds: Holds) -> Self {
         Self {
             proxy: Arc::clone(proxy),
             membership: membership.clone(),
             node: node.clone().into(),
             admitted: Arc::default(),
-            saved: Arc::new(SavedNumbers::load(&node.data_dir).into()),
+            upgraded: holds.upgraded(),
+            saved: Arc::new(Saved { numbers: SavedNumbers::load(&node.data_dir), holds }.into()),
         }
     }
 
@@ -97,19 +108,24 @@ impl Registry {
     /// The first refusal that an update would cause.
     pub(crate) async fn check(&self, update: &Update) -> Result<(), Refusal> {
         let saved = self.saved.lock().await;
-        let next = self.admitted.load().updated(update, &saved.numbers, &self.node);
+        let next = self.admitted.load().updated(update, &saved.numbers.numbers, &self.node);
         next.refusals_of(update).into_iter().next().map_or(Ok(()), Err)
     }
 
     /// [`Self::update`] for several sources at once.
     pub(crate) async fn apply(&self, update: &Update, still_runs: impl Fn(&Instance) -> bool) -> Applied {
         let mut saved = self.saved.lock().await;
+        let marked = saved.holds.mark(self, update).await;
+        if marked.is_empty() {
+            return Applied::default();
+        }
+
         let before = self.admitted.load_full();
-        let after = Arc::new(before.updated(update, &saved.numbers, &self.node));
+        let after = Arc::new(before.updated(&marked, &saved.numbers.numbers, &self.node));
         self.admitted.store(Arc::clone(&after));
         let changes = endpoint_changes(&before, &after, still_runs);
         self.forget_later(self.proxy.inbound.services.apply(changes, &after.refused_endpoints()));
-        saved.save(&after);
+        saved.numbers.save(&after);
 
         let mut applied = Applied { refusals: after.refusals_of(update), ..Applied::default() };
         for old in before.entries.values() {

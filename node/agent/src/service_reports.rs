@@ -155,6 +155,9 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
     let Explanation { endpoint, stats, last_report, remote_trips, slow_start, chosen, reason: why, .. } = explanation;
     let is_silent = is_silent(state, &endpoint);
     let (state, chosen, why) = match stats.breaker {
+        _ if endpoint.is_held() => {
+            (EndpointState::Unhealthy, false, "it is new, and may have other data than the service".to_owned())
+        }
         _ if is_flapping(state, &endpoint) => {
             (EndpointState::Unhealthy, chosen, "its node keeps failing: avoided until it is steady for 30 s".to_owned())
         }
@@ -196,7 +199,7 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
         port_name: endpoint.port_name.to_string(),
         protocol: Some(endpoint.protocol),
         target: endpoint.target,
-        strict: endpoint.strict,
+        strict: endpoint.strict && !endpoint.is_held(),
         standby: endpoint.is_standby(),
         further_ports: Vec::new(),
     }

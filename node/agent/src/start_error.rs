@@ -38,7 +38,8 @@ pub(crate) fn membership_error(loaded: &Loaded, error: MembershipError) -> Start
 fn gossip_port_hint(error: ErrorKind, port: u16) -> String {
     match error {
         ErrorKind::AddrInUse => format!(
-            "`ss -uapn 'sport = :{port}'` names the program; Docker Swarm and Serf use 7946 as well. Set mesh.gossip_port to a free port"
+            "`ss -uapn 'sport = :{port}'` names the program; Docker Swarm, Serf and MetalLB use 7946 as well. \
+             Set mesh.gossip_port, or the chart's nodeAgent.gossipPort, to a free port"
         ),
         _ => "mesh.bind must be an address of this host".to_owned(),
     }
@@ -69,7 +70,12 @@ mod tests {
     #[test]
     fn hint_for_taken_gossip_port_names_docker_swarm_and_key() {
         let hint = gossip_port_hint(ErrorKind::AddrInUse, 7946);
-        assert!(["Docker Swarm", "mesh.gossip_port", "sport = :7946"].iter().all(|part| hint.contains(part)), "{hint}");
+        assert!(
+            ["Docker Swarm", "MetalLB", "mesh.gossip_port", "nodeAgent.gossipPort", "sport = :7946"]
+                .iter()
+                .all(|part| hint.contains(part)),
+            "{hint}"
+        );
         assert!(gossip_port_hint(ErrorKind::AddrNotAvailable, 7946).contains("mesh.bind"));
     }
 }

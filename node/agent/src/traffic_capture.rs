@@ -43,6 +43,8 @@ pub(crate) struct CaptureStatus {
     state: Mutex<Observations>,
     /// The `starling capture install` command for this agent.
     install: OnceLock<String>,
+    /// The ports that the programs of a sidecar's pod may bind.
+    pub(crate) pod_ports: OnceLock<Vec<u16>>,
     stop: CancellationToken,
 }
 
@@ -67,7 +69,15 @@ impl CaptureStatus {
     pub(crate) fn new(range: VirtualIpRange, suffix: &str, has_dns: bool) -> Arc<Self> {
         let suffix = suffix.to_owned();
         let (state, install) = (Mutex::default(), OnceLock::new());
-        Arc::new(Self { range, suffix, has_dns: has_dns.into(), state, install, stop: CancellationToken::new() })
+        Arc::new(Self {
+            range,
+            suffix,
+            has_dns: has_dns.into(),
+            state,
+            install,
+            pod_ports: OnceLock::new(),
+            stop: CancellationToken::new(),
+        })
     }
 
     /// Programs have another resolver than the agent, so its own lookups show nothing.
@@ -207,13 +217,12 @@ impl CaptureStatus {
         }
 
         let port_conflicts = self.state.lock().port_conflicts.clone();
-        reports.extend(port_conflicts.into_iter().map(|found| {
-            CheckReport::warning(
-                "ports",
-                found,
-                format!("`{}` lets the program and the service share the port", self.install_command()),
-            )
-        }));
+        let remedy = match self.pod_ports.get() {
+            Some(_) => "the pod annotation starling.mesh/capture: nftables".to_owned(),
+            None => format!("`{}`", self.install_command()),
+        };
+        let hint = format!("{remedy} lets the program and the service share the port");
+        reports.extend(port_conflicts.into_iter().map(|found| CheckReport::warning("ports", found, &hint)));
         for ListenerReport { name, address, .. } in listeners.iter().filter(|listener| listener.state == BOUND) {
             if !address.ip().is_loopback() && !capture::is_own_address(address.ip()) {
                 let found = format!("{name} listens at {address}, but this host does not have that address");

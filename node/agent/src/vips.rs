@@ -17,7 +17,7 @@ use starling_host::capture::{self, ListenerChanges, MAX_LISTENERS, Registrar, Vi
 use starling_host::dns::{ListenerRequest, OnDemandListeners};
 use starling_host::fd_store::FdStore;
 use starling_host::{dial, fd_limit};
-use starling_proto::{InstanceName, MeshName, Port, ServiceName};
+use starling_proto::{InstanceName, MeshName, Port, Protocol, ServiceName};
 use starling_proxy::ProxyState;
 use starling_proxy::shard::{UdpSocketConfig, VipConnection};
 use tokio::net::TcpListener;
@@ -165,7 +165,9 @@ impl Vips {
 
         // A reload can change the local services.
         let programs = local_programs(&self.proxy);
-        let reserved: Vec<_> = programs.iter().map(|program| program.port).collect();
+        let of_pod = self.status.pod_ports.get().into_iter().flatten();
+        let of_pod = of_pod.flat_map(|port| [Protocol::Tcp, Protocol::Udp].map(|protocol| Port::new(*port, protocol)));
+        let reserved: Vec<_> = programs.iter().map(|program| program.port).chain(of_pod).collect();
         self.listeners.reserve(reserved.iter().filter(|port| !port.is_udp).map(|port| port.number).collect());
         self.udp.reserve(reserved.iter().filter(|port| port.is_udp).map(|port| port.number).collect());
 

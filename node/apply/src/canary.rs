@@ -70,7 +70,10 @@ impl Canary {
         let successors = successors.unwrap_or_default();
         let is_unsplit = has_all_versions || (old.is_empty() && weight == 0) || !successors.is_empty();
         if !is_unsplit {
-            let kept = others.map(|backend| Assignment::weight(backend.service.name(), backend.weight));
+            let kept = others.map(|Backend { service: other, weight, .. }| match other.namespace() {
+                namespace if namespace == service.namespace() => Assignment::weight(other.name(), *weight),
+                namespace => Assignment::weight(&format!("{}.{namespace}", other.name()), *weight),
+            });
             let fallback = kept.chain([Assignment::weight(&assignment.version, weight)]).collect();
             return Self { new, old, share, fallback }.with_running_baseline(service, instances);
         }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use starling_admin::{Client, EndpointReport, EndpointState};
 use starling_documents::Problem;
 use starling_proto::version::{label_named, version_name};
-use starling_proto::{ServiceName, VERSION_LABEL, nearest};
+use starling_proto::{ONLY_PODS_LABEL, POD_SUFFIX, ServiceName, VERSION_LABEL, nearest};
 use starling_routes::{Backend, OfferedPorts, Parent, Route, Rule};
 
 use crate::offered_ports;
@@ -82,6 +82,13 @@ impl Instances {
     /// Whether a node offers the service.
     pub fn is_offered(&self, service: &ServiceName) -> bool {
         self.offered.contains(service)
+    }
+
+    /// Whether a service that runs outside Kubernetes would pass its calls to pods that only pods may call.
+    pub(crate) fn shuts_out_hosts(&self, parent: &ServiceName, backend: &ServiceName) -> bool {
+        let admits_only_pods = |one: &EndpointReport| one.labels.contains_key(ONLY_PODS_LABEL);
+        self.of_version(parent, None).iter().any(|one| !one.node.ends_with(POD_SUFFIX))
+            && self.endpoints.get(backend).is_some_and(|all| !all.is_empty() && all.iter().all(admits_only_pods))
     }
 
     /// The ports of an offered service, if `port` is none of them.

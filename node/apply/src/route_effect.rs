@@ -162,6 +162,16 @@ impl<'e> RouteEffect<'e> {
                 problems.push(Problem::new(&backend.key, cause, self.hint_for_absent(service, backend)));
             }
 
+            if rule.share(backend) > 0.0 && self.instances.shuts_out_hosts(service, &report.service) {
+                let cause =
+                    format!("{backend} would deny callers outside its cluster: its NetworkPolicies admit only pods");
+                problems.push(Problem::new(
+                    &backend.key,
+                    cause,
+                    "add an ipBlock with the addresses of the calling hosts",
+                ));
+            }
+
             if backend.weight == 0
                 && report.version.is_some()
                 && report.instances > 0

@@ -30,12 +30,14 @@ pub struct Assignment {
     weight: u32,
     /// The weight is a percentage, and the backends that are not named share the rest.
     is_percent: bool,
+    /// Set if it means a service whose name alone would be ambiguous or wrong.
+    service: Option<ServiceName>,
 }
 
 impl Assignment {
     /// A weight relative to those of the other backends.
     pub fn weight(version: &str, weight: u32) -> Self {
-        Self { version: version.to_owned(), name: version_name(version), weight, is_percent: false }
+        Self { version: version.to_owned(), name: version_name(version), weight, is_percent: false, service: None }
     }
 
     /// A percentage of the requests.
@@ -44,8 +46,40 @@ impl Assignment {
     }
 
     pub(crate) fn names(&self, backend: &Backend, parent: &ServiceName) -> bool {
-        [Some(backend.service.name()), backend.version_label(parent)].contains(&Some(&self.name))
+        match &self.service {
+            Some(service) => backend.service == *service,
+            None => [Some(backend.service.name()), backend.version_label(parent)].contains(&Some(&self.name)),
+        }
     }
+}
+
+/// Finds the weights that are for `NAME.NAMESPACE`. Beside such a backend, `NAME` means the one in the parent's namespace.
+fn with_services(
+    weights: &[Assignment],
+    parent: &ServiceName,
+    rule: Option<&Rule>,
+    instances: Option<&Instances>,
+) -> Vec<Assignment> {
+    let mut backends: Vec<_> = rule.iter().flat_map(|rule| &rule.backends).map(|one| one.service.clone()).collect();
+    let mut weights = weights.to_vec();
+
+    for one in weights.iter_mut().filter(|one| one.version.contains('.')) {
+        one.service = one.version.parse().ok().filter(|service: &ServiceName| {
+            let is_offered = instances.is_some_and(|instances| instances.is_offered(service));
+            service.name() == parent.name() || backends.contains(service) || is_offered
+        });
+    }
+
+    let named: Vec<_> = weights.iter().filter_map(|one| one.service.clone()).collect();
+    backends.extend_from_slice(&named);
+    for one in weights.iter_mut().filter(|one| one.service.is_none()) {
+        let Ok(own) = ServiceName::try_new(parent.namespace(), &one.name) else { continue };
+        let mut namesakes = backends.iter().filter(|other| other.name() == own.name() && **other != own);
+        if namesakes.any(|other| backends.contains(&own) || named.contains(other)) {
+            one.service = Some(own);
+        }
+    }
+    weights
 }
 
 impl FromStr for Assignment {
@@ -76,7 +110,7 @@ pub struct Split<'s> {
     /// Index of the rule.
     pub index: usize,
     pub(crate) service: &'s ServiceName,
-    pub(crate) weights: &'s [Assignment],
+    pub(crate) weights: Vec<Assignment>,
     previous: Option<&'s Route>,
 }
 
@@ -88,7 +122,7 @@ impl<'s> Split<'s> {
         instances: Option<&Instances>,
         service: &'s ServiceName,
         rule: Option<&str>,
-        weights: &'s [Assignment],
+        weights: &[Assignment],
     ) -> Result<Self, Refusal> {
         let routes = table.service(service).map_or(&[][..], |routes| routes.routes()).iter().map(|route| &**route);
         let mut routes: Vec<_> = routes.filter(|route| route.name.namespace == service.namespace()).collect();
@@ -103,7 +137,9 @@ impl<'s> Split<'s> {
             None => new_document(store, service)?,
         };
 
-        let mut split = Self { document, index: index.unwrap_or(0), service, weights, previous };
+        let index = index.unwrap_or(0);
+        let weights = with_services(weights, service, previous.and_then(|route| route.rules.get(index)), instances);
+        let mut split = Self { document, index, service, weights, previous };
         if split.is_in_percent() {
             split.share_remainder()?;
         }
@@ -162,7 +198,13 @@ impl<'s> Split<'s> {
         let offered =
             |name: &str| instances?.offered.resolve(&ServiceName::try_new(parent.namespace(), name).ok()?, called);
 
-        for Assignment { name: version, weight, .. } in self.weights {
+        for Assignment { name: version, weight, service, .. } in &self.weights {
+            if let Some(service) = service {
+                let port = instances.and_then(|instances| instances.offered.resolve(service, called));
+                set_service_weight(backends, parent, service, port, *weight);
+                continue;
+            }
+
             let of_version = format!("{}-{version}", parent.name());
             let position = |name: &str| backends.iter().position(|backend| backend["name"] == name);
             if let Some(at) = position(&of_version).or_else(|| position(version)) {
@@ -251,7 +293,7 @@ impl<'s> Split<'s> {
         }
         let Some(instances) = instances else { return Ok(()) };
 
-        for Assignment { version, name, .. } in self.weights {
+        for Assignment { version, name, .. } in &self.weights {
             let exists = instances.versions(service).any(|label| label == version);
             if exists && instances.label_named(service, name) != Some(version) {
                 let message = format!("{version} and another version of {service} are both called {name} in a route");
@@ -297,7 +339,8 @@ impl<'s> Split<'s> {
         let Self { service, weights, .. } = self;
 
         let is_unknown = |one: &&Assignment| {
-            !before.backends.iter().any(|backend| one.names(backend, service))
+            one.service.is_none()
+                && !before.backends.iter().any(|backend| one.names(backend, service))
                 && instances.label_named(service, &one.name).is_none()
         };
         let is_unnamed = |backend: &&&Backend| !weights.iter().any(|one| one.names(backend, service));
@@ -306,6 +349,35 @@ impl<'s> Split<'s> {
         let Some(kept) = used.iter().find(is_unnamed) else { return Ok(()) };
         let message = format!("{service} has no version {}, and {kept} would keep its weight", unknown.version);
         Err(Refusal::new(RefusalKind::Denied, message, "correct the name; --force applies it"))
+    }
+}
+
+/// A backend that is listed twice gets the weight once.
+fn set_service_weight(
+    backends: &mut Vec<Value>,
+    parent: &ServiceName,
+    service: &ServiceName,
+    port: Option<u16>,
+    weight: u32,
+) {
+    let is_service = |backend: &&mut Value| {
+        let namespace = backend["namespace"].as_str().unwrap_or_else(|| parent.namespace());
+        backend["name"] == service.name() && namespace == service.namespace()
+    };
+
+    let mut unassigned = Some(weight);
+    for backend in backends.iter_mut().filter(is_service) {
+        backend["weight"] = json!(unassigned.take().unwrap_or(0));
+    }
+
+    if let Some(weight) = unassigned {
+        let port = port.map(Value::from).or_else(|| backends.first()?.get("port").cloned());
+        let mut backend =
+            json!({ "name": service.name(), "port": port.unwrap_or(DEFAULT_PORT.into()), "weight": weight });
+        if service.namespace() != parent.namespace() {
+            backend["namespace"] = service.namespace().into();
+        }
+        backends.push(backend);
     }
 }
 

@@ -12,7 +12,7 @@ use anyhow::Context;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use starling_agent::{Node, Parcel, Programs};
 use starling_config::{self as config, Host, Sources, default};
 use starling_documents::Hash;
@@ -102,6 +102,9 @@ pub(super) enum Verb {
         /// Mount of the Secret in which the enrollers keep the documents of the mesh
         #[arg(long, value_name = "DIR")]
         backup: Option<PathBuf>,
+        /// Fingerprint of the mesh [default: the file of that name in the Secret]
+        #[arg(long)]
+        fingerprint: Option<Hash>,
         #[command(flatten)]
         rule: AccountRule,
     },
@@ -159,6 +162,20 @@ pub(super) struct SidecarArguments {
     /// The Helm chart's webhook, which tells sidecars about Services and readiness
     #[arg(long, value_name = "HOST", value_parser = webhook_host)]
     webhook: Option<String>,
+    /// Fields to merge into the sidecar's container, such as '{"resources": {"limits": {"memory": "512Mi"}}}'
+    #[arg(long, value_name = "JSON", value_parser = container_fields)]
+    container: Option<Map<String, Value>>,
+    /// Secret that the pods need to pull the image; repeatable
+    #[arg(long = "image-pull-secret", value_name = "NAME")]
+    image_pull_secrets: Vec<String>,
+}
+
+fn container_fields(text: &str) -> Result<Map<String, Value>, String> {
+    let fields: Map<_, _> = serde_json::from_str(text).map_err(|error| format!("write a JSON object: {error}"))?;
+    match ["name", "restartPolicy"].iter().find(|key| fields.contains_key(**key)) {
+        Some(key) => Err(format!("the {key} of the sidecar cannot be changed")),
+        None => Ok(fields),
+    }
 }
 
 fn webhook_host(text: &str) -> Result<String, &'static str> {
@@ -185,16 +202,22 @@ pub(super) struct WebhookArguments {
     /// Remove this taint from nodes whose agent is ready
     #[arg(long, value_name = "KEY")]
     startup_taint: Option<String>,
-    /// Whether sidecars send calls to Service names through the mesh [default: true in a new installation]
-    #[arg(long, value_name = "BOOL")]
-    capture_addresses: Option<bool>,
+    #[command(flatten)]
+    settings: Settings,
     #[command(flatten)]
     sidecar: SidecarArguments,
 }
 
 pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     match verb {
-        Verb::Trust(rule) => Ok(write_stdout(&rule.to_toml(&trust(&global.cluster.options(global.timeout))?))?),
+        Verb::Trust(rule) => {
+            let trust = trust(&global.cluster.options(global.timeout))?;
+            write_stdout(&rule.to_toml(&trust))?;
+            block_on(async {
+                warn_of_key_url(&trust).await;
+                Ok(())
+            })
+        }
         Verb::Allow(arguments) => block_on(allow::run(global, arguments)),
         Verb::Controller { configuration, agent: true, .. } => {
             agent::run_in_pod(without_listeners(configuration), Box::new(|_| Ok(())))
@@ -229,20 +252,30 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
             let is_new = bootstrap::create_mesh(&trust_domain).await?;
             Ok(write_stdout(if is_new { "created the mesh\n" } else { "the mesh exists, and is kept\n" })?)
         }),
-        Verb::Enroller { configuration, name, secret, backup, rule } => {
+        Verb::Enroller { configuration, name, secret, backup, fingerprint, rule } => {
             let mut sources = without_listeners(configuration);
             sources.text.get_or_insert_default().push_str(&rule.to_toml(&ClusterTrust::of_this_pod()?));
-            run_enroller(sources, &name, &secret, backup.as_deref())
+            run_enroller(sources, &name, &secret, backup.as_deref(), fingerprint)
         }
     }
 }
 
-fn run_enroller(sources: Sources, name: &str, secret: &Path, backup_mount: Option<&Path>) -> Result<(), Failure> {
+fn run_enroller(
+    sources: Sources,
+    name: &str,
+    secret: &Path,
+    backup_mount: Option<&Path>,
+    fingerprint: Option<Hash>,
+) -> Result<(), Failure> {
     let config = config::load(&sources, &Host::detect())?.config;
     bootstrap::copy_identity(name, secret, &config.identity.dir)?;
     let Some(mount) = backup_mount else { return agent::run_in_pod(sources, Box::new(|_| Ok(()))) };
 
-    let backup = Backup::new(secret, config.node.data_dir)?;
+    let fingerprint = match fingerprint {
+        Some(fingerprint) => fingerprint.to_string(),
+        None => ca::read(&secret.join("fingerprint")).map_err(Failure::failed)?,
+    };
+    let backup = Backup::new(&fingerprint, config.node.data_dir);
     backup.restore(mount)?;
     agent::run_in_pod(sources, Box::new(|node| Ok(backup.start(node)?)))
 }
@@ -291,6 +324,16 @@ fn trust(options: &AccessOptions) -> Result<ClusterTrust, Failure> {
     let url_ca = cluster["certificate-authority-data"].as_str().and_then(|data| BASE64_STANDARD.decode(data).ok());
     let url_ca = url_ca.and_then(|pem| String::from_utf8(pem).ok());
     Ok(ClusterTrust { issuer, keys, url: format!("{server}/openid/v1/jwks"), url_ca, url_token_file: None })
+}
+
+async fn warn_of_key_url(trust: &ClusterTrust) {
+    if let Err(cause) = Box::pin(starling_agent::check_key_url(&trust.url, trust.url_ca.as_deref())).await {
+        eprintln!(
+            "warning: {}: {cause}; no pod can join after the cluster has replaced its signing keys\n  hint: on the enrollers, \
+             set url to an address that they can read, or url_token_file to a token that may read this one",
+            trust.url
+        );
+    }
 }
 
 fn run_node_agent(
@@ -412,6 +455,8 @@ impl SidecarArguments {
             suffix: self.suffix,
             config: self.config_text,
             webhook: self.webhook,
+            container: self.container.unwrap_or_default(),
+            image_pull_secrets: self.image_pull_secrets,
         };
         check_configuration(&sidecar)?;
         Ok(sidecar)
@@ -457,13 +502,7 @@ pub(super) async fn inject(global: &Global, arguments: InjectArguments) -> Resul
 pub(super) async fn webhook(global: &Global, arguments: WebhookArguments) -> Result<(), Failure> {
     let (sidecar, _log) = (arguments.sidecar.resolve(global).await?, start_log(LevelFilter::INFO));
     starling_host::fd_limit::raise_fd_limit();
-    until_terminated(Box::pin(webhook::run(
-        sidecar,
-        arguments.port,
-        arguments.capture_addresses,
-        arguments.startup_taint,
-    )))
-    .await
+    until_terminated(Box::pin(webhook::run(sidecar, arguments.port, arguments.settings, arguments.startup_taint))).await
 }
 
 /// The runtime reads results and errors from stdout.

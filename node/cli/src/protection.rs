@@ -13,7 +13,7 @@ use starling_routes::{Authorizer, Gap, OfferedPorts};
 
 use crate::args::Global;
 use crate::documents::file::warn;
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::output::sanitize;
 
 /// The mesh before and after a change of its documents.
@@ -107,6 +107,15 @@ impl<'p> Proposal<'p> {
                 warn(manifest, &key, &cause, &hint);
             }
         }
+    }
+
+    /// Refuses to give a share of a service's requests to a backend that denies them all.
+    pub(crate) fn check_shares(&self) -> Result<(), Failure> {
+        let known = self.before.denied_shares();
+        let new = self.after.denied_shares().into_iter().find(|gap| !known.contains(gap));
+        new.map_or(Ok(()), |gap| {
+            Err(Failure::new(Exit::Denied, sanitize(&gap.cause), format!("{}; --force applies it", gap.hint)))
+        })
     }
 
     /// Warns of backends, names and ports that escape a policy or a quota, in the namespaces of the change.

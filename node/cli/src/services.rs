@@ -111,7 +111,7 @@ pub(super) async fn endpoints(global: &Global, arguments: &EndpointsArguments) -
     let endpoints = look_up(&arguments.service, async |service| client.endpoints(service).await).await?;
     print_endpoints(global.output, &endpoints)?;
 
-    let serving = endpoints.iter().filter(|one| one.state != starling_admin::EndpointState::Draining);
+    let serving = endpoints.iter().filter(|one| one.state != starling_admin::EndpointState::Draining && !one.is_held());
     let with_volumes = serving.filter_map(|one| Some((&*one.node, &*one.instance, &**one.labels.get(VOLUMES_LABEL)?)));
     if let Some(warning) = separate_data(with_volumes) {
         eprintln!("warning: {warning}\nhint: {SEPARATE_DATA_HINT}");

@@ -25,7 +25,7 @@ pub(super) struct Arguments {
     #[arg(value_parser = service)]
     service: ServiceName,
     /// Percentages such as 1.5.0=5%, and the other backends share the rest; or relative weights such as v1=95 v2=5, and the
-    /// others keep theirs
+    /// others keep theirs. NAME.NAMESPACE in place of a version means another service
     #[arg(required_unless_present = "canary", value_name = "VERSION=WEIGHT")]
     weights: Vec<Assignment>,
     /// Keep each user at one version, by keys such as header:x-user-id or cookie:session; the mesh sets

@@ -52,6 +52,9 @@ pub struct Container {
     pub start_ticks: Option<u64>,
     /// When that process started.
     pub started: Timestamp,
+    /// When the container was created. A connector up to 0.3.0 leaves it out.
+    #[serde(default)]
+    pub created: Timestamp,
     /// The labels of Starling and of Compose. Others may contain secrets.
     pub labels: BTreeMap<String, String>,
     /// Such as `8080/tcp`.
@@ -204,6 +207,8 @@ pub(crate) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Defaul
 pub(crate) struct Inspection {
     id: String,
     name: String,
+    #[serde(default)]
+    created: String,
     state: State,
     config: Config,
     host_config: HostConfig,
@@ -291,7 +296,7 @@ impl Inspection {
 
     /// `None` if it does not run, or has no label of Starling. Its networks count as internal until they are inspected.
     pub(crate) fn into_container(self) -> Option<Container> {
-        let Self { id, name, state, config, host_config, network_settings, mounts } = self;
+        let Self { id, name, created, state, config, host_config, network_settings, mounts } = self;
         if state.pid <= 0 || !config.labels.keys().any(|key| is_own_label(key)) {
             return None;
         }
@@ -318,6 +323,7 @@ impl Inspection {
             pid: state.pid,
             start_ticks: start_ticks(state.pid),
             started: state.started_at.parse().unwrap_or_default(),
+            created: created.parse().unwrap_or_default(),
             exposed_ports: config.exposed_ports.keys().cloned().collect(),
             lifecycle,
             is_unchecked: state.status == "running" && state.health.status == "starting",

@@ -23,6 +23,7 @@ use self::slices::EndpointSlice;
 use self::table::{AddressTable, TableSources};
 use crate::api::{self, Cluster, Mirror};
 use crate::objects::{Namespace, Service};
+use crate::plan::Plan;
 
 /// Changes are collected for nine times as long as the last update took, within these limits.
 const MIN_UPDATE_PAUSE: Duration = Duration::from_millis(50);
@@ -41,6 +42,7 @@ pub(crate) struct AddressWatches {
     slices: watch::Receiver<Mirror<EndpointSlice>>,
     node_name: String,
     zone: Option<String>,
+    pooled_before: jiff::Timestamp,
 }
 
 impl AddressWatches {
@@ -49,10 +51,10 @@ impl AddressWatches {
         services: watch::Receiver<Mirror<Service>>,
         namespaces: watch::Receiver<Mirror<Namespace>>,
         node_name: String,
-        zone: Option<String>,
+        plan: &Plan,
     ) -> Self {
         let slices = api::mirror_with_backoff(cluster, api::ENDPOINT_SLICE, "!service.kubernetes.io/headless");
-        Self { services, namespaces, slices, node_name, zone }
+        Self { services, namespaces, slices, node_name, zone: plan.zone.clone(), pooled_before: plan.pooled_before() }
     }
 
     async fn changed(&mut self) {
@@ -79,6 +81,7 @@ impl AddressWatches {
             node_name: &self.node_name,
             zone: self.zone.as_deref(),
             suffix,
+            pooled_before: self.pooled_before,
         })))
     }
 }

@@ -4,25 +4,37 @@ use serde::Deserialize;
 use tokio::sync::watch;
 
 use crate::api::{self, Cluster, Mirror};
-use crate::objects::Condition;
+use crate::objects::{Condition, Metadata};
 
 const SELECTOR: &str = "app.kubernetes.io/name=starling,app.kubernetes.io/component=node";
 
-#[derive(Debug, Default, PartialEq, Deserialize)]
+/// A pod with its node and its readiness.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
-struct AgentPod {
+pub(crate) struct PlacedPod {
+    pub(crate) metadata: Metadata,
     spec: Spec,
     status: Status,
 }
 
-#[derive(Debug, Default, PartialEq, Deserialize)]
+impl PlacedPod {
+    pub(crate) fn node(&self) -> &str {
+        &self.spec.node_name
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.status.is_ready()
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 struct Spec {
     node_name: String,
 }
 
 /// The status of a pod or a node.
-#[derive(Debug, Default, PartialEq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(crate) struct Status {
     conditions: Vec<Condition>,
@@ -35,7 +47,7 @@ impl Status {
 }
 
 #[derive(Clone)]
-pub(crate) struct AgentPods(watch::Receiver<Mirror<AgentPod>>);
+pub(crate) struct AgentPods(watch::Receiver<Mirror<PlacedPod>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum AgentState {
@@ -54,6 +66,12 @@ impl AgentPods {
 
     pub(crate) fn is_any_ready(&self) -> bool {
         self.0.borrow().objects.iter().flatten().any(|(_, pod)| pod.status.is_ready())
+    }
+
+    pub(crate) fn ready_nodes(&self) -> Vec<String> {
+        let pods = self.0.borrow();
+        let ready = pods.objects.iter().flatten().filter(|(_, pod)| pod.is_ready());
+        ready.map(|(_, pod)| pod.node().to_owned()).collect()
     }
 
     /// During an upgrade a node has two agents, and one that is ready is enough.

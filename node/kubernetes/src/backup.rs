@@ -1,4 +1,4 @@
-//! Keeps the documents and the hosts of a cluster's own mesh in a Secret, for the day when all its nodes are gone (decision 48).
+//! Keeps the documents and the hosts of a mesh with enrollers in the cluster in a Secret, for the day when all its nodes are gone (decision 48).
 //!
 //! The enrollers write it. A new one reads it from its mount before it starts, so it never hands out an empty mesh.
 
@@ -60,12 +60,10 @@ impl Secret {
 }
 
 impl Backup {
-    /// `identities`: the mount of the Secret with the identities of the enrollers.
-    pub fn new(identities: &Path, data_dir: PathBuf) -> anyhow::Result<Self> {
-        let path = identities.join("fingerprint");
-        let fingerprint = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-        let mesh_id = fingerprint.chars().take(MESH_ID_LENGTH).collect();
-        Ok(Self { mesh_id, data_dir })
+    /// The backup of the mesh with this fingerprint.
+    #[must_use]
+    pub fn new(fingerprint: &str, data_dir: PathBuf) -> Self {
+        Self { mesh_id: fingerprint.chars().take(MESH_ID_LENGTH).collect(), data_dir }
     }
 
     fn key(&self, part: &str) -> String {

@@ -70,13 +70,15 @@ fn encode_files(dir: &Path, prefix: &str) -> anyhow::Result<BTreeMap<String, Str
     fs::read_dir(dir)?.map(encode).collect()
 }
 
-/// Copies the identity of an enroller from the mounted Secret, unless `to` has it: the agent renews its files.
+/// Copies the identity of an enroller from the mounted Secret, unless `to` has it: the agent renews its files. The Secret has
+/// either the files of one enroller, or those of both as `NAME.FILE`.
 pub fn copy_identity(name: &str, secret: &Path, to: &Path) -> anyhow::Result<()> {
+    let prefix = if secret.join(ca::name::NODE_CERTIFICATE).exists() { String::new() } else { format!("{name}.") };
     for entry in fs::read_dir(secret).with_context(|| secret.display().to_string())? {
         let entry = entry?;
         let file = entry.file_name();
-        let copy = file.to_str().and_then(|file| file.strip_prefix(name)?.strip_prefix('.')).map(|file| to.join(file));
-        if let Some(copy) = copy.filter(|copy| !copy.exists()) {
+        let copy = file.to_str().and_then(|file| file.strip_prefix(&prefix)).map(|file| to.join(file));
+        if let Some(copy) = copy.filter(|copy| !copy.exists() && entry.path().is_file()) {
             crate::replace_file(&copy, &fs::read(entry.path())?, 0o600).with_context(|| copy.display().to_string())?;
         }
     }

@@ -151,20 +151,28 @@ fn is_agent_expected(dirs: &NodeDirs) -> bool {
 /// The network namespaces that the runtime has created, by the UID of their pod. A pod's address does not identify
 /// one: after a reboot, the API server still shows an address that another pod may have by now.
 pub(crate) fn sandboxes(dirs: &NodeDirs, exists: impl Fn(&Sandbox) -> bool) -> BTreeMap<String, Sandbox> {
-    let read = |path: PathBuf| {
-        let cached: Value = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
-        let uid = cached["cniArgs"].as_array()?.iter().find(|pair| pair[0] == "K8S_POD_UID")?[1].as_str()?;
-        let mut interfaces = cached["result"]["interfaces"].as_array().into_iter().flatten();
-        let netns = cached["netns"].as_str().or_else(|| interfaces.find_map(|one| one["sandbox"].as_str()))?;
-        Some((uid.to_owned(), Sandbox::new(netns, &cached["result"])))
-    };
-    let mut sandboxes = BTreeMap::<String, Sandbox>::new();
-    // A pod has one result for each interface.
-    for (uid, found) in result_files(dirs).into_iter().filter_map(read).filter(|(_, sandbox)| exists(sandbox)) {
-        let known = sandboxes.entry(uid).or_insert_with(|| Sandbox { ips: Vec::new(), ..found.clone() });
-        known.ips.extend(found.ips.iter().filter(|_| known.netns == found.netns));
+    let mut containers = BTreeMap::<_, Vec<Value>>::new();
+    for path in result_files(dirs) {
+        let Some(cached) = crate::load_json::<Value>(&path) else { continue };
+        containers.entry(cached["containerId"].to_string()).or_default().push(cached);
     }
-    sandboxes
+
+    let found = containers.values().filter_map(|results| sandbox_of(results));
+    found.filter(|(_, sandbox)| exists(sandbox)).collect()
+}
+
+/// A sandbox has one cached result for each interface. With containerd 1.7 and Calico up to 3.30, only that of loopback names
+/// the network namespace.
+fn sandbox_of(results: &[Value]) -> Option<(String, Sandbox)> {
+    let mut arguments = results.iter().filter_map(|cached| cached["cniArgs"].as_array()).flatten();
+    let uid = arguments.find(|pair| pair[0] == "K8S_POD_UID")?[1].as_str()?;
+
+    let interfaces = results.iter().filter_map(|cached| cached["result"]["interfaces"].as_array()).flatten();
+    let paths = results.iter().map(|cached| &cached["netns"]).chain(interfaces.map(|one| &one["sandbox"]));
+    let netns = paths.filter_map(Value::as_str).find(|path| !path.is_empty())?;
+
+    let ips = results.iter().flat_map(|cached| Sandbox::new(netns, &cached["result"]).ips).collect();
+    Some((uid.to_owned(), Sandbox { ips, ..Sandbox::new(netns, &Value::Null) }))
 }
 
 #[cfg(test)]
@@ -188,10 +196,40 @@ mod tests {
         {
             let result =
                 json!({"interfaces": [{}, {"sandbox": format!("/var/run/netns/{netns}")}], "ips": [{"address": ip}]});
-            let cached = json!({"cniArgs": [["K8S_POD_UID", "uid"]], "result": result});
+            let cached = json!({"containerId": netns, "cniArgs": [["K8S_POD_UID", "uid"]], "result": result});
             fs::write(root.path().join("results").join(file), cached.to_string()).unwrap();
         }
         let ips = ["127.0.0.1", "10.0.0.3"].map(|ip| ip.parse().unwrap()).into();
         assert_eq!(sandboxes(&dirs, |one| one.netns == "new")["uid"], Sandbox { netns: "new".to_owned(), ips });
+    }
+
+    #[test]
+    fn address_is_found_with_each_version_of_containerd_and_calico() {
+        let path = "/var/run/netns/cni-1";
+        let loopback = json!({"interfaces": [{"name": "lo", "sandbox": path}], "ips": [{"address": "127.0.0.1/8"}]});
+        let ips = json!([{"version": "4", "address": "192.168.7.5/32"}]);
+        let calico_3_30 = json!({"interfaces": [{"name": "cali0123456789a"}], "ips": ips});
+        let calico_3_31 =
+            json!({"interfaces": [{"name": "cali0123456789a"}, {"name": "eth0", "sandbox": path}], "ips": ips});
+
+        // containerd 2 adds `netns`, and may set up loopback without a plugin.
+        let cases = [
+            (Value::Null, vec![&loopback, &calico_3_30]),
+            (Value::Null, vec![&loopback, &calico_3_31]),
+            (path.into(), vec![&loopback, &calico_3_30]),
+            (path.into(), vec![&calico_3_30]),
+        ];
+        for (netns, results) in cases {
+            let (root, dirs) = node();
+            for (index, result) in results.iter().enumerate() {
+                let arguments = [["IgnoreUnknown", "1"], ["K8S_POD_UID", "uid"]];
+                let cached = json!({"kind": "cniCacheV1", "containerId": "c1", "netns": netns, "cniArgs": arguments, "result": result});
+                fs::write(root.path().join(format!("results/{index}")), cached.to_string()).unwrap();
+            }
+
+            let sandbox = &sandboxes(&dirs, |_| true)["uid"];
+            assert_eq!(sandbox.netns, "cni-1");
+            assert!(sandbox.ips.contains(&[192, 168, 7, 5].into()), "{netns} {results:?}");
+        }
     }
 }

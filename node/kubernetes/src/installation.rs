@@ -4,12 +4,15 @@
 use std::time::Duration;
 
 use clap::Args;
+use jiff::Timestamp;
 
 use crate::api::{self, Cluster, DAEMON_SET, DAEMON_SET_NAME, Kind};
 use crate::network_policy::NetworkPolicyMode;
 
 pub(crate) const CAPTURE_MARKER: &str = "starling-capture-addresses";
 pub(crate) const NETWORK_POLICY_MARKER: &str = "starling-network-policies";
+/// The first chart that holds new databases, and gives sidecars their network policies.
+const SAFEGUARDS_MARKER: &str = "starling-safeguards";
 /// Allows for tools that create objects in parallel, in seconds.
 const MAX_MARKER_DELAY: i64 = 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,11 +37,14 @@ pub(crate) async fn began_with(cluster: &Cluster, marker: &str) -> anyhow::Resul
     Ok(marker.zip(agents).map(|(marker, agents)| marker <= agents + MAX_MARKER_DELAY))
 }
 
-/// The same for a node agent. After `None`, the decision of the previous agent holds. Only a new node waits for the API server,
-/// because it has no pods to serve yet.
-pub(crate) async fn default_of_node(cluster: &Cluster, marker: &str, is_new_node: bool) -> Option<bool> {
+/// Reads a default for a node agent. After `None`, the decision of the previous agent holds. Only a new node waits for the API
+/// server, because it has no pods to serve yet.
+pub(crate) async fn default_of_node<T, F>(is_new_node: bool, read: impl Fn() -> F) -> Option<T>
+where
+    F: Future<Output = anyhow::Result<Option<T>>>,
+{
     loop {
-        match began_with(cluster, marker).await {
+        match Box::pin(read()).await {
             Err(error) if is_new_node => tracing::warn!(%error, "waiting for the API server"),
             result => return result.ok().flatten(),
         }
@@ -46,22 +52,21 @@ pub(crate) async fn default_of_node(cluster: &Cluster, marker: &str, is_new_node
     }
 }
 
-/// Whether sidecars capture Service names by default. An installation without node agents is as old as its webhook.
-pub(crate) async fn sidecars_capture_by_default(cluster: &Cluster) -> bool {
-    loop {
-        let marker = creation_time(cluster, api::CONFIG_MAP, CAPTURE_MARKER);
-        let agents = creation_time(cluster, DAEMON_SET, DAEMON_SET_NAME);
-        let webhook = creation_time(cluster, ("apps", "v1", "Deployment"), "starling-webhook");
-        match tokio::try_join!(marker, agents, webhook) {
-            Ok((marker, agents, webhook)) => {
-                return marker
-                    .zip(agents.or(webhook))
-                    .is_some_and(|(marker, first)| marker <= first + MAX_MARKER_DELAY);
-            }
-            Err(error) => tracing::warn!(%error, "waiting for the API server"),
-        }
-        tokio::time::sleep(RETRY_DELAY).await;
-    }
+/// When an upgrade has added the marker: the epoch if the installation began with it, and `None` if it is missing. An
+/// installation without node agents is as old as its webhook.
+pub(crate) async fn upgrade_time(cluster: &Cluster, marker: &str) -> anyhow::Result<Option<Timestamp>> {
+    let marker = creation_time(cluster, api::CONFIG_MAP, marker);
+    let agents = creation_time(cluster, DAEMON_SET, DAEMON_SET_NAME);
+    let webhook = creation_time(cluster, ("apps", "v1", "Deployment"), "starling-webhook");
+    let (marker, agents, webhook) = tokio::try_join!(marker, agents, webhook)?;
+
+    let Some((marker, first)) = marker.zip(agents.or(webhook)) else { return Ok(None) };
+    Ok(Some(Timestamp::from_second(if marker <= first + MAX_MARKER_DELAY { 0 } else { marker })?))
+}
+
+/// Databases whose Service is older may share their calls with other hosts already, so they are never held.
+pub(crate) async fn pooled_before(cluster: &Cluster) -> anyhow::Result<Option<Timestamp>> {
+    upgrade_time(cluster, SAFEGUARDS_MARKER).await
 }
 
 /// In seconds; `None` if the object or the right to read it is missing.

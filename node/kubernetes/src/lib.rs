@@ -32,6 +32,7 @@ mod plan;
 mod pods;
 pub mod preview;
 mod route_backends;
+mod secret_seed;
 pub mod sidecar;
 pub mod webhook;
 

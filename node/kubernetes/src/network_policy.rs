@@ -7,6 +7,7 @@ mod filter;
 pub(crate) mod foreign;
 mod report;
 pub(crate) mod rules;
+pub(crate) mod sidecar;
 pub(crate) mod spec;
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,8 @@ use starling_proto::ServiceName;
 use self::denials::Denials;
 use self::filter::Filter;
 pub(crate) use self::filter::LocalPod;
-use self::rules::Rules;
+use self::rules::{Rules, SelectablePod};
+use crate::plan::Workload;
 
 const FILE: &str = "network-policies.json";
 
@@ -99,6 +101,14 @@ impl NetworkPolicies {
         if let Err(error) = crate::store_json(dir.join(FILE), stored).await {
             tracing::warn!(%error, "cannot store the NetworkPolicies: the next agent needs the API server");
         }
+    }
+
+    /// Whether they deny every call of a VM to this port of a pod.
+    pub(crate) fn admit_only_pods(&self, pod: &Workload, port: u16) -> bool {
+        let rules = self.rules.as_ref().filter(|_| self.mode == NetworkPolicyMode::Enforce && pod.has_sandbox);
+        rules.is_some_and(|rules| {
+            rules.policies.contains_key(&pod.namespace) && rules.admit_only_pods(&SelectablePod::from(pod), port)
+        })
     }
 
     /// `imports`: see [`crate::plan::Plan::imports`].

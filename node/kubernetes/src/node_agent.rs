@@ -59,6 +59,7 @@ pub(crate) struct NodeAgent {
     captures_addresses: bool,
     /// `None`: that of the previous agent.
     network_policy_mode: Option<NetworkPolicyMode>,
+    pooled_before: Option<jiff::Timestamp>,
 }
 
 /// An agent whose node has stopped.
@@ -82,8 +83,12 @@ impl NodeAgent {
                 _ => stored.zone.clone(),
             }
         };
-        let began_with =
-            |marker| Box::pin(installation::default_of_node(&cluster, marker, stored.workloads.is_empty()));
+        let is_new_node = stored.workloads.is_empty();
+        let began_with = |marker| {
+            let cluster = &cluster;
+            installation::default_of_node(is_new_node, move || installation::began_with(cluster, marker))
+        };
+        let pooled_before = installation::default_of_node(is_new_node, || installation::pooled_before(&cluster));
         let captures_addresses = async {
             match settings.capture_addresses {
                 Some(is_on) => is_on,
@@ -97,9 +102,10 @@ impl NodeAgent {
             }
         };
 
-        let (zone, captures_addresses, network_policy_mode) =
-            tokio::join!(zone, captures_addresses, network_policy_mode);
-        Ok(Self { cluster, dirs, node_name, zone, captures_addresses, network_policy_mode })
+        let (zone, captures_addresses, network_policy_mode, pooled_before) =
+            tokio::join!(zone, captures_addresses, network_policy_mode, pooled_before);
+        let pooled_before = pooled_before.or(stored.pooled_before);
+        Ok(Self { cluster, dirs, node_name, zone, captures_addresses, network_policy_mode, pooled_before })
     }
 
     /// Zone of the Kubernetes node.
@@ -136,17 +142,17 @@ impl NodeAgent {
         probation: Option<Probation>,
         terminated: impl Future<Output = ()>,
     ) -> anyhow::Result<Served> {
-        let Self { cluster, dirs, node_name, zone, captures_addresses, network_policy_mode } = self;
+        let Self { cluster, dirs, node_name, zone, captures_addresses, network_policy_mode, pooled_before } = self;
         let mut requests = node_socket::listen(&dirs.state_dir).context("the socket of the node agent")?;
         let mut policies = workloads.policy_changes();
         let network_policies =
             NetworkPolicies::load(&dirs.state_dir, network_policy_mode, cluster.namespace().to_owned());
         let mut watches = Watches::start(&cluster, &node_name, network_policies.mode());
-        let address_watches =
-            captures_addresses.then(|| watches.add_addresses(&cluster, node_name.clone(), zone.clone()));
+        let plan = Plan { zone, pooled_before, ..Plan::load(&dirs.state_dir) };
+        let address_watches = captures_addresses.then(|| watches.add_addresses(&cluster, node_name.clone(), &plan));
         let mut agent = Running {
             addresses: None,
-            plan: Plan { zone, ..Plan::load(&dirs.state_dir) },
+            plan,
             pods: Pods::new(workloads.clone(), dirs.clone(), node_name, inherited, network_policies),
             cni: CniEntry::default(),
             direct: DirectCalls::new(workloads.clone(), cluster.clone()),

@@ -2,6 +2,7 @@
 
 mod default_ports;
 mod offers;
+mod origin;
 mod probes;
 
 use std::collections::BTreeMap;
@@ -13,6 +14,7 @@ use starling_proto::{MeshName, ServiceName, TRACEPARENT_LABEL, TraceparentMode, 
 
 pub(crate) use self::default_ports::DefaultPorts;
 pub(crate) use self::offers::{NamespaceServices, Offer, OfferedPort, Offers};
+pub(crate) use self::origin::OfferOrigin;
 use self::probes::Probe;
 pub(crate) use self::probes::{HealthProbe, ProbeRequest};
 use crate::api::Objects;
@@ -115,7 +117,19 @@ pub(crate) struct PodSpec {
     containers: Vec<Container>,
     init_containers: Vec<Container>,
     readiness_gates: Vec<ReadinessGate>,
+    volumes: Vec<Volume>,
 }
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Volume {
+    persistent_volume_claim: Option<Present>,
+    ephemeral: Option<Present>,
+}
+
+/// An object whose fields do not matter.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+struct Present {}
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -177,6 +191,10 @@ impl Pod {
     /// Name of its service account in the mesh.
     pub(crate) fn account(&self) -> String {
         starling_proto::account_label(self.service_account())
+    }
+
+    pub(crate) fn has_volume_claim(&self) -> bool {
+        self.spec.volumes.iter().any(|volume| volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some())
     }
 
     pub(crate) fn has_finished(&self) -> bool {

@@ -9,11 +9,14 @@ use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
+use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use starling_proto::{MeshName, Port, ServiceName};
 
 use crate::api::{Objects, in_namespace};
-use crate::objects::{DefaultPorts, INJECT, Namespace, NamespaceServices, Offer, Offers, Pod, SIDECAR, Service};
+use crate::objects::{
+    DefaultPorts, INJECT, Namespace, NamespaceServices, Offer, Offers, Pod, SIDECAR, Service, cluster_id,
+};
 
 const FILE: &str = "pods.json";
 
@@ -36,6 +39,8 @@ pub(crate) struct Plan {
     pub(crate) external_names: BTreeMap<ServiceName, MeshName>,
     /// The Services that are offered for routes, even if their pods are outside the mesh.
     pub(crate) route_backends: BTreeSet<ServiceName>,
+    /// See [`crate::installation::pooled_before`].
+    pub(crate) pooled_before: Option<Timestamp>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,6 +49,8 @@ pub(crate) struct Plan {
 pub(crate) struct Workload {
     pub(crate) namespace: String,
     pub(crate) name: String,
+    /// Identifies its cluster.
+    pub(crate) cluster: u64,
     /// It is an exported Service without a selector, which every node offers.
     pub(crate) is_cluster_ip: bool,
     /// Service account of a pod that is captured.
@@ -107,6 +114,11 @@ impl Plan {
         crate::store_json(dir.join(FILE), self).await
     }
 
+    /// While it is unknown, all Services count as old.
+    pub(crate) fn pooled_before(&self) -> Timestamp {
+        self.pooled_before.unwrap_or(Timestamp::MAX)
+    }
+
     /// Whether a pod must not start before the agent has captured it.
     pub(crate) fn must_wait(&self, uid: &str, namespace: &str) -> bool {
         self.waiting_namespaces.contains(namespace) && self.workloads.get(uid).is_none_or(|pod| pod.account.is_some())
@@ -117,7 +129,9 @@ impl Plan {
         let default_ports = self.default_ports.updated(sources.services.values(), sources.published_ports);
 
         let running = sources.pods.values().filter(|pod| !pod.has_finished());
-        let pods = running.map(|pod| (pod.metadata.uid.clone(), Workload::of_pod(pod, sources, &default_ports)));
+        let pods = running.map(|pod| {
+            (pod.metadata.uid.clone(), Workload::of_pod(pod, sources, &default_ports, self.pooled_before()))
+        });
         let external = sources.services.values().filter(|one| one.is_exported() && one.spec.selector.is_empty());
         let external = external
             .map(|service| (service.metadata.uid.clone(), Workload::of_service(service, sources, &default_ports)));
@@ -150,12 +164,13 @@ impl Plan {
             imports: sources.services.values().filter_map(import).collect(),
             external_names: sources.services.values().filter_map(external_name).collect(),
             route_backends: sources.route_backends.clone(),
+            pooled_before: self.pooled_before,
         }
     }
 }
 
 impl Workload {
-    fn of_pod(pod: &Pod, sources: Sources<'_>, default_ports: &DefaultPorts) -> Self {
+    fn of_pod(pod: &Pod, sources: Sources<'_>, default_ports: &DefaultPorts, pooled_before: Timestamp) -> Self {
         let metadata = &pod.metadata;
         let namespace = sources.namespaces.get(&(String::new(), metadata.namespace.clone()));
         let mode = metadata.label(INJECT).or_else(|| namespace?.metadata.label(INJECT));
@@ -184,13 +199,16 @@ impl Workload {
         match offers {
             // The status of other pods would only cause writes.
             Ok(offers) if offers.services.is_empty() && !is_member => return workload,
-            Ok(offers) => {
+            Ok(mut offers) => {
+                offers.check_second_names(&metadata.namespace, sources.namespaces);
+                offers.mark_databases(pod.has_volume_claim(), pooled_before);
                 workload.offers = offers.services;
                 workload.warnings = offers.warnings;
             }
             Err(problem) => workload.problem = Some(problem),
         }
         Self {
+            cluster: cluster_id(sources.namespaces),
             ip: pod.status.ip.parse().ok(),
             is_ready: pod.is_ready(),
             is_terminating: metadata.deletion_timestamp.is_some(),
@@ -208,12 +226,14 @@ impl Workload {
     /// Each node reaches a Service without a selector at its cluster IP.
     fn of_service(service: &Service, sources: Sources<'_>, default_ports: &DefaultPorts) -> Self {
         let neighbours = in_namespace(sources.services, &service.metadata.namespace).collect();
-        let offers = NamespaceServices::new(neighbours, default_ports).offers_at_cluster_ip(service);
+        let mut offers = NamespaceServices::new(neighbours, default_ports).offers_at_cluster_ip(service);
+        offers.check_second_names(&service.metadata.namespace, sources.namespaces);
 
         let ip = service.spec.cluster_ip.parse().ok();
         Self {
             namespace: service.metadata.namespace.clone(),
             name: service.metadata.name.clone(),
+            cluster: cluster_id(sources.namespaces),
             ip,
             is_ready: true,
             is_cluster_ip: true,

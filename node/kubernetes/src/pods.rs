@@ -21,7 +21,7 @@ use starling_host::capture::{
 };
 use starling_host::loopback::source_address;
 use starling_host::netns::Netns;
-use starling_proto::{Protocol, ServiceName};
+use starling_proto::{ONLY_PODS_LABEL, Protocol, ServiceName};
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
 
@@ -192,13 +192,32 @@ impl Pods {
 
             for offer in &pod.offers {
                 let origin = Origin { uid, pod, name: &offer.name, is_alias: offer.is_alias };
+                let instance = |service| {
+                    let mut instance = instances::instance(service, pod, ip, offer, &self.node_name);
+                    if self.network_policies.admit_only_pods(pod, offer.default_port.target) {
+                        instance.labels.insert(ONLY_PODS_LABEL.to_owned(), "true".to_owned());
+                    }
+                    instance
+                };
+
                 match self.allowed(&pod.namespace, &offer.name) {
                     Ok(service) => {
-                        let instance = instances::instance(service, pod, ip, offer, &self.node_name);
-                        wanted.push(Instance { pod: if offer.is_alias { None } else { info.take() }, ..instance });
+                        wanted.push(Instance {
+                            pod: if offer.is_alias { None } else { info.take() },
+                            ..instance(service)
+                        });
                         origins.push(origin);
                     }
                     Err(cause) => refused.push((origin, cause)),
+                }
+
+                match offer.origin.also_serves.as_ref().map(|other| self.allowed(other.namespace(), other.name())) {
+                    Some(Ok(service)) => {
+                        wanted.push(instance(service));
+                        origins.push(origin);
+                    }
+                    Some(Err(cause)) => refused.push((origin, cause)),
+                    None => {}
                 }
             }
 
@@ -397,6 +416,14 @@ impl Pods {
     /// Why the last [`Pods::apply`] has installed no rules at all.
     pub(crate) fn blocker(&self) -> Option<String> {
         self.lacks_policies.then(|| "the node agent has not received the mesh's policies yet".to_owned())
+    }
+
+    /// The pods that are captured, but can be neither offered nor probed, because their address is unknown.
+    pub(crate) fn without_address<'p>(&self, plan: &'p Plan) -> impl Iterator<Item = &'p Workload> {
+        let lacks_address =
+            |uid: &str| self.sandboxes.get(uid).is_some_and(|sandbox| sandbox.ips.iter().all(IpAddr::is_loopback));
+        let running = plan.workloads.iter().filter(|(_, pod)| pod.ip.is_some() && !pod.is_terminating);
+        running.filter(move |(uid, _)| self.captures.contains_key(*uid) && lacks_address(uid)).map(|(_, pod)| pod)
     }
 
     /// Why a pod is not captured.

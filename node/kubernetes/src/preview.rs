@@ -25,6 +25,8 @@ pub struct MeshFacts<'m> {
     pub is_protected: &'m dyn Fn(&ServiceName) -> bool,
     /// Whether the certificate of the node agents names a service.
     pub may_run: &'m dyn Fn(&ServiceName) -> bool,
+    /// The names of the instances that a service has now.
+    pub instances: &'m dyn Fn(&ServiceName) -> Vec<String>,
 }
 
 /// The effect of the label.
@@ -86,7 +88,7 @@ impl ClusterState {
             route_backends: &BTreeSet::new(),
             published_ports: &|_| Vec::new(),
         };
-        let mut plan = Plan::default().updated(sources);
+        let mut plan = Plan { pooled_before: self.pooled_before, ..Plan::default() }.updated(sources);
         plan.serve_pod_ips(sources);
 
         let mut calls = Vec::new();

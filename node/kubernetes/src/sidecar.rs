@@ -3,29 +3,35 @@
 //! Without privileges there are no redirects. The other containers get a `resolv.conf` that names the agent, which
 //! listens on the virtual IP of each service that they look up.
 
+mod containers;
+mod ingress;
 mod names;
 mod own_pod;
 pub(crate) mod protocol;
 mod runtime;
 mod services;
 
-use serde_json::{Value, json};
+use jiff::Timestamp;
+use serde_json::{Map, Value, json};
+use starling_documents::PublicKey;
 use starling_proto::Seed;
 
+use self::containers::needs_readiness;
 pub use self::runtime::SidecarOptions;
-use self::services::{offers, service_config};
-use crate::objects::{INJECT, Offer, Offers, Pod, SIDECAR, Service, from_manifest};
+use self::services::{is_unselected, offers};
+use crate::network_policy::rules::Rules;
+use crate::objects::{INJECT, Offers, Pod, SIDECAR, Service, from_manifest};
 
 const CONTAINER: &str = "starling";
 const CAPTURE_CONTAINER: &str = "starling-capture";
 const TOKEN_VOLUME: &str = "starling-token";
 const DATA_VOLUME: &str = "starling-data";
+/// Sidecars up to 0.3.0 have it.
+const IDENTITY_VOLUME: &str = "starling-identity";
 /// The Cluster Autoscaler keeps the node of a pod with an `emptyDir` on disk, unless this annotation lists the volume.
 const EVICTABLE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
 /// Annotation of a pod: `nftables` adds an init container with `NET_ADMIN` that redirects virtual IPs.
 const CAPTURE: &str = "starling.mesh/capture";
-/// User of the image.
-const USER: u32 = 65532;
 const ADMIN_PORT: u16 = 4191;
 /// A sysctl that Kubernetes counts as safe. The agent needs port 53, and those of services.
 const UNPRIVILEGED_PORTS: &str = "net.ipv4.ip_unprivileged_port_start";
@@ -45,6 +51,25 @@ pub struct Sidecar {
     pub config: String,
     /// Full DNS name of the chart's webhook, which reports Services and readiness.
     pub webhook: Option<String>,
+    /// Fields that are merged into the container.
+    pub container: Map<String, Value>,
+    /// Names of the Secrets that the pod needs to pull the image.
+    pub image_pull_secrets: Vec<String>,
+}
+
+/// What is known about the place where a pod will run. Only the webhook knows its cluster.
+#[derive(Default)]
+pub(crate) struct Destination<'d> {
+    pub(crate) namespace: &'d str,
+    /// Its `StatefulSet` adds volume claims.
+    pub(crate) has_claims: bool,
+    /// Set if the namespace restricts users.
+    pub(crate) user: Option<u32>,
+    /// See [`crate::installation::pooled_before`].
+    pub(crate) pooled_before: Timestamp,
+    /// The key with which the webhook signs network policies.
+    pub(crate) rules_key: Option<PublicKey>,
+    pub(crate) enforced_rules: Option<&'d Rules>,
 }
 
 /// Result of [`Sidecar::inject_all`].
@@ -74,13 +99,16 @@ impl Sidecar {
         for object in objects {
             let (header, is_pod) =
                 (json!({"kind": object["kind"], "metadata": object["metadata"]}), object["kind"] == "Pod");
+            let has_claims = object["spec"]["volumeClaimTemplates"].get(0).is_some();
             let paths =
                 ["", "/spec/template", "/spec/jobTemplate/spec/template"].into_iter().skip(usize::from(!is_pod));
             let path = paths.into_iter().find(|path| object.pointer(&format!("{path}/spec/containers")).is_some());
             let Some(pod) = path.and_then(|path| object.pointer_mut(path)) else { continue };
             let namespace = header["metadata"]["namespace"].as_str().unwrap_or_default();
             let neighbours = services.iter().filter(|service| service.metadata.namespace == namespace);
-            let warnings = self.inject(pod, namespace, neighbours).map_err(|error| describe(&header, &error))?;
+            let warnings = self
+                .inject(pod, &Destination { namespace, has_claims, ..Destination::default() }, neighbours)
+                .map_err(|error| describe(&header, &error))?;
             injected.pods += usize::from(pod["metadata"]["labels"][SIDECAR].is_string());
             injected.warnings.extend(warnings.iter().map(|warning| describe(&header, warning)));
         }
@@ -91,7 +119,7 @@ impl Sidecar {
     pub(crate) fn inject<'s>(
         &self,
         manifest: &mut Value,
-        namespace: &str,
+        to: &Destination<'_>,
         services: impl Iterator<Item = &'s Service>,
     ) -> Result<Vec<String>, String> {
         let original: Pod = from_manifest(manifest)?;
@@ -114,20 +142,25 @@ impl Sidecar {
         remove_sidecar(manifest, has_label || is_copy)?;
 
         let mut pod: Pod = from_manifest(manifest)?;
-        namespace.clone_into(&mut pod.metadata.namespace);
+        to.namespace.clone_into(&mut pod.metadata.namespace);
         let services: Vec<_> = services.collect();
         let mut offers = if is_copy { Offers::default() } else { offers(&pod, services.clone())? };
         if is_copy {
             offers.warnings.push(format!("it offers no service: it is a copy of a pod, without the label {SIDECAR}"));
         }
+        if self.webhook.is_none() && !offers.services.is_empty() && is_unselected(&pod, &services) {
+            offers.services.clear();
+            offers.warnings.push(format!("it offers no service: the Service {} does not select it", pod.account()));
+        }
+        offers.mark_databases(to.has_claims || pod.has_volume_claim(), to.pooled_before);
         if self.webhook.is_none() && needs_readiness(&pod, &offers.services) {
             let warning =
                 "it can get calls while it is not ready, because a sidecar cannot repeat its probes; add --webhook";
             offers.warnings.push(warning.to_owned());
         }
 
-        let mut added = vec![self.container(&pod, &offers.services, &services)];
-        added.extend(has_capture.then(|| self.capture_container()));
+        let container = self.container(&pod, &offers.services, &services, to);
+        let capture = has_capture.then(|| self.capture_container(&container));
         mark(field(manifest, "metadata")?)?;
 
         let spec = field(manifest, "spec")?;
@@ -138,110 +171,19 @@ impl Sidecar {
             }
         }
         // First, so that the other init containers reach the mesh.
-        list(spec, "initContainers")?.splice(..0, added);
+        list(spec, "initContainers")?.splice(..0, [container].into_iter().chain(capture));
         let sysctls = list(field(spec, "securityContext")?, "sysctls")?;
         add_missing(sysctls, "name", json!({"name": UNPRIVILEGED_PORTS, "value": "0"}));
-        let (volumes, own) = (list(spec, "volumes")?, self.volumes());
-        volumes.retain(|volume| own.iter().all(|one| one["name"] != volume["name"]));
+        for name in &self.image_pull_secrets {
+            add_missing(list(spec, "imagePullSecrets")?, "name", json!({"name": name}));
+        }
+
+        let own = self.volumes();
+        let volumes = list(spec, "volumes")?;
+        volumes
+            .retain(|volume| volume["name"] != IDENTITY_VOLUME && own.iter().all(|one| one["name"] != volume["name"]));
         volumes.extend(own);
         Ok(offers.warnings)
-    }
-
-    fn arguments(&self, pod: &Pod, offers: &[Offer], services: &[&Service]) -> Vec<String> {
-        let config = offers.iter().fold(self.config.clone(), |config, offer| config + &service_config(pod, offer));
-        let mut arguments = vec!["agent".to_owned(), "--config-text".to_owned(), config];
-        let Some(webhook) = &self.webhook else { return arguments };
-        arguments.push(format!("--webhook={webhook}"));
-
-        let mut ports = pod.declared_ports();
-        ports.extend(services.iter().flat_map(|service| service.target_ports(pod)));
-        arguments.extend(ports.iter().map(|port| format!("--pod-ports={port}")));
-
-        if offers.is_empty() {
-            return arguments;
-        }
-
-        arguments.extend(["--pod", "$(POD_NAMESPACE)", "$(POD_UID)"].map(str::to_owned));
-        if needs_readiness(pod, offers) {
-            arguments.push("--follow-readiness".to_owned());
-        }
-        if !services.iter().any(|service| service.metadata.name == pod.account() && service.selects(pod)) {
-            arguments.push("--follow-ports".to_owned());
-        }
-        arguments
-    }
-
-    /// The variables that configure each sidecar.
-    pub fn environment(&self) -> Vec<(String, String)> {
-        let seeds = self.seeds.iter().map(ToString::to_string).collect::<Vec<_>>().join(",");
-        let admin = format!("0.0.0.0:{ADMIN_PORT}");
-        let variables = [
-            ("MESH_SEEDS", &*seeds),
-            ("IDENTITY_FINGERPRINT", &self.fingerprint),
-            ("IDENTITY_TOKEN_FILE", "/var/run/secrets/starling/token"),
-            ("ADMIN_LISTEN", &admin),
-            ("DNS_LISTEN", "127.0.0.1:53"),
-            ("DNS_RESOLV_CONF", "/run/starling/resolv.conf"),
-            ("DNS_SUFFIX", &self.suffix),
-            ("NODE_SHARDS", "1"),
-        ];
-        variables.map(|(key, value)| (format!("STARLING_{key}"), value.to_owned())).to_vec()
-    }
-
-    fn container(&self, pod: &Pod, offers: &[Offer], services: &[&Service]) -> Value {
-        let fields = [("POD_NAMESPACE", "metadata.namespace"), ("POD_UID", "metadata.uid")];
-        let mut env =
-            fields.map(|(name, path)| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}})).to_vec();
-        env.extend(self.environment().into_iter().map(|(name, value)| json!({"name": name, "value": value})));
-
-        json!({
-            "name": CONTAINER,
-            "image": self.image,
-            "restartPolicy": "Always",
-            "args": self.arguments(pod, offers, services),
-            "env": env,
-            "startupProbe": {"httpGet": {"path": "/ready", "port": ADMIN_PORT}, "periodSeconds": 1, "failureThreshold": 120},
-            "livenessProbe": {"httpGet": {"path": "/live", "port": ADMIN_PORT}, "failureThreshold": 6},
-            // A sidecar gets SIGTERM only after the other containers have ended. Callers must leave before that.
-            "lifecycle": {"preStop": {"exec": {"command": ["starling", "drain"]}}},
-            "resources": resources(),
-            "securityContext": {
-                "runAsNonRoot": true,
-                "runAsUser": USER,
-                "runAsGroup": USER,
-                "allowPrivilegeEscalation": false,
-                "readOnlyRootFilesystem": true,
-                "capabilities": {"drop": ["ALL"]},
-                "seccompProfile": {"type": "RuntimeDefault"},
-            },
-            "volumeMounts": [
-                {"name": TOKEN_VOLUME, "mountPath": "/var/run/secrets/starling", "readOnly": true},
-                {"name": "starling-identity", "mountPath": "/etc/starling/identity"},
-                {"name": "starling-run", "mountPath": "/run/starling"},
-                {"name": DATA_VOLUME, "mountPath": "/var/lib/starling"},
-            ],
-        })
-    }
-
-    fn capture_container(&self) -> Value {
-        json!({
-            "name": CAPTURE_CONTAINER,
-            "image": self.image,
-            "args": ["capture", "install", "--no-resolver", "--agent-user", USER.to_string(), "--config-text", self.config],
-            "env": [{"name": "STARLING_DNS_SUFFIX", "value": self.suffix}],
-            "resources": resources(),
-            "securityContext": {"runAsNonRoot": false, "runAsUser": 0, "capabilities": {"drop": ["ALL"], "add": ["NET_ADMIN"]}},
-        })
-    }
-
-    fn volumes(&self) -> [Value; 4] {
-        let token = json!({"audience": format!("starling:{}", self.fingerprint), "path": "token"});
-        [
-            json!({"name": TOKEN_VOLUME, "projected": {"sources": [{"serviceAccountToken": token}]}}),
-            json!({"name": "starling-identity", "emptyDir": {"medium": "Memory"}}),
-            json!({"name": "starling-run", "emptyDir": {"medium": "Memory"}}),
-            json!({"name": DATA_VOLUME, "emptyDir": {}}),
-        ]
     }
 }
 
@@ -264,11 +206,6 @@ fn remove_sidecar(manifest: &mut Value, was_injected: bool) -> Result<(), String
     Ok(())
 }
 
-/// Whether only Kubernetes knows when the pod may get calls.
-fn needs_readiness(pod: &Pod, offers: &[Offer]) -> bool {
-    !pod.has_simple_readiness() && offers.iter().any(|offer| !offer.ignores_readiness)
-}
-
 fn mark(metadata: &mut Value) -> Result<(), String> {
     *field(field(metadata, "labels")?, SIDECAR)? = "injected".into();
 
@@ -277,11 +214,6 @@ fn mark(metadata: &mut Value) -> Result<(), String> {
     let volumes: Vec<_> = listed.filter(|name| !name.is_empty() && *name != DATA_VOLUME).chain([DATA_VOLUME]).collect();
     *annotation = volumes.join(",").into();
     Ok(())
-}
-
-/// A quota may demand limits.
-fn resources() -> Value {
-    json!({"requests": {"cpu": "10m", "memory": "48Mi"}, "limits": {"cpu": "1", "memory": "256Mi"}})
 }
 
 fn describe(object: &Value, what: &impl std::fmt::Display) -> String {
@@ -319,7 +251,16 @@ mod tests {
     fn sidecar() -> Sidecar {
         let seeds = vec!["10.0.0.1:7947".parse().unwrap()];
         let (image, suffix) = ("starling:1".to_owned(), "mesh".to_owned());
-        Sidecar { image, seeds, fingerprint: "ab".repeat(32), suffix, config: String::new(), webhook: None }
+        Sidecar {
+            image,
+            seeds,
+            fingerprint: "ab".repeat(32),
+            suffix,
+            config: String::new(),
+            webhook: None,
+            container: Map::new(),
+            image_pull_secrets: Vec::new(),
+        }
     }
 
     fn manifests(account: &str) -> Vec<Value> {
@@ -443,5 +384,64 @@ mod tests {
         ] {
             assert!(sidecar().inject_all(&mut [json!({"kind": "Pod", "spec": spec})]).is_err(), "{spec}");
         }
+    }
+
+    fn arguments(workload: &Value) -> String {
+        workload["spec"]["template"]["spec"]["initContainers"][0]["args"].to_string()
+    }
+
+    #[test]
+    fn worker_that_its_service_does_not_select_offers_nothing_but_reserves_its_port() {
+        let mut manifests = manifests("orders");
+        let worker = &mut manifests[0]["spec"]["template"];
+        worker["metadata"]["labels"]["app"] = "worker".into();
+        worker["spec"]["containers"][0]["ports"] = json!([{"containerPort": 9394}]);
+
+        let warnings = sidecar().inject_all(&mut manifests).unwrap().warnings;
+        assert_eq!(warnings, ["Deployment orders: it offers no service: the Service orders does not select it"]);
+        assert!(!arguments(&manifests[0]).contains("[[service]]"));
+        assert!(arguments(&manifests[0]).contains("--pod-ports=9394"));
+
+        let with_webhook = Sidecar { webhook: Some("webhook.starling.svc.example".to_owned()), ..sidecar() };
+        with_webhook.inject_all(&mut manifests).unwrap();
+        assert!(arguments(&manifests[0]).contains("--unselected"));
+
+        sidecar().inject_all(&mut manifests[..1]).unwrap();
+        assert!(arguments(&manifests[0]).contains("127.0.0.1:9394"), "without the Service, the account names it");
+    }
+
+    #[test]
+    fn claims_of_a_stateful_set_count_as_storage() {
+        for (claims, has_data) in [(json!([{}]), true), (Value::Null, false)] {
+            let mut manifests = manifests("orders");
+            manifests[0]["spec"]["volumeClaimTemplates"] = claims;
+            manifests[1]["spec"]["ports"][0]["name"] = "tcp".into();
+
+            sidecar().inject_all(&mut manifests).unwrap();
+            assert_eq!(arguments(&manifests[0]).contains(starling_proto::DATA_LABEL), has_data);
+        }
+    }
+
+    #[test]
+    fn settings_are_merged_into_both_containers() {
+        let changes = json!({
+            "resources": {"requests": {"cpu": "50m"}, "limits": {"cpu": null}},
+            "securityContext": {"runAsUser": 1234},
+            "env": [{"name": "A", "value": "1"}],
+        });
+        let container = serde_json::from_value(changes).unwrap();
+        let sidecar = Sidecar { container, image_pull_secrets: vec!["own".into(), "mesh".into()], ..sidecar() };
+
+        let spec = json!({"containers": [{}], "imagePullSecrets": [{"name": "own"}]});
+        let mut pods = [json!({"kind": "Pod", "metadata": {"annotations": {CAPTURE: "nftables"}}, "spec": spec})];
+        sidecar.inject_all(&mut pods).unwrap();
+
+        let spec = &pods[0]["spec"];
+        let [agent, capture] = [0, 1].map(|index| &spec["initContainers"][index]);
+        let resources = json!({"requests": {"cpu": "50m", "memory": "48Mi"}, "limits": {"memory": "256Mi"}});
+        assert_eq!((&agent["resources"], &capture["resources"]), (&resources, &resources));
+        assert_eq!(agent["env"].as_array().unwrap().len(), sidecar.environment().len() + 3);
+        assert!(capture["args"].to_string().contains(r#""--agent-user","1234""#), "{capture}");
+        assert_eq!(spec["imagePullSecrets"], json!([{"name": "own"}, {"name": "mesh"}]));
     }
 }

@@ -5,36 +5,42 @@
 
 mod guard;
 mod headroom;
+mod ingress;
+mod injection;
 mod nodes;
 mod placement;
 mod queries;
+mod spread;
 mod startup_taint;
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
-use axum::extract::{DefaultBodyLimit, State};
+use axum::Router;
+use axum::extract::DefaultBodyLimit;
 use axum::routing::post;
-use axum::{Json, Router};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use jiff::Timestamp;
 use kube::api::{DynamicObject, PostParams};
-use serde_json::{Value, json};
+use serde_json::Value;
 use starling_connection::edge::{EdgeProtocol, EdgeServer};
 use starling_host::accept::next_connection;
 use starling_identity::{ca, certificate_end};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, watch};
 
+use self::ingress::IngressSource;
+use self::injection::Injector;
 use self::placement::Placement;
 use self::queries::QueryServer;
-use crate::api::{self, Cluster, Kind, Mirror, Objects, in_namespace};
-use crate::installation;
-use crate::objects::Service;
-use crate::sidecar::{Sidecar, is_injected, protocol};
+use crate::api::{self, Cluster, Kind, Mirror};
+use crate::installation::{self, CAPTURE_MARKER, Settings};
+use crate::network_policy::NetworkPolicyMode;
+use crate::sidecar::{Sidecar, protocol};
 
 const CONFIGURATION: Kind = ("admissionregistration.k8s.io", "v1", "MutatingWebhookConfiguration");
 /// Name of the configuration and of the Service.
@@ -51,26 +57,29 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REQUEST: usize = 4 << 20;
 const MAX_CONNECTIONS: usize = 256;
 
-type Injector = (Sidecar, watch::Receiver<Mirror<Service>>);
-
 /// Serves until an error. The port opens when the API server can use it.
-pub async fn run(
-    sidecar: Sidecar,
-    port: u16,
-    capture_addresses: Option<bool>,
-    startup_taint: Option<String>,
-) -> anyhow::Result<()> {
+pub async fn run(sidecar: Sidecar, port: u16, settings: Settings, startup_taint: Option<String>) -> anyhow::Result<()> {
     let cluster = Cluster::connect()?;
     let mut services = api::mirror(cluster.api(api::SERVICE, None), "", "");
     let mut bundle = Bundle::new(&cluster);
     let (certificate, tls) = bundle.new_certificate().await?;
     services.wait_for(|services| services.objects.is_some()).await?;
 
-    let captures_addresses = match capture_addresses {
-        Some(value) => value,
-        None => Box::pin(installation::sidecars_capture_by_default(&cluster)).await,
+    let is_new = |upgraded: Timestamp| upgraded == Timestamp::UNIX_EPOCH;
+    let capture_marker = installation::default_of_node(true, || installation::upgrade_time(&cluster, CAPTURE_MARKER));
+    let captures_addresses = settings.capture_addresses.unwrap_or(capture_marker.await.is_some_and(is_new));
+
+    // Manifests without the marker also lack the rights for network policies.
+    let upgraded = installation::default_of_node(true, || installation::pooled_before(&cluster)).await;
+    let mode = settings.network_policies.or_else(|| upgraded.map(is_new).map(NetworkPolicyMode::by_default));
+    let ingress = match mode {
+        Some(mode) => Some(Box::pin(IngressSource::start(&cluster, mode)).await?),
+        None => None,
     };
-    let queries = QueryServer::new(&cluster, services.clone(), sidecar.suffix.clone(), captures_addresses).await?;
+
+    let pooled_before = upgraded.unwrap_or(Timestamp::MAX);
+    let injector = Arc::new(Injector { cluster: cluster.clone(), sidecar, services, ingress, pooled_before });
+    let queries = QueryServer::new(Arc::clone(&injector), captures_addresses).await?;
     let listener = crate::gateway::listen(protocol::PORT).await.context("cannot listen for sidecars")?;
     tokio::spawn(queries.run(listener));
 
@@ -79,9 +88,11 @@ pub async fn run(
         tokio::spawn(startup_taint::remove_from_ready_nodes(cluster.clone(), placement.clone(), key));
     }
 
+    tokio::spawn(Box::pin(spread::keep_apart(cluster.clone(), placement.agents.clone())));
+
     let place = post(placement::review).with_state(placement);
     let router = Router::new()
-        .route("/inject", post(review))
+        .route("/inject", post(injection::review))
         .route("/place", place)
         .route("/headroom", post(headroom::review).with_state(cluster.clone()))
         .layer(DefaultBodyLimit::max(MAX_REQUEST));
@@ -89,7 +100,7 @@ pub async fn run(
     tracing::info!(port, "ready");
     tokio::spawn(Box::pin(guard::keep_armed(cluster.clone(), bundle.api.clone(), NAME)));
     tokio::select! {
-        () = accept(listener, &tls, router.with_state(Arc::new((sidecar, services)))) => Ok(()),
+        () = accept(listener, &tls, router.with_state(injector)) => Ok(()),
         result = bundle.keep(certificate, &tls) => result,
     }
 }
@@ -106,32 +117,6 @@ async fn accept(listener: TcpListener, tls: &EdgeServer, router: Router) {
             }
             drop(permit);
         });
-    }
-}
-
-async fn review(State(injector): State<Arc<Injector>>, Json(review): Json<Value>) -> Json<Value> {
-    let (sidecar, services) = &*injector;
-    let response = respond(sidecar, services.borrow().objects.as_ref().unwrap_or(&Objects::new()), &review["request"]);
-    Json(json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}))
-}
-
-/// A pod with wrong annotations is refused: its controller then shows the cause.
-fn respond(sidecar: &Sidecar, services: &Objects<Service>, request: &Value) -> Value {
-    let (mut pod, namespace) = (request["object"].clone(), request["namespace"].as_str().unwrap_or_default());
-    if is_injected(&pod) {
-        return json!({"uid": request["uid"], "allowed": true});
-    }
-    match sidecar.inject(&mut pod, namespace, in_namespace(services, namespace)) {
-        Ok(warnings) => {
-            for warning in &warnings {
-                tracing::warn!(namespace, "{warning}");
-            }
-            let patch =
-                ["metadata", "spec"].map(|key| json!({"op": "add", "path": format!("/{key}"), "value": pod[key]}));
-            let patch = BASE64_STANDARD.encode(json!(patch).to_string());
-            json!({"uid": request["uid"], "allowed": true, "patchType": "JSONPatch", "patch": patch, "warnings": warnings})
-        }
-        Err(cause) => json!({"uid": request["uid"], "allowed": false, "status": {"code": 400, "message": cause}}),
     }
 }
 

@@ -18,6 +18,8 @@ pub const STARTING_LABEL: &str = "starling.mesh/starting";
 pub const CONTAINER_LABEL: &str = "container";
 /// The label of an instance that serves only its own namespace, and the callers that a policy allows.
 pub const PRIVATE_LABEL: &str = "starling.mesh/private";
+/// The label of a pod whose `NetworkPolicies` admit only other pods at its default port.
+pub const ONLY_PODS_LABEL: &str = "starling.mesh/only-pods";
 
 /// The default endpoint of each instance of each service, sorted by key.
 pub type Services = BTreeMap<ServiceName, Arc<[Endpoint]>>;

@@ -47,7 +47,8 @@ pub use account::account_label;
 pub use direct::{DirectResult, PortGuard};
 pub use endpoint::{
     CHECK_FAILS_LABEL, CONTAINER_LABEL, Endpoint, EndpointKey, LARGE_MESH_INSTANCES, Liveness, NodeStatus,
-    PRIVATE_LABEL, Protocol, STARTING_LABEL, ServiceDirectory, Services, UnknownProtocol, is_large_mesh,
+    ONLY_PODS_LABEL, PRIVATE_LABEL, Protocol, STARTING_LABEL, ServiceDirectory, Services, UnknownProtocol,
+    is_large_mesh,
 };
 pub use error_code::ErrorCode;
 pub use header_list::{HeaderList, Known};
@@ -66,7 +67,10 @@ pub use route::{
     Balance, Breaker, MAX_VERSION_LENGTH, Priority, RetryOn, RouteError, RouteSettings, SPLIT_BY_LABEL, SplitBy,
     SplitByError, SplitKey, VERSION_LABEL, label_value,
 };
-pub use separate_data::{SEPARATE_DATA_HINT, VOLUMES_LABEL, separate_data};
+pub use separate_data::{
+    DATA_LABEL, DATA_OF_PODS, DataSet, HELD_LABEL, REPLICATED_LABEL, SEPARATE_DATA_HINT, VOLUMES_LABEL,
+    is_database_port, may_be_database, separate_data,
+};
 pub use service::{DNS_SUFFIX, ServiceName, ServiceNameError, ServicePattern, ServicePatterns};
 pub use traceparent::{TRACEPARENT_LABEL, TraceparentMode, UnknownTraceparentMode};
 

@@ -2,17 +2,19 @@
 {{- define "starling.values" -}}
 {{- $values := mergeOverwrite (.Files.Get "defaults.yaml" | fromYaml) (deepCopy .Values) -}}
 {{- if kindIs "string" $values.seeds }}{{ $_ := set $values "seeds" (splitList "," $values.seeds | compact) }}{{ end -}}
-{{- if and $values.seeds (not (regexMatch "^[0-9a-fA-F]{64}$" (toString $values.fingerprint))) -}}
+{{- if and (or $values.seeds $values.fingerprint) (not (regexMatch "^[0-9a-fA-F]{64}$" (toString $values.fingerprint))) -}}
 {{- fail "seeds need the fingerprint of their mesh: --set fingerprint=$(starling identity --fingerprint)" -}}
 {{- end -}}
-{{- if and $values.fingerprint (not $values.seeds) }}{{ fail "a fingerprint needs seeds: --set seeds='{10.0.0.1:7947}'" }}{{ end -}}
+{{- if and $values.fingerprint (not $values.seeds) (not $values.enroller.enabled) }}{{ fail "a fingerprint needs seeds: --set seeds='{10.0.0.1:7947}'" }}{{ end -}}
 {{- if kindIs "map" $values.image -}}
 {{- $_ := set $values "image" (printf "%s:%v" $values.image.repository ($values.image.tag | default .Chart.AppVersion)) -}}
 {{- end -}}
-{{- $_ := set $values "ownMesh" (not $values.seeds) -}}
-{{- if $values.ownMesh -}}
+{{- $_ := set $values "ownMesh" (not $values.fingerprint) -}}
+{{- $_ := set $values "hasEnrollers" (or $values.ownMesh $values.enroller.enabled) -}}
+{{- if $values.hasEnrollers -}}
 {{- $domain := printf "starling-enroller.%s.svc.%s" .Release.Namespace $values.clusterDomain -}}
-{{- $_ := set $values "seeds" (list (printf "dns:starling-enroller-0.%s:7960" $domain) (printf "dns:starling-enroller-1.%s:7961" $domain)) -}}
+{{- $enrollers := list (printf "dns:starling-enroller-0.%s:7960" $domain) (printf "dns:starling-enroller-1.%s:7961" $domain) -}}
+{{- $_ := set $values "seeds" (concat ($values.seeds | default list) $enrollers) -}}
 {{- end -}}
 {{- toYaml $values -}}
 {{- end }}
@@ -64,9 +66,17 @@ enableServiceLinks: false
 {{- with (index . 0).imagePullSecrets }}
 imagePullSecrets: {{ toJson . }}
 {{- end }}
+{{- $tolerations := list }}
 {{- /* These pods must run before the startup taint can be removed. */}}
 {{- if and (index . 0).nodeAgent.startupTaint (has (index . 1) (list "bootstrap" "enroller" "webhook")) }}
-tolerations: [{ key: {{ (index . 0).nodeAgent.startupTaint | quote }}, operator: Exists }]
+{{- $tolerations = append $tolerations (dict "key" (index . 0).nodeAgent.startupTaint "operator" "Exists") }}
+{{- end }}
+{{- /* Labelled pods wait for the webhook, so the replicas of a lost node are not given the usual five minutes. */}}
+{{- range $state := eq (index . 1) "webhook" | ternary (list "not-ready" "unreachable") list }}
+{{- $tolerations = append $tolerations (dict "key" (print "node.kubernetes.io/" $state) "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 5) }}
+{{- end }}
+{{- with $tolerations }}
+tolerations: {{ toJson . }}
 {{- end }}
 {{- end }}
 

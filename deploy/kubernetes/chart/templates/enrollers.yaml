@@ -1,3 +1,14 @@
+{{- define "starling.bootstrap" -}}
+{{ include "starling.pod" (list . "bootstrap") }}
+nodeSelector: { kubernetes.io/os: linux }
+restartPolicy: OnFailure
+containers:
+  - name: bootstrap
+    {{- include "starling.restricted" . | nindent 4 }}
+    args: [k8s, bootstrap, --trust-domain={{ .enroller.trustDomain }}]
+    volumeMounts: [{ name: tmp, mountPath: /tmp }]
+volumes: [{ name: tmp, emptyDir: { medium: Memory } }]
+{{- end }}
 {{- $v := include "starling.values" . | fromYaml }}
 {{- if $v.ownMesh }}
 {{ include "starling.account" (list . "bootstrap") }}
@@ -8,20 +19,14 @@
 # The Job keeps a mesh that exists. Its name changes with its template, which cannot be changed.
 apiVersion: batch/v1
 kind: Job
-{{- $hash := list .Chart.Version $v.image $v.imagePullSecrets $v.enroller.trustDomain | toJson | sha256sum | trunc 8 }}
-{{ include "starling.metadata" (list . (printf "bootstrap-%s" $hash) true) }}
+{{- $pod := include "starling.bootstrap" $v }}
+{{ include "starling.metadata" (list . (printf "bootstrap-%s" (sha256sum $pod | trunc 8)) true) }}
 spec:
   template:
     spec:
-      {{- include "starling.pod" (list $v "bootstrap") | nindent 6 }}
-      nodeSelector: { kubernetes.io/os: linux }
-      restartPolicy: OnFailure
-      containers:
-        - name: bootstrap
-          {{- include "starling.restricted" $v | nindent 10 }}
-          args: [k8s, bootstrap, --trust-domain={{ $v.enroller.trustDomain }}]
-          volumeMounts: [{ name: tmp, mountPath: /tmp }]
-      volumes: [{ name: tmp, emptyDir: { medium: Memory } }]
+      {{- nindent 6 $pod }}
+{{- end }}
+{{- if $v.hasEnrollers }}
 ---
 {{ include "starling.account" (list . "enroller") }}
 ---
@@ -65,7 +70,15 @@ spec:
             - k8s
             - enroller
             - starling-enroller-$(INDEX)
+            {{- if $v.ownMesh }}
             - --secret=/var/run/secrets/starling
+            {{- else }}
+            - --secret=/var/run/secrets/starling-enroller-$(INDEX)
+            - --fingerprint={{ lower $v.fingerprint }}
+            {{- end }}
+            {{- range $v.enroller.services }}
+            - {{ printf "--service=%s" . | quote }}
+            {{- end }}
             - --backup=/var/run/secrets/starling-backup
             - --namespace={{ .Release.Namespace }}
             {{- with $v.config }}
@@ -82,13 +95,23 @@ spec:
           startupProbe: { exec: { command: [starling, status] }, periodSeconds: 1, timeoutSeconds: 5, failureThreshold: 120 }
           livenessProbe: { exec: { command: [starling, status] }, periodSeconds: 30, timeoutSeconds: 10 }
           volumeMounts:
+            {{- if $v.ownMesh }}
             - { name: secret, mountPath: /var/run/secrets/starling, readOnly: true }
+            {{- else }}
+            - { name: secret-0, mountPath: /var/run/secrets/starling-enroller-0, readOnly: true }
+            - { name: secret-1, mountPath: /var/run/secrets/starling-enroller-1, readOnly: true }
+            {{- end }}
             - { name: backup, mountPath: /var/run/secrets/starling-backup, readOnly: true }
             - { name: identity, mountPath: /etc/starling/identity }
             - { name: run, mountPath: /run/starling }
             - { name: data, mountPath: /var/lib/starling }
       volumes:
+        {{- if $v.ownMesh }}
         - { name: secret, secret: { secretName: starling-enrollers } }
+        {{- else }}
+        - { name: secret-0, secret: { secretName: starling-enroller-0 } }
+        - { name: secret-1, secret: { secretName: starling-enroller-1 } }
+        {{- end }}
         - { name: backup, secret: { secretName: starling-backup, optional: true } }
         - { name: identity, emptyDir: {} }
         - { name: run, emptyDir: { medium: Memory } }

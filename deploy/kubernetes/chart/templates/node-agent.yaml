@@ -17,12 +17,13 @@
   # For `starling check`, which warns that the mesh bypasses them.
   - { apiGroups: [cilium.io], resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies], verbs: [list] }
   - { apiGroups: [crd.projectcalico.org], resources: [networkpolicies, globalnetworkpolicies], verbs: [list] }
+  - { apiGroups: [networking.k8s.aws], resources: [applicationnetworkpolicies, clusternetworkpolicies], verbs: [list] }
   - { apiGroups: [policy.networking.k8s.io], resources: [adminnetworkpolicies, baselineadminnetworkpolicies, clusternetworkpolicies], verbs: [list] }
   - { apiGroups: [""], resources: [nodes], verbs: [get] }
   - { apiGroups: [""], resources: [namespaces], resourceNames: [{{ .Release.Namespace }}], verbs: [get] }
 ---
 {{ include "starling.role" (list . "node" "Role") }}
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-network-policies], verbs: [get] }
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-network-policies, starling-safeguards], verbs: [get] }
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-route-backends], verbs: [list, watch] }
   - { apiGroups: [apps], resources: [daemonsets], resourceNames: [starling-node], verbs: [get] }
 {{- if hasPrefix "system-" $v.nodeAgent.priorityClassName }}
@@ -58,7 +59,7 @@ spec:
     spec:
       {{- include "starling.pod" (list $v "node") | nindent 6 }}
       hostNetwork: true
-      dnsPolicy: {{ if $v.ownMesh }}ClusterFirstWithHostNet{{ else }}Default{{ end }}
+      dnsPolicy: {{ if $v.hasEnrollers }}ClusterFirstWithHostNet{{ else }}Default{{ end }}
       priorityClassName: {{ $v.nodeAgent.priorityClassName | quote }}
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $v.nodeAgent.nodeSelector | toJson }}
       {{- $tolerations := $v.nodeAgent.tolerations | default list }}

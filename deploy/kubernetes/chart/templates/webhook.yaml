@@ -1,13 +1,20 @@
 {{- $v := include "starling.values" . | fromYaml }}
 {{- if and $v.nodeAgent.startupTaint (not $v.webhook.enabled) }}{{ fail "nodeAgent.startupTaint needs the webhook, which removes the taint" }}{{ end }}
 {{- if not (has $v.webhook.placementFailurePolicy (list "Ignore" "Fail" "auto")) }}{{ fail "webhook.placementFailurePolicy must be Ignore, Fail or auto" }}{{ end }}
+{{- $networkPolicies := toString $v.webhook.networkPolicies }}
+{{- if not (has $networkPolicies (list "enforce" "audit" "ignore" "auto")) }}{{ fail "webhook.networkPolicies must be enforce, audit, ignore or auto" }}{{ end }}
+{{- if and (eq $networkPolicies "enforce") (eq $v.nodeAgent.networkPolicies "ignore") $v.nodeAgent.enabled }}
+{{- fail "webhook.networkPolicies=enforce would deny the pods of node agents while nodeAgent.networkPolicies is ignore" }}
+{{- end }}
+{{- if and (eq $networkPolicies "auto") (has $v.nodeAgent.networkPolicies (list "audit" "ignore")) }}{{ $networkPolicies = $v.nodeAgent.networkPolicies }}{{ end }}
 {{- if $v.webhook.enabled }}
 {{- $hasGuard := and $v.nodeAgent.enabled (eq $v.webhook.placementFailurePolicy "auto") }}
 {{- $modes := ternary (list "sidecar") (list "sidecar" "enabled") $v.nodeAgent.enabled }}
 {{ include "starling.account" (list . "webhook") }}
 ---
 {{ include "starling.role" (list . "webhook" "ClusterRole") }}
-  - { apiGroups: [""], resources: [services, pods], verbs: [list, watch] }
+  - { apiGroups: [""], resources: [services, pods, namespaces], verbs: [list, watch] }
+  - { apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch] }
   - { apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch] }
   - { apiGroups: [""], resources: [pods, namespaces, nodes], verbs: [get] }
   {{- if $v.nodeAgent.startupTaint }}
@@ -19,9 +26,12 @@
     verbs: [get, list, watch, update]
 ---
 {{ include "starling.role" (list . "webhook" "Role") }}
-  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses], verbs: [get] }
-  {{- if $hasGuard }}
+  - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-capture-addresses, starling-safeguards], verbs: [get] }
+  - { apiGroups: [""], resources: [secrets], resourceNames: [starling-webhook], verbs: [get, create, patch] }
+  {{- if $v.nodeAgent.enabled }}
   - { apiGroups: [""], resources: [configmaps], resourceNames: [starling-network-policies], verbs: [patch] }
+  # A replica that shares its node with another one deletes itself.
+  - { apiGroups: [""], resources: [pods], verbs: [delete] }
   {{- end }}
   - { apiGroups: [apps], resources: [daemonsets, deployments], resourceNames: [starling-node, starling-webhook], verbs: [get] }
 ---
@@ -62,6 +72,15 @@ spec:
             {{- if ne (toString $v.nodeAgent.captureAddresses) "auto" }}
             - --capture-addresses={{ $v.nodeAgent.captureAddresses }}
             {{- end }}
+            {{- if ne $networkPolicies "auto" }}
+            - --network-policies={{ $networkPolicies }}
+            {{- end }}
+            {{- with $v.webhook.sidecar }}
+            - {{ printf "--container=%s" (toJson .) | toJson }}
+            {{- end }}
+            {{- range $v.imagePullSecrets }}
+            - --image-pull-secret={{ .name }}
+            {{- end }}
             {{- with $v.nodeAgent.startupTaint }}
             - --startup-taint={{ . }}
             {{- end }}
@@ -79,6 +98,8 @@ spec:
 apiVersion: admissionregistration.k8s.io/v1
 kind: MutatingWebhookConfiguration
 {{ include "starling.metadata" (list . "webhook" false) }}
+  # Otherwise AKS rewrites the selectors, which then conflict with the next upgrade.
+  annotations: { admissions.enforcer/disabled: "true" }
 webhooks:
   {{- $labelled := dict "key" "starling.mesh/inject" "operator" "In" "values" $modes }}
   {{- $unlabelled := dict "key" "starling.mesh/inject" "operator" "DoesNotExist" }}
@@ -109,7 +130,15 @@ webhooks:
     {{- if ne $name "guard" }}
     rules: [{ apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods, pods/binding] }]
     {{- end }}
-    matchConditions: [{ name: names-a-node, expression: "request.kind.kind == 'Binding' || has(object.spec.nodeName)" }]
+    matchConditions:
+      - { name: names-a-node, expression: "request.kind.kind == 'Binding' || has(object.spec.nodeName)" }
+      {{- if eq $failurePolicy "Fail" }}
+      # False once the webhook's Role is gone, so that this object blocks no pod if it outlives the installation.
+      - name: is-installed
+        expression: >-
+          authorizer.serviceAccount('{{ $.Release.Namespace }}', 'starling-webhook').group('').resource('configmaps')
+          .namespace('{{ $.Release.Namespace }}').name('starling-network-policies').check('patch').allowed()
+      {{- end }}
     namespaceSelector:
       matchExpressions: [{{ toJson $others }}, { key: starling.mesh/inject, operator: {{ eq $name "pod" | ternary "NotIn" "In" }}, values: [enabled] }]
   {{- end }}

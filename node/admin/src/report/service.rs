@@ -183,7 +183,18 @@ impl EndpointReport {
 
     /// Its state in tables and messages.
     pub fn state_text(&self) -> &str {
-        if self.standby { "standby" } else { self.state.as_str() }
+        if self.is_held() {
+            "held"
+        } else if self.standby {
+            "standby"
+        } else {
+            self.state.as_str()
+        }
+    }
+
+    /// Whether it is a new database that serves only calls to its own name or address. `state` is then `unhealthy`.
+    pub fn is_held(&self) -> bool {
+        self.labels.contains_key(starling_proto::HELD_LABEL)
     }
 
     /// The name of its instance, also if the agent has sent none.

@@ -39,7 +39,7 @@ fn duplicate_names(services: &Services) -> Option<CheckReport> {
 
 fn partly_strict(services: &Services) -> Option<CheckReport> {
     let mut pools: BTreeMap<_, Vec<&Endpoint>> = BTreeMap::new();
-    for endpoint in instances(services).flat_map(Endpoint::all_ports) {
+    for endpoint in instances(services).filter(|one| !one.is_held()).flat_map(Endpoint::all_ports) {
         let further_port = (!endpoint.is_default_port()).then(|| endpoint.client_port());
         pools.entry((&endpoint.key.service, further_port)).or_default().push(endpoint);
     }

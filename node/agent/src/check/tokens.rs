@@ -3,14 +3,16 @@
 use std::collections::BTreeMap;
 
 use starling_admin::{CheckReport, TokenReport};
-use starling_proto::NodeId;
+use starling_proto::{NodeId, POD_SUFFIX};
 
 use crate::name_list::list;
 
 /// This happens if two enrollers admit both hosts during a partition, or if a host is set up again.
 pub(super) fn check(uses: &[TokenReport], is_up: impl Fn(NodeId) -> bool) -> Option<CheckReport> {
     let mut hosts: BTreeMap<_, Vec<String>> = BTreeMap::new();
-    for TokenReport { token, node, id, .. } in uses {
+    // A pod that has lost its key in a reboot joins again, and its token does not show that.
+    let is_replaced = |one: &&TokenReport| one.node.ends_with(POD_SUFFIX) && !is_up(one.id);
+    for TokenReport { token, node, id, .. } in uses.iter().filter(|one| !is_replaced(one)) {
         let state = if is_up(*id) { "up" } else { "not up" };
         hosts.entry((node, token)).or_default().push(format!("{id} is {state}"));
     }
@@ -49,5 +51,12 @@ mod tests {
 
         let expected = format!("two hosts joined with one token: web-2 ({} is not up, {} is up)", id(2), id(3));
         assert_eq!(report.found, expected);
+    }
+
+    #[test]
+    fn pod_with_a_new_key_is_reported_only_while_the_old_one_is_in_use() {
+        let uses = [used(1, "web.shop.pod", 1), used(1, "web.shop.pod", 2)];
+        assert_eq!(check(&uses, |node| node == id(2)), None);
+        assert!(check(&uses, |_| true).is_some());
     }
 }

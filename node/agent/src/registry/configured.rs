@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use starling_config::{Config, ConfigError, Egress, Loaded};
 use starling_connection::edge::EdgeClient;
+use starling_proto::POD_SUFFIX;
 
 use super::admission::Admitted;
 use super::{Instance, InstanceSource, Refusal};
@@ -11,7 +12,9 @@ use super::{Instance, InstanceSource, Refusal};
 /// The instances of all `[[service]]` tables, and then those of the egresses.
 pub(crate) fn instances(config: &Config, egresses: Vec<(Egress, Option<EdgeClient>)>) -> Vec<Instance> {
     let node = &config.node.name;
-    let services = config.services.iter().map(|service| Instance::of_service(service, node));
+    let fallback_address = node.ends_with(POD_SUFFIX).then_some(config.mesh.advertise);
+    let services =
+        config.services.iter().map(|service| Instance { fallback_address, ..Instance::of_service(service, node) });
     services.chain(egresses.into_iter().map(|(egress, tls)| Instance::of_egress(&egress, tls, node))).collect()
 }
 

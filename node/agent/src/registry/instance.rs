@@ -1,15 +1,16 @@
 //! An instance as its source describes it.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use starling_balancing::ConcurrencyLimit;
 use starling_config::{Egress, Health, HostPort, Service, ServicePort, SourceAddress};
 use starling_connection::edge::EdgeClient;
 use starling_proto::{
-    InstanceName, MeshName, POD_LABEL, PRIVATE_LABEL, PUBLIC_LABEL, PodInfo, Port, Protocol, RouteSettings,
-    SPLIT_BY_LABEL, ServiceName, TRACEPARENT_LABEL, VERSION_LABEL,
+    DATA_LABEL, DataSet, HELD_LABEL, InstanceName, MeshName, POD_LABEL, PRIVATE_LABEL, PUBLIC_LABEL, PodInfo, Port,
+    Protocol, REPLICATED_LABEL, RouteSettings, SPLIT_BY_LABEL, ServiceName, TRACEPARENT_LABEL, VERSION_LABEL,
+    VOLUMES_LABEL, may_be_database,
 };
 use starling_proxy::inbound::{Application, LocalEndpoint, Readiness};
 
@@ -40,6 +41,10 @@ pub struct Instance {
     pub further_ports: Vec<InstancePort>,
     /// Set in one instance of a pod that is served at all its ports. If the pod declares none, the default port is 0.
     pub pod: Option<PodInfo>,
+    /// It shares calls whatever its data is: it has no storage, or is older than the rule that holds new databases.
+    pub is_pooled: bool,
+    /// The address of a sidecar's pod, at which its program may listen instead of loopback.
+    pub fallback_address: Option<IpAddr>,
 }
 
 /// A port of an [`Instance`].
@@ -110,6 +115,8 @@ impl Instance {
             default_port,
             further_ports: Vec::new(),
             pod: None,
+            is_pooled: false,
+            fallback_address: None,
         }
     }
 
@@ -170,6 +177,25 @@ impl Instance {
         further.chain(self.has_ports().then_some((number, &self.default_port)))
     }
 
+    /// `None` unless it may be a database.
+    pub(super) fn data_set(&self, node: &str) -> Option<DataSet> {
+        let ports = self.ports(0).map(|(_, port)| port.number);
+        let is_database = may_be_database(self.default_port.protocol, ports) && !self.only_protects;
+        is_database.then(|| DataSet::of(node, |key| self.labels.get(key).map(String::as_str)))
+    }
+
+    /// Whether it has storage of its own, and nothing says that the other instances have the same data.
+    pub(super) fn may_be_held(&self) -> bool {
+        let has_label = |key| self.labels.contains_key(key);
+        let is_strict = self.ports(0).any(|(_, port)| port.health.as_ref().is_some_and(|check| check.strict));
+        (has_label(VOLUMES_LABEL) || has_label(DATA_LABEL))
+            && !(has_label(REPLICATED_LABEL) || is_strict || self.is_pooled)
+    }
+
+    pub(super) fn is_held(&self) -> bool {
+        self.labels.contains_key(HELD_LABEL)
+    }
+
     /// False if it only announces a pod.
     pub(super) const fn has_ports(&self) -> bool {
         self.pod.is_none() || self.default_port.number != 0
@@ -193,7 +219,11 @@ impl Instance {
     /// A new endpoint for one of [`Self::ports`].
     pub(crate) fn endpoint(&self, number: u32, port: &InstancePort) -> LocalEndpoint {
         let application = match &port.target {
-            Target::Program { address, source } => Application::local(*address).with_source(*source),
+            Target::Program { address, source } => {
+                let fallback =
+                    self.fallback_address.filter(|ip| address.ip().is_loopback() && ip.is_ipv4() == address.is_ipv4());
+                Application::local(*address).with_source(*source).with_fallback(fallback)
+            }
             Target::External(host) => {
                 Application::external(&host.address.host, host.address.port, host.tls.clone(), &host.authority)
             }
@@ -208,6 +238,7 @@ impl Instance {
         endpoint.version = self.labels.get(VERSION_LABEL).map(|version| version.as_str().into());
         endpoint.traceparent = self.labels.get(TRACEPARENT_LABEL).and_then(|mode| mode.parse().ok());
         endpoint.is_private = self.labels.contains_key(PRIVATE_LABEL);
+        endpoint.is_held = self.is_held();
         endpoint.health.clone_from(&port.health);
         endpoint.with_limit(port.limit)
     }

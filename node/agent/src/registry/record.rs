@@ -26,7 +26,11 @@ pub(super) fn build(
     health: impl Fn(u32) -> PortHealth,
     is_closed: impl Fn(u32) -> bool,
 ) -> v1::ServiceRecord {
-    let record_of = |port, number| port_record(port, health(number), is_closed(number));
+    let record_of = |port, number| {
+        let record = port_record(port, health(number), is_closed(number));
+        // Callers never fall back to an unhealthy endpoint that is strict, and that includes released nodes.
+        v1::PortRecord { strict: record.strict || instance.is_held(), ..record }
+    };
 
     let mut default = record_of(&instance.default_port, number);
     if !instance.has_ports() {

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 use starling_host::capture;
@@ -17,26 +18,36 @@ impl Workloads {
         self.dns.aliases.set(lookup);
     }
 
+    /// Keeps the listeners on virtual IPs off the ports that the pod's programs may bind. Call it once, before the node runs.
+    pub fn reserve_ports(&self, ports: Vec<u16>) {
+        let _ = self.state.capture.pod_ports.set(ports);
+    }
+
+    /// `node.data_dir`.
+    pub fn data_dir(&self) -> PathBuf {
+        self.state.config.load().node.data_dir.clone()
+    }
+
     /// False shortly after the start, when services may still be missing.
     pub fn knows_all_services(&self) -> bool {
         self.state.discovery.has_all_services()
     }
 
-    /// The pods that offer all these TCP ports of a service. `None` if no instance does, in a pod or elsewhere.
+    /// The pods that offer all these TCP ports of a service. `None` if no instance does, in a pod or elsewhere, or if one is held.
     pub fn pods_offering(&self, service: &ServiceName, ports: &[u16]) -> Option<BTreeSet<IpAddr>> {
         let has_all_ports = |instance: &&Endpoint| {
             ports.iter().all(|port| instance.all_ports().any(|endpoint| endpoint.client_port() == Port::tcp(*port)))
         };
 
         let services = self.state.discovery.services();
-        let mut instances = services.get(service)?.iter().filter(has_all_ports).peekable();
+        let all = services.get(service).filter(|all| !all.iter().any(Endpoint::is_held))?;
+        let mut instances = all.iter().filter(has_all_ports).peekable();
         instances.peek()?;
         Some(instances.filter_map(Endpoint::pod_address).map(|address| address.ip()).collect())
     }
 
-    /// The virtual IP of a service, if all these TCP ports lead into the mesh there. Opens no listener on `reserved` ports:
-    /// it would keep a local program from binding them.
-    pub async fn open_virtual_ip(&self, service: &ServiceName, ports: &[u16], reserved: &[u16]) -> Option<Ipv4Addr> {
+    /// The virtual IP of a service, if all these TCP ports lead into the mesh there, and none is reserved.
+    pub async fn open_virtual_ip(&self, service: &ServiceName, ports: &[u16]) -> Option<Ipv4Addr> {
         let vips = &self.state.discovery.vips;
         let vip = vips.address_of(service).or_else(|| vips.look_up(service, SystemTime::now()))?;
 
@@ -44,7 +55,7 @@ impl Workloads {
         if self.state.capture.redirects().0 || capture::redirect_works(vips.range()).await {
             return Some(vip);
         }
-        if ports.iter().any(|port| reserved.contains(port)) {
+        if self.state.capture.pod_ports.get().into_iter().flatten().any(|reserved| ports.contains(reserved)) {
             return None;
         }
 

@@ -151,3 +151,21 @@ fn keep_version_is_needed_for_cookies_and_affinity_unless_it_moves_users() {
         assert_eq!(is_needed, expected, "{annotations} {weights}");
     }
 }
+
+#[test]
+fn service_of_another_namespace_is_named_with_that_namespace() {
+    let after = |documents: &[Value], weights| {
+        let describe = |backend: &Backend| format!("{}={}", backend.service, backend.weight);
+        let inspect =
+            |split: Split<'_>, route: &Route| (split.document, joined(route.rules[0].destinations().map(describe)));
+        with_split(documents, None, weights, inspect).unwrap()
+    };
+
+    let (document, weights) = after(&[], "orders.shop=10% orders=90%");
+    assert_eq!(weights, "orders.shop=10, orders=90");
+
+    let documents = [document];
+    assert_eq!(after(&documents, "orders.shop=50%").1, "orders.shop=50, orders=50");
+    assert_eq!(after(&documents, "orders=100%").1, "orders.shop=0, orders=100");
+    assert_eq!(after(&documents, "orders.default=3").1, "orders.shop=10, orders=3");
+}

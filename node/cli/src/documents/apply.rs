@@ -81,6 +81,9 @@ pub(crate) async fn sign_and_publish(
     let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(present, Some(key))?))).collect();
     if !force {
         check_rights(present, &routes)?;
+        if !routes.is_empty() {
+            proposal.check_shares()?;
+        }
     }
     let remaining = present.without(&proposal.pruned);
     routes::review(global, &remaining, manifests, &routes).await?;

@@ -1,8 +1,9 @@
 //! `starling plan --label`: the effect of labelling a Kubernetes namespace.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use starling_apply::store_with_trials;
+use starling_apply::{offered_ports, store_with_trials};
 use starling_kubernetes::preview::{MeshFacts, PortPreview};
 use starling_policy::Policies;
 use starling_proto::ServiceName;
@@ -40,7 +41,14 @@ pub(super) async fn run(global: &Global, namespace: &str) -> Result<(), Failure>
     let client = global.client();
     let policies = Policies::of_store(&store_with_trials(&client.signed_documents().await?)?);
     let granted = client.identity().await?.services;
+    let mut instances = BTreeMap::new();
+    for service in offered_ports::load(&client).await?.services().filter(|service| service.namespace() == namespace) {
+        let endpoints = client.endpoints(service).await.unwrap_or_default();
+        instances.insert(service.clone(), endpoints.into_iter().map(|endpoint| endpoint.instance).collect::<Vec<_>>());
+    }
+
     let preview = state.preview(MeshFacts {
+        instances: &|service| instances.get(service).cloned().unwrap_or_default(),
         is_protected: &|service| policies.protects(service, None),
         may_run: &|service: &ServiceName| granted.iter().any(|pattern| pattern.matches(service)),
     });

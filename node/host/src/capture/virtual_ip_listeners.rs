@@ -37,7 +37,7 @@ pub enum VirtualIpBindError {
     Privileged(SocketAddrV4),
     /// Reserved for a local service that may bind all addresses.
     #[error(
-        "{0} is not open to callers: a service of this host has the port, and its program does not run; `starling capture install` lets both be"
+        "{0} is not open to callers: the port is reserved for a local program, which does not listen yet; `starling capture install` lets both be"
     )]
     Reserved(SocketAddrV4),
     /// Too many listeners without the capture.

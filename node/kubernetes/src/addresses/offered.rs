@@ -11,7 +11,7 @@ use crate::objects::ROUTE_BACKEND_LABEL;
 
 /// How a catalog record identifies its pod.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum PodKey<'m> {
+pub(super) enum PodKey<'m> {
     Target(SocketAddr),
     /// An older node agent publishes no target, and another one may reach the pod over IPv6.
     Name(&'m str),
@@ -91,7 +91,7 @@ pub(super) fn is_meshed(instance: &Endpoint) -> bool {
     !instance.labels.contains_key(ROUTE_BACKEND_LABEL)
 }
 
-fn pod_key(endpoint: &Endpoint) -> Option<PodKey<'_>> {
+pub(super) fn pod_key(endpoint: &Endpoint) -> Option<PodKey<'_>> {
     if !endpoint.spiffe.node().ends_with(POD_SUFFIX) {
         return None;
     }

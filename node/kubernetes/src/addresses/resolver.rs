@@ -9,7 +9,7 @@ use starling_agent::{ClusterPort, MeshSnapshot, Upstream};
 use starling_proto::departure::{BACKEND_TTL, PodGrace};
 use starling_proto::{Endpoint, NodeId, Protocol};
 
-use super::offered::{self, Offered};
+use super::offered::{self, Offered, pod_key};
 use super::slices::Backend;
 use super::table::{AddressTable, TablePort};
 
@@ -188,8 +188,15 @@ impl PortFacts<'_> {
     }
 
     /// Whether the mesh service of the same name may stand for the Service's endpoints.
-    const fn is_mesh_service(&self) -> bool {
-        self.port.has_selector && !self.port.is_local
+    fn is_mesh_service(&self) -> bool {
+        self.port.has_selector && !self.port.is_local && !self.is_another_database()
+    }
+
+    /// Whether the mesh service of the same name has other data than the Service's pods, or than those that it will get.
+    fn is_another_database(&self) -> bool {
+        let pool = &self.offered.pool;
+        let is_only_on_hosts = !pool.is_empty() && pool.iter().all(|endpoint| pod_key(endpoint).is_none());
+        pool.iter().any(|endpoint| endpoint.is_held()) || (self.port.is_new_database && is_only_on_hosts)
     }
 
     /// Whether the Service decides which pod gets a connection. Routes and instances on VMs need the mesh service instead.

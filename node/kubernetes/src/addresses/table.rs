@@ -45,6 +45,9 @@ pub(super) struct TablePort {
     pub(super) prefers_node: bool,
     /// The label of its namespace asks for the mesh.
     pub(super) is_labelled: bool,
+    /// See [`Service::is_new_database`].
+    #[serde(default)]
+    pub(super) is_new_database: bool,
     pub(super) backends: Vec<Backend>,
 }
 
@@ -57,6 +60,8 @@ pub(super) struct TableSources<'s> {
     pub(super) zone: Option<&'s str>,
     /// Domain of the mesh.
     pub(super) suffix: &'s str,
+    /// See [`crate::installation::pooled_before`].
+    pub(super) pooled_before: jiff::Timestamp,
 }
 
 impl AddressTable {
@@ -115,6 +120,7 @@ impl AddressTable {
                 is_local,
                 prefers_node: matches!(locality, Locality::ForNode(_)),
                 is_labelled: matches!(mode, Some("enabled" | "sidecar")),
+                is_new_database: service.is_new_database(sources.pooled_before),
                 backends: backends(slices, &port.name, locality),
             };
             self.ports.insert(SocketAddrV4::new(ip, port.port), entry);

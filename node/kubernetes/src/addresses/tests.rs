@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use starling_agent::{MeshSnapshot, Upstream};
 use starling_proto::departure::BACKEND_TTL;
 use starling_proto::testing::endpoint;
-use starling_proto::{Endpoint, POD_LABEL};
+use starling_proto::{Endpoint, HELD_LABEL, POD_LABEL};
 
 use super::resolver::{ANNOUNCEMENT_TIMEOUT, Resolver};
 use super::table::{AddressTable, TableSources};
@@ -64,6 +64,7 @@ impl Fixture {
             "ports": [{"name": "http", "port": 8080}],
         });
         AddressTable::new(TableSources {
+            pooled_before: jiff::Timestamp::UNIX_EPOCH,
             services: &one("shop", "orders", &self.service),
             slices: &one("shop", "orders-1", &slice),
             namespaces: &one("", "shop", &json!({"metadata": {"labels": {INJECT: "enabled"}}})),
@@ -284,4 +285,18 @@ fn calls_to_a_pod_that_is_only_offered_for_routes_stay_direct() {
     let backend = Endpoint { labels: [(ROUTE_BACKEND_LABEL, "true")].into_iter().collect(), ..meshed(1) };
 
     assert_eq!(Fixture::new(&[1], &[backend]).upstreams(), None);
+}
+
+#[test]
+fn cluster_ip_of_a_new_database_never_leads_to_the_vm_with_its_name() {
+    let vm = endpoint("orders.shop", 9);
+    let held = Endpoint { healthy: false, labels: [(HELD_LABEL, "true")].into_iter().collect(), ..meshed(1) };
+    assert_eq!(Fixture::new(&[1], &[held.clone(), vm.clone()]).upstreams(), Some(vec![Upstream::Pod(address(1))]));
+    assert_eq!(Fixture::new(&[], &[held, vm.clone()]).upstreams(), REFUSED);
+
+    let mut without_pods = Fixture::new(&[], &[vm]);
+    assert_eq!(without_pods.upstreams(), Some(vec![orders()]));
+
+    without_pods.service["spec"]["ports"][1] = json!({"name": "sql", "port": 5432, "protocol": "UDP"});
+    assert_eq!(without_pods.upstreams(), REFUSED);
 }

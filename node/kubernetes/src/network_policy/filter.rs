@@ -87,13 +87,8 @@ impl Filter {
         }
 
         let own_ips = ips.iter().copied().filter(|ip| !ip.is_loopback());
-        let pod = Arc::new(SelectablePod {
-            namespace: workload.namespace.clone(),
-            name: workload.name.clone(),
-            ip: workload.ip.or_else(|| own_ips.clone().next()),
-            labels: workload.labels.clone(),
-            named_ports: workload.named_ports.clone(),
-        });
+        let ip = workload.ip.or_else(|| own_ips.clone().next());
+        let pod = Arc::new(SelectablePod { ip, ..SelectablePod::from(*workload) });
 
         let is_route_backend = !workload.offers.is_empty() && workload.offers.iter().all(|one| one.is_route_backend);
         self.servers.extend(own_ips.map(|ip| (ip, Some(Server { pod: Arc::clone(&pod), is_route_backend }))));
@@ -103,6 +98,10 @@ impl Filter {
             let undecided_description = self.describe(&pod, true);
             self.callers.insert(netns.clone(), Caller { pod, description, undecided_description });
         }
+    }
+
+    pub(super) fn add_server(&mut self, ip: IpAddr, pod: SelectablePod) {
+        self.servers.insert(ip, Some(Server { pod: pod.into(), is_route_backend: false }));
     }
 
     fn describe(&self, pod: &SelectablePod, needs_egress_rule: bool) -> Bytes {
@@ -184,12 +183,15 @@ impl PodFilter for Filter {
         let needs_egress_rule = description.as_ref().is_some_and(|pod| pod.needs_egress_rule);
 
         let sidecar = self.rules.sidecars.get(call.peer.spiffe.node());
-        let mut namespaces = sidecar.map(|pod| &*pod.namespace).into_iter().chain([call.service.namespace()]);
+        // A pod may offer a service of another namespace.
+        let server = self.servers.get(&call.target.ip());
+        let pods = sidecar.into_iter().chain(server.into_iter().flatten().map(|server| &*server.pod));
+        let mut namespaces = pods.map(|pod| &*pod.namespace).chain([call.service.namespace()]);
         if !needs_egress_rule && !namespaces.any(|namespace| self.rules.policies.contains_key(namespace)) {
             return Ok(());
         }
 
-        let server = match self.servers.get(&call.target.ip()) {
+        let server = match server {
             Some(server) => server.as_ref(),
             None if self.is_enforced => return Err(Blocked::PodIsGone),
             None => return Ok(()),

@@ -7,11 +7,13 @@ use tokio::sync::watch;
 
 use crate::api::{Cluster, Kind};
 
-const KINDS: [Kind; 7] = [
+const KINDS: [Kind; 9] = [
     ("cilium.io", "v2", "CiliumNetworkPolicy"),
     ("cilium.io", "v2", "CiliumClusterwideNetworkPolicy"),
     ("crd.projectcalico.org", "v1", "NetworkPolicy"),
     ("crd.projectcalico.org", "v1", "GlobalNetworkPolicy"),
+    ("networking.k8s.aws", "v1alpha1", "ApplicationNetworkPolicy"),
+    ("networking.k8s.aws", "v1alpha1", "ClusterNetworkPolicy"),
     ("policy.networking.k8s.io", "v1alpha1", "AdminNetworkPolicy"),
     ("policy.networking.k8s.io", "v1alpha1", "BaselineAdminNetworkPolicy"),
     ("policy.networking.k8s.io", "v1alpha2", "ClusterNetworkPolicy"),

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 
 use starling_agent::CheckReport;
 
+use super::denials::Denials;
 use super::rules::Rules;
 use super::{NetworkPolicies, NetworkPolicyMode, foreign};
 use crate::objects::INJECT;
 use crate::plan::Plan;
 
-const CHECK: &str = "network-policies";
+pub(super) const CHECK: &str = "network-policies";
 
 impl NetworkPolicies {
     /// `foreign_kinds`: see [`foreign::kinds_in_use`].
@@ -21,27 +22,27 @@ impl NetworkPolicies {
             (Some(rules), NetworkPolicyMode::Audit) => vec![audit(rules, plan)],
         };
 
-        checks.extend(self.recent_denials());
+        checks.extend(recent_denials(&self.denials, self.mode));
         checks.extend(foreign::describe(foreign_kinds).map(|found| CheckReport::warning(CHECK, found, foreign::HINT)));
         checks
     }
+}
 
-    fn recent_denials(&self) -> Option<CheckReport> {
-        let calls = self.denials.recent();
-        if calls.is_empty() {
-            return None;
-        }
-
-        let calls = calls.join(", ");
-        Some(match self.mode {
-            NetworkPolicyMode::Enforce => CheckReport::ok(CHECK, format!("denied in the last 10 minutes: {calls}")),
-            _ => CheckReport::warning(
-                CHECK,
-                format!("enforcing them would deny these recent calls: {calls}"),
-                "allow the calls that you need in a NetworkPolicy",
-            ),
-        })
+pub(super) fn recent_denials(denials: &Denials, mode: NetworkPolicyMode) -> Option<CheckReport> {
+    let calls = denials.recent();
+    if calls.is_empty() {
+        return None;
     }
+
+    let calls = calls.join(", ");
+    Some(match mode {
+        NetworkPolicyMode::Enforce => CheckReport::ok(CHECK, format!("denied in the last 10 minutes: {calls}")),
+        _ => CheckReport::warning(
+            CHECK,
+            format!("enforcing them would deny these recent calls: {calls}"),
+            "allow the calls that you need in a NetworkPolicy",
+        ),
+    })
 }
 
 fn audit(rules: &Rules, plan: &Plan) -> CheckReport {

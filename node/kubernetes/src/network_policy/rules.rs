@@ -10,6 +10,7 @@ use starling_identity::service_account;
 use super::spec::{Direction, Labels, NetworkPolicy, Peer, PolicySpec, Rule, Transport};
 use crate::api::Objects;
 use crate::objects::{Namespace, Pod, cluster_id};
+use crate::plan::Workload;
 
 /// Another version may read it, so fields are only ever added.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,6 +33,18 @@ pub(super) struct SelectablePod {
     pub(super) ip: Option<IpAddr>,
     pub(super) labels: Labels,
     pub(super) named_ports: BTreeMap<String, u16>,
+}
+
+impl From<&Workload> for SelectablePod {
+    fn from(workload: &Workload) -> Self {
+        Self {
+            namespace: workload.namespace.clone(),
+            name: workload.name.clone(),
+            ip: workload.ip,
+            labels: workload.labels.clone(),
+            named_ports: workload.named_ports.clone(),
+        }
+    }
 }
 
 /// One end of a connection.
@@ -102,8 +115,25 @@ impl Rules {
         restrictions.peek().is_none() || restrictions.flatten().any(matches)
     }
 
+    /// Whether a policy restricts the calls to a pod.
+    pub(crate) fn restrict_ingress(&self, namespace: &str, labels: &Labels) -> bool {
+        self.selecting(namespace, labels).any(|(_, policy)| policy.rules(Direction::Ingress).is_some())
+    }
+
+    /// Whether no caller can reach this TCP port by its address alone.
+    pub(super) fn admit_only_pods(&self, pod: &SelectablePod, port: u16) -> bool {
+        let connection = Connection { from: Party::Pod(pod), to: Party::Pod(pod), transport: Transport::Tcp, port };
+        let admits_addresses =
+            |rule: &Rule| rule.peers.is_empty() || rule.peers.iter().any(|peer| peer.ip_block.is_some());
+
+        let policies = self.selecting(&pod.namespace, &pod.labels);
+        let mut rules = policies.filter_map(|(_, policy)| policy.rules(Direction::Ingress)).flatten();
+        self.restrict_ingress(&pod.namespace, &pod.labels)
+            && !rules.any(|rule| admits_addresses(rule) && connection.has_port_of(rule))
+    }
+
     /// Whether `other` is this peer in a rule for the pod `own`.
-    fn is_peer(&self, peer: &Peer, own: &SelectablePod, other: Party<'_>) -> bool {
+    pub(super) fn is_peer(&self, peer: &Peer, own: &SelectablePod, other: Party<'_>) -> bool {
         if let Some(block) = &peer.ip_block {
             return other.ip().is_some_and(|ip| block.contains(ip));
         }

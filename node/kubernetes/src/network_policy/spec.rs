@@ -35,6 +35,13 @@ pub(super) enum Direction {
 }
 
 impl PolicySpec {
+    /// `None` if the policy does not restrict ingress.
+    pub(super) fn without_egress(&self) -> Option<Self> {
+        let ingress = self.rules(Direction::Ingress)?.to_vec();
+        let policy_types = vec![Direction::Ingress];
+        Some(Self { pod_selector: self.pod_selector.clone(), policy_types, ingress, egress: Vec::new() })
+    }
+
     /// `None` if the policy does not restrict this direction.
     pub(super) fn rules(&self, direction: Direction) -> Option<&[Rule]> {
         let rules = match direction {

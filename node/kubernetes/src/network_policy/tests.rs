@@ -12,6 +12,7 @@ use starling_proto::testing::endpoint;
 
 use super::filter::{Filter, LocalPod};
 use super::rules::Rules;
+use super::sidecar::{IngressRules, SidecarPolicies};
 use super::{NetworkPolicies, NetworkPolicyMode};
 use crate::objects::{INJECT, from_manifest};
 use crate::plan::{Plan, Workload};
@@ -254,4 +255,59 @@ async fn audit_passes_calls_and_names_them_with_the_policy_and_the_value() {
     assert_eq!(checks[0].found, "calls through the mesh bypass shop/rule");
     assert!(checks[0].hint.contains("nodeAgent.networkPolicies=enforce"));
     assert!(checks[1].found.ends_with("shop/front -> shop/db port 80 (ingress)"), "{checks:?}");
+}
+
+fn admitting(peer: &Value) -> Value {
+    json!({"podSelector": {}, "policyTypes": ["Ingress", "Egress"], "ingress": [{"from": [peer]}]})
+}
+
+fn call_of_vm(filter: &dyn PodFilter, node: &str, caller_pod: &[u8], target: IpAddr) -> Result<(), Blocked> {
+    let service = "db".parse().unwrap();
+    let target = (target, 5432).into();
+    let peer = member(node);
+    filter.check_inbound(&InboundCall {
+        peer: &peer,
+        peer_ip: VM.into(),
+        caller_pod,
+        service: &service,
+        target,
+        is_udp: false,
+    })
+}
+
+#[tokio::test]
+async fn policies_of_a_pod_cover_its_service_in_another_namespace() {
+    let cluster = Cluster::new(&admitting(&json!({"podSelector": {}}))).await;
+    assert_eq!(call_of_vm(&cluster.agent_of(DB), "vm1", &[], ip(DB)), INGRESS);
+}
+
+#[tokio::test]
+async fn sidecar_applies_the_ingress_rules_of_its_pod() {
+    let open = Cluster::new(&json!({"podSelector": {}})).await;
+    let description = |pod| open.send(pod, "sidecar.shop.pod", &endpoint("db.shop", 1)).unwrap();
+
+    let decisions = |peer: Value, mode| {
+        let ingress = IngressRules::new(&rules(&admitting(&peer), "a1"), "sidecar.shop.pod", mode, "starling").unwrap();
+        let ingress: IngressRules = serde_json::from_value(serde_json::to_value(ingress).unwrap()).unwrap();
+        let filter = SidecarPolicies::default().filter(Some(&ingress));
+
+        let callers =
+            [("vm1", Bytes::new()), ("a.starling.pod", description(FRONT)), ("a.starling.pod", description(STRANGER))];
+        (
+            callers.map(|(node, pod)| call_of_vm(&*filter, node, &pod, [127, 0, 0, 1].into())),
+            ingress.admit_only_pods(5432),
+        )
+    };
+
+    let team = json!({"namespaceSelector": {"matchLabels": {"name": "team"}}});
+    let hosts = json!({"ipBlock": {"cidr": "192.0.2.0/24"}});
+    assert_eq!(decisions(json!({"podSelector": {}}), NetworkPolicyMode::Enforce), ([INGRESS, Ok(()), INGRESS], true));
+    assert_eq!(decisions(team.clone(), NetworkPolicyMode::Enforce), ([INGRESS, INGRESS, Ok(())], true));
+    assert_eq!(decisions(hosts, NetworkPolicyMode::Enforce), ([Ok(()), INGRESS, INGRESS], false));
+    assert_eq!(decisions(team, NetworkPolicyMode::Audit), ([Ok(()); 3], false));
+
+    assert_eq!(
+        call_of_vm(&*SidecarPolicies::default().filter(None), "vm1", &[], ip(SIDECAR)),
+        Err(Blocked::RulesUnknown)
+    );
 }

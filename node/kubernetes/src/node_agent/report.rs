@@ -31,6 +31,9 @@ impl Running {
         let scope = if self.addresses.is_some() { "mesh names, cluster IPs and pod IPs" } else { "mesh names only" };
         let mut checks = vec![CheckReport::ok("pods", format!("{} captured, for {scope}", self.pods.sockets().len()))];
         checks.extend(self.addresses.iter().flat_map(Addresses::warnings));
+        let without_address = self.pod_without_address();
+        let hint = "replace the pod; the container runtime's cached CNI results do not list its address";
+        checks.extend(without_address.iter().map(|problem| CheckReport::failed("pods", problem, hint)));
         checks.extend(problems.take(MAX_REPORTED_OBJECTS));
         checks.extend(self.service_warnings().take(MAX_REPORTED_OBJECTS));
         checks.extend(watches.error().map(|error| {
@@ -51,12 +54,18 @@ impl Running {
             self.reported = checks;
         }
         let starting = || (!self.cni.has_plugin).then(|| "the CNI plugin is being installed".to_owned());
-        let not_ready =
-            self.review_probation(self.cni.problem.clone().or_else(starting).or_else(|| self.pods.blocker()));
+        let not_ready = self.cni.problem.clone().or_else(starting).or_else(|| self.pods.blocker()).or(without_address);
+        let not_ready = self.review_probation(not_ready);
 
         // These change with the traffic, so they are not logged.
         let of_network = self.pods.network_policies.checks(&self.plan, &watches.foreign_kinds());
         self.workloads.set_status([self.reported.clone(), of_network].concat(), not_ready);
+    }
+
+    /// It fails the readiness probe, because the same would happen on each node of a rollout.
+    fn pod_without_address(&self) -> Option<String> {
+        let pod = self.pods.without_address(&self.plan).next()?;
+        Some(format!("{}/{} is captured, but its address is unknown", pod.namespace, pod.name))
     }
 
     /// An agent that has taken over has its predecessor as a standby. So without one, this agent is the old one.

@@ -67,14 +67,9 @@ impl Watches {
     }
 
     /// Adds the watches for cluster IPs. Later plans serve pod IPs.
-    pub(super) fn add_addresses(
-        &mut self,
-        cluster: &Cluster,
-        node_name: String,
-        zone: Option<String>,
-    ) -> AddressWatches {
+    pub(super) fn add_addresses(&mut self, cluster: &Cluster, node_name: String, plan: &Plan) -> AddressWatches {
         self.serves_pod_ips = true;
-        AddressWatches::start(cluster, self.services.clone(), self.namespaces.clone(), node_name, zone)
+        AddressWatches::start(cluster, self.services.clone(), self.namespaces.clone(), node_name, plan)
     }
 
     pub(super) async fn changed(&mut self) {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use starling_agent::ConcurrencyLimit;
 use starling_proto::{MAX_FURTHER_PORTS, Protocol, ServiceName};
 
-use super::{DefaultPorts, LIMIT, PORT, PROTOCOL, Pod, Port, SERVICE, Service, ServicePort};
+use super::{DefaultPorts, LIMIT, OfferOrigin, PORT, PROTOCOL, Pod, Port, SERVICE, Service, ServicePort};
 
 /// Ports of protocols in which the server speaks first, or that are not HTTP: SMTP, `MySQL`, `PostgreSQL`, Redis, Memcached.
 const OPAQUE_PORTS: [u16; 6] = [25, 587, 3306, 5432, 6379, 11211];
@@ -35,6 +35,8 @@ pub(crate) struct Offer {
     /// Text of a valid concurrency limit.
     #[serde(default)]
     pub(crate) limit: Option<String>,
+    #[serde(default)]
+    pub(crate) origin: OfferOrigin,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,7 +52,7 @@ pub(crate) struct OfferedPort {
 }
 
 impl Offer {
-    const fn new(name: String, default_port: OfferedPort) -> Self {
+    fn new(name: String, default_port: OfferedPort) -> Self {
         Self {
             name,
             default_port,
@@ -60,6 +62,7 @@ impl Offer {
             is_alias: false,
             is_route_backend: false,
             limit: None,
+            origin: OfferOrigin::default(),
         }
     }
 }
@@ -83,6 +86,7 @@ impl Offers {
             }
         }
 
+        offer.origin = self.origin(&offer, pod, service);
         self.services.push(offer);
     }
 

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use starling_agent::{Instance, InstancePort, Readiness};
 use starling_proto::{
-    InstanceName, POD_LABEL, PodInfo, PortGuard, Protocol, SPLIT_BY_LABEL, ServiceName, TRACEPARENT_LABEL,
-    VERSION_LABEL, label_value,
+    DATA_LABEL, DATA_OF_PODS, InstanceName, POD_LABEL, PodInfo, PortGuard, Protocol, REPLICATED_LABEL, SPLIT_BY_LABEL,
+    ServiceName, TRACEPARENT_LABEL, VERSION_LABEL, label_value,
 };
 
 use crate::objects::{Offer, OfferedPort, ROUTE_BACKEND_LABEL};
@@ -28,7 +28,8 @@ pub(super) fn instance(service: ServiceName, pod: &Workload, ip: IpAddr, offer: 
 
     Instance {
         number: Some(pod.number),
-        labels: labels(pod, offer),
+        labels: labels(&service, pod, offer),
+        is_pooled: !offer.origin.has_own_data,
         readiness,
         further_ports: offer.further_ports.iter().map(port).collect(),
         is_alias: offer.is_alias,
@@ -71,8 +72,22 @@ fn services(pod: &Workload) -> impl Iterator<Item = ServiceName> {
     pod.names.iter().filter_map(|name| ServiceName::try_new(&pod.namespace, name).ok())
 }
 
-fn labels(pod: &Workload, offer: &Offer) -> BTreeMap<String, String> {
+fn protecting_services(pod: &Workload) -> impl Iterator<Item = (ServiceName, &Offer)> {
+    pod.protecting_offers().flat_map(|offer| offer.services(&pod.namespace).map(move |service| (service, offer)))
+}
+
+fn labels(service: &ServiceName, pod: &Workload, offer: &Offer) -> BTreeMap<String, String> {
+    let data = offer.may_be_database().then(|| {
+        if offer.origin.also_serves.as_ref() == Some(service) {
+            format!("{:x}-{}.{}", pod.cluster >> 32, offer.name, pod.namespace)
+        } else {
+            format!("{DATA_OF_PODS}-{:x}", pod.cluster >> 32)
+        }
+    });
+
     let labels = [
+        (DATA_LABEL, data.as_deref()),
+        (REPLICATED_LABEL, offer.origin.is_replicated.then_some("true")),
         (POD_LABEL, Some(pod.name.as_str())),
         (VERSION_LABEL, pod.version.as_deref()),
         (TRACEPARENT_LABEL, pod.traceparent.as_deref()),
@@ -88,8 +103,7 @@ pub(super) fn shut_ports(
     mut is_protected: impl FnMut(&ServiceName, Option<Protocol>) -> bool,
 ) -> BTreeSet<u16> {
     let mut shut = BTreeSet::new();
-    for offer in pod.protecting_offers() {
-        let Ok(service) = ServiceName::try_new(&pod.namespace, &offer.name) else { continue };
+    for (service, offer) in protecting_services(pod) {
         if is_protected(&service, None) {
             shut.insert(offer.default_port.target);
         }
@@ -118,8 +132,7 @@ pub(crate) fn guards(pod: &Workload, port: u16) -> Vec<PortGuard> {
     }
 
     let mut guards = Vec::new();
-    for offer in pod.protecting_offers() {
-        let Ok(service) = ServiceName::try_new(&pod.namespace, &offer.name) else { continue };
+    for (service, offer) in protecting_services(pod) {
         if offer.default_port.target == port {
             guards.push(PortGuard { service: service.clone(), further_port: None });
         }

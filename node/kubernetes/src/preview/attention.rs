@@ -50,6 +50,7 @@ pub(super) fn find(state: &ClusterState, plan: &Plan, calls: &[PortPreview], mes
     let mut findings = Findings::default();
 
     certificate(&mut findings, &pods, mesh);
+    merges(&mut findings, &pods, mesh);
     protection(&mut findings, state, &pods, calls, mesh);
     network_policies(&mut findings, state);
     settings(&mut findings, state, &pods);
@@ -70,6 +71,25 @@ fn certificate(findings: &mut Findings, pods: &[&Workload], mesh: MeshFacts<'_>)
         "new pods will not start, because the certificate of the node agents lacks these names",
         "add the namespace with `starling k8s trust --service`, and restart the DaemonSet starling-node",
     );
+}
+
+/// Pods become instances of a service that VMs or other clusters may offer already.
+fn merges(findings: &mut Findings, pods: &[&Workload], mesh: MeshFacts<'_>) {
+    for (pod, offer) in pods.iter().flat_map(|pod| pod.offers.iter().map(move |offer| (pod, offer))) {
+        let (effect, hint) = if offer.origin.has_own_data && !offer.origin.is_replicated {
+            let hint =
+                "rename the Service; if its pods have the same data, annotate it with starling.mesh/replicated=true";
+            ("keep only its own calls, because they may have other data than", hint)
+        } else {
+            ("share all calls with", "if these are not the same application with the same data, rename the Service")
+        };
+
+        for service in offer.services(&pod.namespace) {
+            let others = (mesh.instances)(&service).into_iter().filter(|name| pods.iter().all(|pod| pod.name != *name));
+            let found = format!("the pods of the Service {} will {effect} these instances of {service}", offer.name);
+            findings.add_for(others, &found, hint);
+        }
+    }
 }
 
 /// A policy blocks all traffic to its pods that does not come through the mesh.

@@ -39,11 +39,13 @@ fn shop() -> ClusterState {
         has_node_agents: true,
         captures_addresses: true,
         network_policy_mode: NetworkPolicyMode::Enforce,
+        pooled_before: Some(jiff::Timestamp::UNIX_EPOCH),
         suffix: "mesh".to_owned(),
     }
 }
 
-const OPEN_MESH: MeshFacts<'static> = MeshFacts { is_protected: &|_| false, may_run: &|_| true };
+const OPEN_MESH: MeshFacts<'static> =
+    MeshFacts { is_protected: &|_| false, may_run: &|_| true, instances: &|_| Vec::new() };
 
 fn findings(state: &ClusterState, mesh: MeshFacts<'_>) -> String {
     state.preview(mesh).attention.into_iter().map(|attention| attention.found + "\n").collect()
@@ -84,4 +86,21 @@ fn audit_and_a_narrow_certificate_need_attention() {
 
     assert!(found.contains("lacks these names: default.shop\n"), "{found}");
     assert!(found.contains("will bypass these NetworkPolicies: deny-all\n"), "{found}");
+}
+
+#[test]
+fn service_that_other_hosts_offer_needs_attention() {
+    let instances = &|service: &ServiceName| match service.name() {
+        "db" => vec!["vm1".to_owned(), "db-2".to_owned()],
+        _ => Vec::new(),
+    };
+
+    let mut state = shop();
+    let found = findings(&state, MeshFacts { instances, ..OPEN_MESH });
+    assert_eq!(found, "the pods of the Service db will share all calls with these instances of db.shop: vm1\n");
+
+    let spec = json!({"selector": {"app": "db"}, "ports": [{"port": 5432}]});
+    state.services = objects(&[json!({"metadata": {"namespace": "shop", "name": "db"}, "spec": spec})]);
+    let found = findings(&state, MeshFacts { instances, ..OPEN_MESH });
+    assert!(found.contains("will keep only its own calls"), "{found}");
 }

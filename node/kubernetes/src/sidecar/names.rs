@@ -25,7 +25,6 @@ pub(super) struct ServiceNames {
     workloads: Workloads,
     /// Its DNS name, with the final dot.
     webhook: String,
-    pod_ports: Vec<u16>,
     entries: Mutex<BTreeMap<ServiceName, Cached>>,
     failed_at: Mutex<Option<Instant>>,
 }
@@ -40,11 +39,10 @@ struct Cached {
 }
 
 impl ServiceNames {
-    pub(super) fn serve(workloads: &Workloads, webhook: String, pod_ports: Vec<u16>) {
+    pub(super) fn serve(workloads: &Workloads, webhook: String) {
         let names = Arc::new(Self {
             workloads: workloads.clone(),
             webhook,
-            pod_ports,
             entries: Mutex::default(),
             failed_at: Mutex::default(),
         });
@@ -68,7 +66,7 @@ impl ServiceNames {
             return None;
         }
 
-        let vip = self.workloads.open_virtual_ip(&entry.target, &entry.ports, &self.pod_ports).await;
+        let vip = self.workloads.open_virtual_ip(&entry.target, &entry.ports).await;
         if vip.is_none() {
             self.log_direct(&service, "this pod uses one of its ports; set starling.mesh/capture: nftables");
         }
@@ -136,7 +134,8 @@ fn service_of(host: &str, webhook: &str) -> Option<ServiceName> {
 fn has_same_pods(entry: &ServiceEntry, offering: &BTreeSet<IpAddr>, meshed_pods: &mut BTreeSet<IpAddr>) -> bool {
     meshed_pods.extend(offering);
     meshed_pods.retain(|pod| entry.ready_pods.contains(pod));
-    *meshed_pods == entry.ready_pods && offering.is_disjoint(&entry.other_pods)
+    let is_another_database = entry.is_new_database && offering.is_empty() && meshed_pods.is_empty();
+    *meshed_pods == entry.ready_pods && offering.is_disjoint(&entry.other_pods) && !is_another_database
 }
 
 #[cfg(test)]
@@ -157,12 +156,21 @@ mod tests {
     fn partly_meshed_service_stays_direct_but_a_lost_node_changes_nothing() {
         let pods = |hosts: &[u8]| hosts.iter().map(|host| IpAddr::from([10, 0, 0, *host])).collect::<BTreeSet<_>>();
         let target = "orders".parse().unwrap();
-        let entry = ServiceEntry { target, ports: vec![80], ready_pods: pods(&[1, 2]), other_pods: pods(&[9]) };
+        let entry = ServiceEntry {
+            target,
+            ports: vec![80],
+            ready_pods: pods(&[1, 2]),
+            other_pods: pods(&[9]),
+            is_new_database: false,
+        };
 
         let mut meshed = BTreeSet::new();
         assert!(!has_same_pods(&entry, &pods(&[1]), &mut meshed));
         assert!(has_same_pods(&entry, &pods(&[1, 2, 3]), &mut meshed));
         assert!(has_same_pods(&entry, &pods(&[1]), &mut meshed));
         assert!(!has_same_pods(&entry, &pods(&[1, 2, 9]), &mut meshed), "the selector has changed");
+
+        let database = ServiceEntry { ready_pods: pods(&[]), is_new_database: true, ..entry };
+        assert!(!has_same_pods(&database, &pods(&[]), &mut meshed), "only VMs offer it");
     }
 }

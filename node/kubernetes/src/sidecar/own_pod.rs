@@ -1,11 +1,13 @@
-//! Keeps the instance of a sidecar in line with its pod's readiness and with the selector of its Service.
+//! Keeps the instance of a sidecar in line with its pod's readiness, its network policies and the selector of its Service.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use starling_agent::{Instance, InstancePort, InstanceSource, Readiness, Registry, Target};
-use starling_proto::Protocol;
+use starling_proto::{ONLY_PODS_LABEL, Protocol};
+use tokio::sync::watch;
 
+use super::ingress::SharedRules;
 use super::protocol::{MAX_WAIT, PodEntry, Query, Selection};
 use crate::objects::OfferedPort;
 
@@ -14,6 +16,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which the last known readiness holds without the webhook. After that, only health checks count.
 const READINESS_TTL: Duration = Duration::from_secs(30);
 
+#[derive(Default)]
 pub(super) struct OwnPod {
     pub(super) namespace: String,
     pub(super) uid: String,
@@ -21,22 +24,30 @@ pub(super) struct OwnPod {
     /// The ports of the pod that its Service may lead to. The webhook is not authenticated, so it cannot open others. Empty
     /// if the instance got the ports of its Service at the injection.
     pub(super) targets: Vec<u16>,
+    /// The Service with its name selected other pods at the injection.
+    pub(super) is_unselected: bool,
+    pub(super) awaits_rules: bool,
 }
 
 impl OwnPod {
-    pub(super) async fn follow(self, registry: Registry, webhook: String) {
+    pub(super) async fn follow(self, registry: Registry, webhook: String, mut rules: watch::Receiver<SharedRules>) {
         let configured = registry.instances_of(InstanceSource::Configuration);
         let mut entry = PodEntry { is_ready: false, selection: None };
-        let mut known = None;
+        let mut known: Option<PodEntry> = None;
         let mut confirmed: Option<Instant> = None;
 
         loop {
-            let instances = configured.iter().filter_map(|instance| self.instance(instance, &entry)).collect();
+            let ingress = rules.borrow_and_update().clone();
+            let instances =
+                configured.iter().filter_map(|instance| self.instance(instance, &entry, &ingress)).collect();
             registry.update(InstanceSource::Configuration, instances, |_| true).await;
 
             let timeout = if known.is_some() { MAX_WAIT + RESPONSE_TIMEOUT } else { RESPONSE_TIMEOUT };
-            let query = Query::Pod { namespace: self.namespace.clone(), uid: self.uid.clone(), known };
-            known = query.send::<Option<PodEntry>>(&webhook, timeout).await.ok().flatten();
+            let query = Query::Pod { namespace: self.namespace.clone(), uid: self.uid.clone(), known: known.clone() };
+            known = tokio::select! {
+                response = query.send::<Option<PodEntry>>(&webhook, timeout) => response.ok().flatten(),
+                Ok(()) = rules.changed() => continue,
+            };
 
             if let Some(known) = &known {
                 entry.clone_from(known);
@@ -52,13 +63,26 @@ impl OwnPod {
         }
     }
 
+    /// `None` while it must get no calls.
+    fn instance(&self, configured: &Instance, entry: &PodEntry, ingress: &SharedRules) -> Option<Instance> {
+        let mut instance = self.selected(configured, entry)?;
+        let Some(ingress) = ingress else { return (!self.awaits_rules).then_some(instance) };
+
+        if instance.default_port.address().is_some_and(|address| ingress.admit_only_pods(address.port())) {
+            instance.labels.insert(ONLY_PODS_LABEL.to_owned(), "true".to_owned());
+        }
+        Some(instance)
+    }
+
     /// `None` while its Service does not select the pod.
-    fn instance(&self, configured: &Instance, entry: &PodEntry) -> Option<Instance> {
+    fn selected(&self, configured: &Instance, entry: &PodEntry) -> Option<Instance> {
         let readiness = if entry.is_ready || !self.follows_readiness { Readiness::Ready } else { Readiness::NotReady };
         let mut instance = Instance { readiness, ..configured.clone() };
 
         let is_own = |selection: &&Selection| selection.service == configured.service.name();
-        let Some(selection) = entry.selection.as_ref().filter(is_own) else { return Some(instance) };
+        let Some(selection) = entry.selection.as_ref().filter(is_own) else {
+            return (!self.is_unselected).then_some(instance);
+        };
         let offer = selection.offer.as_ref()?;
 
         let port = |offered| self.port(&configured.default_port, offered);
@@ -102,13 +126,15 @@ mod tests {
 
     /// The client ports and targets of `app`, which was configured with the port 8080.
     fn ports(targets: &[u16], selection: Value) -> Option<Vec<(u16, u16)>> {
+        ports_of(&OwnPod { targets: targets.into(), ..OwnPod::default() }, selection)
+    }
+
+    fn ports_of(pod: &OwnPod, selection: Value) -> Option<Vec<(u16, u16)>> {
         let port = InstancePort::new(8080, Protocol::Detect, ([127, 0, 0, 1], 8080).into());
         let configured = Instance::new("app.shop".parse().unwrap(), "app-1".parse().unwrap(), port);
-        let pod =
-            OwnPod { namespace: "shop".into(), uid: "1".into(), follows_readiness: false, targets: targets.into() };
 
         let entry = PodEntry { is_ready: false, selection: serde_json::from_value(selection).unwrap() };
-        let instance = pod.instance(&configured, &entry)?;
+        let instance = pod.instance(&configured, &entry, &None)?;
         assert_eq!(instance.readiness, Readiness::Ready);
 
         let all = [instance.default_port].into_iter().chain(instance.further_ports);
@@ -133,5 +159,11 @@ mod tests {
 
         assert_eq!(ports(&[8080, 9090], selection.clone()), Some(vec![(80, 8080), (90, 9090)]));
         assert_eq!(ports(&[], selection), Some(vec![(8080, 8080)]));
+    }
+
+    #[test]
+    fn worker_and_restricted_pod_offer_nothing_without_the_webhook() {
+        assert_eq!(ports_of(&OwnPod { is_unselected: true, ..OwnPod::default() }, Value::Null), None);
+        assert_eq!(ports_of(&OwnPod { awaits_rules: true, ..OwnPod::default() }, Value::Null), None);
     }
 }

@@ -6,8 +6,11 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use starling_documents::{Hash, PublicKey, Signer};
 use starling_proto::ServiceName;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -18,7 +21,7 @@ pub(crate) const PORT: u16 = 4190;
 /// Maximum time for which the webhook waits for a change.
 pub(crate) const MAX_WAIT: Duration = Duration::from_secs(10);
 /// In bytes.
-const MAX_RESPONSE: u64 = 1 << 20;
+const MAX_RESPONSE: u64 = 4 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -27,6 +30,31 @@ pub(crate) enum Query {
     Service(ServiceName),
     /// The response is a [`PodEntry`], as soon as that differs from `known`. It is `null` for an unknown pod.
     Pod { namespace: String, uid: String, known: Option<PodEntry> },
+    /// The response is [`SignedRules`], as soon as their hash differs from `known`. It is `null` for an unknown pod.
+    Ingress { namespace: String, uid: String, nonce: Hash, known: Option<Hash> },
+}
+
+/// The JSON of a pod's ingress rules. The signature also covers the query, so that no response can be replayed.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SignedRules {
+    rules: String,
+    signature: String,
+}
+
+impl SignedRules {
+    pub(crate) fn new(rules: String, uid: &str, nonce: Hash, key: &dyn Signer) -> Self {
+        Self { signature: BASE64_STANDARD.encode(key.sign(&message(&rules, uid, nonce))), rules }
+    }
+
+    /// The rules, if this key has signed them for this query.
+    pub(super) fn verify(self, uid: &str, nonce: Hash, key: PublicKey) -> Option<String> {
+        let signature = BASE64_STANDARD.decode(&self.signature).ok()?;
+        key.verify(&message(&self.rules, uid, nonce), &signature).then_some(self.rules)
+    }
+}
+
+fn message(rules: &str, uid: &str, nonce: Hash) -> Vec<u8> {
+    [nonce, Hash::of(uid.as_bytes()), Hash::of(rules.as_bytes())].map(|hash| hash.0).concat()
 }
 
 /// A pod with a sidecar.
@@ -53,6 +81,9 @@ pub(crate) struct ServiceEntry {
     pub(crate) ready_pods: BTreeSet<IpAddr>,
     /// Pods with a sidecar that it does not select. They may still offer it, because they do not follow its selector.
     pub(crate) other_pods: BTreeSet<IpAddr>,
+    /// Its calls stay direct while no pod offers it: other hosts may have another database under its name.
+    #[serde(default)]
+    pub(crate) is_new_database: bool,
 }
 
 impl Query {
@@ -75,4 +106,24 @@ pub(crate) async fn read_line<T: DeserializeOwned>(stream: &mut TcpStream, max_b
 pub(crate) async fn write_line(stream: &mut TcpStream, mut json: Vec<u8>) -> io::Result<()> {
     json.push(b'\n');
     stream.write_all(&json).await
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_identity::SigningKey;
+
+    use super::*;
+
+    #[test]
+    fn rules_count_only_for_their_query_and_with_the_key_of_the_webhook() {
+        let key = SigningKey::generate();
+        let [nonce, other] = [Hash([1; 32]), Hash([2; 32])];
+        let signed = || SignedRules::new("{}".to_owned(), "uid", nonce, &key);
+
+        assert_eq!(signed().verify("uid", nonce, key.public_key()).as_deref(), Some("{}"));
+        assert_eq!(signed().verify("uid", other, key.public_key()), None);
+        assert_eq!(signed().verify("other", nonce, key.public_key()), None);
+        assert_eq!(signed().verify("uid", nonce, SigningKey::generate().public_key()), None);
+        assert_eq!(SignedRules { rules: "[]".to_owned(), ..signed() }.verify("uid", nonce, key.public_key()), None);
+    }
 }

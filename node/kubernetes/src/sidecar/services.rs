@@ -1,7 +1,7 @@
 //! The services of a sidecar, and their part of its configuration.
 
 use serde_json::{Value, json};
-use starling_proto::Protocol;
+use starling_proto::{DATA_LABEL, DATA_OF_PODS, Protocol, REPLICATED_LABEL, VERSION_LABEL};
 
 use super::ADMIN_PORT;
 use crate::objects::{
@@ -13,6 +13,12 @@ const AGENT_PORTS: [u16; 6] = [53, 4140, 4141, 4150, ADMIN_PORT, 7947];
 const GOSSIP_PORT: u16 = 7946;
 /// Annotation for programs that admit only 127.0.0.1.
 const SOURCE_ADDRESS: &str = "starling.mesh/source-address";
+
+/// Whether the Service with the name of the pod's service account leads to other pods, as for a worker beside web pods.
+pub(super) fn is_unselected(pod: &Pod, services: &[&Service]) -> bool {
+    let namesake = services.iter().find(|service| service.metadata.name == pod.account());
+    !pod.names_its_service() && namesake.is_some_and(|one| !one.spec.selector.is_empty() && !one.selects(pod))
+}
 
 /// By default, enrollers grant only the name of the service account, and an agent does not start with a service that its
 /// certificate lacks.
@@ -39,6 +45,7 @@ pub(super) fn offers(pod: &Pod, services: Vec<&Service>) -> Result<Offers, Strin
     offers.warnings.extend(not_granted.map(warning));
 
     offers.services.retain(|offer| is_annotated || offer.name == account);
+    offers.drop_second_names();
     for offer in &mut offers.services {
         for port in offer.further_ports.extract_if(.., |port| belongs_to_agent(port)) {
             offers
@@ -65,8 +72,15 @@ pub(super) fn service_config(pod: &Pod, offer: &Offer) -> String {
     if let Some(mode) = pod.traceparent() {
         lines.push(format!("traceparent = \"{mode}\""));
     }
-    if let Some(version) = pod.version().filter(|version| !version.is_empty()) {
-        lines.push(format!("labels = {{ version = {} }}", quoted(version)));
+    let labels = [
+        (VERSION_LABEL, pod.version().filter(|version| !version.is_empty())),
+        (DATA_LABEL, offer.origin.has_own_data.then_some(DATA_OF_PODS)),
+        (REPLICATED_LABEL, offer.origin.is_replicated.then_some("true")),
+    ];
+    let labels: Vec<_> =
+        labels.iter().filter_map(|(key, value)| Some(format!("\"{key}\" = {}", quoted((*value)?)))).collect();
+    if !labels.is_empty() {
+        lines.push(format!("labels = {{ {} }}", labels.join(", ")));
     }
     lines.extend(port_config(pod, offer, &offer.default_port));
 

@@ -1,7 +1,7 @@
 //! Makes labelled pods wait while no replica responds, but only where the API server can reach the webhook (decision 48).
 //!
 //! The chart's entry with `failurePolicy: Fail` has no rules. A replica adds them once a probe has reached the webhook, and removes
-//! them if its probes keep failing.
+//! them if its probes keep failing. The entry matches only while the webhook's Role exists, so an uninstall cannot leave it in effect.
 
 use std::time::Duration;
 
@@ -36,6 +36,17 @@ async fn update(
     failed_probes: &mut u32,
 ) -> kube::Result<()> {
     let mut configuration = configurations.get(name).await?;
+
+    // Versions up to 0.3.0 added the namespace as an owner, and Argo CD never deletes an object that has one.
+    if configuration
+        .metadata
+        .owner_references
+        .take_if(|owners| owners.iter().any(|one| one.kind == "Namespace"))
+        .is_some()
+    {
+        return configurations.replace(name, &PostParams::default(), &configuration).await.map(drop);
+    }
+
     let rules = entry(&mut configuration, PLACEMENT).map(|placement| placement["rules"].clone());
     let Some(guard) = entry(&mut configuration, GUARD) else { return Ok(()) };
 
@@ -43,11 +54,6 @@ async fn update(
     let is_armed = guard["rules"].as_array().is_some_and(|rules| !rules.is_empty());
     if !is_armed && *failed_probes == 0 {
         guard["rules"] = rules.unwrap_or_default();
-
-        // Otherwise deleting only the namespace would stop the scheduling of labelled pods for good.
-        let namespace = cluster.api(api::NAMESPACE, None).get(cluster.namespace()).await?.metadata;
-        let owner = json!([{"apiVersion": "v1", "kind": "Namespace", "name": namespace.name, "uid": namespace.uid}]);
-        configuration.metadata.owner_references = serde_json::from_value(owner).map_err(kube::Error::SerdeError)?;
     } else if is_armed && *failed_probes >= MAX_FAILED_PROBES {
         tracing::warn!("the API server cannot reach the webhook: labelled pods no longer wait for their node agent");
         guard["rules"] = json!([]);

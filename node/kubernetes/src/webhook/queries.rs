@@ -3,20 +3,23 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use starling_connection::Admission;
 use starling_host::accept::next_connection;
+use starling_identity::service_account;
 use starling_proto::ServiceName;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 
+use super::injection::Injector;
 use crate::addresses::slices::{self, EndpointSlice, Locality};
-use crate::api::{self, Cluster, Mirror, Objects, in_namespace};
-use crate::objects::{DefaultPorts, NamespaceServices, Pod, SIDECAR, Service};
+use crate::api::{self, Mirror, Objects, in_namespace};
+use crate::objects::{DefaultPorts, NamespaceServices, Offer, OfferOrigin, Pod, SIDECAR, Service};
 use crate::sidecar::protocol::{MAX_WAIT, PodEntry, Query, Selection, ServiceEntry, read_line, write_line};
 
-/// A mesh has at most 500 sidecars.
+/// A mesh has at most 500 sidecars, and each keeps two queries open.
 const MAX_CONNECTIONS: usize = 4096;
 /// In bytes.
 const MAX_QUERY: u64 = 8192;
@@ -30,17 +33,13 @@ pub(super) struct QueryServer {
     slices: Option<watch::Receiver<Mirror<EndpointSlice>>>,
     /// Only those with a sidecar.
     pods: watch::Receiver<Mirror<Pod>>,
-    suffix: String,
+    injector: Arc<Injector>,
 }
 
 impl QueryServer {
     /// Returns once it has all objects.
-    pub(super) async fn new(
-        cluster: &Cluster,
-        services: watch::Receiver<Mirror<Service>>,
-        suffix: String,
-        captures_addresses: bool,
-    ) -> anyhow::Result<Self> {
+    pub(super) async fn new(injector: Arc<Injector>, captures_addresses: bool) -> anyhow::Result<Self> {
+        let cluster = &injector.cluster;
         let mut pods = api::mirror(cluster.api(api::POD, None), "", SIDECAR);
         let mut slices = captures_addresses
             .then(|| api::mirror(cluster.api(api::ENDPOINT_SLICE, None), "", "!service.kubernetes.io/headless"));
@@ -49,7 +48,7 @@ impl QueryServer {
         if let Some(slices) = &mut slices {
             slices.wait_for(|slices| slices.objects.is_some()).await?;
         }
-        Ok(Self { services, slices, pods, suffix })
+        Ok(Self { services: injector.services.clone(), slices, pods, injector })
     }
 
     pub(super) async fn run(self, listener: TcpListener) {
@@ -71,6 +70,13 @@ impl QueryServer {
             Query::Pod { namespace, uid, known } => {
                 let _ = tokio::time::timeout(MAX_WAIT, self.wait_for_change(&namespace, &uid, known)).await;
                 serde_json::to_vec(&self.pod(&namespace, &uid))?
+            }
+            Query::Ingress { namespace, uid, nonce, known } => {
+                let rules = match self.node_name(&namespace, &uid).zip(self.injector.ingress.as_ref()) {
+                    Some((node, ingress)) => ingress.signed(&node, &uid, nonce, known).await,
+                    None => None,
+                };
+                serde_json::to_vec(&rules)?
             }
         };
         write_line(&mut stream, response).await
@@ -95,13 +101,21 @@ impl QueryServer {
         Some(PodEntry { is_ready: pod.is_ready(), selection: service.and_then(|service| selection(pod, service)) })
     }
 
+    /// The name of a pod's sidecar in the mesh.
+    fn node_name(&self, namespace: &str, uid: &str) -> Option<String> {
+        let pods = self.pods.borrow();
+        let pod = in_namespace(pods.objects.as_ref()?, namespace).find(|pod| pod.metadata.uid == uid)?;
+        Some(service_account::node_name(&pod.metadata.name, namespace))
+    }
+
     fn service(&self, name: &ServiceName) -> Option<ServiceEntry> {
         let slices = self.slices.as_ref()?.borrow();
         let services = self.services.borrow();
         let pods = self.pods.borrow();
 
         let service = services.objects.as_ref()?.get(&(name.namespace().to_owned(), name.name().to_owned()))?;
-        entry(service, slices.objects.as_ref()?, pods.objects.as_ref()?, &self.suffix)
+        let entry = entry(service, slices.objects.as_ref()?, pods.objects.as_ref()?, &self.injector.sidecar.suffix)?;
+        Some(ServiceEntry { is_new_database: service.is_new_database(self.injector.pooled_before), ..entry })
     }
 }
 
@@ -111,7 +125,9 @@ fn selection(pod: &Pod, service: &Service) -> Option<Selection> {
     }
 
     let offers = NamespaceServices::new(vec![service], &DefaultPorts::default()).offers_of(pod).ok()?;
+    // Older sidecars would not repeat the origin as known, so their queries would never wait.
     let offer = offers.services.into_iter().find(|offer| !offer.is_alias);
+    let offer = offer.map(|offer| Offer { origin: OfferOrigin::default(), ..offer });
 
     // A Service without ports says nothing about a pod that it selects.
     (offer.is_some() || !service.selects(pod)).then(|| Selection { service: service.metadata.name.clone(), offer })
@@ -134,7 +150,13 @@ fn entry(
     let ports = spec.ports.iter().map(|port| port.port).collect();
     if spec.selector.is_empty() {
         let target = service.import(suffix).filter(|name| name.instance.is_none())?.service;
-        return Some(ServiceEntry { target, ports, ready_pods: BTreeSet::new(), other_pods: BTreeSet::new() });
+        return Some(ServiceEntry {
+            target,
+            ports,
+            ready_pods: BTreeSet::new(),
+            other_pods: BTreeSet::new(),
+            is_new_database: false,
+        });
     }
 
     let is_own = |slice: &&EndpointSlice| slice.metadata.label("kubernetes.io/service-name") == Some(&metadata.name);
@@ -150,6 +172,7 @@ fn entry(
             .map(|backend| (*backend.address.ip()).into())
             .collect(),
         other_pods: others.filter_map(|pod| pod.status.ip.parse().ok()).collect(),
+        is_new_database: false,
     })
 }
 

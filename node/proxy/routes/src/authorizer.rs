@@ -82,6 +82,19 @@ impl Gap {
     }
 }
 
+/// How to give a service the rules of another one. A policy selects only services of its own namespace.
+fn same_rules(protected: &ServiceName, other: &ServiceName) -> String {
+    if protected.namespace() == other.namespace() {
+        format!("add {other} to spec.services of the policies of {protected}")
+    } else {
+        format!(
+            "copy the policies of {protected} to the namespace {}, for the service {}",
+            other.namespace(),
+            other.name()
+        )
+    }
+}
+
 impl Authorizer {
     /// Combines the documents of a mesh with its catalog.
     #[must_use]
@@ -234,6 +247,15 @@ impl Authorizer {
         [self.open_backends(), self.closed_backends()].concat()
     }
 
+    /// The backends that have a weight, although the default of the mesh denies all their calls.
+    pub fn denied_shares(&self) -> Vec<Gap> {
+        let has_share = |gap: &Gap| {
+            let mut rules = self.routes.service(&gap.protected).into_iter().flat_map(ServiceRoutes::rules);
+            rules.any(|(_, _, rule)| rule.backends.iter().any(|one| one.service == gap.bypass && rule.share(one) > 0.0))
+        };
+        self.closed_backends().into_iter().filter(has_share).collect()
+    }
+
     /// The backends that the default of the mesh closes, although their parents admit calls.
     fn closed_backends(&self) -> Vec<Gap> {
         let denies_by_default = self.policies().default_action() == DefaultAction::Deny;
@@ -247,7 +269,7 @@ impl Authorizer {
             cause: format!(
                 "{backend} is a backend of {parent} without an Allow policy, so default deny refuses its share"
             ),
-            hint: format!("add {backend} to spec.services of the policies of {parent}"),
+            hint: same_rules(parent, backend),
         };
         closed.map(gap).collect()
     }
@@ -263,7 +285,7 @@ impl Authorizer {
             cause: format!(
                 "{backend} is a backend of {parent}, and admits direct calls that the policies of {parent} deny"
             ),
-            hint: format!("add {backend} to spec.services of those policies, or give it the same rules; calls from older nodes count as direct"),
+            hint: format!("{}; calls from older nodes count as direct", same_rules(parent, backend)),
         })
         .collect()
     }
@@ -282,7 +304,7 @@ impl Authorizer {
             cause: format!(
                 "{name} leads to a port of {protected}, and admits calls that the policies of {protected} deny"
             ),
-            hint: format!("add {name} to spec.services of those policies: with an Allow policy, it inherits none"),
+            hint: format!("{}: with an Allow policy, it inherits none", same_rules(protected, name)),
         };
         pairs.into_iter().map(gap).collect()
     }

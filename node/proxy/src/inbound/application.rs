@@ -49,6 +49,8 @@ pub struct Application {
     id: u64,
     location: Location,
     source: Option<SourceAddress>,
+    /// Tried at the same port if its address refuses a connection.
+    fallback: Option<IpAddr>,
     tls: Option<EdgeClient>,
     /// Value of `Host` for an external host.
     authority: Option<Bytes>,
@@ -93,6 +95,7 @@ impl Application {
             id: NEXT.fetch_add(1, Ordering::Relaxed),
             location,
             source: None,
+            fallback: None,
             tls,
             authority,
             caller: None,
@@ -104,6 +107,12 @@ impl Application {
     #[must_use]
     pub fn with_source(self, source: Option<SourceAddress>) -> Self {
         Self { source, ..self }
+    }
+
+    /// Connects to this address if its own one refuses.
+    #[must_use]
+    pub fn with_fallback(self, fallback: Option<IpAddr>) -> Self {
+        Self { fallback, ..self }
     }
 
     /// The same application, for connections that begin in its network namespace and have the address of a calling pod.
@@ -281,7 +290,12 @@ impl Application {
         let connect = || async move {
             match &self.caller {
                 Some(VisibleCaller { ip, netns: Some(netns) }) => capture::connect_as(netns, *ip, address).await,
-                _ => dial::connect_from(self.source_ip(), address).await,
+                _ => match (dial::connect_from(self.source_ip(), address).await, self.fallback) {
+                    (Err(error), Some(ip)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                        dial::connect_from(self.source_ip(), SocketAddr::new(ip, address.port())).await
+                    }
+                    (connected, _) => connected,
+                },
             }
         };
 

@@ -177,7 +177,7 @@ impl LocalEndpoint {
     /// Whether it is announced as healthy. Only a strict check must pass first: a restart does not withdraw other services.
     pub fn is_healthy(&self) -> bool {
         match self.health_state() {
-            _ if matches!(self.readiness, Readiness::NotReady | Readiness::Starting) => false,
+            _ if matches!(self.readiness, Readiness::NotReady | Readiness::Starting) || self.is_held => false,
             HealthState::Unknown => !self.is_strict(),
             HealthState::Healthy => true,
             HealthState::Unhealthy { .. } => false,

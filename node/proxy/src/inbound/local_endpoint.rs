@@ -46,6 +46,8 @@ pub struct LocalEndpoint {
     pub traceparent: Option<TraceparentMode>,
     /// Callers of other namespaces need an Allow rule.
     pub is_private: bool,
+    /// It is a new database, which serves only pinned calls.
+    pub is_held: bool,
     /// Active health check; `None`: the health follows from the requests.
     pub health: Option<Health>,
     /// Limits concurrent requests.
@@ -140,6 +142,7 @@ impl LocalEndpoint {
             version: None,
             traceparent: None,
             is_private: false,
+            is_held: false,
             health: None,
             limiter: limiter(ConcurrencyLimit::Off),
             traffic: OnceLock::new(),

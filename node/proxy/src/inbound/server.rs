@@ -344,6 +344,7 @@ fn admit(
     };
 
     let takes_requests = match endpoint.readiness {
+        _ if endpoint.is_held => false,
         Readiness::Ready | Readiness::Starting => true,
         Readiness::NotReady => false,
         // Its program may get SIGTERM before callers know.

@@ -58,6 +58,8 @@ pub enum Blocked {
     Ingress,
     /// The called pod has just been deleted, so its labels are unknown.
     PodIsGone,
+    /// A sidecar has not received the rules of its pod yet.
+    RulesUnknown,
 }
 
 impl From<Blocked> for Failure {
@@ -66,11 +68,12 @@ impl From<Blocked> for Failure {
             Blocked::Egress => Self::new(ErrorCode::Denied, "no NetworkPolicy allows this egress of the calling pod"),
             Blocked::Ingress => Self::new(ErrorCode::Denied, "no NetworkPolicy allows this ingress to the called pod"),
             Blocked::PodIsGone => Self::new(ErrorCode::NotServedHere, "the called pod is gone"),
+            Blocked::RulesUnknown => Self::new(ErrorCode::NotServedHere, "the called pod lacks its NetworkPolicies"),
         }
     }
 }
 
-/// The filter in effect. Only a node agent has one.
+/// The filter in effect. Only node agents and sidecars have one.
 #[derive(Default)]
 pub struct SharedPodFilter(ArcSwapOption<Box<dyn PodFilter>>);
 

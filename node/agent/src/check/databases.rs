@@ -1,0 +1,103 @@
+//! Services whose instances may have different data: those that are held, and those that are pooled.
+
+use starling_admin::{CheckReport, CheckState};
+use starling_history::EndpointId;
+use starling_proto::{CONTAINER_LABEL, Endpoint, POD_SUFFIX, REPLICATED_LABEL, ServiceName, Services};
+
+use crate::name_list::list;
+
+const CHECK: &str = "databases";
+/// Maximum number of services with problems that are listed.
+const MAX_LISTED: usize = 20;
+
+pub(super) fn check(services: &Services) -> Vec<CheckReport> {
+    let problems =
+        services.iter().flat_map(|(service, instances)| [held(service, instances), pooled(service, instances)]);
+    let mut reports: Vec<_> = problems.flatten().take(MAX_LISTED).collect();
+
+    let is_merged = |instances: &[Endpoint]| {
+        let mut serving = instances.iter().filter(|one| !one.is_held());
+        serving.clone().any(is_pod) && !serving.all(is_pod)
+    };
+    let merged: Vec<_> = services.iter().filter(|(_, all)| is_merged(all)).map(|(name, _)| name.to_string()).collect();
+    if !merged.is_empty() {
+        reports
+            .push(CheckReport::ok("instances", format!("pods and other hosts share the calls to {}", list(&merged))));
+    }
+    reports
+}
+
+fn is_pod(instance: &Endpoint) -> bool {
+    instance.spiffe.node().ends_with(POD_SUFFIX)
+}
+
+fn names<'e>(instances: impl Iterator<Item = &'e Endpoint>) -> String {
+    list(&instances.map(|one| EndpointId::from(one).to_string()).collect::<Vec<_>>())
+}
+
+fn held(service: &ServiceName, instances: &[Endpoint]) -> Option<CheckReport> {
+    let held = instances.iter().filter(|one| one.is_held());
+    let consent = if held.clone().next()?.labels.contains_key(CONTAINER_LABEL) {
+        "label the container with starling.replicated=true".to_owned()
+    } else {
+        format!("annotate its Kubernetes Service with {REPLICATED_LABEL}=true")
+    };
+
+    let state = if instances.iter().all(Endpoint::is_held) { CheckState::Failed } else { CheckState::Warning };
+    let found = format!("{service}: new instances with storage of their own get no calls: {}", names(held));
+    let hint = format!("remove or rename such an instance; if it has the data of {service}, {consent}");
+    Some(CheckReport::new(CHECK, state, found, hint))
+}
+
+/// The check `containers` reports containers with separate volumes.
+fn pooled(service: &ServiceName, instances: &[Endpoint]) -> Option<CheckReport> {
+    let undeclared = instances.iter().filter(|one| {
+        one.may_be_database() && !one.strict && !one.draining && !one.labels.contains_key(REPLICATED_LABEL)
+    });
+
+    let pod = undeclared.clone().find(|one| is_pod(one))?.data_set();
+    undeclared.clone().any(|one| !one.data_set().matches(&pod)).then(|| {
+        let found = format!(
+            "{service}: calls are balanced among instances that may have different data: {}",
+            names(undeclared)
+        );
+        let hint = format!("rename the Kubernetes Service, or annotate it with {REPLICATED_LABEL}=true");
+        CheckReport::warning(CHECK, found, hint)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_proto::testing::endpoint;
+    use starling_proto::{HELD_LABEL, Protocol, SpiffeId};
+
+    use super::*;
+
+    fn states(protocol: Protocol, has_vm: bool, labels: &[&str]) -> Vec<CheckState> {
+        let vm = Endpoint { protocol, ..endpoint("db", 1) };
+        let pod = Endpoint {
+            spiffe: SpiffeId::try_new(vm.spiffe.trust_domain().clone(), "db-0.default.pod").unwrap(),
+            labels: labels.iter().map(|key| (*key, "true")).collect(),
+            strict: labels.contains(&HELD_LABEL),
+            protocol,
+            ..endpoint("db", 2)
+        };
+
+        let instances: Vec<_> = has_vm.then_some(vm).into_iter().chain([pod]).collect();
+        check(&[("db".parse().unwrap(), instances.into())].into()).iter().map(|report| report.state).collect()
+    }
+
+    #[test]
+    fn every_merge_is_reported_and_that_of_a_database_is_a_warning() {
+        assert_eq!(states(Protocol::Http, true, &[]), [CheckState::Ok]);
+        assert_eq!(states(Protocol::Tcp, true, &[]), [CheckState::Warning, CheckState::Ok]);
+        assert_eq!(states(Protocol::Tcp, true, &[REPLICATED_LABEL]), [CheckState::Ok]);
+        assert_eq!(states(Protocol::Tcp, false, &[]), []);
+    }
+
+    #[test]
+    fn held_instance_fails_the_check_once_no_other_is_left() {
+        assert_eq!(states(Protocol::Tcp, true, &[HELD_LABEL]), [CheckState::Warning]);
+        assert_eq!(states(Protocol::Tcp, false, &[HELD_LABEL]), [CheckState::Failed]);
+    }
+}

@@ -1,0 +1,92 @@
+//! Follows the cluster's network policies for the sidecars, and signs the rules of each.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_documents::{Hash, PublicKey, Signer};
+use starling_identity::SigningKey;
+use tokio::sync::watch;
+
+use super::NAME;
+use crate::api::{self, Cluster};
+use crate::network_policy::NetworkPolicyMode;
+use crate::network_policy::rules::Rules;
+use crate::network_policy::sidecar::IngressRules;
+use crate::objects::SIDECAR;
+use crate::secret_seed;
+use crate::sidecar::protocol::{MAX_WAIT, SignedRules};
+
+/// Each change wakes the queries of all sidecars.
+const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(200);
+
+pub(super) struct IngressSource {
+    mode: NetworkPolicyMode,
+    own_namespace: String,
+    key: SigningKey,
+    rules: watch::Receiver<Option<Arc<Rules>>>,
+}
+
+impl IngressSource {
+    /// Returns once it has all objects.
+    pub(super) async fn start(cluster: &Cluster, mode: NetworkPolicyMode) -> anyhow::Result<Self> {
+        // The first attempt fails if another replica creates the Secret at the same time.
+        let seed = match secret_seed::load(cluster, NAME).await {
+            Ok(seed) => seed,
+            Err(_) => secret_seed::load(cluster, NAME).await?,
+        };
+
+        let (sender, mut rules) = watch::channel(None);
+        tokio::spawn(Box::pin(follow(cluster.clone(), sender)));
+        rules.wait_for(Option::is_some).await?;
+        Ok(Self { mode, own_namespace: cluster.namespace().to_owned(), key: SigningKey::from_seed(&seed), rules })
+    }
+
+    pub(super) fn public_key(&self) -> PublicKey {
+        self.key.public_key()
+    }
+
+    pub(super) fn enforced_rules(&self) -> Option<Arc<Rules>> {
+        self.rules.borrow().clone().filter(|_| self.mode == NetworkPolicyMode::Enforce)
+    }
+
+    /// The rules of the sidecar with this node name, as soon as their hash differs from `known`.
+    pub(super) async fn signed(&self, node: &str, uid: &str, nonce: Hash, known: Option<Hash>) -> Option<SignedRules> {
+        let mut changes = self.rules.clone();
+        let deadline = tokio::time::Instant::now() + MAX_WAIT;
+
+        loop {
+            let all = changes.borrow_and_update().clone()?;
+            let own = IngressRules::new(&all, node, self.mode, &self.own_namespace);
+            let text = own.and_then(|own| serde_json::to_string(&own).ok());
+
+            let is_known = text.as_ref().map(|text| Hash::of(text.as_bytes())) == known;
+            if !is_known || !matches!(tokio::time::timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
+                return Some(SignedRules::new(text?, uid, nonce, &self.key));
+            }
+        }
+    }
+}
+
+async fn follow(cluster: Cluster, sender: watch::Sender<Option<Arc<Rules>>>) {
+    let mut policies = api::mirror(cluster.api(api::NETWORK_POLICY, None), "", "");
+    let mut namespaces = api::mirror(cluster.api(api::NAMESPACE, None), "", "");
+    let mut sidecars = api::mirror(cluster.api(api::POD, None), "", SIDECAR);
+
+    loop {
+        tokio::select! {
+            Ok(()) = policies.changed() => {}
+            Ok(()) = namespaces.changed() => {}
+            Ok(()) = sidecars.changed() => {}
+            else => return,
+        }
+
+        let current = || {
+            let (policies, namespaces, sidecars) = (policies.borrow(), namespaces.borrow(), sidecars.borrow());
+            Some(Rules::new(policies.objects.as_ref()?, namespaces.objects.as_ref()?, sidecars.objects.as_ref()?))
+        };
+        if let Some(rules) = current().filter(|rules| sender.borrow().as_deref() != Some(rules)) {
+            sender.send_replace(Some(rules.into()));
+            tokio::time::sleep(MIN_UPDATE_INTERVAL).await;
+        }
+    }
+}
