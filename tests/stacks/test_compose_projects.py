@@ -100,6 +100,39 @@ def test_second_database_with_its_own_volume_is_reported(mesh):
     until("the warning ends", lambda: a.host.problems("containers") == "")
 
 
+def test_second_tcp_database_gets_no_calls_until_it_is_declared_a_replica(mesh):
+    a, b = mesh.engines
+    labels = ENABLED | {"protocol": "tcp"}
+
+    def start(engine, text, **further):
+        engine.start_service("store.shop", labels | further, FRONT, EXPOSED, "--volume=store:/data", script=server(text))
+
+    def responses():
+        return {b.get("shop-app-1", "http://store.shop.mesh:8080/").strip() for _ in range(20)}
+
+    start(a, "real")
+    expect(b, "shop-app-1", "store.shop.mesh", "real")
+    start(b, "empty")
+    until("check warns", lambda: "get no calls" in a.host.problems("databases"))
+    expect(b, "shop-app-1", "store", "empty")
+    assert responses() == {"real"}
+
+    # The new one returns first.
+    for engine in b, a:
+        engine.remove("shop-store-1")
+    start(b, "empty")
+    expect(b, "shop-app-1", "store", "empty")
+    assert "empty" not in b.get("shop-app-1", "http://store.shop.mesh:8080/")
+    start(a, "real")
+    expect(b, "shop-app-1", "store.shop.mesh", "real")
+
+    b.remove("shop-store-1")
+    start(b, "copy", replicated="true")
+    until("both get calls", lambda: responses() == {"real", "copy"})
+    for engine in a, b:
+        engine.remove("shop-store-1")
+
+
 def test_internal_network_stays_private_to_its_project_until_a_policy_allows_more(mesh):
     a, b = mesh.engines
     a.run("network", "create", "--internal", "shop_back")

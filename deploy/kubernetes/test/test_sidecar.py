@@ -4,7 +4,7 @@ import json
 from typing import Any
 
 import pytest
-from manifests import Manifest, account, pod, service
+from manifests import Manifest, account, network_policy, pod, service
 from mesh import SEEDS, Mesh, wait
 from steps import ORDERS, SERVER, guide, run_job
 
@@ -19,6 +19,9 @@ printf 'HTTP/1.1 %s\\r\\n\\r\\n' "$status"
 END
 chmod +x /www/cgi-bin/host; exec httpd -f -p 80 -h /www"""
 WORKER = "kubectl -n jobs exec worker -c main --"
+CALL_BOUND = f"{WORKER} wget -T 5 -qO- http://bound.jobs.mesh:8080/"
+BOUND_STATUS = "curl -s -m 5 -o /dev/null -w '%{http_code}' http://bound.jobs.mesh/ | grep "
+BOUND_CHECK = "(kubectl -n jobs exec bound -c starling -- starling check || :) | grep "
 
 
 def server(name: str, **probe: Any) -> Manifest:
@@ -64,14 +67,22 @@ def test_injected_pods_and_vms_call_each_other(mesh):
     assert "chown" not in log and "chmod" not in log, log
 
 
-def test_sidecars_join_again_after_a_boot(mesh):
-    """Pods with their identity in memory join again after their node boots."""
+def test_sidecars_start_after_a_boot_without_an_enroller(mesh):
     node = mesh.get("pods -n shop")["items"][0]["spec"]["nodeName"]
     before = {member["id"] for member in json.loads(mesh.run("starling members -o json"))}
+    for vm in ("vm1", "vm2"):
+        mesh.run("kill -STOP $(cat /run/starling.pid)", vm)
+
     mesh[node].power_off()
     mesh.power_on(node)
-    wait("a new key", lambda: {member["id"] for member in json.loads(mesh.run("starling members -o json"))} - before, timeout=180)
+    mesh.until("pgrep -f '^httpd -f -p 8080'", node, 180)
+
+    for vm in ("vm1", "vm2"):
+        mesh.run("kill -CONT $(cat /run/starling.pid)", vm)
+    for vm in ("vm1", "vm2"):
+        mesh.until("[ $(for i in $(seq 30); do curl -sSf http://orders.shop.mesh/; done | sort -u | wc -l) = 2 ]", vm)
     expect_calls(mesh)
+    assert {member["id"] for member in json.loads(mesh.run("starling members -o json"))} == before
 
 
 def test_webhook_adds_sidecars(mesh):
@@ -160,12 +171,51 @@ def test_partly_meshed_service_reaches_all_pods(mesh):
     mesh.until(connects_to("worker", "host", "127.77."))
 
 
+def test_program_may_listen_only_on_its_pod_ip(mesh):
+    manifest = pod("bound", "jobs", SERVER.replace("-p 80", "-p $(hostname -i):8080"), {"app": "bound"}, serviceAccountName="bound")
+    mesh.apply(account("bound", "jobs"), service("bound", "jobs", {"app": "bound"}, http=8080), manifest)
+    mesh.until("curl -sf http://bound.jobs.mesh/ | grep bound")
+    mesh.until(CALL_BOUND)
+
+
+def test_call_leaves_a_declared_port_to_the_program(mesh):
+    script = "wget -T 5 -qO- http://bound.jobs.mesh:8080/; httpd -p 8080 -h /"
+    manifest = pod("declaring", "jobs", script, restartPolicy="Never")
+    manifest["spec"]["containers"][0]["ports"] = [{"containerPort": 8080}]
+    mesh.apply(manifest)
+    mesh.run("kubectl -n jobs wait pod/declaring --for=jsonpath={.status.phase}=Succeeded --timeout=2m")
+
+
+def test_sidecar_behind_nat_applies_network_policies(mesh):
+    def admit(*peers):
+        mesh.apply(network_policy("bound", "jobs", {"app": "bound"}, ingress=[{"from": [peer]} for peer in peers]))
+
+    admit()
+    mesh.until(BOUND_STATUS + "403")
+    assert not mesh.succeeds(CALL_BOUND)
+
+    admit({"ipBlock": {"cidr": "10.98.0.101/32"}})
+    mesh.until(BOUND_STATUS + "200")
+    mesh.until(BOUND_STATUS + "403", "vm2")
+
+    admit({"podSelector": {}})
+    mesh.until(CALL_BOUND)
+    mesh.until(BOUND_STATUS + "403")
+    mesh.until(BOUND_CHECK + "'10.98.0.101 -> jobs/bound port 8080'")
+
+
 def test_service_names_work_without_the_webhook(mesh):
-    """Without the webhook, known Service names stay in the mesh, and others resolve."""
+    """Without the webhook, known Service names stay in the mesh, others resolve, and a restarted sidecar keeps its NetworkPolicies."""
     mesh.run("""kubectl -n starling scale deployment starling-webhook --replicas=0
         kubectl -n starling wait pod -l app.kubernetes.io/component=webhook --for=delete --timeout=90s""")
     mesh.run(connects_to("worker", "host", "127.77."))
     mesh.until(f"{WORKER} nslookup -type=a kubernetes.default.svc.cluster.local | grep -w 10.96.0.1")
+
+    mesh.run("pkill -KILL -f 'starling [a]gent.*name = .bound'", mesh.get("pod bound -n jobs")["spec"]["nodeName"])
+    mesh.run("kubectl -n jobs wait pod/bound --for=jsonpath={.status.initContainerStatuses[0].restartCount}=1 --timeout=90s")
+    mesh.until(BOUND_CHECK + "'their changes are not seen'")
+    mesh.until(CALL_BOUND)
+    mesh.until(BOUND_STATUS + "403")
 
 
 def test_service_names_are_direct_without_address_capture(mesh):
