@@ -112,23 +112,24 @@ def test_second_tcp_database_gets_no_calls_until_it_is_declared_a_replica(mesh):
 
     start(a, "real")
     expect(b, "shop-app-1", "store.shop.mesh", "real")
-    start(b, "empty")
-    until("check warns", lambda: "get no calls" in a.host.problems("databases"))
-    expect(b, "shop-app-1", "store", "empty")
-    assert responses() == {"real"}
 
-    # The new one returns first.
-    for engine in b, a:
-        engine.remove("shop-store-1")
+    # A stop does not make way for another database.
+    a.remove("shop-store-1")
+    until("the instance has left", lambda: "store" not in b.host.run("starling", "services"))
     start(b, "empty")
-    expect(b, "shop-app-1", "store", "empty")
-    assert "empty" not in b.get("shop-app-1", "http://store.shop.mesh:8080/")
+    until("check fails", lambda: "does not run" in a.host.problems("databases"))
     start(a, "real")
     expect(b, "shop-app-1", "store.shop.mesh", "real")
+    expect(b, "shop-app-1", "store", "empty")
+    assert responses() == {"real"}
 
     b.remove("shop-store-1")
     start(b, "copy", replicated="true")
     until("both get calls", lambda: responses() == {"real", "copy"})
+
+    b.remove("shop-store-1")
+    start(b, "kept")
+    until("it needs the label only once", lambda: responses() == {"real", "kept"})
     for engine in a, b:
         engine.remove("shop-store-1")
 

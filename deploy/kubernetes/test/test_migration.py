@@ -173,6 +173,7 @@ def test_share_for_pods_that_would_deny_it_is_refused(mesh, clients):
     admit({"podSelector": {}})
     mesh.until("starling endpoints orders.shop -o wide | grep only-pods")
     assert "add an ipBlock" in refusal()
+    assert "denies callers outside the cluster" in mesh.run("starling why orders.shop --from front GET /")
 
     admit({"podSelector": {}}, {"ipBlock": {"cidr": "10.98.0.0/24"}})
     mesh.until("! starling endpoints orders.shop -o wide | grep only-pods")
@@ -196,11 +197,34 @@ def test_database_moves_there_and_back_and_there_again(mesh, clients):
     to_pod = ("Move the database", ("vm1", "vm2", "vm1"), "node2.starling.pod", PSQL_IN_POD)
     back = ("Move the database back", ("vm2",), "vm2", "psql")
 
+    # A mistake that is undone leaves nothing behind.
+    mesh.run(guide("Move the database", "kubernetes-migration")[0] + "kubectl -n shop annotate service db starling.mesh/also-serves=db")
+    mesh.until("starling endpoints db | grep held")
+    mesh.run("kubectl -n shop annotate service db starling.mesh/also-serves-")
+    mesh.until("! starling endpoints db | grep held")
+
     for heading, machines, node, psql in (to_pod, back, to_pod):
         with clients.undisturbed():
             follow(mesh, heading, *machines)
             wait(f"only {node} offers db", lambda node=node: nodes_of(mesh, "db") == [node])
         clients.expect_all_writes(psql, "vm2")
+
+
+def test_new_sidecar_holds_an_empty_database_while_the_real_one_is_away(mesh, clients):
+    empty, empty_service = postgres("default")
+    empty["metadata"]["labels"]["starling.mesh/inject"] = "sidecar"
+    empty["spec"]["serviceAccountName"] = "db"
+
+    with clients.undisturbed():
+        mesh.run("kubectl -n shop annotate service db starling.mesh/also-serves-")
+        mesh.until("! starling endpoints db")
+        mesh.apply(account("db", "default"), empty_service, empty)
+        mesh.until("kubectl logs db-0 -c starling | grep 'gets no calls'")
+        mesh.run("kubectl wait pod/db-0 --for=condition=Ready --timeout=3m && starling endpoints db | grep held")
+        mesh.run("kubectl -n shop annotate service db starling.mesh/also-serves=db")
+
+    mesh.run("kubectl delete pod/db-0 service/db")
+    clients.expect_all_writes(PSQL_IN_POD, "vm2")
 
 
 def test_mesh_works_without_its_last_vm(mesh, clients):

@@ -43,6 +43,9 @@ const MAX_CONNECTIONS: usize = 2_048;
 /// Maximum number of connections per peer. Some may be dead, which is not noticed immediately.
 const MAX_CONNECTIONS_EACH: usize = 6;
 
+/// Returns the encoded list of the data that has served a service.
+pub type EstablishedReader = Box<dyn Fn(&str) -> Bytes + Send + Sync>;
+
 /// Takes a challenge from the member with this name, or says why not.
 pub type ChallengeReceiver = Box<dyn Fn(&str, v1::AcmeChallenge) -> Result<(), &'static str> + Send + Sync>;
 
@@ -54,6 +57,7 @@ pub(crate) struct ControlServer {
     message_permits: Semaphore,
     remote_reads: RemoteReads,
     pub(crate) challenge_receiver: OnceLock<ChallengeReceiver>,
+    pub(crate) established_reader: OnceLock<EstablishedReader>,
     /// Receives the reports of quotas, each with its sender.
     quota_reports: Mutex<Option<mpsc::Sender<(NodeId, Bytes)>>>,
     token_uses: Arc<TokenUses>,
@@ -69,6 +73,7 @@ impl ControlServer {
             message_permits: Semaphore::new(MAX_MESSAGES),
             remote_reads: RemoteReads::default(),
             challenge_receiver: OnceLock::new(),
+            established_reader: OnceLock::new(),
             quota_reports: Mutex::default(),
             token_uses: Arc::clone(token_uses),
             shared: Arc::clone(shared),
@@ -198,6 +203,10 @@ impl ControlServer {
                     Err(detail) => error_response("denied", detail),
                 })
             }
+            Some(control_request::Kind::Established(service)) => Some(match self.established_reader.get() {
+                Some(read) => control_response::Kind::Established(read(&service)),
+                None => error_response("unavailable", "the node starts"),
+            }),
             None => Some(error_response(UNKNOWN_REQUEST, "this version knows no such request")),
         };
         pool.tunnels.offer_if_translated(from);

@@ -253,6 +253,19 @@ impl Membership {
         request.await.map(drop).map_err(|error| error.to_string())
     }
 
+    /// Sets what tells other members which data has served a service. Only the first call counts.
+    pub fn serve_established(&self, reader: crate::EstablishedReader) {
+        _ = self.inner.server.established_reader.set(reader);
+    }
+
+    /// Asks the member at this QUIC address. `None` if it does not respond, or is too old.
+    pub async fn established_at(&self, at: SocketAddr, service: String) -> Option<Bytes> {
+        match self.shared().peers.request(at, v1::control_request::Kind::Established(service)).await {
+            Ok((_, v1::control_response::Kind::Established(list))) => Some(list),
+            _ => None,
+        }
+    }
+
     /// Sends the request of an administrator to a member at its QUIC address.
     pub async fn read_remote(
         &self,

@@ -62,7 +62,7 @@ pub use config::{MembershipConfig, Timings};
 pub use connectivity::{
     ClockSkew, ConnectivityReport, MemberProbe, ProbeError, ProbeErrorKind, ProbeResponse, median_offset,
 };
-pub use control_server::ChallengeReceiver;
+pub use control_server::{ChallengeReceiver, EstablishedReader};
 pub use counters::{Counts, Heartbeat};
 pub use data_dir::{DataDirError, has_run, hosts_backup, known_addresses, restore_backup};
 pub use documents::{Documents, DocumentsMerged, LostVersion};

@@ -1,5 +1,7 @@
 //! `starling why`: the settings, routes and endpoints of a service, or what happens to one request for it.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use http::{HeaderName, HeaderValue};
 use serde_json::json;
@@ -8,7 +10,9 @@ use starling_apply::{Explanation, authorizer, offered_ports, store_with_trials, 
 use starling_config::default;
 use starling_documents::Store;
 use starling_policy::Call;
-use starling_proto::{HeaderList, Known, MeshName, POD_LABEL, POD_SUFFIX, Protocol, ServiceName, joined};
+use starling_proto::{
+    HeaderList, Known, MeshName, ONLY_PODS_LABEL, POD_LABEL, POD_SUFFIX, Protocol, ServiceName, joined,
+};
 use starling_routes::{Request, RouteTable, ServiceRoutes};
 
 use crate::args::{Global, service};
@@ -204,6 +208,13 @@ async fn explain_request(
         rows.push(("quota", if used_up.contains(&limit) { format!("{limit} (used up)") } else { limit }));
     }
 
+    let backends = rule.iter().flat_map(|rule| rule.backends.iter().filter(|backend| rule.share(backend) > 0.0));
+    let only_pods = admitting_only_pods(global, backends.map(|backend| &backend.service).chain([to]).collect()).await;
+    if !only_pods.is_empty() {
+        value["only_pods"] = json!(only_pods);
+        rows.push(("NetworkPolicy", format!("denies callers outside the cluster at {}", joined(only_pods))));
+    }
+
     let mut direct_calls = Vec::new();
     if has_pods(global, to).await {
         direct_calls = direct::of_service(global, to).await;
@@ -223,6 +234,17 @@ async fn explain_request(
     let RouteReport { backends, settings, .. } = route.unwrap_or_default();
     print_section(global.output, &BACKENDS, &backends)?;
     print_section(global.output, &SETTINGS, &settings)
+}
+
+async fn admitting_only_pods<'s>(global: &Global, services: BTreeSet<&'s ServiceName>) -> Vec<&'s ServiceName> {
+    let mut found = Vec::new();
+    for service in services {
+        let endpoints = global.client().endpoints(service).await.unwrap_or_default();
+        if endpoints.iter().any(|endpoint| endpoint.labels.contains_key(ONLY_PODS_LABEL)) {
+            found.push(service);
+        }
+    }
+    found
 }
 
 /// Whether a node agent offers the service.

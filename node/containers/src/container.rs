@@ -332,12 +332,17 @@ impl Inspection {
             stop_signal: signal_number(config.stop_signal.as_str().unwrap_or_default()),
             volumes: mounts
                 .into_iter()
-                .filter(|one| one.is_writable && !one.source.is_empty())
+                .filter(|one| one.is_writable && !one.source.is_empty() && !is_single_file(&one.source))
                 .map(|one| one.source)
                 .collect(),
             ..Container::named(&id, &name, config.labels)
         })
     }
+}
+
+/// A mounted file is configuration or a socket, and not storage.
+fn is_single_file(path: &str) -> bool {
+    std::fs::metadata(path).is_ok_and(|metadata| !metadata.is_dir())
 }
 
 /// Reads `3`, `QUIT`, `SIGQUIT` or `SIGRTMIN+3`.

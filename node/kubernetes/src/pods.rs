@@ -222,10 +222,11 @@ impl Pods {
             }
 
             for offer in &pod.former_offers {
-                let Ok(service) = ServiceName::try_new(&pod.namespace, &offer.name) else { continue };
-                let instance = instances::instance(service, pod, ip, offer, &self.node_name);
-                wanted.push(Instance { only_protects: true, ..instance });
-                origins.push(Origin { uid, pod, name: &offer.name, is_alias: offer.is_alias });
+                for service in offer.services(&pod.namespace) {
+                    let instance = instances::instance(service, pod, ip, offer, &self.node_name);
+                    wanted.push(Instance { only_protects: true, ..instance });
+                    origins.push(Origin { uid, pod, name: &offer.name, is_alias: offer.is_alias });
+                }
             }
 
             if let Some((info, name)) = info.zip(pod.names.first()) {

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use crate::{Endpoint, POD_SUFFIX, Protocol};
+use crate::{CONTAINER_LABEL, Endpoint, POD_SUFFIX, Protocol};
 
 /// The endpoint label of a pod that may be a database. Pods with the same value belong to one Kubernetes Service.
 pub const DATA_LABEL: &str = "starling.mesh/data";
 /// The [`DATA_LABEL`] of a pod whose cluster is unknown. Other values begin with it if such a pod may be their replica.
 pub const DATA_OF_PODS: &str = "pods";
-/// The endpoint label of a pod that is declared to have the same data as the other instances. Also an annotation.
+/// The endpoint label of an instance that is declared to have the same data as the other instances. Also an annotation.
 pub const REPLICATED_LABEL: &str = "starling.mesh/replicated";
 /// The endpoint label of a new database that serves only calls to its own name or address.
 pub const HELD_LABEL: &str = "starling.mesh/held";
@@ -18,8 +18,8 @@ pub const VOLUMES_LABEL: &str = "starling.mesh/volumes";
 pub const SEPARATE_DATA_HINT: &str = "remove the extra container, and start others with `docker compose up --no-deps`; \
     or label replicas with starling.replicated=true, and HTTP servers with starling.protocol=http";
 
-/// SQL Server, Oracle, etcd, `MySQL`, `PostgreSQL`, `RabbitMQ`, Redis, Cassandra, Kafka, `CockroachDB` and `MongoDB`.
-const DATABASE_PORTS: [u16; 11] = [1433, 1521, 2379, 3306, 5432, 5672, 6379, 9042, 9092, 26257, 27017];
+/// SQL Server, Oracle, MQTT, etcd, `MySQL`, `PostgreSQL`, `RabbitMQ`, Redis, Cassandra, Kafka, `CockroachDB` and `MongoDB`.
+const DATABASE_PORTS: [u16; 12] = [1433, 1521, 1883, 2379, 3306, 5432, 5672, 6379, 9042, 9092, 26257, 27017];
 
 /// Whether this is the usual port of a database or a broker.
 #[must_use]
@@ -37,22 +37,29 @@ pub fn may_be_database(protocol: Protocol, mut ports: impl Iterator<Item = u16>)
 pub struct DataSet(String);
 
 impl DataSet {
-    /// The data of an instance on this node. Configured and registered instances were pooled on purpose, so they have the same.
+    const OF_HOSTS: &str = "hosts";
+
+    /// The data of an instance on this node. Instances count as one if they are pooled without the mesh, as by Compose on one host,
+    /// or on purpose, as configured and registered ones.
     pub fn of<'l>(node: &str, label: impl Fn(&str) -> Option<&'l str>) -> Self {
-        Self(match (label(VOLUMES_LABEL), label(DATA_LABEL)) {
-            (Some(volumes), _) => format!("{node}/{volumes}"),
+        Self(match (label(CONTAINER_LABEL), label(DATA_LABEL)) {
+            (Some(_), _) => format!("containers/{node}"),
             (None, Some(data)) => data.to_owned(),
             (None, None) if node.ends_with(POD_SUFFIX) => DATA_OF_PODS.to_owned(),
-            (None, None) => "hosts".to_owned(),
+            (None, None) => Self::OF_HOSTS.to_owned(),
         })
+    }
+
+    /// Whether only an operator adds and removes its instances. Containers and pods also leave when they stop.
+    #[must_use]
+    pub fn is_of_hosts(&self) -> bool {
+        self.0 == Self::OF_HOSTS
     }
 
     /// Whether both may be the same.
     #[must_use]
     pub fn matches(&self, other: &Self) -> bool {
-        let covers = |one: &Self, other: &Self| {
-            one.0 == DATA_OF_PODS && other.0.starts_with(DATA_OF_PODS) && !other.0.contains('/')
-        };
+        let covers = |one: &Self, other: &Self| one.0 == DATA_OF_PODS && other.0.starts_with(DATA_OF_PODS);
         self == other || covers(self, other) || covers(other, self)
     }
 }
@@ -110,6 +117,6 @@ mod tests {
         assert!(sidecar.matches(&first) && first.matches(&sidecar));
         assert!(!first.matches(&data("node2.starling.pod", DATA_LABEL, "pods-2")));
         assert!(!sidecar.matches(&data("vm", "", "")));
-        assert!(!sidecar.matches(&data("pods-host", VOLUMES_LABEL, "x")));
+        assert!(!sidecar.matches(&data("pods-host", CONTAINER_LABEL, "db-1")));
     }
 }

@@ -1,6 +1,6 @@
 //! Services whose instances may have different data: those that are held, and those that are pooled.
 
-use starling_admin::{CheckReport, CheckState};
+use starling_admin::CheckReport;
 use starling_history::EndpointId;
 use starling_proto::{CONTAINER_LABEL, Endpoint, POD_SUFFIX, REPLICATED_LABEL, ServiceName, Services};
 
@@ -43,10 +43,15 @@ fn held(service: &ServiceName, instances: &[Endpoint]) -> Option<CheckReport> {
         format!("annotate its Kubernetes Service with {REPLICATED_LABEL}=true")
     };
 
-    let state = if instances.iter().all(Endpoint::is_held) { CheckState::Failed } else { CheckState::Warning };
     let found = format!("{service}: new instances with storage of their own get no calls: {}", names(held));
-    let hint = format!("remove or rename such an instance; if it has the data of {service}, {consent}");
-    Some(CheckReport::new(CHECK, state, found, hint))
+    let consent = format!("if the new one has the data of {service}, {consent}");
+    if instances.iter().all(Endpoint::is_held) {
+        let found = format!("{found}; the established instance does not run");
+        return Some(CheckReport::failed(CHECK, found, format!("start the established instance; {consent}")));
+    }
+
+    let found = format!("{found}; the calls go to {}", names(instances.iter().filter(|one| !one.is_held())));
+    Some(CheckReport::warning(CHECK, found, format!("remove or rename the new instance; {consent}")))
 }
 
 /// The check `containers` reports containers with separate volumes.
@@ -68,6 +73,7 @@ fn pooled(service: &ServiceName, instances: &[Endpoint]) -> Option<CheckReport> 
 
 #[cfg(test)]
 mod tests {
+    use starling_admin::CheckState;
     use starling_proto::testing::endpoint;
     use starling_proto::{HELD_LABEL, Protocol, SpiffeId};
 

@@ -9,8 +9,8 @@ use starling_config::{Config, Health, probe_keys, read_service};
 use starling_containers::{Container, Lifecycle, Network, WantedCapture};
 use starling_host::capture::{PodRules, Redirects};
 use starling_proto::{
-    CONTAINER_LABEL, InstanceName, MeshName, PRIVATE_LABEL, PUBLIC_LABEL, PortGuard, Protocol, ServiceName,
-    TRACEPARENT_LABEL, VERSION_LABEL, VOLUMES_LABEL, label_value,
+    CONTAINER_LABEL, InstanceName, MeshName, PRIVATE_LABEL, PUBLIC_LABEL, PortGuard, Protocol, REPLICATED_LABEL,
+    ServiceName, TRACEPARENT_LABEL, VERSION_LABEL, VOLUMES_LABEL, label_value,
 };
 use starling_proxy::inbound::Readiness;
 use starling_proxy::{ClusterPort, Upstream};
@@ -212,6 +212,7 @@ fn endpoint_labels(container: &Container, labels: &Labels, protocol: Protocol) -
         (PUBLIC_LABEL, labels.public.as_ref().map(ToString::to_string)),
         (PRIVATE_LABEL, (labels.reach != Reach::Mesh).then(|| "true".to_owned())),
         (VOLUMES_LABEL, volumes),
+        (REPLICATED_LABEL, labels.is_replicated.then(|| "true".to_owned())),
     ];
     all.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }

@@ -8,8 +8,15 @@ use starling_proto::{DataSet, ServiceName};
 /// Time for which absent data stays established. Only the agent's uptime counts, so that a power cut ends no hold.
 const MAX_ABSENT_HOURS: u32 = 7 * 24;
 
-/// The data that gets the calls of each service now, with one of its nodes.
-pub(super) type Serving = BTreeMap<ServiceName, BTreeMap<DataSet, String>>;
+/// The data that gets the calls of each service now.
+pub(super) type Serving = BTreeMap<ServiceName, BTreeMap<DataSet, Server>>;
+
+/// One of the instances with some data.
+#[derive(Clone)]
+pub(super) struct Server {
+    pub(super) node: String,
+    pub(super) is_replicated: bool,
+}
 
 /// What this node knows about the databases of the mesh. Other versions may read it, so fields are only ever added.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -52,6 +59,23 @@ impl Established {
         }
     }
 
+    /// Whether anything is known about the service.
+    pub(super) fn knows(&self, name: &ServiceName) -> bool {
+        self.0.contains_key(name)
+    }
+
+    /// What another node needs to [`Self::adopt`] the service.
+    pub(super) fn export(&self, name: &ServiceName) -> Vec<u8> {
+        serde_json::to_vec(&self.0.get(name).map(|service| &service.established)).unwrap_or_default()
+    }
+
+    /// Takes the knowledge of another node about a service that this one has never seen.
+    pub(super) fn adopt(&mut self, name: &ServiceName, exported: &[u8]) {
+        if let Ok(established) = serde_json::from_slice::<BTreeMap<_, _>>(exported) {
+            self.0.entry(name.clone()).or_insert_with(|| Service { established, held: BTreeSet::new() });
+        }
+    }
+
     /// Whether this data has served the service.
     pub(super) fn contains(&self, name: &ServiceName, data: &DataSet) -> bool {
         self.0.get(name).is_some_and(|service| service.has(data))
@@ -70,18 +94,22 @@ impl Established {
             return false;
         }
 
-        // A node that is up has withdrawn its instance on purpose. Another one may return with it.
-        let is_rival = |one: &Sighting| one.presence == Presence::Serving || !is_up(&one.node);
-        if has_catalog && service.established.values().any(is_rival) {
-            service.held.insert(data.clone());
+        let is_rival = |(data, one): (&DataSet, &Sighting)| {
+            let is_deregistered = data.is_of_hosts() && one.presence != Presence::Serving && is_up(&one.node);
+            !is_deregistered
+        };
+        if has_catalog && service.established.iter().any(is_rival) && service.held.insert(data.clone()) {
+            tracing::warn!(service = %name, "a new instance with storage of its own gets no calls; see `starling check`");
         }
         !has_catalog || service.held.contains(data)
     }
 
-    /// Forgets the holds of a service, because this node offers only instances that may serve it.
-    pub(super) fn release(&mut self, name: &ServiceName) {
-        if let Some(service) = self.0.get_mut(name) {
-            service.held.clear();
+    /// Ends the holds of instances that this node no longer has, while their rival serves. `is_offered` gets their data.
+    pub(super) fn forget_removed(&mut self, is_offered: impl Fn(&ServiceName, &DataSet) -> bool) {
+        for (name, service) in &mut self.0 {
+            if service.established.values().any(|one| one.presence == Presence::Serving) {
+                service.held.retain(|data| is_offered(name, data));
+            }
         }
     }
 
@@ -102,17 +130,21 @@ impl Service {
         self.established.keys().any(|known| known.matches(data))
     }
 
-    fn observe(&mut self, serving: BTreeMap<DataSet, String>, is_up: &dyn Fn(&str) -> bool) {
+    fn observe(&mut self, serving: BTreeMap<DataSet, Server>, is_up: &dyn Fn(&str) -> bool) {
         for one in self.established.values_mut().filter(|one| one.presence == Presence::Serving) {
             one.presence = Presence::Gone;
         }
 
-        // Data that was withdrawn and then replaced counts as new if it returns.
+        // Data that was withdrawn and then replaced on purpose counts as new if it returns.
         if !serving.is_empty() && !serving.keys().any(|data| self.has(data)) {
-            self.established.retain(|_, one| one.presence != Presence::Gone || !is_up(&one.node));
+            let is_intended = serving.iter().any(|(data, server)| data.is_of_hosts() || server.is_replicated);
+            self.established.retain(|data, one| {
+                let is_withdrawn = one.presence == Presence::Gone && is_up(&one.node);
+                !(is_withdrawn && (is_intended || data.is_of_hosts()))
+            });
         }
 
-        for (data, node) in serving {
+        for (data, Server { node, .. }) in serving {
             self.held.retain(|held| !held.matches(&data));
             self.established.insert(data, Sighting { node, absent_hours: 0, presence: Presence::Serving });
         }
@@ -121,11 +153,11 @@ impl Service {
 
 #[cfg(test)]
 mod tests {
-    use starling_proto::VOLUMES_LABEL;
+    use starling_proto::CONTAINER_LABEL;
 
     use super::*;
 
-    /// A node of a mesh in which each host has one volume for `db`.
+    /// A node of a mesh in which `db` is registered on `vm`, declared a replica on `copy`, and a plain container elsewhere.
     #[derive(Default)]
     struct Observer {
         table: Established,
@@ -137,7 +169,7 @@ mod tests {
     }
 
     fn data(host: &str) -> DataSet {
-        DataSet::of(host, |key| (key == VOLUMES_LABEL).then_some("volume"))
+        DataSet::of(host, |key| (key == CONTAINER_LABEL && host != "vm").then_some("db-1"))
     }
 
     impl Observer {
@@ -148,7 +180,10 @@ mod tests {
         }
 
         fn sees(&mut self, hosts: &[&str]) {
-            let serving = hosts.iter().map(|host| (data(host), (*host).to_owned())).collect();
+            let serving = hosts
+                .iter()
+                .map(|host| (data(host), Server { node: (*host).to_owned(), is_replicated: *host == "copy" }))
+                .collect();
             self.table.observe([(db(), serving)].into(), &|node| !self.down.contains(&node));
         }
 
@@ -176,8 +211,8 @@ mod tests {
         b.sees(&[]);
         assert!(b.holds("b"));
 
-        b.table.release(&db());
-        assert!(!b.holds("b"));
+        b.sees(&["b"]);
+        assert!(!b.holds("b"), "it has served with consent");
     }
 
     #[test]
@@ -189,20 +224,64 @@ mod tests {
     }
 
     #[test]
-    fn database_on_a_lost_node_is_a_rival_but_a_withdrawn_one_is_not() {
-        for (down, is_held) in [(vec!["a"], true), (vec![], false)] {
-            let mut b = Observer { down, ..Observer::seeing(&["a"]) };
+    fn absent_database_is_a_rival_unless_it_was_deregistered() {
+        for (host, down, is_held) in [("a", vec![], true), ("vm", vec!["vm"], true), ("vm", vec![], false)] {
+            let mut b = Observer { down, ..Observer::seeing(&[host]) };
             b.sees(&[]);
-            assert_eq!(b.holds("b"), is_held);
+            assert_eq!(b.holds("b"), is_held, "{host}");
         }
     }
 
     #[test]
-    fn replaced_database_is_held_when_it_returns() {
-        let mut a = Observer::seeing(&["a"]);
-        a.sees(&[]);
-        a.sees(&["b"]);
+    fn stopped_database_is_held_on_its_return_only_if_it_was_replaced_on_purpose() {
+        for (successor, is_held) in [("copy", true), ("vm", true), ("b", false)] {
+            let mut a = Observer::seeing(&["a"]);
+            a.sees(&[]);
+            a.sees(&[successor]);
+            assert_eq!(a.holds("a"), is_held, "{successor}");
+        }
+    }
+
+    #[test]
+    fn database_that_has_moved_back_to_its_vm_is_new_again() {
+        let mut a = Observer::seeing(&["vm"]);
+        for hosts in [&[][..], &["a"], &[], &["vm"]] {
+            a.sees(hosts);
+        }
         assert!(a.holds("a"));
+    }
+
+    #[test]
+    fn hold_outlasts_a_deregistration() {
+        let mut b = Observer::seeing(&["vm"]);
+        assert!(b.holds("b"));
+
+        b.sees(&[]);
+        b.table.forget_removed(|_, _| false);
+        assert!(b.holds("b"));
+    }
+
+    #[test]
+    fn instance_that_was_removed_in_time_is_not_held_after_the_deregistration() {
+        let mut b = Observer::seeing(&["vm"]);
+        assert!(b.holds("b"));
+
+        b.table.forget_removed(|_, _| false);
+        b.sees(&[]);
+        assert!(!b.holds("b"));
+    }
+
+    #[test]
+    fn new_node_learns_of_a_stopped_database_from_another_one() {
+        let mut enroller = Observer::seeing(&["a"]);
+        enroller.sees(&[]);
+
+        let mut b = Observer::default();
+        b.table.adopt(&db(), &Established::default().export(&db()));
+        assert!(!b.table.knows(&db()));
+
+        b.table.adopt(&db(), &enroller.table.export(&db()));
+        assert!(b.holds("b") && !b.holds("a"));
     }
 
     #[test]

@@ -3,22 +3,29 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use jiff::Timestamp;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use starling_proto::{HELD_LABEL, atomic_file};
-use tokio::time::MissedTickBehavior;
+use starling_proto::{HELD_LABEL, NodeId, REPLICATED_LABEL, ServiceName, Services, atomic_file};
 
-use super::established::{Established, Serving};
+use super::established::{Established, Server, Serving};
 use super::{Instance, InstanceSource, Registry, Update};
 
 const FILE: &str = "databases.json";
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of members that are asked about a service.
+const MAX_ASKED: usize = 3;
 
 pub(crate) struct Holds {
     path: PathBuf,
-    stored: Stored,
+    /// Other members read it, too.
+    stored: Arc<Mutex<Stored>>,
+    /// The services that other members were asked about.
+    asked: BTreeSet<ServiceName>,
     /// The content of the file.
     written: Vec<u8>,
     /// The last instances of each source that has a database, with the label of those that are held.
@@ -42,11 +49,11 @@ impl Holds {
             upgraded: starling_membership::has_run(data_dir).then(Timestamp::now),
             services: Established::default(),
         });
-        Self { path, stored, written, instances: BTreeMap::new() }
+        Self { path, stored: Arc::new(Mutex::new(stored)), asked: BTreeSet::new(), written, instances: BTreeMap::new() }
     }
 
-    pub(super) const fn upgraded(&self) -> Option<Timestamp> {
-        self.stored.upgraded
+    pub(super) fn upgraded(&self) -> Option<Timestamp> {
+        self.stored.lock().upgraded
     }
 
     /// Returns the update with the label on each held instance, and with the other sources whose labels have changed.
@@ -78,54 +85,51 @@ impl Holds {
         let view = registry.membership.view().load_full();
         let is_up = |name: &str| view.members.values().any(|member| member.name == name && member.state.is_up());
 
+        let all = self.instances.iter_mut().flat_map(|(source, all)| all.iter_mut().map(|one| (*source, one)));
+        let databases = all.filter_map(|(source, one)| Some((source, one.data_set(node)?, one)));
+        let services = &mut self.stored.lock().services;
+        let (new, known): (Vec<_>, Vec<_>) =
+            databases.partition(|(_, data, one)| one.may_be_held() && !services.contains(&one.service, data));
+
         // The catalog lags behind this node's own instances.
-        let mut serving = Serving::new();
-        let services = discovery.services();
-        let endpoints = services.values().flat_map(|endpoints| endpoints.iter());
-        for one in endpoints.filter(|one| one.key.node != view.this && one.may_be_database() && !one.is_held()) {
-            let of_service = serving.entry(one.key.service.clone()).or_default();
-            of_service.entry(one.data_set()).or_insert_with(|| one.spiffe.node().to_owned());
+        let mut serving = serving_elsewhere(&discovery.services(), view.this);
+        let add = |serving: &mut Serving, data, instance: &Instance| {
+            let server = Server { node: node.clone(), is_replicated: instance.labels.contains_key(REPLICATED_LABEL) };
+            serving.entry(instance.service.clone()).or_default().insert(data, server);
+        };
+
+        let mut changed = BTreeSet::new();
+        for (source, data, instance) in known {
+            add(&mut serving, data, instance);
+            changed.extend(set_label(instance, false).then_some(source));
+        }
+        services.observe(serving.clone(), &is_up);
+        if has_catalog {
+            services.forget_removed(|name, held| new.iter().any(|(_, data, one)| one.service == *name && data == held));
         }
 
-        let all = self.instances.iter_mut().flat_map(|(source, all)| all.iter_mut().map(|one| (*source, one)));
-        let mut databases: Vec<_> = all.filter_map(|(source, one)| Some((source, one.data_set(node)?, one))).collect();
-        let services = &mut self.stored.services;
-        let mut changed = BTreeSet::new();
-
-        // Those that serve come first, so that they are rivals of the others.
-        databases.sort_by_key(|(_, data, one)| one.may_be_held() && !services.contains(&one.service, data));
-        let mut is_observed = false;
-        let mut held = BTreeSet::new();
-        for (source, data, instance) in &mut databases {
-            let is_new = instance.may_be_held() && !services.contains(&instance.service, data);
-            if is_new && !std::mem::replace(&mut is_observed, true) {
+        for (source, data, instance) in new {
+            let is_informed =
+                has_catalog && (services.knows(&instance.service) || self.asked.contains(&instance.service));
+            let is_held = services.holds(&instance.service, &data, is_informed, &is_up);
+            if !is_held {
+                add(&mut serving, data, instance);
                 services.observe(serving.clone(), &is_up);
             }
-
-            let is_held = is_new && services.holds(&instance.service, data, has_catalog, &is_up);
-            if is_held {
-                held.insert(instance.service.clone());
-            } else {
-                serving.entry(instance.service.clone()).or_default().insert(data.clone(), node.clone());
-                is_observed = false;
-            }
-
-            if is_held != instance.is_held() {
-                set_label(instance, is_held);
-                changed.insert(*source);
-            }
-        }
-
-        services.observe(serving, &is_up);
-        for (_, _, instance) in databases.iter().filter(|(_, _, one)| !held.contains(&one.service)) {
-            services.release(&instance.service);
+            changed.extend(set_label(instance, is_held).then_some(source));
         }
         changed
     }
 
+    /// The services of held instances about which this node knows nothing, and has not asked.
+    fn unknown_services(&self) -> BTreeSet<ServiceName> {
+        let held = self.instances.values().flatten().filter(|one| one.is_held()).map(|one| &one.service);
+        held.filter(|name| !self.asked.contains(name) && !self.stored.lock().services.knows(name)).cloned().collect()
+    }
+
     /// Comes before the instances are offered, so that no crash loses a decision that has had an effect.
     async fn save(&mut self) {
-        let text = serde_json::to_vec_pretty(&self.stored).unwrap_or_default();
+        let text = serde_json::to_vec_pretty(&*self.stored.lock()).unwrap_or_default();
         if text == self.written {
             return;
         }
@@ -139,34 +143,78 @@ impl Holds {
     }
 }
 
-fn set_label(instance: &mut Instance, is_held: bool) {
+fn serving_elsewhere(services: &Services, this: NodeId) -> Serving {
+    let mut serving = Serving::new();
+    let endpoints = services.values().flat_map(|endpoints| endpoints.iter());
+    for one in endpoints.filter(|one| one.key.node != this && one.may_be_database() && !one.is_held()) {
+        let server =
+            || Server { node: one.spiffe.node().to_owned(), is_replicated: one.labels.contains_key(REPLICATED_LABEL) };
+        serving.entry(one.key.service.clone()).or_default().entry(one.data_set()).or_insert_with(server);
+    }
+    serving
+}
+
+/// Returns whether the label has changed.
+fn set_label(instance: &mut Instance, is_held: bool) -> bool {
     if is_held {
-        instance.labels.insert(HELD_LABEL.to_owned(), "true".to_owned());
+        instance.labels.insert(HELD_LABEL.to_owned(), "true".to_owned()).is_none()
     } else {
-        instance.labels.remove(HELD_LABEL);
+        instance.labels.remove(HELD_LABEL).is_some()
     }
 }
 
 /// Reviews the holds when the catalog changes. Runs as long as the node.
 pub(crate) async fn follow(registry: Registry) {
+    let stored = Arc::clone(&registry.saved.lock().await.holds.stored);
+    let shared = Arc::clone(&stored);
+    registry.membership.serve_established(Box::new(move |service| {
+        service.parse().map(|name| shared.lock().services.export(&name)).unwrap_or_default().into()
+    }));
+
     let discovery = &registry.proxy.discovery;
     let mut services = discovery.subscribe();
     let mut hours = crate::ticks::every(Duration::from_hours(1));
-    hours.set_missed_tick_behavior(MissedTickBehavior::Delay);
     hours.reset();
 
     loop {
         // The end of the start notifies nobody.
         let has_catalog = discovery.vips.has_all_names();
         services.mark_unchanged();
+        if has_catalog {
+            ask_members(&registry, &stored).await;
+        }
         registry.apply(&Update::new(), |_| true).await;
         tokio::time::sleep(REVIEW_INTERVAL).await;
 
         if has_catalog {
             tokio::select! {
                 _ = services.changed() => {}
-                _ = hours.tick() => registry.saved.lock().await.holds.stored.services.age(),
+                _ = hours.tick() => stored.lock().services.age(),
             }
         }
+    }
+}
+
+/// A new node, such as the sidecar of a replaced pod, has never seen a database that is stopped. Enrollers are trusted and
+/// long-lived, so other members are asked only in a mesh without one.
+async fn ask_members(registry: &Registry, stored: &Mutex<Stored>) {
+    let Registry { membership, saved, .. } = registry;
+    let unknown = saved.lock().await.holds.unknown_services();
+
+    for service in unknown {
+        let view = membership.view().load_full();
+        let others = view.members.values().filter(|member| member.id != view.this && member.state.is_up());
+        let (enrollers, others): (Vec<_>, Vec<_>) =
+            others.partition(|member| membership.documents().is_enroller(member.id));
+
+        let asked = if enrollers.is_empty() { others } else { enrollers };
+        let requests = asked
+            .iter()
+            .take(MAX_ASKED)
+            .map(|member| membership.established_at(member.address.quic(), service.to_string()));
+        for list in join_all(requests).await.into_iter().flatten() {
+            stored.lock().services.adopt(&service, &list);
+        }
+        saved.lock().await.holds.asked.insert(service);
     }
 }

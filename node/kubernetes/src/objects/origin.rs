@@ -25,7 +25,7 @@ pub(crate) struct OfferOrigin {
 
 impl Metadata {
     fn is_replicated(&self) -> bool {
-        self.annotation(REPLICATED_LABEL) == Some("true")
+        self.annotation(REPLICATED_LABEL).is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
 
     fn created(&self) -> Timestamp {
@@ -97,7 +97,11 @@ impl Offers {
             also_serves.take_if(|other| other.namespace() == namespace && other.name() == offer.name);
 
             if let Some(other) = also_serves.take_if(|other| !is_granted(other.namespace())) {
-                let remedy = format!("annotate the namespace {} with {SERVED_FROM}={namespace}", other.namespace());
+                let remedy = if namespaces.contains_key(&(String::new(), other.namespace().to_owned())) {
+                    format!("annotate the namespace {} with {SERVED_FROM}={namespace}", other.namespace())
+                } else {
+                    format!("the cluster has no namespace {}; write NAME or NAME.NAMESPACE", other.namespace())
+                };
                 self.warnings.push(format!("Service {}: it does not serve {other}; {remedy}", offer.name));
             }
         }

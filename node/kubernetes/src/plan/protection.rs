@@ -15,11 +15,12 @@ impl Plan {
         for (uid, pod) in self.workloads.iter_mut().filter(|(_, pod)| pod.account.is_some()) {
             let Some(before) = before.workloads.get(uid) else { continue };
 
+            pod.keep_offers(before, |service| is_protected(service, None));
+
             let namespace = pod.namespace.clone();
             let is_protected = |name: &str, further_port| {
                 ServiceName::try_new(&namespace, name).is_ok_and(|service| is_protected(&service, further_port))
             };
-            pod.keep_offers(before, is_protected);
             pod.keep_names(before, is_protected);
         }
     }
@@ -31,10 +32,13 @@ impl Workload {
         self.offers.iter().chain(&self.former_offers)
     }
 
-    fn keep_offers(&mut self, before: &Self, is_protected: impl Fn(&str, Option<Protocol>) -> bool) {
+    fn keep_offers(&mut self, before: &Self, is_protected: impl Fn(&ServiceName) -> bool) {
         let is_lost = |offer: &&Offer| self.offers.iter().all(|current| current.name != offer.name);
         let lost = before.protecting_offers().filter(is_lost);
-        self.former_offers = lost.filter(|offer| is_protected(&offer.name, None)).cloned().collect();
+        self.former_offers = lost
+            .filter(|offer| offer.services(&self.namespace).any(|service| is_protected(&service)))
+            .cloned()
+            .collect();
     }
 
     fn keep_names(&mut self, before: &Self, is_protected: impl Fn(&str, Option<Protocol>) -> bool) {

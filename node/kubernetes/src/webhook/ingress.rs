@@ -81,7 +81,9 @@ async fn follow(cluster: Cluster, sender: watch::Sender<Option<Arc<Rules>>>) {
         }
 
         let current = || {
-            let (policies, namespaces, sidecars) = (policies.borrow(), namespaces.borrow(), sidecars.borrow());
+            let policies = policies.borrow();
+            let namespaces = namespaces.borrow();
+            let sidecars = sidecars.borrow();
             Some(Rules::new(policies.objects.as_ref()?, namespaces.objects.as_ref()?, sidecars.objects.as_ref()?))
         };
         if let Some(rules) = current().filter(|rules| sender.borrow().as_deref() != Some(rules)) {
