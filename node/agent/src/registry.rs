@@ -9,6 +9,7 @@ mod instance;
 mod record;
 pub(crate) mod registered;
 mod saved_numbers;
+mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -21,6 +22,8 @@ use holds::Holds;
 pub use instance::{ExternalHost, Instance, InstancePort, Target};
 use record::PortHealth;
 use saved_numbers::SavedNumbers;
+pub use source::InstanceSource;
+pub(crate) use source::Update;
 use starling_admin::ChangeReport;
 use starling_config::Node;
 use starling_membership::Membership;
@@ -29,22 +32,6 @@ use starling_proto::{CONTAINER_LABEL, Endpoint, POD_SUFFIX, Port, Protocol, Serv
 use starling_proxy::ProxyState;
 use starling_proxy::inbound::{EndpointChange, LocalEndpoint};
 use tokio::sync::Mutex;
-
-/// Where instances come from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum InstanceSource {
-    /// `[[service]]` and `[[egress]]`.
-    Configuration,
-    /// `starling register`.
-    Registration,
-    /// Pods and exported Services.
-    Kubernetes,
-    /// Labelled containers of Docker and Podman.
-    Containers,
-}
-
-/// All instances of some sources. Within one update, an instance changes its source without a gap.
-pub(crate) type Update = BTreeMap<InstanceSource, Vec<Instance>>;
 
 /// The result of an update.
 #[derive(Default)]

@@ -7,7 +7,6 @@ use starling_documents::{Hash, PublicKey, Signer};
 use starling_identity::SigningKey;
 use tokio::sync::watch;
 
-use super::NAME;
 use crate::api::{self, Cluster};
 use crate::network_policy::NetworkPolicyMode;
 use crate::network_policy::rules::Rules;
@@ -16,6 +15,8 @@ use crate::objects::SIDECAR;
 use crate::secret_seed;
 use crate::sidecar::protocol::{MAX_WAIT, SignedRules};
 
+/// Has the seed of the signing key.
+const SECRET: &str = "starling-webhook";
 /// Each change wakes the queries of all sidecars.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -30,9 +31,9 @@ impl IngressSource {
     /// Returns once it has all objects.
     pub(super) async fn start(cluster: &Cluster, mode: NetworkPolicyMode) -> anyhow::Result<Self> {
         // The first attempt fails if another replica creates the Secret at the same time.
-        let seed = match secret_seed::load(cluster, NAME).await {
+        let seed = match secret_seed::load(cluster, SECRET).await {
             Ok(seed) => seed,
-            Err(_) => secret_seed::load(cluster, NAME).await?,
+            Err(_) => secret_seed::load(cluster, SECRET).await?,
         };
 
         let (sender, mut rules) = watch::channel(None);
