@@ -35,11 +35,9 @@ impl Sidecar {
         }
         if let Some(key) = to.rules_key {
             arguments.push(format!("--rules-key={}", String::from(key)));
-            arguments.extend(
-                to.enforced_rules
-                    .filter(|rules| rules.restrict_ingress(to.namespace, &pod.metadata.labels))
-                    .map(|_| "--await-rules".to_owned()),
-            );
+        }
+        if to.enforced_rules.is_some_and(|rules| rules.restrict_ingress(to.namespace, &pod.metadata.labels)) {
+            arguments.push("--await-rules".to_owned());
         }
         arguments
     }
