@@ -30,7 +30,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{Generation, NodeId};
 pub use store::{Record, Records, RecordsByOwner};
 
-use crate::SigningKey;
+use crate::{PublicKey, SigningKey};
 
 /// Records of all nodes, this node included.
 #[derive(Debug)]
@@ -107,7 +107,7 @@ impl Catalog {
         owner: NodeId,
         key: &str,
         encoded: &Bytes,
-        public_key: &[u8; 32],
+        public_key: &impl PublicKey,
         since: Generation,
     ) -> Result<Change, RecordError> {
         if owner == self.owner {

@@ -17,7 +17,7 @@ use starling_proto::NodeId;
 use crate::admission::Proof;
 use crate::context::Context;
 use crate::rate_limit::{RateLimit, TokenBucket};
-use crate::{CredentialVerifier, Event, Output, Rejection, VerifiedCredential, Violation};
+use crate::{CredentialVerifier, Event, Output, PublicKey, Rejection, VerifiedCredential, Violation};
 
 /// Credential checks caused by datagrams, all together: a mesh of 500 may start at once.
 const CHECK_RATE: RateLimit = RateLimit { burst: 512, interval: Duration::from_millis(10) };
@@ -74,6 +74,11 @@ impl Certificates {
     /// Rate limit for checks that a datagram causes: each costs several signature checks.
     pub(crate) fn allow_check(&mut self, now: Instant) -> bool {
         self.checks.try_take(CHECK_RATE, now)
+    }
+
+    /// A gossip key whose signatures the verifier checks.
+    pub(crate) fn key(&self, gossip_key: [u8; 32]) -> impl PublicKey {
+        (&*self.verifier as &dyn CredentialVerifier, gossip_key)
     }
 
     /// The contents of a valid credential of any node.

@@ -15,6 +15,29 @@ pub trait CredentialVerifier: Send {
     /// # Errors
     /// The reason, in a few words.
     fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, String>;
+
+    /// Verifies the signature of a packet, notice or record. Only the simulator overrides it.
+    fn verify_signature(&self, public_key: &[u8; 32], message: &[u8], signature: &[u8]) -> bool {
+        verify(public_key, message, signature)
+    }
+}
+
+/// The public half of a gossip key.
+pub trait PublicKey {
+    /// Whether this key has signed the message.
+    fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool;
+}
+
+impl PublicKey for [u8; 32] {
+    fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
+        verify(self, message, signature)
+    }
+}
+
+impl PublicKey for (&dyn CredentialVerifier, [u8; 32]) {
+    fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
+        self.0.verify_signature(&self.1, message, signature)
+    }
 }
 
 /// Contents of a valid credential.

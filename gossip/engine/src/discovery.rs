@@ -146,7 +146,7 @@ impl DiscoveredNodes {
             && !packet.credential.is_empty()
             && certificates.allow_check(cx.now)
             && let Ok(proof) = certificates.verify(cx, sender, &packet.credential)
-            && opened.is_signed_by(&proof.verified.gossip_key)
+            && opened.is_signed_by(&certificates.key(proof.verified.gossip_key))
             && self.check_candidate(cx, sender, &proof.verified.spiffe).is_ok()
         {
             self.discover(cx, sender, identity, Some((proof, packet.counter)), cx.now);

@@ -14,7 +14,7 @@ use starling_proto::{NodeId, decode};
 
 use crate::keyring::{NONCE_LEN, TAG_LEN};
 use crate::swim::SwimPacket;
-use crate::{Keyring, Rejection, SigningKey, verify};
+use crate::{Keyring, PublicKey, Rejection, SigningKey};
 
 /// Maximum size of a datagram, in bytes: the minimum IPv6 MTU, 1,280, less the headers.
 pub(crate) const MAX_DATAGRAM: usize = 1_232;
@@ -40,8 +40,8 @@ pub(crate) struct Opened {
 }
 
 impl Opened {
-    pub(crate) fn is_signed_by(&self, public_key: &[u8; 32]) -> bool {
-        verify(public_key, &signed_bytes(&self.signed), &self.signature)
+    pub(crate) fn is_signed_by(&self, public_key: &impl PublicKey) -> bool {
+        public_key.has_signed(&signed_bytes(&self.signed), &self.signature)
     }
 }
 

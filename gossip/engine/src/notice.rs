@@ -8,7 +8,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{EndpointKey, Generation, MemberIdentity, NodeId, ServiceName, decode};
 
 use crate::catalog::Key;
-use crate::{Rejection, SigningKey, verify};
+use crate::{PublicKey, Rejection, SigningKey};
 
 /// Maximum size of a notice's body, in bytes: with its signature it must fit into a datagram.
 pub(crate) const MAX_BODY: usize = 900;
@@ -125,8 +125,8 @@ pub(crate) fn author(notice: &v1::Notice) -> Result<NodeId, Rejection> {
     NodeId::try_from(&notice.author[..]).map_err(|_| Rejection::BadNotice)
 }
 
-pub(crate) fn is_signed_by(notice: &v1::Notice, public_key: &[u8; 32]) -> bool {
-    verify(public_key, &signed_bytes(notice), &notice.signature)
+pub(crate) fn is_signed_by(notice: &v1::Notice, public_key: &impl PublicKey) -> bool {
+    public_key.has_signed(&signed_bytes(notice), &notice.signature)
 }
 
 /// Decodes and validates the body.

@@ -69,7 +69,7 @@ impl RecordSync {
             return Ok(Change::Unchanged);
         };
         let was_in_sync = cx.admission.get(owner).is_some_and(|peer| peer.has_same_records(&cx.catalog));
-        let result = cx.catalog.apply(owner, key, value, &public_key, since);
+        let result = cx.catalog.apply(owner, key, value, &certificates.key(public_key), since);
         match &result {
             Ok(Change::Changed) => {
                 // The record is newer than the owner's last packet. In a large mesh, the next one takes minutes.

@@ -27,7 +27,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId};
 
 use self::event::{InFlight, PendingRequest, Purpose, Queue, Request, Response, SimEvent};
-use self::node::keyring;
+use self::node::{TrustingVerifier, keyring};
 use crate::{Config, ConnectedPeer, Engine, Event, Input, Lifeguard, Output, SeedOutcome, Seeds, State, Timings, View};
 
 const GOSSIP_PORT: u16 = 7_946;
@@ -36,7 +36,9 @@ const MAX_DATAGRAM: usize = 1_232;
 /// More ticks at one moment are a defect of the engine.
 const MAX_TICKS: u32 = 10_000;
 /// Concurrent joins that the engine of a node wants.
-const MAX_DIALS: usize = 64;
+const MAX_JOINS: usize = 64;
+/// Concurrent handshakes, as in the driver. A request that needs one more fails at once.
+const MAX_DIALS: usize = 32;
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -91,6 +93,7 @@ pub struct Settings {
     pub accept_time: Duration,
     /// If false, all messages of anti-entropy are lost.
     pub has_anti_entropy: bool,
+    pub checks_signatures: bool,
 }
 
 /// The result of [`World::step`].
@@ -122,6 +125,7 @@ impl World {
                 credential_size: 0,
                 accept_time: Duration::from_millis(2),
                 has_anti_entropy: true,
+                checks_signatures: true,
             },
             rng: StdRng::seed_from_u64(seed),
             trace: Trace::new(),
@@ -173,7 +177,11 @@ impl World {
             timings: self.settings.timings.clone(),
             lifeguard: self.settings.lifeguard,
         };
-        Engine::new(config, Box::new(Verifier), seed, self.now)
+        if self.settings.checks_signatures {
+            Engine::new(config, Box::new(Verifier), seed, self.now)
+        } else {
+            Engine::new(config, Box::new(TrustingVerifier), seed, self.now)
+        }
     }
 
     /// Starts the process of a node with what is on its disk.
@@ -235,7 +243,12 @@ impl World {
 
     /// Feeds an input to an engine and carries out its outputs.
     pub fn input(&mut self, n: usize, input: Input) {
-        let outputs = self.nodes[n].engine.handle(input, self.now);
+        self.input_all(n, [input]);
+    }
+
+    /// The same for inputs that arrive together.
+    pub fn input_all(&mut self, n: usize, inputs: impl IntoIterator<Item = Input>) {
+        let outputs = self.nodes[n].engine.handle_all(inputs, self.now);
         let views = outputs.iter().filter(|output| matches!(output, Output::View(_))).count();
         assert!(views <= 1, "{views} views at once");
         self.schedule(n);
@@ -381,7 +394,7 @@ impl World {
 
     /// Joins one node with another, unless that is under way.
     pub fn dial(&mut self, from: usize, to: usize) {
-        if self.nodes[from].joining.len() < MAX_DIALS && self.nodes[from].joining.insert(to) {
+        if self.nodes[from].joining.len() < MAX_JOINS && self.nodes[from].joining.insert(to) {
             self.join(from, to, Purpose::Dial);
         }
     }
@@ -403,9 +416,9 @@ impl World {
         let (number, process) = (self.requests, self.nodes[from].process);
         self.nodes[from].requests.insert(number, PendingRequest { to, purpose });
         let connected = self.connect(from, to);
-        let timeout = connected.map_or(self.now + CONNECT_TIMEOUT, |at| at + RESPONSE_TIMEOUT);
+        let timeout = connected.map_or_else(|failed_at| failed_at, |at| at + RESPONSE_TIMEOUT);
         self.queue.push(timeout, SimEvent::RequestTimeout { node: from, process, request: number });
-        let Some(at) = connected else { return };
+        let Ok(at) = connected else { return };
         let message = request(&self.nodes[from].engine);
         self.nodes[from].sent.control_bytes += OVERHEAD_BYTES + message.encoded_len();
         if let Some(at) = self.transfer(from, to, at, RETRANSMIT, RESPONSE_TIMEOUT) {
@@ -414,11 +427,29 @@ impl World {
         }
     }
 
-    /// When there is a connection: now, or after a handshake. `None` if the handshake fails.
-    fn connect(&mut self, from: usize, to: usize) -> Option<Instant> {
+    /// When there is a connection: now, or after a handshake. The error is the time at which the attempt fails.
+    fn connect(&mut self, from: usize, to: usize) -> Result<Instant, Instant> {
         if self.nodes[from].connections.get(&to).is_some_and(|used| self.now - *used < IDLE_TIMEOUT) {
-            return Some(self.now);
+            return Ok(self.now);
         }
+
+        let is_running = self.nodes[to].is_running();
+        let node = &mut self.nodes[from];
+        node.dials.retain(|_, end| *end > self.now);
+        if node.dials.len() >= MAX_DIALS && !node.dials.contains_key(&to) {
+            node.sent.dials_dropped += u64::from(is_running);
+            return Err(self.now);
+        }
+
+        let connected = self.handshake(from, to).ok_or(self.now + CONNECT_TIMEOUT);
+        let (Ok(end) | Err(end)) = connected;
+        let node = &mut self.nodes[from];
+        node.sent.dials += usize::from(node.dials.insert(to, end).is_none());
+        connected
+    }
+
+    /// The end of a handshake. `None` if it fails.
+    fn handshake(&mut self, from: usize, to: usize) -> Option<Instant> {
         let responds = self.nodes[to].is_running() && !self.nodes[to].stalled && !self.nodes[from].stalled;
         let arrived = self.transfer(from, to, self.now, HANDSHAKE_RETRANSMIT, CONNECT_TIMEOUT).filter(|_| responds);
         let at = arrived.and_then(|at| self.transfer(to, from, at, HANDSHAKE_RETRANSMIT, CONNECT_TIMEOUT));
@@ -515,6 +546,8 @@ impl World {
 
     /// Feeds a join state. `false` if the join was refused.
     fn on_joined(&mut self, n: usize, peer: usize, state: v1::JoinState) -> bool {
+        self.nodes[n].full_states += usize::from(state.members.len() > 1);
+
         let refused = self.nodes[n].refused.len();
         let peer = ConnectedPeer { key: Some(self.nodes[peer].id), ..node::peer(&self.nodes[peer].name) };
         self.input(n, Input::Joined { peer, state });

@@ -3,6 +3,7 @@
 //! A [`Scenario`] is read from a file. [`simulate`] runs it and returns a [`Report`]. The same scenario and seed give the same
 //! trace. [`starling_gossip::sim`] says what is simulated.
 
+mod changes;
 mod recorder;
 mod run;
 mod scenario;
@@ -22,6 +23,8 @@ pub use starling_gossip::sim::Plane;
 const JOIN_TIMEOUT: Duration = Duration::from_mins(5);
 /// Outages shorter than this need not be detected.
 const MIN_DETECTED_OUTAGE: Duration = Duration::from_secs(15);
+/// The figures `end.*` cover the last seconds of a run.
+const END_SECONDS: usize = 10;
 const SECOND: Duration = Duration::from_secs(1);
 
 struct RunResult {
@@ -113,6 +116,7 @@ fn run(scenario: &Scenario, engine: &EngineSettings, seed: u64) -> RunResult {
     }
     run.finish();
     measure(&run.recorder, &mut samples, [idle, zero, end]);
+    measure_nodes(&run, scenario.seeds, &mut samples);
     RunResult { samples, trace: run.world.trace.hash(), cost }
 }
 
@@ -139,12 +143,13 @@ fn measure(recorder: &Recorder, samples: &mut Samples, [idle, zero, end]: [Durat
         samples.worst("wrong.first_s", Some(first.saturating_sub(zero).as_secs_f64()));
     }
     let traffic = &recorder.traffic;
-    let [idle, zero] = [idle, zero].map(|at| usize::try_from(at.as_secs()).unwrap_or(usize::MAX));
+    let [idle, zero, end] = [idle, zero, end].map(|at| usize::try_from(at.as_secs()).unwrap_or(usize::MAX));
     for (name, of) in [
         ("bytes.gossip", (|second| second.gossip) as fn(&recorder::Second) -> f64),
         ("bytes.gossip_of_one", |second| second.gossip_max),
         ("bytes.control", |second| second.control),
         ("packets", |second| second.packets),
+        ("dials", |second| second.dials),
     ] {
         if idle < zero {
             samples.worst(&format!("idle.{name}"), traffic.mean(idle..zero, of));
@@ -152,10 +157,26 @@ fn measure(recorder: &Recorder, samples: &mut Samples, [idle, zero, end]: [Durat
         samples.worst(&format!("peak.{name}"), traffic.peak(zero, of));
         samples.worst(&format!("join_peak.{name}"), traffic.peak(0, of));
         samples.worst(&format!("mean.{name}"), traffic.mean(zero..usize::MAX, of));
+        samples.worst(&format!("end.{name}"), traffic.mean(end.saturating_sub(END_SECONDS)..end, of));
     }
     samples.sum("datagrams_overrun", traffic.overrun as f64);
+    samples.sum("dials_dropped", traffic.dials_dropped as f64);
     for (name, count) in &recorder.counts {
         samples.sum(name, *count as f64);
+    }
+}
+
+fn measure_nodes(run: &Run<'_>, seeds: usize, samples: &mut Samples) {
+    for (n, node) in run.world.nodes.iter().enumerate() {
+        samples.worst("renewals_of_one", Some(node.engine.identity().rejoin.into()));
+        if n >= seeds {
+            samples.worst("full_states_of_one", Some(node.full_states as f64));
+        }
+    }
+
+    for [all_but_one, all] in run.changes.delays() {
+        samples.spread("change.all_but_one_s", [all_but_one]);
+        samples.spread("change.all_s", [all]);
     }
 }
 
@@ -165,13 +186,16 @@ fn measure_outages(recorder: &Recorder, samples: &mut Samples, end: Duration) {
         let detected = detected(outage);
         let until = outage.until.unwrap_or(end);
         outages += 1;
+        let kind = if outage.left { "leave" } else { "crash" };
         if until.saturating_sub(outage.at) >= MIN_DETECTED_OUTAGE {
+            let delay =
+                |at: &Option<Duration>| at.map_or(f64::INFINITY, |at| at.saturating_sub(outage.at).as_secs_f64());
+            samples.spread(&format!("{kind}.known_s"), detected.iter().map(delay));
             undetected += detected.iter().filter(|at| at.is_none_or(|at| at > until)).count();
         }
         let mut times: Vec<Duration> = detected.into_iter().flatten().collect();
         times.sort_unstable();
         let (Some(first), Some(last)) = (times.first().copied(), times.last().copied()) else { continue };
-        let kind = if outage.left { "leave" } else { "crash" };
         samples.spread(&format!("{kind}.first_s"), [first.saturating_sub(outage.at).as_secs_f64()]);
         samples.spread(&format!("{kind}.all_s"), [last.saturating_sub(outage.at).as_secs_f64()]);
         samples.spread(&format!("{kind}.spread_s"), times.iter().map(|at| at.saturating_sub(first).as_secs_f64()));
@@ -345,8 +369,8 @@ impl Samples {
         for (name, values) in &self.spreads {
             let mut sorted = values.clone();
             sorted.sort_by(f64::total_cmp);
-            for (what, percent) in [("p50", 50), ("p99", 99), ("max", 100)] {
-                figures.insert(format!("{name}.{what}"), percentile(&sorted, percent));
+            for (what, permille) in [("p50", 500), ("p99", 990), ("p999", 999), ("max", 1_000)] {
+                figures.insert(format!("{name}.{what}"), percentile(&sorted, permille));
             }
             figures.insert(format!("{name}.count"), Some(sorted.len() as f64));
         }
@@ -355,6 +379,6 @@ impl Samples {
 }
 
 /// Percentile by the nearest-rank method.
-fn percentile(sorted: &[f64], percent: usize) -> Option<f64> {
-    sorted.get((sorted.len() * percent).div_ceil(100).max(1) - 1).copied().filter(|value| value.is_finite())
+fn percentile(sorted: &[f64], permille: usize) -> Option<f64> {
+    sorted.get((sorted.len() * permille).div_ceil(1_000).max(1) - 1).copied().filter(|value| value.is_finite())
 }

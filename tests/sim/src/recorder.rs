@@ -381,6 +381,8 @@ pub(super) struct Traffic {
     seconds: Vec<Second>,
     /// Datagrams that did not fit into the socket buffer of their receiver.
     pub(super) overrun: u64,
+    /// Requests to running nodes that got no dial slot.
+    pub(super) dials_dropped: u64,
 }
 
 /// Means over all nodes for one second.
@@ -393,24 +395,29 @@ pub(super) struct Second {
     /// Bytes of requests and responses over QUIC.
     pub(super) control: f64,
     pub(super) packets: f64,
+    /// Handshakes of each running node.
+    pub(super) dials: f64,
 }
 
 impl Traffic {
     /// Adds a second, with what each node sent.
-    pub(super) fn on_second(&mut self, nodes: impl ExactSizeIterator<Item = Sent>) {
+    pub(super) fn on_second(&mut self, nodes: impl ExactSizeIterator<Item = Sent>, running: usize) {
         let (count, mut most, mut sum) = (nodes.len().max(1) as f64, 0, Sent::default());
         for sent in nodes {
             most = most.max(sent.gossip_bytes);
             sum.gossip_bytes += sent.gossip_bytes;
             sum.control_bytes += sent.control_bytes;
             sum.datagrams += sent.datagrams;
+            sum.dials += sent.dials;
             self.overrun += sent.overrun;
+            self.dials_dropped += sent.dials_dropped;
         }
         self.seconds.push(Second {
             gossip: sum.gossip_bytes as f64 / count,
             gossip_max: most as f64,
             control: sum.control_bytes as f64 / count,
             packets: sum.datagrams as f64 / count,
+            dials: sum.dials as f64 / running.max(1) as f64,
         });
     }
 
@@ -544,9 +551,9 @@ mod tests {
     fn traffic_is_reported_per_second_as_mean_and_maximum() {
         let mut traffic = Traffic::default();
         let sent = |datagrams, gossip_bytes, control_bytes| Sent { datagrams, gossip_bytes, control_bytes, overrun: 0 };
-        traffic.on_second([sent(2, 200, 0), sent(1, 100, 0), sent(0, 0, 0), sent(0, 0, 40)].into_iter());
-        traffic.on_second([Sent::default(); 4].into_iter());
-        let first = Second { gossip: 75.0, gossip_max: 200.0, control: 10.0, packets: 0.75 };
+        traffic.on_second([sent(2, 200, 0), sent(1, 100, 0), sent(0, 0, 0), sent(0, 0, 40)].into_iter(), 4);
+        traffic.on_second([Sent::default(); 4].into_iter(), 4);
+        let first = Second { gossip: 75.0, gossip_max: 200.0, control: 10.0, packets: 0.75, dials: 0.0 };
         assert_eq!(traffic.seconds[0], first);
         assert_eq!(traffic.mean(0..2, |second| second.gossip), Some(37.5));
         assert_eq!(traffic.peak(1, |second| second.gossip), Some(0.0));

@@ -6,10 +6,11 @@ use std::time::{Duration, Instant};
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
 use rand::{RngExt, SeedableRng};
-use starling_gossip::sim::{Plane, Rule, Step, World};
+use starling_gossip::sim::{Plane, Rule, Step, World, peer};
 use starling_gossip::{Backoff, Input, Lifeguard, Seeds};
 use starling_proto::Generation;
 
+use super::changes::{Changes, SAMPLE_INTERVAL};
 use super::recorder::Recorder;
 use super::scenario::{Dials, Direction, EngineSettings, Fault, FaultKind, Scenario};
 
@@ -27,6 +28,7 @@ pub(super) struct Run<'a> {
     scenario: &'a Scenario,
     pub(super) world: World,
     pub(super) recorder: Recorder,
+    pub(super) changes: Changes,
     /// Scheduled events, at the numbers that the world returns.
     events: Vec<RunEvent>,
     throttles: BTreeMap<(usize, usize), Throttle>,
@@ -50,6 +52,8 @@ pub(super) enum RunEvent {
         process: u32,
     },
     Second,
+    /// Checks which nodes have the registered services.
+    SampleChanges,
 }
 
 /// A process that is blocked again and again.
@@ -69,6 +73,7 @@ impl<'a> Run<'a> {
         settings.credential_size = CREDENTIAL_SIZE;
         settings.accept_time = network.accept.0;
         settings.member_limit = engine.member_limit.unwrap_or(settings.member_limit);
+        settings.checks_signatures = engine.checks_signatures.unwrap_or(true);
         if let Some([least, most]) = engine.suspicion {
             (settings.timings.suspicion_min, settings.timings.suspicion_max) = (least.0, most.0);
         }
@@ -84,7 +89,15 @@ impl<'a> Run<'a> {
         world.views = Some(Vec::new());
         let recorder = Recorder::new(world.nodes.iter().map(|node| node.id));
         let clock_offsets = vec![0; scenario.nodes];
-        Self { scenario, world, recorder, events: Vec::new(), throttles: BTreeMap::new(), clock_offsets }
+        Self {
+            scenario,
+            world,
+            recorder,
+            changes: Changes::default(),
+            events: Vec::new(),
+            throttles: BTreeMap::new(),
+            clock_offsets,
+        }
     }
 
     /// Time since the start of the run.
@@ -124,8 +137,16 @@ impl<'a> Run<'a> {
                     self.end(node);
                 }
             }
+            RunEvent::SampleChanges => {
+                self.changes.sample(&self.world);
+                if self.changes.is_spreading() {
+                    self.schedule(self.now() + SAMPLE_INTERVAL, RunEvent::SampleChanges);
+                }
+            }
             RunEvent::Second => {
-                self.recorder.traffic.on_second(self.world.nodes.iter_mut().map(|node| std::mem::take(&mut node.sent)));
+                let running = self.world.nodes.iter().filter(|node| node.up).count();
+                let sent = self.world.nodes.iter_mut().map(|node| std::mem::take(&mut node.sent));
+                self.recorder.traffic.on_second(sent, running);
                 self.recorder.on_second(self.now());
                 self.record_events();
                 self.schedule(self.now() + Duration::from_secs(1), RunEvent::Second);
@@ -184,12 +205,12 @@ impl<'a> Run<'a> {
         let nodes = 0..self.world.nodes.len();
         let states: Vec<_> = nodes.clone().map(|n| self.world.nodes[n].engine.join_state(None)).collect();
         for n in nodes {
-            for (other, state) in states.iter().enumerate().filter(|(other, _)| *other != n) {
-                let peer = starling_gossip::sim::peer(&self.world.nodes[other].name);
-                self.world.input(n, Input::Joined { peer, state: state.clone() });
-            }
+            let others = self.world.nodes.iter().zip(&states).enumerate().filter(|(other, _)| *other != n);
+            let joins: Vec<_> = others
+                .map(|(_, (node, state))| Input::Joined { peer: peer(&node.name), state: state.clone() })
+                .collect();
 
-            // Each join publishes a view of all members. Those of all nodes would not fit into memory.
+            self.world.input_all(n, joins);
             self.record_views();
         }
     }
@@ -212,6 +233,7 @@ impl<'a> Run<'a> {
         self.world.trace.add(self.now(), action.id, 4, &[action.phase as u8]);
         match (&action.fault, action.phase) {
             (_, Phase::Flip) => {}
+            (FaultKind::Register, _) => return self.register(&action.nodes),
             (FaultKind::Loss { .. } | FaultKind::Cut { .. }, Phase::Begin) => {
                 let rules = rules(action, self.world.nodes.len(), self.world.now);
                 for rule in rules {
@@ -223,6 +245,16 @@ impl<'a> Run<'a> {
         }
         self.mark(action);
         self.update_paths();
+    }
+
+    fn register(&mut self, nodes: &[usize]) {
+        if !self.changes.is_spreading() {
+            self.schedule(self.now() + SAMPLE_INTERVAL, RunEvent::SampleChanges);
+        }
+
+        for node in nodes {
+            self.changes.register(&mut self.world, *node);
+        }
     }
 
     fn apply_to(&mut self, n: usize, action: &Action) {
@@ -259,7 +291,7 @@ impl<'a> Run<'a> {
                 self.schedule(now + LEAVE_TIMEOUT, RunEvent::Exit { node: n, process });
             }
             (FaultKind::Leave, _) => self.start(n),
-            (FaultKind::Loss { .. } | FaultKind::Cut { .. }, _) => {}
+            (FaultKind::Loss { .. } | FaultKind::Cut { .. } | FaultKind::Register, _) => {}
         }
     }
 
@@ -268,7 +300,7 @@ impl<'a> Run<'a> {
         let faulty = match &action.fault {
             FaultKind::Cut { way, plane, flip } => *plane == Plane::All && (*way != Direction::Both || flip.is_some()),
             FaultKind::Loss { .. } | FaultKind::Starve { .. } | FaultKind::Stall { .. } | FaultKind::Suspend => true,
-            FaultKind::Crash { .. } | FaultKind::Clock { .. } | FaultKind::Leave => false,
+            FaultKind::Crash { .. } | FaultKind::Clock { .. } | FaultKind::Leave | FaultKind::Register => false,
         };
         let avoid = matches!(action.fault, FaultKind::Loss { .. } | FaultKind::Cut { .. });
         if faulty {

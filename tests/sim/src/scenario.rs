@@ -103,6 +103,8 @@ pub struct EngineSettings {
     pub lifeguard: Option<bool>,
     /// Minimum and maximum suspicion timeout.
     pub suspicion: Option<[Span; 2]>,
+    /// `false`: all signatures count as valid, which saves time.
+    pub checks_signatures: Option<bool>,
     /// Maximum number of members.
     pub member_limit: Option<usize>,
 }
@@ -185,6 +187,8 @@ pub enum FaultKind {
     },
     /// The node leaves gracefully, and exits two seconds later.
     Leave,
+    /// The node registers a service. This is no fault, but a change whose spread is measured.
+    Register,
 }
 
 /// Direction of packets, relative to the affected nodes.

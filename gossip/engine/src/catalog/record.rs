@@ -9,7 +9,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{NodeId, ServiceName, ServiceNameError, decode};
 
 use super::service_entry::ServiceEntry;
-use crate::verify;
+use crate::PublicKey;
 
 /// Maximum version and sequence: unreachable in one generation, and far from an overflow.
 pub const MAX_VERSION: u64 = 1 << 48;
@@ -118,7 +118,7 @@ pub fn open(
     owner: NodeId,
     key: &str,
     encoded: &Bytes,
-    public_key: &[u8; 32],
+    public_key: &impl PublicKey,
 ) -> Result<(v1::SignedValue, Bytes), RecordError> {
     if encoded.len() > MAX_VALUE {
         return Err(RecordError::TooLarge(encoded.len()));
@@ -137,7 +137,7 @@ pub fn open(
             return Err(RecordError::Range(what));
         }
     }
-    if !verify(public_key, &signed_bytes(&value), &value.signature) {
+    if !public_key.has_signed(&signed_bytes(&value), &value.signature) {
         return Err(RecordError::Signature);
     }
     Ok((value, canonical))

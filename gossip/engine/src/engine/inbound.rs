@@ -98,7 +98,7 @@ impl Engine {
             self.discovered.on_unknown_sender(cx, &mut self.certificates, from, opened);
             return Err(Rejection::UnknownSender);
         };
-        if !opened.is_signed_by(&key.ok_or(Rejection::UnknownSender)?) {
+        if !opened.is_signed_by(&self.certificates.key(key.ok_or(Rejection::UnknownSender)?)) {
             return Err(Rejection::BadSignature);
         }
         self.certificates.check_sender(cx, sender, &packet.credential)?;
@@ -193,7 +193,7 @@ impl Engine {
         {
             return Ok(());
         }
-        if !notice::is_signed_by(notice, &peer.verified.gossip_key) {
+        if !notice::is_signed_by(notice, &self.certificates.key(peer.verified.gossip_key)) {
             // An honest member would not have forwarded it.
             cx.report_violation(sender, Violation::ForgedNotice);
             return Err(Rejection::ForgedNotice);

@@ -49,6 +49,8 @@ pub struct Node {
     pub(super) seeds_at: Option<Instant>,
     /// Nodes with which a join is under way.
     pub(super) joining: BTreeSet<usize>,
+    /// Handshakes in progress by peer, each with its end.
+    pub(super) dials: BTreeMap<usize, Instant>,
     pub(super) requests: BTreeMap<u64, PendingRequest>,
     /// It handles joins of others one after the other, until this time.
     pub(super) busy_until: Instant,
@@ -59,6 +61,8 @@ pub struct Node {
     pub rng: StdRng,
     /// Since the driver took it last.
     pub sent: Sent,
+    /// Join states that it has received with more members than itself.
+    pub full_states: usize,
     /// On its disk.
     pub snapshot: Option<Snapshot>,
     /// On its disk.
@@ -77,6 +81,10 @@ pub struct Sent {
     pub datagrams: usize,
     pub gossip_bytes: usize,
     pub control_bytes: usize,
+    /// Handshakes that it began.
+    pub dials: usize,
+    /// Requests to running nodes that failed because no dial slot was free.
+    pub dials_dropped: u64,
     /// Datagrams to this node that did not fit into its socket buffer.
     pub overrun: u64,
 }
@@ -101,12 +109,14 @@ impl Node {
             seeds: Seeds::default(),
             seeds_at: None,
             joining: BTreeSet::new(),
+            dials: BTreeMap::new(),
             requests: BTreeMap::new(),
             busy_until: now,
             connections: BTreeMap::new(),
             links: BTreeMap::new(),
             rng,
             sent: Sent::default(),
+            full_states: 0,
             snapshot: None,
             documents: BTreeSet::new(),
             keys: v1::KeyringState::default(),
@@ -127,6 +137,7 @@ impl Node {
         self.outbox.clear();
         self.datagrams_waiting = 0;
         self.joining.clear();
+        self.dials.clear();
         self.requests.clear();
         self.connections.clear();
         self.links.clear();
@@ -209,6 +220,19 @@ pub(crate) fn credential(key: &SigningKey, name: &str) -> Bytes {
 pub(crate) fn credential_for(key: &SigningKey, name: &str, services: &[&str], issued_at: u8) -> Bytes {
     let text = format!("{} {}", spiffe(name), services.join(" "));
     [b"good", &key.public_key()[..], &[issued_at], text.as_bytes()].concat().into()
+}
+
+/// Also accepts every signature, which takes most of the time of a large simulation.
+pub(super) struct TrustingVerifier;
+
+impl CredentialVerifier for TrustingVerifier {
+    fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, String> {
+        Verifier.verify(credential)
+    }
+
+    fn verify_signature(&self, _: &[u8; 32], _: &[u8], _: &[u8]) -> bool {
+        true
+    }
 }
 
 /// Accepts every credential that starts with the word. Zeros at the end are padding.
