@@ -20,8 +20,8 @@ done
 # Simulations use virtual time, so they can take whatever CPU time the others leave.
 background=(sim:{cases,propagation,churn,quota})
 for name in $(names_of sim tests/sim/scenarios/*.toml); do
-  # A benchmark: it has twice the supported size, and can take 45 minutes.
-  [ "$name" = sim:swim-1000 ] || background+=("$name")
+  # Benchmarks with 1,000 nodes: each takes 10 to 45 minutes.
+  [[ $name = sim:swim-1000 || $name = sim:large-* ]] || background+=("$name")
 done
 
 # The nightly run has smaller or neighboring cases of these.

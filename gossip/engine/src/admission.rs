@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use starling_proto::mesh::v1;
-use starling_proto::{Generation, MemberIdentity, NodeId, SpiffeId};
+use starling_proto::{Generation, MEMBER_LIMIT, MemberIdentity, NodeId, SpiffeId};
 
 use crate::catalog::Catalog;
 use crate::lifeguard::MAX_ACCUSERS;
@@ -22,7 +22,7 @@ const IN_FLIGHT: Duration = Duration::from_secs(1);
 /// State exchanges per peer, whichever side dials. A member that is down is dialed at most once a second.
 const JOIN_RATE: RateLimit = RateLimit { burst: 32, interval: Duration::from_millis(250) };
 /// Names whose joins are rate limited at a time.
-const MAX_JOINING_PEERS: usize = 2_048;
+const MAX_JOINING_PEERS: usize = 4 * MEMBER_LIMIT;
 /// Datagrams from unknown addresses, all together: new nodes, and nodes that moved.
 const UNKNOWN_SENDER_RATE: RateLimit = RateLimit { burst: 4_096, interval: Duration::from_millis(2) };
 /// Datagrams processed per source. In a mesh of 500 a member receives some tens a second from all others together.
@@ -80,6 +80,11 @@ impl Admission {
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (NodeId, &Peer)> {
         self.peers.iter().map(|(node, peer)| (*node, peer))
+    }
+
+    /// The peers from an id on.
+    pub(crate) fn iter_from(&self, first: NodeId) -> impl Iterator<Item = (NodeId, &Peer)> {
+        self.peers.range(first..).map(|(node, peer)| (*node, peer))
     }
 
     /// Peers that are up, without this node.
@@ -480,7 +485,6 @@ mod tests {
     use starling_proto::NodeAddress;
 
     use super::*;
-    use crate::Config;
     use crate::sim::{identity, key, proof, spiffe};
 
     fn node(n: usize) -> NodeId {
@@ -499,7 +503,7 @@ mod tests {
 
     #[test]
     fn key_may_change_its_name_at_its_address_or_after_reservation() {
-        let (mut admission, start) = (Admission::new(Config::MEMBER_LIMIT), Instant::now());
+        let (mut admission, start) = (Admission::new(MEMBER_LIMIT), Instant::now());
         admit(&mut admission, 1, start);
         let known = admission.get(node(1)).unwrap().identity;
         let elsewhere = MemberIdentity { address: NodeAddress { ip: [10, 0, 0, 2].into(), ..known.address }, ..known };
@@ -514,7 +518,7 @@ mod tests {
     #[test]
     fn host_that_has_moved_returns_when_its_old_address_is_down_and_a_copy_later() {
         for is_copy in [false, true] {
-            let (mut admission, start) = (Admission::new(Config::MEMBER_LIMIT), Instant::now());
+            let (mut admission, start) = (Admission::new(MEMBER_LIMIT), Instant::now());
             admit(&mut admission, 1, start);
             let known = admission.get(node(1)).unwrap().identity;
             let address = NodeAddress { ip: [10, 0, 0, 2].into(), ..known.address };
@@ -534,8 +538,8 @@ mod tests {
     }
 
     #[test]
-    fn mesh_of_five_hundred_refuses_new_members_and_keeps_known_ones() {
-        let (mut admission, now) = (Admission::new(Config::MEMBER_LIMIT), Instant::now());
+    fn full_mesh_refuses_new_members_and_keeps_known_ones() {
+        let (mut admission, now) = (Admission::new(500), Instant::now());
         // One of the 500 is this node.
         for n in 1..500 {
             assert_eq!(admission.check_capacity(node(n), &name(n), 0), Ok(()), "member {}", n + 1);

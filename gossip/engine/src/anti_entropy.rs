@@ -3,6 +3,7 @@
 //! - A **push** passes new records on to a few members, which do the same.
 //! - A **round** repairs what pushes have missed: two members exchange digests, and send each other what is missing.
 
+mod digest;
 pub(crate) mod push;
 
 use std::collections::BTreeSet;
@@ -23,9 +24,10 @@ use crate::{Event, Output};
 
 /// Interval of rounds while records are missing, or may be.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval of rounds with a random member, the only ones of an idle node. A digest takes 36 KB in a mesh of 500.
+/// Interval of rounds with a random member, the only ones of an idle node. A digest of 500 members takes 36 KB.
 const RANDOM_ROUND_INTERVAL: Duration = Duration::from_mins(1);
-/// Rounds go on for this long after a change, because the next one may have been lost.
+/// Rounds go on for this long after a change, because the next one may have been lost. Multiplied by the size factor, so
+/// that they cover all pages.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(4);
 /// Delay of the round with a new member, which must have admitted this node by then.
 const NEW_MEMBER_DELAY: Duration = Duration::from_millis(100);
@@ -59,6 +61,9 @@ pub(crate) struct AntiEntropy {
     candidates: BTreeSet<NodeId>,
     /// The member of the last round. Rounds with it go on while it has more records than fit into a message.
     partner: Option<NodeId>,
+    /// The first ids of the digest page of the last round, and of the next one.
+    page: NodeId,
+    next_page: NodeId,
     counts: AntiEntropyCounts,
 }
 
@@ -71,6 +76,8 @@ impl AntiEntropy {
             last_change: (0, now),
             candidates: BTreeSet::new(),
             partner: None,
+            page: digest::FIRST_PAGE,
+            next_page: digest::FIRST_PAGE,
             counts: AntiEntropyCounts::default(),
         }
     }
@@ -121,12 +128,13 @@ impl AntiEntropy {
         if cx.now >= self.last_random_round + RANDOM_ROUND_INTERVAL {
             self.last_random_round = cx.now;
             members.extend(cx.random_members(1));
-        } else if is_behind || cx.now < self.last_change.1 + ACTIVE_PERIOD {
+        } else if is_behind || cx.now < self.last_change.1 + ACTIVE_PERIOD * cx.size_factor.get() {
             // Connections to these exist already. A candidate alone could keep this node to itself.
             members.extend(push::receivers(cx).into_iter().choose(&mut cx.rng));
         }
 
         self.counts.skipped_rounds += u64::from(members.is_empty());
+        self.page = self.next_page;
         for node in members {
             self.start_round(cx, node);
         }
@@ -135,7 +143,10 @@ impl AntiEntropy {
     fn start_round(&mut self, cx: &mut Context, node: NodeId) {
         self.partner = Some(node);
 
-        let syn = wire::syn(cx.local.spiffe.trust_domain().as_str(), &digest(cx));
+        let (digest, next_page) = digest::page(cx, self.page);
+        self.next_page = next_page;
+
+        let syn = wire::syn(cx.local.spiffe.trust_domain().as_str(), &digest);
         send(cx, node, syn);
     }
 
@@ -181,7 +192,8 @@ impl AntiEntropy {
         }
 
         if message.is_syn {
-            send(cx, from, wire::syn_ack(&digest(cx)));
+            let start = message.digest.first().map_or(digest::FIRST_PAGE, |(id, _)| id.node);
+            send(cx, from, wire::syn_ack(&digest::page(cx, start).0));
         }
         if let Some(ack) = missing_records(cx, from, &message.digest) {
             send(cx, from, ack);
@@ -274,17 +286,6 @@ fn replica(cx: &Context, node: NodeId) -> Option<(ReplicaId, u64)> {
     let (generation, version) = cx.catalog.progress(node).unwrap_or((identity.generation, 0));
 
     Some((ReplicaId { node, generation: generation.0.into(), address: identity.address.quic() }, version))
-}
-
-/// Names this node and all members. Above the limit, those that are not up are left out.
-fn digest(cx: &Context) -> Digest {
-    let members =
-        |is_up| cx.admission.iter().filter(move |(_, peer)| peer.state.is_up() == is_up).map(|(node, _)| node);
-    let nodes = std::iter::once(cx.this()).chain(members(true)).chain(members(false));
-
-    let mut digest: Digest = nodes.take(wire::MAX_IDS).filter_map(|node| replica(cx, node)).collect();
-    digest.sort_unstable();
-    digest
 }
 
 /// An Ack with records that the sender of a digest lacks. It could not verify those of owners that it does not name.

@@ -3,6 +3,7 @@
 //! A join state carries few records, because verifying those of a large mesh takes seconds. The others are pulled owner by
 //! owner, from the peer of the join or else from the owner, and gossip goes on in between.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -11,9 +12,9 @@ use starling_proto::NodeId;
 
 use crate::admission::Peer;
 use crate::anti_entropy::push;
-use crate::certificates::Certificates;
 use crate::context::Context;
 use crate::discovery::DiscoveredNodes;
+use crate::reports::Reports;
 use crate::{Pull, State};
 
 /// Concurrent pulls. Each may have 98 KiB of records.
@@ -24,7 +25,11 @@ const PULL_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The missing owners are left to anti-entropy after this time without progress.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// A helper whose pull has failed is not asked for this time.
+const HELPER_PAUSE: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Minimum time between two scans of all owners, for each owner. A scan after every pull would take quadratic time.
+const SCAN_DELAY_PER_OWNER: Duration = Duration::from_micros(20);
 
 /// The nodes that a join has named, until each is a member with its records, or is given up.
 #[derive(Debug, Default)]
@@ -32,6 +37,12 @@ pub(crate) struct CatalogLoad {
     owners: BTreeMap<NodeId, Owner>,
     /// When the pulls of an owner last came to an end.
     progress_at: Option<Instant>,
+    /// The owners that the last scan found ready for a pull, the next one last.
+    ready: Vec<NodeId>,
+    running_pulls: usize,
+    /// Helpers that are not asked, and until when.
+    paused_helpers: BTreeMap<NodeId, Instant>,
+    scanned_at: Option<Instant>,
     poll_at: Option<Instant>,
 }
 
@@ -41,6 +52,7 @@ struct Owner {
     source: NodeId,
     stage: Stage,
     attempts: u32,
+    helper: Helper,
     named_at: Instant,
 }
 
@@ -53,6 +65,14 @@ enum Stage {
         until: Instant,
     },
     Pulled,
+}
+
+/// In a large mesh, a member to which this node pushes is asked first, because the seeds serve all nodes that start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Helper {
+    NotAsked,
+    Asked(NodeId),
+    Done,
 }
 
 impl CatalogLoad {
@@ -85,15 +105,27 @@ impl CatalogLoad {
             return None;
         }
 
-        let owner = Owner { source: node, stage: Stage::Waiting, attempts: 0, named_at: cx.now };
+        let owner =
+            Owner { source: node, stage: Stage::Waiting, attempts: 0, helper: Helper::NotAsked, named_at: cx.now };
         Some(self.owners.entry(node).or_insert(owner))
     }
 
     /// A pull of all records of an owner has ended. `has_records`: it did not fail.
     pub(crate) fn on_pulled(&mut self, node: NodeId, has_records: bool, now: Instant) {
-        if let Some(owner) = self.owners.get_mut(&node).filter(|owner| owner.is_pulling()) {
-            owner.stage = if has_records { Stage::Pulled } else { Stage::Pulling { until: now + RETRY_DELAY } };
+        let Some(owner) = self.owners.get_mut(&node).filter(|owner| owner.is_pulling()) else { return };
+
+        if has_records {
+            owner.stage = Stage::Pulled;
+        } else if let Helper::Asked(helper) = owner.helper {
+            // It may be loading too, or be unreachable.
+            self.paused_helpers.insert(helper, now + HELPER_PAUSE);
+            owner.stage = Stage::Queued;
+            owner.attempts = 0;
+        } else {
+            owner.stage = Stage::Pulling { until: now + RETRY_DELAY };
+            return;
         }
+        self.running_pulls = self.running_pulls.saturating_sub(1);
     }
 
     /// When to call [`Self::poll`] at the latest.
@@ -102,11 +134,26 @@ impl CatalogLoad {
     }
 
     /// Removes the owners that are done, and starts pulls.
-    pub(crate) fn poll(&mut self, cx: &mut Context, discovered: &DiscoveredNodes, certificates: &Certificates) {
+    pub(crate) fn poll(&mut self, cx: &mut Context, discovered: &DiscoveredNodes, reports: &Reports) {
         if self.owners.is_empty() {
             return;
         }
 
+        let scan_delay = SCAN_DELAY_PER_OWNER * u32::try_from(self.owners.len()).unwrap_or(u32::MAX);
+        if let Some(scan_at) = self.scanned_at.map(|at| at + scan_delay).filter(|at| *at > cx.now) {
+            self.poll_at = Some(scan_at);
+        } else {
+            self.scan(cx, discovered, reports);
+            self.poll_at = self.is_loading().then(|| cx.now + POLL_INTERVAL);
+        }
+
+        self.start_pulls(cx);
+        if !self.is_loading() {
+            cx.publish.members(cx.now);
+        }
+    }
+
+    fn scan(&mut self, cx: &Context, discovered: &DiscoveredNodes, reports: &Reports) {
         self.owners.retain(|&node, owner| {
             if matches!(owner.stage, Stage::Pulling { until } if until <= cx.now) {
                 owner.stage = Stage::Queued;
@@ -115,7 +162,7 @@ impl CatalogLoad {
             let waiting_since = self.progress_at.map_or(owner.named_at, |at| at.max(owner.named_at));
             let is_overdue = cx.now >= waiting_since + WAIT_TIMEOUT;
             let Some(peer) = cx.admission.get(node) else {
-                return discovered.get(node).is_some() || (certificates.asked_about(node).is_some() && !is_overdue);
+                return discovered.get(node).is_some() || reports.contains(node);
             };
 
             let is_incomplete = owner.is_incomplete(cx, peer);
@@ -124,27 +171,29 @@ impl CatalogLoad {
             }
             is_incomplete && !is_overdue
         });
-        self.start_pulls(cx, discovered);
 
-        self.poll_at = self.is_loading().then(|| cx.now + POLL_INTERVAL);
-        if !self.is_loading() {
-            cx.publish.members(cx.now);
-        }
+        // Records cannot be verified without the credential of their owner.
+        let is_known = |node| cx.admission.get(node).is_some() || discovered.get(node).is_some();
+        let queued = self.owners.iter().filter(|(node, owner)| owner.stage == Stage::Queued && is_known(**node));
+        let mut ready: Vec<_> = queued.map(|(node, owner)| (owner.attempts, *node)).collect();
+        ready.sort_unstable_by_key(|entry| Reverse(*entry));
+
+        self.ready = ready.into_iter().map(|(_, node)| node).collect();
+        self.running_pulls = self.owners.values().filter(|owner| owner.is_pulling()).count();
+        self.paused_helpers.retain(|_, until| *until > cx.now);
+        self.scanned_at = self.is_loading().then_some(cx.now);
     }
 
-    fn start_pulls(&mut self, cx: &mut Context, discovered: &DiscoveredNodes) {
-        let running = self.owners.values().filter(|owner| owner.is_pulling()).count();
-        for _ in running..MAX_PULLS {
-            // Records cannot be verified without the credential of their owner.
-            let is_known = |node| cx.admission.get(node).is_some() || discovered.get(node).is_some();
-            let queued =
-                self.owners.iter_mut().filter(|(node, owner)| owner.stage == Stage::Queued && is_known(**node));
-            let Some((&node, owner)) = queued.min_by_key(|(_, owner)| owner.attempts) else { return };
-
-            let member = owner.member_to_ask(cx, node);
+    fn start_pulls(&mut self, cx: &mut Context) {
+        while self.running_pulls < MAX_PULLS
+            && let Some(node) = self.ready.pop()
+            && let Some(owner) = self.owners.get_mut(&node)
+        {
+            let member = owner.ask_helper(cx, &self.paused_helpers).unwrap_or_else(|| owner.member_to_ask(cx, node));
             Pull::start(cx, member, node, Vec::new());
             owner.stage = Stage::Pulling { until: cx.now + PULL_TIMEOUT };
             owner.attempts += 1;
+            self.running_pulls += 1;
         }
     }
 }
@@ -152,6 +201,17 @@ impl CatalogLoad {
 impl Owner {
     const fn is_pulling(&self) -> bool {
         matches!(self.stage, Stage::Pulling { .. })
+    }
+
+    /// The helper for this pull, if it is the first one.
+    fn ask_helper(&mut self, cx: &mut Context, paused: &BTreeMap<NodeId, Instant>) -> Option<NodeId> {
+        if std::mem::replace(&mut self.helper, Helper::Done) != Helper::NotAsked || !cx.is_large() {
+            return None;
+        }
+
+        let helper = push::receivers(cx).into_iter().filter(|node| !paused.contains_key(node)).choose(&mut cx.rng)?;
+        self.helper = Helper::Asked(helper);
+        Some(helper)
     }
 
     /// The source and the owner take turns. The source comes first, because a connection to it exists.

@@ -7,20 +7,19 @@
 //! of all nodes stay equal. The owner may have a newer certificate, which is requested before a violation is reported.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use foca::State as SwimState;
-use starling_proto::NodeId;
+use starling_proto::{MEMBER_LIMIT, NodeId};
 
 use crate::admission::Proof;
 use crate::context::Context;
 use crate::rate_limit::{RateLimit, TokenBucket};
 use crate::{CredentialVerifier, Event, Output, PublicKey, Rejection, VerifiedCredential, Violation};
 
-/// Credential checks caused by datagrams, all together: a mesh of 500 may start at once.
-const CHECK_RATE: RateLimit = RateLimit { burst: 512, interval: Duration::from_millis(10) };
+/// Credential checks caused by datagrams, all together: a whole mesh may start at once.
+const CHECK_RATE: RateLimit = RateLimit { burst: MEMBER_LIMIT, interval: Duration::from_millis(10) };
 /// The renewed certificate of a member is requested from this time before the expiry on.
 const RENEWAL_REQUEST_BEFORE: Duration = Duration::from_hours(1);
 /// Minimum time between two such requests.
@@ -36,7 +35,7 @@ const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between requests in that time.
 const AUTHORIZATION_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two lookups of one node.
-const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 /// A response is accepted for this long.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Lookups in progress.
@@ -106,18 +105,20 @@ impl Certificates {
         Ok(Proof { credential: Bytes::copy_from_slice(credential), verified })
     }
 
-    /// Requests the credentials and states of nodes from a member.
-    pub(crate) fn request(&mut self, cx: &mut Context, ask: NodeId, ids: Vec<NodeId>) {
-        if let Some(at) = cx.quic_address(ask) {
-            self.request_at(cx, ask, at, ids);
-        }
-    }
+    /// Requests the credentials and states of nodes from a member. Returns those that the limits allow.
+    pub(crate) fn request(&mut self, cx: &mut Context, ask: NodeId, ids: Vec<NodeId>) -> Vec<NodeId> {
+        let Some(at) = cx.quic_address(ask) else { return Vec::new() };
 
-    pub(crate) fn request_at(&mut self, cx: &mut Context, ask: NodeId, at: SocketAddr, ids: Vec<NodeId>) {
         let ids = self.lookups.start(ask, ids, cx.now);
         if !ids.is_empty() {
-            cx.out.push(Output::Resolve { ask, at, ids });
+            cx.out.push(Output::Resolve { ask, at, ids: ids.clone() });
         }
+        ids
+    }
+
+    /// The credential of a node has arrived, which makes room for another lookup.
+    pub(crate) fn end_lookup(&mut self, node: NodeId) {
+        self.lookups.remove(node);
     }
 
     /// The member that was asked about a node; `None` if there is no such request.

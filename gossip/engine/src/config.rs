@@ -92,8 +92,3 @@ impl Default for Timings {
         }
     }
 }
-
-impl Config {
-    /// Default of `member_limit`.
-    pub const MEMBER_LIMIT: usize = 500;
-}

@@ -21,6 +21,7 @@ use crate::catalog::Catalog;
 use crate::envelope::{self, MAX_PACKET};
 use crate::keyring::exchange::Exchange;
 use crate::membership::Membership;
+use crate::size_factor::SizeFactor;
 use crate::swim::SwimIdentity;
 use crate::view::PublishSchedule;
 use crate::{
@@ -42,6 +43,7 @@ pub(crate) struct Context {
     wall_clock: Option<(u64, Instant)>,
     /// The last two times that a timer was handled late, the latest first.
     stalls: [Option<Instant>; 2],
+    pub(crate) size_factor: SizeFactor,
     pub(crate) rng: StdRng,
     pub(crate) admission: Admission,
     pub(crate) membership: Membership,
@@ -105,6 +107,7 @@ impl Context {
             out: Vec::new(),
             wall_clock: None,
             stalls: [None; 2],
+            size_factor: SizeFactor::new(now),
             timings,
             lifeguard,
             now,
@@ -119,6 +122,11 @@ impl Context {
 
     pub(crate) fn has_lifeguard(&self) -> bool {
         self.lifeguard == Lifeguard::On
+    }
+
+    /// Whether the mesh has more than 500 members, or had within the last hour.
+    pub(crate) const fn is_large(&self) -> bool {
+        self.size_factor.get() > 1
     }
 
     pub(crate) const fn on_stalled(&mut self) {
@@ -314,6 +322,8 @@ pub enum Input {
         peer: ConnectedPeer,
         state: v1::JoinState,
     },
+    /// The members that this node knew before its start.
+    StoredMembers(Vec<NodeId>),
     /// Response to an [`Output::Resolve`](crate::Output::Resolve).
     Resolved { members: Vec<v1::MemberState> },
     /// The first live QUIC connection to a node was made, or the last one is gone.

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use foca::State as SwimState;
+use rand::seq::SliceRandom;
 use starling_proto::mesh::v1;
 use starling_proto::{MemberIdentity, NodeId};
 
@@ -60,10 +61,8 @@ impl Departures {
         let announce = self.reconnects.take_announce(up, &cx.timings, &mut cx.rng, cx.now);
         let identity =
             |cx: &Context, node| cx.admission.get(node).filter(|_| !cx.local.leaving).map(|peer| peer.identity);
-        for node in due {
-            if let Some(identity) = identity(cx, node) {
-                cx.dial(&identity);
-            }
+        if let Some(identity) = due.and_then(|node| identity(cx, node)) {
+            cx.dial(&identity);
         }
         if let Some(identity) = announce.and_then(|node| identity(cx, node)) {
             cx.announce(identity);
@@ -242,7 +241,10 @@ pub(crate) fn on_departure(cx: &mut Context, identity: &MemberIdentity, reason: 
 /// Asks a member how it lists the members that are not up here. Those that have left may have been pruned since.
 fn query(cx: &mut Context, certificates: &mut Certificates, ask: Option<NodeId>) {
     if let Some(ask) = ask.filter(|ask| cx.admission.get(*ask).is_some_and(|peer| peer.state.is_up())) {
-        let ids = cx.admission.iter().filter(|(_, peer)| !peer.state.is_up()).map(|(node, _)| node).collect();
+        // One request may not have room for all.
+        let mut ids: Vec<_> =
+            cx.admission.iter().filter(|(_, peer)| !peer.state.is_up()).map(|(node, _)| node).collect();
+        ids.shuffle(&mut cx.rng);
         certificates.request(cx, ask, ids);
     }
 }

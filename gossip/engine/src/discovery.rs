@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use starling_proto::mesh::v1;
-use starling_proto::{MemberIdentity, NodeId, SpiffeId};
+use starling_proto::{MEMBER_LIMIT, MemberIdentity, NodeId, SpiffeId};
 
 use crate::admission::{Proof, rank, remove_name};
 use crate::certificates::Certificates;
@@ -15,7 +15,7 @@ use crate::rate_limit::{KeyedRateLimiter, RateLimit};
 use crate::swim::SwimPacket;
 use crate::{Event, Refusal, Violation};
 
-/// Delays between attempts to contact a reported node.
+/// Delays between attempts to contact a reported node. Multiplied by the size factor.
 const RETRY_DELAYS: [Duration; 7] = [
     Duration::from_millis(250),
     Duration::from_millis(250),
@@ -29,11 +29,11 @@ const RETRY_DELAYS: [Duration; 7] = [
 const OVERLOAD_DELAY_FACTOR: u32 = 4;
 /// After this many announces the node is also dialed: it ignores datagrams of nodes that it does not know.
 const ANNOUNCES_BEFORE_DIAL: usize = 3;
-/// Reported nodes per member that never respond. A whole mesh may be reported at once; a node that responds is
-/// refunded. This bounds the datagrams that a member can direct at addresses of its choice.
+/// Reported nodes per member that never respond. A node that responds is refunded, so a larger mesh is contacted in
+/// batches. This bounds the datagrams that a member can direct at addresses of its choice.
 const UNREACHABLE_RATE: RateLimit = RateLimit { burst: 512, interval: Duration::from_secs(10) };
 /// Members whose reports are rate limited at a time.
-const MAX_REPORTERS: usize = 1_024;
+const MAX_REPORTERS: usize = 2 * MEMBER_LIMIT;
 
 /// Reported nodes, and when to contact each.
 #[derive(Debug)]
@@ -182,7 +182,8 @@ impl DiscoveredNodes {
 
     /// Contacts the nodes that are due.
     pub(crate) fn poll(&mut self, cx: &mut Context) {
-        let (due, unreachable) = self.take_due(cx.now, if cx.is_overloaded() { OVERLOAD_DELAY_FACTOR } else { 1 });
+        let overload_factor = if cx.is_overloaded() { OVERLOAD_DELAY_FACTOR } else { 1 };
+        let (due, unreachable) = self.take_due(cx.now, overload_factor * cx.size_factor.get());
         for action in due {
             match action {
                 ContactAction::Announce(identity) => cx.announce(identity),
@@ -196,6 +197,18 @@ impl DiscoveredNodes {
             // Its records were kept in case that it responds.
             cx.catalog.forget(node);
         }
+    }
+
+    /// Whether an identity is neither admitted nor being contacted.
+    pub(crate) fn is_new(&self, cx: &Context, identity: &MemberIdentity) -> bool {
+        let admitted = cx.admission.get(identity.node_id).map(|peer| rank(&peer.identity));
+        let reported = self.get(identity.node_id).map(|node| rank(&node.identity));
+        admitted.max(reported) < Some(rank(identity))
+    }
+
+    /// The number of further nodes that a member may report now.
+    pub(crate) fn allowance(&self, reporter: NodeId, now: Instant) -> usize {
+        self.reporter_limits.available(&reporter, now)
     }
 
     /// Nodes that become members as soon as they respond, since their credential is verified.

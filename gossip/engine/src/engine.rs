@@ -6,7 +6,7 @@
 mod inbound;
 mod join;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,12 +29,14 @@ use crate::context::Context;
 use crate::departures::{Departures, Pruned};
 use crate::discovery::DiscoveredNodes;
 use crate::failure_detector::FailureDetector;
+use crate::first_state::FirstState;
 use crate::keyring::exchange;
 use crate::keyring::exchange::KeyReport;
 use crate::membership::{SwimKind, SwimSend};
-use crate::own_identity::{IdentityConflict, Renewal};
+use crate::own_identity::{CredentialAnnouncements, IdentityConflict, Renewal};
 use crate::publisher::Publisher;
 use crate::replication::{DocumentSync, RecordSync};
+use crate::reports::{DelayedLookups, Reports};
 use crate::service_health::ServiceHealth;
 use crate::swim::SwimIdentity;
 use crate::{
@@ -60,17 +62,23 @@ const WRONG_SOURCE_TTL: Duration = Duration::from_secs(10);
 pub struct Engine {
     cx: Context,
     certificates: Certificates,
+    reports: Reports,
+    delayed_lookups: DelayedLookups,
     discovered: DiscoveredNodes,
     detector: FailureDetector,
     departures: Departures,
     renewal: Renewal,
+    announcements: CredentialAnnouncements,
     conflict: IdentityConflict,
     records: RecordSync,
     anti_entropy: AntiEntropy,
+    first_state: FirstState,
     load: CatalogLoad,
     health: ServiceHealth,
     documents: DocumentSync,
     publisher: Publisher,
+    /// The members that this node knew before its start.
+    stored_members: BTreeSet<NodeId>,
     sweep_at: Instant,
 }
 
@@ -91,17 +99,22 @@ impl Engine {
         let cx = Context::new(config, rng_seed, now);
         let mut engine = Self {
             certificates: Certificates::new(verifier),
+            reports: Reports::new(now),
+            delayed_lookups: DelayedLookups::default(),
             discovered: DiscoveredNodes::default(),
             detector: FailureDetector::new(),
             departures: Departures::default(),
             renewal: Renewal::default(),
+            announcements: CredentialAnnouncements::default(),
             conflict: IdentityConflict::default(),
             records: RecordSync::default(),
             anti_entropy: AntiEntropy::new(now),
+            first_state: FirstState::default(),
             load: CatalogLoad::default(),
             health: ServiceHealth::new(),
             documents: DocumentSync::default(),
             publisher: Publisher::new(cx.this()),
+            stored_members: BTreeSet::new(),
             sweep_at: now,
             cx,
         };
@@ -130,8 +143,11 @@ impl Engine {
             self.flush_swim();
         }
 
+        self.cx.size_factor.observe(1 + self.cx.admission.up(), self.cx.now);
         self.anti_entropy.push_own_records(&self.cx);
-        self.publisher.publish(&mut self.cx, &mut self.health, &self.detector, self.load.is_loading());
+
+        let is_loading = self.first_state.is_awaited() || self.load.is_loading();
+        self.publisher.publish(&mut self.cx, &mut self.health, &self.detector, is_loading);
         publisher::persist(&mut self.cx);
         std::mem::take(&mut self.cx.out)
     }
@@ -142,6 +158,7 @@ impl Engine {
             Input::Tick => self.on_tick(),
             Input::Datagram { from, bytes } => self.on_datagram(from, &bytes),
             Input::Joined { peer, state } => self.on_joined(&peer, &state),
+            Input::StoredMembers(members) => self.stored_members = members.into_iter().collect(),
             Input::Resolved { members } => self.on_resolved(&members),
             Input::Link { node, up } => {
                 if self.publisher.set_link(cx, node, up) && up {
@@ -167,6 +184,7 @@ impl Engine {
                 if let Some(Pruned(node)) = self.departures.force_leave(cx, node, prune, reason) {
                     self.forget(node);
                 }
+                self.cx.publish.members_now(self.cx.now);
             }
             Input::SendHeartbeat { node } => self.send_heartbeat(node),
             Input::Keys { from, state } => exchange::on_keys(cx, from, &state),
@@ -182,11 +200,8 @@ impl Engine {
                 self.discovered.recheck(cx, &self.certificates, &members);
             }
             Input::Credential(credential) => {
-                // Each member receives it in an announce. Members that miss it request it.
                 cx.local.credential = credential;
-                for (_, peer) in cx.admission.iter().filter(|(_, peer)| !peer.has_left()) {
-                    cx.membership.announce(peer.identity, cx.now);
-                }
+                self.announcements.start(cx);
             }
             Input::WallClock(unix) => self.certificates.on_wall_clock(cx, unix),
             Input::Register { key, body } => self.register(&key, &body),
@@ -207,7 +222,11 @@ impl Engine {
             self.cx.publish.next(),
             self.detector.next(&self.cx),
             self.renewal.next(),
+            self.announcements.next(),
+            self.reports.next(),
+            self.delayed_lookups.next(),
             self.discovered.next(),
+            self.first_state.next(),
             self.records.next(),
             Some(self.anti_entropy.next()),
             self.load.next(),
@@ -225,7 +244,13 @@ impl Engine {
         if self.renewal.take_due(now) {
             self.renew();
         }
+        self.announcements.poll(&mut self.cx);
+        self.poll_reports();
+        if let Some((reporter, nodes)) = self.delayed_lookups.take_due(&mut self.cx) {
+            self.look_up(reporter, nodes);
+        }
         self.discovered.poll(&mut self.cx);
+        self.first_state.poll(&mut self.cx);
         self.records.poll(&mut self.cx);
         self.anti_entropy.poll(&mut self.cx);
         self.poll_load();
@@ -354,7 +379,7 @@ impl Engine {
         let body = v1::Departure { identity: Some((&self.cx.local.identity).into()), reason };
         self.cx.broadcast(v1::NoticeKind::Departure, &body);
         self.send_heartbeats(LEAVE_FANOUT);
-        self.cx.publish.members(self.cx.now);
+        self.cx.publish.members_now(self.cx.now);
     }
 
     /// `by` suspects this node.
@@ -478,7 +503,7 @@ impl Engine {
 
     /// Asks a member for the credentials of nodes that it has named, unless they are being contacted already.
     fn look_up(&mut self, named_by: NodeId, mut nodes: Vec<NodeId>) {
-        nodes.retain(|node| self.discovered.get(*node).is_none());
+        nodes.retain(|node| self.discovered.get(*node).is_none() && !self.reports.contains(*node));
         if !nodes.is_empty() {
             self.certificates.request(&mut self.cx, named_by, nodes);
         }
@@ -506,7 +531,11 @@ impl Engine {
     }
 
     fn poll_load(&mut self) {
-        self.load.poll(&mut self.cx, &self.discovered, &self.certificates);
+        self.load.poll(&mut self.cx, &self.discovered, &self.reports);
+    }
+
+    fn poll_reports(&mut self) {
+        self.reports.poll(&mut self.cx, &mut self.discovered, &mut self.certificates);
     }
 
     /// Sends the packets of foca.

@@ -165,6 +165,13 @@ pub enum Refusal {
     },
     #[error("the mesh has {limit} members, which is its limit (gossip.member_limit)")]
     MemberLimit { limit: usize },
+    #[error("the member_limit of older versions is 500; upgrade these members before adding nodes: {names}")]
+    OlderMembers { names: String },
+    /// Released nodes show a fitting hint if the text contains `member_limit`.
+    #[error(
+        "the mesh has {members} members, and the member_limit of the joining node's version is 500; upgrade that node"
+    )]
+    TooOld { members: usize },
     #[error("too often; try again in a second")]
     TooOften,
 }
@@ -182,7 +189,7 @@ impl Refusal {
             Self::OtherKey => "other-key",
             Self::NameTaken { .. } => "name-taken",
             Self::KeyTaken { .. } => "key-taken",
-            Self::MemberLimit { .. } => "member-limit",
+            Self::MemberLimit { .. } | Self::OlderMembers { .. } | Self::TooOld { .. } => "member-limit",
             Self::TooOften => "too-often",
         }
     }

@@ -512,6 +512,11 @@ impl FailureDetector {
         self.flapping.len()
     }
 
+    /// The members to avoid.
+    pub(crate) fn flapping(&self, cx: &Context) -> impl Iterator<Item = NodeId> {
+        self.flapping.keys().copied().filter(|node| self.is_flapping(cx, *node))
+    }
+
     /// Is the member to be avoided?
     pub(crate) fn is_flapping(&self, cx: &Context, node: NodeId) -> bool {
         self.flapping.contains_key(&node) && self.flapping.len() * MAX_FLAPPING_FRACTION <= cx.membership.up()

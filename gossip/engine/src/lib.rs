@@ -13,12 +13,14 @@
 //! | part | job |
 //! | --- | --- |
 //! | `certificates` | verifies credentials, requests missing and renewed ones |
+//! | `reports` | passes the nodes that a member lists on to `discovery`, in batches |
 //! | `discovery` | contacts nodes that others reported |
 //! | `failure_detector` | decides when a member is down or flapping |
 //! | `departures` | dials members that are down, lists them as left |
 //! | `own_identity` | refutes suspicions, detects copies of this node |
 //! | `anti_entropy` | pushes new catalog records, and compares catalogs |
 //! | `replication` | spreads catalog records by notices |
+//! | `first_state` | asks for a full state if the node has met the mesh without one |
 //! | `catalog_load` | pulls the records that a join left out |
 //! | `service_health` | health of services, load of nodes |
 //! | `documents`, `keyring::exchange` | start exchanges of signed documents and of group keys |
@@ -39,11 +41,13 @@ mod engine;
 mod envelope;
 mod event;
 mod failure_detector;
+mod first_state;
 mod indirect_updates;
 mod keyring;
 mod lifeguard;
 mod membership;
 mod notice;
+mod older_members;
 mod own_identity;
 mod previous_catalog;
 mod publisher;
@@ -53,8 +57,10 @@ pub mod raw;
 mod reconnect;
 mod replay;
 mod replication;
+mod reports;
 mod seeds;
 mod service_health;
+mod size_factor;
 mod swim;
 mod view;
 

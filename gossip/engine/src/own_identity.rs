@@ -16,6 +16,7 @@ use crate::context::Context;
 use crate::indirect_updates::MAX_INCARNATION_JUMP;
 use crate::lifeguard::HealthSignal;
 use crate::rate_limit::{RateLimit, TokenBucket};
+use crate::reports::CONTACT_SPACING;
 
 /// From this incarnation on the identity is renewed instead of refuting again.
 pub(crate) const LAST_REFUTATION: u16 = u16::MAX - 1;
@@ -132,6 +133,41 @@ impl Renewal {
     #[cfg(test)]
     pub(crate) fn down_report_count(&self) -> usize {
         self.down_reports.len()
+    }
+}
+
+/// Sends a renewed credential to each member, at the pace of first contacts. Members that miss it request it.
+#[derive(Debug, Default)]
+pub(crate) struct CredentialAnnouncements {
+    members: Vec<NodeId>,
+    due: Option<Instant>,
+}
+
+impl CredentialAnnouncements {
+    const BATCH: u32 = 32;
+
+    pub(crate) fn start(&mut self, cx: &mut Context) {
+        self.members = cx.admission.iter().filter(|(_, peer)| !peer.has_left()).map(|(node, _)| node).collect();
+        self.due = Some(cx.now);
+        self.poll(cx);
+    }
+
+    /// When to call [`Self::poll`].
+    pub(crate) const fn next(&self) -> Option<Instant> {
+        self.due
+    }
+
+    pub(crate) fn poll(&mut self, cx: &mut Context) {
+        if self.due.is_none_or(|due| due > cx.now) {
+            return;
+        }
+
+        for node in self.members.split_off(self.members.len().saturating_sub(Self::BATCH as usize)) {
+            if let Some(identity) = cx.admission.get(node).map(|peer| peer.identity) {
+                cx.announce(identity);
+            }
+        }
+        self.due = (!self.members.is_empty()).then(|| cx.now + CONTACT_SPACING * Self::BATCH);
     }
 }
 

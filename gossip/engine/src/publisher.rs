@@ -82,6 +82,7 @@ impl Publisher {
             services: Arc::default(),
             pods: Arc::default(),
             is_loading: false,
+            size_factor: 1,
         };
         Self { view: Arc::new(view), links: BTreeSet::new(), flapping: BTreeSet::new(), records: RecordsByOwner::new() }
     }
@@ -117,8 +118,7 @@ impl Publisher {
             health.prune(&cx.catalog);
 
             // The health of a flapping member's endpoints depends on the others.
-            let members = cx.admission.iter().map(|(node, _)| node);
-            let flapping = members.filter(|node| detector.is_flapping(cx, *node)).collect();
+            let flapping = detector.flapping(cx).collect();
             changed.extend(self.flapping.union(&flapping).map(|node| (*node, Cause::Other)));
             self.flapping = flapping;
 
@@ -128,8 +128,8 @@ impl Publisher {
             services = self.services(offers.endpoints, &changes);
             pods = self.pods(offers.pods, &changes);
 
-            let endpoints = services.values().map(|endpoints| endpoints.len()).sum();
-            cx.publish.on_services(endpoints, cx.recent_stalls(), cx.now);
+            let endpoints: usize = services.values().map(|endpoints| endpoints.len()).sum();
+            cx.publish.on_services(endpoints.max(self.view.members.len()), cx.recent_stalls(), cx.now);
         }
         debug_assert!(
             cx.publish.has_changed()
@@ -142,18 +142,21 @@ impl Publisher {
         let others = cx.admission.iter().map(|(node, peer)| (node, member(cx, peer, detector.is_flapping(cx, node))));
         let mut members: BTreeMap<NodeId, Member> = others.collect();
         members.insert(cx.this(), self.own_member(cx));
+        cx.publish.on_members(members.len(), cx.now);
 
         // Loading ends with the view that has the last endpoints.
         let is_loading = is_loading || (self.view.is_loading && cx.publish.has_changed());
+        let size_factor = cx.size_factor.get();
 
         // The `Arc` is the same unless a service changed: comparing thousands of endpoints would be slow.
         if members != self.view.members
             || is_loading != self.view.is_loading
+            || size_factor != self.view.size_factor
             || !Arc::ptr_eq(&services, &self.view.services)
             || !Arc::ptr_eq(&pods, &self.view.pods)
         {
             let version = self.view.version + 1;
-            self.view = Arc::new(View { version, this: cx.this(), members, services, pods, is_loading });
+            self.view = Arc::new(View { version, this: cx.this(), members, services, pods, is_loading, size_factor });
             cx.out.push(Output::View(self.view.clone()));
         }
     }

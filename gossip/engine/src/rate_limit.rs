@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 /// `burst` events at once, then one per `interval`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct RateLimit {
-    pub(crate) burst: u32,
+    pub(crate) burst: usize,
     pub(crate) interval: Duration,
 }
 
@@ -18,7 +18,8 @@ impl TokenBucket {
     /// Takes a token. False if the bucket is empty.
     pub(crate) fn try_take(&mut self, limit: RateLimit, now: Instant) -> bool {
         let full_at = self.full_at.map_or(now, |at| at.max(now)) + limit.interval;
-        let allowed = full_at.duration_since(now) <= limit.interval.saturating_mul(limit.burst);
+        let allowed =
+            full_at.duration_since(now) <= limit.interval.saturating_mul(limit.burst.try_into().unwrap_or(u32::MAX));
         if allowed {
             self.full_at = Some(full_at);
         }
@@ -28,6 +29,13 @@ impl TokenBucket {
     /// Returns a token that [`Self::try_take`] took.
     pub(crate) fn refund(&mut self, limit: RateLimit) {
         self.full_at = self.full_at.and_then(|at| at.checked_sub(limit.interval));
+    }
+
+    /// The number of tokens that can be taken now.
+    fn available(&self, limit: RateLimit, now: Instant) -> usize {
+        let refill_time = self.full_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(now));
+        let taken = refill_time.as_nanos().div_ceil(limit.interval.as_nanos());
+        limit.burst.saturating_sub(taken.try_into().unwrap_or(usize::MAX))
     }
 
     pub(crate) fn is_full(&self, now: Instant) -> bool {
@@ -60,6 +68,10 @@ impl<K: Ord> KeyedRateLimiter<K> {
             return false;
         }
         self.buckets.entry(key).or_default().try_take(self.limit, now)
+    }
+
+    pub(crate) fn available(&self, key: &K, now: Instant) -> usize {
+        self.buckets.get(key).map_or(self.limit.burst, |bucket| bucket.available(self.limit, now))
     }
 
     pub(crate) fn refund(&mut self, key: &K) {

@@ -12,6 +12,8 @@ use crate::Timings;
 /// In a mesh above this size each member dials less often: a down member need not be dialed by everyone at the full
 /// rate.
 const FULL_RATE_MEMBERS: u32 = 8;
+/// Minimum time between two dials, however many members are down. A failed dial takes a second or more.
+const DIAL_SPACING: Duration = Duration::from_millis(250);
 /// A down member receives an announce from some member about this often, whatever the size of the mesh.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_millis(400);
 
@@ -23,6 +25,7 @@ pub(crate) struct ReconnectSchedule {
     down: BTreeMap<NodeId, DownMember>,
     /// Time of the next dial of each member.
     due: BTreeSet<(Instant, NodeId)>,
+    last_dial: Option<Instant>,
     next_announce: Option<Instant>,
 }
 
@@ -58,22 +61,28 @@ impl ReconnectSchedule {
     }
 
     pub(crate) fn next(&self) -> Option<Instant> {
-        self.due.first().map(|(at, _)| *at).into_iter().chain(self.next_announce).min()
+        self.next_dial().into_iter().chain(self.next_announce).min()
     }
 
-    /// Members to dial now.
-    pub(crate) fn take_due(&mut self, up: usize, timings: &Timings, rng: &mut StdRng, now: Instant) -> Vec<NodeId> {
-        let mut due = Vec::new();
-        while let Some((at, node)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
-            self.due.remove(&(at, node));
-            let Some(member) = self.down.get_mut(&node) else { continue };
-            let is_recent = now.duration_since(member.since) < timings.fast_reconnect_period;
-            let period = if is_recent { dial_interval(up, timings) } else { timings.reconnect_interval };
-            member.next = now + period.mul_f64(rng.random_range(0.8..1.2));
-            self.due.insert((member.next, node));
-            due.push(node);
-        }
-        due
+    fn next_dial(&self) -> Option<Instant> {
+        let (due, _) = *self.due.first()?;
+        Some(self.last_dial.map_or(due, |last| due.max(last + DIAL_SPACING)))
+    }
+
+    /// The member to dial now. Those that went down recently go first, because they are more likely to return.
+    pub(crate) fn take_due(&mut self, up: usize, timings: &Timings, rng: &mut StdRng, now: Instant) -> Option<NodeId> {
+        self.next_dial().filter(|at| *at <= now)?;
+
+        let is_recent = |member: &DownMember| now.duration_since(member.since) < timings.fast_reconnect_period;
+        let due = self.down.iter_mut().filter(|(_, member)| member.next <= now);
+        let (&node, member) = due.min_by_key(|(_, member)| (!is_recent(member), member.next))?;
+
+        let period = if is_recent(member) { dial_interval(up, timings) } else { timings.reconnect_interval };
+        self.due.remove(&(member.next, node));
+        member.next = now + period.mul_f64(rng.random_range(0.8..1.2));
+        self.due.insert((member.next, node));
+        self.last_dial = Some(now);
+        Some(node)
     }
 
     /// The member to send an announce to now.
@@ -119,7 +128,7 @@ mod tests {
         let mut tries = [[0; 2]; 2];
         while let Some(at) = schedule.next().filter(|at| *at < start + Duration::from_secs(160)) {
             let part = usize::from(at >= start + Duration::from_mins(1));
-            tries[0][part] += schedule.take_due(up, &timings, &mut rng, at).len();
+            tries[0][part] += usize::from(schedule.take_due(up, &timings, &mut rng, at).is_some());
             tries[1][part] += usize::from(schedule.take_announce(up, &timings, &mut rng, at).is_some());
         }
         schedule.remove(node);
@@ -141,6 +150,32 @@ mod tests {
         assert!((42..=62).contains(&later), "{later}");
         let [[dialed, _], [announced, _]] = tries(250);
         assert!(dialed <= 8 && announced <= 8, "{dialed} {announced}");
+    }
+
+    #[test]
+    fn many_down_members_get_four_dials_a_second_and_do_not_delay_a_new_one() {
+        let timings = Timings::default();
+        let mut rng = StdRng::seed_from_u64(1);
+        let mut schedule = ReconnectSchedule::default();
+        let start = Instant::now();
+        for n in 0..400_u32 {
+            schedule.on_down(NodeId::from_public_key(&n.to_be_bytes()), 5, &timings, &mut rng, start);
+        }
+
+        let mut dials_until = |schedule: &mut ReconnectSchedule, seconds| {
+            let mut dialed = Vec::new();
+            while let Some(at) = schedule.next_dial().filter(|at| *at < start + Duration::from_secs(seconds)) {
+                dialed.extend(schedule.take_due(5, &timings, &mut rng, at));
+            }
+            dialed
+        };
+        let dialed = dials_until(&mut schedule, 110);
+        assert!(dialed.len() <= 4 * 110, "{}", dialed.len());
+        assert_eq!(BTreeSet::from_iter(dialed).len(), 400);
+
+        let new = NodeId::from_public_key(b"new");
+        schedule.on_down(new, 5, &timings, &mut StdRng::seed_from_u64(2), start + Duration::from_secs(110));
+        assert!(dials_until(&mut schedule, 112).contains(&new));
     }
 
     #[test]
@@ -238,14 +273,14 @@ mod tests {
                     Step::Dial => {
                         at = before.unwrap_or(now);
                         let dialed = schedule.take_due(5, &timings, &mut rng, at);
-                        assert_eq!(dialed, Vec::from_iter(before.map(|_| node)), "{state}");
+                        assert_eq!(dialed, before.map(|_| node), "{state}");
                     }
                     Step::Announce => {
                         at = schedule.next_announce.unwrap_or(now);
                         announced = schedule.take_announce(5, &timings, &mut rng, at);
                     }
                     Step::TooEarly => {
-                        assert_eq!(schedule.take_due(5, &timings, &mut rng, now), []);
+                        assert_eq!(schedule.take_due(5, &timings, &mut rng, now), None);
                         assert_eq!(schedule.take_announce(5, &timings, &mut rng, now), None);
                     }
                 }

@@ -5,6 +5,7 @@ mod catalog;
 mod hostile_member;
 mod identity;
 mod key_rotation;
+mod large_mesh;
 mod lifeguard;
 mod membership;
 mod rejected_packets;

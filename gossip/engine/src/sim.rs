@@ -37,7 +37,8 @@ const MAX_DATAGRAM: usize = 1_232;
 const MAX_TICKS: u32 = 10_000;
 /// Concurrent joins that the engine of a node wants.
 const MAX_JOINS: usize = 64;
-/// Concurrent handshakes, as in the driver. A request that needs one more fails at once.
+/// Concurrent handshakes, as in the driver. A request that needs one more fails at once. Members that are suspected or down have
+/// as many again.
 const MAX_DIALS: usize = 32;
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -118,7 +119,7 @@ impl World {
             nodes: Vec::new(),
             network: Network::default(),
             settings: Settings {
-                member_limit: Config::MEMBER_LIMIT,
+                member_limit: starling_proto::MEMBER_LIMIT,
                 timings: Timings::default(),
                 lifeguard: Lifeguard::On,
                 certified: (&["*/*"], 1),
@@ -268,7 +269,9 @@ impl World {
                 }
             }
             Output::Resolve { at, ids, .. } => self.request_at(n, at, Purpose::Resolve, |_| Request::Resolve(ids)),
-            Output::Ping { node, at, ping } => self.request_at(n, at, Purpose::Ping(node), |_| Request::Ping(ping)),
+            Output::Ping { node, at, ping } => {
+                self.request_at(n, at, Purpose::Ping { node, is_suspected: ping.suspected }, |_| Request::Ping(ping));
+            }
             Output::Pull(pull) => {
                 let request = Request::Pull { owner: pull.owner, keys: pull.keys.clone() };
                 self.request_at(n, pull.at, Purpose::Pull(pull), |_| request);
@@ -401,7 +404,8 @@ impl World {
 
     fn join(&mut self, from: usize, to: usize, purpose: Purpose) {
         let receiver = Some(self.nodes[to].id);
-        self.request(from, to, purpose, |engine| Request::Join(Box::new(engine.join_state(receiver))));
+        let is_partial = purpose == Purpose::Dial && self.nodes[from].engine.joins_with_partial_state();
+        self.request(from, to, purpose, |engine| Request::Join(Box::new(engine.state_for(receiver, is_partial))));
     }
 
     fn request_at(&mut self, from: usize, at: SocketAddr, purpose: Purpose, request: impl FnOnce(&Engine) -> Request) {
@@ -414,8 +418,10 @@ impl World {
     fn request(&mut self, from: usize, to: usize, purpose: Purpose, request: impl FnOnce(&Engine) -> Request) {
         self.requests += 1;
         let (number, process) = (self.requests, self.nodes[from].process);
+        let is_in_doubt = matches!(purpose, Purpose::Ping { is_suspected: true, .. })
+            || self.sees(from, to).is_some_and(|state| state != State::Alive);
         self.nodes[from].requests.insert(number, PendingRequest { to, purpose });
-        let connected = self.connect(from, to);
+        let connected = self.connect(from, to, is_in_doubt);
         let timeout = connected.map_or_else(|failed_at| failed_at, |at| at + RESPONSE_TIMEOUT);
         self.queue.push(timeout, SimEvent::RequestTimeout { node: from, process, request: number });
         let Ok(at) = connected else { return };
@@ -428,23 +434,24 @@ impl World {
     }
 
     /// When there is a connection: now, or after a handshake. The error is the time at which the attempt fails.
-    fn connect(&mut self, from: usize, to: usize) -> Result<Instant, Instant> {
+    fn connect(&mut self, from: usize, to: usize, is_in_doubt: bool) -> Result<Instant, Instant> {
         if self.nodes[from].connections.get(&to).is_some_and(|used| self.now - *used < IDLE_TIMEOUT) {
             return Ok(self.now);
         }
 
-        let is_running = self.nodes[to].is_running();
+        let is_reachable = self.nodes[to].is_running() && !self.network.is_cut(from, to, Plane::Quic, self.now);
         let node = &mut self.nodes[from];
-        node.dials.retain(|_, end| *end > self.now);
-        if node.dials.len() >= MAX_DIALS && !node.dials.contains_key(&to) {
-            node.sent.dials_dropped += u64::from(is_running);
+        node.dials.retain(|_, (end, _)| *end > self.now);
+        let taken = node.dials.values().filter(|(_, other)| *other == is_in_doubt).count();
+        if taken >= MAX_DIALS && !node.dials.contains_key(&to) {
+            node.sent.dials_dropped += u64::from(is_reachable);
             return Err(self.now);
         }
 
         let connected = self.handshake(from, to).ok_or(self.now + CONNECT_TIMEOUT);
         let (Ok(end) | Err(end)) = connected;
         let node = &mut self.nodes[from];
-        node.sent.dials += usize::from(node.dials.insert(to, end).is_none());
+        node.sent.dials += usize::from(node.dials.insert(to, (end, is_in_doubt)).is_none());
         connected
     }
 
@@ -501,8 +508,9 @@ impl World {
     fn respond(&mut self, from: usize, to: usize, request: Request) -> Response {
         match request {
             Request::Join(state) => {
+                let is_partial = state.is_partial;
                 if self.on_joined(to, from, *state) {
-                    Response::Joined(Box::new(self.nodes[to].engine.join_state(Some(self.nodes[from].id))))
+                    Response::Joined(Box::new(self.nodes[to].engine.state_for(Some(self.nodes[from].id), is_partial)))
                 } else {
                     Response::Refused
                 }
@@ -546,7 +554,7 @@ impl World {
 
     /// Feeds a join state. `false` if the join was refused.
     fn on_joined(&mut self, n: usize, peer: usize, state: v1::JoinState) -> bool {
-        self.nodes[n].full_states += usize::from(state.members.len() > 1);
+        self.nodes[n].full_states += usize::from(!state.is_partial);
 
         let refused = self.nodes[n].refused.len();
         let peer = ConnectedPeer { key: Some(self.nodes[peer].id), ..node::peer(&self.nodes[peer].name) };
@@ -580,7 +588,9 @@ impl World {
             (Response::Keys(state), _) => self.input(to, Input::Keys { from: Some(self.nodes[from].id), state }),
             (Response::Documents(held), _) => self.add_documents(to, held),
             (Response::Pulled(values), Purpose::Pull(pull)) => self.input(to, Input::Pulled { pull, values }),
-            (Response::Pong(pong), Purpose::Ping(node)) => self.input(to, Input::Pong { node, pong: Some(pong) }),
+            (Response::Pong(pong), Purpose::Ping { node, .. }) => {
+                self.input(to, Input::Pong { node, pong: Some(pong) });
+            }
             (Response::Pulled(_) | Response::Pong(_) | Response::Received, _) => {}
         }
         self.on_join_result(to, &pending, outcome);
@@ -600,7 +610,7 @@ impl World {
         let Some(pending) = self.nodes[n].requests.remove(&request) else { return };
         self.nodes[n].connections.remove(&pending.to);
         match pending.purpose.clone() {
-            Purpose::Ping(node) => self.input(n, Input::Pong { node, pong: None }),
+            Purpose::Ping { node, .. } => self.input(n, Input::Pong { node, pong: None }),
             Purpose::Pull(pull) => self.input(n, Input::Pulled { pull, values: Vec::new() }),
             _ => {}
         }

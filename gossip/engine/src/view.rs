@@ -12,12 +12,11 @@ use starling_proto::{Generation, NodeAddress, NodeId, PodsByNode, ServicePattern
 const PERSIST_DELAY: Duration = Duration::from_millis(500);
 /// A node that stalls repeatedly waits so many times longer. Its views would otherwise take the time that gossip needs.
 const OVERLOAD_DELAY_FACTOR: u32 = 6;
-/// From this number of endpoints on, views with changed endpoints are delayed: each costs every node some microseconds
-/// per endpoint.
-const MANY_ENDPOINTS: u32 = 100;
-/// Delay per endpoint after such a view. Limits the cost to a few percent of a core. The first change after a quiet
+/// From this number of endpoints or members on, views are delayed: each costs every node some microseconds per entry.
+const MANY_ENTRIES: u32 = 100;
+/// Delay per entry after such a view. Limits the cost to a few percent of a core. The first change after a quiet
 /// time is published at once.
-const DELAY_PER_ENDPOINT: Duration = Duration::from_micros(100);
+const DELAY_PER_ENTRY: Duration = Duration::from_micros(100);
 /// Maximum delay: clients must not use failed endpoints for longer.
 const MAX_VIEW_DELAY: Duration = Duration::from_millis(500);
 
@@ -37,6 +36,8 @@ pub struct View {
     pub pods: Arc<PodsByNode>,
     /// Members or records that a join has named are still missing, so more services may exist.
     pub is_loading: bool,
+    /// The highest [size factor](starling_proto::size_factor) of the last hour.
+    pub size_factor: u32,
 }
 
 impl View {
@@ -108,7 +109,12 @@ impl Member {
 }
 
 /// The [`Member::protocol_version`] of this program.
-pub(crate) const PROTOCOL_VERSION: u32 = 4;
+pub(crate) const PROTOCOL_VERSION: u32 = 5;
+
+/// False if a [`Member::protocol_version`] admits only 500 members.
+pub(crate) const fn supports_large_meshes(protocol_version: u32) -> bool {
+    !matches!(protocol_version, 1..=4)
+}
 
 impl Member {
     /// False if its version lets a route take requests out of the policies and the quota of the called service.
@@ -127,6 +133,12 @@ impl Member {
     #[must_use]
     pub const fn reads_quota_plans(&self) -> bool {
         !matches!(self.protocol_version, 1..=3)
+    }
+
+    /// False if its version admits only 500 members.
+    #[must_use]
+    pub const fn supports_large_meshes(&self) -> bool {
+        supports_large_meshes(self.protocol_version)
     }
 }
 
@@ -226,6 +238,8 @@ pub(crate) struct PublishSchedule {
     changed: BTreeMap<NodeId, Cause>,
     /// When to publish a change that concerns only members, such as their load.
     members_due: Option<Instant>,
+    /// No view for such a change before this time.
+    members_not_before: Instant,
     /// No view with changed endpoints before this time.
     services_not_before: Instant,
     /// This node's own numbers must be persisted now.
@@ -241,6 +255,7 @@ impl PublishSchedule {
         Self {
             changed: BTreeMap::from([(this, Cause::Other)]),
             members_due: None,
+            members_not_before: now,
             services_not_before: now,
             persist_own: true,
             persist_due: None,
@@ -249,7 +264,7 @@ impl PublishSchedule {
         }
     }
 
-    /// A member changed: publish it at once.
+    /// A member changed: publish it as soon as allowed.
     pub(crate) fn member(&mut self, node: NodeId, now: Instant) {
         self.changed.insert(node, Cause::Other);
         self.members_due = Some(now);
@@ -265,9 +280,15 @@ impl PublishSchedule {
         self.changed.entry(node).or_insert(Cause::Records);
     }
 
-    /// Members changed, but not their endpoints: publish them at once.
+    /// Members changed, but not their endpoints: publish them as soon as allowed.
     pub(crate) const fn members(&mut self, now: Instant) {
         self.members_due = Some(now);
+    }
+
+    /// The same without a delay, because a caller reads the view next.
+    pub(crate) const fn members_now(&mut self, now: Instant) {
+        self.members_due = Some(now);
+        self.members_not_before = now;
     }
 
     /// The same for a change that can wait until `at`.
@@ -309,7 +330,8 @@ impl PublishSchedule {
     }
 
     fn view_due(&self) -> Option<Instant> {
-        self.has_changed().then_some(self.services_not_before).into_iter().chain(self.members_due).min()
+        let members_due = self.members_due.map(|due| due.max(self.members_not_before));
+        self.has_changed().then_some(self.services_not_before).into_iter().chain(members_due).min()
     }
 
     /// Members whose endpoints are to be published now, if the delay after the last view is over.
@@ -317,18 +339,25 @@ impl PublishSchedule {
         (self.has_changed() && self.services_not_before <= now).then(|| std::mem::take(&mut self.changed))
     }
 
-    /// A view with this many endpoints was published: delays the next one.
-    pub(crate) fn on_services(&mut self, endpoints: usize, recent_stalls: usize, now: Instant) {
-        let endpoints = u32::try_from(endpoints).unwrap_or(u32::MAX);
-        if endpoints >= MANY_ENDPOINTS {
-            let factor = if recent_stalls > 1 { OVERLOAD_DELAY_FACTOR } else { 1 };
-            self.services_not_before = now + MAX_VIEW_DELAY.min(DELAY_PER_ENDPOINT * endpoints) * factor;
-        }
+    /// A view with changed endpoints was built: delays the next one. `entries`: its endpoints or members, whichever are more.
+    pub(crate) fn on_services(&mut self, entries: usize, recent_stalls: usize, now: Instant) {
+        let factor = if recent_stalls > 1 { OVERLOAD_DELAY_FACTOR } else { 1 };
+        self.services_not_before = now + view_delay(entries) * factor;
+    }
+
+    /// Any view was built: delays the next one that changes only members.
+    pub(crate) fn on_members(&mut self, members: usize, now: Instant) {
+        self.members_not_before = now + view_delay(members);
     }
 
     pub(crate) fn next(&self) -> Option<Instant> {
         self.view_due().into_iter().chain(self.persist_due).min()
     }
+}
+
+fn view_delay(entries: usize) -> Duration {
+    let entries = u32::try_from(entries).unwrap_or(u32::MAX);
+    if entries < MANY_ENTRIES { Duration::ZERO } else { MAX_VIEW_DELAY.min(DELAY_PER_ENTRY * entries) }
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Carries out the engine's requests for the catalog, and pulls the records of members whose hashes keep differing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -106,7 +106,8 @@ struct Resync {
 impl Resync {
     /// The member to pull from now, given all members whose values differ: the one that has differed longest.
     fn poll(&mut self, differing: &[(NodeId, SocketAddr)], now: Instant) -> Option<(NodeId, SocketAddr)> {
-        self.since.retain(|node, _| differing.iter().any(|(other, _)| other == node));
+        let nodes: BTreeSet<_> = differing.iter().map(|(node, _)| node).collect();
+        self.since.retain(|node, _| nodes.contains(node));
         self.pulled.retain(|_, pulled| now.duration_since(*pulled) < MIN_PULL_INTERVAL);
         for (node, _) in differing {
             self.since.entry(*node).or_insert(now);

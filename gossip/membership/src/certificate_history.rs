@@ -2,18 +2,20 @@
 //! also of hosts that are off, and which certificates were there before a theft.
 
 use std::collections::BTreeMap;
+use std::fs::OpenOptions;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use starling_gossip::{Certificate, View};
-use starling_proto::{NodeId, atomic_file, clock};
+use starling_proto::{MEMBER_LIMIT, NodeId, atomic_file, clock};
 
 use crate::data_dir::{CERTIFICATES, if_writable, read_limited};
 
-/// Maximum number of certificates: 500 hosts renew daily and keep each certificate for 7 days.
-const MAX_CERTIFICATES: usize = 8_192;
+/// Maximum number of certificates. Hosts renew daily and keep each certificate for 7 days, and a quarter is dropped at a time.
+const MAX_CERTIFICATES: usize = 12 * MEMBER_LIMIT;
 /// Maximum size of the file, in bytes.
-const MAX_FILE: u64 = 8 << 20;
+const MAX_FILE: u64 = 16 << 20;
 
 /// A certificate of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,6 +39,8 @@ pub struct SeenCertificate {
 pub struct CertificateHistory {
     path: PathBuf,
     known: Mutex<BTreeMap<[u8; 32], SeenCertificate>>,
+    /// The lines to append to the file. `None` if it has to be replaced.
+    unwritten: Mutex<Option<String>>,
 }
 
 impl CertificateHistory {
@@ -48,9 +52,12 @@ impl CertificateHistory {
             tracing::warn!(path = %path.display(), %error, "the certificates that were seen before cannot be read");
             Vec::new()
         });
-        let known =
-            String::from_utf8_lossy(&text).lines().filter_map(parse).map(|one| (one.fingerprint, one)).collect();
-        Self { path, known: Mutex::new(known) }
+        let text = String::from_utf8_lossy(&text);
+
+        // A crash may have cut off the last line.
+        let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
+        let known = lines.filter_map(parse).map(|one| (one.fingerprint, one)).collect();
+        Self { path, known: Mutex::new(known), unwritten: Mutex::new(text.ends_with('\n').then(String::new)) }
     }
 
     /// When this node saw a certificate first.
@@ -66,33 +73,60 @@ impl CertificateHistory {
     /// Adds the certificates of members. `own`: that of this node, which is not in the view. Returns whether there was a new
     /// one.
     pub fn observe(&self, view: &View, own: &Certificate) -> bool {
-        let mut known = self.known.lock();
-        let before = known.len();
+        let mut has_new = false;
         for member in view.members.values() {
             let own = (member.id == view.this).then_some(own);
             let Some(certificate) = own.or(member.certificate.as_ref()) else { continue };
-            known.entry(certificate.fingerprint).or_insert_with(|| SeenCertificate {
-                fingerprint: certificate.fingerprint,
-                node: member.id,
-                name: member.name.clone(),
-                issuer: certificate.issuer.to_string(),
-                not_after: certificate.not_after,
-                seen: clock::now_secs(),
-            });
-        }
-        let has_new = known.len() != before;
-        if known.len() > MAX_CERTIFICATES {
-            drop_oldest(&mut known);
+            if self.seen(&certificate.fingerprint).is_none() {
+                has_new = true;
+                self.add(SeenCertificate {
+                    fingerprint: certificate.fingerprint,
+                    node: member.id,
+                    name: member.name.clone(),
+                    issuer: certificate.issuer.to_string(),
+                    not_after: certificate.not_after,
+                    seen: clock::now_secs(),
+                });
+            }
         }
         has_new
     }
 
-    /// Writes the file. Call it on a thread that may block.
+    fn add(&self, certificate: SeenCertificate) {
+        let mut unwritten = self.unwritten.lock();
+        if let Some(lines) = &mut *unwritten {
+            *lines += &line(&certificate);
+        }
+
+        let mut known = self.known.lock();
+        known.insert(certificate.fingerprint, certificate);
+        if known.len() > MAX_CERTIFICATES {
+            drop_oldest(&mut known);
+            *unwritten = None;
+        }
+    }
+
+    /// Stores the new certificates. Call it on a thread that may block.
     pub fn write(&self) {
+        let unwritten = self.unwritten.lock().replace(String::new());
+        if unwritten.is_some_and(|lines| self.append(&lines).is_ok()) {
+            return;
+        }
+
         let text: String = self.known.lock().values().map(line).collect();
-        if let Err(error) = if_writable(atomic_file::replace(&self.path, text.as_bytes(), atomic_file::PRIVATE)) {
+        let written = atomic_file::replace(&self.path, text.as_bytes(), atomic_file::PRIVATE);
+        if written.is_err() {
+            *self.unwritten.lock() = None;
+        }
+        if let Err(error) = if_writable(written) {
             tracing::warn!(path = %self.path.display(), %error, "certificates that were seen cannot be stored");
         }
+    }
+
+    fn append(&self, lines: &str) -> io::Result<()> {
+        let mut file = OpenOptions::new().append(true).open(&self.path)?;
+        file.write_all(lines.as_bytes())?;
+        file.sync_data()
     }
 }
 
@@ -149,6 +183,38 @@ mod tests {
         let again = CertificateHistory::open(dir.path());
         assert_eq!(again.all(), all);
         assert_eq!(again.seen(&all[1].fingerprint), Some(2));
+    }
+
+    #[test]
+    fn new_certificates_are_appended_and_a_line_that_was_cut_off_is_dropped() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(CERTIFICATES);
+        let add = |number| {
+            let history = CertificateHistory::open(dir.path());
+            history.add(certificate(number));
+            history.write();
+            std::fs::read_to_string(&path).unwrap()
+        };
+        let lines = |numbers: &[usize]| numbers.iter().map(|number| line(&certificate(*number))).collect::<String>();
+
+        add(2);
+        let text = add(1);
+        assert_eq!(text, lines(&[2, 1]));
+
+        std::fs::write(&path, &text[..text.len() - 3]).unwrap();
+        assert_eq!(add(3), lines(&[2, 3]));
+    }
+
+    #[test]
+    fn history_keeps_eight_certificates_of_each_node_in_a_full_mesh() {
+        let dir = tempfile::tempdir().unwrap();
+        let history = CertificateHistory::open(dir.path());
+        for day in 0..15 {
+            (0..MEMBER_LIMIT).for_each(|node| history.add(certificate(day * MEMBER_LIMIT + node)));
+            history.write();
+            assert!(history.all().len() >= (day + 1).min(8) * MEMBER_LIMIT, "day {day}");
+        }
+        assert_eq!(CertificateHistory::open(dir.path()).all(), history.all());
     }
 
     #[test]

@@ -3,7 +3,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use starling_connection::Tls;
-use starling_gossip::{Backoff, Config};
+use starling_gossip::Backoff;
 use starling_identity::IdentityStore;
 use starling_proto::{NodeAddress, Seed, TransportMode};
 
@@ -31,11 +31,6 @@ pub struct MembershipConfig {
     pub carriers: TransportMode,
     /// Intervals and timeouts.
     pub timings: Timings,
-}
-
-impl MembershipConfig {
-    /// Default of [`MembershipConfig::member_limit`].
-    pub const MEMBER_LIMIT: usize = Config::MEMBER_LIMIT;
 }
 
 /// Intervals and timeouts.

@@ -32,8 +32,12 @@ const SLOW_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const BUSY_PEER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of concurrent dials.
 const MAX_DIALS: usize = 32;
+/// The same for members that are suspected or down. Most of these dials time out.
+const MAX_DOUBTFUL_DIALS: usize = 32;
 /// The same for reads and for reports of quotas, which go to many members at once and must not take the dials of gossip.
 const MAX_READ_DIALS: usize = 128;
+/// Maximum number of connections that only reads and exchanges have used. Each takes up to 90 KB.
+const MAX_READ_CONNECTIONS: usize = 512;
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout of a dial for `starling check`. Longer than a handshake on a busy host, which must not look like a firewall.
@@ -48,8 +52,13 @@ const MAX_QUIC_RETRY_DELAY: Duration = Duration::from_mins(1);
 pub(crate) enum DialPurpose {
     Gossip,
     Join,
-    /// An operator reads other nodes, or quotas are reported.
+    /// A ping of a member that is suspected, or reported as down.
+    Suspect,
+    /// An exchange of documents or keys. A command that waits for a change has one with each member.
+    Exchange,
+    /// An operator reads other nodes.
     Read,
+    Quotas,
 }
 
 /// The result of a dial, for the owner of the pool.
@@ -73,6 +82,7 @@ pub(crate) struct ControlPool {
     runtime: Handle,
     stop: CancellationToken,
     dial_permits: Semaphore,
+    doubtful_dial_permits: Semaphore,
     read_dial_permits: Semaphore,
     is_overloaded: AtomicBool,
     pub(crate) tunnels: Tunnels,
@@ -86,7 +96,7 @@ impl ControlPool {
         counters: &Arc<Counters>,
         stop: CancellationToken,
     ) -> (Arc<Self>, mpsc::Receiver<DialEvent>) {
-        let (events, receiver) = mpsc::channel(MAX_DIALS + MAX_READ_DIALS);
+        let (events, receiver) = mpsc::channel(MAX_DIALS + MAX_DOUBTFUL_DIALS + MAX_READ_DIALS);
         let pool = Self {
             dialer,
             slots: Mutex::default(),
@@ -97,6 +107,7 @@ impl ControlPool {
             runtime: Handle::current(),
             stop,
             dial_permits: Semaphore::new(MAX_DIALS),
+            doubtful_dial_permits: Semaphore::new(MAX_DOUBTFUL_DIALS),
             read_dial_permits: Semaphore::new(MAX_READ_DIALS),
             is_overloaded: AtomicBool::new(false),
             tunnels: Tunnels::new(member_index),
@@ -122,6 +133,7 @@ impl ControlPool {
         let mut dialed = {
             let mut slots = self.slots.lock();
             let slot = slots.entry(at).or_default();
+            slot.is_needed |= !matches!(purpose, DialPurpose::Read | DialPurpose::Exchange);
             if let Some((connection, used)) = &mut slot.ready {
                 if connection.close_reason().is_none() && !connection.is_silent() {
                     *used = Instant::now();
@@ -160,7 +172,12 @@ impl ControlPool {
     }
 
     async fn dial(self: Arc<Self>, at: SocketAddr, purpose: DialPurpose, result: watch::Sender<Dialed>) {
-        let permits = if purpose == DialPurpose::Read { &self.read_dial_permits } else { &self.dial_permits };
+        let permits = match purpose {
+            DialPurpose::Read | DialPurpose::Quotas => &self.read_dial_permits,
+            DialPurpose::Suspect => &self.doubtful_dial_permits,
+            _ if self.member_index.load().in_doubt.contains(&at) => &self.doubtful_dial_permits,
+            DialPurpose::Gossip | DialPurpose::Join | DialPurpose::Exchange => &self.dial_permits,
+        };
         let outcome = if let Ok(_permit) = permits.try_acquire() {
             increment(&self.counters.dials);
             let expected = self.member_index.load().expected_name_at(at).cloned();
@@ -199,10 +216,29 @@ impl ControlPool {
             slot.dialing = None;
             slot.failures = 0;
             self.close_unused(slot.ready.replace((connection.clone(), Instant::now())));
+            self.close_excess_read_connection(&mut slots);
         }
 
         self.rejected.reset(&at);
         self.report(DialEvent::Connected(connection.clone())).await;
+    }
+
+    /// Closes the least recently used connection for reads, if there are too many.
+    fn close_excess_read_connection(&self, slots: &mut BTreeMap<SocketAddr, Slot>) {
+        let for_reads = || {
+            let unneeded = slots.iter().filter(|(_, slot)| !slot.is_needed);
+            unneeded.filter_map(|(at, slot)| Some((*at, slot.ready.as_ref()?)))
+        };
+        if for_reads().count() <= MAX_READ_CONNECTIONS {
+            return;
+        }
+
+        let idle = for_reads().filter(|(_, (connection, _))| connection.outstanding() == 0);
+        let Some((oldest, _)) = idle.min_by_key(|(_, (_, used))| *used) else { return };
+        let ready = slots.get_mut(&oldest).and_then(|slot| slot.ready.take());
+        if let Some((connection, _)) = ready.filter(|(connection, _)| !self.tunnels.uses(connection)) {
+            connection.close(ErrorCode::Cancelled, "idle");
+        }
     }
 
     async fn on_dial_failed(&self, at: SocketAddr, error: &RequestError) {
@@ -257,19 +293,21 @@ impl ControlPool {
         let mut slots = self.slots.lock();
         let slot = slots.entry(at).or_default();
         if slot.is_worse_than(connection) {
+            slot.is_needed = true;
             let old = slot.ready.replace((connection.clone(), Instant::now()));
             drop(slots);
             self.close_replaced(old);
         }
     }
 
-    /// Marks a connection as used.
+    /// The peer has used a connection.
     pub(crate) fn touch(&self, connection: &Connection) {
         for slot in self.slots.lock().values_mut() {
             if let Some((known, used)) = &mut slot.ready
                 && known.id() == connection.id()
             {
                 *used = Instant::now();
+                slot.is_needed = true;
             }
         }
     }
@@ -393,6 +431,8 @@ impl ControlPool {
 #[derive(Default)]
 struct Slot {
     ready: Option<(Connection, Instant)>,
+    /// The peer has used it, or this node for more than reads and exchanges.
+    is_needed: bool,
     /// A dial in progress, shared by all requests.
     dialing: Option<watch::Receiver<Dialed>>,
     /// Failed dials since the last successful one, and the time of the last failure.

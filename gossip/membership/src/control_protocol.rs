@@ -10,12 +10,12 @@ use starling_proto::{NodeId, clock};
 
 use crate::command::Ended;
 
-/// Timeout of a request. The state of 500 members has about 1 MB.
+/// Timeout of a request. A full state has about 1.5 MB.
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a join or a pull on a new connection. A seed that many nodes join at once responds slowly. Giving up would waste
 /// its work, and the next attempt would cost it another handshake.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of a response in bytes: the state of 500 members with many records.
+/// Maximum size of a response in bytes: a full state with many records, or the history of certificates.
 pub(crate) const MAX_RESPONSE: usize = 8 << 20;
 /// Error code for a peer that is not a member.
 pub(crate) const NOT_ADMITTED: &str = "not-admitted";
@@ -61,8 +61,8 @@ impl From<Ended> for RequestError {
 }
 
 /// This node's state for a peer.
-pub(crate) fn join_state(engine: &Engine, receiver: Option<NodeId>) -> v1::JoinState {
-    v1::JoinState { clock: clock::now_millis(), ..engine.join_state(receiver) }
+pub(crate) fn join_state(engine: &Engine, receiver: Option<NodeId>, is_partial: bool) -> v1::JoinState {
+    v1::JoinState { clock: clock::now_millis(), ..engine.state_for(receiver, is_partial) }
 }
 
 pub(crate) fn connected(peer: &PeerIdentity) -> ConnectedPeer {

@@ -11,7 +11,7 @@ use starling_connection::{Connection, RecvHalf, SendHalf, StreamError};
 use starling_gossip::catalog::wire;
 use starling_gossip::{Engine, Input, Refusal};
 use starling_proto::mesh::v1::{self, control_push, control_request, control_response};
-use starling_proto::{ErrorCode, NodeId, SpiffeId};
+use starling_proto::{ErrorCode, MEMBER_LIMIT, NodeId, SpiffeId};
 use tokio::sync::{Semaphore, mpsc};
 
 use crate::command::Command;
@@ -39,7 +39,7 @@ const MAX_JOINS: usize = 6;
 const MAX_MESSAGES: usize = 128;
 const MAX_MESSAGES_PER_CONNECTION: usize = 8;
 /// Maximum number of control connections: one from each side for each member, and some of nodes that are joining.
-const MAX_CONNECTIONS: usize = 2_048;
+const MAX_CONNECTIONS: usize = 4 * MEMBER_LIMIT;
 /// Maximum number of connections per peer. Some may be dead, which is not noticed immediately.
 const MAX_CONNECTIONS_EACH: usize = 6;
 

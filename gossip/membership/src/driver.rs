@@ -107,6 +107,7 @@ impl Driver {
     async fn run(mut self) {
         // Callers must not wait for a response after the driver has ended.
         let _stopped = self.shared.commands.stop.clone().drop_guard();
+        self.handle_input(Input::StoredMembers(self.persistence.previous_members().ids().collect()));
         self.check_certificates();
         self.handle_input(Input::Tick);
         loop {
@@ -197,7 +198,7 @@ impl Driver {
         }
 
         self.shared.pool.sweep();
-        self.joins.open_tunnels();
+        self.joins.open_tunnels(self.engine.view().size_factor, SWEEP_INTERVAL);
         self.shared.pool.retry_quic_connections();
 
         self.persistence.write_records(&self.engine);
@@ -388,9 +389,10 @@ impl Driver {
 
     fn on_peer_state(&mut self, peer: ConnectedPeer, state: v1::JoinState, wants_state: bool) -> JoinReply {
         let node = state.identity.as_ref().and_then(|identity| NodeId::try_from(&identity.node_id[..]).ok());
+        let is_partial = state.is_partial;
         match self.handle_input(Input::Joined { peer, state }) {
             Some(refusal) => Err(v1::ControlError { code: refusal.code().to_owned(), detail: refusal.to_string() }),
-            None => Ok(wants_state.then(|| Box::new(join_state(&self.engine, node)))),
+            None => Ok(wants_state.then(|| Box::new(join_state(&self.engine, node, is_partial)))),
         }
     }
 

@@ -618,6 +618,7 @@ mod tests {
                 services: Arc::default(),
                 pods: Arc::default(),
                 is_loading: false,
+                size_factor: 1,
             },
         )
     }

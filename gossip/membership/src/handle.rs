@@ -290,6 +290,11 @@ impl Membership {
         exchange_documents(self.shared(), at).await.map_err(|error| error.to_string())
     }
 
+    /// Number of tunnels to members on the other side of a NAT.
+    pub fn tunnel_count(&self) -> usize {
+        self.shared().pool.tunnels.count()
+    }
+
     /// Heartbeat of the driver's loop.
     pub fn heartbeat(&self) -> Arc<Heartbeat> {
         Arc::clone(&self.shared().heartbeat)

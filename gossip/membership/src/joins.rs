@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use starling_connection::ConnectError;
-use starling_gossip::{Refusal as JoinRefusal, SeedOutcome, Seeds};
+use starling_gossip::{Engine, Refusal as JoinRefusal, SeedOutcome, Seeds};
 use starling_identity::{Refusal, RefusedCertificate};
 use starling_proto::mesh::v1::{self, control_request, control_response};
 use starling_proto::{NodeId, Seed};
@@ -28,6 +28,8 @@ use crate::shared::Shared;
 const MAX_JOINS: usize = 64;
 /// The same while this node is short of CPU time.
 const MAX_OVERLOADED_JOINS: usize = 8;
+/// Maximum number of members that a node behind NAT joins at a time.
+const TUNNEL_BATCH: usize = 16;
 
 /// Decides when to join through which seed or member.
 pub(crate) struct Joins {
@@ -116,11 +118,16 @@ impl Joins {
         });
     }
 
-    /// Joins the members that cannot dial this node. Call it every few seconds.
-    pub(crate) fn open_tunnels(&self) {
-        for (node, at) in self.joiner.shared.pool.tunnels.members_to_join() {
+    /// Joins the members that cannot dial this node. Call it once in each `interval`.
+    pub(crate) fn open_tunnels(&self, size_factor: u32, interval: Duration) {
+        let members = self.joiner.shared.pool.tunnels.members_to_join(TUNNEL_BATCH * size_factor as usize);
+        let delays =
+            (0..size_factor).flat_map(|batch| std::iter::repeat_n(interval / size_factor * batch, TUNNEL_BATCH));
+
+        for ((node, at), delay) in members.into_iter().zip(delays) {
             let joiner = Arc::clone(&self.joiner);
             tokio::spawn(async move {
+                tokio::time::sleep(delay).await;
                 if joiner.join(at, Some(node)).await.is_ok() {
                     joiner.shared.pool.tunnels.on_joined(node);
                 }
@@ -156,7 +163,7 @@ struct Joiner {
 }
 
 impl Joiner {
-    /// Exchanges states with the node at a QUIC address. The driver receives the peer's state.
+    /// Exchanges states with the node at a QUIC address. The driver receives the peer's state. `node` is `None` for a seed.
     async fn join(&self, at: SocketAddr, node: Option<NodeId>) -> Result<(), RequestError> {
         if at == self.own_address {
             return Ok(());
@@ -167,7 +174,9 @@ impl Joiner {
         let _exchange = self.exchanges.token();
 
         let Shared { commands, peers, .. } = &*self.shared;
-        let own_state = commands.read(move |engine| join_state(engine, node)).await?;
+        let build =
+            move |engine: &Engine| join_state(engine, node, node.is_some() && engine.joins_with_partial_state());
+        let own_state = commands.read(build).await?;
         let (peer, response) = peers.request(at, control_request::Kind::Join(own_state)).await?;
         let control_response::Kind::Join(state) = response else { return Err(RequestError::UnexpectedResponse) };
 

@@ -1,11 +1,11 @@
 //! Members indexed by id, name and address, for the tasks beside the engine. Replaced with every view.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use starling_gossip::View;
+use starling_gossip::{State, View};
 use starling_identity::PeerIdentity;
 use starling_proto::{NodeAddress, NodeId, SpiffeId};
 
@@ -15,6 +15,8 @@ pub(super) struct MemberIndex {
     by_name: BTreeMap<SpiffeId, NodeId>,
     /// Members by QUIC address. `None` if the member at this address is not up.
     pub(super) by_address: BTreeMap<SocketAddr, Option<SpiffeId>>,
+    /// QUIC addresses at which no member is alive: they are suspected, down or have left.
+    pub(super) in_doubt: BTreeSet<SocketAddr>,
     /// Members by gossip address. `None` if two that are up claim it.
     by_gossip_address: BTreeMap<SocketAddr, Option<NodeId>>,
     /// Live members except this node, with their QUIC addresses, sorted by id.
@@ -43,6 +45,12 @@ impl MemberIndex {
             if up {
                 let owner = member_index.by_gossip_address.entry(member.address.gossip());
                 owner.and_modify(|owner| *owner = None).or_insert(Some(*id));
+            }
+        }
+        for member in view.members.values().filter(|member| member.state != State::Alive) {
+            let address = member.address.quic();
+            if member.state == State::Suspect || member_index.expected_name_at(address).is_none() {
+                member_index.in_doubt.insert(address);
             }
         }
         for (id, address) in &member_index.by_id {

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use rand::seq::IteratorRandom;
 use starling_connection::Connection;
 use starling_gossip::Input;
 use starling_proto::NodeId;
@@ -23,8 +24,6 @@ use crate::member_index::SharedMemberIndex;
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of a packet in bytes, as for the gossip socket.
 const MAX_PACKET: usize = 2_048;
-/// Maximum number of members that a node behind NAT joins at a time.
-const MAX_JOINS: usize = 16;
 
 /// The tunnels of this node.
 pub(crate) struct Tunnels {
@@ -95,6 +94,10 @@ impl Tunnels {
         tunnel.inspect(|tunnel| self.push(&tunnel.connection, control_push::Kind::DialBack(v1::DialBack {}))).is_some()
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.open.lock().len()
+    }
+
     pub(crate) fn is_behind_nat(&self, node: NodeId) -> bool {
         self.open.lock().get(&node).is_some_and(|tunnel| tunnel.is_translated)
     }
@@ -130,15 +133,16 @@ impl Tunnels {
         self.open.lock().retain(|_, tunnel| tunnel.connection.id() != connection.id());
     }
 
-    /// If this node is behind NAT: the members that it has to join, because they cannot dial it.
-    pub(crate) fn members_to_join(&self) -> Vec<(NodeId, SocketAddr)> {
+    /// If this node is behind NAT: the members that it has to join, because they cannot dial it. A random sample, so that
+    /// unreachable ones do not keep the others waiting.
+    pub(crate) fn members_to_join(&self, limit: usize) -> Vec<(NodeId, SocketAddr)> {
         let (open, mut direct, members) = (self.open.lock(), self.direct.lock(), self.members.load());
         if open.values().all(|tunnel| tunnel.is_translated) {
             return Vec::new();
         }
         direct.retain(|node| members.alive.binary_search_by_key(node, |(alive, _)| *alive).is_ok());
         let missing = members.alive.iter().filter(|(node, _)| !open.contains_key(node) && !direct.contains(node));
-        missing.take(MAX_JOINS).copied().collect()
+        missing.copied().sample(&mut rand::rng(), limit)
     }
 
     /// One of them was joined. A tunnel that follows overrides this.
@@ -198,7 +202,7 @@ mod tests {
             data_dir: request.out.join("data"),
             zone: String::new(),
             shards: 1,
-            member_limit: MembershipConfig::MEMBER_LIMIT,
+            member_limit: starling_proto::MEMBER_LIMIT,
             carriers: TransportMode::Quic,
             timings: Timings::default(),
         }

@@ -120,8 +120,10 @@ impl Peers {
         at: SocketAddr,
         kind: control_request::Kind,
     ) -> Result<(Arc<PeerIdentity>, control_response::Kind), RequestError> {
-        let purpose = match kind {
+        let purpose = match &kind {
             control_request::Kind::RemoteRead(_) | control_request::Kind::History(_) => DialPurpose::Read,
+            control_request::Kind::Documents(_) | control_request::Kind::Keyring(_) => DialPurpose::Exchange,
+            control_request::Kind::Ping(ping) if ping.suspected => DialPurpose::Suspect,
             _ => DialPurpose::Gossip,
         };
         let request = v1::ControlRequest { kind: Some(kind) };
@@ -174,7 +176,7 @@ impl Peers {
     /// Sends a one-way message.
     pub(crate) async fn push(&self, at: SocketAddr, push: &v1::ControlPush) -> Result<(), RequestError> {
         let purpose = match push.kind {
-            Some(v1::control_push::Kind::Quotas(_)) => DialPurpose::Read,
+            Some(v1::control_push::Kind::Quotas(_)) => DialPurpose::Quotas,
             _ => DialPurpose::Gossip,
         };
         let connection = self.pool.connection(at, purpose).await?;

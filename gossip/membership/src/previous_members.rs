@@ -21,6 +21,10 @@ impl PreviousMembers {
         Self { members: others.map(|member| (member.id, member)).collect(), records }
     }
 
+    pub(super) fn ids(&self) -> impl Iterator<Item = NodeId> {
+        self.members.keys().copied()
+    }
+
     pub(super) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.members.values().map(|member| member.address.quic())
     }
@@ -168,6 +172,7 @@ mod tests {
             services: Arc::default(),
             pods: Arc::default(),
             is_loading: false,
+            size_factor: 1,
         };
         assert_eq!(previous_members.take_records(&view), by_owner(&[value(1, 7, "a")]).pop_first());
         assert_eq!(previous_members.take_records(&view), Some((member(3).id, Records::default())));

@@ -106,7 +106,10 @@ fn follow_directory(mut views: watch::Receiver<Arc<View>>) -> watch::Receiver<Ar
         while views.changed().await.is_ok() {
             let newer = Arc::clone(&views.borrow_and_update());
             if newer.has_other_members(&view) {
-                sender.send_replace(Arc::new(self::directory(&newer)));
+                let directory = self::directory(&newer);
+                if **sender.borrow() != directory {
+                    sender.send_replace(Arc::new(directory));
+                }
             }
             view = newer;
         }

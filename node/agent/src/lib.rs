@@ -462,7 +462,7 @@ fn membership_config(config: &Config, identity: &IdentityStore, tls: &Tls) -> Me
         data_dir: config.node.data_dir.clone(),
         zone: config.node.zone.clone(),
         shards: u32::try_from(config.node.shards.get()).unwrap_or(u32::MAX),
-        member_limit: MembershipConfig::MEMBER_LIMIT,
+        member_limit: starling_proto::MEMBER_LIMIT,
         carriers: config.mesh.carriers,
         timings: starling_membership::Timings::default(),
     }

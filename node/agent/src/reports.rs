@@ -1,5 +1,6 @@
 //! Builds the reports of the admin API on route settings, certificates, documents and group keys.
 
+use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
@@ -130,6 +131,12 @@ pub(crate) fn certificate(state: &State, member: &Member) -> Option<CertificateR
     })
 }
 
+/// Bytes of JSON for a certificate, without its names.
+const CERTIFICATE_REPORT_SIZE: usize = 220;
+/// A response to another node may have 8 MiB.
+const MAX_CERTIFICATES_RESPONSE: usize = 7 << 20;
+
+/// The certificates that this node has seen. If they are too many, those that end last.
 pub(crate) fn seen_certificates(state: &State) -> Vec<SeenCertificateReport> {
     let report = |one: SeenCertificate| SeenCertificateReport {
         name: one.name,
@@ -139,7 +146,15 @@ pub(crate) fn seen_certificates(state: &State) -> Vec<SeenCertificateReport> {
         sha256: Hash(one.fingerprint).to_string(),
         seen: timestamp(one.seen),
     };
-    state.certificate_history.all().into_iter().map(report).collect()
+    let mut all = state.certificate_history.all();
+    all.sort_unstable_by_key(|one| Reverse(one.not_after));
+
+    let mut size = 0;
+    let fits = |one: &SeenCertificate| {
+        size += CERTIFICATE_REPORT_SIZE + one.name.len() + one.issuer.len();
+        size <= MAX_CERTIFICATES_RESPONSE
+    };
+    all.into_iter().take_while(fits).map(report).collect()
 }
 
 pub(crate) fn documents(state: &State, part: DocumentsPart) -> DocumentsReport {
@@ -323,6 +338,7 @@ mod tests {
             services: std::sync::Arc::default(),
             pods: std::sync::Arc::default(),
             is_loading: false,
+            size_factor: 1,
         };
         let report = keyring(&keys, &view, "demo.example");
         let lines: Vec<_> = report.keys.iter().map(|key| (key.epoch, key.state.as_str(), key.missing.len())).collect();

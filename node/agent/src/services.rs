@@ -43,7 +43,7 @@ pub(crate) async fn follow_services(
         let is_loading = view.is_loading && !has_loaded;
         let awaits_seed = has_other_seeds && !has_loaded && Instant::now() < seed_deadline;
         discovery.vips.set_joining(is_loading || awaits_seed);
-        discovery.set_loading(is_loading);
+        discovery.set_loading(is_loading, view.size_factor);
 
         let up_nodes = view.members.values().filter(|member| member.state.is_up()).map(|member| member.id);
         discovery.pods.set_listed(&view.pods, up_nodes.collect());

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
@@ -26,7 +26,8 @@ use crate::pods::refused_ports::RefusedPodPorts;
 use crate::shared_routes::SharedRoutes;
 use crate::siblings::SupersededSiblings;
 
-/// Maximum time after the start in which requests wait for a service, while the catalog is still loading.
+/// Maximum time after the start in which requests wait for a service, while the catalog is still loading. Multiplied by the
+/// size factor.
 const LOADING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What this node knows about the services of the mesh.
@@ -55,6 +56,7 @@ pub struct Discovery {
     /// The same for sessions, while no agent restarts.
     has_restarted_endpoints: AtomicBool,
     is_loading: AtomicBool,
+    size_factor: AtomicU32,
 }
 
 impl Discovery {
@@ -79,6 +81,7 @@ impl Discovery {
             down_endpoints: AtomicUsize::new(0),
             has_restarted_endpoints: AtomicBool::new(false),
             is_loading: AtomicBool::new(false),
+            size_factor: AtomicU32::new(1),
         }
     }
 
@@ -132,7 +135,8 @@ impl Discovery {
     }
 
     /// Sets whether the first join has named members or records that are still missing.
-    pub fn set_loading(&self, is_loading: bool) {
+    pub fn set_loading(&self, is_loading: bool, size_factor: u32) {
+        self.size_factor.store(size_factor, Relaxed);
         if self.is_loading.swap(is_loading, Relaxed) != is_loading {
             self.services.send_modify(|_| {});
         }
@@ -242,7 +246,7 @@ impl Discovery {
     /// Waits until a service is known, or the first join has loaded all others.
     pub async fn wait_while_loading(&self, is_known: impl Fn() -> bool) {
         let is_settled = || (is_known() || !self.is_loading.load(Relaxed)).then_some(());
-        self.wait_for_endpoint(self.started + LOADING_TIMEOUT, is_settled).await;
+        self.wait_for_endpoint(self.started + LOADING_TIMEOUT * self.size_factor.load(Relaxed), is_settled).await;
     }
 
     /// Does no node offer this service, and only a route defines it?

@@ -370,6 +370,9 @@ async fn keep_connected(context: Arc<outbound::Context>, mut directories: watch:
     let mut generations = BTreeMap::new();
     let mut services = context.state.discovery.subscribe();
     let mut ticks = tokio::time::interval(PREWARM_INTERVAL);
+    let mut scanned = Arc::default();
+    let mut suspects = Vec::new();
+    let mut down_nodes = BTreeSet::new();
     loop {
         let ticked = tokio::select! {
             _ = ticks.tick() => true,
@@ -384,12 +387,22 @@ async fn keep_connected(context: Arc<outbound::Context>, mut directories: watch:
                 clusters.recently_used().filter(|cluster| cluster.all_ports().any(|port| port.budget().is_used(now)));
             used.extend(called.map(|cluster| (cluster.service().clone(), now)));
         }
-        // Otherwise an idle connection to a node that may be down would appear alive until its idle timeout.
-        for node in directory.nodes.values().filter(|node| node.liveness == Liveness::Suspect) {
-            context.pool.probe(&node.spiffe);
+
+        // Requests wait during a scan.
+        if !Arc::ptr_eq(&scanned, &directory) {
+            let suspected = directory.nodes.values().filter(|node| node.liveness == Liveness::Suspect);
+            suspects = suspected.map(|node| node.spiffe.clone()).collect();
+            down_nodes = down(&directory);
+            dial_restarted(&context, &directory, &mut generations);
+            scanned = directory;
         }
-        context.pool.set_down_peers(down(&directory));
-        dial_restarted(&context, &directory, &mut generations);
+
+        // Otherwise an idle connection to a node that may be down would appear alive until its idle timeout.
+        for name in &suspects {
+            context.pool.probe(name);
+        }
+        context.pool.set_down_peers(down_nodes.clone());
+
         used.retain(|_, last| now.duration_since(*last) < IN_USE_TIMEOUT);
         let expected = &context.state.settings.load_full().expected;
         let targets = targets(&context.state.discovery.clusters.load(), expected.iter().chain(used.keys()));

@@ -122,7 +122,7 @@ impl Impostor {
             data_dir: mesh.path("impostor-data"),
             zone: String::new(),
             shards: 1,
-            member_limit: MembershipConfig::MEMBER_LIMIT,
+            member_limit: starling_proto::MEMBER_LIMIT,
             carriers: TransportMode::Both,
             timings: Timings { seeds: Backoff::default(), ..Timings::default() },
         };

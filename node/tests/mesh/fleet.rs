@@ -117,7 +117,7 @@ pub(crate) fn config(identity: Identity, address: NodeAddress, seeds: Vec<Seed>,
         data_dir: data_dir.to_owned(),
         zone: "here".into(),
         shards: 1,
-        member_limit: MembershipConfig::MEMBER_LIMIT,
+        member_limit: starling_proto::MEMBER_LIMIT,
         carriers: TransportMode::Both,
         timings: Timings { seeds: Backoff::default(), ..Timings::default() },
     }

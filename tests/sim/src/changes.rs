@@ -30,7 +30,14 @@ impl Changes {
         let service = format!("ns/default/svc/s{}", self.0.len());
         let key = Key::service(&ServiceName::from_path(&service).expect("the name is valid"), 0).to_string();
         let target = Some(world.nodes[node].address.quic().into());
-        let record = v1::ServiceRecord { service, port: 80, target, healthy: true, ..Default::default() };
+        let record = v1::ServiceRecord {
+            service,
+            port: 80,
+            protocol: v1::Protocol::Http.into(),
+            target,
+            healthy: true,
+            ..Default::default()
+        };
         world.input(node, Input::Register { key: key.clone(), body: record.encode_to_vec().into() });
 
         let missing = (0..world.nodes.len()).collect();

@@ -103,6 +103,7 @@ fn run(scenario: &Scenario, engine: &EngineSettings, seed: u64) -> RunResult {
     run.run_to(zero);
     let cost = since(before, scenario.nodes, zero.saturating_sub(idle));
     run.recorder.measured_from = Some(zero);
+    run.recorder.traffic.dials_dropped = 0;
     let actions = plan(scenario, seed);
     let last_end = actions.iter().map(|action| action.at).max().unwrap_or_default();
     for mut action in actions {

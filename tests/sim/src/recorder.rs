@@ -381,7 +381,7 @@ pub(super) struct Traffic {
     seconds: Vec<Second>,
     /// Datagrams that did not fit into the socket buffer of their receiver.
     pub(super) overrun: u64,
-    /// Requests to running nodes that got no dial slot.
+    /// Requests to reachable nodes that got no dial slot, since time zero.
     pub(super) dials_dropped: u64,
 }
 
@@ -550,7 +550,8 @@ mod tests {
     #[test]
     fn traffic_is_reported_per_second_as_mean_and_maximum() {
         let mut traffic = Traffic::default();
-        let sent = |datagrams, gossip_bytes, control_bytes| Sent { datagrams, gossip_bytes, control_bytes, overrun: 0 };
+        let sent =
+            |datagrams, gossip_bytes, control_bytes| Sent { datagrams, gossip_bytes, control_bytes, ..Sent::default() };
         traffic.on_second([sent(2, 200, 0), sent(1, 100, 0), sent(0, 0, 0), sent(0, 0, 40)].into_iter(), 4);
         traffic.on_second([Sent::default(); 4].into_iter(), 4);
         let first = Second { gossip: 75.0, gossip_max: 200.0, control: 10.0, packets: 0.75, dials: 0.0 };

@@ -24,7 +24,7 @@ pub fn bare_engine(
         credential: identity.credential(),
         signing_key: SigningKey::from_seed(**identity.gossip_seed())?,
         keyring: Keyring::try_new(identity.group_keys())?,
-        member_limit: Config::MEMBER_LIMIT,
+        member_limit: starling_proto::MEMBER_LIMIT,
         zone: String::new(),
         version: "simulated".to_owned(),
         shards: 1,

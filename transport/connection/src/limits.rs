@@ -55,7 +55,7 @@ impl Default for Limits {
             connection_window: 1_536 << 20,
             send_window: 8 << 20,
             handshakes: 256,
-            connections: 4096,
+            connections: 8 * starling_proto::MEMBER_LIMIT,
             connections_each: 2048,
             outage_grace: Duration::ZERO,
             keep_alive: Duration::from_secs(5),

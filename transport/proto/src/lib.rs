@@ -28,6 +28,7 @@ mod label_set;
 mod link_effect;
 mod macros;
 pub mod mesh;
+mod mesh_size;
 mod node;
 pub mod path;
 mod peer_status;
@@ -55,6 +56,7 @@ pub use header_list::{HeaderList, Known};
 pub use instance::{InstanceName, InstancePin, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, MeshName, POD_LABEL, Port};
 pub use label_set::LabelSet;
 pub use link_effect::{Delay, LinkEffect};
+pub use mesh_size::{BASE_MESH_SIZE, MEMBER_LIMIT, size_factor};
 pub use node::{
     Generation, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError, POD_SUFFIX, Seed,
     SpiffeId, SpiffeIdError, TransportMode, TrustDomain,
@@ -94,6 +96,11 @@ pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
 /// `a, b, c`
 pub fn joined<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
+}
+
+/// Joins the names of nodes for a message: the first 20, and the number of the others.
+pub fn node_list<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
+    short_list(&names.into_iter().map(|name| name.to_string()).collect::<Vec<_>>(), 20)
 }
 
 /// Joins the first `limit` names and counts the rest: `a, b and 3 more`.

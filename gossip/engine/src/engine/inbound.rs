@@ -1,7 +1,7 @@
 //! The path of a received datagram: authentication, then its header, its notices and its SWIM part.
 
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use foca::Message;
@@ -12,15 +12,19 @@ use starling_proto::{Generation, MemberIdentity, NodeId};
 use super::Engine;
 use crate::admission::{Peer, rank};
 use crate::catalog::Change;
+use crate::context::Context;
 use crate::departures::{self, Pruned};
 use crate::envelope::{self, Opened};
 use crate::keyring::exchange;
 use crate::notice::{self, NoticeBody};
 use crate::replay::{ReplayWindow, Stale};
 use crate::swim::{SwimIdentity, SwimPacket};
-use crate::{Event, Output, Refusal, Rejection, Violation, failure_detector, indirect_updates, service_health};
+use crate::{
+    Event, Output, Refusal, Rejection, Violation, failure_detector, indirect_updates, reports, service_health,
+};
 
-/// Nodes that learn of a renewed identity contact it within this time, each after a random delay.
+/// Nodes that learn of a renewed identity contact it within this time, each after a random delay. Multiplied by the size
+/// factor.
 const CONTACT_JITTER: Duration = Duration::from_millis(300);
 
 impl Engine {
@@ -286,11 +290,31 @@ impl Engine {
             self.detector.ping(cx, identity);
         }
         for identity in filtered.newer_identities {
-            let at = cx.now + CONTACT_JITTER.mul_f64(cx.rng.random_range(0.0..1.0));
+            let at = contact_time(cx, &identity);
             self.discovered.discover(cx, sender, identity, None, at);
         }
-        self.look_up(sender, filtered.unknown_nodes);
+
+        if cx.is_large() {
+            for node in filtered.unknown_nodes {
+                self.delayed_lookups.add(cx, sender, node);
+            }
+        } else {
+            self.look_up(sender, filtered.unknown_nodes);
+        }
     }
+}
+
+/// When to contact a member in a new identity. After a restart, which skips generations, it contacts all members itself.
+fn contact_time(cx: &mut Context, identity: &MemberIdentity) -> Instant {
+    let has_restarted = cx
+        .admission
+        .get(identity.node_id)
+        .is_some_and(|peer| identity.generation.0.abs_diff(peer.identity.generation.0) > 1);
+    if has_restarted && cx.is_large() {
+        return reports::after_own_contact(cx);
+    }
+
+    cx.now + (CONTACT_JITTER * cx.size_factor.get()).mul_f64(cx.rng.random_range(0.0..1.0))
 }
 
 /// The SWIM part of a packet, and the identity that its signature proves. That must be the sender's current one.

@@ -1,4 +1,4 @@
-//! Joins: the exchange of the full state over QUIC, and the admission of a node that has proven its identity.
+//! Joins: the exchange of states over QUIC, and the admission of a node that has proven its identity.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,15 +13,11 @@ use super::{Engine, identity_of};
 use crate::admission::{Peer, Proof, rank};
 use crate::catalog::{self, MAX_KEYS};
 use crate::departures::Pruned;
-use crate::discovery::DiscoveryResult;
 use crate::envelope::VERSION;
 use crate::keyring::exchange;
-use crate::{ConnectedPeer, Event, Output, Refusal, Violation, failure_detector};
+use crate::{ConnectedPeer, Event, Output, Refusal, Violation, failure_detector, older_members};
 
-/// Time between first contacts with the nodes that one state reports.
-const CONTACT_SPACING: Duration = Duration::from_millis(2);
-/// Limits of a join state, whose receiver reads up to 8 MiB. What does not fit is requested later. Records, in bytes;
-/// 500 members may have 49 MiB.
+/// Limits of a join state, whose receiver reads up to 8 MiB. What does not fit is requested later. Records, in bytes.
 const MAX_STATE_RECORDS: usize = 160 << 10;
 /// The same for a receiver that takes its catalog for complete without those that it has to pull.
 const MAX_STATE_RECORDS_FOR_OLDER: usize = 5 << 20;
@@ -33,27 +29,39 @@ const MAX_STATE_CREDENTIALS: usize = 1 << 20;
 const MAX_RESOLVED: usize = 4 << 20;
 /// A member receives the credentials of all others for this long after it joined.
 const SEND_CREDENTIALS_FOR: Duration = Duration::from_secs(10);
-/// Refused members per state after which the rest is ignored. Each costs a certificate check; honest peers have hardly any.
-const MAX_REFUSED_MEMBERS: usize = 16;
-/// The same for records, which each cost a signature check.
+/// Refused records per state after which the rest is ignored. Each costs a signature check; honest peers have hardly any.
 const MAX_REFUSED_RECORDS: usize = 256;
 
 impl Engine {
-    /// The state that both sides of a join send. `receiver` is the peer, if it is known. The driver sets `clock`.
+    /// Whether a join with a member exchanges partial states. Joins through seeds always exchange full ones.
+    pub const fn joins_with_partial_state(&self) -> bool {
+        self.cx.is_large() && !self.first_state.is_awaited()
+    }
+
+    /// The full state for a join. `receiver` is the peer, if it is known. The driver sets `clock`.
     #[must_use]
     pub fn join_state(&self, receiver: Option<NodeId>) -> v1::JoinState {
+        self.state_for(receiver, false)
+    }
+
+    /// The same, or if `is_partial` only with the entries and records of the two nodes. A response is partial if the request is.
+    #[must_use]
+    pub fn state_for(&self, receiver: Option<NodeId>, is_partial: bool) -> v1::JoinState {
         let (cx, local) = (&self.cx, &self.cx.local);
         let known = receiver.and_then(|node| cx.admission.get(node));
         // Members that have been up for a while have most credentials, and request the others. New ones need them to
         // verify the records of this state.
         let is_new = |peer: &Peer| !peer.state.is_up() || cx.now.duration_since(peer.since) < SEND_CREDENTIALS_FOR;
         let mut room = if known.is_none_or(is_new) { MAX_STATE_CREDENTIALS } else { 0 };
-        let members = cx.admission.iter().map(|(_, peer)| {
+        // The receiver's entry shows it whether it is suspected, counts as down, or has a copy.
+        let peers: Vec<&Peer> =
+            if is_partial { known.into_iter().collect() } else { cx.admission.iter().map(|(_, peer)| peer).collect() };
+        let members = peers.into_iter().map(|peer| {
             let fits = peer.credential.len() <= room;
             room -= if fits { peer.credential.len() } else { 0 };
             member_state(peer, fits)
         });
-        let (records, left_out) = self.records_for_state(receiver);
+        let (records, left_out) = self.records_for_state(receiver, is_partial);
         v1::JoinState {
             version: VERSION.into(),
             identity: Some((&local.identity).into()),
@@ -66,6 +74,7 @@ impl Engine {
             members: members.collect(),
             records,
             left_out,
+            is_partial,
             clock: 0,
             member_limit: u32::try_from(cx.admission.limit()).unwrap_or(u32::MAX),
             keyring: Some(local.keyring.state()),
@@ -74,17 +83,17 @@ impl Engine {
 
     /// Records of this node and of admitted ones, all or none of each owner, and the owners that did not fit. Those of
     /// the `receiver` come first: they prove to it which generation it had.
-    fn records_for_state(&self, receiver: Option<NodeId>) -> (Vec<v1::SignedValue>, Vec<Bytes>) {
+    fn records_for_state(&self, receiver: Option<NodeId>, is_partial: bool) -> (Vec<v1::SignedValue>, Vec<Bytes>) {
         let cx = &self.cx;
         let admitted = |owner: &NodeId| cx.admission.get(*owner).is_some();
-        let others = cx.catalog.owners().filter(|owner| admitted(owner) && Some(*owner) != receiver);
+        let others = cx.catalog.owners().filter(|owner| !is_partial && admitted(owner) && Some(*owner) != receiver);
 
         let description = receiver.and_then(|node| cx.catalog.node_record(node));
         let is_older = description.is_some_and(|record| matches!(record.protocol_version, 1..=3));
         let mut room = if is_older { MAX_STATE_RECORDS_FOR_OLDER } else { MAX_STATE_RECORDS };
 
         let mut records = Vec::new();
-        let mut left_out: BTreeSet<_> = self.load.missing().collect();
+        let mut left_out: BTreeSet<_> = if is_partial { BTreeSet::new() } else { self.load.missing().collect() };
         for owner in receiver.filter(admitted).into_iter().chain([cx.this()]).chain(others) {
             if let Some(rest) = room.checked_sub(cx.catalog.bytes_of(owner)) {
                 room = rest;
@@ -123,14 +132,17 @@ impl Engine {
             match (member.status(), cx.admission.get(node)) {
                 (v1::MemberStatus::Down, Some(_)) => {}
                 (v1::MemberStatus::Left, Some(_)) | (v1::MemberStatus::Pruned, _) => {
+                    self.reports.remove(asked, node);
                     let pruned = member.status() == v1::MemberStatus::Pruned;
                     if let Some(Pruned(node)) = self.departures.on_report(cx, asked, &identity, pruned) {
                         self.forget(node);
                     }
                 }
-                _ => _ = self.discovered.on_reported(cx, &self.certificates, asked, identity, member, cx.now),
+                (_, None) if member.credential.is_empty() => self.reports.remove(asked, node),
+                _ => self.reports.add(cx, asked, identity, member),
             }
         }
+        self.poll_reports();
     }
 
     pub(super) fn on_joined(&mut self, peer: &ConnectedPeer, state: &v1::JoinState) {
@@ -169,6 +181,16 @@ impl Engine {
             self.detector.on_reached(&mut self.cx, identity, incarnation);
         }
         self.cx.emit(Event::Joined { node, name });
+        // The driver serves the further requests of a peer only if the view lists it.
+        if self.view().members.get(&node).is_none_or(|member| member.address != identity.address) {
+            self.cx.publish.members_now(self.cx.now);
+        }
+
+        if state.is_partial {
+            self.first_state.on_partial_state(&self.cx);
+        } else {
+            self.first_state.finish(&mut self.cx);
+        }
         exchange::on_join(&mut self.cx, node, state);
         self.merge_members(&identity, &state.members);
         self.merge_records(node, &state.records);
@@ -220,6 +242,7 @@ impl Engine {
         }
         self.check_key(&identity, &peer.spiffe)?;
         self.cx.check_capacity(identity.node_id, &peer.spiffe, 0)?;
+        older_members::check_join(&self.cx, &self.stored_members, identity.node_id, state)?;
         Ok((proof, identity, incarnation))
     }
 
@@ -288,6 +311,7 @@ impl Engine {
             self.forget(evicted);
         }
         let (cx, node) = (&mut self.cx, identity.node_id);
+        self.first_state.on_member_admitted(cx.now);
         self.departures.on_admitted(node);
         cx.membership.report_again(node);
         self.certificates.check_all_services(cx, node);
@@ -323,9 +347,12 @@ impl Engine {
     /// The members that a peer lists. For this node the reported state is handled; unknown nodes are contacted. The
     /// states of other members are ignored: after a partition they are mostly wrong.
     fn merge_members(&mut self, peer: &MemberIdentity, members: &[v1::MemberState]) {
-        let (mut unknown_nodes, mut at, mut refused) = (Vec::new(), self.cx.now, 0);
-        let (by, limit) = (peer.node_id, self.cx.admission.limit());
-        for (identity, member) in listed(members, 2 * limit) {
+        let by = peer.node_id;
+        let limit = 2 * self.cx.admission.limit();
+        self.cx.size_factor.observe(1 + members.iter().filter(|member| is_up(member)).count(), self.cx.now);
+
+        let mut named = Vec::new();
+        for (identity, member) in listed(members, limit) {
             if identity == self.cx.local.identity {
                 match member.status() {
                     // Only a new identity ends that.
@@ -335,22 +362,17 @@ impl Engine {
                     _ => {}
                 }
             } else if is_up(member) && identity.node_id != by && identity.node_id != self.cx.this() {
-                at += CONTACT_SPACING;
                 self.load.wait_for(&self.cx, identity.node_id);
-                match self.discovered.on_reported(&mut self.cx, &self.certificates, by, identity, member, at) {
-                    DiscoveryResult::Accepted => {}
-                    DiscoveryResult::NeedsCredential => {
-                        // Its records in this state cannot be verified yet.
-                        self.load.pull(&self.cx, identity.node_id, by);
-                        unknown_nodes.push(identity.node_id);
-                    }
-                    DiscoveryResult::Refused if refused < MAX_REFUSED_MEMBERS => refused += 1,
-                    DiscoveryResult::Refused => break,
-                }
+                self.reports.add(&self.cx, by, identity, member);
+                named.push(identity.node_id);
             }
         }
-        unknown_nodes.truncate(limit);
-        self.certificates.request_at(&mut self.cx, by, peer.address.quic(), unknown_nodes);
+        self.poll_reports();
+
+        // The records of these nodes in this state cannot be verified yet.
+        for node in named.into_iter().filter(|node| self.reports.contains(*node)) {
+            self.load.pull(&self.cx, node, by);
+        }
     }
 
     fn merge_records(&mut self, from: NodeId, records: &[v1::SignedValue]) {

@@ -27,7 +27,7 @@ const UNKNOWN_EPOCH_RATE: RateLimit = RateLimit { burst: 1, interval: Duration::
 /// Statements verified per peer: each costs a signature check.
 const STATEMENT_RATE: RateLimit = RateLimit { burst: 16, interval: Duration::from_millis(250) };
 /// Peers whose statements are rate limited at a time.
-const MAX_RATE_LIMITED_PEERS: usize = 1_024;
+const MAX_RATE_LIMITED_PEERS: usize = 2 * starling_proto::MEMBER_LIMIT;
 
 /// The keyring version of each peer, and when to exchange keys with it.
 #[derive(Debug)]

@@ -522,6 +522,8 @@ fn flip(world: &mut World, n: usize, healthy: bool) {
 #[test]
 fn unhealthy_instance_is_known_everywhere_within_a_second() {
     let mut world = offering(1, 20);
+    // A push could arrive before the notice, which then causes no event.
+    world.settings.has_anti_entropy = false;
     flip(&mut world, 19, false);
     world.expect_within(secs(1), |world| healthy(world, "orders") == [Some(false); 20]);
     let told = |event: &Event| matches!(event, Event::HealthChanged { healthy: false, .. });

@@ -37,8 +37,9 @@ fn member_above_the_limit_is_refused() {
 }
 
 #[test]
-fn full_mesh_of_five_hundred_accepts_known_members_again() {
+fn full_mesh_accepts_known_members_again() {
     let mut world = World::new(1);
+    world.settings.member_limit = 500;
     let joining: Vec<_> = (0..501).map(|n| world.add(&format!("n{n}"))).collect();
     let join = |world: &mut World, n: usize| {
         let state = world.nodes[n].engine.join_state(None);
@@ -213,7 +214,13 @@ fn join_state_with_too_many_refusals_is_truncated() {
     let stranger = world.add("stranger");
     let mut member = world.nodes[1].engine.resolve(&[world.nodes[0].id]).members[0].clone();
     member.identity = world.nodes[stranger].engine.join_state(None).identity;
-    state.members = vec![member; 10_000];
+    let with_id = |n: u32| {
+        let mut member = member.clone();
+        member.identity.as_mut().unwrap().node_id =
+            starling_proto::NodeId::from_public_key(&n.to_be_bytes()).to_bytes();
+        member
+    };
+    state.members = (0..10_000).map(with_id).collect();
     state.records = vec![v1::SignedValue::default(); 10_000];
     world.input(0, Input::Joined { peer: peer("n1"), state });
     let counters = world.nodes[0].engine.counters();

@@ -87,7 +87,10 @@ pub(super) enum Purpose {
     /// A join that the engine wants.
     Dial,
     Resolve,
-    Ping(NodeId),
+    Ping {
+        node: NodeId,
+        is_suspected: bool,
+    },
     Keys,
     Documents,
     Pull(crate::Pull),

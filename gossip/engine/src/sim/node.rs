@@ -49,8 +49,8 @@ pub struct Node {
     pub(super) seeds_at: Option<Instant>,
     /// Nodes with which a join is under way.
     pub(super) joining: BTreeSet<usize>,
-    /// Handshakes in progress by peer, each with its end.
-    pub(super) dials: BTreeMap<usize, Instant>,
+    /// Handshakes in progress by peer, each with its end, and whether the peer is suspected or down.
+    pub(super) dials: BTreeMap<usize, (Instant, bool)>,
     pub(super) requests: BTreeMap<u64, PendingRequest>,
     /// It handles joins of others one after the other, until this time.
     pub(super) busy_until: Instant,
@@ -61,7 +61,7 @@ pub struct Node {
     pub rng: StdRng,
     /// Since the driver took it last.
     pub sent: Sent,
-    /// Join states that it has received with more members than itself.
+    /// Full join states that it has received.
     pub full_states: usize,
     /// On its disk.
     pub snapshot: Option<Snapshot>,
@@ -83,7 +83,7 @@ pub struct Sent {
     pub control_bytes: usize,
     /// Handshakes that it began.
     pub dials: usize,
-    /// Requests to running nodes that failed because no dial slot was free.
+    /// Requests to reachable nodes that failed because no dial slot was free.
     pub dials_dropped: u64,
     /// Datagrams to this node that did not fit into its socket buffer.
     pub overrun: u64,

@@ -13,7 +13,7 @@ use starling_proto::{NodeId, atomic_file};
 
 use super::file::{if_writable, log_record, read_limited, read_log};
 
-/// Maximum size in bytes. A longer file was not written by a node; the values of 500 nodes use less than half.
+/// Maximum size in bytes. A longer file was not written by a node; the values of 60,000 instances use less than half.
 const MAX_FILE: u64 = 80 << 20;
 /// Minimum size of stale records that is worth a new file, in bytes.
 const MIN_STALE_BYTES: u64 = 64 << 10;

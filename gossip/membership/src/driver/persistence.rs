@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use rand::seq::SliceRandom;
 use starling_gossip::catalog::Record;
 use starling_gossip::{Engine, Input, Snapshot, View};
 use starling_proto::mesh::v1::KeyringState;
@@ -150,7 +151,7 @@ impl Persistence {
 
     /// Returns the previous members that will not return. Asks the member at `peer` about those that are missing.
     pub(super) fn sweep_missing_members(&mut self, view: &View, peer: SocketAddr, now: Instant) -> Vec<NodeId> {
-        let missing: Vec<NodeId> = self.previous_members.missing(view).map(|member| member.id).collect();
+        let mut missing: Vec<NodeId> = self.previous_members.missing(view).map(|member| member.id).collect();
         let mut gone = self.previous_members.gone(view);
         let unix = clock::now_secs();
         for (node, since) in self.missing_file.update(&missing, unix) {
@@ -163,6 +164,9 @@ impl Persistence {
             self.query_missing_at = now + QUERY_INTERVAL;
             let revoked = self.shared.documents.load().revocations();
             gone.extend(missing.iter().filter(|node| revoked.has_key(**node)));
+
+            // One response may not have room for all.
+            missing.shuffle(&mut rand::rng());
             requests::resolve_missing(&self.shared, peer, missing);
         }
 

@@ -34,7 +34,7 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Such a node no longer counts if it is reachable and has sent no report for this long.
 const UNLISTED_TIMEOUT: Duration = Duration::from_secs(15);
-/// Interval at which a node that serves a gateway looks for others that do.
+/// Interval at which a node that serves a gateway looks for others that do. Multiplied by the size factor.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of those announcements in one round. Each may need a new connection.
 const MAX_ANNOUNCEMENTS: usize = 8;
@@ -347,7 +347,9 @@ impl Exchange {
         outbox: &mut Outbox,
     ) {
         let is_up = |node: &NodeId| self.members.get(node).is_some_and(|member| member.is_up);
-        circle.announced.retain(|node, at| now < *at + ANNOUNCE_INTERVAL && is_up(node));
+        let interval = ANNOUNCE_INTERVAL
+            * starling_proto::size_factor(self.members.values().filter(|member| member.is_up).count());
+        circle.announced.retain(|node, at| now < *at + interval && is_up(node));
         let is_new = |node: &NodeId| {
             *node != self.quotas.this() && !circle.peers.contains_key(node) && !circle.announced.contains_key(node)
         };

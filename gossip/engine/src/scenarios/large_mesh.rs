@@ -1,0 +1,216 @@
+//! One or two running nodes among more than 500 members. The others only join; `starling-sim` runs whole meshes.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use prost::Message;
+use starling_proto::mesh::v1;
+use starling_proto::{MEMBER_LIMIT, NodeId};
+
+use super::{World, secs};
+use crate::catalog::{NODE_KEY, wire};
+use crate::sim::{credential_for, key, peer};
+use crate::{Input, Output, Refusal, State};
+
+const SEED: usize = 0;
+const MOMENT: Duration = Duration::from_millis(100);
+
+/// A running seed that has this many members, itself included. Each offers a service.
+fn seed_of(members: usize) -> World {
+    let mut world = World::new(1);
+    world.settings.credential_size = 1_000;
+    world.settings.checks_signatures = false;
+    world.add("seed");
+
+    for n in 1..members {
+        world.add_stopped(&format!("n{n}"), n);
+        world.offer(n, &format!("s{n}"));
+    }
+    join(&mut world, SEED, 1..members, false);
+    world
+}
+
+/// Nodes that do not run send their states.
+fn join(world: &mut World, receiver: usize, nodes: impl IntoIterator<Item = usize>, is_partial: bool) {
+    let input = |n: usize| Input::Joined {
+        peer: peer(&world.nodes[n].name),
+        state: world.nodes[n].engine.state_for(None, is_partial),
+    };
+    let inputs: Vec<_> = nodes.into_iter().map(input).collect();
+    world.input_all(receiver, inputs);
+}
+
+/// The nodes that a node is contacting respond, without their records.
+fn respond_to_contacts(world: &mut World, node: usize, members: Range<usize>) -> usize {
+    let engine = &world.nodes[node].engine;
+    let contacted: BTreeSet<_> =
+        engine.verified_nodes().into_iter().filter(|id| engine.quic_address(*id).is_none()).collect();
+
+    let input = |n: usize| {
+        let state = v1::JoinState { records: Vec::new(), ..world.nodes[n].engine.state_for(None, true) };
+        Input::Joined { peer: peer(&world.nodes[n].name), state }
+    };
+    let inputs: Vec<_> = members.filter(|n| contacted.contains(&world.nodes[*n].id)).map(input).collect();
+    world.input_all(node, inputs);
+    contacted.len()
+}
+
+/// The refusal of a new node whose version has this limit.
+fn refusal(world: &mut World, node: usize, member_limit: u32) -> Option<Refusal> {
+    let state = v1::JoinState { member_limit, ..world.nodes[node].engine.join_state(None) };
+    world.input(SEED, Input::Joined { peer: peer(&world.nodes[node].name), state });
+    world.nodes[SEED].refused.pop()
+}
+
+fn add_stopped(world: &mut World, name: &str) -> usize {
+    world.add_stopped(name, world.nodes.len())
+}
+
+#[test]
+fn join_loads_members_in_batches_and_ends_with_the_last_service() {
+    let members = 1_500;
+    let mut world = seed_of(members);
+    let new = world.add("new");
+    world.dial(new, SEED);
+    world.run_until(secs(1), |world| world.nodes[new].engine.view().members.len() > 1).expect("it joins");
+
+    // Only the seed responds to pulls and lookups.
+    let deadline = world.now + secs(15);
+    while world.nodes[new].engine.view().is_loading {
+        assert!(world.now < deadline, "{} services", world.nodes[new].engine.view().services.len());
+        assert!(respond_to_contacts(&mut world, new, 1..members) <= 512);
+        world.run_for(MOMENT);
+    }
+
+    let engine = &world.nodes[new].engine;
+    assert_eq!(engine.view().services.len(), members - 1);
+    assert_eq!(engine.view().size_factor, 4);
+    assert_eq!(engine.violations().into_values().next(), None);
+}
+
+#[test]
+fn join_with_a_member_of_a_large_mesh_has_only_the_two_nodes() {
+    assert!(!seed_of(500).nodes[SEED].engine.joins_with_partial_state());
+
+    let world = seed_of(501);
+    let [seed, member] = [SEED, 7].map(|n| world.nodes[n].id);
+    assert!(world.nodes[SEED].engine.joins_with_partial_state());
+
+    let state = world.nodes[SEED].engine.state_for(Some(member), true);
+    let listed: Vec<_> = state.members.iter().map(|one| one.identity.as_ref().unwrap().node_id.clone()).collect();
+    let owners: BTreeSet<_> = state.records.iter().map(|record| record.owner.clone()).collect();
+    assert_eq!(listed, [member.to_bytes()]);
+    assert_eq!(owners, [seed, member].iter().map(NodeId::to_bytes).collect());
+    assert!(state.left_out.is_empty());
+}
+
+#[test]
+fn node_that_a_member_reaches_first_is_loading_until_it_has_a_full_state() {
+    let mut world = World::mesh(1, 3);
+    world.offer(1, "orders");
+    world.kill(2);
+    world.expect_within(secs(15), |world| world.sees(SEED, 2) == Some(State::Down));
+
+    world.block_quic(true);
+    world.start(2, starling_proto::Generation(2_000), crate::Seeds::default());
+    world.expect_within(secs(5), |world| world.nodes[2].engine.view().members.len() > 1);
+    assert!(world.nodes[2].engine.view().is_loading);
+
+    world.block_quic(false);
+    world.expect_within(secs(5), |world| !world.nodes[2].engine.view().is_loading);
+    assert_eq!(world.nodes[2].engine.view().services.len(), 1);
+}
+
+#[test]
+fn rounds_cover_all_members_page_by_page() {
+    let mut world = seed_of(1_200);
+    let mut rounds = Vec::new();
+    while rounds.len() < 3 {
+        let engine = &mut world.nodes[SEED].engine;
+        let due = engine.poll_timeout().unwrap();
+        assert!(due < world.start + secs(5));
+
+        for output in engine.handle(Input::Tick, due) {
+            let Output::AntiEntropy { bytes, .. } = output else { continue };
+            let message = wire::decode(&bytes, "demo.example").unwrap();
+            if message.is_syn && rounds.last().is_none_or(|(_, page)| *page != message.digest) {
+                rounds.push((bytes, message.digest));
+            }
+        }
+    }
+
+    let named: Vec<_> = rounds.iter().flat_map(|(_, digest)| digest).map(|(id, _)| id.node).collect();
+    assert_eq!(named, Vec::from_iter(world.nodes.iter().map(|node| node.id).collect::<BTreeSet<_>>()));
+
+    // A member with the same members responds with the same page.
+    let (syn, last_page) = rounds.pop().unwrap();
+    let input = Input::AntiEntropy { from: world.nodes[1].id, bytes: syn };
+    let response = world.nodes[SEED].engine.handle(input, world.now).into_iter().find_map(|output| match output {
+        Output::AntiEntropy { bytes, .. } => wire::decode(&bytes, "demo.example").ok(),
+        _ => None,
+    });
+    assert_eq!(response.unwrap().digest, last_page);
+}
+
+#[test]
+fn renewed_credential_reaches_all_members_without_a_burst() {
+    let mut world = seed_of(600);
+    world.tap = Some(Vec::new());
+    world.input(SEED, Input::Credential(credential_for(&key(SEED), "seed", &["*/*"], 2)));
+    assert!(world.tap.as_ref().unwrap().len() < 90, "a socket buffers no more responses");
+
+    world.run_for(secs(2));
+    let receivers: BTreeSet<_> = world.tap.take().unwrap().into_iter().map(|(_, to, _)| to).collect();
+    assert_eq!(receivers.len(), 599);
+}
+
+#[test]
+fn changes_of_many_members_share_views_and_a_join_is_published_at_once() {
+    let mut world = seed_of(600);
+    world.views = Some(Vec::new());
+    for n in 1..600 {
+        world.input(SEED, Input::MemberDocuments { node: world.nodes[n].id, hash: 7 });
+    }
+    world.run_for(MOMENT);
+    assert!(world.views.take().unwrap().len() <= 3);
+    assert_eq!(world.nodes[SEED].engine.view().members.values().filter(|one| one.documents == Some(7)).count(), 599);
+
+    for name in ["first", "second"] {
+        let new = add_stopped(&mut world, name);
+        join(&mut world, SEED, [new], false);
+        assert_eq!(world.sees(SEED, new), Some(State::Alive));
+    }
+}
+
+#[test]
+fn node_501_is_refused_with_the_names_of_older_members() {
+    let mut world = seed_of(499);
+    let [old, new, stored, other_old] = ["old", "new", "stored", "other-old"].map(|name| add_stopped(&mut world, name));
+    let describe = |world: &mut World, protocol_version| {
+        let record = v1::NodeRecord { name: "old".to_owned(), shards: 1, protocol_version, ..Default::default() };
+        world.input(old, Input::Register { key: NODE_KEY.to_owned(), body: record.encode_to_vec().into() });
+    };
+
+    describe(&mut world, 4);
+    assert_eq!(refusal(&mut world, old, 500), None, "it is node 500");
+    assert_eq!(refusal(&mut world, old, 500), None, "it may join again");
+    assert_eq!(refusal(&mut world, new, 2_000), Some(Refusal::OlderMembers { names: "old".to_owned() }));
+    assert_eq!(refusal(&mut world, other_old, 500), Some(Refusal::TooOld { members: 500 }));
+
+    world.input(SEED, Input::StoredMembers(vec![world.nodes[stored].id]));
+    assert_eq!(refusal(&mut world, stored, 2_000), None);
+
+    describe(&mut world, 5);
+    assert_eq!(refusal(&mut world, old, 2_000), None);
+    assert_eq!(refusal(&mut world, new, 2_000), None);
+}
+
+#[test]
+fn node_2001_is_refused() {
+    let mut world = seed_of(MEMBER_LIMIT);
+    assert_eq!(world.nodes[SEED].engine.view().members.len(), 2_000);
+
+    let new = add_stopped(&mut world, "new");
+    assert_eq!(refusal(&mut world, new, 2_000), Some(Refusal::MemberLimit { limit: 2_000 }));
+}
