@@ -1,7 +1,10 @@
-//! Measures real agents in a mesh of simulated members with many pods: a join, requests, churn, a new generation and a restart.
+//! Measures real agents in a mesh of simulated members with many pods: a join, requests, churn, a new generation, a restart and
+//! commands.
 
 mod anti_entropy;
+mod authority;
 mod churn;
+mod commands;
 mod lookups;
 mod peers;
 
@@ -19,10 +22,12 @@ use serde::Serialize;
 use serde_json::Value;
 use starling_gossip::catalog::MAX_WITHDRAWN;
 use starling_identity::Identity;
+use starling_identity::ca::{self, IssueRequest};
 use starling_launcher::{Mesh, Node, NodeConfig, Process, QUIC_PORT, free_address, loopback_address, wait_until};
 
 pub use self::churn::ChurnReport;
 use self::churn::{Churn, TRACKED_SERVICES, tracked_service};
+pub use self::commands::CommandReport;
 pub use self::lookups::LookupReport;
 use self::lookups::{Lookups, NXDOMAIN, response_code};
 use self::peers::{PeerPlan, Peers, pod};
@@ -42,7 +47,7 @@ const AGENTS: usize = 2;
 #[derive(Debug, Clone, clap::Args)]
 pub struct LargeMeshOptions {
     /// Number of nodes. All but two are simulated.
-    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u16).range(3..=500))]
+    #[arg(long, default_value_t = 500, value_parser = clap::value_parser!(u16).range(3..=starling_proto::MEMBER_LIMIT as i64))]
     pub nodes: u16,
     /// Pods on each simulated node.
     #[arg(long, default_value_t = 110, value_parser = clap::value_parser!(u8).range(1..=110))]
@@ -82,6 +87,8 @@ pub struct LargeMeshReport {
     pub steps: Vec<StepReport>,
     /// One for each rate of `--churn`.
     pub churn: Vec<ChurnReport>,
+    /// Commands that involve all members.
+    pub commands: Vec<CommandReport>,
     /// Requests that failed.
     pub failed_requests: u64,
     /// Nodes that the agent connected to for its requests.
@@ -90,6 +97,8 @@ pub struct LargeMeshReport {
     pub services_with_gauges: usize,
     /// Times that an agent declared a simulated member down.
     pub declared_down: usize,
+    /// Times that an agent reported a member for a violation.
+    pub violations: usize,
 }
 
 /// What an agent needed for one step.
@@ -110,10 +119,14 @@ pub struct StepReport {
 }
 
 impl LargeMeshReport {
-    /// No service was denied, no member declared down, and no request failed.
+    /// No service was denied, no member declared down or reported, and no request or command failed.
     #[must_use]
     pub fn passed(&self) -> bool {
-        self.steps.iter().all(|step| step.lookups.nxdomain == 0) && self.declared_down == 0 && self.failed_requests == 0
+        self.steps.iter().all(|step| step.lookups.nxdomain == 0)
+            && self.commands.iter().all(|command| command.problem.is_none())
+            && self.declared_down == 0
+            && self.violations == 0
+            && self.failed_requests == 0
     }
 }
 
@@ -133,10 +146,15 @@ impl fmt::Display for LargeMeshReport {
             self.churn.iter().try_for_each(|report| writeln!(f, "{report}"))?;
         }
 
-        let Self { instances, failed_requests, connected_nodes, services_with_gauges, declared_down, .. } = self;
+        writeln!(f, "\n{}", CommandReport::TABLE_HEADER)?;
+        self.commands.iter().try_for_each(|report| writeln!(f, "{report}"))?;
+
+        let Self {
+            instances, failed_requests, connected_nodes, services_with_gauges, declared_down, violations, ..
+        } = self;
         writeln!(
             f,
-            "\n{instances} instances; {failed_requests} requests failed; {declared_down} members were declared down"
+            "\n{instances} instances; {failed_requests} requests failed; {declared_down} members were declared down; {violations} violations"
         )?;
         writeln!(
             f,
@@ -220,23 +238,29 @@ pub fn measure(options: &LargeMeshOptions) -> anyhow::Result<LargeMeshReport> {
 
     let mut second = Agent::start(mesh.add(&agent_config(&mesh, "second", config.ip())?)?, &catalog)?;
     steps.push(second.step("join of a second agent through the first", Agent::wait_until_complete));
-    let mut declared_down = agent.stop();
+    let mut log = agent.stop();
 
     let mut agent = Agent::start(agent.node, &catalog)?;
     steps.push(agent.step("restart", Agent::wait_until_complete));
     if !options.skip_idle {
         steps.push(agent.idle("idle after the restart", 2 * options.seconds));
     }
-    declared_down += agent.stop() + second.stop();
+
+    let mut commands = Vec::new();
+    steps.push(agent.step("commands", |agent| commands = commands::run_all(&mesh, &agent.node, &peers)));
+    log += &(agent.stop() + &second.stop());
+    let count = |text| log.lines().filter(|line| line.contains(text) && line.contains("simulated-")).count();
 
     Ok(LargeMeshReport {
         instances: catalog.instances,
         steps,
         churn: churn_reports,
+        commands,
         failed_requests,
         connected_nodes,
         services_with_gauges,
-        declared_down,
+        declared_down: count("member down"),
+        violations: count("breaks the rules"),
     })
 }
 
@@ -268,14 +292,23 @@ fn plan_peers(mesh: &Mesh, options: &LargeMeshOptions) -> anyhow::Result<Vec<Pee
 
     let plan = |number| {
         let name = format!("simulated-{number}");
-        mesh.issue(&name, &["*"], &mesh.path(&name))?;
+        let out = mesh.path(&name);
+        let ttl = Duration::from_hours(7 * 24);
+        ca::issue(&IssueRequest {
+            dir: mesh.ca(),
+            name,
+            services: vec!["*".parse()?],
+            ttl,
+            out: out.clone(),
+            force: false,
+        })?;
 
         let services = index::sample(&mut rng, options.services, options.pods.into());
         let records = services.iter().zip(&mut pod_ips).map(|(service, ip)| pod(service, ip, options.ports)).collect();
 
         // Nodes that have had churn for long take their next generations at different times.
         let withdrawn = if options.churn.is_empty() { 0 } else { rng.random_range(0..MAX_WITHDRAWN) };
-        Ok(PeerPlan { identity: Identity::load(&mesh.path(&name))?, ip: loopback_address()?, records, withdrawn })
+        Ok(PeerPlan { identity: Identity::load(&out)?, ip: loopback_address()?, records, withdrawn })
     };
     (AGENTS..options.nodes.into()).map(plan).collect()
 }
@@ -380,10 +413,10 @@ impl<'a> Agent<'a> {
         wait_until(STEP_TIMEOUT, "the agent has a new generation", || generation() > before);
     }
 
-    /// Returns how often it has declared a simulated member down.
-    fn stop(&mut self) -> usize {
+    /// Returns its log.
+    fn stop(&mut self) -> String {
         self.process.terminate();
         self.process.wait(STEP_TIMEOUT);
-        self.process.log().lines().filter(|line| line.contains("member down") && line.contains("simulated-")).count()
+        self.process.log()
     }
 }

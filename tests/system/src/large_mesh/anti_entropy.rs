@@ -9,6 +9,7 @@ use bytes::Bytes;
 use starling_connection::{Alpn, Connection, Dialer, Limits};
 use starling_gossip::catalog::wire::{self, Ack, Digest, ReplicaId};
 use starling_proto::mesh::v1::{ControlPush, control_push};
+use starling_proto::{BASE_MESH_SIZE, NodeId};
 
 use super::peers::{Peer, Peers};
 
@@ -22,6 +23,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How far each member has come with its own records.
 pub(super) fn digest(peers: &Peers) -> Digest {
     peers.members.values().map(progress).collect()
+}
+
+/// The page of a digest that begins at a node.
+fn page(peers: &Peers, first: NodeId) -> Digest {
+    peers.members.range(first..).take(BASE_MESH_SIZE).map(|(_, peer)| progress(peer)).collect()
 }
 
 fn progress(peer: &Peer) -> (ReplicaId, u64) {
@@ -58,8 +64,8 @@ fn take_missing(peers: &Peers, digest: &mut Digest) -> Ack {
 /// Responds to a message of an agent.
 pub(super) async fn respond(peers: &Peers, connection: &Connection, message: &[u8]) -> anyhow::Result<()> {
     let mut message = wire::decode(message, connection.peer().spiffe.trust_domain().as_str())?;
-    if message.is_syn {
-        send(connection, wire::syn_ack(&digest(peers))).await?;
+    if let Some((first, _)) = message.digest.first().filter(|_| message.is_syn) {
+        send(connection, wire::syn_ack(&page(peers, first.node))).await?;
     }
     send_ack(connection, &take_missing(peers, &mut message.digest)).await
 }
@@ -77,7 +83,7 @@ pub(super) async fn push_changes(peers: Arc<Peers>, mut pushed: Digest, agent: S
 
     let (_, first) = &senders[0];
     let mut ticks = tokio::time::interval(PUSH_INTERVAL);
-    loop {
+    for page_start in peers.members.keys().step_by(BASE_MESH_SIZE).cycle() {
         for _ in 0..PUSHES_PER_ROUND {
             ticks.tick().await;
             let ack = take_missing(&peers, &mut pushed);
@@ -85,8 +91,9 @@ pub(super) async fn push_changes(peers: Arc<Peers>, mut pushed: Digest, agent: S
                 send_ack(connection, &ack).await?;
             }
         }
-        send(first, wire::syn(first.peer().spiffe.trust_domain().as_str(), &digest(&peers))).await?;
+        send(first, wire::syn(first.peer().spiffe.trust_domain().as_str(), &page(&peers, *page_start))).await?;
     }
+    Ok(())
 }
 
 async fn send_ack(connection: &Connection, ack: &Ack) -> anyhow::Result<()> {

@@ -1,8 +1,8 @@
 //! Simulated members on loopback, each with a certificate, a gossip engine and its own sockets.
 //!
 //! They know only the real agents, and send them as many packets as the members of a whole mesh would. Each responds to pulls
-//! with the records of all, and to every request with status 200. The first responds to joins as a released node does, with
-//! megabytes of records. Anti-entropy treats them as one catalog.
+//! and lookups for all, and to every request with status 200. In a mesh of up to 500, the first responds to joins as a released
+//! node does, with megabytes of records. Anti-entropy treats them as one catalog.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -14,21 +14,28 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use starling_connection::{Connection, Incoming, Limits, Listener, RecvHalf, SendHalf, Tls};
+use starling_documents::CERTIFICATES_PATH;
 use starling_gossip::catalog::Key;
 use starling_gossip::{ConnectedPeer, Engine, Input, Output, Timings};
 use starling_identity::{Identity, PeerIdentity};
 use starling_launcher::{GOSSIP_PORT, QUIC_PORT};
 use starling_proto::mesh::v1::{self, control_push, control_request, control_response};
-use starling_proto::{Generation, NodeId, POD_LABEL, ServiceName, VERSION_LABEL, clock};
+use starling_proto::{BASE_MESH_SIZE, Generation, NodeId, POD_LABEL, ServiceName, VERSION_LABEL, clock};
 use tokio::net::UdpSocket;
 use tokio::runtime::Handle;
 
 use super::anti_entropy;
+use super::authority::Authority;
 use crate::bare_engine;
 
 const MAX_MESSAGE: usize = 8 << 20;
+/// Bytes of records and of credentials in a join state.
+const MAX_STATE_RECORDS: usize = 160 << 10;
+const MAX_STATE_CREDENTIALS: usize = 1 << 20;
 /// Bytes of records in the join state of a released node.
-const MAX_STATE_RECORDS: usize = 5 << 20;
+const MAX_RELEASED_STATE_RECORDS: usize = 5 << 20;
+/// Nodes in the response to a lookup.
+const MAX_RESOLVED: usize = 512;
 /// Instance numbers of the pods that were replaced before the start.
 const EARLIER_INSTANCES: RangeFrom<u32> = 60_000..;
 /// The first request to each instance of these services is timed.
@@ -49,11 +56,21 @@ pub(super) struct PeerPlan {
 pub(super) struct Peers {
     pub(super) members: BTreeMap<NodeId, Peer>,
     first: NodeId,
+    authority: Authority,
+    usage: Mutex<Usage>,
     /// The members that have accepted a connection for requests.
     connected: Mutex<BTreeSet<NodeId>>,
     /// When each instance of a tracked service got its first request.
     first_requests: Mutex<BTreeMap<u32, Instant>>,
     runtime: Handle,
+}
+
+#[derive(Default)]
+struct Usage {
+    /// Bytes of certificate histories.
+    downloaded: usize,
+    connections: usize,
+    most_connections: usize,
 }
 
 pub(super) struct Peer {
@@ -69,6 +86,7 @@ impl Peers {
         let generation = Generation(clock::now_secs().try_into()?);
 
         let first = plans[0].identity.node_id();
+        let authority = Authority::new(&plans.iter().map(|plan| &plan.identity).collect::<Vec<_>>());
         let mut members = BTreeMap::new();
         let mut listeners = Vec::new();
         for PeerPlan { identity, ip, records, withdrawn } in plans {
@@ -77,6 +95,7 @@ impl Peers {
             let earlier = earlier.map(|(record, instance)| v1::ServiceRecord { instance, ..record.clone() });
             let history = earlier.flat_map(|record| [registration(&record), withdrawal(&record)]);
             engine.handle_all(history.chain(records.iter().map(registration)), Instant::now());
+            engine.handle(Input::Documents { hash: authority.hash(), owners: Vec::new() }, Instant::now());
 
             let socket = UdpSocket::bind((ip, GOSSIP_PORT)).await?;
             let tls = Tls::try_new(&identity)?;
@@ -89,6 +108,8 @@ impl Peers {
         let peers = Arc::new(Self {
             members,
             first,
+            authority,
+            usage: Mutex::default(),
             connected: Mutex::default(),
             first_requests: Mutex::default(),
             runtime: Handle::current(),
@@ -103,6 +124,13 @@ impl Peers {
     /// The number of members that agents have connected to for requests.
     pub(super) fn connected(&self) -> usize {
         self.connected.lock().len()
+    }
+
+    /// The bytes of certificate histories that were sent since the last call, and the most control connections in that time.
+    pub(super) fn take_usage(&self) -> (usize, usize) {
+        let mut usage = self.usage.lock();
+        let open = usage.connections;
+        (std::mem::take(&mut usage.downloaded), std::mem::replace(&mut usage.most_connections, open))
     }
 
     /// Sends all changes from now on to the agent at this address, until it stops.
@@ -155,6 +183,12 @@ impl Peers {
     }
 
     pub(super) async fn serve_control(self: Arc<Self>, node: NodeId, connection: Connection) {
+        {
+            let mut usage = self.usage.lock();
+            usage.connections += 1;
+            usage.most_connections = usage.most_connections.max(usage.connections);
+        }
+
         loop {
             tokio::select! {
                 Some((mut send, mut recv)) = connection.accept() => {
@@ -170,9 +204,10 @@ impl Peers {
                         let _ = anti_entropy::respond(&self, &connection, &message).await;
                     }
                 }
-                else => return,
+                else => break,
             }
         }
+        self.usage.lock().connections -= 1;
     }
 
     async fn serve_requests(self: Arc<Self>, connection: Connection) {
@@ -198,8 +233,30 @@ impl Peers {
             Some(control_request::Kind::Join(state)) => {
                 let peer = ConnectedPeer { spiffe: from.spiffe.clone(), key: from.key, fingerprint: [0; 32] };
                 let state = v1::JoinState { members: Vec::new(), records: Vec::new(), left_out: Vec::new(), ..state };
+                let is_partial = state.is_partial;
                 this.handle(Input::Joined { peer, state });
-                control_response::Kind::Join(self.join_state(node, from.key))
+                control_response::Kind::Join(self.join_state(node, from.key, is_partial))
+            }
+            Some(control_request::Kind::Resolve(resolve)) => {
+                let ids = resolve.node_ids.iter().take(MAX_RESOLVED).filter_map(|id| NodeId::try_from(&id[..]).ok());
+                let members =
+                    ids.flat_map(|id| self.members.get(&id).unwrap_or(this).engine.lock().resolve(&[id]).members);
+                control_response::Kind::Resolved(v1::Resolved { members: members.collect() })
+            }
+            Some(control_request::Kind::Documents(request)) => {
+                let response = self.authority.exchange(request);
+                this.handle(Input::Documents { hash: self.authority.hash(), owners: Vec::new() });
+                control_response::Kind::Documents(response)
+            }
+            // An empty report.
+            Some(control_request::Kind::History(_)) => control_response::Kind::History(Bytes::new()),
+            Some(control_request::Kind::RemoteRead(read)) if read.nonce.is_empty() => {
+                control_response::Kind::Remote(v1::RemoteResponse { nonce: vec![1; 32].into(), ..Default::default() })
+            }
+            Some(control_request::Kind::RemoteRead(read)) if read.path == CERTIFICATES_PATH => {
+                let body = self.authority.history.clone();
+                self.usage.lock().downloaded += body.len();
+                control_response::Kind::Remote(v1::RemoteResponse { status: 200, body, ..Default::default() })
             }
             Some(control_request::Kind::Pull(pull)) => {
                 let owner = NodeId::try_from(&pull.owner[..]).ok().and_then(|id| self.members.get_key_value(&id));
@@ -215,13 +272,21 @@ impl Peers {
     }
 
     /// The state that a member would have if it knew all others.
-    fn join_state(&self, node: NodeId, receiver: Option<NodeId>) -> v1::JoinState {
-        let mut state = self.members[&node].engine.lock().join_state(receiver);
-        let mut room = if node == self.first { MAX_STATE_RECORDS } else { 0 };
+    fn join_state(&self, node: NodeId, receiver: Option<NodeId>, is_partial: bool) -> v1::JoinState {
+        let mut state = self.members[&node].engine.lock().state_for(receiver, is_partial);
+        let is_released = node == self.first && self.members.len() < BASE_MESH_SIZE;
+        let mut room = if is_released { MAX_RELEASED_STATE_RECORDS } else { MAX_STATE_RECORDS };
+        let mut credential_room = MAX_STATE_CREDENTIALS;
 
-        for (id, peer) in self.members.iter().filter(|(id, _)| **id != node) {
+        for (id, peer) in self.members.iter().filter(|(id, _)| **id != node && !is_partial) {
             let engine = peer.engine.lock();
-            state.members.extend(engine.resolve(&[*id]).members);
+            for mut member in engine.resolve(&[*id]).members {
+                match credential_room.checked_sub(member.credential.len()) {
+                    Some(rest) => credential_room = rest,
+                    None => member.credential.clear(),
+                }
+                state.members.push(member);
+            }
 
             if let Some(rest) = room.checked_sub(engine.catalog().sizes().1) {
                 room = rest;
