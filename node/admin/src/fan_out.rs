@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_history::Missing;
+use starling_proto::size_factor;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout_at};
 
@@ -27,7 +28,7 @@ pub struct FanOut {
 pub type Timed<T> = (String, T, Duration);
 
 impl FanOut {
-    /// `concurrency`: maximum number of requests at a time, of all callers together.
+    /// `deadline` applies to every 500 members that are asked. `concurrency`: maximum number of requests at a time, of all callers together.
     pub fn new(deadline: Duration, concurrency: usize) -> Self {
         Self { deadline, permits: Arc::new(Semaphore::new(concurrency)), late: Arc::default() }
     }
@@ -38,7 +39,7 @@ impl FanOut {
         T: Send + 'static,
         F: Future<Output = Result<T, String>> + Send + 'static,
     {
-        let mut deadline = Instant::now() + self.deadline;
+        let mut deadline = Instant::now() + self.deadline * size_factor(nodes.len());
         let (sender, mut results) = mpsc::unbounded_channel();
         let was_late = self.late.lock().clone();
         let mut pending: BTreeMap<String, bool> = BTreeMap::new();
@@ -130,6 +131,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn no_more_than_the_limit_are_asked_at_a_time() {
         assert_eq!(ask(&FanOut::new(DEADLINE, 64), 129, |_| 100).await, (Duration::from_millis(300), 129, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deadline_grows_with_the_mesh() {
+        let (_, responses, missing) = ask(&FanOut::new(DEADLINE, 64), 2_000, |_| 200).await;
+        assert_eq!((responses, missing), (2_000, 0));
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,11 +1,11 @@
 //! What a removal would end in a running mesh without its signer's knowledge.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use jiff::Timestamp;
 use starling_admin::SeenCertificateReport;
 use starling_documents::{Document, Refusal, RefusalKind, Removal, Revocation, Store};
-use starling_proto::short_list;
+use starling_proto::{MEMBER_LIMIT, short_list};
 
 /// Maximum number of names in a refusal.
 const MAX_NAMES: usize = 20;
@@ -17,13 +17,12 @@ pub fn losses(
     certificates: &[SeenCertificateReport],
     now: Timestamp,
 ) -> Vec<String> {
-    let mut latest = BTreeMap::new();
-    for certificate in certificates {
-        latest.entry(certificate.id).or_insert(certificate);
-    }
+    let mut nodes = BTreeSet::new();
+    let latest = certificates.iter().filter(|certificate| nodes.insert(certificate.id));
 
+    // Any further nodes are gone, such as pods that were replaced. A removal may have no room for them.
     let revoked = after.revocations();
-    let live = latest.into_values().filter(|one| one.not_after > now && !revoked.has_key(one.id));
+    let live = latest.filter(|one| one.not_after > now && !revoked.has_key(one.id)).take(MEMBER_LIMIT);
     let ending = live.filter(|one| one.sha256.parse().is_ok_and(|hash| removal.ends_certificate(&one.issuer, hash)));
 
     let hosts = ending.map(|certificate| format!("the certificate of {}", certificate.name));

@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use starling_admin::{Client, ClientError, DocumentsReport};
 use starling_documents::{Document, MAX_NAMES, MAX_OWNER_NAMES, MESH_KIND, Refusal, RefusalKind, Store, TRIAL_KIND};
-use starling_proto::clock;
+use starling_proto::{clock, size_factor};
 use tokio::time::Instant;
 
 use crate::stores::store_of;
 
 /// Interval of polling which members have a change.
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum wait until all members that are up have a change. The others get it later.
+/// Maximum wait until all members that are up have a change. The others get it later. Multiplied by the size factor.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of all documents of a mesh, in bytes. Every node keeps them in memory.
 const MAX_MESH_DOCUMENTS: usize = 64 << 20;
@@ -88,7 +88,7 @@ pub async fn publish(
 /// Sends documents to the agent, and waits until all members that are up have them.
 pub async fn send(client: &Client, text: String) -> Result<DocumentsReport, ClientError> {
     let mut report = client.add_documents(text).await?;
-    let end = Instant::now() + PROPAGATION_TIMEOUT;
+    let end = Instant::now() + PROPAGATION_TIMEOUT * size_factor(report.behind.len());
     while !report.behind.is_empty() && Instant::now() < end {
         tokio::time::sleep(PROPAGATION_POLL_INTERVAL).await;
         report = client.documents_spread().await?;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_admin::Client;
 use starling_documents::{Document, DocumentName, Problem, Refusal, Store, TrialDocument};
-use starling_proto::{clock, joined};
+use starling_proto::{clock, node_list};
 use starling_routes::{GRPC_ROUTE, HTTP_ROUTE, KEEP_VERSION, Route, RouteTable, Rule};
 
 use crate::instances::Instances;
@@ -148,7 +148,7 @@ impl RouteChange {
             if !older_members.is_empty()
                 && let Some((key, result)) = self.newer_feature(route)
             {
-                let cause = format!("{} run an older version, and would {result}", joined(older_members));
+                let cause = format!("{} run an older version, and would {result}", node_list(older_members));
                 let problem = Problem::new(key, cause, "upgrade them first");
                 // A member that ignores the route already must not block its rollback.
                 let was_ignored = route.keeps_version && previous.is_some_and(|previous| previous.keeps_version);

@@ -208,11 +208,8 @@ impl<'s> Split<'s> {
             let of_version = format!("{}-{version}", parent.name());
             let position = |name: &str| backends.iter().position(|backend| backend["name"] == name);
             if let Some(at) = position(&of_version).or_else(|| position(version)) {
-                // A backend that is listed twice gets the weight once.
                 let name = backends[at]["name"].clone();
-                for (index, backend) in backends.iter_mut().enumerate().filter(|(_, backend)| backend["name"] == name) {
-                    backend["weight"] = json!(if index == at { *weight } else { 0 });
-                }
+                assign_weight(backends, |backend| backend["name"] == name, *weight);
                 continue;
             }
 
@@ -360,17 +357,12 @@ fn set_service_weight(
     port: Option<u16>,
     weight: u32,
 ) {
-    let is_service = |backend: &&mut Value| {
+    let is_service = |backend: &Value| {
         let namespace = backend["namespace"].as_str().unwrap_or_else(|| parent.namespace());
         backend["name"] == service.name() && namespace == service.namespace()
     };
 
-    let mut unassigned = Some(weight);
-    for backend in backends.iter_mut().filter(is_service) {
-        backend["weight"] = json!(unassigned.take().unwrap_or(0));
-    }
-
-    if let Some(weight) = unassigned {
+    if !assign_weight(backends, is_service, weight) {
         let port = port.map(Value::from).or_else(|| backends.first()?.get("port").cloned());
         let mut backend =
             json!({ "name": service.name(), "port": port.unwrap_or(DEFAULT_PORT.into()), "weight": weight });
@@ -379,6 +371,15 @@ fn set_service_weight(
         }
         backends.push(backend);
     }
+}
+
+/// A backend that is listed twice gets the weight once. Returns false if it is not listed.
+fn assign_weight(backends: &mut [Value], is_meant: impl Fn(&Value) -> bool, weight: u32) -> bool {
+    let mut unassigned = Some(weight);
+    for backend in backends.iter_mut().filter(|backend| is_meant(backend)) {
+        backend["weight"] = json!(unassigned.take().unwrap_or(0));
+    }
+    unassigned.is_none()
 }
 
 /// The route and the index of the rule to change; the number of its rules if one is to be added. `None` if the service has no

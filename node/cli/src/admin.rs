@@ -13,7 +13,7 @@ use starling_documents::{
 use starling_identity::ca::{self, CaError, MeshChange};
 use starling_manifest::services_of_allow;
 use starling_policy::KIND;
-use starling_proto::joined;
+use starling_proto::{joined, node_list};
 
 use crate::args::{CaDirectory, Global, path};
 use crate::documents::sign::{KnownArguments, OutArguments, required_agent_documents};
@@ -317,7 +317,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
             tokens.iter().filter(is_theirs).map(|one| format!("{} ({})", one.node, one.id)).collect();
         if !hosts.is_empty() {
             let what = "joined with tokens of this key; revoke those that you do not know: `starling revoke ID`";
-            rows.push(("hosts", format!("{} {what}", hosts.join(", "))));
+            rows.push(("hosts", format!("{} {what}", node_list(&hosts))));
         }
         value["hosts"] = json!(hosts);
     }

@@ -18,15 +18,16 @@ use starling_config::{default, suggest};
 use starling_documents::{Authority, Hash, MeshSpec, Store};
 use starling_identity::Identity;
 use starling_identity::ca::{self, EnrollerRequest, FileWarning, IssueRequest, Promotion, RecoveryKey, RemoveRequest};
-use starling_proto::{POD_SUFFIX, ServiceNameError, ServicePattern, TrustDomain, joined};
+use starling_proto::{POD_SUFFIX, ServiceNameError, ServicePattern, TrustDomain, joined, node_list};
 use zeroize::Zeroizing;
 
 use crate::admin::OwnerArguments;
 use crate::args::{Global, duration, path};
 use crate::documents::sign::{KnownArguments, agent_documents, publish, show_recovery_key};
 use crate::failure::{Exit, Failure};
+use crate::kept_certificates;
 use crate::output::{print_result, time_and_remaining};
-use crate::revoke::SeenCertificates;
+use crate::seen_certificates::SeenCertificates;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -380,33 +381,37 @@ pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Resu
     let is_active_in_mesh =
         present(&store, known).mesh().is_some_and(|mesh| mesh.spec.authorities.iter().any(is_active));
     let signer: SharedSigner = administrator;
-    let seen = SeenCertificates::of_mesh(global, &signer, &owner.known).await?;
+    let seen = SeenCertificates::of_mesh(global, &signer, &owner.known, &store).await?;
     // Unlock the directory: `ca::remove` opens it again.
     drop(signer);
     // Ignore what a stolen enroller reports about its own certificates.
     let is_stolen = |authority: &Authority| since.is_some() && authority.name == *name;
     let stolen = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities).filter(|one| is_stolen(one));
     let stolen = stolen.filter_map(|one| Some((one.enroller.as_ref()?.gossip_key.id(), one.name.clone()))).collect();
-    let all: Vec<_> = seen.issued_by(name, None, &stolen).collect();
-    let keep: Vec<_> = seen.issued_by(name, *since, &stolen).collect();
-    let hashes: Vec<Hash> = keep.iter().filter_map(|one| one.sha256.parse().ok()).collect();
-    let change = ca::remove(
-        owner.dir.path(global)?,
-        &RemoveRequest { name: name.clone(), keep: hashes, is_stolen: since.is_some(), is_active_in_mesh },
-        store.documents().cloned().collect(),
-    )?;
+    let trusted = seen.trusted(name, *since, &stolen);
+    let kept = kept_certificates::select(&trusted, name, &store, Timestamp::now());
+    let hashes: BTreeSet<_> = kept.keep.iter().map(Hash::to_string).collect();
+
+    let request = RemoveRequest { is_stolen: since.is_some(), is_active_in_mesh, ..kept };
+    let change = ca::remove(owner.dir.path(global)?, &request, store.documents().cloned().collect())?;
     let published = owner.out.publish_change(global, &change).await?;
-    let valid: BTreeSet<&str> = keep.iter().map(|one| &*one.name).collect();
-    let refused: BTreeSet<&str> = all.iter().map(|one| &*one.name).filter(|one| !valid.contains(one)).collect();
+
+    let valid: BTreeSet<&str> =
+        trusted.iter().filter(|one| hashes.contains(&one.sha256)).map(|one| &*one.name).collect();
+    // A host that has renewed elsewhere needs no certificate of this authority.
+    let mut nodes = BTreeSet::new();
+    let all = seen.trusted(name, None, &stolen);
+    let newest = all.iter().filter(|one| nodes.insert(one.id) && one.issuer == *name);
+    let refused: BTreeSet<&str> = newest.map(|one| &*one.name).filter(|one| !valid.contains(one)).collect();
     let value = json!({ "removed": name, "valid": valid, "refused": refused });
     let mut rows = vec![("removed", name.clone())];
     if !valid.is_empty() {
         let how =
             if has_enroller(&change.store) { "they renew elsewhere" } else { "issue them again before they expire" };
-        rows.push(("valid", format!("{} until their certificates end; {how}", joined(&valid))));
+        rows.push(("valid", format!("{} until their certificates end; {how}", node_list(&valid))));
     }
     if !refused.is_empty() {
-        rows.push(("refused", format!("{}: these hosts must join again", joined(&refused))));
+        rows.push(("refused", format!("{}: these hosts must join again", node_list(&refused))));
     }
     published.report(global, name, "removed", value, rows)
 }

@@ -65,7 +65,7 @@ async fn query(global: &Global, key: Option<&SharedSigner>) -> Vec<DirectCallRep
     let mut members = client.members().await.unwrap_or_default();
     members.retain(|member| is_up(member) && member.name.ends_with(POD_SUFFIX) && (member.this || key.is_some()));
 
-    let deadline = tokio::time::Instant::now() + QUERY_TIMEOUT;
+    let deadline = tokio::time::Instant::now() + QUERY_TIMEOUT * starling_proto::size_factor(members.len());
     let ask = |client: Client| async move { tokio::time::timeout_at(deadline, client.calls()).await.ok().transpose() };
     let responses: Vec<(MemberReport, Result<Option<CallsReport>, ClientError>)> = match key {
         Some(key) => query_members(&client, key, members, ask).await,

@@ -13,6 +13,7 @@ use starling_admin::{KeyReportLine, KeyState, KeyringReport};
 use starling_identity::ca::Administrator;
 use starling_membership::key_rotation::{SignedStatement, Step, StepError};
 use starling_proto::mesh::v1::{KeyringState, SignedKeyring};
+use starling_proto::node_list;
 use tokio::time::Instant;
 
 use crate::args::{CaDirectory, Global, duration, path};
@@ -97,7 +98,7 @@ const LISTING: Listing<KeyReportLine> = Listing {
         column("EPOCH", |key| key.epoch.to_string()),
         column("STATE", |key| key.state.to_string()),
         wide_column("SINCE", |key| key.since.to_string()),
-        column("MISSING", |key| key.missing.join(", ")),
+        column("MISSING", |key| node_list(&key.missing)),
         wide_column("DIGEST", |key| key.digest.clone()),
     ],
     name: |key| key.epoch.to_string(),
@@ -125,7 +126,7 @@ fn propagation(report: &KeyringReport) -> String {
     let behind = behind(report);
     let all = report.members.len();
     let count = format!("{} of {all} members", all - behind.len());
-    if behind.is_empty() { count } else { format!("{count}, not to {}", behind.join(", ")) }
+    if behind.is_empty() { count } else { format!("{count}, not to {}", node_list(behind)) }
 }
 
 impl From<StepError> for Failure {
@@ -253,7 +254,7 @@ fn check_members(report: &KeyringReport, step: Step, epoch: u32) -> Result<(), F
         return Ok(());
     }
     let hint = "check `starling keyring list` again in a moment; --force continues anyway";
-    Err(Failure::new(Exit::Failed, format!("members are {what}: {}", lacking.join(", ")), hint))
+    Err(Failure::new(Exit::Failed, format!("members are {what}: {}", node_list(lacking)), hint))
 }
 
 /// Sends a change to the agent, and waits until all members that are up have it.

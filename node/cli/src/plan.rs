@@ -13,7 +13,7 @@ use starling_admin::{CallReport, CallsReport, DirectCallReport, MemberReport};
 use starling_apply::{RouteChange, Surprise, store_of, store_with_trials};
 use starling_documents::Store;
 use starling_policy::{Call, Decision, Policies};
-use starling_proto::DirectResult;
+use starling_proto::{DirectResult, node_list};
 use starling_routes::{Authorizer, GRPC_ROUTE, HTTP_ROUTE, Rule};
 
 use crate::args::{Global, path};
@@ -139,7 +139,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     missing.sort();
     missing.dedup();
     let hint = "`starling admin list` shows who may read other nodes; run it again when all are up";
-    Err(Failure::new(Exit::Failed, format!("the calls of {} are missing", missing.join(", ")), hint))
+    Err(Failure::new(Exit::Failed, format!("the calls of {} are missing", node_list(missing)), hint))
 }
 
 /// Prints the calls that policies or routes would decide differently. Returns the nodes that did not respond.

@@ -7,7 +7,7 @@ use starling_apply::{authorizer, offered_ports};
 use starling_documents::{DocumentName, Problem, Store};
 use starling_manifest::{KnownNames, Manifest, test_all};
 use starling_policy::{Access, Policies};
-use starling_proto::{ServiceName, joined};
+use starling_proto::{ServiceName, joined, node_list};
 use starling_quota::{QUOTA_KIND, Quota};
 use starling_routes::{Authorizer, Gap, OfferedPorts};
 
@@ -158,7 +158,7 @@ impl<'p> Proposal<'p> {
             });
 
             if !members.is_empty() {
-                gaps.push(Gap::uncounted(parent, backend, &joined(members.iter().map(|member| &member.name))));
+                gaps.push(Gap::uncounted(parent, backend, &node_list(members.iter().map(|member| &member.name))));
             }
         }
         gaps

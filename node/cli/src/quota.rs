@@ -12,7 +12,7 @@ use starling_admin::Client;
 use starling_apply::{Limits, store_with_trials};
 use starling_history::{KeyView, LimitView, Missing, NodeView};
 use starling_policy::Call;
-use starling_proto::{HeaderList, ServiceName, duration, joined};
+use starling_proto::{HeaderList, ServiceName, duration, node_list};
 use starling_quota::{Attribute, QUOTA_KIND, Quota, QuotaBody};
 
 pub(super) use self::plan::plan;
@@ -137,7 +137,7 @@ fn warn_of_limit(limit: &LimitView, shown: usize, nodes: &[NodeView]) {
         eprintln!("{name}: the {shown} busiest of {} keys; --caller and --value show others", limit.all_keys);
     }
     let reduced = nodes.iter().filter_map(|node| Some((&node.name, node.part.filter(|part| *part < 1.0)?)));
-    let reduced = joined(reduced.map(|(node, part)| format!("{} ({:.0} %)", sanitize(node), part * 100.0)));
+    let reduced = node_list(reduced.map(|(node, part)| format!("{} ({:.0} %)", sanitize(node), part * 100.0)));
     if !reduced.is_empty() {
         eprintln!(
             "warning: {name}: only a part applies on {reduced}, since other nodes of the service are not reachable\n  \

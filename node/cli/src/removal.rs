@@ -10,7 +10,7 @@ use crate::args::Global;
 use crate::documents::sign::agent_documents;
 use crate::failure::Failure;
 use crate::protection::warn_of_ended_policies;
-use crate::revoke::known_certificates;
+use crate::seen_certificates::known_certificates;
 
 /// Refuses an ordinary removal that would end something that its signer did not see. Otherwise lists what it ends.
 ///

@@ -1,27 +1,24 @@
-//! `starling revoke` and `starling unrevoke`, and the certificates of the mesh that they look up.
+//! `starling revoke` and `starling unrevoke`.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use clap::Args;
 use jiff::Timestamp;
 use serde_json::json;
-use starling_admin::{Client, ClientError, MemberReport, SeenCertificateReport, SharedSigner};
 use starling_apply::merge_checked;
-use starling_documents::{Authority, Document, Hash, MeshSpec, REVOCATION_KIND, Revocation, Store};
+use starling_documents::{Authority, Document, MeshSpec, REVOCATION_KIND, Revocation, Store};
 use starling_identity::ca::{self, RemoveRequest};
 use starling_proto::{NodeId, clock};
 
 use crate::args::Global;
-use crate::documents::sign::{KnownArguments, MAX_FILE, OutArguments, SignerArguments, Signing, read_text};
+use crate::documents::sign::{OutArguments, SignerArguments, Signing};
 use crate::failure::{Exit, Failure};
-use crate::members::{is_up, query_members};
+use crate::kept_certificates;
+use crate::seen_certificates::SeenCertificates;
 
 /// A revocation must outlast every certificate of its key. Those last up to ten years, and a partitioned enroller may
 /// have renewed one meanwhile.
 const REVOCATION_SECONDS: u64 = (10 * 365 + 365) * 86_400;
-/// Starts a certificate in a file of signed documents, where it is a comment.
-const CERTIFICATE_PREFIX: &str = "# certificate ";
 
 /// Rows of a report: titles and texts.
 type Rows = Vec<(&'static str, String)>;
@@ -52,7 +49,7 @@ pub(super) struct UnrevokeArguments {
 pub(super) async fn revoke(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let Arguments { node, reason, signer, out } = arguments;
     let signing = signer.open(global).await?;
-    let seen = SeenCertificates::of_mesh(global, &signing.signer, &signer.known).await?;
+    let seen = SeenCertificates::of_mesh(global, &signing.signer, &signer.known, &signing.store).await?;
     let keys = keys_of(&seen, node)?;
     let revoked = signing.present.revocations();
     let mut signed = Vec::new();
@@ -105,10 +102,10 @@ fn remove_authorities(
             rows.push(("next", format!("the node issues certificates; the owner must end that: `{command}`")));
             continue;
         };
-        let keep: Vec<Hash> = seen.issued_by(name, None, keys).filter_map(|one| one.sha256.parse().ok()).collect();
-        let valid = keep.len();
+        let kept = kept_certificates::select(&seen.trusted(name, None, keys), name, &store, Timestamp::now());
+        let valid = kept.keep.len();
         let known = store.documents().cloned().collect();
-        let request = RemoveRequest { name: name.clone(), keep, is_stolen: true, is_active_in_mesh: false };
+        let request = RemoveRequest { is_stolen: true, ..kept };
         store = ca::remove(dir, &request, known)?.store;
         let what = format!("{name} issues no certificates any more, as after `starling ca remove`; {valid} stay valid");
         rows.push(("authority", what));
@@ -157,111 +154,4 @@ fn revocations_of(store: &Store, node: &str) -> (Vec<Document>, Vec<Document>) {
     let named: Vec<Document> = all().filter(is_named).cloned().collect();
     let last = named.iter().map(Document::signed_at).max();
     named.into_iter().partition(|document| Some(document.signed_at()) == last)
-}
-
-/// The certificates that each host has seen, by host name; the first host is this one. The local agent alone may have
-/// been installed after a certificate was last used.
-pub(super) struct SeenCertificates(Vec<(String, Vec<SeenCertificateReport>)>);
-
-impl SeenCertificates {
-    /// Queries the local agent, and all other members if `signer` may read them. With `--documents`, reads that file
-    /// instead.
-    pub(super) async fn of_mesh(
-        global: &Global,
-        signer: &SharedSigner,
-        known: &KnownArguments,
-    ) -> Result<Self, Failure> {
-        if let Some(file) = &known.documents {
-            return Ok(Self(vec![(String::new(), parse_certificate_lines(&read_text(file, MAX_FILE)?))]));
-        }
-        let client = global.client();
-        let members = match client.members().await {
-            Ok(members) => members,
-            Err(ClientError::Unreachable { .. }) => {
-                let hint = "name an agent with --admin ssh://HOST, or the output of `starling get all --signed` with --documents";
-                return Err(Failure::new(
-                    Exit::Unreachable,
-                    "the hosts and certificates of the mesh are not known here",
-                    hint,
-                ));
-            }
-            Err(error) => return Err(error.into()),
-        };
-        let mut reports = vec![(String::new(), known_certificates(&client).await?)];
-        let others = members.into_iter().filter(|member| !member.this && is_up(member));
-        for (MemberReport { name, .. }, seen) in
-            query_members(&client, signer, others, |client| async move { client.seen_certificates().await }).await
-        {
-            match seen {
-                Ok(seen) => reports.push((name, seen)),
-                Err(ClientError::NotFound(_)) => {}
-                Err(error) => eprintln!("warning: certificates that only {name} has seen are missing: {error}"),
-            }
-        }
-        Ok(Self(reports))
-    }
-
-    /// Ids and names of all nodes that any host has seen.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = (NodeId, &str)> {
-        self.0.iter().flat_map(|(_, seen)| seen).map(|one| (one.id, &*one.name))
-    }
-
-    /// The certificates of an authority that were first seen before `since`. Ignores the certificates and the reports
-    /// of the nodes in `except`: a stolen node could backdate them.
-    pub(super) fn issued_by<'s>(
-        &'s self,
-        issuer: &'s str,
-        since: Option<Timestamp>,
-        except: &'s BTreeMap<NodeId, String>,
-    ) -> impl Iterator<Item = &'s SeenCertificateReport> {
-        let trusted = self.0.iter().filter(|(host, _)| !except.values().any(|name| name == host));
-        let mut first: BTreeMap<&str, &SeenCertificateReport> = BTreeMap::new();
-        for one in trusted.flat_map(|(_, seen)| seen) {
-            let known = first.entry(&one.sha256).or_insert(one);
-            if one.seen < known.seen {
-                *known = one;
-            }
-        }
-        let is_selected = move |one: &&SeenCertificateReport| {
-            one.issuer == issuer && !except.contains_key(&one.id) && since.is_none_or(|since| one.seen < since)
-        };
-        first.into_values().filter(is_selected)
-    }
-}
-
-/// The certificates that an agent knows: those of its members, and then all that it has seen, the latest first.
-pub(super) async fn known_certificates(client: &Client) -> Result<Vec<SeenCertificateReport>, ClientError> {
-    let mut seen = match client.seen_certificates().await {
-        // Older agents only know the certificates of current members.
-        Err(ClientError::NotFound(_)) => Vec::new(),
-        seen => seen?,
-    };
-    seen.sort_by_key(|certificate| Reverse(certificate.seen));
-
-    let mut all: Vec<_> = client.members().await?.iter().filter_map(current_certificate).collect();
-    let current: BTreeSet<String> = all.iter().map(|certificate| certificate.sha256.clone()).collect();
-    all.extend(seen.into_iter().filter(|certificate| !current.contains(&certificate.sha256)));
-    Ok(all)
-}
-
-/// Formats certificates for a file of signed documents.
-pub(super) fn certificate_lines(seen: &[SeenCertificateReport]) -> String {
-    seen.iter().filter_map(|one| Some(format!("{CERTIFICATE_PREFIX}{}\n", serde_json::to_string(one).ok()?))).collect()
-}
-
-fn parse_certificate_lines(text: &str) -> Vec<SeenCertificateReport> {
-    let lines = text.lines().filter_map(|line| line.trim().strip_prefix(CERTIFICATE_PREFIX));
-    lines.filter_map(|line| serde_json::from_str(line).ok()).collect()
-}
-
-fn current_certificate(member: &MemberReport) -> Option<SeenCertificateReport> {
-    let certificate = member.certificate.as_ref()?;
-    Some(SeenCertificateReport {
-        name: member.name.clone(),
-        id: member.id,
-        issuer: certificate.issuer.clone(),
-        not_after: certificate.not_after,
-        sha256: certificate.sha256.clone(),
-        seen: certificate.seen,
-    })
 }

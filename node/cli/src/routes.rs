@@ -9,7 +9,7 @@ use starling_apply::{BackendReport, Instances, destination, parent_port, share, 
 use starling_config::status_codes;
 use starling_documents::{DocumentName, Problem, Store, TrialDocument};
 use starling_manifest::Manifest;
-use starling_proto::{HeaderList, Protocol, RouteSettings, ServiceName, duration, joined, nearest};
+use starling_proto::{HeaderList, Protocol, RouteSettings, ServiceName, duration, nearest, node_list};
 use starling_routes::{Authorizer, Filter, Links, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side};
 
 use crate::args::Global;
@@ -168,7 +168,7 @@ pub(super) fn warn_of_unsupported(unsupported: &[String]) {
         eprintln!(
             "warning: {} run a version that ignores routes and faults\n  hint: upgrade them; until then their programs call \
              any instance of a service",
-            sanitize(&joined(unsupported))
+            sanitize(&node_list(unsupported))
         );
     }
 }

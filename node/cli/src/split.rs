@@ -8,7 +8,7 @@ use starling_apply::managed::check_unmanaged;
 use starling_apply::{Assignment, Instances, MemberVersions, Split, Unweighted, destination, parent_port, table_of};
 use starling_documents::Refusal;
 use starling_history::{HOUR, UNKNOWN};
-use starling_proto::{ServiceName, SplitBy, SplitKey, joined};
+use starling_proto::{ServiceName, SplitBy, SplitKey, joined, node_list};
 use starling_routes::{AFFINITY, KEEP_VERSION, Route, RouteTable, Rule, SPLIT_BY, USER_COOKIE};
 
 use crate::args::{Global, service};
@@ -152,8 +152,8 @@ async fn warn_of_inner_callers(global: &Global, table: &RouteTable, service: &Se
 async fn all_members_keep_versions(global: &Global) -> bool {
     let doubt = match MemberVersions::load(&global.client()).await {
         None => "no agent tells the versions of the members".to_owned(),
-        Some(MemberVersions { older, .. }) if !older.is_empty() => format!("{} run an older version", joined(older)),
-        Some(MemberVersions { unknown, .. }) if !unknown.is_empty() => format!("{} do not respond", joined(unknown)),
+        Some(MemberVersions { older, .. }) if !older.is_empty() => format!("{} run an older version", node_list(older)),
+        Some(MemberVersions { unknown, .. }) if !unknown.is_empty() => format!("{} do not respond", node_list(unknown)),
         Some(_) => return true,
     };
 

@@ -15,7 +15,7 @@ use starling_documents::{
     ChangeOptions, ChangeOutcome, Document, DocumentName, MAX_TRIAL, MESH_KIND, Store, Trial, TrialDocument,
     TrialResult, TrialTerms,
 };
-use starling_proto::{clock, joined};
+use starling_proto::{clock, joined, node_list, size_factor};
 use tokio::time::Instant;
 
 use crate::args::{Global, duration};
@@ -24,8 +24,8 @@ use crate::documents::sign::{KnownArguments, OutArguments, Published, SignerArgu
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
 use crate::output::time_and_remaining;
-use crate::revoke::SeenCertificates;
 use crate::route_change;
+use crate::seen_certificates::SeenCertificates;
 
 /// Maximum time until a host that has the documents starts a trial. It writes to its disk first.
 const MAX_START_TIME: Duration = Duration::from_secs(3);
@@ -86,7 +86,7 @@ impl TrialArguments {
         }
         if !self.hosts.is_empty() {
             let hosts: Vec<String> = if known.documents.is_some() {
-                let seen = SeenCertificates::of_mesh(global, &signing.signer, known).await?;
+                let seen = SeenCertificates::of_mesh(global, &signing.signer, known, &signing.store).await?;
                 seen.nodes().map(|(_, name)| name.to_owned()).collect()
             } else {
                 members(global).await?.into_iter().map(|member| member.name).collect()
@@ -197,7 +197,7 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
         check_majority(&hosts, |host| host.trials != Err(QueryError::NoResponse), "respond")?;
         if let Some((name, met)) = requests.iter().find(|(_, met)| met.values().all(|count| *count == 0)) {
             let hint = "send some, or confirm it with --force; connections from before the trial do not count";
-            let hosts = if met.is_empty() { "any host".to_owned() } else { joined(met.keys()) };
+            let hosts = if met.is_empty() { "any host".to_owned() } else { node_list(met.keys()) };
             let message = format!("{name}: no request met the trial on {hosts}");
             return Err(Failure::new(Exit::Denied, message, hint));
         }
@@ -218,7 +218,7 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
     let names: Vec<&String> = requests.keys().collect();
     let mut rows: Vec<_> = names.iter().map(|name| ("confirmed", (*name).clone())).collect();
     for (name, met) in requests.iter().filter(|(_, met)| !met.is_empty()) {
-        let met = joined(met.iter().map(|(host, count)| format!("{host} {count}")));
+        let met = node_list(met.iter().map(|(host, count)| format!("{host} {count}")));
         rows.push(("requests", if requests.len() > 1 { format!("{met} ({name})") } else { met }));
     }
     let value = json!({ "confirmed": names, "requests": requests });
@@ -450,7 +450,8 @@ async fn check_revision(global: &Global, signing: &Signing, name: &DocumentName,
     let store = store_of(&global.client().signed_documents().await?)?;
     starling_documents::check_revision(&store, name, revision)?;
 
-    let (hosts, end) = (hosts(global, &signing.signer).await?, Instant::now() + MAX_START_TIME);
+    let hosts = hosts(global, &signing.signer).await?;
+    let end = Instant::now() + MAX_START_TIME * size_factor(hosts.len());
     loop {
         let spread = global.client().documents_spread().await?;
         let others = [spread.behind, spread.unsupported].concat();
@@ -499,7 +500,7 @@ async fn hosts_without_trial(
             continue;
         }
         for (reason, hosts) in &missing {
-            eprintln!("warning: not on trial on {}\n  hint: {reason}", hosts.join(", "));
+            eprintln!("warning: not on trial on {}\n  hint: {reason}", node_list(hosts));
         }
         let missing = missing.into_values().flatten().collect();
         let failure = || Failure::new(Exit::Failed, "the change is on trial nowhere", "");

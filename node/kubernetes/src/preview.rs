@@ -6,6 +6,7 @@ mod cluster_state;
 #[cfg(test)]
 mod tests;
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use serde::Serialize;
@@ -100,6 +101,18 @@ impl ClusterState {
         calls.sort_by_key(|port| port.service.namespace() != self.namespace);
 
         Preview { attention: attention::find(self, &plan, &calls, mesh), calls }
+    }
+
+    /// The services whose instances [`Self::preview`] asks for: those that the pods of the namespace will offer.
+    pub fn offered_services(&self) -> BTreeSet<ServiceName> {
+        let offered = RefCell::new(BTreeSet::new());
+        let instances = &|service: &ServiceName| {
+            offered.borrow_mut().insert(service.clone());
+            Vec::new()
+        };
+
+        self.preview(MeshFacts { instances, is_protected: &|_| false, may_run: &|_| true });
+        offered.into_inner()
     }
 
     fn port_preview(&self, plan: &Plan, service: &Service, port: &ServicePort) -> Option<PortPreview> {

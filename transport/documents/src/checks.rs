@@ -50,7 +50,7 @@ pub fn check_majority(total: usize, others: &[&str], what: &str) -> Result<(), R
         return Ok(());
     }
 
-    let message = format!("only {good} of {total} hosts {what}, not {}", others.join(", "));
+    let message = format!("only {good} of {total} hosts {what}, not {}", starling_proto::node_list(others));
     let hint = "this host may be partitioned: run the command on another one; `starling force-leave` removes hosts that are gone";
     Err(Refusal::new(RefusalKind::Denied, message, hint))
 }

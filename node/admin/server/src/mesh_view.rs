@@ -18,7 +18,7 @@ use starling_history::{
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-/// Time that members have to respond, so that a command ends within 2 s.
+/// Time that up to 500 members have to respond, so that a command ends within 2 s.
 const DEADLINE: Duration = Duration::from_millis(1_800);
 /// Maximum number of members that are asked at a time.
 const MAX_CONCURRENT: usize = 64;

@@ -6,6 +6,8 @@ use starling_documents::{ChangeOptions, TrialTerms};
 use starling_manifest::Manifest;
 use starling_routes::{AFFINITY, SPLIT_BY};
 
+use starling_proto::joined;
+
 use super::*;
 use crate::fixture::{annotated, apply, instances, orders, route, rule, rule_at, store};
 

@@ -8,7 +8,7 @@ use starling_apply::{store_of, table_of};
 use starling_documents::{Document, DocumentName};
 use starling_experiment::{HEALING_TIMEOUT, active_time};
 use starling_history::{FaultState, FaultsReport};
-use starling_proto::{ServiceName, joined};
+use starling_proto::{ServiceName, joined, node_list};
 use starling_routes::{FAULT_KIND, Fault};
 use tokio::time::Instant;
 
@@ -71,7 +71,7 @@ pub(super) async fn delete(
     };
     Err(Failure::new(
         Exit::Failed,
-        format!("the fault is deleted, but {} did not report its end", joined(silent)),
+        format!("the fault is deleted, but {} did not report its end", node_list(silent)),
         hint,
     ))
 }

@@ -14,7 +14,7 @@ use starling_experiment::{
 use starling_history::{FaultState, FaultsReport, HOUR};
 use starling_manifest::{API_VERSION, Manifest, to_manifest};
 use starling_proto::duration::whole_millis;
-use starling_proto::{ServiceName, clock, duration, joined, nearest};
+use starling_proto::{ServiceName, clock, duration, nearest, node_list};
 use starling_routes::{Fault, RouteTable};
 
 use super::faults::delete;
@@ -152,12 +152,12 @@ impl<'t> Injector<'t> {
             } else {
                 "`starling check` there compares the clocks"
             };
-            eprintln!("warning: the fault does not run on {}\n  hint: {hint}", sanitize(&joined(idle)));
+            eprintln!("warning: the fault does not run on {}\n  hint: {hint}", sanitize(&node_list(idle)));
         }
         if !report.outdated.is_empty() && fault.acts_on_tcp() {
             eprintln!(
                 "warning: {} run a version that delays only HTTP and gRPC, not TCP",
-                sanitize(&joined(&report.outdated))
+                sanitize(&node_list(&report.outdated))
             );
         }
 
@@ -165,7 +165,7 @@ impl<'t> Injector<'t> {
         let unreached: Vec<_> =
             report.missing.iter().map(|one| &one.node).filter(|node| !absent.contains(node)).collect();
         if !unreached.is_empty() {
-            eprintln!("warning: the fault may not have reached {}", sanitize(&joined(unreached)));
+            eprintln!("warning: the fault may not have reached {}", sanitize(&node_list(unreached)));
         }
         Ok(PublishedFault { start, state: report.faults.remove(&id).unwrap_or_default() })
     }
@@ -190,7 +190,7 @@ impl<'t> Injector<'t> {
         warn_of_unsupported(&report.unsupported);
         warn_of_missing(&report.missing);
         if !report.clocks_ahead.is_empty() {
-            let clocks = joined(report.clocks_ahead.iter().map(|(node, seconds)| format!("{node} ({seconds}s)")));
+            let clocks = node_list(report.clocks_ahead.iter().map(|(node, seconds)| format!("{node} ({seconds}s)")));
             let message = sanitize(&format!("a fault would end early where the clock is ahead: {clocks}"));
             if self.is_limited {
                 return Err(Failure::new(

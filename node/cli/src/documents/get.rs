@@ -11,7 +11,7 @@ use crate::args::Global;
 use crate::documents::name::kind_of;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, ago, column, print_document, wide_column, write_stdout};
-use crate::revoke;
+use crate::seen_certificates;
 use crate::trial::print_trials;
 
 #[derive(Debug, Args)]
@@ -47,7 +47,8 @@ pub(crate) async fn get(global: &Global, arguments: &GetArguments) -> Result<(),
     if *signed {
         let store = store_of(&global.client().signed_documents().await?)?;
         let chosen = store.documents().filter(|one| one.name().kind == MESH_KIND || is_kind(&one.name().kind));
-        let certificates = revoke::certificate_lines(&revoke::known_certificates(&global.client()).await?);
+        let certificates =
+            seen_certificates::certificate_lines(&seen_certificates::known_certificates(&global.client()).await?);
         return Ok(write_stdout(&(starling_documents::to_text(chosen) + &certificates))?);
     }
     let DocumentsReport { documents: mut found, trials, .. } = global.client().documents().await?;

@@ -11,7 +11,7 @@ use starling_apply::{RouteChange, check_mesh, merge_checked, present, store_of, 
 use starling_documents::{Author, Document, DocumentName, MESH_KIND, Store};
 use starling_identity::SigningKey;
 use starling_identity::ca::{self, Administrator, CaError, MeshChange, RecoveryKey};
-use starling_proto::{TrustDomain, atomic_file, clock, text_file};
+use starling_proto::{TrustDomain, atomic_file, clock, node_list, text_file};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
@@ -319,14 +319,14 @@ fn warn_of_outdated_members(report: &DocumentsReport) {
     if !late.is_empty() {
         eprintln!(
             "warning: not yet known to {}\n  hint: they get it as soon as they reach another member",
-            late.join(", ")
+            node_list(late)
         );
     }
     if !report.unsupported.is_empty() {
         eprintln!(
             "warning: {} run a version that ignores enrollers and revocations\n  hint: upgrade them; until then they \
              refuse hosts with certificates of an enroller, and accept revoked ones",
-            report.unsupported.join(", ")
+            node_list(&report.unsupported)
         );
     }
 }

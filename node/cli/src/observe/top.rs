@@ -11,7 +11,7 @@ use ratatui::style::{Color, Style};
 use ratatui::text::Line;
 use ratatui::widgets::{Row, Table, TableState};
 use starling_history::{CallStats, FAILING_SHARE, StatsReport};
-use starling_proto::joined;
+use starling_proto::node_list;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
@@ -166,7 +166,7 @@ impl Screen {
             }
             _ => Line::styled("all services respond", bold),
         };
-        let missing = joined(self.report.missing.iter().map(|missing| &missing.node));
+        let missing = node_list(self.report.missing.iter().map(|missing| &missing.node));
         let missing = if missing.is_empty() { missing } else { format!("  without {missing}") };
         let order = format!("{:?}", self.order).to_lowercase();
         let footer = format!("q quit  s sort (by {order})  last {} s{missing}", self.report.seconds);

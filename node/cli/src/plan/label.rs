@@ -42,7 +42,8 @@ pub(super) async fn run(global: &Global, namespace: &str) -> Result<(), Failure>
     let policies = Policies::of_store(&store_with_trials(&client.signed_documents().await?)?);
     let granted = client.identity().await?.services;
     let mut instances = BTreeMap::new();
-    for service in offered_ports::load(&client).await?.services().filter(|service| service.namespace() == namespace) {
+    let offered = state.offered_services();
+    for service in offered_ports::load(&client).await?.services().filter(|service| offered.contains(service)) {
         let endpoints = client.endpoints(service).await.unwrap_or_default();
         instances.insert(service.clone(), endpoints.into_iter().map(|endpoint| endpoint.instance).collect::<Vec<_>>());
     }

@@ -4,7 +4,7 @@ use starling_apply::Instances;
 use starling_documents::Store;
 use starling_history::HOUR;
 use starling_manifest::Manifest;
-use starling_proto::joined;
+use starling_proto::{joined, node_list};
 use starling_quota::{Attribute, Limit, QUOTA_KIND, Quota, max_of_amount, max_per_second, predecessors};
 
 use crate::args::Global;
@@ -88,7 +88,7 @@ fn warn_of_older_nodes(
     nodes: &[String],
     without_quotas: &[String],
 ) {
-    let older = joined(nodes.iter().filter(|node| without_quotas.contains(node)));
+    let older = node_list(nodes.iter().filter(|node| without_quotas.contains(node)));
     if !older.is_empty() {
         let cause = format!("{older} run a version that does not enforce quotas");
         warn(manifest, "spec.service", &cause, "upgrade them; until then they admit all requests");
@@ -97,7 +97,7 @@ fn warn_of_older_nodes(
     // A quota without instances is for gateways, which may ask any node.
     let may_enforce = |name: &String| (nodes.is_empty() || nodes.contains(name)) && !without_quotas.contains(name);
     let older = proposal.members.iter().filter(|member| member.lacks_quota_plans && may_enforce(&member.name));
-    let older = joined(older.map(|member| &member.name));
+    let older = node_list(older.map(|member| &member.name));
     if quota.has_plans && !older.is_empty() {
         let cause = format!("{older} run a version that cannot read overrides, burst and headers");
         let hint = "upgrade them; until then they keep the previous version of this quota, and lose it at a restart";

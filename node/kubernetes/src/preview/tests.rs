@@ -104,3 +104,17 @@ fn service_that_other_hosts_offer_needs_attention() {
     let found = findings(&state, MeshFacts { instances, ..OPEN_MESH });
     assert!(found.contains("will keep only its own calls"), "{found}");
 }
+
+#[test]
+fn offered_services_include_second_names_in_other_namespaces() {
+    let mut state = shop();
+    let granting = json!({"metadata": {"name": "bank", "annotations": {"starling.mesh/served-from": "shop"}}});
+    state.namespaces.extend(objects(&[granting]));
+
+    let metadata =
+        json!({"namespace": "shop", "name": "db", "annotations": {"starling.mesh/also-serves": "ledger.bank"}});
+    let spec = json!({"selector": {"app": "db"}, "ports": [{"port": 5432}]});
+    state.services = objects(&[json!({"metadata": metadata, "spec": spec})]);
+
+    assert!(state.offered_services().contains(&"ledger.bank".parse().unwrap()));
+}

@@ -1,6 +1,7 @@
 //! The `Mesh` document in the directory of an authority, and its changes: new and removed authorities, and the recovery
 //! of a directory that was lost or stolen.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
@@ -95,6 +96,8 @@ pub struct RemoveRequest {
     pub name: String,
     /// Certificates that stay valid until they end.
     pub keep: Vec<Hash>,
+    /// Certificates that earlier removals have kept, and that are dropped.
+    pub forget: BTreeSet<Hash>,
     /// Its key may be stolen, so the removal applies whatever it ends.
     pub is_stolen: bool,
     /// The mesh still trusts it, so an earlier removal in the directory is replaced.
@@ -296,6 +299,9 @@ pub fn remove(dir: &Path, request: &RemoveRequest, known: Vec<Document>) -> Resu
         removed = Some(authority.certificate.clone());
 
         spec.changes.extend(request.is_stolen.then(|| theft.to_change(change_id())));
+        for earlier in spec.authorities.iter_mut().filter_map(|authority| authority.removed.as_mut()) {
+            earlier.valid.retain(|certificate| !request.forget.contains(certificate));
+        }
         spec.authorities[index].removed = Some(Removed { at: now, valid });
         Ok(())
     })?;

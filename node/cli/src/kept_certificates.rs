@@ -1,0 +1,143 @@
+//! Selects the certificates that stay valid when their authority is removed. The `Mesh` document has room for only some of those
+//! that a large mesh has seen.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::{SignedDuration, Timestamp};
+use starling_admin::SeenCertificateReport;
+use starling_documents::{Hash, Store};
+use starling_identity::ca::RemoveRequest;
+use starling_proto::{MEMBER_LIMIT, NodeId};
+
+/// Maximum number of certificates of all removed authorities. They take 201 KB of the document's 256 KiB.
+const MAX_LISTED: usize = MEMBER_LIMIT * 3 / 2;
+/// No enroller renews a certificate later than this after its end.
+const MAX_RENEWAL_DELAY: SignedDuration = SignedDuration::from_hours(360 * 24);
+
+/// How likely a host is to need a certificate, the most likely first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Need {
+    /// It is the newest of its node, and valid.
+    InUse,
+    /// It is the newest of its node, and can only be renewed.
+    Expired,
+    /// An earlier removal lists it, and no host remembers it.
+    Unknown,
+    /// Its node has a newer one, but may be restored from a backup.
+    Replaced,
+    Never,
+}
+
+/// The request that removes `authority`. `trusted`: the certificates of all authorities, those of members first, and then the
+/// latest.
+pub(super) fn select(
+    trusted: &[&SeenCertificateReport],
+    authority: &str,
+    store: &Store,
+    now: Timestamp,
+) -> RemoveRequest {
+    let authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
+    let listed = authorities.filter_map(|one| one.removed.as_ref()).flat_map(|removed| removed.valid.iter().copied());
+    select_beside(trusted, authority, listed.collect(), now)
+}
+
+fn select_beside(
+    trusted: &[&SeenCertificateReport],
+    authority: &str,
+    mut listed: BTreeSet<Hash>,
+    now: Timestamp,
+) -> RemoveRequest {
+    let mut newest: BTreeMap<NodeId, Timestamp> = BTreeMap::new();
+    let mut candidates = Vec::new();
+    for certificate in trusted {
+        let is_newest = newest.get(&certificate.id).is_none_or(|end| *end < certificate.not_after);
+        if is_newest {
+            newest.insert(certificate.id, certificate.not_after);
+        }
+
+        let Ok(hash) = certificate.sha256.parse::<Hash>() else { continue };
+        let is_of_authority = certificate.issuer == authority;
+        if listed.remove(&hash) || is_of_authority {
+            candidates.push((need(certificate, is_newest, now), hash, is_of_authority));
+        }
+    }
+    candidates.extend(listed.into_iter().map(|hash| (Need::Unknown, hash, false)));
+    candidates.sort_by_key(|(need, ..)| *need);
+
+    let mut request = RemoveRequest { name: authority.to_owned(), ..RemoveRequest::default() };
+    for (position, (need, hash, is_of_authority)) in candidates.into_iter().enumerate() {
+        match (position < MAX_LISTED && need != Need::Never, is_of_authority) {
+            (true, true) => request.keep.push(hash),
+            (false, false) => _ = request.forget.insert(hash),
+            _ => {}
+        }
+    }
+    request
+}
+
+fn need(certificate: &SeenCertificateReport, is_newest: bool, now: Timestamp) -> Need {
+    if now.duration_since(certificate.not_after) > MAX_RENEWAL_DELAY {
+        Need::Never
+    } else if !is_newest {
+        Need::Replaced
+    } else if certificate.not_after > now {
+        Need::InUse
+    } else {
+        Need::Expired
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Timestamp = Timestamp::UNIX_EPOCH;
+
+    /// The certificate that a node got some days ago, for seven days.
+    fn certificate(node: usize, age: i64, issuer: &str) -> SeenCertificateReport {
+        let seen = NOW - SignedDuration::from_hours(24 * age);
+        SeenCertificateReport {
+            name: format!("n{node}"),
+            id: NodeId::from_public_key(&node.to_be_bytes()),
+            issuer: issuer.to_owned(),
+            not_after: seen + SignedDuration::from_hours(7 * 24),
+            sha256: Hash::of(format!("{node} {age}").as_bytes()).to_string(),
+            seen,
+        }
+    }
+
+    fn hashes<'c>(certificates: impl IntoIterator<Item = &'c SeenCertificateReport>) -> Vec<Hash> {
+        certificates.into_iter().map(|one| one.sha256.parse().unwrap()).collect()
+    }
+
+    fn remove(seen: &[SeenCertificateReport], authority: &str, listed: &[Hash]) -> RemoveRequest {
+        select_beside(&seen.iter().collect::<Vec<_>>(), authority, listed.iter().copied().collect(), NOW)
+    }
+
+    #[test]
+    fn small_mesh_keeps_all_that_can_be_used_or_renewed() {
+        let seen = [(1, 0, "a"), (2, 0, "b"), (3, 20, "a"), (1, 1, "a"), (4, 400, "a"), (5, 400, "old")];
+        let seen = seen.map(|(node, age, issuer)| certificate(node, age, issuer));
+        let request = remove(&seen, "a", &[hashes(&seen)[5], Hash::of(b"unknown")]);
+
+        assert_eq!(request.keep, hashes([&seen[0], &seen[2], &seen[3]]));
+        assert_eq!(request.forget, BTreeSet::from([hashes(&seen)[5]]));
+    }
+
+    #[test]
+    fn full_mesh_keeps_the_newest_of_each_node_through_two_removals() {
+        let of_day = |age, issuer| (0..MEMBER_LIMIT).map(move |node| certificate(node, age, issuer));
+        let earlier: Vec<_> = (1..9).flat_map(|age| of_day(age, "a")).collect();
+        let first = remove(&earlier, "a", &[]);
+        assert_eq!(first.keep.len(), MAX_LISTED);
+        assert_eq!(first.keep[..MEMBER_LIMIT], hashes(&earlier[..MEMBER_LIMIT]));
+
+        // All but the last node have renewed at another enroller.
+        let mut seen: Vec<_> = of_day(0, "b").take(MEMBER_LIMIT - 1).collect();
+        seen.extend(earlier.iter().cloned());
+        let second = remove(&seen, "b", &first.keep);
+        assert_eq!(second.keep, hashes(&seen[..MEMBER_LIMIT - 1]));
+        assert_eq!(first.keep.len() - second.forget.len() + second.keep.len(), MAX_LISTED);
+        assert!(!second.forget.contains(&first.keep[MEMBER_LIMIT - 1]));
+    }
+}
