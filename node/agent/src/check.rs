@@ -9,6 +9,7 @@ mod host_setup;
 mod instances;
 mod protection;
 mod rules;
+mod size;
 mod tokens;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -153,6 +154,7 @@ impl Checker {
         reports.extend(crate::traceparent::check(&self.state.proxy, &store));
         reports.extend(protection::check(&self.state.proxy, &view));
         reports.extend(direct::check(&self.state.direct_calls.load(), &policies, jiff::Timestamp::now()));
+        reports.extend(size::check(&view, self.state.membership.tunnel_count()));
         reports.extend(instances::check(&view));
         reports.extend(databases::check(&view.services));
         reports.extend(balancing::check(&self.state));

@@ -21,9 +21,6 @@ use starling_routes::{
 
 use crate::name_list::list;
 
-/// The role of the backend for other versions on the dashboard.
-const FALLBACK_ROLE: &str = "fallback";
-
 /// The times of all faults that end by themselves.
 pub(crate) fn fault_periods(store: &Store) -> Vec<Period> {
     store.effective_of(FAULT_KIND).filter_map(|found| Fault::period(found.document)).collect()
@@ -226,7 +223,7 @@ fn destinations<'r>(
     let backends = rule.backends.iter().enumerate().map(|(at, one)| {
         let role = match one.is_standby {
             true => "standby",
-            false if rule.other_versions == Some(at) => FALLBACK_ROLE,
+            false if rule.other_versions == Some(at) => "fallback",
             false => "backend",
         };
         (one, role, rule.share(one))
@@ -311,7 +308,8 @@ pub(crate) fn views(discovery: &Discovery, service: &str) -> Vec<RuleView> {
     let (table, clusters, now) = (discovery.routes.load(), discovery.clusters.load(), Instant::now());
     let Ok(parent) = service.parse() else { return Vec::new() };
     let backend = |rule: &Rule, (id, backend, role, share): (String, &Backend, _, _)| {
-        let cluster = if role == FALLBACK_ROLE {
+        let is_fallback = rule.other_versions.is_some_and(|at| std::ptr::eq(&raw const rule.backends[at], backend));
+        let cluster = if is_fallback {
             Some(rule.fallback_cluster(clusters.cluster(&parent), now)?)
         } else {
             backend.cluster(clusters.cluster(&parent), &clusters, now).cloned()

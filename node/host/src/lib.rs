@@ -27,6 +27,7 @@ pub mod hosts_file;
 pub mod loopback;
 pub mod marks;
 pub mod memory;
+pub mod neighbors;
 mod netlink;
 pub mod netns;
 pub mod packet_socket;

@@ -1,4 +1,22 @@
-//! Memory that the C library keeps after it was freed, and memory in core files.
+//! The memory limit, memory that the C library keeps after it was freed, and memory in core files.
+
+use std::fs;
+
+/// The limit of a container, for both versions of control groups.
+const LIMIT_FILES: [&str; 2] = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
+
+/// The memory limit of this container, in bytes.
+pub fn limit() -> Option<u64> {
+    LIMIT_FILES.iter().find_map(|path| fs::read_to_string(path).ok()?.trim().parse().ok())
+}
+
+/// The resident memory of this process that the kernel cannot reclaim, in bytes.
+pub fn anonymous() -> Option<u64> {
+    let status = fs::read_to_string("/proc/self/status").ok()?;
+    let kib: u64 =
+        status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?.split_whitespace().next()?.parse().ok()?;
+    Some(kib << 10)
+}
 
 /// Keeps the memory of this process, with its keys, out of core files, and away from other processes of its user.
 ///

@@ -349,6 +349,8 @@ fn seed_result(attempt: &JoinAttempt, alone: bool, own: SocketAddr) -> Option<Ch
                 "issue each node a unique name: `starling ca issue --name NAME`; a name is free once its node is down"
             } else if reason.contains("revoked") {
                 CheckReport::REVOKED_HINT
+            } else if reason.contains("member_limit") && reason.contains("upgrade") {
+                "upgrade the named nodes; `starling members -o wide` shows all versions"
             } else if reason.contains("member_limit") {
                 "start no more nodes, or make a second mesh"
             } else {
