@@ -19,6 +19,7 @@ nodeAgent:
   adminAddress: 127.0.0.1
   shards: 2
   minReadySeconds: 10
+  maxSurge: 1
   updateStrategy: RollingUpdate
   drainSeconds: ""
   startupTaint: ""

@@ -37,6 +37,8 @@ nodeAgent:
   shards: 2
   # Seconds for which a new agent must be ready before an upgrade continues. Until then, the old one can take the node back.
   minReadySeconds: 10
+  # Nodes that are upgraded at a time: a number, or a percentage such as 2%.
+  maxSurge: 1
   # RollingUpdate, or OnDelete: an agent is replaced only when you delete its pod, as while draining its node.
   updateStrategy: RollingUpdate
   # Seconds that open requests get when an agent is replaced. Default: `defaults.drain_timeout`, which is 25.

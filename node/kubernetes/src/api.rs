@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -9,11 +10,13 @@ use futures_util::StreamExt;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::runtime::watcher::{self, Event};
 use serde::de::DeserializeOwned;
-use tokio::sync::watch;
+use starling_proto::size_factor;
+use tokio::sync::{OnceCell, watch};
 
 /// Duration of one watch request, in seconds. A connection to a server that has lost power shows no error before its end.
 const WATCH_SECONDS: u32 = 20;
-const READ_TIMEOUT: Duration = Duration::from_secs(25);
+/// A read times out this long after a watch should have ended.
+const READ_MARGIN: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Short, because a new pod waits until its node agent sees it.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -50,19 +53,46 @@ pub(crate) fn in_namespace<'o, T>(objects: &'o Objects<T>, namespace: &'o str) -
 pub(crate) struct Cluster {
     client: kube::Client,
     namespace: String,
+    /// The client for watches of the whole cluster, and their duration in seconds.
+    long_watches: Arc<OnceCell<(kube::Client, u32)>>,
 }
 
 impl Cluster {
-    pub(crate) const fn new(client: kube::Client, namespace: String) -> Self {
-        Self { client, namespace }
+    pub(crate) fn new(client: kube::Client, namespace: String) -> Self {
+        Self { client, namespace, long_watches: Arc::default() }
     }
 
     /// Uses the service account of this pod. Sends no request.
     pub(crate) fn connect() -> anyhow::Result<Self> {
+        Self::connect_for_watches(WATCH_SECONDS)
+    }
+
+    fn connect_for_watches(seconds: u32) -> anyhow::Result<Self> {
         let mut config = kube::Config::incluster().context("this command runs in a pod of the Helm chart")?;
-        (config.connect_timeout, config.read_timeout) = (Some(CONNECT_TIMEOUT), Some(READ_TIMEOUT));
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        config.read_timeout = Some(Duration::from_secs(seconds.into()) + READ_MARGIN);
         let namespace = config.default_namespace.clone();
         Ok(Self::new(config.try_into()?, namespace))
+    }
+
+    /// With over 500 node agents, their watches last longer, so that the API server gets no more requests.
+    async fn for_long_watches(self) -> (Self, u32) {
+        let connect = || async {
+            let agents = self.node_agents().await.unwrap_or_default()["status"]["desiredNumberScheduled"].as_u64();
+            let seconds = WATCH_SECONDS * size_factor(agents.and_then(|count| count.try_into().ok()).unwrap_or(0));
+            let longer = (seconds > WATCH_SECONDS).then(|| Self::connect_for_watches(seconds).ok()).flatten();
+            longer.map_or_else(|| (self.client.clone(), WATCH_SECONDS), |cluster| (cluster.client, seconds))
+        };
+
+        let (client, seconds) = self.long_watches.get_or_init(connect).await.clone();
+        (Self { client, ..self }, seconds)
+    }
+
+    /// The `DaemonSet` of the node agents, if it can be read soon.
+    pub(crate) async fn node_agents(&self) -> Option<serde_json::Value> {
+        let daemon_sets = self.api(DAEMON_SET, Some(&self.namespace));
+        let agents = tokio::time::timeout(CONNECT_TIMEOUT, daemon_sets.get(DAEMON_SET_NAME)).await.ok()?.ok()?;
+        Some(agents.data)
     }
 
     pub(crate) fn namespace(&self) -> &str {
@@ -93,7 +123,8 @@ pub(crate) fn mirror<T>(api: kube::Api<DynamicObject>, fields: &str, labels: &st
 where
     T: DeserializeOwned + PartialEq + Send + Sync + 'static,
 {
-    follow(api, watcher::Config::default().fields(fields).labels(labels), RETRY_DELAY)
+    let config = watcher::Config::default().fields(fields).labels(labels).timeout(WATCH_SECONDS);
+    follow(async { (api, config) }, RETRY_DELAY)
 }
 
 /// Like [`mirror`], for the objects of the whole cluster that every node watches.
@@ -101,7 +132,13 @@ pub(crate) fn mirror_with_backoff<T>(cluster: &Cluster, kind: Kind, labels: &str
 where
     T: DeserializeOwned + PartialEq + Send + Sync + 'static,
 {
-    follow(cluster.api(kind, None), watcher::Config::default().labels(labels), MAX_BACKOFF)
+    let config = watcher::Config::default().labels(labels);
+    let connect = cluster.clone().for_long_watches();
+    let watch = async move {
+        let (cluster, seconds) = connect.await;
+        (cluster.api(kind, None), config.timeout(seconds))
+    };
+    follow(watch, MAX_BACKOFF)
 }
 
 /// Reads objects once.
@@ -116,13 +153,17 @@ fn backoff(failures: u32, max_delay: Duration) -> Duration {
     delay.mul_f64(rand::random_range(0.5..=1.0))
 }
 
-fn follow<T>(api: kube::Api<DynamicObject>, config: watcher::Config, max_delay: Duration) -> watch::Receiver<Mirror<T>>
+fn follow<T>(
+    watch: impl Future<Output = (kube::Api<DynamicObject>, watcher::Config)> + Send + 'static,
+    max_delay: Duration,
+) -> watch::Receiver<Mirror<T>>
 where
     T: DeserializeOwned + PartialEq + Send + Sync + 'static,
 {
     let (sender, receiver) = watch::channel(Mirror { objects: None, error: None });
     let follow = async move {
-        let mut events = pin!(watcher::watcher(api, config.timeout(WATCH_SECONDS)));
+        let (api, config) = watch.await;
+        let mut events = pin!(watcher::watcher(api, config));
         let mut listed = Objects::new();
         let mut failures = 0;
         loop {

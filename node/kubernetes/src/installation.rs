@@ -30,22 +30,20 @@ pub struct Settings {
     pub(crate) network_policies: Option<NetworkPolicyMode>,
 }
 
-/// Whether the marker is as old as the node agents; `None` if either is missing.
+/// Whether the marker is as old as the installation; `None` if it is missing.
 pub(crate) async fn began_with(cluster: &Cluster, marker: &str) -> anyhow::Result<Option<bool>> {
-    let marker = creation_time(cluster, api::CONFIG_MAP, marker);
-    let (marker, agents) = tokio::try_join!(marker, creation_time(cluster, DAEMON_SET, DAEMON_SET_NAME))?;
-    Ok(marker.zip(agents).map(|(marker, agents)| marker <= agents + MAX_MARKER_DELAY))
+    Ok(upgrade_time(cluster, marker).await?.map(|time| time == Timestamp::UNIX_EPOCH))
 }
 
-/// Reads a default for a node agent. After `None`, the decision of the previous agent holds. Only a new node waits for the API
-/// server, because it has no pods to serve yet.
-pub(crate) async fn default_of_node<T, F>(is_new_node: bool, read: impl Fn() -> F) -> Option<T>
+/// Reads a default of the installation. Only a caller that has no pods to serve yet may wait for the API server. After `None`,
+/// a node agent keeps the decision of the previous one.
+pub(crate) async fn read_default<T, F>(may_wait: bool, read: impl Fn() -> F) -> Option<T>
 where
     F: Future<Output = anyhow::Result<Option<T>>>,
 {
     loop {
         match Box::pin(read()).await {
-            Err(error) if is_new_node => tracing::warn!(%error, "waiting for the API server"),
+            Err(error) if may_wait => tracing::warn!(%error, "waiting for the API server"),
             result => return result.ok().flatten(),
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -54,7 +52,7 @@ where
 
 /// When an upgrade has added the marker: the epoch if the installation began with it, and `None` if it is missing. An
 /// installation without node agents is as old as its webhook.
-pub(crate) async fn upgrade_time(cluster: &Cluster, marker: &str) -> anyhow::Result<Option<Timestamp>> {
+async fn upgrade_time(cluster: &Cluster, marker: &str) -> anyhow::Result<Option<Timestamp>> {
     let marker = creation_time(cluster, api::CONFIG_MAP, marker);
     let agents = creation_time(cluster, DAEMON_SET, DAEMON_SET_NAME);
     let webhook = creation_time(cluster, ("apps", "v1", "Deployment"), "starling-webhook");

@@ -86,9 +86,9 @@ impl NodeAgent {
         let is_new_node = stored.workloads.is_empty();
         let began_with = |marker| {
             let cluster = &cluster;
-            installation::default_of_node(is_new_node, move || installation::began_with(cluster, marker))
+            installation::read_default(is_new_node, move || installation::began_with(cluster, marker))
         };
-        let pooled_before = installation::default_of_node(is_new_node, || installation::pooled_before(&cluster));
+        let pooled_before = installation::read_default(is_new_node, || installation::pooled_before(&cluster));
         let captures_addresses = async {
             match settings.capture_addresses {
                 Some(is_on) => is_on,

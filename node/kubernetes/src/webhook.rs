@@ -65,13 +65,17 @@ pub async fn run(sidecar: Sidecar, port: u16, settings: Settings, startup_taint:
     let (certificate, tls) = bundle.new_certificate().await?;
     services.wait_for(|services| services.objects.is_some()).await?;
 
-    let is_new = |upgraded: Timestamp| upgraded == Timestamp::UNIX_EPOCH;
-    let capture_marker = installation::default_of_node(true, || installation::upgrade_time(&cluster, CAPTURE_MARKER));
-    let captures_addresses = settings.capture_addresses.unwrap_or(capture_marker.await.is_some_and(is_new));
+    let captures_addresses = match settings.capture_addresses {
+        Some(flag) => flag,
+        None => {
+            installation::read_default(true, || installation::began_with(&cluster, CAPTURE_MARKER)).await == Some(true)
+        }
+    };
 
     // Manifests without the marker also lack the rights for network policies.
-    let upgraded = installation::default_of_node(true, || installation::pooled_before(&cluster)).await;
-    let mode = settings.network_policies.or_else(|| upgraded.map(is_new).map(NetworkPolicyMode::by_default));
+    let upgraded = installation::read_default(true, || installation::pooled_before(&cluster)).await;
+    let is_new = upgraded.map(|time| time == Timestamp::UNIX_EPOCH);
+    let mode = settings.network_policies.or_else(|| is_new.map(NetworkPolicyMode::by_default));
     let ingress = match mode {
         Some(mode) => Some(Box::pin(IngressSource::start(&cluster, mode)).await?),
         None => None,

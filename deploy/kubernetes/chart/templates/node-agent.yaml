@@ -48,7 +48,7 @@ spec:
   # The new agent takes the sockets of the pods from the old one. So the pods declare no ports, which would conflict.
   updateStrategy:
     type: {{ $v.nodeAgent.updateStrategy }}
-    rollingUpdate: { maxSurge: 1, maxUnavailable: 0 }
+    rollingUpdate: { maxSurge: {{ $v.nodeAgent.maxSurge }}, maxUnavailable: 0 }
   minReadySeconds: {{ $v.nodeAgent.minReadySeconds }}
   template:
     metadata:

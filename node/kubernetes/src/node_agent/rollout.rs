@@ -5,11 +5,11 @@
 //! unready during its drain and is deleted, so there is no fallback to it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use serde::Deserialize;
+use serde_json::Value;
 
 use crate::api::{self, Cluster, Mirror};
 
@@ -19,8 +19,6 @@ const REVISION_LABEL: &str = "controller-revision-hash";
 const MIN_FAILURE_THRESHOLD: u32 = 30;
 /// Time for which earlier agents must have been ready, if there is no fallback.
 const STABLE_TIME: Duration = Duration::from_secs(10);
-/// The limit of this container, for both versions of control groups.
-const MEMORY_LIMIT_FILES: [&str; 2] = ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
 const MIN_MEMORY_MIB: u64 = 64;
 
 /// Waits until this node may be upgraded. Returns the ports that the previous agent may listen on.
@@ -39,7 +37,8 @@ pub(super) async fn wait_for_turn(cluster: &Cluster, node_name: &str) -> anyhow:
 
     let is_first = !all(&pods.borrow()).any(|pod| pod.precedes(&own));
     let stable_time = if has_fallback || is_first { Duration::ZERO } else { STABLE_TIME };
-    let unfinished = |pods: &Mirror<AgentPod>| unfinished_upgrade(pods, &own, has_fallback);
+    let max_surge = if has_fallback { max_surge(&cluster.node_agents().await.unwrap_or_default()) } else { 1 };
+    let unfinished = |pods: &Mirror<AgentPod>| unfinished_upgrade(pods, &own, has_fallback, max_surge);
     loop {
         let pod = unfinished(&pods.borrow());
         if pod.is_some() {
@@ -58,22 +57,31 @@ fn all(pods: &Mirror<AgentPod>) -> impl Iterator<Item = &AgentPod> {
     pods.objects.iter().flat_map(BTreeMap::values)
 }
 
-/// The name of an earlier pod of this rollout that has not proved itself. Kubernetes deletes the previous pod of a node that
-/// is off or broken, so such a node does not count.
-fn unfinished_upgrade(pods: &Mirror<AgentPod>, own: &AgentPod, has_fallback: bool) -> Option<String> {
+/// The number of nodes that the `DaemonSet` upgrades at a time.
+fn max_surge(daemon_set: &Value) -> usize {
+    let surge = &daemon_set["spec"]["updateStrategy"]["rollingUpdate"]["maxSurge"];
+    let percent = surge.as_str().and_then(|text| text.strip_suffix('%')?.parse::<u64>().ok());
+    let nodes = daemon_set["status"]["desiredNumberScheduled"].as_u64().unwrap_or(0);
+
+    let count = percent.map(|percent| (nodes * percent).div_ceil(100)).or(surge.as_u64());
+    count.and_then(|count| count.try_into().ok()).unwrap_or(1).max(1)
+}
+
+/// The name of an earlier pod of this rollout that has not proved itself, if there are `max_surge` such pods. Kubernetes deletes
+/// the previous pod of a node that is off or broken, so such a node does not count.
+fn unfinished_upgrade(pods: &Mirror<AgentPod>, own: &AgentPod, has_fallback: bool, max_surge: usize) -> Option<String> {
     let outdated =
         all(pods).filter(|pod| pod.revision() != own.revision() && pod.metadata.deletion_timestamp.is_none());
     let outdated_nodes: BTreeSet<_> = outdated.map(|pod| &pod.spec.node_name).collect();
 
-    let mut earlier = all(pods).filter(|pod| pod.precedes(own));
-    let found =
-        earlier.find(|pod| outdated_nodes.contains(&pod.spec.node_name) || (!has_fallback && pod.runs_unready()));
-    found.map(|pod| pod.metadata.name.clone())
+    let earlier = all(pods).filter(|pod| pod.precedes(own));
+    let mut unfinished =
+        earlier.filter(|pod| outdated_nodes.contains(&pod.spec.node_name) || (!has_fallback && pod.runs_unready()));
+    unfinished.nth(max_surge - 1).map(|pod| pod.metadata.name.clone())
 }
 
 fn check_memory_limit() -> anyhow::Result<()> {
-    let limit = MEMORY_LIMIT_FILES.iter().find_map(|path| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok());
-    let mib = limit.unwrap_or(u64::MAX) >> 20;
+    let mib = starling_host::memory::limit().unwrap_or(u64::MAX) >> 20;
     ensure!(
         mib >= MIN_MEMORY_MIB,
         "the memory limit is {mib}Mi; set at least {MIN_MEMORY_MIB}Mi in nodeAgent.resources"
@@ -191,9 +199,13 @@ mod tests {
     }
 
     fn must_wait(others: &[&AgentPod], has_fallback: bool) -> bool {
+        must_wait_with_surge(others, has_fallback, 1)
+    }
+
+    fn must_wait_with_surge(others: &[&AgentPod], has_fallback: bool, max_surge: usize) -> bool {
         let objects = others.iter().map(|&pod| ((String::new(), pod.metadata.name.clone()), pod.clone())).collect();
         let pods = Mirror { objects: Some(objects), error: None };
-        unfinished_upgrade(&pods, &pod("m", "new", "Running", false), has_fallback).is_some()
+        unfinished_upgrade(&pods, &pod("m", "new", "Running", false), has_fallback, max_surge).is_some()
     }
 
     #[test]
@@ -204,6 +216,20 @@ mod tests {
         assert!(must_wait(&[&old, &earlier], true));
         assert!(!must_wait(&[&earlier], true));
         assert!(!must_wait(&[&old, &pod("z", "new", "Running", false)], true));
+    }
+
+    #[test]
+    fn max_surge_lets_several_nodes_upgrade_at_once() {
+        let surge = |surge| {
+            let spec = json!({"updateStrategy": {"rollingUpdate": {"maxSurge": surge}}});
+            max_surge(&json!({"spec": spec, "status": {"desiredNumberScheduled": 1_010}}))
+        };
+        assert_eq!([json!(3), json!("2%"), json!(0), json!(null)].map(surge), [3, 21, 1, 1]);
+
+        let old = pod("a", "old", "Running", true);
+        let earlier = ["b", "c"].map(|name| pod(name, "new", "Running", true));
+        assert!(must_wait_with_surge(&[&old, &earlier[0], &earlier[1]], true, 2));
+        assert!(!must_wait_with_surge(&[&old, &earlier[0], &earlier[1]], true, 3));
     }
 
     #[test]
