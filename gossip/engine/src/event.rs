@@ -165,9 +165,9 @@ pub enum Refusal {
     },
     #[error("the mesh has {limit} members, which is its limit (gossip.member_limit)")]
     MemberLimit { limit: usize },
+    /// `starling check` recognizes both texts by the words `member_limit` and `upgrade`.
     #[error("the member_limit of older versions is 500; upgrade these members before adding nodes: {names}")]
     OlderMembers { names: String },
-    /// Released nodes show a fitting hint if the text contains `member_limit`.
     #[error(
         "the mesh has {members} members, and the member_limit of the joining node's version is 500; upgrade that node"
     )]

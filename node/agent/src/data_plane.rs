@@ -98,20 +98,15 @@ fn events(membership: &Membership, enrollment: &Arc<EnrollmentServer>) -> Member
     }
 }
 
-/// Converts each membership view into the directory of the proxy. Ignores views that only change the load of members.
+/// Converts each membership view into the directory of the proxy. Ignores views that do not change it.
 fn follow_directory(mut views: watch::Receiver<Arc<View>>) -> watch::Receiver<Arc<ServiceDirectory>> {
-    let mut view = Arc::clone(&views.borrow_and_update());
-    let (sender, directory) = watch::channel(Arc::new(directory(&view)));
+    let (sender, directory) = watch::channel(Arc::new(directory(&views.borrow_and_update())));
     tokio::spawn(async move {
         while views.changed().await.is_ok() {
-            let newer = Arc::clone(&views.borrow_and_update());
-            if newer.has_other_members(&view) {
-                let directory = self::directory(&newer);
-                if **sender.borrow() != directory {
-                    sender.send_replace(Arc::new(directory));
-                }
+            let newer = self::directory(&views.borrow_and_update());
+            if **sender.borrow() != newer {
+                sender.send_replace(Arc::new(newer));
             }
-            view = newer;
         }
     });
     directory
