@@ -101,6 +101,11 @@ impl AntiEntropy {
         self.pushes.add(owner, (generation, sequence.saturating_sub(1)), cx.now);
     }
 
+    /// A restarted member has sent its records in a join. It has signed them before it had members to push them to.
+    pub(crate) fn on_restarted(&mut self, cx: &Context, owner: NodeId, generation: Generation) {
+        self.pushes.add(owner, (generation, 0), cx.now);
+    }
+
     /// A member has joined or returned. A large mesh leaves it to the periodic rounds, because a mass start would otherwise
     /// connect each pair of nodes.
     pub(crate) fn on_member_up(&mut self, cx: &Context, node: NodeId) {

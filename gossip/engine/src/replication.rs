@@ -31,6 +31,9 @@ const MAX_ANNOUNCED_PER_OWNER: usize = 32;
 /// Time for which the services of a node stay known after it took a new generation, unless their records arrive before.
 const PREVIOUS_GENERATION_TTL: Duration = Duration::from_secs(10);
 
+/// Time for the services of a restarted node to arrive by pushes. After it, they are pulled from that node.
+const RESTART_PULL_DELAY: Duration = Duration::from_secs(1);
+
 /// Records that this node waits for.
 #[derive(Debug, Default)]
 pub(crate) struct RecordSync {
@@ -38,6 +41,8 @@ pub(crate) struct RecordSync {
     announced: BTreeMap<(NodeId, String), AnnouncedRecord>,
     /// Nodes with records of the generation before in the catalog, with their end.
     previous_generations: BTreeMap<NodeId, Instant>,
+    /// Restarted nodes that had services, and when to pull their records.
+    restarted: BTreeMap<NodeId, Instant>,
 }
 
 #[derive(Debug)]
@@ -129,8 +134,14 @@ impl RecordSync {
 
     /// A node proved its identity. After a restart the records of its earlier generation are void.
     pub(crate) fn on_identity(&mut self, cx: &mut Context, identity: &MemberIdentity) {
-        cx.catalog.begin_generation(identity.node_id, identity.generation);
-        self.limit_previous_generation(cx, identity.node_id);
+        let node = identity.node_id;
+        let had_services = has_services(cx, node);
+        cx.catalog.begin_generation(node, identity.generation);
+        self.limit_previous_generation(cx, node);
+
+        if had_services && !has_services(cx, node) {
+            self.restarted.insert(node, cx.now + RESTART_PULL_DELAY);
+        }
     }
 
     fn limit_previous_generation(&mut self, cx: &Context, owner: NodeId) {
@@ -151,7 +162,7 @@ impl RecordSync {
     /// When to call [`Self::poll`] and [`Self::end_previous_generations`].
     pub(crate) fn next(&self) -> Option<Instant> {
         let timeouts = self.announced.values().map(|record| record.timeout);
-        timeouts.chain(self.previous_generations.values().copied()).min()
+        timeouts.chain(self.previous_generations.values().chain(self.restarted.values()).copied()).min()
     }
 
     pub(crate) fn poll(&mut self, cx: &mut Context) {
@@ -162,7 +173,17 @@ impl RecordSync {
             (record.timeout, record.pulled_from_owner) = (now + PULL_TIMEOUT, true);
             Pull::start(cx, *owner, *owner, vec![key.clone()]);
         }
+
+        for (owner, _) in self.restarted.extract_if(.., |_, due| *due <= now) {
+            if cx.admission.get(owner).is_some_and(|peer| peer.state.is_up() && !peer.has_same_records(&cx.catalog)) {
+                Pull::start(cx, owner, owner, Vec::new());
+            }
+        }
     }
+}
+
+fn has_services(cx: &Context, node: NodeId) -> bool {
+    cx.catalog.services_of(node).next().is_some()
 }
 
 /// Spreads a record that this node signed, or reports why it could not.

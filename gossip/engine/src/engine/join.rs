@@ -194,6 +194,9 @@ impl Engine {
         exchange::on_join(&mut self.cx, node, state);
         self.merge_members(&identity, &state.members);
         self.merge_records(node, &state.records);
+        if known.is_some_and(|known| known.generation < identity.generation) {
+            self.anti_entropy.on_restarted(&self.cx, node, identity.generation);
+        }
         for owner in state.left_out.iter().filter_map(|owner| NodeId::try_from(&owner[..]).ok()) {
             self.load.pull(&self.cx, owner, node);
         }

@@ -98,6 +98,50 @@ fn rounds_introduce_members_that_missed_each_other() {
     world.expect_within(secs(4), World::all_alive);
 }
 
+/// Restarts node 1, which registers its service before it joins, as an agent does.
+fn restart_with_a_service(world: &mut World) {
+    world.offer(1, "orders");
+    world.expect_within(secs(2), catalogs_are_equal);
+    world.run_for(secs(10));
+
+    world.start(1, Generation(2_000), crate::Seeds::default());
+    world.offer(1, "orders");
+}
+
+fn all_have_the_restarted_service(world: &World) -> bool {
+    let (key, _) = service("orders");
+    let has_it = |node: &crate::sim::Node| {
+        node.engine.catalog().sequence(world.nodes[1].id, &key) > Some((Generation(2_000), 0))
+    };
+    world.nodes.iter().all(has_it)
+}
+
+#[test]
+fn seed_pushes_the_records_of_a_restarted_node() {
+    let mut world = settled_mesh(30);
+    restart_with_a_service(&mut world);
+    world.drop_datagrams(&[1], &Vec::from_iter(0..30));
+    world.dial(1, 0);
+    world.expect_within(Duration::from_millis(150), all_have_the_restarted_service);
+}
+
+#[test]
+fn records_of_a_restarted_node_are_pulled_if_no_push_arrives() {
+    let mut world = settled_mesh(12);
+    restart_with_a_service(&mut world);
+    world.settings.has_anti_entropy = false;
+
+    // The queue of notices has no room for so many records.
+    for n in 0..40 {
+        world.offer(1, &format!("s{n}"));
+        world.input(1, Input::Withdraw { key: service(&format!("s{n}")).0 });
+    }
+
+    world.dial(1, 0);
+    world.expect_within(secs(2), catalogs_are_equal);
+    assert!(all_have_the_restarted_service(&world));
+}
+
 #[test]
 fn idle_node_starts_one_round_a_minute() {
     let mut world = settled_mesh(12);

@@ -205,6 +205,9 @@ fn diagnostic(diagnostic: &Diagnostic) -> CheckReport {
         DiagnosticKind::ProtocolViolation => {
             ("members", CheckState::Failed, "stop that node and inspect it: its key or its host may be compromised")
         }
+        DiagnosticKind::JoinRefused if diagnostic.text.contains("member_limit") => {
+            ("joins", CheckState::Warning, "a mesh of over 500 nodes needs the current version on all")
+        }
         DiagnosticKind::JoinRefused => ("joins", CheckState::Warning, "inspect that node"),
     };
     let found = match diagnostic.count {
@@ -350,7 +353,7 @@ fn seed_result(attempt: &JoinAttempt, alone: bool, own: SocketAddr) -> Option<Ch
             } else if reason.contains("revoked") {
                 CheckReport::REVOKED_HINT
             } else if reason.contains("member_limit") && reason.contains("upgrade") {
-                "upgrade the named nodes; `starling members -o wide` shows all versions"
+                "upgrade the named nodes; this one then joins by itself"
             } else if reason.contains("member_limit") {
                 "start no more nodes, or make a second mesh"
             } else {
