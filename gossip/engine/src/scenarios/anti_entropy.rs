@@ -120,7 +120,7 @@ fn all_have_the_restarted_service(world: &World) -> bool {
 fn seed_pushes_the_records_of_a_restarted_node() {
     let mut world = settled_mesh(30);
     restart_with_a_service(&mut world);
-    world.drop_datagrams(&[1], &Vec::from_iter(0..30));
+    world.drop_datagrams(&[1], &(0..30).collect::<Vec<_>>());
     world.dial(1, 0);
     world.expect_within(Duration::from_millis(150), all_have_the_restarted_service);
 }
