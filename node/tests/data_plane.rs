@@ -31,6 +31,7 @@ mod http2;
 mod inherited_deadlines;
 mod instances;
 mod invalid_requests;
+mod links;
 mod lossy_links;
 mod next_start;
 mod outages;

@@ -75,5 +75,6 @@ pub use events::{Diagnostic, DiagnosticKind};
 pub use handle::Membership;
 pub use join_attempts::{JoinAttempt, JoinOutcome};
 pub use remote_read::{AdminReader, HistoryReader, RemoteReadError};
+pub use seed_resolver::Resolver as SeedResolver;
 pub use starling_gossip::Backoff;
 pub use trials::Trials;

@@ -9,7 +9,8 @@ use starling_proto::Seed;
 /// Maximum number of addresses per name.
 const MAX_ADDRESSES: usize = 64;
 
-pub(super) struct Resolver {
+/// Looks names up again each time.
+pub struct Resolver {
     dns: HostResolver,
     /// Any address of the family that this node can dial.
     pub(super) family: IpAddr,
@@ -17,7 +18,7 @@ pub(super) struct Resolver {
 
 impl Resolver {
     /// `bind`: the local address, which determines the address family.
-    pub(super) fn new(bind: IpAddr) -> Self {
+    pub fn new(bind: IpAddr) -> Self {
         fn adjust(options: &mut ResolverOpts, strategy: LookupIpStrategy) {
             options.ip_strategy = strategy;
             // No cache: the seeds of a fleet change.
@@ -32,7 +33,7 @@ impl Resolver {
     }
 
     /// The addresses of a seed. Empty if the name does not resolve.
-    pub(super) async fn addresses(&self, seed: &Seed) -> Vec<SocketAddr> {
+    pub async fn addresses(&self, seed: &Seed) -> Vec<SocketAddr> {
         let (name, port) = match seed {
             Seed::Addr(address) => return vec![*address],
             Seed::Dns { name, port } => (name, *port),

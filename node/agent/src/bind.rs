@@ -24,6 +24,7 @@ use crate::rate_limit_service::RateLimitService;
 /// The sockets of one shard.
 pub(crate) struct ShardSockets {
     pub(crate) quic: ShardSocket,
+    pub(crate) link: Option<ShardSocket>,
     pub(crate) listeners: Vec<BoundListener>,
     pub(crate) udp: Vec<UdpSocketConfig>,
 }
@@ -49,32 +50,19 @@ pub(crate) struct BoundSockets {
 impl BoundSockets {
     pub(crate) fn bind(loaded: &Loaded) -> Result<Self, ConfigError> {
         let config = &loaded.config;
-        let shards = config.node.shards.get();
         let quic_address = SocketAddr::new(config.mesh.bind, config.mesh.quic_port);
-        let quic = Port::bind(quic_address, shards, config.mesh.carriers).map_err(|error| {
-            let hint = match &error {
-                BindError::InUse(address) => format!(
-                    "is an agent already running here? `ss -uapn 'sport = :{}'` names the program; stop it, or set \
-                     mesh.quic_port to a free port",
-                    address.port()
-                ),
-                BindError::TcpInUse(address) => format!(
-                    "`ss -tapn 'sport = :{}'` names the program; stop it, set mesh.quic_port to a port that is free for UDP and \
-                     TCP, or disable TCP: mesh.carrier = \"quic\"",
-                    address.port()
-                ),
-                BindError::Io { address, source } if source.kind() == std::io::ErrorKind::PermissionDenied => {
-                    listen_hint(*address, source).to_owned()
-                }
-                _ => "mesh.bind must be an address of this host".to_owned(),
-            };
-            problem(&loaded.key("mesh.quic_port"), error.to_string(), hint)
-        })?;
+        let quic = bind_port(loaded, quic_address, "mesh.quic_port", "mesh.bind")?;
+        let link =
+            config.mesh.link_address().map(|address| bind_port(loaded, address, "mesh.link_port", "mesh.link_bind"));
+        let mut link = link.transpose()?.into_iter().flat_map(Port::into_sockets);
+
         let vip_range = config.dns.vip_range;
         let admin = starling_admin_server::Server::bind(&config.admin)
             .map_err(|error| problem(&loaded.key(error.key()), error.to_string(), error.hint()))?;
         let sockets = quic.into_sockets().into_iter();
-        let shards = sockets.map(|quic| ShardSockets { quic, listeners: Vec::new(), udp: Vec::new() }).collect();
+        let shards = sockets
+            .map(|quic| ShardSockets { quic, link: link.next(), listeners: Vec::new(), udp: Vec::new() })
+            .collect();
         let mut bound = Self {
             shards,
             vip_range,
@@ -303,6 +291,29 @@ impl BoundSockets {
         }
         Ok(CapturedNamespace { netns, source: namespace.source.clone(), captures_ipv6, is_reserved, dns })
     }
+}
+
+fn bind_port(loaded: &Loaded, address: SocketAddr, port_key: &str, address_key: &str) -> Result<Port, ConfigError> {
+    let config = &loaded.config;
+    Port::bind(address, config.node.shards.get(), config.mesh.carriers).map_err(|error| {
+        let hint = match &error {
+            BindError::InUse(address) => format!(
+                "is an agent already running here? `ss -uapn 'sport = :{}'` names the program; stop it, or set \
+                 {port_key} to a free port",
+                address.port()
+            ),
+            BindError::TcpInUse(address) => format!(
+                "`ss -tapn 'sport = :{}'` names the program; stop it, set {port_key} to a port that is free for UDP and \
+                 TCP, or disable TCP: mesh.carrier = \"quic\"",
+                address.port()
+            ),
+            BindError::Io { address, source } if source.kind() == std::io::ErrorKind::PermissionDenied => {
+                listen_hint(*address, source).to_owned()
+            }
+            _ => format!("{address_key} must be an address of this host"),
+        };
+        problem(&loaded.key(port_key), error.to_string(), hint)
+    })
 }
 
 /// A container bridge exists only while its containers run, and must not keep the node from starting.

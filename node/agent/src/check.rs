@@ -319,7 +319,7 @@ impl Checker {
         for instance in instances.filter(|instance| instance.readiness == Readiness::Ready) {
             // Its health check knows already, and databases count connections without a login as errors.
             let responds = instance.health_state() == HealthState::Healthy || instance.fails_but_responds();
-            if instance.health.is_some() && responds {
+            if (instance.health.is_some() && responds) || instance.application.import().is_some() {
                 continue;
             }
 

@@ -7,6 +7,7 @@ use starling_config::Config;
 use starling_connection::{ConnectionPool, Incoming, Limits, Tls};
 use starling_gossip::{Member, State, View};
 use starling_host::fd_limit;
+use starling_link::Gateway;
 use starling_membership::{EnrollmentServer, Membership};
 use starling_proto::{Liveness, NodeStatus, ServiceDirectory};
 use starling_proxy::ProxyState;
@@ -38,6 +39,7 @@ pub(crate) struct Shards {
 
 impl Shards {
     /// Starts one thread per shard.
+    #[allow(clippy::too_many_arguments, reason = "each is a part of the node that the shards use")]
     pub(crate) fn start(
         config: &Config,
         bound: &mut BoundSockets,
@@ -45,6 +47,7 @@ impl Shards {
         tls: &Tls,
         membership: &Membership,
         enrollment: &Arc<EnrollmentServer>,
+        gateway: &Gateway,
         stop: &CancellationToken,
     ) -> Result<Self, ShardError> {
         let mut started = Self::default();
@@ -57,7 +60,7 @@ impl Shards {
             started.udp_senders.push(udp_sender);
             let (listener, new_listeners) = mpsc::channel(MAX_QUEUED_LISTENERS);
             started.listener_senders.push(listener);
-            let (thread, pool) = shard::start(ShardConfig {
+            let (thread, shard) = shard::start(ShardConfig {
                 index,
                 count: config.node.shards.get(),
                 max_connections,
@@ -80,7 +83,8 @@ impl Shards {
                 stop: stop.clone(),
             })?;
             started.threads.push(thread);
-            started.pools.push(pool);
+            started.pools.push(shard.pool);
+            gateway.add_shard(index, &shard.runtime, shard.exporter, sockets.link);
         }
         Ok(started)
     }

@@ -62,7 +62,8 @@ async fn run_monitors(
     let mut monitors = JoinSet::new();
 
     loop {
-        for endpoint in proxy.inbound.services.all() {
+        // The health of an import comes from its link.
+        for endpoint in proxy.inbound.services.all().into_iter().filter(|one| one.application.import().is_none()) {
             let Some(check) = endpoint.status.start_check() else { continue };
 
             if registry.reports_closed_port(&endpoint) {

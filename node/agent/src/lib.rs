@@ -15,6 +15,7 @@ mod health;
 mod identity;
 mod inventory;
 mod link_faults;
+mod links;
 mod listeners;
 mod local_programs;
 mod memory;
@@ -83,6 +84,7 @@ use starling_connection::drain::{self, DrainSignal};
 use starling_host::dns::VirtualIpTable;
 pub use starling_host::parcel::Parcel;
 use starling_identity::{Identity, IdentityFiles, IdentityStore};
+use starling_link::Gateway;
 use starling_membership::{EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig};
 use starling_proto::mesh::v1::Drain;
 use starling_proxy::inbound::LocalServices;
@@ -92,7 +94,7 @@ pub use starling_proxy::{Affinities, Affinity, ClusterPort, PodNetwork, PodNetwo
 use starling_proxy::{Discovery, ProxyState};
 pub use start_error::StartError;
 use start_error::{membership_error, open_telemetry};
-use state::{ClockOffset, Monitors, OwnAddress, State};
+use state::{ClockOffset, Connections, Monitors, OwnAddress, State};
 use tokio_util::sync::CancellationToken;
 use traffic_capture::Redirects;
 use watchdog::Watchdog;
@@ -202,7 +204,12 @@ impl Node {
         let (stop, stop_shards) = (CancellationToken::new(), CancellationToken::new());
         let clock = Arc::<ClockOffset>::default();
         let (enrollment, cluster_keys) = enrollment_server(&config, &identity, &membership, &clock);
-        let shards = Shards::start(&config, &mut bound, &proxy, &tls, &membership, &enrollment, &stop_shards)?;
+        let gateway = Gateway::new(&config, &proxy, membership.documents());
+        let gateway = Arc::new(gateway.map_err(|error| StartError::System(error.to_string()))?);
+        let links = links::LinkUpdater::start(&gateway, &proxy, &membership, &registry).await;
+        let shards =
+            Shards::start(&config, &mut bound, &proxy, &tls, &membership, &enrollment, &gateway, &stop_shards)?;
+        spawn(stop.clone().run_until_cancelled_owned(links.run()));
 
         let has_seeds = config.mesh.has_other_seeds();
         spawn(services::follow_services(Arc::clone(&discovery), membership.clone(), policies.clone(), has_seeds));
@@ -236,7 +243,14 @@ impl Node {
         telemetry.with(node_metrics::describe);
 
         let monitors = Monitors { watchdog, clock: Arc::clone(&clock), recorder: Arc::clone(&recorder) };
-        let state = Arc::new(State::new(&config, &membership, &proxy, local_programs, shards.pools, tls, monitors));
+        let state = Arc::new(State::new(
+            &config,
+            &membership,
+            &proxy,
+            local_programs,
+            Connections { pools: shards.pools, tls, gateway },
+            monitors,
+        ));
         state.set_listeners(bound.reports, listeners.certificates());
 
         let identity = Arc::new(IdentityManager::new(&state));
@@ -377,6 +391,7 @@ impl Node {
         let parked = if parks { proxy.parking.pack().await } else { None };
         drain.end();
         proxy.telemetry.on_stop();
+        self.state.gateway.close().await;
         self.stop_shards.cancel();
         let shards = self.shards;
         let joining = tokio::task::spawn_blocking(move || shards.into_iter().for_each(|shard| drop(shard.join())));

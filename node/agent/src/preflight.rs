@@ -66,12 +66,14 @@ pub fn listener_ports(listeners: &[ListenerReport]) -> BTreeSet<u16> {
 pub fn check_addresses(loaded: &Loaded, own_ports: &BTreeSet<u16>) -> Result<(), ConfigError> {
     let config = &loaded.config;
     let gossip = SocketAddr::new(config.mesh.bind, config.mesh.gossip_port);
-    let quic = SocketAddr::new(config.mesh.bind, config.mesh.quic_port);
 
-    let mut udp = vec![(loaded.key("mesh.gossip_port"), gossip), (loaded.key("mesh.quic_port"), quic)];
+    let mut udp = vec![(loaded.key("mesh.gossip_port"), gossip)];
     let mut tcp = Vec::new();
-    if config.mesh.carriers != TransportMode::Quic {
-        tcp.push((loaded.key("mesh.quic_port"), quic));
+    for (key, address) in config.mesh.connection_addresses() {
+        udp.push((loaded.key(key), address));
+        if config.mesh.carriers != TransportMode::Quic {
+            tcp.push((loaded.key(key), address));
+        }
     }
     let explicit =
         |key: &str, listen: Option<Listen>| listen.filter(|it| it.explicit).map(|it| (loaded.key(key), it.address));

@@ -259,6 +259,7 @@ impl Registry {
     fn describe(&self, instance: &Instance) -> String {
         let Instance { service, name, .. } = instance;
         match instance.default_port.target {
+            Target::Import(_) => format!("import {service}"),
             Target::External(_) => format!("egress {service}"),
             Target::Program { .. } if instance.has_default_name(&self.node.name) => format!("service {service}"),
             Target::Program { .. } => format!("instance {name} of service {service}"),

@@ -74,6 +74,7 @@ impl Reloader {
         let current = self.state.config.load_full();
         let mut own_ports = preflight::listener_ports(&self.state.listener_reports());
         own_ports.extend([current.mesh.gossip_port, current.mesh.quic_port]);
+        own_ports.extend(current.mesh.link_port);
         own_ports.extend(current.admin.listen.map(|listen| listen.address.port()));
 
         let checking = tokio::task::spawn_blocking(move || {

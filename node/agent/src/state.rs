@@ -16,6 +16,7 @@ use starling_connection::{ConnectionPool, Tls};
 use starling_documents::{DocumentName, Store, TRIAL_KIND, TrialDocument};
 use starling_gossip::Certificate;
 use starling_host::loopback::may_have_address;
+use starling_link::Gateway;
 use starling_membership::{CertificateHistory, Counts, Membership, Status, median_offset};
 use starling_proto::{MemberIdentity, Seed, ServiceName, clock};
 use starling_proxy::{Discovery, ProxyState};
@@ -61,6 +62,7 @@ pub(crate) struct State {
     pub(crate) certificate_history: Arc<CertificateHistory>,
     pub(crate) pools: Vec<ConnectionPool>,
     pub(crate) tls: Tls,
+    pub(crate) gateway: Arc<Gateway>,
     pub(crate) capture: Arc<CaptureStatus>,
     /// TLS servers of all ingresses.
     pub(crate) ingresses: ArcSwap<Vec<EdgeServer>>,
@@ -77,6 +79,13 @@ pub(crate) struct State {
     fault_history: Mutex<FaultHistory>,
     ready: watch::Sender<bool>,
     members_version: watch::Sender<u64>,
+}
+
+/// The connections to other nodes, and to linked meshes.
+pub(crate) struct Connections {
+    pub(crate) pools: Vec<ConnectionPool>,
+    pub(crate) tls: Tls,
+    pub(crate) gateway: Arc<Gateway>,
 }
 
 /// The observers of the node's own health.
@@ -98,10 +107,10 @@ impl State {
         membership: &Membership,
         proxy: &Arc<ProxyState>,
         programs: LocalPrograms,
-        pools: Vec<ConnectionPool>,
-        tls: Tls,
+        connections: Connections,
         monitors: Monitors,
     ) -> Self {
+        let Connections { pools, tls, gateway } = connections;
         let Monitors { watchdog, clock, recorder } = monitors;
         let started = Instant::now();
         Self {
@@ -116,6 +125,7 @@ impl State {
             certificate_history: Arc::new(CertificateHistory::open(&config.node.data_dir)),
             pools,
             tls,
+            gateway,
             capture: CaptureStatus::new(proxy.discovery.vips.range(), &proxy.suffix, config.dns.listen.is_some()),
             ingresses: ArcSwap::default(),
             reloads: watch::Sender::default(),

@@ -12,7 +12,7 @@ use starling_admin::{ClientError, MemberReport, MemberState, SharedSigner, Trial
 use starling_apply::managed::check_unmanaged;
 use starling_apply::{is_running, store_of};
 use starling_documents::{
-    ChangeOptions, ChangeOutcome, Document, DocumentName, MAX_TRIAL, MESH_KIND, Store, Trial, TrialDocument,
+    ChangeOptions, ChangeOutcome, Document, DocumentName, LINK_KIND, MAX_TRIAL, MESH_KIND, Store, Trial, TrialDocument,
     TrialResult, TrialTerms,
 };
 use starling_proto::{clock, joined, node_list, size_factor};
@@ -80,6 +80,12 @@ impl TrialArguments {
         (signing, known): (&Signing, &KnownArguments),
         names: &[DocumentName],
     ) -> Result<(), Failure> {
+        if self.is_trial()
+            && let Some(link) = names.iter().find(|name| name.kind == LINK_KIND)
+        {
+            let hint = "the other mesh sees only permanent versions: leave out --try";
+            return Err(Failure::new(Exit::Usage, format!("{link} cannot be tried"), hint));
+        }
         if self.time.is_some_and(|time| time > MAX_TRIAL) {
             let days = MAX_TRIAL.as_secs() / 86_400;
             return Err(Failure::new(Exit::Usage, format!("a trial takes at most {days} days"), ""));

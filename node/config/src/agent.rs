@@ -65,6 +65,10 @@ keys! {
         gossip_port: u16 = schema::port().default(GOSSIP_PORT).restart();
         /// UDP and TCP port of connections between nodes. Open both between all nodes.
         quic_port: u16 = schema::port().default(QUIC_PORT).restart();
+        /// UDP and TCP port at which the gateways of linked meshes reach this node, usually 7948. A gateway that only dials needs none.
+        link_port: Option<u16> = schema::port().optional("closed").restart();
+        /// Local address of connections with linked meshes. Set it if they use another interface than this mesh; `0.0.0.0` means all.
+        link_bind: IpAddr = Type::new("IP address", read::ip).or_else("`mesh.bind`", |_| bind).restart();
         /// Transport protocol between nodes.
         carriers: TransportMode = schema::choice(
             &[("auto", TransportMode::Both), ("quic", TransportMode::Quic), ("tcp", TransportMode::Tcp)],
@@ -83,6 +87,18 @@ impl Mesh {
     #[must_use]
     pub const fn address(&self) -> NodeAddress {
         NodeAddress { ip: self.advertise, gossip_port: self.gossip_port, quic_port: self.quic_port }
+    }
+
+    /// The local address of the link port, if that is open.
+    #[must_use]
+    pub fn link_address(&self) -> Option<SocketAddr> {
+        self.link_port.map(|port| (self.link_bind, port).into())
+    }
+
+    /// The local addresses that accept QUIC and TLS connections, each with the key of its port.
+    pub fn connection_addresses(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
+        let link = self.link_address().map(|address| ("mesh.link_port", address));
+        [("mesh.quic_port", SocketAddr::new(self.bind, self.quic_port))].into_iter().chain(link)
     }
 
     /// Whether a seed may be another node.

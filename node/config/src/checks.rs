@@ -23,9 +23,11 @@ pub(crate) fn check(config: &Config, diagnostics: &Diagnostics<'_>) {
     acme::check(config, diagnostics);
     check_egresses(config, diagnostics);
     check_namespaces(config, diagnostics);
-    if config.mesh.carriers != TransportMode::Quic && config.capture.shut.contains(&config.mesh.quic_port) {
-        let cause = format!("{} is mesh.quic_port, which other nodes need", config.mesh.quic_port);
-        diagnostics.report(diagnostics.key("capture.shut").problem(cause, "write ports of programs only"));
+    for (path, address) in config.mesh.connection_addresses() {
+        if config.mesh.carriers != TransportMode::Quic && config.capture.shut.contains(&address.port()) {
+            let cause = format!("{} is {path}, which other nodes need", address.port());
+            diagnostics.report(diagnostics.key("capture.shut").problem(cause, "write ports of programs only"));
+        }
     }
     if config.telemetry.otlp_protocol == crate::OtlpProtocol::Http
         && config.telemetry.otlp.as_ref().and_then(http::Uri::port_u16) == Some(4317)
@@ -265,11 +267,13 @@ fn sockets(config: &Config, diagnostics: &Diagnostics<'_>) -> Vec<Socket> {
         let is_default = !diagnostics.is_set(path);
         sockets.push(Socket { key: diagnostics.key(path), address, layer, is_default });
     };
-    let (mesh, quic) = (&config.mesh, SocketAddr::new(config.mesh.bind, config.mesh.quic_port));
+    let mesh = &config.mesh;
     add("mesh.gossip_port", SocketAddr::new(mesh.bind, mesh.gossip_port), Layer::Udp);
-    add("mesh.quic_port", quic, Layer::Udp);
-    if mesh.carriers != TransportMode::Quic {
-        add("mesh.quic_port", quic, Layer::Tcp);
+    for (path, address) in mesh.connection_addresses() {
+        add(path, address, Layer::Udp);
+        if mesh.carriers != TransportMode::Quic {
+            add(path, address, Layer::Tcp);
+        }
     }
     for (path, listen, layer) in [
         ("admin.listen", config.admin.listen, Layer::Tcp),

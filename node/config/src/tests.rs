@@ -77,7 +77,7 @@ const CASES: &[(&str, &str)] = &[
     (
         "[mesh]\nflavour = 'a'",
         "starling.toml:2: mesh.flavour: unknown key\n  hint: valid keys: seeds, advertise, bind, gossip_port, \
-         quic_port, carrier, outage_grace, virtual_network",
+         quic_port, link_port, link_bind, carrier, outage_grace, virtual_network",
     ),
     (
         "node = 'web-1'",

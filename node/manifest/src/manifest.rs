@@ -8,7 +8,8 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 use starling_documents::{
-    DocumentName, MESH_KIND, Problem, PublicKey, REVOCATION_KIND, Refusal, RefusalKind, Store, TRIAL_KIND,
+    DocumentName, LINK_KIND, MESH_KIND, MeshLink, Problem, PublicKey, REVOCATION_KIND, Refusal, RefusalKind, Store,
+    TRIAL_KIND,
 };
 use starling_policy::{AuthorizationPolicy, Effect, KIND, key_hint};
 use starling_proto::ServiceName;
@@ -60,6 +61,7 @@ enum Content {
     Fault(Arc<Fault>),
     /// With the secret that it gets if it is new.
     Quota(Quota, [u8; 16]),
+    Link(MeshLink),
     Other,
 }
 
@@ -94,6 +96,11 @@ impl Manifest {
     /// The fault in it; `None` if it is of another kind.
     pub fn fault(&self) -> Option<&Arc<Fault>> {
         if let Content::Fault(fault) = &self.content { Some(fault) } else { None }
+    }
+
+    /// The link in it; `None` if it is of another kind.
+    pub const fn link(&self) -> Option<&MeshLink> {
+        if let Content::Link(link) = &self.content { Some(link) } else { None }
     }
 
     /// The quota in it; `None` if it is of another kind.
@@ -167,7 +174,7 @@ impl Manifest {
             Content::Route(body, _) => Route::read(&self.document_name(), body, Rights::Owner, None)
                 .map(|route| route.warnings)
                 .unwrap_or_default(),
-            Content::Fault(_) | Content::Other => Vec::new(),
+            Content::Fault(_) | Content::Link(_) | Content::Other => Vec::new(),
         }
     }
 }
@@ -289,7 +296,7 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
         add_error("apiVersion", format!("'{api_version}' is not {API_VERSION}"), hint);
         return None;
     }
-    if !is_route && (!is_own_version || ![KIND, REVOCATION_KIND, FAULT_KIND, QUOTA_KIND].contains(&kind)) {
+    if !is_route && (!is_own_version || ![KIND, REVOCATION_KIND, FAULT_KIND, QUOTA_KIND, LINK_KIND].contains(&kind)) {
         let hint = format!(
             "the kind of a policy is {KIND}, that of a route {HTTP_ROUTE} or {GRPC_ROUTE}, that of a rate limit {QUOTA_KIND}"
         );
@@ -324,6 +331,8 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
             Quota::read(&name, &body)
                 .map_or_else(|problems| (Content::Other, problems), |one| (Content::Quota(one, body.secret), vec![]))
         }
+        LINK_KIND => MeshLink::read(&name, &manifest.spec)
+            .map_or_else(|problem| (Content::Other, vec![problem]), |link| (Content::Link(link), vec![])),
         _ if is_route => {
             let (annotations, created) = read_route_metadata(&value["metadata"], errors);
             let body = RouteBody {

@@ -1,6 +1,7 @@
 //! Rewrites a user's `spec` before it is signed, into the form that nodes of all versions read.
 
 use serde_json::Value;
+use starling_documents::LINK_KIND;
 use starling_proto::duration;
 use starling_routes::{FAULT_KIND, Fault, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE};
 
@@ -33,6 +34,7 @@ pub(crate) fn normalize(kind: &str, spec: &Value) -> Value {
             }
             spec
         }
+        LINK_KIND => without_nulls(spec),
         _ => spec.clone(),
     }
 }

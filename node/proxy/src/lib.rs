@@ -2,6 +2,7 @@
 //!
 //! - [`outbound`]: connections of local programs, and the requests that they send to services
 //! - [`inbound`]: requests of other nodes for the services of this one
+//! - [`links`]: the connections of a gateway to linked meshes
 //! - [`shard`]: the threads that run both; a request never leaves its thread
 //! - [`parking`]: connections that outlive a restart
 //! - [`ProxyState`]: what all shards share, mainly [`Settings`], [`Discovery`] and [`inbound::InboundState`]
@@ -13,6 +14,7 @@ mod discovery;
 mod downstream_retries;
 pub mod inbound;
 pub mod ingress;
+pub mod links;
 mod non_http_clients;
 pub mod outbound;
 pub mod parking;

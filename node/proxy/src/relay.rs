@@ -12,8 +12,10 @@ mod activity;
 pub(crate) mod datagrams;
 pub(crate) mod direct;
 mod error;
+mod first_bytes;
 mod handover;
 mod hop;
+mod link;
 mod local;
 mod notices;
 mod pause;
@@ -25,6 +27,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+pub(crate) use first_bytes::{FirstBytes, is_http_greeting, wait_for_use};
 use futures_util::FutureExt;
 use futures_util::future::{Either, select};
 pub use handover::Handovers;
@@ -78,11 +81,6 @@ impl Side {
             activity.on_data();
         }
     }
-}
-
-/// Whether a server that sends these bytes first speaks HTTP: the SETTINGS frame of HTTP/2, or a response such as 408.
-pub(crate) fn is_http_greeting(bytes: &[u8]) -> bool {
-    bytes.starts_with(b"HTTP/") || matches!(bytes, [0, _, _, 4, 0, 0, 0, 0, 0, ..])
 }
 
 /// Records the end of a relay. Returns the error code of a failure. A client or an application that closes its

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::outbound::udp::UdpListener;
-use crate::outbound::{Destination, LiveListener, Stage, udp};
+use crate::outbound::{Destination, Exporter, LiveListener, Stage, udp};
 use crate::state::ProxyState;
 use crate::{inbound, outbound};
 
@@ -119,11 +119,21 @@ pub struct ShardError {
     pub reason: String,
 }
 
-/// Starts the thread of a shard. Returns its connection pool when the shard is ready.
+/// The handles of a running shard.
+pub struct Shard {
+    /// Its connections to other nodes.
+    pub pool: ConnectionPool,
+    /// Starts tasks on its thread.
+    pub runtime: Handle,
+    /// Its entry point for linked meshes.
+    pub exporter: Exporter,
+}
+
+/// Starts the thread of a shard, and waits until it is ready.
 ///
 /// # Errors
 /// If the thread or its runtime cannot be created, or a socket cannot be used.
-pub fn start(config: ShardConfig) -> Result<(JoinHandle<()>, ConnectionPool), ShardError> {
+pub fn start(config: ShardConfig) -> Result<(JoinHandle<()>, Shard), ShardError> {
     let index = config.index;
     let failed = |reason: String| ShardError { index, reason };
     let (ready, started) = std::sync::mpsc::channel();
@@ -138,13 +148,13 @@ pub fn start(config: ShardConfig) -> Result<(JoinHandle<()>, ConnectionPool), Sh
         })
         .map_err(|error| failed(error.to_string()))?;
     match started.recv() {
-        Ok(Ok(pool)) => Ok((thread, pool)),
+        Ok(Ok(shard)) => Ok((thread, shard)),
         Ok(Err(reason)) => Err(failed(reason)),
         Err(_) => Err(failed("its thread ended".to_owned())),
     }
 }
 
-async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<ConnectionPool, String>>) {
+async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Shard, String>>) {
     let ShardConfig { index, max_connections, state, tls, limits, quic, local, events, stop, .. } = config;
     let bound = Listener::start(quic, &tls, &limits)
         .map_err(|error| error.to_string())
@@ -173,9 +183,9 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Connect
     tokio::spawn(dial_on_request(Arc::clone(&inbound), Arc::clone(&dialer), tls));
     tokio::spawn(expire_idle(Arc::clone(&inbound)));
     tokio::spawn(inbound::recheck_permits(Arc::clone(&inbound)));
-    tokio::spawn(keep_connected(outbound, config.directory.clone()));
+    tokio::spawn(keep_connected(Arc::clone(&outbound), config.directory.clone()));
     tokio::spawn(report_links(pool.connected_peers(), config.directory, events.on_link));
-    let _ = ready.send(Ok(pool));
+    let _ = ready.send(Ok(Shard { pool, runtime: Handle::current(), exporter: Exporter(outbound) }));
     tokio::select! {
         () = serve_peers(&inbound, &mut peers, &dialer, &events.on_connection) => {}
         () = stop.cancelled() => {

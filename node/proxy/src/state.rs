@@ -15,6 +15,7 @@ use crate::attest::Attestor;
 use crate::discovery::Discovery;
 use crate::downstream_retries::DownstreamRetries;
 use crate::inbound::{InboundState, LocalServices};
+use crate::links::Links;
 use crate::non_http_clients::NonHttpClients;
 use crate::parking::Parking;
 use crate::pods::filter::SharedPodFilter;
@@ -51,6 +52,8 @@ pub struct ProxyState {
     pub pod_filter: SharedPodFilter,
     /// The sites of an ingress with `acme`.
     pub sites: PublicSites,
+    /// The links to other meshes.
+    pub links: Links,
     /// Deadlines and priorities that requests inherit from the request they are made for.
     pub(crate) context_propagation: Arc<ContextPropagation>,
     /// TCP relays that moved to dedicated connections.
@@ -97,6 +100,7 @@ impl ProxyState {
             downstream_retries: DownstreamRetries::default(),
             non_http_clients: NonHttpClients::default(),
             sites: PublicSites::default(),
+            links: Links::default(),
             pod_filter: SharedPodFilter::default(),
             context_propagation: Arc::default(),
             handovers: Arc::default(),

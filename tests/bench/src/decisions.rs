@@ -282,6 +282,7 @@ impl Routes {
             return None;
         };
         let options = ChoiceOptions {
+            is_transit: &|_| false,
             parent: &self.service,
             caller: None,
             clusters: &self.clusters,

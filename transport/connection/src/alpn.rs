@@ -11,21 +11,26 @@ pub enum Alpn {
     Enroll,
     /// Requests of the side that has accepted the connection (`starling-reverse/1`), see [`crate::ReverseDials`].
     Reverse,
+    /// Calls in both directions between the gateways of two meshes (`starling-link/1`).
+    Link,
 }
 
 impl Alpn {
-    pub(crate) const ALL: [Self; 4] = [Self::Data, Self::Control, Self::Enroll, Self::Reverse];
+    pub(crate) const OF_MEMBERS: &[Self] = &[Self::Data, Self::Control, Self::Enroll, Self::Reverse];
+    /// The link port enrolls nobody. Clients without a certificate only exchange `Mesh` documents there.
+    pub(crate) const OF_LINKS: &[Self] = &[Self::Link, Self::Enroll];
 
     pub(crate) fn bytes(self) -> Vec<u8> {
         match self {
             Self::Data => b"starling/1".to_vec(),
             Self::Control => b"starling-control/1".to_vec(),
             Self::Enroll => b"starling-enroll/1".to_vec(),
+            Self::Link => b"starling-link/1".to_vec(),
             Self::Reverse => b"starling-reverse/1".to_vec(),
         }
     }
 
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Self> {
-        Self::ALL.into_iter().find(|alpn| alpn.bytes() == bytes)
+        Self::OF_MEMBERS.iter().chain(Self::OF_LINKS).copied().find(|alpn| alpn.bytes() == bytes)
     }
 }

@@ -607,6 +607,15 @@ impl OpenConnections {
         by_peer.iter().filter(|(_, links)| links.iter().any(is_classical)).map(|(peer, _)| peer.clone()).collect()
     }
 
+    pub(crate) fn forget_closed(&self, now: SystemTime) {
+        let mut by_peer = self.by_peer.lock();
+        by_peer.retain(|_, links| {
+            links.retain(|link| link.strong_count() > 0);
+            !links.is_empty()
+        });
+        self.presented.lock().retain(|peer, (_, at)| now < *at + PRESENTED_TTL || by_peer.contains_key(peer));
+    }
+
     /// Closes connections to these peers whose certificate has expired, or was accepted before `trust_changed`, and all
     /// connections whose key `trust` has revoked. Forgets closed ones. Call it every few seconds.
     pub(crate) fn close_refused(&self, peers: &[(NodeId, SpiffeId)], trust: &Trust, trust_changed: Option<Instant>) {
@@ -614,13 +623,9 @@ impl OpenConnections {
         let is_old = |link: &ConnectionInner| {
             link.peer.not_after <= now || trust_changed.is_some_and(|changed| link.opened_at < changed)
         };
+        self.forget_closed(now);
         let (ended, revoked): (Vec<_>, Vec<_>) = {
-            let mut by_peer = self.by_peer.lock();
-            by_peer.retain(|_, links| {
-                links.retain(|link| link.strong_count() > 0);
-                !links.is_empty()
-            });
-            self.presented.lock().retain(|peer, (_, at)| now < *at + PRESENTED_TTL || by_peer.contains_key(peer));
+            let by_peer = self.by_peer.lock();
 
             let of_node = |(node, name): &(NodeId, SpiffeId)| {
                 let node = *node;

@@ -343,12 +343,12 @@ impl Dialer {
     }
 
     /// Probes an accepted QUIC connection while it is silent, so that data lost in an outage is sent again right after it.
-    /// Over TCP, the kernel decides when that happens.
+    /// Over TCP, the kernel decides when that happens. A link is monitored over both, because this node sends calls on it.
     #[must_use]
     pub fn monitor(&self, accepted: Connection) -> Connection {
         match accepted.protocol() {
-            TransportProtocol::Quic => accepted.with_monitor(self.silence_monitor_handle()),
-            TransportProtocol::Tcp => accepted,
+            TransportProtocol::Tcp if accepted.alpn() != Alpn::Link => accepted,
+            _ => accepted.with_monitor(self.silence_monitor_handle()),
         }
     }
 

@@ -222,7 +222,7 @@ impl Incoming {
 
     fn new(connection: Connection) -> Self {
         match connection.alpn() {
-            Alpn::Data | Alpn::Reverse => Self::Data(connection),
+            Alpn::Data | Alpn::Reverse | Alpn::Link => Self::Data(connection),
             Alpn::Control => Self::Control(connection),
             Alpn::Enroll => Self::Enroll(connection),
         }

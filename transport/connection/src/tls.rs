@@ -25,7 +25,7 @@ use rustls::version::TLS13;
 use rustls::{CipherSuite, NamedGroup};
 use starling_identity::PeerIdentity;
 use starling_identity::certificate::{Refusal, Refusals};
-use starling_identity::trust::Role;
+use starling_identity::trust::{Role, Trust};
 use starling_proto::{NodeId, SpiffeId, clock};
 use tokio::sync::watch;
 
@@ -53,10 +53,23 @@ impl Tls {
 
     /// TLS with the identity in `identity`: each handshake uses its current certificate, key and roots.
     pub fn with_store(identity: &IdentityStore) -> Result<Self, TlsError> {
+        Self::new(identity, None)
+    }
+
+    /// TLS between gateways. It accepts the certificates of all current `partners`, and none of this mesh. A mesh can list the
+    /// authorities of another, so the caller must check each peer again, against the one link that it claims.
+    pub fn for_links(identity: &IdentityStore, partners: watch::Receiver<Arc<[Trust]>>) -> Result<Self, TlsError> {
+        Self::new(identity, Some(partners))
+    }
+
+    fn new(identity: &IdentityStore, partners: Option<watch::Receiver<Arc<[Trust]>>>) -> Result<Self, TlsError> {
+        // With equal keys, one port would reveal the stateless reset tokens of the other.
+        let salt: &[u8] = if partners.is_some() { b"starling link v1" } else { b"starling transport v1" };
         let tls = Self(Arc::new(Shared {
             provider: Arc::new(tls13_provider()),
             identity: identity.clone(),
-            keys: Keys::derive(identity.load().gossip_seed()),
+            partners,
+            keys: Keys::derive(salt, identity.load().gossip_seed()),
             refusals: Arc::default(),
             udp_reachability: Arc::default(),
             open: OpenConnections::default(),
@@ -125,6 +138,15 @@ impl Tls {
         &self.0.open
     }
 
+    fn partners(&self) -> Option<Arc<[Trust]>> {
+        self.0.partners.as_ref().map(|partners| Arc::clone(&partners.borrow()))
+    }
+
+    /// Forgets the peers that have no connection. Call it every few seconds, unless [`Self::close_refused`] is called.
+    pub fn forget_closed(&self) {
+        self.0.open.forget_closed(SystemTime::now());
+    }
+
     fn identity(&self) -> Arc<Identity> {
         self.0.identity.load_full()
     }
@@ -168,7 +190,8 @@ impl Tls {
     /// Common to both protocols.
     fn server_config(&self, verdict: &PeerVerification) -> Result<rustls::ServerConfig, TlsError> {
         let (shared, identity) = (&self.0, self.identity());
-        let verifier = Verifier::new(identity.trust(), Role::Client, Expected::Member, verdict.clone());
+        let verifier = Verifier::new(identity.trust(), Role::Client, Expected::Member, verdict.clone())
+            .with_partners(self.partners());
         let mut config = rustls::ServerConfig::builder_with_provider(shared.provider.clone())
             .with_protocol_versions(&[&TLS13])
             .map_err(tls_error)?
@@ -177,7 +200,8 @@ impl Tls {
                 certified: Arc::clone(&identity.certified),
                 verification: verdict.clone(),
             }));
-        config.alpn_protocols = Alpn::ALL.map(Alpn::bytes).into();
+        let protocols = if shared.partners.is_some() { Alpn::OF_LINKS } else { Alpn::OF_MEMBERS };
+        config.alpn_protocols = protocols.iter().copied().map(Alpn::bytes).collect();
         // No resumption, since a resumed session would not verify the peer again.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
@@ -232,7 +256,8 @@ impl Tls {
         verdict: &PeerVerification,
     ) -> Result<rustls::ClientConfig, TlsError> {
         let (shared, identity) = (&self.0, self.identity());
-        let verifier = Verifier::new(identity.trust(), Role::Server, expected, verdict.clone());
+        let verifier =
+            Verifier::new(identity.trust(), Role::Server, expected, verdict.clone()).with_partners(self.partners());
         let config = rustls::ClientConfig::builder_with_provider(shared.provider.clone())
             .with_protocol_versions(&[&TLS13])
             .map_err(tls_error)?
@@ -240,7 +265,7 @@ impl Tls {
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match alpn {
             Alpn::Enroll => config.with_no_client_auth(),
-            Alpn::Data | Alpn::Control | Alpn::Reverse => {
+            Alpn::Data | Alpn::Control | Alpn::Reverse | Alpn::Link => {
                 config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&identity.certified))))
             }
         };
@@ -261,6 +286,7 @@ impl fmt::Debug for Tls {
 struct Shared {
     provider: Arc<CryptoProvider>,
     identity: IdentityStore,
+    partners: Option<watch::Receiver<Arc<[Trust]>>>,
     keys: Keys,
     refusals: Arc<Refusals>,
     udp_reachability: Arc<UdpReachability>,
@@ -433,8 +459,8 @@ struct Keys {
 }
 
 impl Keys {
-    fn derive(gossip_seed: &[u8; 32]) -> Self {
-        let secret = Salt::new(HKDF_SHA256, b"starling transport v1").extract(gossip_seed);
+    fn derive(salt: &[u8], gossip_seed: &[u8; 32]) -> Self {
+        let secret = Salt::new(HKDF_SHA256, salt).extract(gossip_seed);
         let since = clock::since_epoch(SystemTime::now());
         let [.., boot] = (since.as_millis() / 100).to_be_bytes();
         Self { reset: derived(&secret, b"stateless reset"), connection_id: derived(&secret, b"connection id"), boot }

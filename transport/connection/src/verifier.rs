@@ -19,6 +19,8 @@ pub(crate) const SERVER_NAME: &str = "node.mesh.invalid";
 #[derive(Debug)]
 pub(crate) struct Verifier {
     trust: Trust,
+    /// On the link port, the meshes whose certificates are accepted in place of those of `trust`.
+    partners: Option<Arc<[Trust]>>,
     role: Role,
     name: Option<SpiffeId>,
     key: Option<NodeId>,
@@ -32,7 +34,30 @@ impl Verifier {
         let name = if let Expected::Node(name) = expected { Some(name.clone()) } else { None };
         let key = if let Expected::Key(_, key) = expected { Some(key) } else { None };
         let accepts_anyone = matches!(expected, Expected::Anyone);
-        Self { trust: trust.clone(), role, name, key, accepts_anyone, verdict }
+        Self { trust: trust.clone(), partners: None, role, name, key, accepts_anyone, verdict }
+    }
+
+    pub(crate) fn with_partners(self, partners: Option<Arc<[Trust]>>) -> Self {
+        Self { partners, ..self }
+    }
+
+    fn check_chain(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<PeerIdentity, RefusedCertificate> {
+        let Some(partners) = &self.partners else { return self.trust.check(leaf, chain, now, self.role) };
+
+        let mut refusal = RefusedCertificate::new(Refusal::UnknownIssuer, "no chain to a root of a linked mesh");
+        for partner in partners.iter() {
+            match partner.check(leaf, chain, now, self.role) {
+                Ok(peer) => return Ok(peer),
+                Err(refused) if refused.reason != Refusal::UnknownIssuer => refusal = refused,
+                Err(_) => {}
+            }
+        }
+        Err(refusal)
     }
 
     fn verify(
@@ -44,7 +69,7 @@ impl Verifier {
         if self.accepts_anyone {
             return Ok(PeerIdentity::anonymous(self.trust.domain()));
         }
-        let peer = self.trust.check(leaf, chain, now, self.role).map_err(RefusedPeer::Certificate)?;
+        let peer = self.check_chain(leaf, chain, now).map_err(RefusedPeer::Certificate)?;
         if let Some(expected) = self.name.as_ref().filter(|expected| **expected != peer.spiffe) {
             return Err(RefusedPeer::Name { expected: expected.clone(), found: peer.spiffe });
         }

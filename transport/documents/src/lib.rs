@@ -3,6 +3,7 @@
 //! - [`Document`]: one version with a verified signature
 //! - [`MeshSpec`]: body of the `Mesh` document: certificate authorities, administrators, defaults
 //! - [`Revocation`]: body of a `Revocation`: shuts out one key
+//! - [`MeshLink`]: one owner's half of a link to another mesh
 //! - [`Trial`]: body of a `Trial`: a change that takes itself back
 //! - [`Author`]: signs changes, and starts, confirms and undoes their trials
 //! - [`Removal`]: what ends with an administrator or an authority
@@ -12,6 +13,7 @@ mod author;
 mod checks;
 mod document;
 mod keys;
+mod link;
 mod mesh;
 mod refusal;
 mod removal;
@@ -25,6 +27,7 @@ pub use document::{
     Document, DocumentError, DocumentName, Draft, MAX_DOCUMENT, MAX_MESH_DOCUMENT, check_name, mesh_of, parse, to_text,
 };
 pub use keys::{Hash, PublicKey, Signer};
+pub use link::{LINK_KIND, LinkDenial, MeshLink};
 pub use mesh::{
     Administrator, Authority, Authorization, CALLS_PATH, CERTIFICATES_PATH, Change, DefaultAction, Enroller, MESH_KIND,
     MeshDocument, MeshSpec, REVOCATION_KIND, Removed, Revocation, Revocations, Role, TRIALS_PATH, VERSION_PATHS_PATH,

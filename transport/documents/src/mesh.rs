@@ -518,7 +518,7 @@ impl MeshHistory {
             };
         }
         let before = spec.term.checked_sub(1).and_then(|term| self.firsts.get(&term));
-        let after = self.firsts.get(&(spec.term + 1));
+        let after = spec.term.checked_add(1).and_then(|term| self.firsts.get(&term));
         let is_proven = if self.firsts.is_empty() {
             match self.fingerprint {
                 Some(fingerprint) => fingerprint == first.document.hash(),

@@ -120,10 +120,15 @@ impl Store {
         firsts.map(|first| (first.spec.term, first.spec.owner))
     }
 
+    /// The fingerprint of each known term.
+    pub fn fingerprints(&self) -> impl Iterator<Item = Hash> {
+        self.mesh.documents().filter(|version| version.is_first()).map(|first| first.document.hash())
+    }
+
     /// Does any term of this mesh begin with this fingerprint?
     #[must_use]
     pub fn has_fingerprint(&self, fingerprint: Hash) -> bool {
-        self.mesh.documents().any(|version| version.is_first() && version.document.hash() == fingerprint)
+        self.fingerprints().any(|known| known == fingerprint)
     }
 
     /// Identifies the content. Never 0.

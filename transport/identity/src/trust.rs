@@ -253,7 +253,7 @@ impl Issuer {
         }
         if let Some(limits) = &self.enroller {
             let lifetime = peer.not_after.duration_since(peer.not_before).unwrap_or_default();
-            if lifetime > limits.max_lifetime + BACKDATE {
+            if lifetime > limits.max_lifetime.saturating_add(BACKDATE) {
                 return refuse(Refusal::BadCertificate, "it lasts longer than certificates of the enroller");
             }
             if !is_direct {

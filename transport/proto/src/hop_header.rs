@@ -75,6 +75,47 @@ pub struct RequestHeaderFields<'a, F> {
     pub closes: bool,
 }
 
+impl<'a, F> RequestHeaderFields<'a, F> {
+    /// The fields of a call that cross a link to another mesh. The others describe nodes, pods and routes of the caller's mesh.
+    pub fn across_link(head: &'a v1::StreamHeader, destination: &'a str, destination_port: u16, headers: F) -> Self {
+        Self {
+            protocol: head.protocol(),
+            source: &head.source,
+            destination,
+            destination_port,
+            method: &head.method,
+            target: &head.target,
+            authority: &head.authority,
+            headers,
+            deadline_ms: head.deadline_ms,
+            own_deadline_ms: head.own_deadline_ms,
+            depth: head.depth,
+            priority: head.priority,
+            trace: &head.trace,
+            no_body: head.no_body,
+            content_length: head.has_content_length.then_some(head.content_length),
+            upgrade: &head.upgrade,
+            takes_interim: head.takes_interim,
+            time_runs: head.time_runs,
+            closes: head.closes,
+
+            instance: 0,
+            attempt: 0,
+            resumable: false,
+            tells_taken: false,
+            client_connection: 0,
+            mirrored: false,
+            charged: false,
+            parent: "",
+            parent_target: &[],
+            parent_port: 0,
+            pinned: "",
+            caller_address: None,
+            caller_pod: &[],
+        }
+    }
+}
+
 impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeaderFields<'a, F> {
     fn encode_to(self, buffer: &mut BytesMut, compression: &mut HeaderCompression) {
         number(buffer, 1, self.protocol as u64);

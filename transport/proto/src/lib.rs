@@ -26,10 +26,12 @@ pub mod hop_header;
 mod instance;
 mod label_set;
 mod link_effect;
+mod link_name;
 mod macros;
 pub mod mesh;
 mod mesh_size;
 mod node;
+mod offer;
 pub mod path;
 mod peer_status;
 mod pod;
@@ -56,11 +58,13 @@ pub use header_list::{HeaderList, Known};
 pub use instance::{InstanceName, InstancePin, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, MeshName, POD_LABEL, Port};
 pub use label_set::LabelSet;
 pub use link_effect::{Delay, LinkEffect};
+pub use link_name::{LINK_LABEL, LinkName, LinkNameError};
 pub use mesh_size::{BASE_MESH_SIZE, MEMBER_LIMIT, size_factor};
 pub use node::{
     Generation, MAX_SHARDS, MemberIdentity, MemberIdentityError, NodeAddress, NodeId, NodeIdError, POD_SUFFIX, Seed,
     SpiffeId, SpiffeIdError, TransportMode, TrustDomain,
 };
+pub use offer::{InvalidOffer, MAX_OFFERS, Offer, OfferedPort, Offers};
 pub use peer_status::{LinkState, PeerStatus};
 pub use pod::{CallerAddress, Pod, PodInfo, PodsByNode};
 pub use public_names::{PUBLIC_LABEL, PublicNameError, PublicNames, is_public_name};
@@ -73,7 +77,7 @@ pub use separate_data::{
     DATA_LABEL, DATA_OF_PODS, DataSet, HELD_LABEL, REPLICATED_LABEL, SEPARATE_DATA_HINT, VOLUMES_LABEL,
     is_database_port, may_be_database, separate_data,
 };
-pub use service::{DNS_SUFFIX, ServiceName, ServiceNameError, ServicePattern, ServicePatterns};
+pub use service::{DNS_SUFFIX, ServiceName, ServiceNameError, ServicePattern, ServicePatterns, glob};
 pub use traceparent::{TRACEPARENT_LABEL, TraceparentMode, UnknownTraceparentMode};
 
 /// A hash map for the lookups of requests. It iterates in the order of insertion, so a simulation can be replayed.

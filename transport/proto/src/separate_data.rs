@@ -74,7 +74,9 @@ impl Endpoint {
     /// See [`may_be_database`].
     #[must_use]
     pub fn may_be_database(&self) -> bool {
+        // All gateways of a link lead to the same instances.
         may_be_database(self.protocol, self.all_ports().map(|endpoint| endpoint.port))
+            && !self.labels.contains_key(crate::LINK_LABEL)
     }
 
     /// The data of its instance.

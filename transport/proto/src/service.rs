@@ -199,7 +199,7 @@ impl ServicePattern {
 }
 
 /// Matches `*` against any bytes, in linear time apart from backtracking to the last star.
-fn glob(pattern: &[u8], text: &[u8]) -> bool {
+pub fn glob(pattern: &[u8], text: &[u8]) -> bool {
     let (mut p, mut t) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
     while t < text.len() {
@@ -296,6 +296,13 @@ impl ServicePatterns {
     #[must_use]
     pub fn matches(&self, service: &ServiceName) -> bool {
         self.names(service) && self.limit.as_ref().is_none_or(|limit| limit.matches(service))
+    }
+
+    /// Whether one pattern covers `other`, within the limit.
+    #[must_use]
+    pub fn covers(&self, other: &ServicePattern) -> bool {
+        self.all.iter().any(|pattern| pattern.covers(other))
+            && self.limit.as_ref().is_none_or(|limit| limit.covers(other))
     }
 
     /// The same patterns, for services that `limit` matches too.

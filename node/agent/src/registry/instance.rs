@@ -13,6 +13,7 @@ use starling_proto::{
     VOLUMES_LABEL, may_be_database,
 };
 use starling_proxy::inbound::{Application, LocalEndpoint, Readiness};
+use starling_proxy::links::Import;
 
 /// One running program under one service name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,6 +79,8 @@ pub enum Target {
     },
     /// A host outside the mesh.
     External(Box<ExternalHost>),
+    /// A service of a linked mesh.
+    Import(Import),
 }
 
 /// The host of an `[[egress]]`.
@@ -224,6 +227,7 @@ impl Instance {
                     self.fallback_address.filter(|ip| address.ip().is_loopback() && ip.is_ipv4() == address.is_ipv4());
                 Application::local(*address).with_source(*source).with_fallback(fallback)
             }
+            Target::Import(import) => Application::imported(import.clone()),
             Target::External(host) => {
                 Application::external(&host.address.host, host.address.port, host.tls.clone(), &host.authority)
             }
@@ -265,12 +269,12 @@ impl InstancePort {
         Self { name, number: port, protocol, target, health, limit, route }
     }
 
-    /// Where its program listens; `None` for an external host.
+    /// Where its program listens; `None` for an external host or an import.
     #[must_use]
     pub const fn address(&self) -> Option<SocketAddr> {
         match self.target {
             Target::Program { address, .. } => Some(address),
-            Target::External(_) => None,
+            Target::External(_) | Target::Import(_) => None,
         }
     }
 
@@ -280,7 +284,7 @@ impl InstancePort {
 
     pub(super) fn tls(&self) -> Option<&EdgeClient> {
         match &self.target {
-            Target::Program { .. } => None,
+            Target::Program { .. } | Target::Import(_) => None,
             Target::External(host) => host.tls.as_ref(),
         }
     }

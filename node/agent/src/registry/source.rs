@@ -15,6 +15,8 @@ pub enum InstanceSource {
     Kubernetes,
     /// Labelled containers of Docker and Podman.
     Containers,
+    /// Services that a gateway imports from linked meshes.
+    Links,
 }
 
 /// All instances of some sources. Within one update, an instance changes its source without a gap.

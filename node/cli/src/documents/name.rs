@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use starling_apply::table_of;
-use starling_documents::{DocumentName, MESH_KIND, REVOCATION_KIND, Store, TRIAL_KIND};
+use starling_documents::{DocumentName, LINK_KIND, MESH_KIND, REVOCATION_KIND, Store, TRIAL_KIND};
 use starling_manifest::has_namespace;
 use starling_policy::KIND;
 use starling_quota::QUOTA_KIND;
@@ -11,7 +11,8 @@ use starling_routes::{FAULT_KIND, GRPC_ROUTE, HTTP_ROUTE, ServiceRoutes};
 
 use crate::args;
 
-const KINDS: [&str; 8] = [KIND, REVOCATION_KIND, MESH_KIND, TRIAL_KIND, HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND, QUOTA_KIND];
+const KINDS: [&str; 9] =
+    [KIND, REVOCATION_KIND, MESH_KIND, TRIAL_KIND, HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND, QUOTA_KIND, LINK_KIND];
 
 /// The kind that a word means, in any case and also in the plural; else the word itself.
 pub(crate) fn kind_of(word: &str) -> &str {

@@ -133,18 +133,12 @@ impl ContextPropagation {
         let trace = TraceContext::from_bytes(&head.trace)?.trace_id();
         // If a service calls itself, its next request may belong to this one or to the one before.
         let is_self_call = head.source == service.path();
-        // Without a declared timeout, the time of a request with a body starts only when the body has arrived.
-        let has_deadline = head.deadline_ms > 0 && (head.no_body || head.time_runs) && !is_self_call;
-        let inherited_context = InheritedContext {
-            deadline: has_deadline.then(|| InheritedDeadline {
-                until: now + Duration::from_millis(head.deadline_ms.into()),
-                is_provisional: head.own_deadline_ms.is_some(),
-                end: Arc::default(),
-            }),
-            priority: if is_self_call { Priority::Normal } else { Priority::from_number(head.priority) },
-            depth: head.depth.saturating_add(1),
-            versions,
-        };
+        let mut inherited_context = InheritedContext { versions, ..InheritedContext::of_stream(head, now) };
+        if is_self_call {
+            inherited_context.deadline = None;
+            inherited_context.priority = Priority::Normal;
+        }
+
         let key = Key { trace, service: service.clone() };
         match self.partition(trace).entry(key.clone()) {
             Entry::Vacant(entry) => {
@@ -185,6 +179,23 @@ impl ActiveRequests {
 }
 
 impl InheritedContext {
+    /// The context of the requests that are made for this one, without versions.
+    #[inline]
+    pub fn of_stream(head: &v1::StreamHeader, now: Instant) -> Self {
+        // Without a declared timeout, the time of a request with a body starts only when the body has arrived.
+        let has_deadline = head.deadline_ms > 0 && (head.no_body || head.time_runs);
+        Self {
+            deadline: has_deadline.then(|| InheritedDeadline {
+                until: now + Duration::from_millis(head.deadline_ms.into()),
+                is_provisional: head.own_deadline_ms.is_some(),
+                end: Arc::default(),
+            }),
+            priority: Priority::from_number(head.priority),
+            depth: head.depth.saturating_add(1),
+            versions: None,
+        }
+    }
+
     /// With two requests of one trace it is unknown which one a third belongs to: the more lenient values apply, and
     /// the versions of the first.
     fn join(&mut self, other: Self) {

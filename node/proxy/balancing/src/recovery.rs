@@ -69,6 +69,8 @@ pub enum CallKind {
     Idempotent,
     /// A request that must not run twice, such as a POST.
     NonIdempotent,
+    /// A safe request of a linked mesh. It may leave a lost host, but only its calling node sends it again.
+    ForeignSafe,
     /// A TCP connection. It sends nothing until it is accepted.
     Connection,
     /// A UDP flow. It waits for no outage and no session, because its datagrams would be stale.
@@ -86,6 +88,16 @@ impl CallKind {
         } else {
             Self::NonIdempotent
         }
+    }
+
+    /// The kind of the same request at an exporting gateway, which repeats nothing that a program may have received.
+    #[must_use]
+    pub const fn for_foreign_caller(self) -> Self {
+        if matches!(self, Self::Safe) { Self::ForeignSafe } else { Self::NonIdempotent }
+    }
+
+    const fn may_repeat(self) -> bool {
+        !matches!(self, Self::NonIdempotent | Self::ForeignSafe)
     }
 
     const fn is_stream(self) -> bool {
@@ -294,11 +306,14 @@ impl Recovery {
     /// What the next attempt of a request does if its node falls silent.
     #[inline]
     pub fn on_loss(&self, can_replay: impl FnOnce() -> bool, is_try_timeout_off: impl FnOnce() -> bool) -> OnLoss {
+        let is_safe = matches!(self.call.kind, CallKind::Safe | CallKind::ForeignSafe);
+        let runs_alone = || self.call.session.is_some() || self.call.kind == CallKind::ForeignSafe;
+
         match self.call.failover {
-            _ if self.call.kind != CallKind::Safe || !self.allows_retries() || !can_replay() => OnLoss::Wait,
+            _ if !is_safe || !self.allows_retries() || !can_replay() => OnLoss::Wait,
             None if self.retries.attempt_number() >= self.retries.policy().retries => OnLoss::Wait,
             Some(_) if self.call.is_pinned => OnLoss::Move,
-            _ if self.call.session.is_some() && !is_try_timeout_off() => OnLoss::MoveSession,
+            _ if runs_alone() && !is_try_timeout_off() => OnLoss::MoveSession,
             _ => OnLoss::MoveIfPossible,
         }
     }
@@ -505,7 +520,7 @@ impl Recovery {
         // The load of an overloaded backend must not move to a canary.
         error.is_none_or(|error| Outcome::from_error(error) == Outcome::Failure)
             && self.call.failover.is_some_and(|failover| failover.is_probe || is_unreached)
-            && (is_unprocessed || self.call.kind != CallKind::NonIdempotent)
+            && (is_unprocessed || self.call.kind.may_repeat())
             && self.allows_retries()
             && failure.can_replay
     }
@@ -523,7 +538,7 @@ impl Recovery {
         rng: &mut impl Rng,
     ) -> Option<State> {
         let is_first = self.retries.attempt_number() == 0;
-        let idempotent = self.call.kind != CallKind::NonIdempotent;
+        let idempotent = self.call.kind.may_repeat();
         let failed = FailedAttempt { endpoint, cause, idempotent, body_replayable: can_replay };
         let decision = self.retries.on_failure(failed, at.cluster, self.deadline(at.deadline), rng, at.now);
         let RetryDecision::Retry { after, .. } = decision else { return None };
@@ -549,8 +564,8 @@ impl Recovery {
             return Some(State::Switchover { retry_at: now + limits::RECHECK_INTERVAL, until });
         }
 
-        let may_repeat = error.processed() == Processed::No
-            || (error == ErrorCode::ConnectionLost && self.call.kind != CallKind::NonIdempotent);
+        let may_repeat =
+            error.processed() == Processed::No || (error == ErrorCode::ConnectionLost && self.call.kind.may_repeat());
         if !may_repeat || !is_caused_by_restart(error, failure.endpoint, at.mesh, now) {
             return None;
         }
@@ -609,7 +624,7 @@ pub enum OnLoss {
     Wait,
     /// It leaves a suspended connection once another endpoint or backend is reachable.
     MoveIfPossible,
-    /// The same, but already when its session has waited long enough.
+    /// The same, but already after [`limits::SESSION`], because no attempt can start beside it.
     MoveSession,
     /// It leaves a suspended connection, because another pod of its headless Service is ready.
     Move,

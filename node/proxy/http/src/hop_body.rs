@@ -33,6 +33,14 @@ pub trait BodyObserver {
     fn on_failure(&mut self, error: &HopBodyError);
 }
 
+impl BodyObserver for () {
+    fn on_data(&mut self, _: usize) {}
+
+    fn on_end(&mut self) {}
+
+    fn on_failure(&mut self, _: &HopBodyError) {}
+}
+
 /// Why a body is incomplete or invalid.
 #[derive(Debug, thiserror::Error)]
 pub enum HopBodyError {
@@ -87,6 +95,7 @@ impl RemainingLength {
 }
 
 /// A body made of the data frames of a hop stream. Dropping it early tells the peer to stop sending.
+#[derive(Debug)]
 pub struct HopBody<O: BodyObserver> {
     recv: Option<RecvHalf>,
     remaining: RemainingLength,

@@ -18,6 +18,7 @@ pub mod hop_body;
 pub mod http1;
 pub mod http2;
 pub mod http2_tunnel;
+mod link_request;
 mod request_head;
 mod rewind;
 pub mod socks5;

@@ -17,7 +17,7 @@ use rand::{Rng, RngExt};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use starling_balancing::{Availability, Cluster, Clusters, KeyHash};
-use starling_proto::{Endpoint, Port, RetryOn, RouteSettings, ServiceName};
+use starling_proto::{Endpoint, LinkName, Port, RetryOn, RouteSettings, ServiceName};
 
 pub use self::versions::{OTHER_VERSIONS_GROUP, OTHER_VERSIONS_KIND};
 use crate::filter::{Filter, FilterScope, FilterSpec, Redirect, read_filters};
@@ -144,7 +144,10 @@ impl RuleReader<'_> {
             name: spec.name,
             matches: matches.into_iter().map(Arc::new).collect(),
             filters,
-            common_candidates: backends.iter().all(|one| one.only_for.is_none()).then(|| candidates(&backends, None)),
+            common_candidates: backends
+                .iter()
+                .all(|one| one.only_for.is_none() && !one.may_be_import)
+                .then(|| candidates(&backends, None)),
             backends,
             has_settings: !settings.is_empty(),
             settings,
@@ -194,6 +197,8 @@ impl RuleReader<'_> {
         Backend {
             counts: self.counts(service.to_string(), is_mirror),
             only_for: is_foreign.then(|| self.namespace.to_owned()),
+            may_be_import: service.namespace() != self.namespace
+                && LinkName::in_namespace(service.namespace()).is_some(),
             service,
             key,
             port: None,
@@ -284,6 +289,8 @@ pub struct ChoiceOptions<'o> {
     pub parent: &'o ServiceName,
     /// The calling service, if it is known.
     pub caller: Option<&'o ServiceName>,
+    /// Returns true if the caller comes from a linked mesh, and this service is imported from one.
+    pub is_transit: &'o dyn Fn(&ServiceName) -> bool,
     /// The services of the mesh.
     pub clusters: &'o Clusters,
     /// The called service among them; `None` if no node offers it.
@@ -417,7 +424,7 @@ impl Rule {
     /// Chooses the backend for a request. If none can serve, the first choice that has instances gets it, as a service does
     /// whose endpoints all fail. Healthy instances come first.
     pub fn choose(&self, options: &ChoiceOptions<'_>, rng: &mut impl Rng) -> Result<Choice, ChoiceError> {
-        let (mut left, standby) = self.common_candidates.unwrap_or_else(|| candidates(&self.backends, options.caller));
+        let (mut left, standby) = self.common_candidates.unwrap_or_else(|| self.candidates_of(options));
         let Some(first) = self.draw(left, options, rng) else {
             return Err(if self.total_weight() == 0 { ChoiceError::NoBackend } else { ChoiceError::Forbidden });
         };
@@ -454,6 +461,21 @@ impl Rule {
             .or_else(|| self.fall_back(fallback?, options))
             .or_else(|| serving(standby?))
             .map_or_else(|| self.last_resort([first].into_iter().chain(others), options), Ok)
+    }
+
+    /// The [`candidates`] without those that would take a request across a second link.
+    fn candidates_of(&self, options: &ChoiceOptions<'_>) -> (BackendSet, Option<usize>) {
+        let is_transit = |index: &usize| (options.is_transit)(&self.backends[*index].service);
+        let (mut weighted, standby) = candidates(&self.backends, options.caller);
+        let mut standby = standby.filter(|index| !is_transit(index));
+
+        for index in weighted.iter().filter(is_transit) {
+            weighted.remove(index);
+            if let Some(standby) = standby.take_if(|_| weighted.len() == 0) {
+                weighted.insert(standby);
+            }
+        }
+        (weighted, standby)
     }
 
     fn last_resort(
@@ -503,6 +525,8 @@ impl Rule {
         let distance = |index: usize| {
             let backend = &self.backends[index];
             let (key, name) = match key {
+                // The two sites of a service differ only in their namespace.
+                StickyKey::User(key) if backend.is_other_site_of(options.parent) => (key, backend.service.namespace()),
                 StickyKey::User(key) => (key, backend.service.name()),
                 StickyKey::Release(key) => (key, backend.version(options.parent)),
             };
@@ -588,6 +612,8 @@ pub struct Backend {
     pub counts: Arc<BackendCounts>,
     /// References of other kinds have no instances.
     pub is_service: bool,
+    /// Its namespace has the form of those that links own.
+    may_be_import: bool,
     /// Spares working backends the lock.
     has_outage: AtomicBool,
     outage: Mutex<Option<Outage>>,
@@ -624,11 +650,17 @@ impl Backend {
         if is_version { parent } else { &self.service }
     }
 
+    fn is_other_site_of(&self, parent: &ServiceName) -> bool {
+        self.may_be_import && self.service.name() == parent.name() && self.service != *parent
+    }
+
     /// Version of the backend in `baggage`.
     #[must_use]
     pub fn version(&self, parent: &ServiceName) -> &str {
         self.version_label(parent).unwrap_or(if self.service == *parent {
             DEFAULT_VERSION
+        } else if self.is_other_site_of(parent) {
+            self.service.namespace()
         } else {
             self.service.name()
         })

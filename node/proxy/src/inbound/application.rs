@@ -23,6 +23,8 @@ use starling_proto::{ErrorCode, SpiffeId};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::Notify;
 
+use crate::links::Import;
+
 /// Timeouts of the attempts to connect to a local application: 4 attempts within 1 s. An application whose accept queue
 /// is full drops the SYN (Python's `http.server` has a queue of 5), and the kernel would retry only after 1 s.
 const LOCAL_CONNECT_TIMEOUTS: [Duration; 4] =
@@ -71,6 +73,7 @@ struct VisibleCaller {
 enum Location {
     Address(SocketAddr),
     Host { name: String, port: u16 },
+    Import(Box<Import>),
 }
 
 impl Application {
@@ -87,6 +90,16 @@ impl Application {
             Err(_) => Location::Host { name: name.to_owned(), port },
         };
         Self::new(location, tls, Some(Bytes::copy_from_slice(authority.as_bytes())))
+    }
+
+    /// A service of a linked mesh. It is not local, and takes no direct connections.
+    pub fn imported(import: Import) -> Self {
+        Self::new(Location::Import(import.into()), None, Some(Bytes::new()))
+    }
+
+    /// `None` unless it is a service of a linked mesh.
+    pub const fn import(&self) -> Option<&Import> {
+        if let Location::Import(import) = &self.location { Some(import) } else { None }
     }
 
     fn new(location: Location, tls: Option<EdgeClient>, authority: Option<Bytes>) -> Self {
@@ -176,7 +189,7 @@ impl Application {
     pub const fn address(&self) -> Option<SocketAddr> {
         match self.location {
             Location::Address(address) => Some(address),
-            Location::Host { .. } => None,
+            Location::Host { .. } | Location::Import(_) => None,
         }
     }
 
@@ -232,6 +245,7 @@ impl Application {
             let addresses = match &self.location {
                 Location::Address(address) => vec![*address],
                 Location::Host { name, port } => resolver.resolve(name, *port).await?,
+                Location::Import(_) => return Err(io::ErrorKind::Unsupported.into()),
             };
             let stream =
                 dial::connect_first(&addresses, |address| self.dial(address, &[EXTERNAL_CONNECT_TIMEOUT])).await?;
@@ -314,6 +328,7 @@ impl fmt::Display for Application {
         match &self.location {
             Location::Address(address) => write!(f, "{address}"),
             Location::Host { name, port } => write!(f, "{name}:{port}"),
+            Location::Import(import) => write!(f, "link {}", import.link),
         }
     }
 }

@@ -82,6 +82,12 @@ impl HealthStatus {
         previous
     }
 
+    /// Sets the state of an import, which has no check. Returns the previous state if that differs.
+    pub fn set(&self, state: HealthState) -> Option<HealthState> {
+        let check = self.current.borrow().check.clone()?;
+        self.update(&check, state)
+    }
+
     /// Notifies of each change, including that of [`Self::refused_connections`]. Closes when the last call has ended.
     pub fn subscribe(&self) -> watch::Receiver<CurrentCheck> {
         self.current.subscribe()
@@ -149,7 +155,7 @@ impl LocalEndpoint {
             && previous.readiness != Readiness::NotReady
             // Without a check of its own, the refusals of its start would count against it.
             && (previous.readiness != Readiness::Starting || self.health.is_some())
-            && self.application.is_local()
+            && (self.application.is_local() || self.application.import().is_some())
             && self.application.address() == previous.application.address()
         {
             self.status = Arc::clone(&previous.status);
@@ -178,7 +184,7 @@ impl LocalEndpoint {
     pub fn is_healthy(&self) -> bool {
         match self.health_state() {
             _ if matches!(self.readiness, Readiness::NotReady | Readiness::Starting) || self.is_held => false,
-            HealthState::Unknown => !self.is_strict(),
+            HealthState::Unknown => !self.is_strict() && self.application.import().is_none(),
             HealthState::Healthy => true,
             HealthState::Unhealthy { .. } => false,
         }

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::future::OptionFuture;
 use http::StatusCode;
 use starling_balancing::{ConcurrencyPermit, Outcome, is_idempotent};
-use starling_connection::{Frame, RecvHalf, SendHalf, StreamError};
+use starling_connection::{RecvHalf, SendHalf, StreamError};
 use starling_http::http1::{InvalidResponse, Piece, ReasonPhrase, RequestEncoder, ResponseHead};
 use starling_http::{Failure, headers};
 use starling_proto::hop_header::ResponseHeaderFields as HopHead;
@@ -23,7 +23,7 @@ use crate::inbound::request::{
     ExchangeFailure, ExchangeResult, InboundRequest, before_response, caller_has_left, cancelled,
     max_interim_responses, send_failure, too_many_interim_responses,
 };
-use crate::inbound::request_body::{BodyReadNotice, HTTP1_READ_THRESHOLD, receive_body};
+use crate::inbound::request_body::{BodyReadNotice, HTTP1_READ_THRESHOLD, append_body, receive_body};
 use crate::{MAX_REPLAY_BYTES, out_of_line};
 
 /// Sends the request to the application, and forwards its response.
@@ -98,18 +98,6 @@ pub(super) async fn exchange(
         context.http1_pool.put_back(inbound.application(), user, exchange, timeout).await;
     }
     Ok(ExchangeResult::Complete)
-}
-
-/// Appends the body of a request that may switch protocols. What follows on its stream belongs to the other protocol.
-async fn append_body(request: &mut BytesMut, length: u64, recv: &mut RecvHalf) -> Result<(), Failure> {
-    let end = request.len() as u64 + length;
-    while (request.len() as u64) < end {
-        match recv.recv_frame().await? {
-            Frame::Data(data) if (request.len() + data.len()) as u64 <= end => request.extend_from_slice(&data),
-            _ => return Err(Failure::new(ErrorCode::HopProtocol, "the body does not have its declared length")),
-        }
-    }
-    Ok(())
 }
 
 /// Also returns whether the request is the last of its connection.

@@ -219,7 +219,7 @@ impl InboundRequest {
             declared => declared == Protocol::Http,
         };
 
-        if may_fall_back && self.upstream_protocol() == Protocol::Http2 {
+        if may_fall_back && self.upstream_protocol() == Protocol::Http2 && self.application().import().is_none() {
             let leasing = self.context.http2_pool.lease(self.application(), &self.context.resolver, Sharing::Shared);
             if let Ok(Err(error)) = self.unless_cancelled(send, pin!(leasing)).await
                 && error.is_http2_unsupported()

@@ -3,8 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use starling_connection::RecvHalf;
+use bytes::BytesMut;
+use starling_connection::{Frame, RecvHalf};
+use starling_http::Failure;
 use starling_http::hop_body::{BodyObserver, HopBody, HopBodyError};
+use starling_proto::ErrorCode;
 use starling_proto::mesh::v1;
 use starling_telemetry::{ByteCounts, RequestObserver};
 use tokio::sync::Notify;
@@ -78,4 +81,16 @@ pub(super) fn receive_body(
     let counts = Arc::<ByteCounts>::default();
     observer.count_by(&counts);
     (HopBody::new(recv, length, BodyCounter { counts, notice }), length)
+}
+
+/// Appends the body of a request that may switch protocols. What follows on its stream belongs to the other protocol.
+pub(crate) async fn append_body(request: &mut BytesMut, length: u64, recv: &mut RecvHalf) -> Result<(), Failure> {
+    let end = request.len() as u64 + length;
+    while (request.len() as u64) < end {
+        match recv.recv_frame().await? {
+            Frame::Data(data) if (request.len() + data.len()) as u64 <= end => request.extend_from_slice(&data),
+            _ => return Err(Failure::new(ErrorCode::HopProtocol, "the body does not have its declared length")),
+        }
+    }
+    Ok(())
 }

@@ -23,10 +23,10 @@ use super::context::{Context, IncomingStream, Slot};
 use super::local_endpoint::{LocalEndpoint, Readiness};
 use super::request::{ExchangeResult, InboundRequest, report_failure, send_error, wait_until_received};
 use super::tunnel::Claimed;
-use super::{authorization, destination, http1, http2, quota, tcp, tunnel, udp};
+use super::{authorization, destination, http1, http2, import, quota, tcp, tunnel, udp};
 use crate::pods::filter::InboundCall;
 use crate::relay::Hop;
-use crate::{out_of_line, pods, protection};
+use crate::{ProxyState, out_of_line, pods, protection};
 
 /// Time within which a peer must send the head of a stream that it opened, apart from an outage.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -93,7 +93,7 @@ async fn serve_stream(
     let polled = recv.poll_head(&mut task::Context::from_waker(Waker::noop()), frame::MAX_HEAD);
     let head = match polled {
         Poll::Ready(head) => head.map_err(|error| error.code()),
-        Poll::Pending => out_of_line(|| wait_for_head(context, &mut recv)).await,
+        Poll::Pending => out_of_line(|| wait_for_head(&context.state, &mut recv)).await,
     };
     let mut head = match head {
         Ok(head) => head,
@@ -123,8 +123,12 @@ async fn serve_stream(
     let served = context.state.context_propagation.serve(&endpoint.service, &head, versions, started);
 
     // Only the calling node enforces an inherited deadline, because only it knows whether that still applies.
-    head.deadline_ms = head.own_deadline_ms.unwrap_or(head.deadline_ms);
-    let can_pause = head.resumable && endpoint.application.tls().is_none();
+    if let Some(own) = head.own_deadline_ms
+        && endpoint.application.import().is_none()
+    {
+        head.deadline_ms = own;
+    }
+    let can_pause = head.resumable && endpoint.application.tls().is_none() && endpoint.application.import().is_none();
     let inbound = InboundRequest {
         tunnel: if can_pause { rand::rng().next_u64() } else { 0 },
         context: Arc::clone(context),
@@ -154,8 +158,11 @@ async fn serve_stream(
     }
 }
 
-async fn wait_for_head(context: &Context, recv: &mut RecvHalf) -> Result<Head<v1::StreamHeader>, ErrorCode> {
-    let timeout = HEAD_TIMEOUT + context.state.discovery.outage_grace;
+pub(crate) async fn wait_for_head(
+    state: &ProxyState,
+    recv: &mut RecvHalf,
+) -> Result<Head<v1::StreamHeader>, ErrorCode> {
+    let timeout = HEAD_TIMEOUT + state.discovery.outage_grace;
     let head = tokio::time::timeout(timeout, recv.recv_head(frame::MAX_HEAD)).await;
     head.map_err(|_| ErrorCode::HopProtocol)?.map_err(|error| error.code())
 }
@@ -371,6 +378,9 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
     };
     let in_flight = inbound.endpoint.begin_request();
     inbound.endpoint.on_http_request();
+    if let Some(import) = inbound.endpoint.application.import() {
+        return out_of_line(|| import::serve_http(inbound, import, in_flight, send, recv, observer)).await;
+    }
 
     let is_http2 = matches!(protocol, Protocol::Http2 | Protocol::Grpc);
     let is_fallback =

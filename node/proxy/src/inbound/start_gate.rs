@@ -48,7 +48,7 @@ impl StartGate {
     }
 
     /// Waits until requests may pass; false if they are refused. `is_own`: they are of programs of this host.
-    pub(crate) async fn opened(&self, is_own: bool) -> bool {
+    pub async fn opened(&self, is_own: bool) -> bool {
         loop {
             let opened = self.opened.notified();
             if self.is_open() || (is_own && self.is_open_for_own.load(Ordering::Acquire)) {

@@ -4,23 +4,23 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use bytes::Bytes;
 use starling_balancing::ConcurrencyPermit;
 use starling_connection::{RecvHalf, SendHalf};
-use starling_http::stream::MAX_READ_SIZE;
 use starling_http::{Failure, Stream};
 use starling_proto::ErrorCode;
 use starling_telemetry::{ByteCounts, RequestObserver};
 
+use crate::inbound::import::{self, ImportCall};
 use crate::inbound::request::{InboundRequest, send_error};
 use crate::inbound::tunnel::{self, accept};
 use crate::inbound::{authorization, late_listener, quota};
-use crate::relay::{Hop, Sink, Source, is_http_greeting, stream_ends};
+use crate::out_of_line;
+use crate::relay::{FirstBytes, Hop, stream_ends, wait_for_use};
 
-/// The bytes with which a connection began.
-struct FirstBytes {
-    of_client: Bytes,
-    of_server: Bytes,
+/// The other end of a connection.
+enum Upstream {
+    Program(Stream),
+    Import(Box<ImportCall>),
 }
 
 /// Relays a TCP connection to an application, within its quota and its connection limit.
@@ -57,7 +57,7 @@ async fn serve_speculative(inbound: &InboundRequest, mut send: SendHalf, mut rec
         return deny_on_use(inbound, send, recv).await;
     }
 
-    let local = match connect(inbound, &mut send).await {
+    let mut local = match connect(inbound, &mut send).await {
         Ok(local) => local,
         Err(failure) => {
             recv.stop(failure.code);
@@ -66,9 +66,12 @@ async fn serve_speculative(inbound: &InboundRequest, mut send: SendHalf, mut rec
     };
 
     let idle = inbound.drain_hold.release();
-    let first_bytes = wait_for_use(&local, &mut send, &mut recv).await;
+    let first_bytes = match &mut local {
+        Upstream::Program(stream) => wait_for_use(stream_ends(stream), &mut send, &mut recv).await,
+        Upstream::Import(call) => Box::pin(wait_for_use(call.ends(), &mut send, &mut recv)).await,
+    };
     drop(idle);
-    let Some(FirstBytes { of_client, of_server }) = first_bytes else { return stream_ends(&local).1.end().await };
+    let Some(FirstBytes { of_client, of_server }) = first_bytes else { return };
 
     match admit_late(inbound).await {
         Ok((observer, _limit_permit)) => {
@@ -99,39 +102,6 @@ fn policy_view(inbound: &InboundRequest) -> authorization::Stream<'_> {
     authorization::Stream::new(&inbound.peer, &inbound.permit, &inbound.endpoint, &inbound.head)
 }
 
-/// Waits for the first bytes of either side; `None` if the connection ends unused.
-async fn wait_for_use(local: &Stream, send: &mut SendHalf, recv: &mut RecvHalf) -> Option<FirstBytes> {
-    let (mut source, mut sink) = stream_ends(local);
-    let mut has_client_ended = false;
-    // An HTTP server's greeting is held back: its client will speak without it.
-    let mut greeting = Vec::new();
-
-    loop {
-        tokio::select! {
-            bytes = recv.read_raw(MAX_READ_SIZE), if !has_client_ended => {
-                if let Some(of_client) = bytes.ok()? {
-                    return Some(FirstBytes { of_client, of_server: greeting.into() });
-                }
-                has_client_ended = true;
-                sink.end().await;
-            }
-            _ = send.stopped() => return None,
-            bytes = source.next() => {
-                let of_server = bytes.ok()?;
-                if of_server.is_empty() {
-                    let _ = send.finish();
-                    return None;
-                }
-
-                greeting.extend_from_slice(&of_server);
-                if !is_http_greeting(&greeting) || greeting.len() > MAX_READ_SIZE {
-                    return Some(FirstBytes { of_client: Bytes::new(), of_server: greeting.into() });
-                }
-            }
-        }
-    }
-}
-
 /// Records the decision of the policies on a speculative connection, and applies its quota and its connection limit.
 async fn admit_late(inbound: &InboundRequest) -> Result<(RequestObserver, Option<ConcurrencyPermit>), Failure> {
     let audited = policy_view(inbound).authorize(&inbound.context.state.telemetry)?;
@@ -147,20 +117,26 @@ async fn admit_late(inbound: &InboundRequest) -> Result<(RequestObserver, Option
 }
 
 /// Connects to the application, and tells the caller.
-async fn connect(inbound: &InboundRequest, send: &mut SendHalf) -> Result<Stream, Failure> {
-    let local = inbound.connected(send, pin!(late_listener::connect(inbound))).await?;
+async fn connect(inbound: &InboundRequest, send: &mut SendHalf) -> Result<Upstream, Failure> {
+    let local = match inbound.endpoint.application.import() {
+        Some(import) => Upstream::Import(out_of_line(|| import::connect(inbound, import, send)).await?),
+        None => Upstream::Program(inbound.connected(send, pin!(late_listener::connect(inbound))).await?),
+    };
 
     accept(inbound, send).await?;
     Ok(local)
 }
 
-async fn relay(inbound: &InboundRequest, local: Stream, hop: Hop, mut observer: RequestObserver) {
+async fn relay(inbound: &InboundRequest, local: Upstream, hop: Hop, mut observer: RequestObserver) {
     inbound.endpoint.on_tunnel(&inbound.peer.spiffe);
 
     let counts = Arc::new(ByteCounts::default());
     observer.count_by(&counts);
     counts.received.fetch_add(hop.unwritten.len() as u64, Relaxed);
-    tunnel::relay(inbound, local, hop, &counts, observer).await;
+    match local {
+        Upstream::Program(stream) => tunnel::relay(inbound, stream, hop, &counts, observer).await,
+        Upstream::Import(call) => out_of_line(|| call.relay(inbound, hop, &counts, observer)).await,
+    }
 }
 
 /// Assigns a stream to the relay that moves to it.

@@ -38,14 +38,8 @@ pub(super) async fn relay(
 ) {
     let state = &inbound.context.state;
     let pausable = state.pausable(inbound.tunnel, hop.recv.connection());
-    let handover = (inbound.head.relay != 0).then(|| Handover::Server {
-        handovers: Arc::clone(&state.handovers),
-        caller: inbound.peer.spiffe.clone(),
-        relay: inbound.head.relay,
-    });
-
     let relay = Relay { socket: local.plain(), pausable: pausable.as_ref(), ..server_relay(inbound, counts) };
-    let relayed = relay.run(stream_ends(&local), Hop { handover, ..hop }).await;
+    let relayed = relay.run(stream_ends(&local), Hop { handover: handover(inbound), ..hop }).await;
     let (Ok(Some(paused)), Some(pausable)) = (&relayed, &pausable) else {
         record_end(&mut observer, relayed.map(drop));
         return;
@@ -80,7 +74,15 @@ pub(super) async fn relay_http2(
     record_end(&mut observer, relayed.map(drop));
 }
 
-fn server_relay<'r>(inbound: &'r InboundRequest, counts: &'r ByteCounts) -> Relay<'r> {
+pub(super) fn handover(inbound: &InboundRequest) -> Option<Handover> {
+    (inbound.head.relay != 0).then(|| Handover::Server {
+        handovers: Arc::clone(&inbound.context.state.handovers),
+        caller: inbound.peer.spiffe.clone(),
+        relay: inbound.head.relay,
+    })
+}
+
+pub(super) fn server_relay<'r>(inbound: &'r InboundRequest, counts: &'r ByteCounts) -> Relay<'r> {
     let is_upgrade = inbound.head.protocol() != v1::Protocol::Tcp;
     Relay { side: Side::Server, is_upgrade, socket: None, pausable: None, counts, drain_hold: &inbound.drain_hold }
 }

@@ -16,7 +16,7 @@ use starling_http::hop_body::HopBody;
 use starling_http::http1::ReasonPhrase;
 use starling_http::{Failure, RequestHead, headers};
 use starling_proto::{Endpoint, ErrorCode, Known, Priority, RouteSettings, ServiceName};
-use starling_routes::baggage;
+use starling_routes::{Backend, baggage};
 use starling_telemetry::{BodyKind, Hop, InheritedContext, InheritedDeadline, RequestObserver};
 
 use crate::outbound::attempts::{Attempts, NoResponse};
@@ -109,10 +109,15 @@ impl<'c> Call<'c> {
         let started = Instant::now();
         let error_format = ErrorFormat::from_headers(&head.headers);
         let mut observer = caller.observe_request(&context.state.telemetry, &to.service, head, error_format, started);
-        let hop = observer.trace_from_headers(&head.headers, &mut *context.rng());
+        let hop = match &caller.foreign {
+            None => observer.trace_from_headers(&head.headers, &mut *context.rng()),
+            Some(foreign) => observer.trace_from_node(&foreign.trace, &mut *context.rng()),
+        };
         let source = caller.source.as_ref().filter(|_| hop.parent.is_some());
-        let inherited =
-            source.and_then(|source| context.state.context_propagation.inherited(hop.context.trace_id(), source));
+        let inherited = source.and_then(|source| match &caller.foreign {
+            None => context.state.context_propagation.inherited(hop.context.trace_id(), source),
+            Some(foreign) => Some(foreign.inherited.clone()),
+        });
         if let Some(InheritedContext { versions: Some(versions), .. }) = &inherited {
             baggage::add_missing(&mut head.headers, versions);
         }
@@ -131,6 +136,16 @@ impl<'c> Call<'c> {
             },
             observer,
         )
+    }
+
+    /// Whether this backend would take the request across a second link.
+    pub(super) fn is_transit(&self, backend: &ServiceName) -> bool {
+        self.caller.foreign.is_some() && self.context.state.links.is_foreign(backend)
+    }
+
+    /// Whether a route may send the request, or a copy of it, to this backend.
+    pub(super) fn may_use(&self, backend: &Backend) -> bool {
+        backend.is_for(self.caller.source.as_ref()) && !self.is_transit(&backend.service)
     }
 
     /// An error response of the mesh.
@@ -257,6 +272,7 @@ impl<'c> Call<'c> {
             charges: &self.charges,
         };
         let kind = CallKind::of_request(request.head.method(), &retry);
+        let kind = if caller.foreign.is_some() { kind.for_foreign_caller() } else { kind };
         let profile = CallProfile { kind, started, session, is_pinned: to.pin.is_some(), priority, failover };
         let mut attempts = Attempts::new(&request, cluster, Recovery::new(profile, retry, started));
         match attempts.run().await {

@@ -12,14 +12,14 @@ use starling_host::netns::Netns;
 use starling_http::RequestHead;
 use starling_http::error_response::ErrorFormat;
 use starling_proto::{CallerAddress, Protocol, ServiceName, TraceparentMode};
-use starling_telemetry::{Direction, Peer, RequestObserver, RequestRecord, Telemetry};
+use starling_telemetry::{Direction, InheritedContext, Peer, RequestObserver, RequestRecord, Telemetry};
 use tokio::net::TcpStream;
 
 use crate::outbound::session::AuthenticatedConnection;
 use crate::outbound::{Context, ListenerConfig, ListenerKind};
 
 /// The client of an outbound connection, and the service that it belongs to.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Caller {
     /// Service in whose name its requests are sent; `None`: the node itself.
     pub(crate) source: Option<ServiceName>,
@@ -40,6 +40,18 @@ pub(crate) struct Caller {
     /// Whether its connection waits for it.
     pub(crate) activity: Activity,
     pub(crate) authenticated: Arc<AuthenticatedConnection>,
+    /// Set if it belongs to a linked mesh.
+    pub(crate) foreign: Option<Arc<ForeignCall>>,
+}
+
+/// What the gateway of a linked mesh has sent with a call.
+#[derive(Debug)]
+pub(crate) struct ForeignCall {
+    /// The span of that gateway.
+    pub(super) trace: Bytes,
+    pub(super) inherited: InheritedContext,
+    /// The value of `split_by = "caller"`.
+    pub(super) key: String,
 }
 
 impl Caller {
@@ -64,6 +76,7 @@ impl Caller {
             address: listener.netns.as_ref().and_then(|netns| context.state.inbound.pod_networks.caller_address(netns)),
             activity,
             authenticated: Arc::default(),
+            foreign: None,
         }
     }
 

@@ -14,7 +14,7 @@ use http_body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
 use starling_connection::{SendHalf, StreamError};
 use starling_http::headers;
-use starling_http::hop_body::{COALESCE_THRESHOLD, coalesce};
+use starling_http::hop_body::{COALESCE_THRESHOLD, HopBody, HopBodyError, coalesce};
 use starling_http::http1::InvalidFraming;
 use starling_http::http2::InvalidFields;
 use starling_proto::mesh::v1;
@@ -45,6 +45,8 @@ pub(crate) enum RequestBody {
     None,
     Http1(Http1Body),
     Http2(Http2Body),
+    /// From the gateway of a linked mesh.
+    Link(Box<HopBody<()>>),
     /// The body of a client, of which mirrors get a copy.
     Mirrored(Box<MirroredBody>),
     /// Such a copy.
@@ -60,7 +62,7 @@ impl RequestBody {
             Self::Http1(body) => Some(body.reader().clone()),
             Self::Mirrored(mirrored) => mirrored.body.reader(),
             Self::Replayed(replayed) => replayed.body.with_body(Self::reader),
-            Self::None | Self::Http2(_) | Self::Copy(_) => None,
+            Self::None | Self::Http2(_) | Self::Link(_) | Self::Copy(_) => None,
         }
     }
 
@@ -153,6 +155,8 @@ pub(crate) enum RequestBodyError {
     Connection(#[from] io::Error),
     #[error("the stream was reset: {0}")]
     Stream(#[from] h2::Error),
+    #[error("the link failed: {0}")]
+    Link(#[from] HopBodyError),
     #[error("{}", .0.what)]
     Replayed(#[from] CallerError),
 }
@@ -173,7 +177,7 @@ impl RequestBodyError {
             Self::Rejected(why) => why.code(),
             Self::Trailers(InvalidFields::TooLarge) => ErrorCode::HeaderTooLarge,
             Self::Trailers(_) => ErrorCode::BadRequest,
-            Self::Truncated | Self::Connection(_) | Self::Stream(_) => ErrorCode::Cancelled,
+            Self::Truncated | Self::Connection(_) | Self::Stream(_) | Self::Link(_) => ErrorCode::Cancelled,
             Self::Replayed(error) => error.code,
         }
     }
@@ -188,6 +192,7 @@ impl Body for RequestBody {
             Self::None => Poll::Ready(None),
             Self::Http1(body) => Pin::new(body).poll_frame(cx),
             Self::Http2(body) => Pin::new(body).poll_frame(cx),
+            Self::Link(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
             Self::Mirrored(mirrored) => {
                 let frame = ready!(Pin::new(&mut mirrored.body).poll_frame(cx));
                 mirrored.on_frame(frame.as_ref());
@@ -206,6 +211,7 @@ impl Body for RequestBody {
             Self::None => true,
             Self::Http1(body) => body.is_end_stream(),
             Self::Http2(body) => body.is_end_stream(),
+            Self::Link(body) => body.is_end_stream(),
             Self::Mirrored(mirrored) => mirrored.body.is_end_stream(),
             Self::Copy(pieces) => pieces.as_slice().is_empty(),
             Self::Replayed(replayed) => replayed.is_end_stream(),
@@ -217,6 +223,7 @@ impl Body for RequestBody {
             Self::None => SizeHint::with_exact(0),
             Self::Http1(body) => body.size_hint(),
             Self::Http2(body) => body.size_hint(),
+            Self::Link(body) => body.size_hint(),
             Self::Mirrored(mirrored) => mirrored.body.size_hint(),
             Self::Copy(_) => SizeHint::default(),
             Self::Replayed(replayed) => replayed.size_hint(),

@@ -257,7 +257,7 @@ impl<'r> RoutedRequest<'r> {
     }
 
     fn mirror(&self, mirror: &Mirror<Backend>, head: &RequestHead, body: Option<&mut RequestBody>) {
-        if mirror.backend.is_for(self.call.caller.source.as_ref()) && mirror.is_drawn(&mut *self.call.context.rng()) {
+        if self.call.may_use(&mirror.backend) && mirror.is_drawn(&mut *self.call.context.rng()) {
             mirror::send(self.call, &mirror.backend, head, body);
         }
     }
@@ -310,6 +310,7 @@ impl<'r> RoutedRequest<'r> {
         let options = ChoiceOptions {
             parent: &to.service,
             caller: caller.source.as_ref(),
+            is_transit: &|backend| self.call.is_transit(backend),
             clusters,
             parent_cluster,
             is_unreachable: &|endpoint: &Endpoint| context.pool.status(&endpoint.spiffe, now).is_unreachable(),
@@ -374,6 +375,9 @@ impl<'r> RoutedRequest<'r> {
             ChoiceError::NoBackend => {
                 let detail = format!("the rule of {name} has no backend with a weight above 0");
                 return Err(Failure::new(ErrorCode::NoBackend, detail));
+            }
+            ChoiceError::Forbidden if self.rule.backends.iter().any(|one| self.call.is_transit(&one.service)) => {
+                return Err(Failure::new(ErrorCode::NoEndpoint, format!("{name} leads only to linked meshes")));
             }
             ChoiceError::Forbidden => {
                 let detail = format!("the signer of {name} may not send callers of other namespaces to its backend");

@@ -93,7 +93,10 @@ pub(super) fn value<'h>(
             // Behind a trusted proxy, the first address is that of the client.
             let forwarded = headers.get(FORWARDED_FOR).and_then(|value| str::from_utf8(value).ok()?.split(',').next());
             let peer = caller.peer.filter(|peer| !peer.ip().is_loopback()).map(|peer| peer.ip().to_string());
-            let host = || format!("{} {}", context.state.identity.load().spiffe(), caller.source_path());
+            let host = || match &caller.foreign {
+                Some(foreign) => foreign.key.clone(),
+                None => format!("{} {}", context.state.identity.load().spiffe(), caller.source_path()),
+            };
             Some(forwarded.map(without_port).or(peer).unwrap_or_else(host).into_bytes().into())
         }
     }

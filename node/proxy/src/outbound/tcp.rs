@@ -73,7 +73,8 @@ pub(super) async fn open_with(
     let mut opener = Opener { is_speculative, ..Opener::new(context, caller, to, &cluster, protocol, started) };
     match opener.open(cluster, &mut observer).await {
         Ok(stream) => {
-            let opener = opener.recovery.retries().policy().repeatable.then(|| Box::new(opener));
+            let may_replay = opener.recovery.retries().policy().repeatable && caller.foreign.is_none();
+            let opener = may_replay.then(|| Box::new(opener));
             let faults = Some(TcpFaults {
                 context: Arc::clone(context),
                 caller: caller.source.clone(),
@@ -488,7 +489,7 @@ impl Tunnel {
     }
 
     /// Relays until the connection ends or pauses.
-    async fn relay_between(
+    pub(super) async fn relay_between(
         self,
         (source, sink): (impl Source, impl Sink),
         socket: Option<&TcpStream>,

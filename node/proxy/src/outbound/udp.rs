@@ -185,6 +185,7 @@ async fn serve_flow(
         address: None,
         activity: Activity::default(),
         authenticated: Arc::default(),
+        foreign: None,
         is_confined: false,
         is_plain_tcp: false,
     };

@@ -30,7 +30,14 @@ impl RelayError {
     #[must_use]
     pub(crate) fn code(&self) -> ErrorCode {
         match self {
-            Self::Read(_) | Self::Write(_) => ErrorCode::Cancelled,
+            Self::Read(error) | Self::Write(error) => {
+                let of_link = error.get_ref().and_then(|inner| inner.downcast_ref());
+                if matches!(of_link, Some(StreamError::ConnectionLost(_))) {
+                    ErrorCode::ConnectionLost
+                } else {
+                    ErrorCode::Cancelled
+                }
+            }
             Self::Hop(error) => error.code(),
             Self::Stopping | Self::NotPaused => ErrorCode::Draining,
         }

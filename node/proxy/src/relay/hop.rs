@@ -152,7 +152,11 @@ impl HopSink {
         }
 
         self.has_ended = true;
-        self.send.finish()
+        match self.send.finish() {
+            // A gateway has passed on the client's end while it waited for the first bytes.
+            Err(StreamError::Closed) if self.sent == 0 => Ok(()),
+            finished => finished,
+        }
     }
 
     /// Waits until the peer has received everything, or has stopped reading.

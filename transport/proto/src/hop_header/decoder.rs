@@ -96,7 +96,7 @@ macro_rules! plain {
         }
     )*};
 }
-plain!(ControlRequest ControlResponse ControlPush EnrollRequest EnrollResponse TakeOver PauseNotices);
+plain!(ControlRequest ControlResponse ControlPush EnrollRequest EnrollResponse TakeOver PauseNotices LinkHello LinkMessage);
 
 impl DecodeHeader for Head<v1::StreamHeader> {
     fn read(bytes: Bytes, limit: usize, compression: &mut HeaderCompression) -> Result<Self, DecodeError> {

@@ -32,6 +32,7 @@ impl Mesh {
 
     fn try_choose(&self, route: &Route, change: impl FnOnce(&mut ChoiceOptions<'_>)) -> Result<Choice, ChoiceError> {
         let mut options = ChoiceOptions {
+            is_transit: &|_| false,
             parent: &service("orders"),
             caller: None,
             clusters: &self.clusters,

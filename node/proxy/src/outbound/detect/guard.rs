@@ -71,7 +71,7 @@ impl Guard {
         }
     }
 
-    pub(super) fn inspect(&mut self, bytes: &[u8]) -> Result<(), &'static str> {
+    pub(in crate::outbound) fn inspect(&mut self, bytes: &[u8]) -> Result<(), &'static str> {
         match self {
             Self::Undecided(line, action) => {
                 line.extend_from_slice(bytes);

@@ -1,0 +1,48 @@
+//! The link port of one shard. Anybody can connect to it.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use starling_connection::{Admission, Connection, Incoming, Listener, Place};
+use starling_proto::ErrorCode;
+
+use crate::error::LinkError;
+use crate::handshake::{self, Control};
+use crate::session;
+use crate::worker::Worker;
+
+/// Maximum number of connections in their handshake: with a certificate, and as many without one.
+const MAX_HANDSHAKES: usize = 16;
+
+/// Accepts connections until the listener is closed.
+pub(crate) async fn serve(worker: &Arc<Worker>, listener: &mut Listener) {
+    let certified = Admission::new(MAX_HANDSHAKES);
+    let anonymous = Admission::new(MAX_HANDSHAKES);
+
+    while let Some(incoming) = listener.accept().await {
+        let (connection, places) = match incoming {
+            Incoming::Enroll(connection) => (connection, &anonymous),
+            Incoming::Data(connection) | Incoming::Control(connection) => {
+                (worker.dialer.monitor(connection), &certified)
+            }
+        };
+
+        match places.try_enter(connection.remote_address().ip().to_canonical()) {
+            _ if worker.shared.proxy.drain.is_started() => connection.close(ErrorCode::Draining, ""),
+            Some(place) => drop(tokio::spawn(admit(Arc::clone(worker), connection, place))),
+            None => connection.close(ErrorCode::Overloaded, ""),
+        }
+    }
+}
+
+async fn admit(worker: Arc<Worker>, connection: Connection, place: Place<IpAddr>) -> Option<()> {
+    let first_stream = async { connection.accept().await.ok_or(LinkError::Closed) };
+    let mut control = Control::new(place.run(handshake::limited(&connection, first_stream)).await?.ok()?);
+    let link = place.run(handshake::limited(&connection, control.respond(&worker.shared))).await?.ok()?;
+    drop(place);
+
+    if !control.is_anonymous() {
+        session::start(&worker, &link, control, None);
+    }
+    Some(())
+}

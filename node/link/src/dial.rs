@@ -1,0 +1,163 @@
+//! Keeps one shard connected to each address in a link's `dial`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use starling_connection::{Alpn, ConnectError, Connection, Expected};
+use starling_membership::SeedResolver;
+use starling_proto::Seed;
+use starling_proxy::links::{Phase, Session};
+use tokio::task::JoinSet;
+
+use crate::error::LinkError;
+use crate::handshake::{self, Control};
+use crate::served_link::ServedLink;
+use crate::session;
+use crate::worker::Worker;
+
+/// Timeout of each round trip of a dial.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The last addresses of a name stay in use if its lookup takes longer.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause between two rounds begins with this, and doubles.
+const MIN_BACKOFF: Duration = Duration::from_millis(100);
+/// Maximum pause while an address has no session.
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// Maximum pause while all have one. A name may still get further addresses.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Runs until it is dropped. Its sessions continue then.
+pub(crate) async fn keep_connected(worker: Arc<Worker>, link: Arc<ServedLink>) {
+    let resolver = SeedResolver::new(worker.shared.local);
+    let mut resolved = BTreeMap::new();
+    let mut dials = JoinSet::new();
+    let mut dialing = BTreeSet::new();
+    let mut terms = link.link.terms.subscribe();
+    let mut sessions = link.link.sessions.subscribe();
+    let mut backoff = MIN_BACKOFF;
+
+    loop {
+        resolved = resolve(&resolver, &link, &resolved).await;
+        while let Some(Ok(address)) = dials.try_join_next() {
+            dialing.remove(&address);
+        }
+
+        let open = open_sessions(&link);
+        let is_connected = |address: &SocketAddr| open.iter().any(|session| session.dialed == Some(*address));
+        let lacks_gateway = lacks_gateway(&open);
+        for &address in resolved.values().flatten() {
+            if (lacks_gateway || !is_connected(&address)) && dialing.insert(address) {
+                dials.spawn(dial(Arc::clone(&worker), Arc::clone(&link), address));
+            }
+        }
+
+        let is_complete =
+            resolved.values().all(|addresses| !addresses.is_empty() && addresses.iter().all(is_connected));
+        let max_backoff = if is_complete { REFRESH_INTERVAL } else { MAX_BACKOFF };
+        drop(open);
+
+        tokio::time::sleep(MIN_BACKOFF).await;
+        backoff = tokio::select! {
+            () = tokio::time::sleep(backoff.min(max_backoff)) => (2 * backoff).min(max_backoff),
+            _ = terms.changed() => MIN_BACKOFF,
+            _ = sessions.changed() => MIN_BACKOFF,
+        };
+    }
+}
+
+async fn resolve(
+    resolver: &SeedResolver,
+    link: &ServedLink,
+    before: &BTreeMap<Seed, Vec<SocketAddr>>,
+) -> BTreeMap<Seed, Vec<SocketAddr>> {
+    let terms = link.terms();
+    let lookups = terms.own.dial.iter().map(|seed| tokio::time::timeout(LOOKUP_TIMEOUT, resolver.addresses(seed)));
+    let results = join_all(lookups).await;
+
+    let mut resolved = BTreeMap::new();
+    for (seed, result) in terms.own.dial.iter().zip(results) {
+        let found = result.ok().filter(|addresses| !addresses.is_empty());
+        let addresses = found.or_else(|| before.get(seed).cloned()).unwrap_or_default();
+        if addresses.is_empty() {
+            link.on_error(seed.to_string(), LinkError::Unresolved);
+        }
+        resolved.insert(seed.clone(), addresses);
+    }
+
+    // Forgets the errors of former addresses, and of names that resolve again.
+    link.errors.lock().retain(|peer, _| match peer.parse() {
+        Ok(Seed::Addr(address)) => resolved.values().any(|addresses| addresses.contains(&address)),
+        Ok(name) => resolved.get(&name).is_some_and(Vec::is_empty),
+        Err(_) => true,
+    });
+    resolved
+}
+
+/// The sessions of this shard that need no successor.
+fn open_sessions(link: &ServedLink) -> Vec<Arc<Session>> {
+    let is_open = |session: &&Arc<Session>| {
+        session.is_on_this_thread() && session.phase() == Phase::Open && !session.connection.is_silent()
+    };
+    link.link.sessions.borrow().iter().filter(is_open).cloned().collect()
+}
+
+/// Whether the other mesh has more gateways than these sessions reach. One address may be a load balancer in front of all of them.
+fn lacks_gateway(sessions: &[Arc<Session>]) -> bool {
+    let reached: BTreeSet<_> = sessions.iter().map(|session| &session.connection.peer().spiffe).collect();
+    sessions.iter().any(|session| session.status.lock().gateways as usize > reached.len())
+}
+
+async fn dial(worker: Arc<Worker>, link: Arc<ServedLink>, address: SocketAddr) -> SocketAddr {
+    if let Err(error) = open_session(&worker, &link, address).await
+        && open_sessions(&link).iter().all(|session| session.dialed != Some(address))
+    {
+        link.on_error(address.to_string(), error);
+    }
+    address
+}
+
+async fn open_session(worker: &Arc<Worker>, link: &Arc<ServedLink>, address: SocketAddr) -> Result<(), LinkError> {
+    let result = try_session(worker, link, address).await;
+    let is_of_trust = matches!(
+        result,
+        Err(LinkError::Untrusted(_)
+            | LinkError::Refused
+            | LinkError::Connect(
+                ConnectError::Untrusted(_) | ConnectError::CertificateRefused(_) | ConnectError::Revoked
+            ))
+    );
+    if !is_of_trust {
+        return result;
+    }
+
+    // One side may not know the other's authorities yet.
+    initiate(worker, link, worker.dialer.connect_anonymously(address, Expected::Anyone, CONNECT_TIMEOUT).await?)
+        .await?;
+    try_session(worker, link, address).await
+}
+
+async fn try_session(worker: &Arc<Worker>, link: &Arc<ServedLink>, address: SocketAddr) -> Result<(), LinkError> {
+    let mut known = open_sessions(link);
+    known.retain(|session| session.dialed == Some(address));
+
+    // A load balancer sends all UDP packets of this dialer's port to the gateway that it has chosen before.
+    let connection = if known.is_empty() {
+        worker.dialer.connect(address, None, Alpn::Link, CONNECT_TIMEOUT).await?
+    } else {
+        worker.dialer.connect_tcp(address, None, Alpn::Link, CONNECT_TIMEOUT).await?
+    };
+
+    if known.iter().all(|session| session.connection.peer().spiffe != connection.peer().spiffe) {
+        session::start(worker, link, initiate(worker, link, connection).await?, Some(address));
+    }
+    Ok(())
+}
+
+async fn initiate(worker: &Worker, link: &Arc<ServedLink>, connection: Connection) -> Result<Control, LinkError> {
+    let mut control = Control::new(handshake::limited(&connection, async { Ok(connection.open().await?) }).await?);
+    handshake::limited(&connection, control.initiate(&worker.shared, link)).await?;
+    Ok(control)
+}

@@ -1,0 +1,150 @@
+//! The first messages of a connection. TLS has shown that the peer belongs to some linked mesh; these show to which, and that it
+//! is a gateway there.
+//!
+//! ```text
+//! dialer                       listener
+//!   hello ──────────────────▶  finds the link, verifies the certificate
+//!   verifies ◀────────────────  hello
+//!   documents ──────────────▶  checks that the dialer is a gateway
+//!   checks the same ◀─────────  documents
+//! ```
+//!
+//! A connection without certificates ends after the hellos, which then carry the `Mesh` documents.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use starling_connection::{Alpn, Connection, RecvHalf, SendHalf};
+use starling_documents::{Hash, MAX_EXCHANGE};
+use starling_proto::mesh::v1;
+use starling_proto::mesh::v1::link_message::Kind;
+
+use crate::error::LinkError;
+use crate::partner::public_documents;
+use crate::served_link::ServedLink;
+use crate::worker::Shared;
+
+/// Time for all messages of the handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum size of a hello, in bytes.
+const MAX_HELLO: usize = 1 << 20;
+/// Maximum size of a later message, in bytes: the documents, and a certificate chain.
+pub(crate) const MAX_MESSAGE: usize = MAX_EXCHANGE + (256 << 10);
+
+/// The first stream of a connection, which carries all but the calls.
+pub(crate) struct Control {
+    pub(crate) send: SendHalf,
+    pub(crate) recv: RecvHalf,
+    /// The peer's certificates.
+    pub(crate) chain: Vec<Bytes>,
+}
+
+impl Control {
+    pub(crate) fn new((send, recv): (SendHalf, RecvHalf)) -> Self {
+        Self { send, recv, chain: Vec::new() }
+    }
+
+    pub(crate) const fn connection(&self) -> &Connection {
+        self.recv.connection()
+    }
+
+    pub(crate) fn is_anonymous(&self) -> bool {
+        self.connection().alpn() == Alpn::Enroll
+    }
+
+    /// The dialer's side.
+    pub(crate) async fn initiate(&mut self, shared: &Arc<Shared>, link: &Arc<ServedLink>) -> Result<(), LinkError> {
+        self.send_hello(shared, link).await?;
+        let hello = self.recv.recv_head(MAX_HELLO).await?;
+        self.check_hello(shared, link, hello).await?;
+        if self.is_anonymous() {
+            return Ok(());
+        }
+
+        self.send_trust(link).await?;
+        self.receive_trust(shared, link).await
+    }
+
+    /// The listener's side. Returns the link that the dialer belongs to.
+    pub(crate) async fn respond(&mut self, shared: &Arc<Shared>) -> Result<Arc<ServedLink>, LinkError> {
+        let hello: v1::LinkHello = self.recv.recv_head(MAX_HELLO).await?;
+        if !hello.wanted[..].try_into().is_ok_and(|wanted| shared.store().has_fingerprint(Hash(wanted))) {
+            return Err(LinkError::WrongFingerprint);
+        }
+
+        let is_claimed = |link: &&Arc<ServedLink>| hello.fingerprints.iter().any(|one| one[..] == link.fingerprint.0);
+        let link = shared.links.borrow().values().find(is_claimed).cloned().ok_or(LinkError::NoCounterpart)?;
+        self.check_hello(shared, &link, hello).await?;
+        self.send_hello(shared, &link).await?;
+        if self.is_anonymous() {
+            // The dialer closes the connection once it has the response.
+            self.connection().closed().await;
+            return Ok(link);
+        }
+
+        let received = self.receive_trust(shared, &link).await;
+        received
+            .inspect_err(|error| link.on_error(self.connection().peer().spiffe.node().to_owned(), error.clone()))?;
+        self.send_trust(&link).await?;
+        Ok(link)
+    }
+
+    async fn send_hello(&mut self, shared: &Shared, link: &ServedLink) -> Result<(), LinkError> {
+        let store = shared.store();
+        let mut hello = v1::LinkHello {
+            fingerprints: store.fingerprints().map(|hash| Bytes::copy_from_slice(&hash.0)).collect(),
+            wanted: Bytes::copy_from_slice(&link.fingerprint.0),
+            ..Default::default()
+        };
+        if self.is_anonymous() {
+            hello.mesh_documents = public_documents(&store);
+        } else {
+            hello.certificates.clone_from(&link.own_trust.borrow().certificates);
+        }
+        Ok(self.send.send_head(&hello).await?)
+    }
+
+    async fn check_hello(
+        &mut self,
+        shared: &Arc<Shared>,
+        link: &Arc<ServedLink>,
+        hello: v1::LinkHello,
+    ) -> Result<(), LinkError> {
+        if self.is_anonymous() {
+            return shared.merge(link, hello.mesh_documents).await;
+        }
+
+        // Certificates are public. TLS has proven only that the peer has the key of the one in its handshake.
+        if link.partner().verify(&hello.certificates, SystemTime::now())?.fingerprint
+            != self.connection().peer().fingerprint
+        {
+            return Err(LinkError::Protocol("its hello has another certificate than its handshake"));
+        }
+        self.chain = hello.certificates;
+        Ok(())
+    }
+
+    async fn send_trust(&mut self, link: &ServedLink) -> Result<(), LinkError> {
+        let message = v1::LinkMessage { kind: Some(Kind::Trust(link.own_trust.borrow().clone())) };
+        Ok(self.send.send_head(&message).await?)
+    }
+
+    async fn receive_trust(&mut self, shared: &Arc<Shared>, link: &Arc<ServedLink>) -> Result<(), LinkError> {
+        let v1::LinkMessage { kind: Some(Kind::Trust(trust)) } = self.recv.recv_head(MAX_MESSAGE).await? else {
+            return Err(LinkError::Protocol("it sent no documents"));
+        };
+
+        shared.merge(link, trust.documents).await?;
+        link.partner().admit(self.connection().peer(), &self.chain, SystemTime::now()).map(drop)
+    }
+}
+
+/// Limits the time of a handshake, and tells the peer why it has failed.
+pub(crate) async fn limited<T>(
+    connection: &Connection,
+    handshake: impl Future<Output = Result<T, LinkError>>,
+) -> Result<T, LinkError> {
+    let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.unwrap_or(Err(LinkError::Silent));
+    result.inspect_err(|error| connection.close(error.code(), ""))
+}

@@ -1,0 +1,36 @@
+//! Derives the imports of a link from the offers of its sessions.
+
+use std::sync::Arc;
+
+use starling_proto::{LinkName, Offer, OfferedPort, Offers, ServiceName};
+use starling_proxy::links::Terms;
+
+/// A service of a linked mesh that this gateway offers in its own.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ImportedService {
+    /// The link.
+    pub link: LinkName,
+    /// Its name in the other mesh.
+    pub foreign: ServiceName,
+    /// Its name in this mesh.
+    pub local: ServiceName,
+    /// Its ports, without their health.
+    pub offer: Offer,
+}
+
+/// An import keeps its last offer while both owners list it, so that its name outlives an outage. If the sessions disagree, the
+/// known offer stays.
+pub(crate) fn updated(known: &Offers, terms: &Terms, sessions: &[Arc<Offers>]) -> Offers {
+    let is_exported =
+        |service: &&ServiceName| terms.partner.as_ref().is_some_and(|partner| partner.exports.contains_key(service));
+    let offer_of = |service: &ServiceName| {
+        let current: Vec<_> = sessions.iter().filter_map(|offers| offers.get(service)).map(without_health).collect();
+        let kept = known.get(service).filter(|known| current.is_empty() || current.contains(known));
+        Some((service.clone(), kept.or(current.first())?.clone()))
+    };
+    terms.own.imports.keys().filter(is_exported).filter_map(offer_of).collect()
+}
+
+fn without_health(offer: &Offer) -> Offer {
+    Offer { ports: offer.ports.iter().map(|port| OfferedPort { is_healthy: false, ..port.clone() }).collect() }
+}

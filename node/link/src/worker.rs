@@ -1,0 +1,59 @@
+//! What the tasks of all links share: on the whole node, and on one shard.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use starling_connection::{Dialer, Limits, Tls};
+use starling_documents::Store;
+use starling_identity::Trust;
+use starling_membership::Documents;
+use starling_proto::LinkName;
+use starling_proxy::ProxyState;
+use starling_proxy::outbound::Exporter;
+use tokio::sync::{Notify, watch};
+
+use crate::error::LinkError;
+use crate::served_link::ServedLink;
+
+pub(crate) struct Shared {
+    pub(crate) proxy: Arc<ProxyState>,
+    pub(crate) documents: Documents,
+    pub(crate) links: watch::Sender<BTreeMap<LinkName, Arc<ServedLink>>>,
+    pub(crate) tls: Tls,
+    /// The meshes whose certificates `tls` accepts.
+    pub(crate) partners: watch::Sender<Arc<[Trust]>>,
+    pub(crate) limits: Limits,
+    /// `mesh.link_bind`.
+    pub(crate) local: IpAddr,
+    /// A session, its offers or the documents of a partner have changed.
+    pub(crate) changed: Notify,
+}
+
+impl Shared {
+    pub(crate) fn store(&self) -> Arc<Store> {
+        self.documents.load()
+    }
+
+    /// Adds documents of a linked mesh. The next handshake uses them.
+    pub(crate) async fn merge(self: &Arc<Self>, link: &Arc<ServedLink>, text: String) -> Result<(), LinkError> {
+        let this = Arc::clone(self);
+        let on_change = move || {
+            this.update_partners();
+            this.changed.notify_one();
+        };
+        link.merge(text, self.store(), on_change).await
+    }
+
+    pub(crate) fn update_partners(&self) {
+        self.partners.send_modify(|partners| {
+            *partners = self.links.borrow().values().filter_map(|link| link.partner().trust.clone()).collect();
+        });
+    }
+}
+
+pub(crate) struct Worker {
+    pub(crate) shared: Arc<Shared>,
+    pub(crate) exporter: Exporter,
+    pub(crate) dialer: Dialer,
+}

@@ -1,0 +1,271 @@
+//! An HTTP request to an imported service.
+
+use std::future::pending;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::future::maybe_done;
+use http::StatusCode;
+use starling_balancing::{Deadline, Outcome, is_safe};
+use starling_connection::{RecvHalf, SendHalf};
+use starling_http::hop_body::{BodyObserver, HopBody, HopBodyError};
+use starling_http::{Failure, headers};
+use starling_proto::hop_header::{Head, RequestHeaderFields};
+use starling_proto::mesh::v1;
+use starling_proto::{ErrorCode, Known, frame};
+use starling_telemetry::{BodyKind, RequestObserver, TraceContext};
+
+use super::call::{ImportCall, caller_key, denied, failure, lost, remote_failure};
+use crate::inbound::local_endpoint::InFlight;
+use crate::inbound::request::{
+    ExchangeFailure, InboundRequest, caller_has_left, cancelled, max_interim_responses, report_failure,
+    too_many_interim_responses, wait_until_received,
+};
+use crate::inbound::request_body::{append_body, receive_body};
+use crate::links::{CALLER_KEY, Import, LinkStream, SILENCE_TIMEOUT, body, errors};
+use crate::relay::{Hop, MAX_REPLAY_BYTES};
+
+/// Sends the request across the link, and forwards its response.
+pub(in crate::inbound) async fn serve_http(
+    inbound: &InboundRequest,
+    import: &Import,
+    in_flight: InFlight,
+    send: SendHalf,
+    recv: RecvHalf,
+    observer: RequestObserver,
+) {
+    let is_safe = import.is_repeatable || str::from_utf8(&inbound.head.method).is_ok_and(is_safe);
+    let mut exchange = Exchange { inbound, import, is_safe, in_flight, send, observer };
+    let result = exchange.run(recv).await;
+
+    let Exchange { send, mut observer, .. } = exchange;
+    match result {
+        Ok(None) => wait_until_received(inbound, observer, &send).await,
+        Ok(Some((call, recv))) => {
+            let counts = Arc::default();
+            observer.on_switched(&counts);
+            Box::pin(call.relay(inbound, Hop::new(send, recv), &counts, observer)).await;
+        }
+        Err(failure) => report_failure(inbound, failure, observer, send).await,
+    }
+}
+
+struct Exchange<'e> {
+    inbound: &'e InboundRequest,
+    import: &'e Import,
+    /// The request may run twice at the same time.
+    is_safe: bool,
+    in_flight: InFlight,
+    /// To the calling node.
+    send: SendHalf,
+    observer: RequestObserver,
+}
+
+impl Exchange<'_> {
+    /// Returns both streams if the response switches protocols.
+    async fn run(&mut self, mut recv: RecvHalf) -> Result<Option<(ImportCall, RecvHalf)>, ExchangeFailure> {
+        let call = self.send_request(&mut recv).await.map_err(ExchangeFailure::BeforeResponse)?;
+        let inbound = self.inbound;
+        let link = Arc::clone(&call.link);
+
+        tokio::select! {
+            biased;
+            result = self.complete(call, recv) => result,
+            // `denied` would tell the caller that the request was not processed.
+            denial = denied(inbound, &link) => Err(ExchangeFailure::DuringResponse(Failure { code: ErrorCode::Cancelled, ..denial })),
+        }
+    }
+
+    /// Sends the head, and the body of a request that may switch protocols.
+    async fn send_request(&mut self, recv: &mut RecvHalf) -> Result<ImportCall, Failure> {
+        let Self { inbound, import, .. } = *self;
+        let head = &inbound.head;
+        let span = self.observer.trace_from_node(&head.trace, &mut *inbound.context.rng()).context;
+        if let Some(field) = head.invalid_header {
+            return Err(Failure::new(ErrorCode::BadRequest, field.to_string()));
+        }
+
+        let mut body = BytesMut::new();
+        if !head.upgrade.is_empty() && !head.no_body {
+            append_body(&mut body, head.content_length.min(MAX_REPLAY_BYTES as u64), recv).await?;
+        }
+        let mut call = ImportCall::open(inbound, import, &self.send).await?;
+
+        let trace = span.to_bytes_with(TraceContext::ingress_mode(&head.trace));
+        let key = caller_key(inbound);
+        let lines =
+            head.headers.iter().filter(|field| !field.is(CALLER_KEY)).map(|field| (field.name(), field.value()));
+        let lines = lines.chain([(CALLER_KEY.as_bytes(), key.as_bytes())]);
+        let time_left = |millis| Deadline::from_hop(millis, inbound.started).to_hop_millis(Instant::now());
+        let fields = RequestHeaderFields {
+            trace: &trace,
+            deadline_ms: time_left(head.deadline_ms),
+            own_deadline_ms: head.own_deadline_ms.map(time_left),
+            ..RequestHeaderFields::across_link(head, import.service.path(), inbound.endpoint.port, lines)
+        };
+
+        // If this fails, reading the response returns the reason.
+        let _unflushed = call.stream.send.send_head_and(fields, body.freeze(), head.no_body && head.upgrade.is_empty());
+        Ok(call)
+    }
+
+    async fn complete(
+        &mut self,
+        mut call: ImportCall,
+        recv: RecvHalf,
+    ) -> Result<Option<(ImportCall, RecvHalf)>, ExchangeFailure> {
+        let request = &self.inbound.head;
+        if !request.upgrade.is_empty() {
+            let LinkStream { send, recv: response, .. } = &mut call.stream;
+            let head = beside(send.flush(), self.read_head(response)).await.map_err(ExchangeFailure::BeforeResponse)?;
+            if head.status == 101 {
+                self.send.send_head(&head).await.map_err(|error| ExchangeFailure::DuringResponse(cancelled(error)))?;
+                return Ok(Some((call, recv)));
+            }
+
+            let _ = send.finish();
+            return self.respond(head, call.stream.recv).await.map(|()| None).map_err(ExchangeFailure::DuringResponse);
+        }
+
+        let LinkStream { mut send, recv: mut response, call: _outstanding } = call.stream;
+        let request_body = (!request.no_body).then(|| receive_body(request, recv, None, &mut self.observer).0);
+        // If it fails, `send` is dropped unfinished, which cancels the request.
+        let mut upload = pin!(maybe_done(async move {
+            if let (Ok(()), Some(request_body)) = (send.flush().await, request_body) {
+                let _ = body::forward(request_body, &mut send).await;
+            }
+        }));
+
+        let head = beside(&mut upload, self.read_head(&mut response)).await.map_err(ExchangeFailure::BeforeResponse)?;
+        beside(&mut upload, self.respond(head, response)).await.map_err(ExchangeFailure::DuringResponse)?;
+
+        // A program may respond first, and read the body afterwards.
+        upload.await;
+        Ok(None)
+    }
+
+    /// Forwards interim responses, and returns the final head for the caller.
+    async fn read_head(&mut self, response: &mut RecvHalf) -> Result<v1::ResponseHead, Failure> {
+        let Self { inbound, import, is_safe, .. } = *self;
+        let connection = response.connection().clone();
+        let mut interim_responses = 0;
+
+        loop {
+            let head: Head<v1::ResponseHead> = tokio::select! {
+                biased;
+                head = response.recv_head(frame::MAX_HEAD) => head.map_err(|_| lost(import, is_safe))?,
+                _ = self.send.stopped() => return Err(caller_has_left()),
+                () = connection.lost(SILENCE_TIMEOUT), if is_safe => return Err(lost(import, is_safe)),
+            };
+            if !head.error.is_empty() {
+                return Err(remote_failure(import, head.into(), is_safe));
+            }
+
+            let status = u16::try_from(head.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
+            let is_switch = status == Some(StatusCode::SWITCHING_PROTOCOLS);
+            let (Some(status), None, false) =
+                (status, head.invalid_header, is_switch && inbound.head.upgrade.is_empty())
+            else {
+                return Err(lost(import, is_safe));
+            };
+            if is_switch || !status.is_informational() {
+                self.on_response(status, &head);
+                return Ok(self.for_caller(&head));
+            }
+
+            interim_responses += 1;
+            if interim_responses > max_interim_responses(inbound.started.elapsed()) {
+                return Err(too_many_interim_responses(inbound));
+            }
+            if inbound.head.takes_interim {
+                let head = self.for_caller(&head);
+                self.send.send_head(&head).await.map_err(cancelled)?;
+            }
+        }
+    }
+
+    fn on_response(&mut self, status: StatusCode, head: &Head<v1::ResponseHead>) {
+        let now = Instant::now();
+        let grpc_status = headers::grpc_status(&head.headers);
+        if Outcome::from_response(status.as_u16(), grpc_status) == Outcome::Success {
+            self.in_flight.on_response(now - self.inbound.started, now);
+        }
+
+        let length = head.has_content_length.then_some(head.content_length);
+        self.observer.on_response(status, BodyKind::new(length, || head.headers.get(Known::ContentType)), now);
+        if let Some(status) = grpc_status {
+            self.observer.on_grpc_status(status);
+        }
+        if head.over_quota {
+            self.observer.fail(ErrorCode::Quota, &"a quota of the other mesh refuses it");
+        }
+    }
+
+    /// Copies the fields that the other mesh may set. Callers balance over gateways, so they get the load of this one.
+    fn for_caller(&self, head: &Head<v1::ResponseHead>) -> v1::ResponseHead {
+        let lines = || head.headers.iter().map(|field| (field.name(), field.value()));
+        let copy =
+            |(name, value)| v1::Header { name: Bytes::copy_from_slice(name), value: Bytes::copy_from_slice(value) };
+        let v1::Load { retry_permille, retry_tiers, .. } = head.load.unwrap_or_default();
+
+        v1::ResponseHead {
+            status: head.status,
+            reason: head.reason.clone(),
+            headers: lines().chain(self.inbound.rate_limit_headers.beside(lines)).map(copy).collect(),
+            no_body: head.no_body,
+            content_length: head.content_length,
+            has_content_length: head.has_content_length,
+            over_quota: head.over_quota,
+            load: Some(v1::Load { retry_permille, retry_tiers, ..self.inbound.load() }),
+            ..Default::default()
+        }
+    }
+
+    /// The calling node checks the body against its declared length.
+    async fn respond(&mut self, head: v1::ResponseHead, response: RecvHalf) -> Result<(), Failure> {
+        let _streaming = (!head.has_content_length).then(|| self.inbound.drain_hold.streaming());
+        self.send.send_head_and(&head, Bytes::new(), head.no_body).await.map_err(cancelled)?;
+
+        if !head.no_body {
+            let forwarded =
+                body::forward(HopBody::new(response, None, Recorder(&mut self.observer)), &mut self.send).await;
+            forwarded
+                .map_err(|code| failure(self.import, errors::during_response(code), "the response is incomplete"))?;
+        }
+        self.observer.on_done();
+        Ok(())
+    }
+}
+
+/// Awaits `work`, and drives `background` meanwhile.
+async fn beside<T>(background: impl Future, work: impl Future<Output = T>) -> T {
+    let background = async {
+        background.await;
+        pending().await
+    };
+    tokio::select! {
+        biased;
+        never = background => never,
+        result = work => result,
+    }
+}
+
+struct Recorder<'r>(&'r mut RequestObserver);
+
+impl BodyObserver for Recorder<'_> {
+    fn on_data(&mut self, bytes: usize) {
+        self.0.on_response_data(bytes);
+    }
+
+    fn on_trailers(&mut self, fields: &mut [v1::Header]) {
+        if let Some(status) = headers::grpc_status_on_wire(fields) {
+            self.0.on_grpc_status(status);
+        }
+    }
+
+    fn on_end(&mut self) {}
+
+    fn on_failure(&mut self, _: &HopBodyError) {}
+}

@@ -1,0 +1,152 @@
+//! Links to other meshes, as the request path sees them. `starling-link` opens their sessions and keeps their terms current.
+//!
+//! `inbound::import` sends calls across a link, and `outbound::export` receives them.
+
+pub(crate) mod body;
+pub(crate) mod errors;
+mod session;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use futures_util::FutureExt;
+use parking_lot::Mutex;
+use rand::seq::SliceRandom;
+use starling_documents::{LinkDenial, MeshLink};
+use starling_proto::{ErrorCode, LinkName, ServiceName};
+use tokio::sync::watch;
+
+pub(crate) use self::session::LinkStream;
+pub use self::session::{Phase, SILENCE_TIMEOUT, Session};
+
+/// Carries the key of `split_by = "caller"` from one gateway to the other.
+pub(crate) const CALLER_KEY: &str = "starling-caller-key";
+
+/// Interval at which a waiting call looks for a session.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The links of this mesh.
+#[derive(Default)]
+pub struct Links {
+    /// All of them, including those of other gateways and those with an invalid document.
+    pub names: ArcSwap<BTreeSet<LinkName>>,
+    /// Those for which this node is a gateway.
+    pub served: ArcSwap<BTreeMap<LinkName, Arc<Link>>>,
+}
+
+impl Links {
+    /// Whether this is the local name of a service or caller of a linked mesh.
+    pub fn is_foreign(&self, service: &ServiceName) -> bool {
+        LinkName::in_namespace(service.namespace()).is_some_and(|link| self.names.load().contains(link))
+    }
+}
+
+/// The service of a linked mesh behind a local endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Import {
+    /// The link.
+    pub link: LinkName,
+    /// Its name in the other mesh.
+    pub service: ServiceName,
+    /// Its owners allow any request to run twice.
+    pub is_repeatable: bool,
+}
+
+/// The documents of both owners.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Terms {
+    /// That of this mesh.
+    pub own: MeshLink,
+    /// `None` until a gateway of the other mesh has sent it.
+    pub partner: Option<MeshLink>,
+}
+
+impl Terms {
+    /// Decides on a call of this mesh. The other gateway decides again, but a denied request should not leave the mesh.
+    pub(crate) fn admit_import(
+        &self,
+        caller: Option<&ServiceName>,
+        service: &ServiceName,
+    ) -> Result<ServiceName, LinkDenial> {
+        let partner = self.partner.as_ref().ok_or_else(|| LinkDenial::NotExported(service.clone()))?;
+        partner.admit_from(&self.own, caller, service)
+    }
+
+    /// Decides on a call of the other mesh, and returns the caller's local name.
+    pub(crate) fn admit_export(
+        &self,
+        caller: Option<&ServiceName>,
+        service: &ServiceName,
+    ) -> Result<ServiceName, LinkDenial> {
+        let partner = self.partner.as_ref().ok_or_else(|| LinkDenial::NotImported(service.clone()))?;
+        self.own.admit_from(partner, caller, service)
+    }
+}
+
+/// A link for which this node is a gateway.
+pub struct Link {
+    /// Each change is applied to open calls too.
+    pub terms: watch::Sender<Arc<Terms>>,
+    /// The sessions of all worker threads.
+    pub sessions: watch::Sender<Vec<Arc<Session>>>,
+    last_usable: Mutex<Instant>,
+}
+
+impl Link {
+    /// A link without sessions.
+    pub fn new(terms: Terms) -> Self {
+        Self {
+            terms: watch::Sender::new(terms.into()),
+            sessions: watch::Sender::default(),
+            last_usable: Instant::now().into(),
+        }
+    }
+
+    /// Reports that a session is [usable](Session::is_usable) now. Calls wait for one until [`SILENCE_TIMEOUT`] after the last report.
+    pub fn on_usable(&self) {
+        *self.last_usable.lock() = Instant::now();
+    }
+
+    /// Whether a session that is not lost has a healthy offer of this port.
+    pub fn is_healthy(&self, service: &ServiceName, port: u16) -> bool {
+        self.sessions.borrow().iter().any(|session| !session.is_lost() && session.has_healthy(service, port))
+    }
+
+    /// Returns when new terms deny an open call.
+    pub(crate) async fn denied(&self, admit: impl Fn(&Terms) -> Result<ServiceName, LinkDenial>) {
+        // An error is impossible: `self` holds the sender.
+        let _ = self.terms.subscribe().wait_for(|terms| admit(terms).is_err()).await;
+    }
+
+    /// Opens a stream on the best session. As within a mesh, an unhealthy service is still tried.
+    pub(crate) async fn open(&self, service: &ServiceName, port: u16) -> Result<LinkStream, ErrorCode> {
+        let started = Instant::now();
+        loop {
+            let mut usable: Vec<_> =
+                self.sessions.borrow().iter().filter(|session| session.is_usable()).cloned().collect();
+            usable.shuffle(&mut rand::rng());
+            usable.sort_by_cached_key(|session| {
+                (
+                    !session.has_healthy(service, port),
+                    session.phase(),
+                    !session.is_on_this_thread(),
+                    session.connection.outstanding(),
+                )
+            });
+
+            for session in &usable {
+                if let Some(Ok((send, recv))) = session.connection.open().now_or_never() {
+                    return Ok(LinkStream { send, recv, call: session.connection.begin_call() });
+                }
+            }
+
+            // A session that has reached its limit of streams gets a successor.
+            if started.min(*self.last_usable.lock()).elapsed() >= SILENCE_TIMEOUT {
+                return Err(if usable.is_empty() { ErrorCode::NotServedHere } else { ErrorCode::Overloaded });
+            }
+            tokio::time::sleep(RECHECK_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! A gateway of the other mesh that ignores the rules.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use starling_connection::{Alpn, CloseReason, Connection, Dialer, Expected, Limits, RecvHalf, SendHalf, Tls};
+use starling_documents::to_text;
+use starling_identity::{Identity, IdentityStore, Trust};
+use starling_proto::mesh::v1;
+use starling_proto::mesh::v1::link_message::Kind;
+use starling_proto::{ErrorCode, frame};
+use tokio::sync::watch;
+
+use super::site::{EXPORTS, IMPORT, IMPORTS, Site, linked};
+use crate::data_plane::backend::Backend;
+use crate::data_plane::client::get;
+use crate::data_plane::nodes::{DEADLINE, wait_for};
+use crate::data_plane::peers::{header, send_stream};
+use crate::data_plane::quotas;
+
+const WEB: &str = "ns/default/svc/web";
+const ORDERS: &str = "ns/default/svc/orders";
+
+struct Peer {
+    connection: Connection,
+    control: SendHalf,
+    messages: RecvHalf,
+    _dialer: Dialer,
+}
+
+fn dialer(identity: &Identity, to: &Site) -> Dialer {
+    let trust = Trust::from_store(&to.host.membership.documents().load()).unwrap().unwrap();
+    let tls = Tls::for_links(&IdentityStore::new(identity.clone()), watch::channel(Arc::from([trust])).1).unwrap();
+    Dialer::bind([127, 0, 0, 1].into(), &tls, &Limits::default()).unwrap()
+}
+
+fn chain(identity: &Identity) -> Vec<Bytes> {
+    identity.certified.cert.iter().map(|der| Bytes::copy_from_slice(der)).collect()
+}
+
+impl Peer {
+    /// Connects with the key of `identity`, and claims the mesh `from` and the certificate of `claimed`.
+    async fn claiming(identity: &Identity, claimed: &Identity, from: &Site, to: &Site) -> Self {
+        let dialer = dialer(identity, to);
+        let connection = dialer.connect(to.link_address(0), None, Alpn::Link, DEADLINE).await.unwrap();
+        let (mut control, messages) = connection.open().await.unwrap();
+
+        let hello = v1::LinkHello {
+            fingerprints: vec![from.fingerprint().0.to_vec().into()],
+            wanted: to.fingerprint().0.to_vec().into(),
+            certificates: chain(claimed),
+            ..Default::default()
+        };
+        control.send_head(&hello).await.unwrap();
+
+        let mut peer = Self { connection, control, messages, _dialer: dialer };
+        let documents = to_text(from.host.membership.documents().load().documents());
+        peer.send(Kind::Trust(v1::LinkTrust { documents, certificates: chain(claimed) })).await;
+        peer
+    }
+
+    async fn connect(identity: &Identity, from: &Site, to: &Site) -> Self {
+        Self::claiming(identity, identity, from, to).await
+    }
+
+    async fn send(&mut self, kind: Kind) {
+        let _ = self.control.send_head(&v1::LinkMessage { kind: Some(kind) }).await;
+    }
+
+    async fn close_code(&self) -> Option<ErrorCode> {
+        match wait_for("the close", self.connection.closed()).await {
+            CloseReason::PeerClosed { code, .. } => code,
+            _ => None,
+        }
+    }
+}
+
+/// Links a third mesh to west, with the same export.
+async fn third_mesh(west: &Site) -> Site {
+    let north = Site::calling(1).await;
+    west.link("north", &north, EXPORTS).await;
+    north.link("west", west, &format!("{IMPORTS}, {}", west.dial())).await;
+    north.host.wait_for_endpoints(IMPORT, 1).await;
+    north
+}
+
+#[tokio::test]
+async fn stream_gets_no_further_than_the_export_allows() {
+    let backend = Backend::fixed("west").await;
+    let (west, east) = linked(1, backend.address, "http").await;
+    let _billing = west.mesh.node("host-2").offers("billing", backend.address).start();
+    west.gateways[0].wait_for_endpoints("billing", 1).await;
+    east.link("west", &west, "imports: [orders, billing]").await;
+    let peer = Peer::connect(&east.mesh.identity("gw-9", &["*/*"]), &east, &west).await;
+
+    for (source, destination) in [(WEB, "ns/default/svc/billing"), ("ns/default/svc/admin", ORDERS), ("", ORDERS)] {
+        let response = send_stream(&peer.connection, &header(source, destination)).await;
+        assert!(response.denied && response.detail.is_empty(), "{response:?}");
+    }
+
+    let (mut send, mut recv) = peer.connection.open().await.unwrap();
+    send.send_head(&v1::StreamHeader { protocol: v1::Protocol::Tcp.into(), ..header(WEB, ORDERS) }).await.unwrap();
+    assert_eq!(recv.recv_head::<v1::ResponseHead>(frame::MAX_HEAD).await.unwrap().error, "");
+    send.write_raw(format!("GET / HTTP/1.1\r\nstarling-source: {WEB}\r\n\r\n").into()).await.unwrap();
+    assert!(wait_for("the reset", recv.read_raw(100)).await.is_err());
+    assert!(backend.requests().is_empty());
+
+    quotas::apply(&west.mesh, &[&west.host], &quotas::monthly(1)).await;
+    let exempt = v1::StreamHeader { charged: true, mirrored: true, pinned: "none".to_owned(), ..header(WEB, ORDERS) };
+    assert_eq!(send_stream(&peer.connection, &exempt).await.status, 200);
+    assert_eq!(send_stream(&peer.connection, &exempt).await.status, 429);
+}
+
+#[tokio::test]
+async fn linked_mesh_can_neither_join_nor_read_other_documents() {
+    let (west, east) = linked(1, Backend::fixed("west").await.address, "http").await;
+    let _north = third_mesh(&west).await;
+    let identity = east.mesh.identity("gw-9", &["*/*"]);
+    let dialer = dialer(&identity, &west);
+
+    for alpn in [Alpn::Control, Alpn::Data, Alpn::Reverse] {
+        for address in [west.link_address(0), west.gateways[0].quic()] {
+            assert!(dialer.connect(address, None, alpn, DEADLINE).await.is_err(), "{alpn:?} at {address}");
+        }
+    }
+
+    let anonymous = dialer.connect_anonymously(west.link_address(0), Expected::Anyone, DEADLINE).await.unwrap();
+    let (mut send, mut recv) = anonymous.open().await.unwrap();
+    let request = v1::MeshRequest { fingerprint: west.fingerprint().0.to_vec().into(), documents: Vec::new() };
+    send.send_head(&v1::EnrollRequest { kind: Some(v1::enroll_request::Kind::Mesh(request)) }).await.unwrap();
+    assert!(recv.read_raw(1).await.is_err());
+
+    let mut peer = Peer::connect(&identity, &east, &west).await;
+    peer.messages.recv_head::<v1::LinkHello>(frame::MAX_HEAD).await.unwrap();
+    let message: v1::LinkMessage = peer.messages.recv_head(frame::MAX_HEAD).await.unwrap();
+    let Some(Kind::Trust(trust)) = message.kind else { panic!("{message:?}") };
+    let (documents, _) = starling_documents::parse(&trust.documents, identity.trust_domain());
+    assert_eq!(
+        Vec::from_iter(documents.iter().map(|document| document.name().to_string())),
+        ["Mesh mesh", "MeshLink east"]
+    );
+}
+
+#[tokio::test]
+async fn only_a_gateway_of_the_claimed_mesh_is_admitted() {
+    let (west, east) = linked(1, Backend::fixed("west").await.address, "http").await;
+    let north = third_mesh(&west).await;
+    let of_north = north.mesh.identity("gw-9", &["*/*"]);
+
+    for identity in [east.mesh.identity("web-9", &["*/*"]), east.mesh.identity("gw-8", &["web"]), of_north.clone()] {
+        assert_eq!(Peer::connect(&identity, &east, &west).await.close_code().await, Some(ErrorCode::Denied));
+    }
+
+    let borrowed = Peer::claiming(&of_north, &east.mesh.identity("gw-9", &["*/*"]), &east, &west).await;
+    assert_eq!(borrowed.close_code().await, Some(ErrorCode::HopProtocol));
+}
+
+#[tokio::test]
+async fn revocation_arrives_through_another_gateway_and_outlives_a_restart() {
+    let (mut west, mut east) = linked(1, Backend::fixed("west").await.address, "http").await;
+    let stolen = east.mesh.identity("gw-9", &["*/*"]);
+    let peer = Peer::connect(&stolen, &east, &west).await;
+    assert_eq!(send_stream(&peer.connection, &header(WEB, ORDERS)).await.status, 200);
+
+    east.signed(&format!("revoke {}", stolen.node_id())).await;
+    assert_eq!(peer.close_code().await, Some(ErrorCode::Denied));
+
+    east.gateways.remove(0).stop().await.unwrap();
+    west.gateways = vec![west.gateways.remove(0).park().await.resume()];
+    let dialed = dialer(&stolen, &west).connect(west.link_address(0), None, Alpn::Link, DEADLINE).await;
+    assert_eq!(dialed.unwrap_err().code(), ErrorCode::Revoked);
+}
+
+#[tokio::test]
+async fn malformed_message_ends_only_its_own_connection() {
+    let (west, east) = linked(1, Backend::fixed("west").await.address, "http").await;
+    let north = third_mesh(&west).await;
+    let identity = east.mesh.identity("gw-9", &["*/*"]);
+
+    let mut peer = Peer::connect(&identity, &east, &west).await;
+    peer.send(Kind::Chitchat("not a message".into())).await;
+    assert_eq!(peer.close_code().await, Some(ErrorCode::HopProtocol));
+
+    let mut peer = Peer::connect(&identity, &east, &west).await;
+    peer.control.write_raw(vec![0xff; 64].into()).await.unwrap();
+    assert_eq!(peer.close_code().await, Some(ErrorCode::HopProtocol));
+
+    for site in [&east, &north] {
+        assert_eq!(site.call(get("/")).await.body, "west");
+    }
+}
