@@ -50,7 +50,15 @@ pub(super) async fn delete(
         running(report).is_empty()
             && !missing(report).iter().any(|node| returning.iter().any(|member| member.name == *node))
     };
-    let report = target.poll(if returning.is_empty() { EFFECT_TIMEOUT } else { HEALING_TIMEOUT }, has_ended).await?;
+    let mut report =
+        target.poll(if returning.is_empty() { EFFECT_TIMEOUT } else { HEALING_TIMEOUT }, has_ended).await?;
+
+    // A member that has just restarted may miss the first query.
+    let is_up = |node: &String| members.iter().any(|member| member.name == *node && member.state != MemberState::Down);
+    let is_complete = |report: &FaultsReport| !missing(report).iter().any(is_up);
+    if !is_complete(&report) {
+        report = target.poll(EFFECT_TIMEOUT, |report| is_complete(report) && has_ended(report)).await?;
+    }
 
     let ends: Vec<_> = faults.iter().map(|one| end_of(one)).collect();
     let mut silent = running(&report);
