@@ -67,6 +67,12 @@ impl BlastRadius {
 
     /// The first service of `own` faults that loses more than half through dead endpoints and all `running` faults, as text.
     pub fn excess(&self, own: &[&Fault], running: &[&Fault]) -> Option<String> {
+        for links in own.iter().filter_map(|fault| fault.links.as_ref()) {
+            if let Some(import) = self.services.keys().find(|service| links.cuts_import(service)) {
+                return Some(format!("{import} loses all its endpoints"));
+            }
+        }
+
         let cut = self.cut_off(running);
         self.concerned(own).into_iter().find_map(|service| {
             let ports = self.services.get(&service).into_iter().flatten();

@@ -30,6 +30,10 @@ impl Placement {
 
     /// Whether a service has an instance on the other side of a fault from its caller.
     pub(crate) fn is_across(&self, links: &Links, caller: &str, service: &str) -> bool {
+        if service.parse().is_ok_and(|service| links.cuts_import(&service)) {
+            return true;
+        }
+
         let zone = |host: &str| self.zones.get(host).map_or("", String::as_str);
         let mut hosts = self.hosts.get(service).into_iter().flatten();
         hosts.any(|host| links.separates((caller, zone(caller)), (host, zone(host))))

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use rand::seq::IteratorRandom;
 use starling_connection::{LinkFault, LinkFaults};
@@ -12,7 +12,7 @@ use starling_gossip::{Member, View};
 use starling_membership::Membership;
 use starling_proto::{LinkEffect, clock};
 use starling_proxy::Discovery;
-use starling_routes::{Fault, LINK_LEAD_TIME};
+use starling_routes::Fault;
 use tokio::sync::watch;
 
 /// Number of members on the other side to which each node brings the deletion of a fault. They pass it on.
@@ -29,19 +29,15 @@ pub(crate) async fn follow_link_faults(
     mut documents: watch::Receiver<Arc<Store>>,
     is_virtual: bool,
 ) {
-    let mut faults: Vec<(Arc<Fault>, Instant)> = Vec::new();
     let mut applied: Vec<(Arc<Fault>, IpAddr, Option<LinkEffect>)> = Vec::new();
     let mut views = membership.subscribe();
 
     loop {
         documents.mark_unchanged();
-        let start = |fault: &Arc<Fault>| {
-            let known = faults.iter().find(|(known, _)| Arc::ptr_eq(known, fault));
-            (Arc::clone(fault), known.map_or_else(|| Instant::now() + time_to_start(fault), |(_, start)| *start))
-        };
+        let start = |fault: &Arc<Fault>| (Arc::clone(fault), fault.start(Instant::now(), clock::now_millis()));
         let running =
             |(fault, is_running): (&Arc<Fault>, bool)| (is_running && fault.links.is_some()).then(|| start(fault));
-        faults = discovery.routes.load().faults().filter_map(running).collect();
+        let faults: Vec<_> = discovery.routes.load().faults().filter_map(running).collect();
 
         let view = Arc::clone(&views.borrow_and_update());
         let now = Instant::now();
@@ -82,12 +78,6 @@ pub(crate) async fn follow_link_faults(
             return;
         }
     }
-}
-
-/// Time until the start that the signer meant. A clock that is behind delays it by at most the lead time.
-fn time_to_start(fault: &Fault) -> Duration {
-    let remaining = Duration::from_millis(fault.until.unwrap_or(0).saturating_sub(clock::now_millis()));
-    (remaining + LINK_LEAD_TIME).saturating_sub(fault.duration.unwrap_or_default()).min(LINK_LEAD_TIME)
 }
 
 /// The addresses on the other side of a fault, each with the effect on what this node sends there.

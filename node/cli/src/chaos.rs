@@ -57,7 +57,7 @@ pub(super) enum Verb {
     Hang(RequestArguments),
     /// Reset the connection or HTTP/2 stream of requests
     Reset(RequestArguments),
-    /// Cut the links between two groups of hosts; on a live mesh only for mesh traffic, and with the owner's key
+    /// Cut the links between two groups of hosts, or to another mesh; on a live mesh only for mesh traffic, and with the owner's key
     Partition(LinkArguments),
     /// Drop a share of the packets between two groups of hosts; on a live mesh only of mesh traffic
     Loss {
@@ -137,7 +137,7 @@ pub(super) struct RequestArguments {
 /// The links that a fault hits.
 #[derive(Debug, Args)]
 pub(super) struct LinkArguments {
-    /// Two groups of hosts, each zone=NAME or nodes=NAME,NAME; or one, against all others
+    /// Two groups of hosts, each zone=NAME or nodes=NAME,NAME; or one, against all others. For a partition also link=NAME, alone
     #[arg(required_unless_present_any = ["nodes", "services"], num_args = 1..=2, value_name = "HOSTS", value_parser = side)]
     between: Vec<Value>,
     /// A group of these hosts, the same as nodes=NAME,NAME
@@ -169,7 +169,8 @@ fn side(text: &str) -> Result<Value, &'static str> {
     match text.split_once('=') {
         Some(("zone", zone)) => Ok(json!({ "zone": zone })),
         Some(("node" | "nodes", names)) => Ok(json!({ "nodes": names.split(',').collect::<Vec<_>>() })),
-        _ => Err("write zone=NAME or nodes=NAME,NAME"),
+        Some(("link", name)) => Ok(json!({ "link": name })),
+        _ => Err("write zone=NAME, nodes=NAME,NAME or link=NAME"),
     }
 }
 

@@ -7,9 +7,9 @@ use serde::Serialize;
 use starling_admin::{CallReport, MemberReport, MemberState, SettingReport};
 use starling_apply::{BackendReport, Instances, destination, parent_port, share, table_of};
 use starling_config::status_codes;
-use starling_documents::{DocumentName, Problem, Store, TrialDocument};
+use starling_documents::{DocumentName, MeshLink, Problem, Store, TrialDocument};
 use starling_manifest::Manifest;
-use starling_proto::{HeaderList, Protocol, RouteSettings, ServiceName, duration, nearest, node_list};
+use starling_proto::{HeaderList, LinkName, Protocol, RouteSettings, ServiceName, duration, nearest, node_list};
 use starling_routes::{Authorizer, Filter, Links, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side};
 
 use crate::args::Global;
@@ -57,7 +57,9 @@ pub(super) async fn review(
     let table = table_of(present).with(routes.iter().map(|(_, route)| Arc::clone(route)));
     let instances = Instances::load(&global.client(), routes.iter().map(|(_, route)| &**route)).await;
     for (manifest, fault) in manifests.iter().filter_map(|manifest| Some((manifest, manifest.fault()?))) {
-        if let (Some(links), Ok(members)) = (&fault.links, global.client().members().await) {
+        if let Some(link) = fault.links.as_ref().and_then(Links::mesh_link) {
+            check_link(link, present, manifests).map_err(|problem| refusal(manifest, Exit::NotFound, &problem))?;
+        } else if let (Some(links), Ok(members)) = (&fault.links, global.client().members().await) {
             check_sides(links, &members).map_err(|(exit, problem)| refusal(manifest, exit, &problem))?;
         }
         for (service, instances) in fault.services.iter().zip(instances.iter().cycle()) {
@@ -104,6 +106,19 @@ pub(super) async fn review(
     Ok(())
 }
 
+/// Refuses a fault of a link that neither the mesh nor `manifests` have.
+fn check_link(link: &LinkName, present: &Store, manifests: &[Manifest]) -> Result<(), Problem> {
+    let mut known: Vec<_> = MeshLink::all(present).filter_map(|(_, link)| Some(link.ok()?.name)).collect();
+    known.extend(manifests.iter().filter_map(Manifest::link).map(|link| link.name.clone()));
+    if known.contains(link) {
+        return Ok(());
+    }
+
+    let hint = nearest(link.as_str(), known.iter().map(LinkName::as_str))
+        .map_or_else(|| "`starling links` lists all".to_owned(), |name| format!("did you mean {name}?"));
+    Err(Problem::new("spec.between", format!("no link is called '{link}'"), hint))
+}
+
 /// Refuses unknown hosts and zones, an empty side, and hosts that a fault cannot tell apart.
 fn check_sides(links: &Links, members: &[MemberReport]) -> Result<(), (Exit, Problem)> {
     let refuse = |exit, cause: String, hint: String| Err((exit, Problem::new("spec.between", cause, hint)));
@@ -113,6 +128,7 @@ fn check_sides(links: &Links, members: &[MemberReport]) -> Result<(), (Exit, Pro
             Side::Zone(zone) => {
                 ("is in the zone", std::slice::from_ref(zone), members.iter().map(|one| &*one.zone).collect())
             }
+            Side::Link(_) => continue,
             Side::Nodes(names) => ("is called", &names[..], members.iter().map(|one| &*one.name).collect()),
         };
         if let Some(name) = names.iter().find(|name| !known.contains(&name.as_str())) {

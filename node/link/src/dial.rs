@@ -120,6 +120,10 @@ async fn dial(worker: Arc<Worker>, link: Arc<ServedLink>, address: SocketAddr) -
 }
 
 async fn open_session(worker: &Arc<Worker>, link: &Arc<ServedLink>, address: SocketAddr) -> Result<(), LinkError> {
+    if link.link.partitions.hit() {
+        return Err(LinkError::Silent);
+    }
+
     let result = try_session(worker, link, address).await;
     let is_of_trust = matches!(
         result,

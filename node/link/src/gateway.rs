@@ -114,7 +114,10 @@ impl Gateway {
             } else {
                 let files = Files::new(&self.data_dir, own.fingerprint);
                 let store = Arc::clone(&store);
-                let Ok(link) = spawn_blocking(move || ServedLink::open(own, &store, files)).await else { continue };
+                let discovery = Arc::clone(&proxy.discovery);
+                let Ok(link) = spawn_blocking(move || ServedLink::open(own, &store, files, discovery)).await else {
+                    continue;
+                };
                 Arc::new(link)
             };
             publish(
@@ -151,6 +154,7 @@ impl Gateway {
             link.gateways_up.store(gateways.try_into().unwrap_or(u32::MAX), Relaxed);
         }
         self.shared.tls.forget_closed();
+        self.shared.tls.link_faults().cuts.expire();
     }
 
     /// Takes the current offers of the linked meshes, stores them, and returns the imports of all links.

@@ -75,6 +75,11 @@ impl Control {
 
         let is_claimed = |link: &&Arc<ServedLink>| hello.fingerprints.iter().any(|one| one[..] == link.fingerprint.0);
         let link = shared.links.borrow().values().find(is_claimed).cloned().ok_or(LinkError::NoCounterpart)?;
+        // Silence would hold a handshake slot that other links need.
+        if link.link.partitions.hit() {
+            return Err(LinkError::Silent);
+        }
+
         self.check_hello(shared, &link, hello).await?;
         self.send_hello(shared, &link).await?;
         if self.is_anonymous() {

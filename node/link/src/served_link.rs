@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use starling_documents::{Hash, MeshLink, Store};
 use starling_proto::mesh::v1;
 use starling_proto::{LinkName, Offers, clock};
+use starling_proxy::Discovery;
 use starling_proxy::links::{Link, Terms};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -45,7 +46,7 @@ pub struct ServedLink {
 
 impl ServedLink {
     /// Reads its files, which blocks.
-    pub(crate) fn open(own: MeshLink, store: &Store, files: Files) -> Self {
+    pub(crate) fn open(own: MeshLink, store: &Store, files: Files, discovery: Arc<Discovery>) -> Self {
         let unknown = Partner::new(own.fingerprint);
         let partner =
             unknown.merged(&files.read_documents(), store, clock::now_secs()).ok().flatten().unwrap_or(unknown);
@@ -53,7 +54,7 @@ impl ServedLink {
         Self {
             name: own.name.clone(),
             fingerprint: own.fingerprint,
-            link: Link::new(Terms { own, partner: partner.link.clone() }).into(),
+            link: Link::new(Terms { own, partner: partner.link.clone() }, discovery).into(),
             exports: watch::Sender::default(),
             imports: files.read_offers().into(),
             errors: Mutex::default(),

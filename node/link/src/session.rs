@@ -100,6 +100,12 @@ impl Running {
     async fn serve_calls(&self) -> LinkError {
         let connection = &self.session.connection;
         while let Some((send, recv)) = connection.accept().await {
+            self.link.link.partitions.on_incoming_call();
+            // Packets pass for a moment if a NAT gives the peer another port.
+            while self.link.link.partitions.is_cut() {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+            }
+
             self.worker.exporter.serve(&self.link.link, send, recv);
         }
         connection.closed().await.into()
@@ -163,6 +169,11 @@ impl Running {
         let Self { session, link, worker, .. } = self;
         let mut reported = None;
         loop {
+            if link.link.partitions.is_announced() {
+                let link = Arc::clone(&link.link);
+                worker.shared.tls.link_faults().cuts.renew(&session.connection, move || link.partitions.hit());
+            }
+
             if session.connection.silent_for() > worker.shared.limits.outage_grace.max(SILENCE_TIMEOUT) {
                 return LinkError::Silent;
             }

@@ -4,6 +4,7 @@
 
 pub(crate) mod body;
 pub(crate) mod errors;
+mod partitions;
 mod session;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,8 +19,10 @@ use starling_documents::{LinkDenial, MeshLink};
 use starling_proto::{ErrorCode, LinkName, ServiceName};
 use tokio::sync::watch;
 
+pub use self::partitions::Partitions;
 pub(crate) use self::session::LinkStream;
 pub use self::session::{Phase, SILENCE_TIMEOUT, Session};
+use crate::Discovery;
 
 /// Carries the key of `split_by = "caller"` from one gateway to the other.
 pub(crate) const CALLER_KEY: &str = "starling-caller-key";
@@ -91,13 +94,16 @@ pub struct Link {
     pub terms: watch::Sender<Arc<Terms>>,
     /// The sessions of all worker threads.
     pub sessions: watch::Sender<Vec<Arc<Session>>>,
+    /// Its injected faults.
+    pub partitions: Partitions,
     last_usable: Mutex<Instant>,
 }
 
 impl Link {
     /// A link without sessions.
-    pub fn new(terms: Terms) -> Self {
+    pub fn new(terms: Terms, discovery: Arc<Discovery>) -> Self {
         Self {
+            partitions: Partitions { link: terms.own.name.clone(), discovery },
             terms: watch::Sender::new(terms.into()),
             sessions: watch::Sender::default(),
             last_usable: Instant::now().into(),
@@ -122,6 +128,8 @@ impl Link {
 
     /// Opens a stream on the best session. As within a mesh, an unhealthy service is still tried.
     pub(crate) async fn open(&self, service: &ServiceName, port: u16) -> Result<LinkStream, ErrorCode> {
+        self.partitions.on_outgoing_call();
+
         let started = Instant::now();
         loop {
             let mut usable: Vec<_> =

@@ -52,7 +52,7 @@ pub use dial_backoff::{CertificateBackoff, DialBackoff, TcpOnlyPeers, UdpReachab
 pub use dialer::{Dialer, DialerError};
 pub use error::{CloseReason, ConnectError, StreamError};
 pub use limits::Limits;
-pub use link_faults::{LinkFault, LinkFaults};
+pub use link_faults::{Cuts, LinkFault, LinkFaults};
 pub use listener::{Incoming, Listener, ListenerError};
 pub use port::{BindError, Port, ShardSocket};
 pub use raw_connection::TransportProtocol;

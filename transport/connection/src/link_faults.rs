@@ -1,6 +1,7 @@
 //! Faults that `starling chaos` injects between nodes: partitions, packet loss, limited bandwidth and latency. Each node
 //! impairs only what it sends, by the IP address of the peer.
 
+mod cuts;
 mod tcp;
 
 use std::collections::BTreeMap;
@@ -16,6 +17,7 @@ use starling_proto::LinkEffect;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::time::Instant;
 
+pub use self::cuts::Cuts;
 pub(crate) use self::tcp::TcpLink;
 
 /// Time until TCP sends lost data again: the minimum retransmission timeout of Linux.
@@ -28,6 +30,8 @@ const MAX_DELAYED_BYTES: usize = 32 << 20;
 /// The faults of all links of a node.
 #[derive(Debug)]
 pub struct LinkFaults {
+    /// Those of the links to other meshes.
+    pub cuts: Cuts,
     is_active: AtomicBool,
     links: ArcSwap<BTreeMap<IpAddr, Link>>,
     /// One permit for each byte that may still be delayed.
@@ -131,6 +135,7 @@ async fn send_in_order(mut delayed: mpsc::UnboundedReceiver<DelayedDatagram>) {
 impl Default for LinkFaults {
     fn default() -> Self {
         Self {
+            cuts: Cuts::default(),
             is_active: AtomicBool::new(false),
             links: ArcSwap::default(),
             delay_budget: Arc::new(Semaphore::new(MAX_DELAYED_BYTES)),
@@ -256,7 +261,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn tcp_writes_are_delayed_together_and_none_overtakes_them_after_the_fault() {
         let faults = faults(LATENCY);
-        let mut link = TcpLink::new(Arc::clone(&faults), PEER);
+        let mut link = TcpLink::new(Arc::clone(&faults), (PEER, 1).into());
         let mut socket = Vec::new();
         let began = Instant::now();
 
@@ -278,8 +283,10 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn tcp_writes_have_the_limited_rate() {
-        let (mut link, began) =
-            (TcpLink::new(faults(LinkEffect::Bandwidth(100_000.try_into().unwrap())), PEER), Instant::now());
+        let (mut link, began) = (
+            TcpLink::new(faults(LinkEffect::Bandwidth(100_000.try_into().unwrap())), (PEER, 1).into()),
+            Instant::now(),
+        );
         for _ in 0..100 {
             poll_fn(|cx| link.poll_write(cx, 10_000)).await;
         }
@@ -289,7 +296,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn tcp_write_waits_until_the_partition_ends() {
         let faults = faults(LinkEffect::Partition);
-        let mut link = TcpLink::new(Arc::clone(&faults), PEER);
+        let mut link = TcpLink::new(Arc::clone(&faults), (PEER, 1).into());
         let mut writing = std::pin::pin!(poll_fn(|cx| link.poll_write(cx, 1)));
         assert!(tokio::time::timeout(Duration::from_mins(1), &mut writing).await.is_err());
         faults.set(BTreeMap::new());

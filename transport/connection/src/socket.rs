@@ -17,7 +17,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::time::Sleep;
 
-use crate::LinkFaults;
+use crate::{LinkFaults, TransportProtocol};
 
 /// Polling interval without a descriptor.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
@@ -55,6 +55,14 @@ impl Socket {
         Ok(Self { udp, is_full: AtomicBool::new(false), refusals, faults })
     }
 
+    /// Empties the buffers from cut connections, so that quinn skips them.
+    #[cold]
+    fn discard_cut(&self, filled: &mut [RecvMeta]) {
+        for meta in filled.iter_mut().filter(|meta| self.faults.cuts.blocks(TransportProtocol::Quic, meta.addr)) {
+            meta.len = 0;
+        }
+    }
+
     /// A function that sends a copy of the datagrams. If the send buffer is full then, they are lost.
     #[cold]
     fn deferred(&self, transmit: &Transmit<'_>) -> impl FnOnce() + Send + use<> {
@@ -78,6 +86,9 @@ impl AsyncUdpSocket for Socket {
     }
 
     fn try_send(&self, transmit: &Transmit<'_>) -> io::Result<()> {
+        if self.faults.cuts.is_active() && self.faults.cuts.blocks(TransportProtocol::Quic, transmit.destination) {
+            return Ok(());
+        }
         if self.faults.intercepts(transmit.destination.ip(), transmit.contents.len(), || self.deferred(transmit)) {
             return Ok(());
         }
@@ -105,6 +116,11 @@ impl AsyncUdpSocket for Socket {
             }
             if let (Ok(received), Some(refusals)) = (&received, &self.refusals) {
                 count_unknown(bufs, &meta[..*received], refusals);
+            }
+            if self.faults.cuts.is_active()
+                && let Ok(received) = received
+            {
+                self.discard_cut(&mut meta[..received]);
             }
             return Poll::Ready(received);
         }

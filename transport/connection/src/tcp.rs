@@ -79,7 +79,7 @@ impl TcpConnection {
         let timeouts = IdleTimeouts { idle: limits.idle_timeout(), keep_alive: is_dialer.then_some(limits.keep_alive) };
         let entry = registry.enter(&shared);
         tokio::spawn(Driver::new(
-            TlsStream::new(handshake, alpn, TcpLink::new(faults, remote.ip())),
+            TlsStream::new(handshake, alpn, TcpLink::new(faults, remote)),
             Arc::clone(&shared),
             timeouts,
             entry,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::{Value, json};
 use starling_admin::Client;
 use starling_apply::{merge_checked, store_of, table_of};
-use starling_documents::{Document, DocumentName};
+use starling_documents::{Document, DocumentName, MeshLink};
 use starling_experiment::{
     FaultInjector, FaultLimits, Injection, MAX_UNFORCED_DURATION, MESH_ONLY, PlannedFault, RunError, RunErrorKind,
     VirtualHosts, active_time, fault_name,
@@ -15,7 +15,7 @@ use starling_history::{FaultState, FaultsReport, HOUR};
 use starling_manifest::{API_VERSION, Manifest, to_manifest};
 use starling_proto::duration::whole_millis;
 use starling_proto::{ServiceName, clock, duration, nearest, node_list};
-use starling_routes::{Fault, RouteTable};
+use starling_routes::{Fault, Links, RouteTable};
 
 use super::faults::delete;
 use super::target::{EFFECT_TIMEOUT, Target, running_on};
@@ -115,7 +115,10 @@ impl<'t> Injector<'t> {
         let (name, fault) = (manifest.document_name(), Arc::clone(manifest.fault().expect("it is a fault")));
         merge_checked(&signing.store, &[signing.sign(name.clone(), None)?])?;
         if let Some(excess) = self.excess(&table, &[&fault]).await? {
-            let hint = "choose fewer hosts or a lower --percent; --force lifts the limit";
+            let hint = match fault.links.as_ref().and_then(Links::mesh_link) {
+                Some(_) => "--force lifts the limit",
+                None => "choose fewer hosts or a lower --percent; --force lifts the limit",
+            };
             return Err(Failure::new(Exit::Usage, format!("the fault exceeds the blast radius: {excess}"), hint));
         }
         let body = manifest.body(&signing.present);
@@ -133,6 +136,10 @@ impl<'t> Injector<'t> {
         let id = injection.id();
         let Injection { fault, period, signed: SignedFault { signing, document } } = injection;
 
+        let link = fault.links.as_ref().and_then(Links::mesh_link).and_then(|name| {
+            MeshLink::all(&signing.present).filter_map(|(_, link)| link.ok()).find(|link| link.name == *name)
+        });
+
         self.target.publish(&signing, &[document]).await?;
         // Other commands can sign while this one waits.
         drop(signing);
@@ -147,7 +154,11 @@ impl<'t> Injector<'t> {
         if !is_settled(&report) {
             let idle: Vec<_> =
                 report.members.iter().filter(|member| !running_on(&report, &id).contains(member)).collect();
-            let hint = if idle.iter().all(|member| report.outdated.contains(member)) && fault.links.is_some() {
+            let hint = if link.is_some_and(|link| !idle.iter().any(|member| link.lists_gateway(member))) {
+                &format!(
+                    "only gateways need it; older versions report it in `starling check` until `starling chaos stop {id}`"
+                )
+            } else if idle.iter().all(|member| report.outdated.contains(member)) && fault.links.is_some() {
                 "their version has no latency fault, or their clock is ahead"
             } else {
                 "`starling check` there compares the clocks"

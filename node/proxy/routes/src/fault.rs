@@ -1,10 +1,10 @@
 //! The document `Fault`: delays and failures that calling nodes inject into requests, or faults of the links between hosts.
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use http::StatusCode;
 use rand::{Rng, RngExt};
@@ -116,6 +116,7 @@ pub struct Fault {
     pub hits: Arc<AtomicU64>,
     /// Calls that have used a link of this fault on this node. A busy stream counts once a second.
     pub link_calls: Arc<AtomicU64>,
+    start: OnceLock<Instant>,
 }
 
 impl Fault {
@@ -141,6 +142,15 @@ impl Fault {
         let id = Hash::of(&[document.name().to_string().as_bytes(), document.body()?].concat());
         // Without an end it is over.
         Some(Period { id, until: fault.until.unwrap_or(0), seconds })
+    }
+
+    /// The start that the signer meant for a fault of links. The first call fixes it, so a clock that is behind delays it by at most
+    /// the lead time.
+    pub fn start(&self, now: Instant, unix_millis: u64) -> Instant {
+        *self.start.get_or_init(|| {
+            let remaining = Duration::from_millis(self.until.unwrap_or(0).saturating_sub(unix_millis));
+            now + (remaining + LINK_LEAD_TIME).saturating_sub(self.duration.unwrap_or_default()).min(LINK_LEAD_TIME)
+        })
     }
 
     /// Decides whether it hits a request, and counts that. Returns the delay.
@@ -305,6 +315,7 @@ impl FaultSpec {
             first: self.first,
             hits: Arc::default(),
             link_calls: Arc::default(),
+            start: OnceLock::new(),
         }
     }
 }

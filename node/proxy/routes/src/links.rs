@@ -1,4 +1,4 @@
-//! The part of a `Fault` that concerns the links between two groups of hosts.
+//! The part of a `Fault` that concerns the links between two groups of hosts, or the link to another mesh.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use starling_documents::shown;
-use starling_proto::{Delay, LinkEffect, duration};
+use starling_proto::{Delay, LinkEffect, LinkName, ServiceName, duration};
 
 use crate::validation::Validation;
 
@@ -23,6 +23,8 @@ pub enum Side {
     Zone(String),
     /// Hosts with these names.
     Nodes(Vec<String>),
+    /// The mesh behind this link. It is the only side of its fault.
+    Link(LinkName),
 }
 
 impl Side {
@@ -32,6 +34,7 @@ impl Side {
         match self {
             Self::Zone(own) => own == zone,
             Self::Nodes(names) => names.iter().any(|one| one == name),
+            Self::Link(_) => false,
         }
     }
 }
@@ -41,6 +44,7 @@ impl fmt::Display for Side {
         match self {
             Self::Zone(zone) => write!(f, "zone={zone}"),
             Self::Nodes(names) => write!(f, "nodes={}", names.join(",")),
+            Self::Link(name) => write!(f, "link={name}"),
         }
     }
 }
@@ -77,6 +81,22 @@ impl Links {
             );
         }
 
+        if spec.between.iter().any(|side| matches!(side, Side::Link(_))) {
+            if spec.between.len() > 1 {
+                validation.error(
+                    "between",
+                    "a link to another mesh takes no second group",
+                    "name only the link; all its gateways cut it",
+                );
+            } else if spec.is_one_way || !spec.is_partition {
+                validation.error(
+                    "between",
+                    "a link to another mesh can only be partitioned, in both directions",
+                    "delay, abort, hang and reset work on its imported services",
+                );
+            }
+        }
+
         let effect = match (spec.is_partition, spec.loss, spec.bandwidth, spec.latency) {
             (true, None, None, None) => LinkEffect::Partition,
             (false, Some(percent), None, None) if percent > 0.0 && percent < 100.0 => LinkEffect::Loss(percent / 100.0),
@@ -102,6 +122,18 @@ impl Links {
             }
         };
         Some(Self { sides: spec.between, is_one_way: spec.is_one_way, effect })
+    }
+
+    /// The link to another mesh that it cuts. All members are then on the second side.
+    #[must_use]
+    pub fn mesh_link(&self) -> Option<&LinkName> {
+        if let [Side::Link(name)] = &self.sides[..] { Some(name) } else { None }
+    }
+
+    /// Whether it cuts the link through which this service is imported.
+    #[must_use]
+    pub fn cuts_import(&self, service: &ServiceName) -> bool {
+        self.mesh_link().is_some_and(|link| link.foreign_name(service).is_some())
     }
 
     /// Index of the side of a host, by its name and zone. A host that both sides include is on the first.
@@ -162,7 +194,9 @@ impl fmt::Display for Links {
         }
         let [first, second] =
             [0, 1].map(|at| self.sides.get(at).map_or_else(|| "all others".to_owned(), ToString::to_string));
-        if self.is_one_way {
+        if self.mesh_link().is_some() {
+            write!(f, " of {first}")
+        } else if self.is_one_way {
             write!(f, " from {first} to {second}")
         } else {
             write!(f, " between {first} and {second}")

@@ -1,8 +1,8 @@
-//! Applies the faults of a link to the writes of one TCP connection.
+//! Applies the faults of a link to one TCP connection.
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -11,7 +11,8 @@ use bytes::{Buf, Bytes};
 use tokio::io::AsyncWrite;
 use tokio::time::{Instant, Sleep};
 
-use super::{Link, LinkFaults};
+use super::{Link, LinkFaults, TCP_RETRANSMISSION};
+use crate::TransportProtocol;
 
 /// Maximum size of the delayed writes of a connection, in bytes. Like a TCP window, it limits the throughput.
 const MAX_DELAYED_BYTES: usize = 4 << 20;
@@ -19,7 +20,7 @@ const MAX_DELAYED_BYTES: usize = 4 << 20;
 #[derive(Debug)]
 pub(crate) struct TcpLink {
     faults: Arc<LinkFaults>,
-    to: IpAddr,
+    to: SocketAddr,
     wait: Option<Pin<Box<Sleep>>>,
     /// Set while writes are delayed.
     delayed: Option<Box<DelayedWrites>>,
@@ -33,23 +34,34 @@ struct DelayedWrites {
 }
 
 impl TcpLink {
-    pub(crate) const fn new(faults: Arc<LinkFaults>, to: IpAddr) -> Self {
+    pub(crate) const fn new(faults: Arc<LinkFaults>, to: SocketAddr) -> Self {
         Self { faults, to, wait: None, delayed: None }
+    }
+
+    /// Pending while the connection is [cut](super::Cuts).
+    #[inline]
+    pub(crate) fn poll_uncut(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        while self.faults.cuts.is_active() && self.faults.cuts.blocks(TransportProtocol::Tcp, self.to) {
+            ready!(self.wait.insert(Box::pin(tokio::time::sleep(TCP_RETRANSMISSION))).as_mut().poll(cx));
+        }
+        Poll::Ready(())
     }
 
     /// Ready when data of this size may be written. With a time, the data must go to [`Self::delay`] instead.
     #[inline]
     pub(crate) fn poll_write(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<Option<Instant>> {
+        ready!(self.poll_uncut(cx));
+
         let mut departure = None;
         while self.faults.is_active() {
             if let Some(wait) = &mut self.wait {
                 ready!(wait.as_mut().poll(cx));
             }
 
-            let held = self.faults.with_link(self.to, |link| link.holds(bytes));
+            let held = self.faults.with_link(self.to.ip(), |link| link.holds(bytes));
             self.wait = held.map(|time| Box::pin(tokio::time::sleep(time)));
             if self.wait.is_none() {
-                departure = self.faults.with_link(self.to, Link::departure);
+                departure = self.faults.with_link(self.to.ip(), Link::departure);
                 break;
             }
         }

@@ -132,6 +132,8 @@ impl TlsStream {
 
     /// Replaces `ciphertext` with the next bytes of the socket. Returns their number, or 0 at the end.
     fn poll_socket(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        ready!(self.link.poll_uncut(cx));
+
         let size = if self.is_bulk { LARGE_BUFFER } else { SMALL_BUFFER };
         self.ciphertext.clear();
         if !self.ciphertext.try_reclaim(size) {
@@ -308,7 +310,7 @@ mod tests {
             connect(tls.tcp_client(alpn, Expected::Member, &PeerVerification::default()), dialed),
             accept(tls.tcp_server(&PeerVerification::default()), accepted),
         );
-        [client, server].map(|side| TlsStream::new(side.unwrap(), alpn, TcpLink::new(Arc::default(), address.ip())))
+        [client, server].map(|side| TlsStream::new(side.unwrap(), alpn, TcpLink::new(Arc::default(), address)))
     }
 
     async fn receive(stream: &mut TlsStream) -> Result<Option<BytesMut>, Error> {

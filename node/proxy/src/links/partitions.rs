@@ -1,0 +1,62 @@
+//! The faults that cut one link to another mesh.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use starling_proto::{LinkName, clock};
+use starling_routes::{Fault, Links};
+
+use crate::Discovery;
+
+/// Reads the faults in effect at each use, so that a gateway that has just started lets nothing through.
+pub struct Partitions {
+    pub(super) link: LinkName,
+    pub(super) discovery: Arc<Discovery>,
+}
+
+impl Partitions {
+    /// Whether a fault cuts the link, or is about to.
+    pub fn is_announced(&self) -> bool {
+        self.visit(|_| true, |_| {})
+    }
+
+    /// Whether a fault cuts the link now.
+    pub fn is_cut(&self) -> bool {
+        self.visit(has_begun, |_| {})
+    }
+
+    /// Like [`Self::is_cut`], and counts a packet or a connection attempt.
+    pub fn hit(&self) -> bool {
+        self.visit(has_begun, |fault| _ = fault.hits.fetch_add(1, Relaxed))
+    }
+
+    /// Counts a call of the other mesh. None arrives during the cut, so those of the lead time show that programs lose the link.
+    pub fn on_incoming_call(&self) {
+        self.visit(|_| true, count_call);
+    }
+
+    pub(super) fn on_outgoing_call(&self) {
+        self.visit(has_begun, count_call);
+    }
+
+    /// Returns whether any fault of the link is selected.
+    fn visit(&self, is_selected: fn(&Fault) -> bool, action: fn(&Fault)) -> bool {
+        let mut has_any = false;
+        for fault in self.discovery.routes.load().running_faults() {
+            if fault.links.as_ref().and_then(Links::mesh_link) == Some(&self.link) && is_selected(fault) {
+                action(fault);
+                has_any = true;
+            }
+        }
+        has_any
+    }
+}
+
+fn has_begun(fault: &Fault) -> bool {
+    fault.start(Instant::now(), clock::now_millis()) <= Instant::now()
+}
+
+fn count_call(fault: &Fault) {
+    fault.link_calls.fetch_add(1, Relaxed);
+}
