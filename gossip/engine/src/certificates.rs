@@ -34,7 +34,7 @@ const REFUSED: u64 = 0;
 const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between requests in that time.
 const AUTHORIZATION_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
-/// Minimum time between two lookups of one node.
+/// Minimum time between two lookups of one node, unless another member takes over a repeated lookup.
 pub(crate) const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
 /// A response is accepted for this long.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -293,6 +293,15 @@ struct CredentialLookups {
 struct Lookup {
     reporter: NodeId,
     sent_at: Instant,
+    /// The previous lookup of the node went to the same member.
+    is_repeated: bool,
+}
+
+impl Lookup {
+    /// A repeated lookup blocks only its own reporter, which could otherwise hide a node by never responding.
+    fn blocks(&self, reporter: NodeId, now: Instant) -> bool {
+        self.sent_at + LOOKUP_INTERVAL > now && (!self.is_repeated || self.reporter == reporter)
+    }
 }
 
 impl CredentialLookups {
@@ -311,8 +320,9 @@ impl CredentialLookups {
     }
 
     fn start_one(&mut self, reporter: NodeId, id: NodeId, now: Instant) -> bool {
+        let is_repeated = self.reporter_of(id) == Some(reporter);
         match self.pending.get(&id) {
-            Some(lookup) if lookup.sent_at + LOOKUP_INTERVAL > now => return false,
+            Some(lookup) if lookup.blocks(reporter, now) => return false,
             // Reported again, possibly by another member.
             Some(_) => self.remove(id),
             None => {}
@@ -322,7 +332,7 @@ impl CredentialLookups {
             return false;
         }
         self.per_reporter.insert(reporter, per_reporter + 1);
-        self.pending.insert(id, Lookup { reporter, sent_at: now });
+        self.pending.insert(id, Lookup { reporter, sent_at: now, is_repeated });
         true
     }
 
@@ -365,6 +375,20 @@ mod tests {
         lookups.start(node(2), vec![], after(9));
         assert_eq!(lookups.reporter_of(node(9)), None);
         assert!(lookups.per_reporter.is_empty());
+    }
+
+    #[test]
+    fn repeated_lookup_does_not_block_another_reporter() {
+        let start = Instant::now();
+        let later = start + LOOKUP_INTERVAL;
+        let mut lookups = CredentialLookups::default();
+        lookups.start(node(1), vec![node(9)], start);
+        assert_eq!(lookups.start(node(1), vec![node(9)], later), [node(9)]);
+        assert_eq!(lookups.start(node(1), vec![node(9)], later), []);
+
+        assert_eq!(lookups.start(node(2), vec![node(9)], later), [node(9)]);
+        assert_eq!(lookups.start(node(1), vec![node(9)], later), []);
+        assert_eq!(lookups.reporter_of(node(9)), Some(node(2)));
     }
 
     #[test]

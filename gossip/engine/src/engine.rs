@@ -16,6 +16,7 @@ use foca::{Identity as _, State as SwimState};
 use prost::Message;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeId, SpiffeId};
 
@@ -48,6 +49,8 @@ use crate::{
 const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 /// Members that a leaving node tells directly. The others learn it by gossip.
 const LEAVE_FANOUT: usize = 32;
+/// Nodes in one lookup that already wait in [`Reports`]. During a large join, each digest names hundreds of them.
+const MAX_QUEUED_PER_LOOKUP: usize = 16;
 /// Members that learn of changed documents at once. They inform others in the same way.
 const DOCUMENTS_FANOUT: usize = 4;
 /// `rejoin` numbers are reserved on disk in blocks of this size.
@@ -503,7 +506,13 @@ impl Engine {
 
     /// Asks a member for the credentials of nodes that it has named, unless they are being contacted already.
     fn look_up(&mut self, named_by: NodeId, mut nodes: Vec<NodeId>) {
-        nodes.retain(|node| self.discovered.get(*node).is_none() && !self.reports.contains(*node));
+        nodes.retain(|node| self.discovered.get(*node).is_none());
+
+        // The member that has reported a node first may never send its credential.
+        let mut queued: Vec<_> = nodes.extract_if(.., |node| self.reports.contains(*node)).collect();
+        queued.shuffle(&mut self.cx.rng);
+        nodes.extend(queued.into_iter().take(MAX_QUEUED_PER_LOOKUP));
+
         if !nodes.is_empty() {
             self.certificates.request(&mut self.cx, named_by, nodes);
         }

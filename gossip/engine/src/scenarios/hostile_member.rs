@@ -313,6 +313,30 @@ fn mesh_keeps_members_and_catalog_despite_hostile_member() {
     }
 }
 
+#[test]
+fn report_without_credential_does_not_delay_lookup_at_another_member() {
+    let mut world = mesh_with_services(1);
+    let new = world.add_stopped("new", world.nodes.len());
+    let identity = *world.nodes[new].engine.identity();
+    let is_verified = |world: &World| world.nodes[0].engine.verified_nodes().contains(&identity.node_id);
+
+    // The reporter is asked for the credential repeatedly, and never sends it.
+    let report = v1::MemberState {
+        identity: Some((&identity).into()),
+        status: v1::MemberStatus::Alive.into(),
+        ..Default::default()
+    };
+    Attacker::join(&mut world, 0, |state| state.members = vec![report]);
+    world.run_for(Duration::from_millis(2_500));
+    assert!(!is_verified(&world));
+
+    let state = world.nodes[new].engine.join_state(None);
+    world.input(1, Input::Joined { peer: peer("new"), state });
+    let update = Forged::new(&world, 1, 0).saying(&world, 1, 0, vec![Member::alive(SwimIdentity(identity))]);
+    world.deliver(1, 0, &update);
+    world.expect_within(secs(1), is_verified);
+}
+
 fn bytes(most: usize) -> impl Strategy<Value = Bytes> {
     proptest::collection::vec(any::<u8>(), 0..most).prop_map(Bytes::from)
 }

@@ -90,6 +90,34 @@ fn join_loads_members_in_batches_and_ends_with_the_last_service() {
 }
 
 #[test]
+fn digests_during_a_join_cause_few_lookups() {
+    let mut world = seed_of(1_200);
+    let new = world.add("new");
+    join(&mut world, new, [SEED], false);
+
+    let mut messages = Vec::new();
+    let seed = &mut world.nodes[SEED].engine;
+    while let Some(due) = seed.poll_timeout().filter(|due| *due < world.start + secs(5)) {
+        for output in seed.handle(Input::Tick, due) {
+            if let Output::AntiEntropy { bytes, .. } = output {
+                messages.push(bytes);
+            }
+        }
+    }
+
+    let mut largest_lookup = 0;
+    for bytes in messages {
+        let input = Input::AntiEntropy { from: world.nodes[SEED].id, bytes };
+        for output in world.nodes[new].engine.handle(input, world.now) {
+            if let Output::Resolve { ids, .. } = output {
+                largest_lookup = largest_lookup.max(ids.len());
+            }
+        }
+    }
+    assert_eq!(largest_lookup, 16);
+}
+
+#[test]
 fn join_with_a_member_of_a_large_mesh_has_only_the_two_nodes() {
     assert!(!seed_of(500).nodes[SEED].engine.joins_with_partial_state());
 
