@@ -49,7 +49,8 @@ pub(crate) struct Admission {
 
 impl Admission {
     pub(crate) fn new(limit: usize) -> Self {
-        let (joins, unknown_senders) = (KeyedRateLimiter::new(JOIN_RATE, MAX_JOINING_PEERS), TokenBucket::default());
+        let joins = KeyedRateLimiter::new(JOIN_RATE, MAX_JOINING_PEERS);
+        let unknown_senders = TokenBucket::default();
         Self { peers: BTreeMap::new(), names: BTreeMap::new(), up: 0, limit, joins, unknown_senders }
     }
 
@@ -139,7 +140,8 @@ impl Admission {
         now: Instant,
     ) -> Result<(), Refusal> {
         let Some(peer) = self.peers.get_mut(&identity.node_id) else { return Ok(()) };
-        let (is_renamed, is_later) = (peer.verified.spiffe != *name, peer.identity.is_run_elsewhere(identity));
+        let is_renamed = peer.verified.spiffe != *name;
+        let is_later = peer.identity.is_run_elsewhere(identity);
         if peer.identity.address == identity.address || !(is_renamed || is_later) {
             return Ok(());
         }
@@ -457,7 +459,8 @@ impl FlapDetector {
             self.accusations.pop_front();
         }
         let refuted = self.accusations.iter().filter(|accusations| accusations.incarnation < incarnation);
-        let (mut times, mut accusers) = (BTreeSet::new(), BTreeSet::new());
+        let mut times = BTreeSet::new();
+        let mut accusers = BTreeSet::new();
         for accusations in refuted {
             times.insert(accusations.incarnation);
             accusers.insert(accusations.by);
@@ -503,7 +506,8 @@ mod tests {
 
     #[test]
     fn key_may_change_its_name_at_its_address_or_after_reservation() {
-        let (mut admission, start) = (Admission::new(MEMBER_LIMIT), Instant::now());
+        let mut admission = Admission::new(MEMBER_LIMIT);
+        let start = Instant::now();
         admit(&mut admission, 1, start);
         let known = admission.get(node(1)).unwrap().identity;
         let elsewhere = MemberIdentity { address: NodeAddress { ip: [10, 0, 0, 2].into(), ..known.address }, ..known };
@@ -518,7 +522,8 @@ mod tests {
     #[test]
     fn host_that_has_moved_returns_when_its_old_address_is_down_and_a_copy_later() {
         for is_copy in [false, true] {
-            let (mut admission, start) = (Admission::new(MEMBER_LIMIT), Instant::now());
+            let mut admission = Admission::new(MEMBER_LIMIT);
+            let start = Instant::now();
             admit(&mut admission, 1, start);
             let known = admission.get(node(1)).unwrap().identity;
             let address = NodeAddress { ip: [10, 0, 0, 2].into(), ..known.address };
@@ -539,7 +544,8 @@ mod tests {
 
     #[test]
     fn full_mesh_refuses_new_members_and_keeps_known_ones() {
-        let (mut admission, now) = (Admission::new(500), Instant::now());
+        let mut admission = Admission::new(500);
+        let now = Instant::now();
         // One of the 500 is this node.
         for n in 1..500 {
             assert_eq!(admission.check_capacity(node(n), &name(n), 0), Ok(()), "member {}", n + 1);
