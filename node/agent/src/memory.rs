@@ -1,8 +1,8 @@
 //! Returns free memory to the system after a burst.
 
-use std::fs;
 use std::time::Duration;
 
+use starling_host::memory::resident_kb;
 use tokio_util::sync::CancellationToken;
 
 const MEMORY_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -46,13 +46,6 @@ pub(crate) async fn release_free_memory(stop: CancellationToken) {
             schedule.on_released(after);
         }
     }
-}
-
-/// `VmRSS`, in kB.
-fn resident_kb() -> Option<u64> {
-    let status = fs::read_to_string("/proc/self/status").ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
-    line.trim().strip_suffix(" kB")?.parse().ok()
 }
 
 #[cfg(test)]

@@ -12,10 +12,18 @@ pub fn limit() -> Option<u64> {
 
 /// The resident memory of this process that the kernel cannot reclaim, in bytes.
 pub fn anonymous() -> Option<u64> {
+    status_kb("RssAnon:").map(|kb| kb << 10)
+}
+
+/// All resident memory of this process, in kB.
+pub fn resident_kb() -> Option<u64> {
+    status_kb("VmRSS:")
+}
+
+fn status_kb(label: &str) -> Option<u64> {
     let status = fs::read_to_string("/proc/self/status").ok()?;
-    let kib: u64 =
-        status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?.split_whitespace().next()?.parse().ok()?;
-    Some(kib << 10)
+    let value = status.lines().find_map(|line| line.strip_prefix(label))?;
+    value.trim().strip_suffix(" kB")?.parse().ok()
 }
 
 /// Keeps the memory of this process, with its keys, out of core files, and away from other processes of its user.
@@ -44,18 +52,13 @@ pub fn release_free_memory() {}
 mod tests {
     use super::*;
 
-    fn resident_kb() -> usize {
-        let status = std::fs::read_to_string("/proc/self/status").unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-        line.trim().trim_end_matches(" kB").parse().unwrap()
-    }
-
     #[test]
     fn freed_memory_is_returned() {
         let mut blocks: Vec<Vec<u8>> = (0..50_000).map(|_| vec![1; 2_000]).collect();
         blocks.drain(..blocks.len() - 1);
-        let before = resident_kb();
+        let before = resident_kb().unwrap();
         release_free_memory();
-        assert!(resident_kb() + 50_000 < before, "{} kB of {before}", resident_kb());
+        let after = resident_kb().unwrap();
+        assert!(after + 50_000 < before, "{after} kB of {before}");
     }
 }
