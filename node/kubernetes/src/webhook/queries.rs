@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use jiff::Timestamp;
 use starling_connection::Admission;
 use starling_host::accept::next_connection;
 use starling_identity::service_account;
@@ -114,8 +115,8 @@ impl QueryServer {
         let pods = self.pods.borrow();
 
         let service = services.objects.as_ref()?.get(&(name.namespace().to_owned(), name.name().to_owned()))?;
-        let entry = entry(service, slices.objects.as_ref()?, pods.objects.as_ref()?, &self.injector.sidecar.suffix)?;
-        Some(ServiceEntry { is_new_database: service.is_new_database(self.injector.pooled_before), ..entry })
+        let suffix = &self.injector.sidecar.suffix;
+        entry(service, slices.objects.as_ref()?, pods.objects.as_ref()?, suffix, self.injector.pooled_before)
     }
 }
 
@@ -139,6 +140,7 @@ fn entry(
     slices: &Objects<EndpointSlice>,
     pods: &Objects<Pod>,
     suffix: &str,
+    pooled_before: Timestamp,
 ) -> Option<ServiceEntry> {
     let Service { metadata, spec } = service;
     let has_only_tcp = spec.ports.iter().all(|port| port.protocol == "TCP" && port.port != DNS_PORT);
@@ -172,7 +174,7 @@ fn entry(
             .map(|backend| (*backend.address.ip()).into())
             .collect(),
         other_pods: others.filter_map(|pod| pod.status.ip.parse().ok()).collect(),
-        is_new_database: false,
+        is_new_database: service.is_new_database(pooled_before),
     })
 }
 
@@ -205,7 +207,7 @@ mod tests {
             spec[key] = value;
             let service =
                 from_manifest(&json!({"metadata": {"name": "a", "namespace": "shop"}, "spec": spec})).unwrap();
-            entry(&service, &Objects::new(), &Objects::new(), "mesh")
+            entry(&service, &Objects::new(), &Objects::new(), "mesh", Timestamp::UNIX_EPOCH)
         };
 
         assert_eq!(with("type", "NodePort".into()).unwrap().ports, [80]);
