@@ -6,7 +6,6 @@ mod cluster_state;
 #[cfg(test)]
 mod tests;
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 
 use serde::Serialize;
@@ -80,17 +79,7 @@ impl CallPath {
 impl ClusterState {
     /// What happens once the namespace has the label.
     pub fn preview(&self, mesh: MeshFacts<'_>) -> Preview {
-        let sources = Sources {
-            pods: &self.pods,
-            services: &self.services,
-            namespaces: &self.namespaces,
-            own_namespace: "",
-            suffix: &self.suffix,
-            route_backends: &BTreeSet::new(),
-            published_ports: &|_| Vec::new(),
-        };
-        let mut plan = Plan { pooled_before: self.pooled_before, ..Plan::default() }.updated(sources);
-        plan.serve_pod_ips(sources);
+        let plan = self.plan();
 
         let mut calls = Vec::new();
         for service in self.services.values() {
@@ -105,14 +94,29 @@ impl ClusterState {
 
     /// The services whose instances [`Self::preview`] asks for: those that the pods of the namespace will offer.
     pub fn offered_services(&self) -> BTreeSet<ServiceName> {
-        let offered = RefCell::new(BTreeSet::new());
-        let instances = &|service: &ServiceName| {
-            offered.borrow_mut().insert(service.clone());
-            Vec::new()
-        };
+        let plan = self.plan();
+        let mut offered = BTreeSet::new();
+        for pod in plan.workloads.values().filter(|pod| pod.namespace == self.namespace) {
+            for offer in &pod.offers {
+                offered.extend(offer.services(&pod.namespace));
+            }
+        }
+        offered
+    }
 
-        self.preview(MeshFacts { instances, is_protected: &|_| false, may_run: &|_| true });
-        offered.into_inner()
+    fn plan(&self) -> Plan {
+        let sources = Sources {
+            pods: &self.pods,
+            services: &self.services,
+            namespaces: &self.namespaces,
+            own_namespace: "",
+            suffix: &self.suffix,
+            route_backends: &BTreeSet::new(),
+            published_ports: &|_| Vec::new(),
+        };
+        let mut plan = Plan { pooled_before: self.pooled_before, ..Plan::default() }.updated(sources);
+        plan.serve_pod_ips(sources);
+        plan
     }
 
     fn port_preview(&self, plan: &Plan, service: &Service, port: &ServicePort) -> Option<PortPreview> {
