@@ -5,6 +5,7 @@ pub(crate) mod direct;
 mod pod_ips;
 mod sidecar;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use starling_admin::CheckReport;
 use starling_host::capture::{PodRules, PodSockets};
 use starling_host::dns::{DnsServer, OutsideNames, Zone};
 use starling_host::netns::Netns;
-use starling_proto::{Endpoint, POD_LABEL, POD_SUFFIX, Port, Protocol, ServiceName};
+use starling_proto::{Endpoint, LinkName, POD_LABEL, POD_SUFFIX, Port, Protocol, ServiceName};
 use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener};
 use starling_proxy::shard::BoundListener;
 use tokio::sync::{mpsc, watch};
@@ -51,6 +52,16 @@ impl Workloads {
     /// Returns true if the certificate of this node names the service.
     pub fn may_run(&self, service: &ServiceName) -> bool {
         self.state.proxy.identity.load().services().matches(service)
+    }
+
+    /// The links of this mesh.
+    pub fn links(&self) -> Arc<BTreeSet<LinkName>> {
+        self.state.proxy.links.names.load_full()
+    }
+
+    /// Returns true if the name is in a namespace of one of these links.
+    pub fn is_foreign(&self, service: &ServiceName) -> bool {
+        self.state.proxy.links.is_foreign(service)
     }
 
     /// Returns true if an authorization policy, or the default of the mesh, can deny calls of the service's default port,

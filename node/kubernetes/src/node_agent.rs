@@ -145,6 +145,7 @@ impl NodeAgent {
         let Self { cluster, dirs, node_name, zone, captures_addresses, network_policy_mode, pooled_before } = self;
         let mut requests = node_socket::listen(&dirs.state_dir).context("the socket of the node agent")?;
         let mut policies = workloads.policy_changes();
+        let mut links = workloads.links();
         let network_policies =
             NetworkPolicies::load(&dirs.state_dir, network_policy_mode, cluster.namespace().to_owned());
         let mut watches = Watches::start(&cluster, &node_name, network_policies.mode());
@@ -210,7 +211,8 @@ impl NodeAgent {
                 () = watches.changed() => agent.follow(&mut watches, cluster.namespace()).await,
                 Ok(()) = policies.changed() => agent.follow(&mut watches, cluster.namespace()).await,
                 _ = ticks.tick() => {
-                    if !agent.unlabelled.is_empty() {
+                    if !agent.unlabelled.is_empty() || links != agent.workloads.links() {
+                        links = agent.workloads.links();
                         agent.follow(&mut watches, cluster.namespace()).await;
                     }
                     agent.on_tick().await;

@@ -146,6 +146,9 @@ impl Pods {
         self.workloads.update_pod_ips(plan.cluster).await;
         self.retire_unlabelled(plan).await;
         self.release_unwanted(plan).await;
+        // A new link takes the names of running pods. Their rules stay, so that no protected port opens.
+        self.captures.retain(|_, capture| !self.workloads.is_foreign(&capture.source));
+
         self.failures.clear();
         for (uid, pod) in &plan.workloads {
             let Some(account) = pod.account.as_ref().filter(|_| !self.captures.contains_key(uid)) else { continue };
@@ -267,9 +270,12 @@ impl Pods {
         uid.zip(instance.default_port.address()).is_some_and(|(uid, address)| self.has_address(uid, address.ip()))
     }
 
-    /// The name of a service, if the certificate of this node has it.
+    /// The name of a service, if the certificate of this node has it and no link owns it.
     fn allowed(&self, namespace: &str, name: &str) -> Result<ServiceName, String> {
         let service = ServiceName::try_new(namespace, name).map_err(|error| error.to_string())?;
+        if self.workloads.is_foreign(&service) {
+            return Err(format!("the namespace {namespace} is reserved for a linked mesh: use another namespace"));
+        }
         if self.workloads.may_run(&service) {
             return Ok(service);
         }

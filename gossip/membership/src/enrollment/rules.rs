@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use rustls_pki_types::CertificateDer;
-use starling_documents::{Enroller, PublicKey, REVOCATION_KIND, Revocation, Store};
+use starling_documents::{Enroller, MeshLink, PublicKey, REVOCATION_KIND, Revocation, Store};
 use starling_identity::ca::BACKDATE;
 use starling_identity::certificate::{public_key, read_service_account, validity};
 use starling_identity::enrollment::{Proof, VerifiedEnrollment};
@@ -14,7 +14,7 @@ use starling_identity::trust::{Role, unix_time};
 use starling_identity::{Grant, PeerIdentity, RefusedCertificate, Trust};
 use starling_proto::duration::{self, HOUR, MINUTE, SECOND};
 use starling_proto::mesh::v1::TokenUse;
-use starling_proto::{NodeId, POD_SUFFIX, ServiceName, ServicePattern, account_label};
+use starling_proto::{LinkName, NodeId, POD_SUFFIX, ServiceName, ServicePattern, account_label};
 
 use super::Regrant;
 
@@ -123,6 +123,8 @@ pub(crate) enum Refused {
     PodToken(#[from] PodTokenError),
     #[error("the pods of the service account '{0}' may not join")]
     Account(String),
+    #[error("the namespace {0} is reserved for a linked mesh: use another namespace")]
+    LinkNamespace(String),
     #[error("this pod has joined already with another key, as the node with the id {0}")]
     PodSpent(NodeId),
     #[error("the pod of this node has joined again with another key")]
@@ -139,7 +141,7 @@ impl Refused {
             Self::Spent(_) => "spent",
             Self::PodSpent(_) | Self::Replaced => "pod-spent",
             Self::OtherName { .. } | Self::NameTaken { .. } | Self::PodName(_) => "name-taken",
-            Self::Service(_) | Self::Account(_) => "services",
+            Self::Service(_) | Self::Account(_) | Self::LinkNamespace(_) => "services",
             Self::Clock(_) => "clock",
             Self::Certificate(_) => "certificate",
             Self::ServiceAccount | Self::OtherCluster(_) => "unsupported",
@@ -167,6 +169,9 @@ pub(crate) fn decide(request: &VerifiedEnrollment, context: &Context<'_>) -> Res
         }
         Proof::ServiceAccount(_) => join_pod(request, context.pod.as_ref().map_err(Clone::clone)?, context)?,
     };
+    if let Some(account) = &admitted.account {
+        check_namespace(&account.namespace, context.store)?;
+    }
     if let Some(other) = (context.member)(&admitted.name).filter(|other| *other != key) {
         return Err(Refused::NameTaken { name: admitted.name, key: other });
     }
@@ -175,6 +180,15 @@ pub(crate) fn decide(request: &VerifiedEnrollment, context: &Context<'_>) -> Res
         Some(service) => Err(Refused::Service(service.clone())),
         None => Ok(admitted),
     }
+}
+
+/// Anyone who may create the Kubernetes namespace `shop-at-west` could otherwise run and call as the services of that mesh.
+fn check_namespace(namespace: &str, store: &Store) -> Result<(), Refused> {
+    let exists = |link: &str| MeshLink::all(store).any(|(document, _)| document.name().name == link);
+    if LinkName::in_namespace(namespace).is_some_and(exists) {
+        return Err(Refused::LinkNamespace(namespace.to_owned()));
+    }
+    Ok(())
 }
 
 fn join(request: &VerifiedEnrollment, grant: &Grant, context: &Context<'_>) -> Result<Admitted, Refused> {
@@ -400,7 +414,7 @@ impl PodRules {
 mod tests {
     use std::time::SystemTime;
 
-    use starling_documents::{Document, PublicKey, Revocation, Revocations, Signer};
+    use starling_documents::{Document, DocumentName, LINK_KIND, PublicKey, Revocation, Revocations, Signer};
     use starling_identity::ca::{EnrollerRequest, IssueRequest};
     use starling_identity::service_account::Pod;
     use starling_identity::{
@@ -793,6 +807,28 @@ mod tests {
 
         assert_eq!(rules.services(&account("shop", "app.worker")), [own]);
         assert!(rules.services(&account("ci", "app.worker")).is_empty());
+    }
+
+    #[test]
+    fn pod_in_the_namespace_of_a_link_neither_joins_nor_renews() {
+        let mut mesh = Mesh::new();
+        let name = DocumentName::cluster_wide(LINK_KIND, "west");
+        let draft = mesh.store.draft(PublicKey(mesh.administrator.public_key()), name, Some(b"{}".to_vec()), 1);
+        let link = Document::sign(draft, mesh.store.domain(), &mesh.administrator).unwrap();
+        assert!(mesh.store.merge(vec![link], 0).changed);
+
+        let rules = rules(&[("*/web", &["shop/web"])]);
+        let refusals = |namespace: &str| {
+            let account = account(namespace, "web");
+            let renewal = renewing(&mesh.certificate_with(Some(&account)));
+            let pod = Ok(PodGrant { account, ..pod(&["shop/web"]) });
+            let context = Context { pod: &pod, pod_rules: Some(&rules), ..mesh.context() };
+            [request("web-0", Proof::ServiceAccount(String::new())), renewal].map(|one| decide(&one, &context).err())
+        };
+
+        let refused = Some(Refused::LinkNamespace("shop-at-west".to_owned()));
+        assert_eq!(refusals("shop-at-west"), [refused.clone(), refused]);
+        assert_eq!(refusals("work-at-home"), [None, None]);
     }
 
     #[test]

@@ -118,6 +118,8 @@ impl Watches {
         };
 
         let mut next = plan.updated(sources);
+        // Such a Service would get the calls that routes send to the linked mesh.
+        next.imports.retain(|service, _| !workloads.is_foreign(service));
         if self.serves_pod_ips {
             next.serve_pod_ips(sources);
         }
