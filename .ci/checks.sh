@@ -11,7 +11,7 @@ alone=(hosts:alone stacks:incidents chaos:{cascading-overload,gray-failure,isola
 alone+=(rustdoc shuttle fuzz mass-failure package:source)
 
 # The longest start first, so that none is left to run by itself at the end.
-side_by_side=(kubernetes:{application,migration,names,services,upgrade,agent,sidecar} differential{,:more-seeds} compat hosts:parallel)
+side_by_side=(kubernetes:{application,migration,names,services,upgrade,agent,sidecar,links} differential{,:more-seeds} compat hosts:parallel)
 side_by_side+=(package:{package,production,connections,containers,databases,docker} upgrade dashboard compare toxiproxy sequences release)
 for name in $(names_of stacks tests/stacks/test_*.py) $(names_of chaos examples/chaos/scenarios/*.yaml); do
   [[ " ${alone[*]} " == *" $name "* ]] || side_by_side+=("$name")

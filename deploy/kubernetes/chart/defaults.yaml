@@ -44,6 +44,20 @@ webhook:
 gateway:
   enabled: true
   replicas: 2
+linkGateway:
+  links: []
+  replicas: 2
+  shards: 1
+  minReadySeconds: 15
+  resources:
+    requests: { cpu: 100m, memory: 64Mi }
+    limits: { memory: 512Mi }
+  service:
+    enabled: false
+    type: LoadBalancer
+    port: 7948
+    annotations: {}
+    loadBalancerSourceRanges: []
 controller:
   enabled: true
   replicas: 1

@@ -82,6 +82,28 @@ gateway:
   enabled: true
   replicas: 2
 
+# Gateways to other meshes. A MeshLink lists them as `gateways: ["starling-link-*"]`.
+linkGateway:
+  # Names of those MeshLinks. Without any, no gateway runs.
+  links: []
+  replicas: 2
+  # Worker threads.
+  shards: 1
+  # Seconds that a new gateway gets to connect before a rollout stops an old one.
+  minReadySeconds: 15
+  resources:
+    requests: { cpu: 100m, memory: 64Mi }
+    limits: { memory: 512Mi }
+  # Lets other meshes dial this cluster, over TCP. Without it, the gateways only dial.
+  service:
+    enabled: false
+    # LoadBalancer, NodePort or ClusterIP.
+    type: LoadBalancer
+    port: 7948
+    annotations: {}
+    # Addresses that may connect, such as 203.0.113.0/24. Default: all.
+    loadBalancerSourceRanges: []
+
 # Publishes HTTPRoute, GRPCRoute, AuthorizationPolicy and Quota resources, in the namespaces of `starling k8s allow`.
 controller:
   enabled: true

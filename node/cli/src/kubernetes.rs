@@ -1,6 +1,7 @@
 //! `starling inject`, `webhook`, `cni` and `k8s`: commands for Kubernetes, and the programs that the Helm chart runs.
 
 mod allow;
+mod link_gateway;
 
 use std::collections::BTreeSet;
 use std::num::NonZeroUsize;
@@ -24,7 +25,7 @@ use starling_kubernetes::cni::{self, NodeDirs};
 use starling_kubernetes::lifecycle::{self, NodeLauncher};
 use starling_kubernetes::sidecar::Sidecar;
 use starling_kubernetes::{Settings, cleanup, controller, gateway, webhook};
-use starling_proto::{Seed, ServicePattern, TrustDomain};
+use starling_proto::{LinkName, Seed, ServicePattern, TrustDomain};
 use tracing::level_filters::LevelFilter;
 use tracing_appender::non_blocking::WorkerGuard;
 
@@ -82,6 +83,9 @@ pub(super) enum Verb {
         #[arg(long, default_value = default::DNS_SUFFIX)]
         suffix: String,
     },
+    /// Run a gateway to linked meshes; the Helm chart runs it
+    #[command(hide = true)]
+    LinkGateway(link_gateway::Arguments),
     /// Create a mesh in Secrets, unless it exists; the Helm chart runs it if there are no seeds
     #[command(hide = true)]
     Bootstrap {
@@ -118,11 +122,14 @@ pub(super) struct AccountRule {
     /// Service that node agents may run and call as, such as 'shop/*'; repeatable
     #[arg(long = "service", value_name = "SERVICE", value_parser = super::ca::service, default_value = "*/*")]
     services: Vec<ServicePattern>,
+    /// Link that the chart's link gateways may serve; repeatable
+    #[arg(long = "link", value_name = "NAME")]
+    links: Vec<LinkName>,
 }
 
 impl AccountRule {
     fn to_toml(&self, trust: &ClusterTrust) -> String {
-        trust.to_toml(&self.namespace, &self.services.iter().map(ToString::to_string).collect::<Vec<_>>())
+        trust.to_toml(&self.namespace, &self.services.iter().map(ToString::to_string).collect::<Vec<_>>(), &self.links)
     }
 }
 
@@ -248,6 +255,7 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
             starling_host::fd_limit::raise_fd_limit();
             Ok(gateway::run(&suffix, async { _ = signals.next().await }).await?)
         }),
+        Verb::LinkGateway(arguments) => link_gateway::run(arguments),
         Verb::Bootstrap { trust_domain } => block_on(async {
             let is_new = bootstrap::create_mesh(&trust_domain).await?;
             Ok(write_stdout(if is_new { "created the mesh\n" } else { "the mesh exists, and is kept\n" })?)

@@ -10,7 +10,7 @@ use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
 use kube::api::{Patch, PatchParams};
 use serde_json::{Value, json};
 use starling_identity::ca::{self, EnrollerRequest};
-use starling_proto::TrustDomain;
+use starling_proto::{LinkName, TrustDomain};
 
 use crate::api::{Cluster, SECRET};
 
@@ -116,8 +116,8 @@ impl ClusterTrust {
         })
     }
 
-    /// The section, with a rule that lets the node agents in `namespace` run these services.
-    pub fn to_toml(&self, namespace: &str, services: &[String]) -> String {
+    /// The section, with rules that let the node agents in `namespace` run these services, and its link gateways serve these links.
+    pub fn to_toml(&self, namespace: &str, services: &[String], links: &[LinkName]) -> String {
         let (issuer, url) = (Some(self.issuer.clone()), Some(self.url.clone()));
         let keys = [
             ("issuer", &issuer),
@@ -128,14 +128,22 @@ impl ClusterTrust {
         ];
         // A string of JSON is also one of TOML.
         let lines = keys.iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", json!(value.as_ref()?))));
-        let (account, gateway) = (format!("{namespace}/starling-node"), format!("{namespace}/starling-gateway"));
-        let services: Vec<_> =
-            services.iter().chain(services.iter().all(|one| one != "*/*").then_some(&gateway)).collect();
-        format!(
-            "\n[identity.pods]\n{}\n[[identity.pods.account]]\nname = {}\nservices = {}\n",
-            lines.collect::<String>(),
-            json!(account),
-            json!(services)
-        )
+        let mut section = format!("\n[identity.pods]\n{}", lines.collect::<String>());
+
+        let mut services = services.to_vec();
+        if services.iter().all(|one| one != "*/*") {
+            services.push(format!("{namespace}/starling-gateway"));
+        }
+        section.push_str(&account_rule(&format!("{namespace}/starling-node"), &services));
+
+        if !links.is_empty() {
+            let patterns: Vec<_> = links.iter().map(|link| link.pattern().short()).collect();
+            section.push_str(&account_rule(&format!("{namespace}/starling-link"), &patterns));
+        }
+        section
     }
+}
+
+fn account_rule(account: &str, services: &[String]) -> String {
+    format!("\n[[identity.pods.account]]\nname = {}\nservices = {}\n", json!(account), json!(services))
 }

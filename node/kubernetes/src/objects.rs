@@ -22,7 +22,7 @@ use crate::api::Objects;
 const PREFIX: &str = "starling.mesh/";
 /// Label of pods and namespaces: `enabled` for the node agent, `sidecar` for the webhook. That of a pod comes first.
 pub(crate) const INJECT: &str = "starling.mesh/inject";
-/// Label of a pod that has a sidecar.
+/// Label of a pod that has a sidecar. Link gateways have it too, because they also are members with their pod's name.
 pub(crate) const SIDECAR: &str = "starling.mesh/sidecar";
 /// Annotations of a pod that name its service, in place of the Services that select it.
 pub(crate) const SERVICE: &str = "starling.mesh/service";

@@ -6,6 +6,8 @@
 {{- fail "seeds need the fingerprint of their mesh: --set fingerprint=$(starling identity --fingerprint)" -}}
 {{- end -}}
 {{- if and $values.fingerprint (not $values.seeds) (not $values.enroller.enabled) }}{{ fail "a fingerprint needs seeds: --set seeds='{10.0.0.1:7947}'" }}{{ end -}}
+{{- if kindIs "string" $values.linkGateway.links }}{{ $_ := set $values.linkGateway "links" (splitList "," $values.linkGateway.links) }}{{ end -}}
+{{- $_ := set $values.linkGateway "links" ($values.linkGateway.links | default list | toStrings | compact) -}}
 {{- if kindIs "map" $values.image -}}
 {{- $_ := set $values "image" (printf "%s:%v" $values.image.repository ($values.image.tag | default .Chart.AppVersion)) -}}
 {{- end -}}
@@ -100,6 +102,10 @@ image: {{ .image | quote }}
 resources:
   requests: { cpu: 10m, memory: 48Mi }
   limits: { memory: 512Mi }
+{{ include "starling.securityContext" . }}
+{{- end }}
+
+{{- define "starling.securityContext" -}}
 securityContext:
   runAsNonRoot: true
   allowPrivilegeEscalation: false

@@ -79,6 +79,9 @@ spec:
             {{- range $v.enroller.services }}
             - {{ printf "--service=%s" . | quote }}
             {{- end }}
+            {{- range $v.linkGateway.links }}
+            - --link={{ . }}
+            {{- end }}
             - --backup=/var/run/secrets/starling-backup
             - --namespace={{ .Release.Namespace }}
             {{- with $v.config }}

@@ -10,7 +10,7 @@ use starling_admin::{TunnelError, TunnelErrorKind};
 use super::api_server::ApiServer;
 use crate::objects::SIDECAR;
 
-const CHART_AGENTS: &str = "app.kubernetes.io/name=starling,app.kubernetes.io/component in (node,enroller)";
+const CHART_AGENTS: &str = "app.kubernetes.io/name=starling,app.kubernetes.io/component in (node,enroller,link)";
 /// Maximum number of pods that a hint draws on.
 const MAX_HINTED_PODS: u32 = 10;
 
@@ -19,6 +19,7 @@ const MAX_HINTED_PODS: u32 = 10;
 enum AgentKind {
     NodeAgent,
     Enroller,
+    LinkGateway,
     Sidecar,
 }
 
@@ -41,6 +42,7 @@ impl AgentPod {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let metadata = &pod["metadata"];
         let (kind, container) = match metadata["labels"]["app.kubernetes.io/component"].as_str() {
+            _ if metadata["labels"][SIDECAR] == "link" => (AgentKind::LinkGateway, "link"),
             _ if metadata["labels"][SIDECAR].is_string() => (AgentKind::Sidecar, "starling"),
             Some("node") => (AgentKind::NodeAgent, "agent"),
             _ => (AgentKind::Enroller, "enroller"),

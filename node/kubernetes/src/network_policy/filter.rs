@@ -178,11 +178,12 @@ impl PodFilter for Filter {
     }
 
     fn check_inbound(&self, call: &InboundCall<'_>) -> Result<(), Blocked> {
-        let is_described = !call.caller_pod.is_empty() && self.is_node_agent(call.peer);
+        // A link gateway is in the namespace of the node agents, but speaks only for its own pod.
+        let sidecar = self.rules.sidecars.get(call.peer.spiffe.node());
+        let is_described = !call.caller_pod.is_empty() && sidecar.is_none() && self.is_node_agent(call.peer);
         let description = if is_described { v1::CallerPod::decode(call.caller_pod).ok() } else { None };
         let needs_egress_rule = description.as_ref().is_some_and(|pod| pod.needs_egress_rule);
 
-        let sidecar = self.rules.sidecars.get(call.peer.spiffe.node());
         // A pod may offer a service of another namespace.
         let server = self.servers.get(&call.target.ip());
         let pods = sidecar.into_iter().chain(server.into_iter().flatten().map(|server| &*server.pod));

@@ -11,7 +11,7 @@ use starling_proto::Endpoint;
 use starling_proto::testing::endpoint;
 
 use super::filter::{Filter, LocalPod};
-use super::rules::Rules;
+use super::rules::{Rules, SelectablePod};
 use super::sidecar::{IngressRules, SidecarPolicies};
 use super::{NetworkPolicies, NetworkPolicyMode};
 use crate::objects::{INJECT, from_manifest};
@@ -131,6 +131,19 @@ fn ingress(rules: &Value) -> Value {
 
 fn egress(pod: &str, rules: &Value) -> Value {
     json!({"podSelector": app(pod), "policyTypes": ["Egress"], "egress": rules})
+}
+
+#[tokio::test]
+async fn link_gateway_cannot_describe_itself_as_another_pod() {
+    let policy = ingress(&json!([{"from": [{"podSelector": app("front")}]}]));
+    let mut cluster = Cluster::new(&policy).await;
+    let mut rules = rules(&policy, "a1");
+    rules.sidecars.insert("starling-link-1.starling.pod".to_owned(), SelectablePod::default());
+    cluster.0.set_rules(rules);
+
+    let front = cluster.send(FRONT, "b.starling.pod", &endpoint("db.shop", 1)).unwrap();
+    let call_from = |node| cluster.receive(node, &front, SocketAddr::new(ip(DB), 80));
+    assert_eq!(["a.starling.pod", "starling-link-1.starling.pod"].map(call_from), [Ok(()), INGRESS]);
 }
 
 #[tokio::test]
