@@ -97,6 +97,20 @@ def killed(*hosts):
 
 
 @contextlib.contextmanager
+def configured(hosts, setting):
+    path = "/etc/starling/conf.d/setting.toml"
+    with killed(*hosts):
+        for host in hosts:
+            host.write(path, setting)
+    try:
+        yield
+    finally:
+        with killed(*hosts):
+            for host in hosts:
+                host.path(path).unlink()
+
+
+@contextlib.contextmanager
 def without_gateways(name, west, east, service):
     """Calls must take the other gateway of each mesh."""
     wait_for_link(west, east)
@@ -380,6 +394,19 @@ class TestFailures:
 
         assert_no_get_failed_and_no_post_ran_twice(outward, west)
         assert_no_get_failed_and_no_post_ran_twice(inward, east)
+
+    def test_call_through_a_killed_dialer_ends_when_it_is_back(self, west, east):
+        """The new process has another UDP port, so no stateless reset ends the old connection. The grace exceeds the client's timeout."""
+        with configured(west.gateways + east.gateways, 'mesh.outage_grace = "10m"'):
+            wait_for_link(west, east)
+
+            with echo_connection(west, east) as connection:
+                for gateway in east.gateways:
+                    gateway.crash()
+                    gateway.start_agent()
+
+                with pytest.raises(ConnectionResetError):
+                    connection.recv(1)
 
     def test_crashed_far_host_fails_no_get_and_repeats_no_post(self, west, east):
         with Load(east.front, ORDERS) as load:
