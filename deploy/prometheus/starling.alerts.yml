@@ -171,6 +171,13 @@ groups:
         annotations:
           summary: "The gossip loop of {{ $labels.instance }} is blocked."
           description: "Other nodes will declare it down. Restart the agent."
+      - alert: StarlingLinkDown
+        expr: starling_link_up == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The gateway {{ $labels.instance }} is not connected to the mesh {{ $labels.link }}."
+          description: "`starling links` shows the cause, and whether other gateways are connected."
       - alert: StarlingHostTooSlow
         expr: starling_gossip_local_health >= 4
         for: 5m

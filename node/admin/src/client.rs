@@ -14,8 +14,8 @@ use hyper_util::rt::TokioIo;
 use serde::de::DeserializeOwned;
 use starling_documents::{CALLS_PATH, CERTIFICATES_PATH, Signer, TRIALS_PATH};
 use starling_history::{
-    AttemptsReport, BreakdownReport, CallersReport, EventsReport, FaultsReport, StatsReport, TimelineReport,
-    UsageReport,
+    AttemptsReport, BreakdownReport, CallersReport, EventsReport, FaultsReport, LinkReport, StatsReport,
+    TimelineReport, UsageReport,
 };
 use starling_proto::ServiceName;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -332,6 +332,16 @@ impl Client {
     /// The faults on all members.
     pub async fn mesh_faults(&self) -> Result<FaultsReport, ClientError> {
         self.get("/v1/mesh/faults").await
+    }
+
+    /// The links to other meshes, on all their gateways.
+    pub async fn mesh_links(&self) -> Result<Vec<LinkReport>, ClientError> {
+        self.get("/v1/mesh/links").await
+    }
+
+    /// Like [`Self::mesh_links`], and says for each import whether the other mesh lists this caller.
+    pub async fn links_for(&self, caller: &ServiceName) -> Result<Vec<LinkReport>, ClientError> {
+        self.get(&format!("/v1/links/{caller}")).await
     }
 
     /// The faults on one member.

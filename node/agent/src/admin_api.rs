@@ -148,6 +148,7 @@ impl AdminApi {
         }
         node_metrics::publish_connections(&self.state.tls);
         node_metrics::publish_services(&self.state.proxy);
+        node_metrics::publish_links(&self.state.proxy);
         routes::publish_metrics(&self.state.discovery.routes.load());
         quotas::publish_metrics(self.state.proxy.inbound.services.quotas());
         certificates::publish_expiry(&certificates::in_use(&self.state, &self.identity));

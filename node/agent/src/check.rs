@@ -7,6 +7,7 @@ mod direct;
 mod enrollment;
 mod host_setup;
 mod instances;
+mod links;
 mod protection;
 mod rules;
 mod size;
@@ -18,13 +19,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_admin::{CheckReport, CheckState};
+use starling_admin_server::MeshView;
 use starling_balancing::{CircuitBreakerState, Cluster, Explanation, Trip};
 use starling_config::ConfigProblem;
 use starling_gossip::{SnapshotMember, State as GossipState, View};
-use starling_history::EndpointId;
+use starling_history::{EndpointId, LinkReport};
 use starling_host::{capture, fd_limit};
 use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError, stored_seeds};
-use starling_proto::Port;
+use starling_proto::{Port, ServiceName};
 use starling_proxy::inbound::{HealthState, Readiness, Resolver};
 use tokio::task::JoinSet;
 
@@ -33,7 +35,7 @@ use crate::name_list::list;
 use crate::registry::{InstanceSource, Registry};
 use crate::reload::Reloader;
 use crate::state::State;
-use crate::{bind, certificates, exposure, node_metrics, reports, service_reports, traffic_capture};
+use crate::{bind, certificates, exposure, link_reports, node_metrics, reports, service_reports, traffic_capture};
 use rules::{ClosedPorts, Facts, MemberCounts, UnavailableService, UntrustedNode};
 
 /// Enough to find a problem, and few enough for an overloaded mesh.
@@ -57,6 +59,7 @@ pub(crate) struct Checker {
     registry: Registry,
     identity: Arc<IdentityManager>,
     reloader: Arc<Reloader>,
+    mesh_view: Arc<MeshView>,
     /// Names of the checks that have a gauge.
     published: parking_lot::Mutex<BTreeSet<String>>,
     /// Allows one requested check at a time, because it probes other nodes.
@@ -69,6 +72,7 @@ impl Checker {
         registry: &Registry,
         identity: &Arc<IdentityManager>,
         reloader: &Arc<Reloader>,
+        mesh_view: &Arc<MeshView>,
     ) -> Self {
         let (state, identity) = (Arc::clone(state), Arc::clone(identity));
         Self {
@@ -76,6 +80,7 @@ impl Checker {
             state,
             identity,
             reloader: Arc::clone(reloader),
+            mesh_view: Arc::clone(mesh_view),
             published: parking_lot::Mutex::default(),
             running: tokio::sync::Mutex::default(),
         }
@@ -89,10 +94,11 @@ impl Checker {
     }
 
     async fn check_with(&self, max_members: usize) -> Vec<CheckReport> {
-        let (connectivity, closed, unavailable, invalid_files, captured) = tokio::join!(
+        let (connectivity, closed, mut unavailable, links, invalid_files, captured) = tokio::join!(
             self.connectivity(max_members),
             self.closed_ports(),
             self.unavailable(),
+            self.links(max_members == MAX_PERIODIC_PROBED_MEMBERS),
             self.invalid_files(),
             self.state.capture.check(self.state.listener_reports())
         );
@@ -109,6 +115,14 @@ impl Checker {
         let missing = self.state.membership.missing_members().await.unwrap_or_default();
         let join_attempts = self.join_attempts(&view, &missing);
         let down = of_state(GossipState::Down).map(|member| (member.address.quic(), member.name.clone())).collect();
+
+        // The check of its link explains an import that is not ready.
+        let is_explained = |service: &ServiceName| {
+            links.iter().filter_map(|link| link.import(&service.to_string())).any(|import| import.problem.is_some())
+        };
+        unavailable.retain(|one| !is_explained(&one.service));
+
+        let endpoints = self.state.proxy.inbound.services.all();
         let facts = Facts {
             live: self.state.is_live(),
             ready: self.state.is_ready(),
@@ -120,8 +134,15 @@ impl Checker {
             untrusted: UntrustedNode::find(&join_attempts, &down),
             join_attempts,
             unavailable,
-            known: self.state.discovery.clusters.load().endpoints_by_service().len(),
-            offered: self.state.proxy.inbound.services.all().len(),
+            known: self
+                .state
+                .discovery
+                .clusters
+                .load()
+                .endpoints_by_service()
+                .filter(|all| all.iter().take(1).all(|first| !is_explained(&first.key.service)))
+                .count(),
+            offered: endpoints.iter().filter(|endpoint| endpoint.application.import().is_none()).count(),
             closed,
             non_http_services: self.state.proxy.non_http_clients.names(),
             fd_limit: fd_limit::reached_limit(),
@@ -156,6 +177,9 @@ impl Checker {
         reports.extend(direct::check(&self.state.direct_calls.load(), &policies, jiff::Timestamp::now()));
         reports.extend(size::check(&view, self.state.membership.tunnel_count()));
         reports.extend(instances::check(&view));
+        reports.extend(
+            links.iter().flat_map(|link| links::check(link, &self.state.config.load().node.name, &view.services)),
+        );
         reports.extend(databases::check(&view.services));
         reports.extend(balancing::check(&self.state));
         reports.extend(self.policy_bypasses());
@@ -165,6 +189,16 @@ impl Checker {
         reports.extend(self.missing_namespaces());
         reports.extend(self.state.recorder.check(&self.state.programs.all()));
         reports
+    }
+
+    /// Of the periodic checks, only those of gateways query other gateways, so that an idle mesh stays quiet.
+    async fn links(&self, is_periodic: bool) -> Vec<LinkReport> {
+        let mut known = link_reports::known(&self.state);
+        if known.is_empty() || (is_periodic && self.state.gateway.links().is_empty()) {
+            known.retain(|link| link.gateways.is_empty());
+            return known;
+        }
+        self.mesh_view.links("").await
     }
 
     /// A configuration on disk with which the agent could not start again.
@@ -218,7 +252,7 @@ impl Checker {
     /// Services that were registered before a start can exceed the limits. The node agent reports its pods itself.
     fn unpublished_services(&self) -> Option<CheckReport> {
         let refusals = self.registry.refusals();
-        let has_own_check = [InstanceSource::Kubernetes, InstanceSource::Containers];
+        let has_own_check = [InstanceSource::Kubernetes, InstanceSource::Containers, InstanceSource::Links];
         let first = refusals.iter().find(|refusal| !has_own_check.contains(&refusal.source))?;
         Some(CheckReport::failed("services", format!("not all services can be published: {first}"), first.cause.hint()))
     }

@@ -15,6 +15,7 @@ mod health;
 mod identity;
 mod inventory;
 mod link_faults;
+mod link_reports;
 mod links;
 mod listeners;
 mod local_programs;
@@ -257,7 +258,6 @@ impl Node {
         let dns = dns.serve(&state, shards.vip_senders, shards.udp_senders, &stop);
         let workloads = Workloads { state: Arc::clone(&state), registry, shards: shards.listener_senders, dns };
         let reloader = Arc::new(Reloader::new(&workloads, &identity, listeners, registrations, cluster_keys));
-        let checker = Arc::new(Checker::new(&state, workloads.registry(), &identity, &reloader));
         start_gate::open_when_current(&state, policies);
         if let Some(containers) = containers {
             spawn(stop.clone().run_until_cancelled_owned(containers.run(workloads.clone())));
@@ -270,9 +270,10 @@ impl Node {
         spawn(Arc::clone(&identity).run(stop.clone()));
         spawn(certificates::log_warnings(Arc::clone(&state), Arc::clone(&identity), stop.clone()));
 
-        let history = MeshHistory::new(&state, &identity);
+        let history = MeshHistory::new(&state, &identity, workloads.registry());
         membership.serve_history(history.reader());
         let mesh_view = Arc::new(MeshView::new(history));
+        let checker = Arc::new(Checker::new(&state, workloads.registry(), &identity, &reloader, &mesh_view));
         let admin_api = Arc::new(AdminApi::new(&state, &identity, Arc::clone(&checker), &reloader, &mesh_view));
         membership.serve_admin(admin_api.remote_reader());
 

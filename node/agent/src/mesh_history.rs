@@ -21,9 +21,10 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 use crate::identity::IdentityManager;
+use crate::registry::Registry;
 use crate::reports::member_state;
 use crate::state::State;
-use crate::{quotas, routes, service_reports};
+use crate::{link_reports, quotas, routes, service_reports};
 
 /// Maximum number of queries of other members that are served at a time. More would hold up gossip's own requests.
 const MAX_QUERIES: usize = 6;
@@ -37,11 +38,12 @@ const CERTIFICATE_WARNING: u64 = 2 * 86_400;
 pub(crate) struct MeshHistory {
     state: Arc<State>,
     identity: Arc<IdentityManager>,
+    registry: Registry,
 }
 
 impl MeshHistory {
-    pub(crate) fn new(state: &Arc<State>, identity: &Arc<IdentityManager>) -> Arc<Self> {
-        Arc::new(Self { state: Arc::clone(state), identity: Arc::clone(identity) })
+    pub(crate) fn new(state: &Arc<State>, identity: &Arc<IdentityManager>, registry: &Registry) -> Arc<Self> {
+        Arc::new(Self { state: Arc::clone(state), identity: Arc::clone(identity), registry: registry.clone() })
     }
 
     /// Responds to other members while the node runs.
@@ -71,8 +73,15 @@ impl MeshHistory {
             counts.clock_ahead = self.now().saturating_sub(query.now);
             return Report { route_counts: Some(counts), ..Report::default() };
         }
+
+        // The state of a link is no telemetry: `starling check` needs it on all members.
+        let caller = query.links_for.as_ref().and_then(|caller| caller.parse().ok());
+        let links = || Some(link_reports::served(&self.state, &self.registry, caller.as_ref()));
+        if query.links_for.is_some() {
+            return Report { links: links(), ..Report::default() };
+        }
         if !is_shared {
-            return Report::refusal("it has telemetry.share = false");
+            return Report { links: links(), ..Report::refusal("it has telemetry.share = false") };
         }
         if let Some(query) = &query.quotas {
             let usage = quotas::usage(proxy.inbound.services.quotas(), &self.state.membership.view().load(), query);
@@ -96,6 +105,7 @@ impl MeshHistory {
         for route in &mut report.routes {
             mark_edges(route, &config, &proxy.sites, default_service.as_ref());
         }
+        report.links = links();
         report.ejections = self.ejections(&report.routes);
 
         // Older nodes keep only the last entry of each service, which should be a default port.
@@ -222,6 +232,7 @@ impl Members for MeshHistory {
             services: services.collect(),
             faults: routes::injected_faults(&proxy.discovery.routes.load(), &view),
             rules: routes::weighted_rules(&proxy.discovery),
+            links: link_reports::known(&self.state),
         }
     }
 

@@ -14,9 +14,9 @@ use starling_proto::ServiceName;
 use starling_proxy::ProxyState;
 use tokio::sync::watch;
 
-use crate::service_reports;
 use crate::state::State;
 use crate::watchdog::{Watchdog, WatchdogCounts};
+use crate::{link_reports, service_reports};
 
 /// Maximum number of document kinds with their own gauge.
 const MAX_DOCUMENT_KINDS: usize = 16;
@@ -128,6 +128,7 @@ pub(crate) fn publish_watchdog(watchdog: &Watchdog) {
 
 /// Help texts of the gauges. `docs/reference/metrics.md` describes the counters.
 const HELP: &[(&str, &str)] = &[
+    ("starling_link_up", "1 while this gateway has a responsive connection to the linked mesh."),
     ("starling_check", "Results of `starling check`, by check: 0 ok, 1 warning, 2 failed."),
     ("starling_gossip_queue_length", "Length of each gossip queue."),
     ("starling_gossip_members_listed", "Listed members in any state."),
@@ -148,6 +149,12 @@ pub(crate) fn describe() {
     metrics::describe_counter!("starling_gossip_loop_turns_total", "Iterations of the gossip loop.");
     metrics::describe_counter!("starling_gossip_stalls_total", "Times that the gossip loop was blocked for over 2 s.");
     metrics::describe_counter!("starling_process_pauses_total", "Times that the process did not run for over 1 s.");
+}
+
+pub(crate) fn publish_links(proxy: &ProxyState) {
+    for (name, link) in proxy.links.served.load().iter() {
+        gauge!("starling_link_up", "link" => name.to_string()).set(u8::from(link_reports::is_up(link)));
+    }
 }
 
 pub(crate) fn publish_services(proxy: &ProxyState) {

@@ -2,6 +2,7 @@
 //! kept traces and the logs of programs.
 
 mod endpoints;
+mod links;
 mod mesh_changes;
 mod restarts;
 
@@ -28,6 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use self::endpoints::EndpointWatcher;
 pub(crate) use self::endpoints::HealthChange;
+use self::links::LinkWatcher;
 use self::mesh_changes::MeshWatcher;
 use self::restarts::Restarts;
 
@@ -51,6 +53,8 @@ pub(crate) struct Recorder {
     log_sources: Mutex<LogSources>,
     /// Why the health check of a local endpoint fails.
     check_failures: Mutex<BTreeMap<(ServiceName, EndpointId), String>>,
+    /// Since when each import is unhealthy.
+    import_outages: Mutex<BTreeMap<(ServiceName, EndpointId), Instant>>,
     restarts: Mutex<Restarts<(ServiceName, EndpointId)>>,
 }
 
@@ -102,6 +106,7 @@ impl Recorder {
                 telemetry,
                 log_sources: Mutex::default(),
                 check_failures: Mutex::default(),
+                import_outages: Mutex::default(),
                 restarts: Mutex::default(),
             })
         };
@@ -122,6 +127,7 @@ impl Recorder {
     ) {
         let mut watcher = MeshWatcher::new(&membership, &proxy.discovery.routes.load());
         let mut endpoints = EndpointWatcher::default();
+        let mut links = LinkWatcher::default();
         // The node already serves while the stored hour is read.
         let this = Arc::clone(&self);
         let _ = spawn_blocking(move || this.restore()).await;
@@ -133,6 +139,7 @@ impl Recorder {
             watcher.tick(&membership, &proxy.discovery.routes.load(), &self);
             self.telemetry.tick(second);
             endpoints.tick(&proxy.inbound.services.all(), second, &self);
+            links.tick(&proxy, &self);
             each_tick();
             let this = Arc::clone(&self);
             if is_last {

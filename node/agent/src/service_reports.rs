@@ -9,7 +9,7 @@ use starling_admin::{
     EndpointReport, EndpointState, PodReport, PortReport, ReportedLoad, ServiceReport, SiblingReport,
 };
 use starling_balancing::{CircuitBreakerState, Cluster, Entry, Explanation};
-use starling_proto::{CONTAINER_LABEL, Endpoint, NodeId, Port};
+use starling_proto::{CONTAINER_LABEL, Endpoint, LINK_LABEL, NodeId, Port};
 
 use crate::state::State;
 
@@ -164,6 +164,11 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
         _ if endpoint.is_starting() => (EndpointState::Starting, chosen, "it has not opened a port yet".to_owned()),
         _ if !endpoint.healthy && endpoint.labels.get(CONTAINER_LABEL).is_some() => {
             (EndpointState::Unhealthy, chosen, format!("{why}; the HEALTHCHECK of a container counts too"))
+        }
+        _ if !endpoint.healthy
+            && let Some(link) = endpoint.labels.get(LINK_LABEL) =>
+        {
+            (EndpointState::Unhealthy, chosen, format!("the link {link} is down, or leads to no healthy instance"))
         }
         _ if !endpoint.healthy => (EndpointState::Unhealthy, chosen, why),
         _ if endpoint.draining => (EndpointState::Draining, chosen, why),

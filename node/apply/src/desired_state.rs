@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use starling_documents::{Document, DocumentName, PublicKey, Refusal, RefusalKind, Store};
-use starling_manifest::{Manifest, has_namespace};
+use starling_manifest::{Manifest, has_source};
 
 use crate::managed::check_unmanaged;
 
@@ -36,7 +36,7 @@ pub fn needs_signature(present: &Store, name: &DocumentName, key: PublicKey, sou
 }
 
 fn may_adopt(present: &Store, name: &DocumentName) -> bool {
-    has_namespace(&name.kind) && check_unmanaged(present, name).is_ok()
+    has_source(&name.kind) && check_unmanaged(present, name).is_ok()
 }
 
 fn live<'s>(present: &'s Store, name: &DocumentName) -> Option<&'s Document> {

@@ -9,6 +9,8 @@ use starling_proto::{InstanceName, ServiceName};
 use starling_quota::{Limit, QUOTA_KIND, Quota};
 use starling_routes::{Arrival, Authorizer, Rule};
 
+use crate::links::{is_transit, links_of};
+
 /// The result of a call at all backends that may serve it.
 pub struct Explanation {
     /// `None` if no policy concerns the call.
@@ -40,7 +42,12 @@ impl Explanation {
         let arrivals = match (at_pod_ip.take_if(|_| !authorizer.offered().contains(call.to)), instance) {
             (Some(arrivals), _) => arrivals,
             (None, Some(instance)) => authorizer.decide_pinned(&call, instance),
-            (None, None) => authorizer.decide_by_rule(&call, rule),
+            (None, None) => {
+                let links = links_of(store, &[]);
+                let mut arrivals = authorizer.decide_by_rule(&call, rule);
+                arrivals.retain(|arrival| !is_transit(&links, call.from, &arrival.service));
+                if arrivals.is_empty() { authorizer.decide_by_rule(&call, None) } else { arrivals }
+            }
         };
         if arrivals.is_empty() {
             return None;

@@ -6,7 +6,7 @@ use serde::Serialize;
 use starling_admin::{Client, EndpointReport, EndpointState};
 use starling_documents::Problem;
 use starling_proto::version::{label_named, version_name};
-use starling_proto::{ONLY_PODS_LABEL, POD_SUFFIX, ServiceName, VERSION_LABEL, nearest};
+use starling_proto::{LinkName, ONLY_PODS_LABEL, POD_SUFFIX, ServiceName, VERSION_LABEL, nearest};
 use starling_routes::{Backend, OfferedPorts, Parent, Route, Rule};
 
 use crate::offered_ports;
@@ -154,6 +154,11 @@ impl Instances {
 
     /// A hint for a service that no node offers.
     pub fn nearest(&self, service: &ServiceName) -> String {
+        // A local namesake is no substitute for an import.
+        if LinkName::in_namespace(service.namespace()).is_some() {
+            return "if it is an import, `starling links` shows its state".to_owned();
+        }
+
         let names: Vec<String> = self.offered.services().map(ToString::to_string).collect();
         let namesake = self.offered.services().find(|one| one.name() == service.name()).map(ToString::to_string);
         let meant =
@@ -281,6 +286,18 @@ impl Instances {
         rule: &Rule,
         caller: Option<&ServiceName>,
     ) -> Vec<BackendReport> {
+        self.shares_without(parent, called, rule, caller, |_| false)
+    }
+
+    /// Like [`Self::shares`], as if the rule lacked some backends.
+    pub fn shares_without(
+        &self,
+        parent: &ServiceName,
+        called: u16,
+        rule: &Rule,
+        caller: Option<&ServiceName>,
+        is_skipped: impl Fn(&ServiceName) -> bool,
+    ) -> Vec<BackendReport> {
         let report = |backend: &Backend| {
             let report = self.backend(parent, called, backend, rule.share(backend));
             let foreign = || format!("the signer has no rights in {}", backend.service.namespace());
@@ -290,16 +307,21 @@ impl Instances {
         if let Some(index) = rule.other_versions {
             all[index] = self.other_versions(parent, rule, &rule.backends[index]);
         }
-        let shares = rule.effective_shares(caller, |index| all[index].left_out.is_none());
+        let shares =
+            rule.effective_shares(caller, |index| all[index].left_out.is_none() && !is_skipped(&all[index].name));
+        // Without failover, they have kept their shares.
+        let skipped: f64 =
+            all.iter().zip(&shares).filter(|(one, _)| is_skipped(&one.name)).map(|(_, share)| share).sum();
 
         for ((one, backend), share) in all.iter_mut().zip(&rule.backends).zip(shares) {
-            one.share = share;
+            one.share = if share > 0.0 { share / (1.0 - skipped) } else { 0.0 };
             if backend.is_standby && one.left_out.is_none() && share == 0.0 {
                 one.left_out = Some("it is the standby".to_owned());
             } else if one.is_other_versions && one.left_out.is_none() && share == 0.0 {
                 one.left_out = Some("it serves only if no weighted version runs".to_owned());
             }
         }
+        all.retain(|one| !is_skipped(&one.name));
         all
     }
 

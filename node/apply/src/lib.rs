@@ -7,6 +7,7 @@ mod explanation;
 #[cfg(test)]
 mod fixture;
 mod instances;
+pub mod links;
 mod losses;
 pub mod managed;
 pub mod offered_ports;

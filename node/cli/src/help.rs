@@ -8,7 +8,7 @@ use clap::Command;
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Get started", &["demo", "init", "join", "ca", "token", "agent"]),
     ("Run a node", &["validate", "reload", "register", "deregister", "drain", "capture", "containers"]),
-    ("Inspect the mesh", &["status", "check", "members", "services", "endpoints", "why", "identity"]),
+    ("Inspect the mesh", &["status", "check", "members", "services", "endpoints", "links", "why", "identity"]),
     ("Observe traffic", &["stat", "top", "edges", "events", "tap", "logs", "trace", "usage", "dashboard"]),
     (
         "Change policies, routes and quotas",

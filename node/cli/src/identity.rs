@@ -12,7 +12,7 @@ pub(super) struct IdentityArguments {
     /// Let an enroller renew the certificate now; a certificate of `ca issue` is renewed automatically from then on
     #[arg(long)]
     renew: bool,
-    /// Print only the fingerprint of the mesh, which pods join with
+    /// Print only the fingerprint of the mesh, which pods join with, and which other meshes link to
     #[arg(long)]
     fingerprint: bool,
 }

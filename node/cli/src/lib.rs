@@ -31,6 +31,7 @@ mod join;
 mod kept_certificates;
 mod keyring;
 mod kubernetes;
+mod links;
 mod log;
 mod members;
 mod observe;
@@ -181,6 +182,8 @@ enum Verb {
     Members(members::Arguments),
     /// Remove a member that is down and will not return
     ForceLeave(members::ForceLeaveArguments),
+    /// List the links to other meshes, with the state of each gateway
+    Links(links::Arguments),
     /// List the services of the mesh
     Services(services::Arguments),
     /// List the endpoints of a service and their state
@@ -348,6 +351,7 @@ fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
         Verb::Check(arguments) => block_on(check::check(&global, &arguments)),
         Verb::ForceLeave(arguments) => block_on(members::force_leave(&global, &arguments)),
         Verb::Members(arguments) => block_on(members::run(&global, &arguments)),
+        Verb::Links(arguments) => block_on(links::run(&global, &arguments)),
         Verb::Services(arguments) => block_on(services::run(&global, &arguments)),
         Verb::Endpoints(arguments) => block_on(services::endpoints(&global, &arguments)),
         Verb::Usage(arguments) => block_on(quota::usage(&global, &arguments)),

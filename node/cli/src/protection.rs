@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use starling_admin::{ClientError, MemberReport};
+use starling_apply::links::links_of;
 use starling_apply::{authorizer, offered_ports};
 use starling_documents::{DocumentName, Problem, Store};
 use starling_manifest::{KnownNames, Manifest, test_all};
@@ -91,6 +92,7 @@ impl<'p> Proposal<'p> {
         let mut known = KnownNames {
             offered: offered.services().map(|service| (service.clone(), offered.numbers(service))).collect(),
             named: certificates.flat_map(|certificate| certificate.services).collect(),
+            links: links_of(self.store, self.manifests),
         };
         // Older agents do not report the services of certificates.
         if known.named.is_empty() {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use clap::Args;
 use jiff::Timestamp;
 use serde_json::json;
+use starling_apply::links::links_of;
 use starling_apply::merge_checked;
 use starling_documents::{Authority, Document, MeshSpec, REVOCATION_KIND, Revocation, Store};
 use starling_identity::ca::{self, RemoveRequest};
@@ -64,6 +65,14 @@ pub(super) async fn revoke(global: &Global, arguments: &Arguments) -> Result<(),
     let published = out.publish(global, &store, &signed).await?;
     let ids: Vec<_> = keys.keys().map(ToString::to_string).collect();
     rows.splice(0..0, [("revoked", node.clone()), ("keys", ids.join(", "))]);
+    for link in links_of(Some(&store), &[]).iter().filter(|link| keys.values().any(|name| link.lists_gateway(name))) {
+        let name = &link.name;
+        let risk = format!(
+            "a stolen gateway can call {name} as any listed caller, and hide this revocation until another gateway \
+             connects or its certificate expires"
+        );
+        rows.extend([("link", risk), ("next", format!("after a theft, tell the owner of the mesh {name}"))]);
+    }
     rows.push(("next", "after a theft, also replace the group key: `starling keyring rotate`".to_owned()));
     published.report(global, node, "revoked", json!({ "revoked": node, "keys": ids }), rows)
 }

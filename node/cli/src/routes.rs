@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::Serialize;
 use starling_admin::{CallReport, MemberReport, MemberState, SettingReport};
+use starling_apply::links::is_transit;
 use starling_apply::{BackendReport, Instances, destination, parent_port, share, table_of};
 use starling_config::status_codes;
 use starling_documents::{DocumentName, MeshLink, Problem, Store, TrialDocument};
@@ -216,6 +217,7 @@ impl RouteReport {
         port: u16,
         routes: &ServiceRoutes,
         request: &Request<'_>,
+        links: &[MeshLink],
     ) -> Option<Self> {
         let instances = Instances::load(&global.client(), routes.routes().iter().map(|route| &**route)).await?;
         let (route, index) = match instances.offered.select(routes, service, port, request) {
@@ -227,7 +229,8 @@ impl RouteReport {
         let rewritten = rule
             .all_filters()
             .find_map(|one| if let Filter::Rewrite(one) = one { one.target(request.target) } else { None });
-        let mut backends = instances.shares(service, port, rule, request.caller);
+        let mut backends = instances
+            .shares_without(service, port, rule, request.caller, |backend| is_transit(links, request.caller, backend));
         backends.retain(|backend| !backend.is_other_versions || backend.instances > 0);
         let most = backends.iter().max_by(|a, b| a.share.total_cmp(&b.share));
         Some(Self {

@@ -1,11 +1,14 @@
 //! `starling why`: the settings, routes and endpoints of a service, or what happens to one request for it.
 
+mod crossing;
+
 use std::collections::BTreeSet;
 
 use clap::Args;
 use http::{HeaderName, HeaderValue};
 use serde_json::json;
 use starling_admin::{ClientError, EndpointReport, SettingReport, WhyReport};
+use starling_apply::links::links_of;
 use starling_apply::{Explanation, authorizer, offered_ports, store_with_trials, table_of};
 use starling_config::default;
 use starling_documents::Store;
@@ -15,6 +18,7 @@ use starling_proto::{
 };
 use starling_routes::{Request, RouteTable, ServiceRoutes};
 
+use self::crossing::Crossing;
 use crate::args::{Global, service};
 use crate::documents::sign::agent_documents;
 use crate::failure::{Exit, Failure};
@@ -75,31 +79,49 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let documents = if is_request { documents? } else { documents.unwrap_or_default() };
     let store = documents.as_ref().map(store_with_trials).transpose()?;
     let table = store.as_ref().map(table_of).unwrap_or_default();
+    let links = links_of(store.as_ref(), &[]);
+    let is_import = |service: &ServiceName| links.iter().any(|link| link.imports.values().any(|name| name == service));
     let find = async |service: &ServiceName| match client.why(service).await {
-        Err(ClientError::NotFound(_)) if table.names().any(|name| name == service) => Ok((service.clone(), None)),
+        Err(ClientError::NotFound(_)) if table.names().any(|name| name == service) || is_import(service) => {
+            Ok((service.clone(), None))
+        }
         Err(ClientError::NotFound(_)) if is_request && protects_pods(global, service).await => {
             Ok((service.clone(), None))
         }
         report => report.map(|report| (service.clone(), Some(report))),
     };
     let (service, report) = look_up(&arguments.name.service, find).await?;
+    let crossing = Crossing::load(global, arguments.from.as_ref(), &service, is_request).await;
+    let link_rows = crossing.as_ref().map(Crossing::rows).unwrap_or_default();
+
     if is_request {
         let trials = documents.as_ref().map_or(&[][..], |documents| &documents.trials);
         print_trials(trials, |name| name.namespace == service.namespace() || name.namespace.is_empty());
-        return explain_request(global, &service, arguments, store.as_ref(), &table).await;
+        if let Some(reason) = crossing::denial(&links, arguments.from.as_ref(), &service, crossing.as_ref()) {
+            let value = json!({ "allowed": false, "reason": reason, "audited": null, "link": crossing });
+            let rows = [vec![("request", "denied".to_owned()), ("because", reason)], link_rows].concat();
+            return print_result(global.output, "denied", &value, &rows);
+        }
+        return explain_request(global, &service, arguments, store.as_ref(), &table, crossing).await;
     }
     let rules = routes::rules(global, &service, table.service(&service)).await;
     match global.output {
-        Format::Json | Format::Yaml if rules.is_empty() => print_document(global.output, &report),
+        Format::Json | Format::Yaml if rules.is_empty() && crossing.is_none() => print_document(global.output, &report),
         Format::Json | Format::Yaml => {
             let mut value = report.map_or_else(|| json!({ "service": service }), |report| json!(report));
             value["rules"] = json!(rules);
+            if crossing.is_some() {
+                value["link"] = json!(crossing);
+            }
             print_document(global.output, &value)
         }
         Format::Name => Ok(write_stdout(&format!("{service}\n"))?),
         Format::Table | Format::Wide => {
             match &report {
-                Some(report) => print_settings(global.output, report)?,
+                Some(report) => print_settings(global.output, report, link_rows)?,
+                None if is_import(&service) => {
+                    print_pairs(&[vec![("service", service.to_string())], link_rows].concat())?
+                }
                 None => print_pairs(&[("service", format!("{service}, which only a route defines"))])?,
             }
             print_section(global.output, &RULES, &rules)
@@ -128,6 +150,7 @@ async fn explain_request(
     arguments: &Arguments,
     store: Option<&Store>,
     table: &RouteTable,
+    crossing: Option<Crossing>,
 ) -> Result<(), Failure> {
     let http = arguments.method.as_deref().zip(arguments.path.as_deref());
     let caller = arguments.from.as_ref();
@@ -150,7 +173,7 @@ async fn explain_request(
         let authority = (!headers.contains(Known::Host)).then_some(name.as_bytes());
         let request = Request { caller, method, target: path.as_bytes(), authority, headers: &headers, is_grpc };
         rule = authorizer.rule(to, port, &request);
-        route = RouteReport::new(global, to, port, routes, &request).await;
+        route = RouteReport::new(global, to, port, routes, &request, &links_of(store, &[])).await;
     }
 
     let (method, path) = http.unwrap_or_default();
@@ -186,6 +209,10 @@ async fn explain_request(
     rows.extend(
         audited.map(|audited| ("audit", format!("would be {}: {audited}", if allowed { "denied" } else { "allowed" }))),
     );
+    if let Some(crossing) = crossing {
+        rows.extend(crossing.rows());
+        value["link"] = json!(crossing);
+    }
     if !denied_by_default.is_empty() {
         value["denied_by_default"] = json!(denied_by_default);
         rows.push(("no Allow policy", joined(&denied_by_default)));
@@ -254,14 +281,16 @@ async fn has_pods(global: &Global, service: &ServiceName) -> bool {
     global.client().endpoints(service).await.is_ok_and(|endpoints| endpoints.iter().any(is_pod))
 }
 
-fn print_settings(format: Format, report: &WhyReport) -> Result<(), Failure> {
+fn print_settings(format: Format, report: &WhyReport, link_rows: Vec<(&str, String)>) -> Result<(), Failure> {
     let panics = if report.panics { "over half of the endpoints are excluded, so all are used" } else { "no" };
-    print_pairs(&[
+    let mut rows = vec![
         ("service", report.service.to_string()),
         ("requests of 10 s", report.requests.to_string()),
         ("retries left", report.retries_left.to_string()),
         ("panic", panics.to_owned()),
-    ])?;
+    ];
+    rows.splice(1..1, link_rows);
+    print_pairs(&rows)?;
     write_stdout("\n")?;
     SETTINGS.print(format, &report.settings)?;
     write_stdout("\n")?;

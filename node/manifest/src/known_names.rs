@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_documents::Problem;
+use starling_documents::{MeshLink, Problem};
 use starling_proto::{ServiceName, ServicePattern, nearest};
 
 use crate::manifest::Manifest;
@@ -14,6 +14,8 @@ pub struct KnownNames {
     pub offered: BTreeMap<ServiceName, BTreeSet<u16>>,
     /// Services in the certificates of the members.
     pub named: Vec<ServicePattern>,
+    /// The links, which define imports and foreign callers.
+    pub links: Vec<MeshLink>,
 }
 
 impl KnownNames {
@@ -48,6 +50,14 @@ impl KnownNames {
         if single.iter().any(|service| name.matches(service)) {
             return None;
         }
+        if let Some(link) = self.links.iter().find(|link| link.name.pattern().covers(name)) {
+            let foreign = link.name.foreign_name(&name.service()?)?;
+            let is_listed = link.imports.contains_key(&foreign)
+                || link.exports.keys().any(|service| link.admit(Some(&foreign), service).is_ok());
+            let cause = format!("the link {} lists {foreign} neither as an import nor as a caller", link.name);
+            return (!is_listed).then(|| Problem::new(key, cause, ""));
+        }
+
         // A certificate for `shop/*` names every service of `shop`, also a misspelled one.
         let is_certified = self.named.iter().any(|pattern| pattern.overlaps(name));
         let wanted = name.service();
@@ -78,6 +88,7 @@ mod tests {
         let known = KnownNames {
             offered: [("client.bank".parse().unwrap(), BTreeSet::from([80]))].into(),
             named: ["*/*".parse().unwrap()].into_iter().collect(),
+            links: Vec::new(),
         };
 
         assert!(known.name(String::new(), &"client.shop".parse().unwrap()).is_none());
@@ -90,6 +101,7 @@ mod tests {
                 .map(|(name, port)| (name.parse().unwrap(), BTreeSet::from([port])))
                 .into(),
             named: named.iter().map(|name| name.parse().unwrap()).collect(),
+            links: Vec::new(),
         };
         let hint = |known: &KnownNames, name: &str| Some(known.name(String::new(), &name.parse().unwrap())?.hint);
         let (exact, glob) = (known(&["shop/cart", "shop/front"]), known(&["shop/*"]));

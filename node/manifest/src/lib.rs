@@ -17,6 +17,6 @@ pub use directory::read_all;
 pub use file::{read_kubernetes, read_one, read_yaml, refuse_file};
 pub use known_names::KnownNames;
 pub use linkerd_route::LinkerdRoute;
-pub use manifest::{API_VERSION, Input, Manifest, Metadata, REPLACE_REVISION, has_namespace, to_manifest};
+pub use manifest::{API_VERSION, Input, Manifest, Metadata, REPLACE_REVISION, has_namespace, has_source, to_manifest};
 pub use resource::read_resource;
 pub use yaml::Node;

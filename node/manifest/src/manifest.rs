@@ -184,6 +184,11 @@ pub fn has_namespace(kind: &str) -> bool {
     [KIND, HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND, QUOTA_KIND].contains(&kind)
 }
 
+/// Can a source adopt and prune documents of this kind?
+pub fn has_source(kind: &str) -> bool {
+    has_namespace(kind) || kind == LINK_KIND
+}
+
 /// A signed document as administrators write it.
 pub fn to_manifest(name: &DocumentName, body: &Value) -> Value {
     let mut manifest =
@@ -298,7 +303,7 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
     }
     if !is_route && (!is_own_version || ![KIND, REVOCATION_KIND, FAULT_KIND, QUOTA_KIND, LINK_KIND].contains(&kind)) {
         let hint = format!(
-            "the kind of a policy is {KIND}, that of a route {HTTP_ROUTE} or {GRPC_ROUTE}, that of a rate limit {QUOTA_KIND}"
+            "the kind of a policy is {KIND}, that of a route {HTTP_ROUTE} or {GRPC_ROUTE}, that of a rate limit {QUOTA_KIND}, that of a link {LINK_KIND}"
         );
         add_error("kind", format!("documents of kind '{kind}' cannot be applied"), hint);
         return None;

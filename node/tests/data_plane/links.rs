@@ -1,7 +1,9 @@
 //! Links between meshes. `tests/stacks/test_links.py` has the cases that need real networks.
 
 mod calls;
+mod chaos;
 mod faulty_peer;
+mod operation;
 mod routes;
 mod site;
 mod trust;

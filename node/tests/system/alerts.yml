@@ -33,6 +33,7 @@ tests:
       - { series: 'starling_log_lines_dropped_total{reason="rate-limit"}', values: 0+1x70 }
       - { series: 'starling_series_omitted', values: 9x70 }
       - { series: 'starling_gossip_stalled', values: 1x70 }
+      - { series: 'starling_link_up{link="west"}', values: 0x70 }
       - { series: 'starling_gossip_local_health', values: 4x70 }
       - { series: 'starling_gossip_rejected_total{reason="datagram/replay"}', values: 0+1x70 }
       - { series: 'starling_gossip_offences_total{offence="record"}', values: _x68 1 1 1 }
@@ -64,6 +65,7 @@ tests:
           - { labels: '{alertname="StarlingProgramLogsLoseLines"}', value: 1 }
           - { labels: '{alertname="StarlingSeriesOmitted"}', value: 1 }
           - { labels: '{alertname="StarlingGossipStalled"}', value: 1 }
+          - { labels: '{alertname="StarlingLinkDown"}', value: 1 }
           - { labels: '{alertname="StarlingHostTooSlow"}', value: 1 }
           - { labels: '{alertname="StarlingGossipRejected"}', value: 1 }
           - { labels: '{alertname="StarlingProtocolViolated"}', value: 1 }
@@ -96,6 +98,7 @@ tests:
       - { series: 'starling_log_lines_dropped_total{reason="rate-limit"}', values: 5x70 }
       - { series: 'starling_series_omitted', values: 0x70 }
       - { series: 'starling_gossip_stalled', values: 0x70 }
+      - { series: 'starling_link_up{link="west"}', values: 0x10 1x59 }
       - { series: 'starling_gossip_local_health', values: 1x70 }
       - { series: 'starling_gossip_rejected_total{reason="datagram/replay"}', values: 5x70 }
       - { series: 'starling_gossip_offences_total{offence="record"}', values: 1x70 }

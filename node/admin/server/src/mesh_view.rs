@@ -11,9 +11,9 @@ use prost::Message as _;
 use starling_admin::FanOut;
 use starling_dashboard::{Charts, PageQuery, RuleView, Selection, View, add_counts};
 use starling_history::{
-    AttemptsReport, BreakdownReport, CallersReport, Catalog, Dimension, FaultsReport, HOUR, MINUTE, MemberState, Mesh,
-    Missing, MissingReason, Query, QuotaQuery, Report, Response, SeriesQuery, TimelineQuery, TimelineReport,
-    UsageReport,
+    AttemptsReport, BreakdownReport, CallersReport, Catalog, Dimension, FaultsReport, HOUR, LinkReport, MINUTE,
+    MemberState, Mesh, Missing, MissingReason, Query, QuotaQuery, Report, Response, SeriesQuery, TimelineQuery,
+    TimelineReport, UsageReport,
 };
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -167,6 +167,21 @@ impl MeshView {
         let query = Query { routes_of: Some(String::new()), ..Query::default() };
         let (responses, missing) = self.ask_members(&catalog, query).await;
         FaultsReport::new(&responses, missing)
+    }
+
+    /// The links to other meshes. Only their gateways are asked. `caller`: see [`Query::links_for`].
+    pub async fn links(&self, caller: &str) -> Vec<LinkReport> {
+        let mut catalog = self.members.catalog();
+        let gateways: BTreeSet<_> =
+            catalog.links.iter().flat_map(|link| &link.gateways).map(|gateway| &gateway.node).collect();
+        catalog.members.retain(|name, _| gateways.contains(name));
+
+        let query = Query { links_for: Some(caller.to_owned()), ..Query::default() };
+        let (responses, missing) = self.ask_members(&catalog, query).await;
+        for link in &mut catalog.links {
+            link.complete(&responses, &missing);
+        }
+        catalog.links
     }
 
     /// The calls of each second on these members, or on all if none is named.

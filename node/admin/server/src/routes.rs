@@ -86,6 +86,7 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
             .route("/v1/tokens", tokens)
             .route("/v1/exposure", get(|State(node): State<Node>| async move { Json(node.exposure()) }))
             .route("/v1/calls", get(calls))
+            .route("/v1/links/{caller}", get(links_for))
             .route(TRIALS_PATH, get(trials))
             .route(CERTIFICATES_PATH, certificates)
     };
@@ -128,6 +129,10 @@ async fn calls(State(node): State<Node>, readable: Option<Extension<ReadableName
     }
 
     Json(report).into_response()
+}
+
+async fn links_for(State(node): State<Node>, Path(caller): Path<ServiceName>) -> impl IntoResponse {
+    Json(node.mesh_view().links(&caller.to_string()).await)
 }
 
 async fn paths(State(node): State<Node>, Query(query): Query<BreakdownQuery>) -> impl IntoResponse {
@@ -194,6 +199,7 @@ pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) 
     let callers = |State(view): View, Path(service): Path<String>| async move { Json(view().callers(&service).await) };
     let routes = routes.route("/v1/mesh/callers/{service}", get(callers));
     let routes = routes.route("/v1/mesh/attempts/{service}", get(attempts));
+    let routes = routes.route("/v1/mesh/links", get(|State(view): View| async move { Json(view().links("").await) }));
     routes.route("/v1/mesh/events", get(events)).route("/v1/mesh/faults", get(faults)).with_state(Arc::new(view))
 }
 
@@ -399,7 +405,7 @@ fn explain_reload_error(error: &ReloadError) -> (StatusCode, &'static str) {
 }
 
 async fn not_found(uri: Uri) -> Response {
-    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/ports /v1/pods /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/breakdown /v1/mesh/events /v1/mesh/faults /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/mesh/attempts/SERVICE /v1/requests /v1/paths /v1/paths/versions /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
+    let hint = "known: /metrics /live /ready /v1/status /v1/members /v1/services /v1/ports /v1/pods /v1/endpoints/SERVICE /v1/why/SERVICE /v1/usage/SERVICE /v1/stat /v1/mesh /v1/mesh/stat /v1/mesh/breakdown /v1/mesh/events /v1/mesh/faults /v1/mesh/links /v1/mesh/timeline /v1/mesh/callers/SERVICE /v1/mesh/attempts/SERVICE /v1/requests /v1/paths /v1/paths/versions /v1/logs /v1/calls /v1/keyring /v1/identity /v1/tokens /v1/documents /v1/trials /v1/certificates /v1/check /v1/prometheus/nodes /v1/prometheus/instances";
     error_response(StatusCode::NOT_FOUND, format!("nothing is at {}", uri.path()), hint)
 }
 

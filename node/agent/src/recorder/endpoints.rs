@@ -47,6 +47,7 @@ impl Recorder {
         let key = self.key(endpoint);
         let check_failure = self.check_failures.lock().get(&key).cloned().unwrap_or_default();
         let restarts = self.restarts.lock().count(&key);
+        let unhealthy_for = self.import_outages.lock().get(&key).map_or(0, |since| since.elapsed().as_secs());
 
         let (service, id) = key;
         Instance {
@@ -62,6 +63,7 @@ impl Recorder {
             is_strict: endpoint.is_strict(),
             is_external: !endpoint.application.is_local(),
             restarts,
+            unhealthy_for,
         }
     }
 
@@ -94,7 +96,7 @@ impl Recorder {
         self.add_endpoint_event(kind, &instance.service, &id, format!("{} {text}", id.in_container(container)));
     }
 
-    fn key(&self, endpoint: &LocalEndpoint) -> (ServiceName, EndpointId) {
+    pub(super) fn key(&self, endpoint: &LocalEndpoint) -> (ServiceName, EndpointId) {
         let id = EndpointId::new(&self.node, &endpoint.instance, endpoint.number, &endpoint.port_name);
         (endpoint.service.clone(), id)
     }

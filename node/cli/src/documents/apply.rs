@@ -16,6 +16,7 @@ use starling_routes::{GRPC_ROUTE, HTTP_ROUTE};
 use crate::args::Global;
 use crate::documents::delete::{check_remaining_routes, to_strings};
 use crate::documents::file::{FileArguments, read};
+use crate::documents::links;
 use crate::documents::sign::{MAX_FILE, OutArguments, Published, SignerArguments, Signing, publish_removal, read_text};
 use crate::documents::source::SourceArguments;
 use crate::failure::{Exit, Failure};
@@ -86,6 +87,7 @@ pub(crate) async fn sign_and_publish(
         }
     }
     let remaining = present.without(&proposal.pruned);
+    links::review(global, &remaining, manifests).await?;
     routes::review(global, &remaining, manifests, &routes).await?;
     proposal.warn_of_gaps(global).await;
     if !proposal.pruned.is_empty() || manifests.iter().any(|manifest| manifest.policy().is_some()) {
@@ -239,6 +241,7 @@ async fn apply_signed(global: &Global, file: &Path, force: bool) -> Result<(), F
     if !force {
         check_unmasked(&present, &documents)?;
     }
+    links::review_signed(global, &present, &new).await?;
     publish_removal(global, &store, &new, force).await?;
     report_applied(global, &Published::InEffect, &new, &[], &[])
 }

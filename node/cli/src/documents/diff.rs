@@ -6,13 +6,14 @@ use serde_json::Value;
 use similar::algorithms::{Capture, Replace, myers};
 use starling_apply::store_of;
 use starling_documents::{DocumentName, Store};
-use starling_manifest::has_namespace;
+use starling_manifest::has_source;
 use starling_proto::short_list;
 use starling_quota::QUOTA_KIND;
 use starling_routes::FAULT_KIND;
 
 use crate::args::Global;
 use crate::documents::file::{FileArguments, read};
+use crate::documents::links;
 use crate::documents::source::SourceArguments;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, counted, print_document, write_stdout};
@@ -78,6 +79,7 @@ async fn changes(global: &Global, DiffArguments { file, source, .. }: &DiffArgum
 
     let manifests = read(&file.file)?;
     let pruned = source.pruned(&present, &manifests, None);
+    links::review(global, &present.without(&pruned), &manifests).await?;
 
     let written = manifests.iter().map(|manifest| (manifest.document_name(), Some(manifest.body(&present))));
     let all: Vec<_> = written.chain(pruned.iter().map(|name| (name.clone(), None))).collect();
@@ -96,7 +98,7 @@ fn change(present: &Store, name: &DocumentName, body: Option<&Value>, source: Op
     let before = present.ordinary(name).value().map(|body| compared_part(name, &body));
     let after = body.map(|body| compared_part(name, body));
     let old_source = present.effective(name).and_then(|found| found.document.source());
-    let new_source = source.filter(|_| before.is_some() && has_namespace(&name.kind) && source != old_source);
+    let new_source = source.filter(|_| before.is_some() && has_source(&name.kind) && source != old_source);
 
     let kind = match (&before, &after) {
         _ if before == after && new_source.is_none() => return None,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashSet};
 use serde::{Deserialize, Serialize};
 use starling_history::{
     ALL, BUCKET, Call, CallStats, Cause, Diagnosis, Endpoint, EndpointId, EventKind, EventReport, HOUR, LimitView,
-    Member, MemberState, Mesh, Missing, Pair, SeriesQuery, Severity, Traffic, TrafficStats,
+    LinkReport, Member, MemberState, Mesh, Missing, Pair, SeriesQuery, Severity, Traffic, TrafficStats,
 };
 
 use crate::charts::{Axis, Chart, Charts};
@@ -83,6 +83,7 @@ pub struct Selection<'m> {
     zones: BTreeMap<String, usize>,
     choices: Choices,
     max_endpoints: usize,
+    links: &'m [LinkReport],
 }
 
 impl<'m> Selection<'m> {
@@ -102,6 +103,7 @@ impl<'m> Selection<'m> {
             zones: BTreeMap::new(),
             choices: Choices::default(),
             max_endpoints: MAX_LISTED_ENDPOINTS,
+            links: if query.view == View::Map { &mesh.catalog.links } else { &[] },
         };
         let calls = mesh.calls.iter().filter(|(_, call)| call.traffic.last + range >= mesh.now());
         let text = query.q.trim().to_lowercase();
@@ -192,6 +194,7 @@ impl<'m> Selection<'m> {
             namespaces: self.namespaces,
             zones: self.zones,
             choices: self.choices,
+            links: self.links.to_vec(),
             rules: Vec::new(),
             limits: Vec::new(),
         }
@@ -428,6 +431,8 @@ pub struct Page {
     /// Number of matching members by zone.
     zones: BTreeMap<String, usize>,
     choices: Choices,
+    /// Only for the map.
+    links: Vec<LinkReport>,
     /// The rules of the routes of the service in [`View::Service`].
     pub rules: Vec<RuleView>,
     /// The limits of its quotas.

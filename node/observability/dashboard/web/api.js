@@ -29,6 +29,12 @@
  * @typedef {{ name: string, zone: string, state: string, since: number, address: string, version: string, load: number, certificate: number,
  *   reason: string, response: number | null, services: string[] }} Member
  */
+/** @typedef {{ problem: { cause: string, hint: string } | null }} WithProblem */
+/**
+ * @typedef {WithProblem & { node: string, state: string, peers: string[], rtt: number | null }
+ *   & Record<'imports' | 'exports', (WithProblem & { service: string })[]>} Gateway
+ */
+/** @typedef {WithProblem & { name: string, state: string, gateways: Gateway[] }} MeshLink */
 /** @typedef {'ok' | 'degraded' | 'refused' | 'failing'} Severity */
 /**
  * @typedef {{ severity: Severity, kind: string, service: string | null, subject: string, effect: string, since: number, cause: string,
@@ -50,6 +56,7 @@
  * @property {{ name: string, services: number, failing: number }[]} namespaces
  * @property {Record<string, number>} zones
  * @property {Record<'service' | 'node', string[]>} choices
+ * @property {MeshLink[]} [links] Older agents send none.
  * @property {Rule[]} rules
  * @property {Limit[]} limits
  */

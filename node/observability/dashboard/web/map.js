@@ -8,7 +8,7 @@ import { endpointState, isFaulty, problemOf, serviceGrade } from './services.js'
 import { go, link, linkWith, route, serviceLink, setState, state } from './state.js';
 import { SEVERITIES, callId, callTable, callTitle, glyph, missingNames, note, outcome, panel, tone, volume } from './widgets.js';
 
-/** @import { Call, Page, Service } from './api.js' */
+/** @import { Call, Gateway, MeshLink, Page, Service } from './api.js' */
 /** @import { Child } from './dom.js' */
 /** @import { Layout } from './layout.js' */
 
@@ -41,7 +41,7 @@ export function mapView(page, filter) {
   ];
   return h('div.columns.map-view',
     panel('Map', header, isDrawn ? [h('div.stage', { id: 'stage' }, graph(page, filter)), legend()] : undrawn(page, filter)),
-    h('section.panel.side', { 'aria-label': 'Details' }, details(page) ?? problemList(page)),
+    h('section.panel.side', { 'aria-label': 'Details' }, details(page) ?? [problemList(page), linkList(page.links ?? [])]),
     page.calls.length > 0 && panel('Calls', h('span.end', 'worst first'), callTable(page.calls, 'Call', (call) => linkWith({ sel: callId(call) }))));
 }
 
@@ -118,11 +118,13 @@ function graph(page, filter) {
     const service = services.get(name);
     const grade = service ? serviceGrade(service) : 'ok';
     const outgoing = calls.filter((call) => call.source === name);
-    const title = service ? short(name, filter.startsWith('.') ? filter.slice(1) : undefined) : callerName(outgoing[0] ?? { source: name });
+    const meshLink = page.links?.find((one) => name.includes('.') && name.endsWith(`-at-${one.name}`));
+    const localTitle = service ? short(name, filter.startsWith('.') ? filter.slice(1) : undefined) : callerName(outgoing[0] ?? { source: name });
+    const title = meshLink && !layout.isDense ? short(name.slice(0, name.lastIndexOf('-at-')), 'default') : localTitle;
     const [highlight, release] = [() => setState({ highlighted: name }), () => setState({ highlighted: '' })];
     return h('a.node', {
       key: name,
-      class: [grade, !service && 'outside', layout.isDense && 'dense', focused && !related.has(name) && 'dim'].filter(Boolean).join(' '),
+      class: [grade, !service && 'outside', meshLink && 'foreign', layout.isDense && 'dense', focused && !related.has(name) && 'dim'].filter(Boolean).join(' '),
       style: `left: ${x - layout.nodeWidth / 2}px; top: ${y - layout.nodeHeight / 2}px; width: ${layout.nodeWidth}px; height: ${layout.nodeHeight}px`,
       href: service && selected === name ? serviceLink(name) : linkWith({ sel: name }),
       title: name,
@@ -132,7 +134,8 @@ function graph(page, filter) {
       onfocus: highlight,
       onpointerleave: release,
       onblur: release,
-    }, service ? serviceNode(service, title, layout) : callerNode(title, outgoing));
+    }, service ? serviceNode(service, title, layout) : callerNode(title, outgoing),
+    meshLink && h('span.mesh-link', linkGlyph(meshLink), ` link ${meshLink.name}`, meshLink.state !== 'up' && `: ${meshLink.state}`));
   });
   const label = `Graph of ${count(names.length, 'service')}. Arrow keys move, Enter opens. The table Calls has the same data.`;
   return h('div.map', { style: `width: ${layout.width}px; height: ${layout.height}px`, role: 'group', 'aria-label': label, onkeydown: moveFocus },
@@ -276,6 +279,23 @@ function details(page) {
         h('a.button', { href: link('traces', { service: name }) }, 'Traces'),
         h('a.button', { href: link('logs', { service: name }) }, 'Logs'))),
   ];
+}
+
+/** @param {MeshLink} meshLink */
+function linkGlyph({ state: health }) {
+  return glyph(health === 'up' ? 'ok' : ['down', 'invalid'].includes(health) ? 'down' : 'degraded');
+}
+
+/** @param {MeshLink[]} links */
+function linkList(links) {
+  /** @type {(services: Gateway['imports'], noun: string) => Child} */
+  const ready = (services, noun) => services.length > 0 && `; ${services.filter((one) => !one.problem).length} of ${count(services.length, noun)} ready`;
+  const gatewayLine = (/** @type {Gateway} */ { node, peers, rtt, problem, imports, exports }) => h('p', node,
+    peers.length > 0 ? [` ↔ ${peers.join(', ')}; ${latency(rtt)}`, ready(imports, 'import'), ready(exports, 'export')] : `: ${problem?.cause}`);
+  const items = links.map((one) => h('li', { key: one.name }, linkGlyph(one),
+    h('div.line', h('a.strong', { href: link('map', { q: `-at-${one.name}` }) }, one.name), h('span.muted', one.state)),
+    one.gateways.length > 0 ? one.gateways.map(gatewayLine) : h('p', one.problem?.cause)));
+  return items.length > 0 && [h('header.divided', h('h2', 'Linked meshes')), h('ul.problems', items)];
 }
 
 /** @param {Page} page */

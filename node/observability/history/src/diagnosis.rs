@@ -10,6 +10,7 @@ mod ended;
 mod endpoints;
 mod exits;
 mod injected;
+mod links;
 mod members;
 pub(crate) mod problem;
 mod ranking;
@@ -112,6 +113,7 @@ impl<'m> Diagnosis<'m> {
         let mut problems = self.of_services();
         problems.extend(self.refusals());
         problems.extend(self.of_members());
+        problems.extend(self.of_links());
         problems.extend(self.ended_incidents());
         self.rank(problems)
     }

@@ -153,7 +153,17 @@ impl Program {
 
 impl Mesh {
     /// Merges the responses to a query with this `window`, at the Unix second `now`.
-    pub fn new(catalog: Catalog, now: u64, window: u64, responses: Vec<Response>, mut missing: Vec<Missing>) -> Self {
+    pub fn new(
+        mut catalog: Catalog,
+        now: u64,
+        window: u64,
+        responses: Vec<Response>,
+        mut missing: Vec<Missing>,
+    ) -> Self {
+        for link in &mut catalog.links {
+            link.complete(&responses, &missing);
+        }
+
         let (refusals, responses): (Vec<_>, Vec<_>) =
             responses.into_iter().partition(|one| !one.report.refusal.is_empty());
         let refusing = refusals.iter().map(|response| response.node.clone()).collect();

@@ -12,7 +12,7 @@ use starling_proto::decode::has_more_fields;
 use starling_proto::mesh::v1::QuotaUsage;
 use starling_proto::{MeshName, ServiceName, labels};
 
-use crate::{Counts, EndpointId};
+use crate::{Counts, EndpointId, NodeLinks};
 
 /// Name of a caller that is not known.
 pub const UNKNOWN: &str = "unknown";
@@ -61,6 +61,9 @@ pub struct Query {
     /// If set, the report has only the breakdowns of the requests that the node has sent to this service in `window`.
     #[prost(string, optional, tag = "7")]
     pub breakdowns_of: Option<String>,
+    /// If set, the report has only the links. The value is a caller to look up in the exports of the other meshes, or empty.
+    #[prost(string, optional, tag = "8")]
+    pub links_for: Option<String>,
 }
 
 /// A request for the calls that a node has sent in each second.
@@ -198,6 +201,9 @@ pub struct Report {
     /// In the response to [`Query::timeline`]: the calls that still wait.
     #[prost(message, repeated, tag = "14")]
     pub hanging: Vec<HangingCalls>,
+    /// In the response to [`Query::links_for`], and in a full report. Versions without links send none.
+    #[prost(message, optional, tag = "15")]
+    pub links: Option<NodeLinks>,
 }
 
 impl Report {
@@ -510,6 +516,9 @@ pub struct Instance {
     /// Restarts of its program since the start of the agent.
     #[prost(uint64, tag = "12")]
     pub restarts: u64,
+    /// For an import: the time since it was last healthy, in seconds.
+    #[prost(uint64, tag = "13")]
+    pub unhealthy_for: u64,
 }
 
 impl Instance {
@@ -586,6 +595,10 @@ labels! {
         Split = "split",
         /// An injected fault began or ended.
         Fault = "fault",
+        /// A gateway has connected to a linked mesh.
+        LinkUp = "link-up",
+        /// A gateway has lost its last connection to a linked mesh.
+        LinkDown = "link-down",
     }
 }
 

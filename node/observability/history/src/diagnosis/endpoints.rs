@@ -141,6 +141,11 @@ impl<'m> Diagnosis<'m> {
         if state == Endpoint::Standby {
             return None;
         }
+        if state == Endpoint::Unhealthy
+            && let Some(fault) = self.of_import(service, id)
+        {
+            return Some(fault);
+        }
 
         let program = self.mesh.program(service, id);
         let in_program = |kind, at, text: &str| {
@@ -228,7 +233,7 @@ impl<'m> Diagnosis<'m> {
         program.instance.check_failure.is_empty() && (is_healthy || (has_responded && !program.is_shared))
     }
 
-    const fn start_of_history(&self) -> u64 {
+    pub(super) const fn start_of_history(&self) -> u64 {
         self.mesh.now.saturating_sub(HOUR)
     }
 
@@ -293,12 +298,15 @@ impl<'m> Diagnosis<'m> {
         }
     }
 
-    /// Such as `its program on host b`. The hosts of an egress only pass calls on. `hosts` may be empty.
+    /// Such as `its program on host b`. The hosts of an egress or an import only pass calls on. `hosts` may be empty.
     pub(super) fn server(&self, service: &str, hosts: &str) -> String {
         let mut endpoints = self.mesh.catalog.services.get(service).into_iter().flat_map(|one| one.endpoints.keys());
         let program = endpoints.find_map(|id| self.mesh.program(service, id));
 
         let (server, preposition) = match program.filter(|program| program.instance.is_external) {
+            Some(_) if let Some(link) = self.mesh.catalog.link_of(service) => {
+                (format!("its program in the mesh {}", link.name), "behind")
+            }
             Some(egress) => (format!("its external server {}", egress.instance.address), "behind"),
             None => ("its program".to_owned(), "on"),
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::Diagnosis;
-use super::problem::{Cause, Evidence, Finding, MeshProblem, Severity};
+use super::problem::{Cause, Evidence, Finding, MeshProblem};
 use crate::mesh::{Member, MemberState, Mesh};
 use crate::text::{duration, hosts};
 
@@ -24,19 +24,8 @@ impl<'m> Diagnosis<'m> {
 
     /// Hosts that are down and have no endpoint to be named with, and certificates.
     pub(super) fn of_members(&self) -> Vec<MeshProblem> {
-        let problem = |node: &str, effect: &str, fault: Finding| MeshProblem {
-            severity: Severity::Degraded,
-            kind: fault.kind,
-            service: None,
-            subject: format!("host {node}"),
-            effect: effect.to_owned(),
-            since: fault.at,
-            steps: vec![fault.step()],
-            cause: fault.text,
-            evidence: fault.evidence,
-            harm: 0,
-            is_masked: true,
-            dependency: None,
+        let problem = |node: &str, effect: &str, fault: Finding| {
+            MeshProblem::without_service(format!("host {node}"), effect, fault)
         };
         let mut unnamed = self.outages.clone();
         for id in self.mesh.catalog.services.values().flat_map(|service| service.endpoints.keys()) {

@@ -140,6 +140,24 @@ pub enum Evidence {
 }
 
 impl MeshProblem {
+    /// A fault that no caller in this mesh notices.
+    pub(super) fn without_service(subject: String, effect: &str, fault: Finding) -> Self {
+        Self {
+            severity: Severity::Degraded,
+            kind: fault.kind,
+            service: None,
+            subject,
+            effect: effect.to_owned(),
+            since: fault.at,
+            steps: vec![fault.step()],
+            cause: fault.text,
+            evidence: fault.evidence,
+            harm: 0,
+            is_masked: true,
+            dependency: None,
+        }
+    }
+
     /// One line for the terminal; `None` if the problem is over.
     pub fn headline(&self) -> Option<String> {
         (self.severity > Severity::Ok).then(|| format!("{} {}: {}", self.subject, self.effect, self.cause))

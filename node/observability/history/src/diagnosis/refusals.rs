@@ -5,17 +5,21 @@ use starling_proto::ErrorCode;
 use super::Diagnosis;
 use super::problem::{Cause, Evidence, MeshProblem, Severity, Step};
 use super::symptoms::active;
-use crate::mesh::Call;
+use crate::mesh::{Call, Catalog};
 use crate::message::{Pair, UNKNOWN};
 use crate::text::percent;
 
 impl Diagnosis<'_> {
     pub(super) fn refusals(&self) -> impl Iterator<Item = MeshProblem> {
-        self.mesh.calls.iter().flat_map(|(pair, call)| [by_policy(pair, call), by_quota(pair, call)]).flatten()
+        self.mesh
+            .calls
+            .iter()
+            .flat_map(|(pair, call)| [by_policy(&self.mesh.catalog, pair, call), by_quota(pair, call)])
+            .flatten()
     }
 }
 
-fn by_policy(pair: &Pair, call: &Call) -> Option<MeshProblem> {
+fn by_policy(catalog: &Catalog, pair: &Pair, call: &Call) -> Option<MeshProblem> {
     let run = active(call.traffic.refused)?;
     let recent = &call.traffic.recent;
 
@@ -23,6 +27,9 @@ fn by_policy(pair: &Pair, call: &Call) -> Option<MeshProblem> {
     let cause = match &*call.refused_by {
         _ if recent.error(ErrorCode::Refused) > recent.error(ErrorCode::Denied) => {
             "the certificate of its host does not name it".to_owned()
+        }
+        "" if let Some(link) = catalog.link_of(destination).or_else(|| catalog.link_of(source)) => {
+            format!("the link {} or an authorization policy refuses it", link.name)
         }
         "" => "an authorization policy refuses it".to_owned(),
         policy => format!("refused by {policy}"),

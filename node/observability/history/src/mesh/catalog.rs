@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
-use starling_proto::ServicePattern;
+use starling_proto::{LinkName, ServicePattern};
 
-use crate::{EndpointId, states};
+use crate::{EndpointId, LinkReport, states};
 
 /// Members and services, as a node knows them from gossip.
 #[derive(Debug, Clone, Default)]
@@ -24,6 +24,16 @@ pub struct Catalog {
     pub faults: Vec<InjectedFault>,
     /// The rules of all routes, once for each parent.
     pub rules: Vec<RouteRule>,
+    /// The links to other meshes. [`LinkReport::complete`] adds what only their gateways know.
+    pub links: Vec<LinkReport>,
+}
+
+impl Catalog {
+    /// The link of an import or of a foreign caller.
+    pub fn link_of(&self, service: &str) -> Option<&LinkReport> {
+        let name = LinkName::in_namespace(service.split_once('.')?.1)?;
+        self.links.iter().find(|link| link.name == name)
+    }
 }
 
 /// Where a rule of a route sends the requests for a service.

@@ -1,0 +1,100 @@
+//! Links to other meshes that do not work as their documents say.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use starling_admin::{CheckReport, CheckState};
+use starling_history::{GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService};
+use starling_proto::{Endpoint, LINK_LABEL, LinkName, Services};
+
+use crate::name_list::list;
+
+const CHECK: &str = "links";
+
+/// An outage fails only on the affected gateway: other nodes cannot fix it. `this`: the name of this node.
+pub(super) fn check(link: &LinkReport, this: &str, services: &Services) -> Vec<CheckReport> {
+    let LinkReport { name, state, problem, gateways } = link;
+    let mut reports = Vec::new();
+
+    if gateways.is_empty()
+        && let Some(LinkProblem { cause, hint }) = problem
+    {
+        let result = if *state == LinkState::Invalid { CheckState::Failed } else { CheckState::Warning };
+        reports.push(CheckReport::new(CHECK, result, format!("{name} is {state}: {cause}"), hint));
+    }
+
+    let mut alike: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for GatewayReport { node, state, status } in gateways {
+        alike.entry((state, &status.problem)).or_default().push(node.clone());
+    }
+    for ((state, problem), nodes) in alike {
+        let found = format!("{name} is {state} on {}", list(&nodes));
+        reports.push(match problem {
+            None => CheckReport::ok(CHECK, found),
+            Some(LinkProblem { cause, hint }) if *state == LinkState::Up => {
+                CheckReport::warning(CHECK, format!("{found}, but without {cause}"), hint)
+            }
+            Some(LinkProblem { cause, hint }) if *state == LinkState::Down && nodes.iter().any(|node| node == this) => {
+                CheckReport::failed(CHECK, format!("{found}: {cause}"), hint)
+            }
+            Some(LinkProblem { cause, hint }) => CheckReport::warning(CHECK, format!("{found}: {cause}"), hint),
+        });
+    }
+
+    if *state == LinkState::Up && gateways.len() == 1 {
+        let hint = "add a second one, so that the link survives a restart or a failure";
+        reports.push(CheckReport::warning(CHECK, format!("{name} has a single gateway"), hint));
+    }
+
+    reports.extend(unready(link, "import", |status| &status.imports));
+    reports.extend(unready(link, "export", |status| &status.exports));
+    reports.extend(other_offers(link, services));
+    reports
+}
+
+/// One result for each cause. It names the gateways if they differ.
+fn unready(link: &LinkReport, verb: &str, services: fn(&GatewayStatus) -> &[LinkedService]) -> Vec<CheckReport> {
+    let connected: Vec<_> = link.gateways.iter().filter(|gateway| gateway.state == LinkState::Up).collect();
+
+    let mut causes: BTreeMap<_, BTreeMap<_, Vec<_>>> = BTreeMap::new();
+    for gateway in &connected {
+        for LinkedService { service, problem, .. } in services(&gateway.status) {
+            if let Some(problem) = problem {
+                causes.entry(problem).or_default().entry(service).or_default().push(gateway.node.clone());
+            }
+        }
+    }
+
+    let describe = |(service, nodes): (&String, Vec<String>)| {
+        if nodes.len() == connected.len() { service.clone() } else { format!("{service} (on {})", list(&nodes)) }
+    };
+    let reports = causes.into_iter().map(|(LinkProblem { cause, hint }, services)| {
+        let names: Vec<_> = services.into_iter().map(describe).collect();
+        CheckReport::warning(
+            CHECK,
+            format!("the {verb} of {} over {} is not ready: {cause}", list(&names), link.name),
+            hint,
+        )
+    });
+    reports.collect()
+}
+
+/// Instances in the link's namespaces that are not imports of its gateways.
+fn other_offers(link: &LinkReport, services: &Services) -> Option<CheckReport> {
+    let is_import = |endpoint: &Endpoint| {
+        let is_listed = link.gateways.iter().any(|gateway| gateway.node == endpoint.spiffe.node());
+        endpoint.labels.contains_key(LINK_LABEL) && (is_listed || endpoint.draining)
+    };
+    let names: BTreeSet<_> = services
+        .iter()
+        .filter(|(service, _)| LinkName::in_namespace(service.namespace()) == Some(&link.name))
+        .flat_map(|(_, endpoints)| endpoints.iter())
+        .filter(|endpoint| !is_import(endpoint))
+        .map(|endpoint| format!("{} on {}", endpoint.key.service, endpoint.spiffe.node()))
+        .collect();
+    if names.is_empty() {
+        return None;
+    }
+
+    let found = format!("local services use the namespaces of {}: {}", link.name, list(&Vec::from_iter(names)));
+    Some(CheckReport::warning(CHECK, found, "rename them: they pass for services of the other mesh"))
+}

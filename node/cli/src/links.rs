@@ -1,0 +1,77 @@
+//! `starling links`: the links to other meshes, on each of their gateways.
+
+use clap::Args;
+use serde::Serialize;
+use starling_history::{GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService};
+use starling_proto::{joined, node_list};
+
+use crate::args::Global;
+use crate::failure::Failure;
+use crate::output::{Format, Listing, column, filter_by_names, millis, print_document, wide_column};
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Show only these links
+    #[arg(value_name = "LINK")]
+    names: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Row {
+    link: String,
+    gateway: GatewayReport,
+}
+
+const LINKS: Listing<Row> = Listing {
+    columns: &[
+        column("LINK", |row| row.link.clone()),
+        column("GATEWAY", |row| row.gateway.node.clone()),
+        column("PEERS", |row| joined(&row.gateway.status.peers)),
+        column("RTT", |row| millis(row.gateway.status.rtt)),
+        column("IMPORTS", |row| row.readiness(&row.gateway.status.imports)),
+        column("EXPORTS", |row| row.readiness(&row.gateway.status.exports)),
+        column("STATE", |row| state_text(&row.gateway.state, row.gateway.status.problem.as_ref())),
+        wide_column("NOT READY", |row| unready(&row.gateway.status)),
+    ],
+    name: |row| row.link.clone(),
+    empty: "no links",
+};
+
+impl Row {
+    fn readiness(&self, services: &[LinkedService]) -> String {
+        match services.len() {
+            0 if self.gateway.state == LinkState::Up => "0".to_owned(),
+            0 => String::new(),
+            all => format!("{} of {all} ready", services.iter().filter(|service| service.problem.is_none()).count()),
+        }
+    }
+}
+
+fn unready(status: &GatewayStatus) -> String {
+    let all = status.imports.iter().chain(&status.exports);
+    node_list(all.filter_map(|one| Some(format!("{} ({})", one.service, one.problem.as_ref()?.cause))))
+}
+
+pub(super) fn state_text(state: &LinkState, problem: Option<&LinkProblem>) -> String {
+    match problem {
+        Some(problem) if *state != LinkState::Up => format!("{state}: {}", problem.cause),
+        _ => state.to_string(),
+    }
+}
+
+pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
+    let links = global.local_client()?.mesh_links().await?;
+    let links = filter_by_names(links, &arguments.names, "link", |link, name| link.name == name)?;
+    if matches!(global.output, Format::Json | Format::Yaml) {
+        return print_document(global.output, &links);
+    }
+
+    let mut rows = Vec::new();
+    for LinkReport { name, state, problem, mut gateways } in links {
+        if gateways.is_empty() || global.output == Format::Name {
+            gateways = vec![GatewayReport::unreported("", state, problem)];
+        }
+        rows.extend(gateways.into_iter().map(|gateway| Row { link: name.clone(), gateway }));
+    }
+    LINKS.print(global.output, &rows)
+}

@@ -1,0 +1,87 @@
+//! The part of `starling why` for a call that crosses a link.
+
+use serde::Serialize;
+use starling_apply::links::{is_transit, origin};
+use starling_documents::MeshLink;
+use starling_history::{LinkProblem, LinkState, LinkedService, UNKNOWN};
+use starling_proto::{LinkName, ServiceName};
+
+use crate::args::Global;
+use crate::links::state_text;
+
+/// The link of an import, or of a foreign caller.
+#[derive(Serialize)]
+pub(super) struct Crossing {
+    name: String,
+    state: LinkState,
+    problem: Option<LinkProblem>,
+    import: Option<LinkedService>,
+    export: Option<LinkedService>,
+}
+
+impl Crossing {
+    /// `None` if neither end belongs to a link.
+    pub(super) async fn load(
+        global: &Global,
+        caller: Option<&ServiceName>,
+        to: &ServiceName,
+        is_request: bool,
+    ) -> Option<Self> {
+        let names: Vec<_> =
+            caller.into_iter().chain([to]).filter_map(|end| LinkName::in_namespace(end.namespace())).collect();
+        if names.is_empty() {
+            return None;
+        }
+
+        let client = global.client();
+        let unknown = UNKNOWN.parse().ok()?;
+        let links =
+            if is_request { client.links_for(caller.unwrap_or(&unknown)).await } else { client.mesh_links().await };
+        let link = links.ok()?.into_iter().find(|link| names.contains(&&*link.name))?;
+
+        let to = to.to_string();
+        let import = link.import(&to).cloned();
+        let connected = link.gateways.iter().filter(|gateway| gateway.state == LinkState::Up);
+        let export = connected.flat_map(|gateway| &gateway.status.exports).find(|export| export.service == to).cloned();
+        Some(Self { name: link.name, state: link.state, problem: link.problem, import, export })
+    }
+
+    pub(super) fn rows(&self) -> Vec<(&'static str, String)> {
+        let readiness =
+            |service: &LinkedService| service.problem.as_ref().map_or("ready", |problem| &problem.cause).to_owned();
+
+        let mut rows = vec![("link", format!("{} is {}", self.name, state_text(&self.state, self.problem.as_ref())))];
+        if self.problem.is_none() {
+            rows.extend(self.import.iter().map(|import| ("import", readiness(import))));
+            rows.extend(self.export.iter().map(|export| ("export", readiness(export))));
+        }
+        if self.lists_caller() == Some(true) {
+            rows.push(("other mesh", "its export lists the caller; its policies are not known here".to_owned()));
+        }
+        rows
+    }
+
+    fn lists_caller(&self) -> Option<bool> {
+        self.import.as_ref()?.lists_caller
+    }
+}
+
+/// Why a link does not carry the call, whatever the policies say.
+pub(super) fn denial(
+    links: &[MeshLink],
+    caller: Option<&ServiceName>,
+    to: &ServiceName,
+    crossing: Option<&Crossing>,
+) -> Option<String> {
+    if is_transit(links, caller, to) {
+        return Some("a call cannot cross a second link".to_owned());
+    }
+    if let Some((link, foreign)) = caller.and_then(|caller| origin(links, caller)) {
+        return link.admit(Some(&foreign), to).err().map(|denial| format!("link {}: {denial}", link.name));
+    }
+
+    let (link, foreign) = origin(links, to)?;
+    let caller = caller.map_or_else(|| UNKNOWN.to_owned(), ToString::to_string);
+    (!crossing?.lists_caller()?)
+        .then(|| format!("link {}: the other mesh does not export {foreign} to {caller}", link.name))
+}
