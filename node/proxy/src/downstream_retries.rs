@@ -42,11 +42,13 @@ impl DownstreamRetries {
         clusters: &ArcSwap<Clusters>,
         service: &ServiceName,
         caller: &str,
-        now: Instant,
+        now: impl FnOnce() -> Instant,
     ) -> DownstreamRetryRate {
         if !self.has_retries.load(Relaxed) {
             return DownstreamRetryRate::default();
         }
+
+        let now = now();
         let clusters = clusters.load();
         let calls = self.calls.lock();
         let destinations =
@@ -86,7 +88,7 @@ mod tests {
         let clusters = ArcSwap::from_pointee(Clusters::new(now).rebuild(&services, now));
         let downstream_retries = DownstreamRetries::default();
         let reported = |service: &str, caller: &str, now| {
-            downstream_retries.report(&clusters, &name(service), caller, now).permille
+            downstream_retries.report(&clusters, &name(service), caller, || now).permille
         };
         for (service, retries) in [("stock", 1), ("pricing", 5), ("web", 9)] {
             let clusters = clusters.load();

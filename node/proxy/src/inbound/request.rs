@@ -168,7 +168,7 @@ impl InboundRequest {
             &state.discovery.clusters,
             &self.endpoint.service,
             &self.head.source,
-            Instant::now(),
+            Instant::now,
         );
         self.endpoint.load(state.inbound.epoch, downstream_retries)
     }

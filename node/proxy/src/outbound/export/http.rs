@@ -133,7 +133,7 @@ fn is_marked_by_mesh(response: &ProxyResponse) -> bool {
 fn retries(context: &Context, caller: &Caller) -> v1::Load {
     let state = &context.state;
     let report =
-        |source| state.downstream_retries.report(&state.discovery.clusters, source, "", std::time::Instant::now());
+        |source| state.downstream_retries.report(&state.discovery.clusters, source, "", std::time::Instant::now);
     let rate = caller.source.as_ref().map(report).unwrap_or_default();
     v1::Load { retry_permille: rate.permille, retry_tiers: rate.tiers, ..Default::default() }
 }
