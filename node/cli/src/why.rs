@@ -120,7 +120,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
             match &report {
                 Some(report) => print_settings(global.output, report, link_rows)?,
                 None if is_import(&service) => {
-                    print_pairs(&[vec![("service", service.to_string())], link_rows].concat())?
+                    print_pairs(&[vec![("service", service.to_string())], link_rows].concat())?;
                 }
                 None => print_pairs(&[("service", format!("{service}, which only a route defines"))])?,
             }

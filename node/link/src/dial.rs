@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use starling_connection::{Alpn, ConnectError, Connection, Expected};
@@ -28,6 +28,8 @@ const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum pause while all have one. A name may still get further addresses.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// Time after a change of the sessions in which a missing gateway counts like an address without a session. It may have no address in `dial`.
+const SEARCH_TIME: Duration = Duration::from_mins(1);
 
 /// Runs until it is dropped. Its sessions continue then.
 pub(crate) async fn keep_connected(worker: Arc<Worker>, link: Arc<ServedLink>) {
@@ -38,6 +40,7 @@ pub(crate) async fn keep_connected(worker: Arc<Worker>, link: Arc<ServedLink>) {
     let mut terms = link.link.terms.subscribe();
     let mut sessions = link.link.sessions.subscribe();
     let mut backoff = MIN_BACKOFF;
+    let mut changed = Instant::now();
 
     loop {
         resolved = resolve(&resolver, &link, &resolved).await;
@@ -56,14 +59,18 @@ pub(crate) async fn keep_connected(worker: Arc<Worker>, link: Arc<ServedLink>) {
 
         let is_complete =
             resolved.values().all(|addresses| !addresses.is_empty() && addresses.iter().all(is_connected));
-        let max_backoff = if is_complete { REFRESH_INTERVAL } else { MAX_BACKOFF };
+        let is_searching = lacks_gateway && changed.elapsed() < SEARCH_TIME;
+        let max_backoff = if is_complete && !is_searching { REFRESH_INTERVAL } else { MAX_BACKOFF };
         drop(open);
 
         tokio::time::sleep(MIN_BACKOFF).await;
         backoff = tokio::select! {
             () = tokio::time::sleep(backoff.min(max_backoff)) => (2 * backoff).min(max_backoff),
             _ = terms.changed() => MIN_BACKOFF,
-            _ = sessions.changed() => MIN_BACKOFF,
+            _ = sessions.changed() => {
+                changed = Instant::now();
+                MIN_BACKOFF
+            }
         };
     }
 }
@@ -104,6 +111,10 @@ fn open_sessions(link: &ServedLink) -> Vec<Arc<Session>> {
     link.link.sessions.borrow().iter().filter(is_open).cloned().collect()
 }
 
+fn sessions_at(link: &ServedLink, address: SocketAddr) -> Vec<Arc<Session>> {
+    open_sessions(link).into_iter().filter(|session| session.dialed == Some(address)).collect()
+}
+
 /// Whether the other mesh has more gateways than these sessions reach. One address may be a load balancer in front of all of them.
 fn lacks_gateway(sessions: &[Arc<Session>]) -> bool {
     let reached: BTreeSet<_> = sessions.iter().map(|session| &session.connection.peer().spiffe).collect();
@@ -112,7 +123,7 @@ fn lacks_gateway(sessions: &[Arc<Session>]) -> bool {
 
 async fn dial(worker: Arc<Worker>, link: Arc<ServedLink>, address: SocketAddr) -> SocketAddr {
     if let Err(error) = open_session(&worker, &link, address).await
-        && open_sessions(&link).iter().all(|session| session.dialed != Some(address))
+        && sessions_at(&link, address).is_empty()
     {
         link.on_error(address.to_string(), error);
     }
@@ -137,15 +148,22 @@ async fn open_session(worker: &Arc<Worker>, link: &Arc<ServedLink>, address: Soc
         return result;
     }
 
-    // One side may not know the other's authorities yet.
-    initiate(worker, link, worker.dialer.connect_anonymously(address, Expected::Anyone, CONNECT_TIMEOUT).await?)
-        .await?;
+    // One side may not know the other's authorities yet. A round-robin balancer may choose each connected gateway first.
+    let connected = sessions_at(link, address).len();
+    for _ in 0..=connected {
+        let connection = if connected == 0 {
+            worker.dialer.connect_anonymously(address, Expected::Anyone, CONNECT_TIMEOUT).await?
+        } else {
+            worker.dialer.connect_tcp_anonymously(address, CONNECT_TIMEOUT).await?
+        };
+        initiate(worker, link, connection).await?;
+    }
+
     try_session(worker, link, address).await
 }
 
 async fn try_session(worker: &Arc<Worker>, link: &Arc<ServedLink>, address: SocketAddr) -> Result<(), LinkError> {
-    let mut known = open_sessions(link);
-    known.retain(|session| session.dialed == Some(address));
+    let known = sessions_at(link, address);
 
     // A load balancer sends all UDP packets of this dialer's port to the gateway that it has chosen before.
     let connection = if known.is_empty() {

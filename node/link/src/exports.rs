@@ -1,7 +1,7 @@
 //! Derives the offers of a gateway from its view of the mesh.
 
 use prost::Message;
-use starling_balancing::{Cluster, Clusters};
+use starling_balancing::{Cluster, Clusters, Entry};
 use starling_gossip::catalog::MAX_VALUE;
 use starling_proto::{MAX_FURTHER_PORTS, Offer, OfferedPort, Offers, Port, Protocol, RouteSettings, ServiceName};
 use starling_proxy::ProxyState;
@@ -52,7 +52,7 @@ fn ports(
 
     let mut ports: Vec<OfferedPort> = Vec::new();
     for cluster in clusters.cluster(service).iter().flat_map(|cluster| cluster.all_ports()) {
-        let endpoints = cluster.entries().iter().map(|entry| entry.endpoint());
+        let endpoints = cluster.entries().iter().map(Entry::endpoint);
         let Some(endpoint) = endpoints.min_by_key(|endpoint| &endpoint.key) else { continue };
         if endpoint.protocol == Protocol::Udp || ports.iter().any(|port| port.number == endpoint.port) {
             continue;
@@ -91,6 +91,6 @@ fn is_healthy(cluster: &Cluster) -> bool {
     cluster
         .entries()
         .iter()
-        .map(|entry| entry.endpoint())
+        .map(Entry::endpoint)
         .any(|endpoint| endpoint.healthy && (!endpoint.draining || endpoint.restarting))
 }

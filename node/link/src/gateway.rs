@@ -144,11 +144,12 @@ impl Gateway {
             let terms = link.terms();
             publish(&link.exports, exports::offers(&terms, &self.shared.proxy));
 
+            // Only this node has no certificate in the view.
             let is_gateway = |member: &&Member| {
                 member
                     .certificate
                     .as_ref()
-                    .is_some_and(|certificate| terms.own.is_gateway(&member.name, &certificate.services))
+                    .is_none_or(|certificate| terms.own.is_gateway(&member.name, &certificate.services))
             };
             let gateways = view.members.values().filter(|member| member.state.is_up()).filter(is_gateway).count();
             link.gateways_up.store(gateways.try_into().unwrap_or(u32::MAX), Relaxed);

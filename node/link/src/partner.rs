@@ -44,7 +44,7 @@ impl Partner {
     pub fn merged(&self, text: &str, own: &Store, now: u64) -> Result<Option<Self>, LinkError> {
         // Each connection brings the same documents, and their signatures are slow to verify.
         let known: BTreeSet<&str> = self.text.lines().collect();
-        let new = Vec::from_iter(text.lines().filter(|line| !known.contains(line))).join("\n");
+        let new = text.lines().filter(|line| !known.contains(line)).collect::<Vec<_>>().join("\n");
         let empty = || Some(Store::new(starling_documents::mesh_of(&new)?, Vec::new(), Some(self.fingerprint)));
         let Some(mut store) = self.store.clone().or_else(empty) else { return Ok(None) };
 

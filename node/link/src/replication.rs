@@ -1,6 +1,6 @@
 //! Replicates the offers of two gateways with chitchat. No other module uses that library.
 //!
-//! chitchat trusts its peers. So each session has an instance of its own, with two nodes, and [`check`] sees each message first.
+//! chitchat trusts its peers. So each session has an instance of its own, with two nodes, and `check` sees each message first.
 //! Liveness comes from the connection.
 
 use std::convert::Infallible;
@@ -143,7 +143,7 @@ fn read(state: &NodeState) -> Result<Offers, LinkError> {
 }
 
 /// Decodes a message unless it could make chitchat panic, grow, or change the receiver's own keys.
-pub fn check(mut bytes: &[u8], sender: Side) -> Option<ChitchatMessage> {
+fn check(mut bytes: &[u8], sender: Side) -> Option<ChitchatMessage> {
     let message = wire::decode(bytes, CLUSTER).ok()?;
     let is_known = |id: &ReplicaId| *id == sender.replica() || *id == sender.other().replica();
     if !message.digest.iter().all(|(id, _)| is_known(id))
@@ -194,3 +194,6 @@ impl Socket for ChannelSocket {
         Ok((self.peer.replica().address, check(&bytes, self.peer).context("a linked mesh sent an invalid message")?))
     }
 }
+
+#[cfg(test)]
+mod tests;

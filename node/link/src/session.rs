@@ -2,8 +2,8 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -29,6 +29,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum number of queued chitchat messages in each direction.
 const MAX_QUEUED: usize = 8;
+
+/// Identifies this run of the agent.
+static PROCESS: LazyLock<u64> = LazyLock::new(rand::random);
 
 /// Adds the session to its link, and runs it in a task of its own.
 pub(crate) fn start(worker: &Arc<Worker>, link: &Arc<ServedLink>, control: Control, dialed: Option<SocketAddr>) {
@@ -171,7 +174,10 @@ impl Running {
         loop {
             if link.link.partitions.is_announced() {
                 let link = Arc::clone(&link.link);
-                worker.shared.tls.link_faults().cuts.renew(&session.connection, move || link.partitions.hit());
+                let cuts = &worker.shared.tls.link_faults().cuts;
+                cuts.renew(session.connection.protocol(), session.connection.remote_address(), move || {
+                    link.partitions.hit()
+                });
             }
 
             if session.connection.silent_for() > worker.shared.limits.outage_grace.max(SILENCE_TIMEOUT) {
@@ -183,7 +189,7 @@ impl Running {
 
             let of_peer = *session.status.lock();
             let own = self.status(of_peer);
-            if own.idle && of_peer.idle {
+            if (own.idle && of_peer.idle) || (session.is_lost() && self.has_peer_restarted(of_peer)) {
                 return LinkError::Closed;
             }
             publish(&self.own_status, own);
@@ -222,7 +228,14 @@ impl Running {
             // The session itself holds one request.
             idle: has_retired && of_peer.closing && connection.outstanding() == 1,
             gateways: self.link.gateways_up.load(Relaxed),
+            process: *PROCESS,
         }
+    }
+
+    /// A restarted dialer has another port, so nothing resets its old connections.
+    fn has_peer_restarted(&self, of_peer: v1::LinkStatus) -> bool {
+        let is_other_process = |other: &Session| ![0, of_peer.process].contains(&other.status.lock().process);
+        self.link.link.sessions.borrow().iter().any(|other| self.is_successor(other) && is_other_process(other))
     }
 
     fn has_successor(&self) -> bool {

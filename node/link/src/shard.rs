@@ -61,7 +61,7 @@ async fn bind_when_needed(shared: &Shared, has_port: bool) -> Dialer {
             match Dialer::bind(shared.local, &shared.tls, &shared.limits) {
                 Ok(dialer) => return dialer,
                 Err(error) if !is_reported => {
-                    tracing::error!(%error, "links are down: is mesh.link_bind an address of this host?")
+                    tracing::error!(%error, "links are down: is mesh.link_bind an address of this host?");
                 }
                 Err(_) => {}
             }
@@ -94,5 +94,5 @@ async fn dial_links(worker: &Arc<Worker>) {
     }
 
     drop(tasks);
-    pending().await
+    pending::<()>().await;
 }

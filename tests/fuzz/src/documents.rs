@@ -105,7 +105,7 @@ fn start() -> Run {
     })
 }
 
-fn sign(by: u8, document: Bytes) -> SignedDocument {
+pub(crate) fn sign(by: u8, document: Bytes) -> SignedDocument {
     let key = signer(by);
     let signature = Bytes::copy_from_slice(&key.sign(&[b"starling/document/1\0", &document[..]].concat()));
     let key = Bytes::copy_from_slice(&key.public_key().0);

@@ -11,6 +11,7 @@ mod http1_differential;
 mod http2;
 mod hyper_reader;
 mod join;
+mod link;
 mod log_line;
 mod mux;
 mod requests;
@@ -35,6 +36,9 @@ pub const TARGETS: &[Target] = &[
     catalog::RECORD,
     catalog::CHITCHAT,
     documents::TARGET,
+    link::OFFERS,
+    link::REQUEST,
+    link::TRUST,
     join::TOKEN,
     join::ENROLLMENT,
     requests::PATH,

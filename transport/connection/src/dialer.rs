@@ -129,6 +129,16 @@ impl Dialer {
         self.dial(Target { address, expected, alpn: Alpn::Enroll, timeout, is_listening: None }).await
     }
 
+    /// Like [`Self::connect_anonymously`] to anyone, but over TCP only.
+    pub async fn connect_tcp_anonymously(
+        &self,
+        address: SocketAddr,
+        timeout: Duration,
+    ) -> Result<Connection, ConnectError> {
+        self.over_tcp(Target { address, expected: Expected::Anyone, alpn: Alpn::Enroll, timeout, is_listening: None })
+            .await
+    }
+
     /// Dials a peer that has asked for it, and that will send requests over the connection.
     pub async fn connect_reverse(&self, peer: &PoolTarget, timeout: Duration) -> Result<Connection, ConnectError> {
         if self.tls.open_connections().count(&peer.spiffe) >= self.limits.connections_each {

@@ -31,6 +31,7 @@ mod long_path;
 mod mux;
 mod outage;
 mod port;
+mod protocol;
 #[cfg(feature = "raw")]
 pub mod raw;
 mod raw_connection;
@@ -55,7 +56,7 @@ pub use limits::Limits;
 pub use link_faults::{Cuts, LinkFault, LinkFaults};
 pub use listener::{Incoming, Listener, ListenerError};
 pub use port::{BindError, Port, ShardSocket};
-pub use raw_connection::TransportProtocol;
+pub use protocol::TransportProtocol;
 pub use reverse::{RequestDial, ReverseDials};
 pub use stream::{RecvHalf, SendHalf, Sent};
 pub use stream_decoder::{Frame, MalformedStream};

@@ -1,6 +1,5 @@
 //! Connections and stream halves over either protocol: QUIC, or TLS over TCP where UDP is blocked.
 
-use std::fmt;
 use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::pin;
@@ -11,6 +10,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use quinn::{ReadError, StoppedError, VarInt, WriteError};
 
+use crate::TransportProtocol;
 use crate::congestion::Congestion;
 use crate::error::code;
 use crate::tcp::{self, TcpConnection};
@@ -22,35 +22,6 @@ const FULL_PACKET: usize = 1000;
 const MAX_COALESCED_CHUNKS: usize = 45;
 /// Round-trip time of the longest paths, which lead over a geostationary satellite.
 const MAX_PATH_RTT: Duration = Duration::from_millis(750);
-
-/// Protocol that a connection runs over.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum TransportProtocol {
-    /// QUIC over UDP.
-    Quic,
-    /// TLS 1.3 over TCP.
-    Tcp,
-}
-
-impl TransportProtocol {
-    /// Both protocols.
-    pub const ALL: [Self; 2] = [Self::Quic, Self::Tcp];
-
-    /// Stable name for metrics and logs.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Quic => "quic",
-            Self::Tcp => "tcp",
-        }
-    }
-}
-
-impl fmt::Display for TransportProtocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
 
 /// A connection over either protocol.
 #[derive(Debug)]

@@ -62,7 +62,7 @@ pub(super) async fn review_signed(global: &Global, present: &Store, new: &[Docum
 
         match document.body() {
             Some(body) => {
-                manifests.push(manifest_of(&to_manifest(name, &serde_json::from_slice(body).unwrap_or_default()))?)
+                manifests.push(manifest_of(&to_manifest(name, &serde_json::from_slice(body).unwrap_or_default()))?);
             }
             None => deleted.push(name.clone()),
         }

@@ -21,13 +21,14 @@ pub(crate) async fn forward(
     let mut read_ahead = None;
 
     loop {
-        let frame = match read_ahead.take() {
-            Some(frame) => frame,
-            None => tokio::select! {
+        let frame = if let Some(frame) = read_ahead.take() {
+            frame
+        } else {
+            tokio::select! {
                 biased;
                 frame = body.frame() => frame,
                 _ = &mut stopped => return Err(ErrorCode::Cancelled),
-            },
+            }
         };
         let Some(frame) = frame.transpose().map_err(|error| error.code())? else {
             return send.finish().map_err(|_| ErrorCode::Cancelled);

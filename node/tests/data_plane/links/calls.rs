@@ -20,7 +20,7 @@ async fn request_crosses_with_its_body_caller_trace_and_deadline() {
     let traceparent = "00-0123456789abcdef0123456789abcdef-0123456789abcdef-01";
     let headers =
         [("traceparent", traceparent), ("starling-timeout", "50s"), ("starling-source", "ns/default/svc/web")];
-    let body = Bytes::from_iter((0..=250).cycle().take(3 << 20));
+    let body: Bytes = (0..=250).cycle().take(3 << 20).collect();
     let response = east.call(with_headers(post("/a?b=c", body.clone()), &headers)).await;
     assert!(response.body == body, "{:?}", response.error());
 

@@ -136,7 +136,7 @@ async fn linked_mesh_can_neither_join_nor_read_other_documents() {
     let Some(Kind::Trust(trust)) = message.kind else { panic!("{message:?}") };
     let (documents, _) = starling_documents::parse(&trust.documents, identity.trust_domain());
     assert_eq!(
-        Vec::from_iter(documents.iter().map(|document| document.name().to_string())),
+        documents.iter().map(|document| document.name().to_string()).collect::<Vec<_>>(),
         ["Mesh mesh", "MeshLink east"]
     );
 }

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use starling_admin::CheckReport;
 use starling_documents::Hash;
+use tokio::io::copy_bidirectional;
+use tokio::net::{TcpListener, TcpStream};
 
 use super::site::{EXPORTS, IMPORT, IMPORTS, Site, document, linked};
 use crate::data_plane::backend::Backend;
@@ -175,4 +177,24 @@ async fn link_defines_names_and_is_pruned_with_its_source() {
 
     assert!(apply(policy).await.stdout.contains("MeshLink east"));
     shows(&site.host, "history MeshLink east", &["deleted"]).await;
+}
+
+#[tokio::test]
+async fn one_address_of_a_round_robin_balancer_reaches_both_gateways() {
+    let west = Site::calling(2).await;
+    let east = Site::calling(1).await;
+
+    let balancer = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let dial = format!("dial: ['{}']", balancer.local_addr().unwrap());
+    let gateways = [0, 1].map(|gateway| west.link_address(gateway));
+    tokio::spawn(async move {
+        for gateway in gateways.into_iter().cycle() {
+            let (mut client, _) = balancer.accept().await.unwrap();
+            tokio::spawn(async move { copy_bidirectional(&mut client, &mut TcpStream::connect(gateway).await?).await });
+        }
+    });
+
+    west.link("east", &east, EXPORTS).await;
+    east.link("west", &west, &format!("{IMPORTS}, {dial}")).await;
+    shows(&east.host, "links", &["gw-1, gw-2"]).await;
 }

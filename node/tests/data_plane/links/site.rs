@@ -51,10 +51,8 @@ impl Site {
 
     /// The key `dial` for its gateways.
     pub(super) fn dial(&self) -> String {
-        format!(
-            "dial: {:?}",
-            Vec::from_iter((0..self.gateways.len()).map(|index| self.link_address(index).to_string()))
-        )
+        let addresses: Vec<_> = (0..self.gateways.len()).map(|index| self.link_address(index).to_string()).collect();
+        format!("dial: {addresses:?}")
     }
 
     /// Applies a link. `keys`: the rest of its spec.

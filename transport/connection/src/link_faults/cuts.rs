@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::RwLock;
 
-use crate::{Connection, TransportProtocol};
+use crate::TransportProtocol;
 
 /// Minimum lifetime of a cut. It outlasts its connection, which would send its queued data while it closes.
 const CUT_TTL: Duration = Duration::from_secs(2);
@@ -28,10 +28,15 @@ struct Cut {
 
 impl Cuts {
     /// Lets `blocks` decide on each datagram, read and write of a connection. Repeat it while the fault runs.
-    pub fn renew(&self, connection: &Connection, blocks: impl Fn() -> bool + Send + Sync + 'static) {
+    pub fn renew(
+        &self,
+        protocol: TransportProtocol,
+        peer: SocketAddr,
+        blocks: impl Fn() -> bool + Send + Sync + 'static,
+    ) {
         let cut = Cut { renewed: Instant::now(), blocks: Box::new(blocks) };
         let mut by_peer = self.by_peer.write();
-        by_peer.insert((connection.protocol(), canonical(connection.remote_address())), cut);
+        by_peer.insert((protocol, canonical(peer)), cut);
         self.is_active.store(true, Relaxed);
     }
 

@@ -1,0 +1,5 @@
+//! Fuzzes the requests of a linked mesh.
+
+#![no_main]
+
+starling_fuzz::libfuzzer_main!();
