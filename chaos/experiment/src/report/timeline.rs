@@ -206,10 +206,11 @@ impl Timeline<'_> {
     }
 
     fn write_events(self, f: &mut Formatter<'_>) -> fmt::Result {
-        use EventKind::{Breaker, Healthy, Policy, Standby, Start, Stop, Unhealthy};
+        use EventKind::{Breaker, Healthy, LinkDown, LinkUp, Policy, Standby, Start, Stop, Unhealthy};
         let rows = [
             ("circuit breakers", &[Breaker][..]),
             ("agents, programs", &[Start, Stop, Unhealthy, Standby, Healthy]),
+            ("links", &[LinkDown, LinkUp]),
             ("documents", &[Policy]),
         ];
         for (label, kinds) in rows {
