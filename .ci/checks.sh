@@ -35,7 +35,7 @@ prepare() {
   required_step "optimized build" cargo build --locked --quiet --profile=optimized --bin={starling,starling-{testbed,sim,launcher},shop-orders}
   use_programs optimized
 
-  if [[ " $* " =~ \ (upgrade|kubernetes:upgrade|package:connections|stacks:released) ]]; then
+  if [[ " $* " =~ \ (upgrade|kubernetes:upgrade|package:connections|stacks:released|stacks:links) ]]; then
     required_step "released versions" xargs --arg-file=tests/compat/releases.txt --max-args=1 tests/compat/released
   fi
 }
@@ -111,6 +111,7 @@ affected_by() {
     docs/guides/production.md) echo package:production ;;
     docs/getting-started.md) echo package:source ;;
     docs/reference/compatibility.md) echo compat ;;
+    examples/linked-meshes/*) echo stacks:links_example ;;
     docs/reference/metrics.md | examples/*/README.md | deploy/prometheus/* | deploy/grafana/*) echo hosts ;;
     node/tests/support/*) echo hosts sequences ;;
     node/tests/system/* | tests/system/tests/* | tests/system/examples/*) echo hosts mass-failure ;;

@@ -3,9 +3,10 @@
 use std::net::{IpAddr, SocketAddr, TcpListener};
 
 use http::Request;
+use serde_json::{Value, json};
 use starling_connection::edge::{EdgeClient, EdgeProtocol};
 use starling_http::http2_tunnel::Http2Tunnel;
-use starling_launcher::Mesh;
+use starling_launcher::{Mesh, Node};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 
@@ -13,6 +14,7 @@ use super::backend::read_head;
 use super::client::send_bytes;
 use super::edge::certificate;
 use crate::matrix::{self, Connection, Service, Way};
+use crate::wait::eventually;
 
 const PROXY: u16 = 4140;
 const SOCKS5: u16 = 4141;
@@ -80,7 +82,75 @@ async fn every_way_in_takes_the_whole_pipeline() {
             ..Way::new("ingress with routes", |_| direct(at(ROUTING_INGRESS)))
         },
     ];
-    matrix::run(&mesh.ca(), &caller, &server, &ways).await;
+    matrix::run(&mesh.ca(), &caller, &server, "web", &ways).await;
+}
+
+#[tokio::test]
+async fn call_of_a_linked_mesh_takes_the_whole_pipeline() {
+    let [west, east] = ["west", "east"].map(|name| Mesh::temporary(env!("CARGO_BIN_EXE_starling"), name).unwrap());
+    let mut server = west.loopback_node("server").unwrap();
+    matrix::offer(&mut server, || TcpListener::bind("127.0.0.1:0").unwrap());
+
+    let mut gateway = west.loopback_node("gateway").unwrap();
+    gateway.may_run("*-at-east/*").set("mesh.link_port", 7948);
+    let dial = [format!("{}:7948", gateway.ip())];
+
+    let mut client = east.loopback_node("gateway").unwrap();
+    let ip = IpAddr::from(client.ip());
+    let at = move |service: &Service| SocketAddr::new(ip, service.port + LISTENER);
+    client.may_run("*/*");
+    for service in Service::all() {
+        client.listener_of(&at(&service).to_string(), &format!("{}.default-at-west", service.name), "web");
+    }
+
+    let server = west.add(&server).unwrap();
+    let gateway = west.add(&gateway).unwrap();
+    let client = east.add(&client).unwrap();
+    let _agents = [&server, &gateway, &client].map(|node| node.start(&[]).unwrap());
+
+    let imports: Vec<_> = Service::all().into_iter().map(|service| service.name).collect();
+    let exports: Vec<_> = imports.iter().map(|name| json!({ "service": name, "from": ["web"] })).collect();
+    let of_west = fingerprint(&west, &gateway).await;
+    let of_east = fingerprint(&east, &client).await;
+    apply(
+        &west,
+        &gateway,
+        "MeshLink",
+        "east",
+        &json!({ "fingerprint": of_east, "gateways": ["gateway"], "exports": exports }),
+    );
+    apply(
+        &east,
+        &client,
+        "MeshLink",
+        "west",
+        &json!({ "fingerprint": of_west, "gateways": ["gateway"], "imports": imports, "dial": dial }),
+    );
+    eventually("all imports", || matrix::services(&client).len() == imports.len()).await;
+
+    matrix::run(&west.ca(), &gateway, &server, "web.default-at-east", &[Way::new("link", |to| direct(at(&to)))]).await;
+}
+
+/// A mesh gets its fingerprint with its first document.
+async fn fingerprint(mesh: &Mesh, node: &Node) -> Value {
+    eventually("the agent is ready", || node.get("/ready").is_ok()).await;
+    apply(
+        mesh,
+        node,
+        "Quota",
+        "first",
+        &json!({ "service": "unused", "limits": [{ "requests": 1, "per": "second" }] }),
+    );
+    node.json(&["identity"])["fingerprint"].take()
+}
+
+fn apply(mesh: &Mesh, node: &Node, kind: &str, name: &str, spec: &Value) {
+    let file = node.dir.join("document.json");
+    let document = json!({ "apiVersion": "starling/v1", "kind": kind, "metadata": { "name": name }, "spec": spec });
+    std::fs::write(&file, document.to_string()).unwrap();
+
+    let applied = node.command(&["apply", "-f"]).arg(file).arg("--dir").arg(mesh.ca()).output().unwrap();
+    assert!(applied.status.success(), "{applied:?}");
 }
 
 async fn direct(address: SocketAddr) -> Connection {

@@ -84,6 +84,8 @@ pub(crate) struct Service {
     protocol: Protocol,
     declared: &'static str,
     feature: &'static Feature,
+    /// The service in whose name clients call it.
+    source: &'static str,
 }
 
 impl Service {
@@ -97,6 +99,7 @@ impl Service {
                 protocol,
                 declared,
                 feature,
+                source: "web",
             })
             .collect()
     }
@@ -114,7 +117,7 @@ impl Service {
     }
 }
 
-fn services(node: &Node) -> Vec<Value> {
+pub(crate) fn services(node: &Node) -> Vec<Value> {
     serde_json::from_str(&node.get("/v1/services").unwrap_or_default()).unwrap_or_default()
 }
 
@@ -132,9 +135,9 @@ pub(crate) fn offer(config: &mut NodeConfig, bind: impl Fn() -> TcpListener) {
     }
 }
 
-/// Checks all cells of these ways into `caller`, whose clients must call as `web`.
-pub(crate) async fn run(ca: &Path, caller: &Node, server: &Node, ways: &[Way<'_>]) {
-    let all = Service::all();
+/// Checks all cells of these ways into `caller`, whose clients must call as `source`.
+pub(crate) async fn run(ca: &Path, caller: &Node, server: &Node, source: &'static str, ways: &[Way<'_>]) {
+    let all: Vec<_> = Service::all().into_iter().map(|service| Service { source, ..service }).collect();
     eventually("all services", || {
         let known = services(caller);
         let canaries = PROTOCOLS.map(|(_, declared)| format!("canary-{declared}"));
@@ -158,7 +161,7 @@ pub(crate) async fn run(ca: &Path, caller: &Node, server: &Node, ways: &[Way<'_>
     for service in &all {
         let why = ["/open", "/secret"].map(|path| {
             let request = if service.protocol == Protocol::Tcp { &[][..] } else { &["POST", path] };
-            caller.json(&[&["why", &service.name, "--from", "web"], request].concat())
+            caller.json(&[&["why", &service.name, "--from", source], request].concat())
         });
 
         for way in ways {

@@ -48,7 +48,7 @@ async fn captured_traffic_takes_the_whole_pipeline() {
         Way::new("captured port", |to| connect_in(&host_path, (server_host.address(), to.port).into())),
         Way::new("container", |to| connect_in(&container_path, (to.vip(&caller), to.port).into())),
     ];
-    matrix::run(&mesh.ca(), &caller, &server, &ways).await;
+    matrix::run(&mesh.ca(), &caller, &server, "web", &ways).await;
 }
 
 /// Connects from a network namespace, as soon as the agent captures its traffic.

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::LocalBoxFuture;
 use serde_json::{Value, json};
 use starling_launcher::{Node, metric};
+use starling_proto::ServiceName;
 
 use super::client::{Client, Reply};
 use super::{FIRST_PORT, Protocol, Service, Way};
@@ -42,7 +43,7 @@ fn document(service: &Service, kind: &str, spec: &Value) -> Value {
 }
 
 fn policy(service: &Service) -> Value {
-    let rule = json!({ "from": [{ "service": "web" }], "to": [{ "paths": ["/open"] }] });
+    let rule = json!({ "from": [{ "service": service.source }], "to": [{ "paths": ["/open"] }] });
     document(service, "AuthorizationPolicy", &json!({ "services": [service.name], "rules": [rule] }))
 }
 
@@ -63,7 +64,7 @@ fn delay(service: &Service) -> Value {
     document(
         service,
         "Fault",
-        &json!({ "services": [service.name], "from": [{ "service": "web" }], "delay": delay, "for": "1h" }),
+        &json!({ "services": [service.name], "from": [{ "service": service.source }], "delay": delay, "for": "1h" }),
     )
 }
 
@@ -108,8 +109,8 @@ impl Cell<'_> {
     fn count(&self, node: &Node, name: &str, label: &str) -> u64 {
         let destination = format!("dst=\"{}\"", self.service.name);
         let is_outsider = self.way.is_ingress && std::ptr::eq(node, self.caller);
-        let source = if is_outsider { "src=\"unknown\"" } else { "src=\"web\"" };
-        metric(&node.get("/metrics").unwrap(), name, &[source, &destination, label]).unwrap_or(0)
+        let source = format!("src=\"{}\"", if is_outsider { "unknown" } else { self.service.source });
+        metric(&node.get("/metrics").unwrap(), name, &[&source, &destination, label]).unwrap_or(0)
     }
 
     /// A refused connection carries no reason, but the caller's metrics do.
@@ -135,8 +136,9 @@ impl Cell<'_> {
     }
 
     async fn is_sanitized(&self) {
+        let source: ServiceName = self.service.source.parse().unwrap();
         for Reply { received, .. } in self.send(&["/open"; 2]).await {
-            assert!(received.contains(r#""starling-source": "ns/default/svc/web""#), "{received}");
+            assert!(received.contains(&format!(r#""starling-source": "{}""#, source.path())), "{received}");
             assert!(!received.contains("billing"), "{received}");
             // Services of the mesh may be proxies themselves.
             assert_eq!(received.contains("192.0.2.1"), !self.way.is_ingress, "{received}");

@@ -52,6 +52,16 @@ fn program_fails_after_it_has_received_the_request() {
 }
 
 #[test]
+fn exporting_gateway_repeats_only_what_no_program_has_received() {
+    let foreign = &[Get, Put, Post].map(CallKind::for_foreign_caller);
+
+    check(&Scenario::new([until(Crash, ALWAYS), Host::HEALTHY]), &[(foreign, Served(2), 0)]);
+    check(&Scenario::new([in_flight(Crash), LATE]), &[(foreign, Failed(UpstreamReset), 1)]);
+    check(&Scenario::new([until(Unavailable, 10)]), &[(foreign, End::Unavailable, 0)]);
+    check(&Scenario::new([in_flight(Outage), LATE]), &[(&foreign[..1], Failed(ConnectionLost), 3)]);
+}
+
+#[test]
 fn agent_restarts() {
     check(&Scenario::new([until(Restart, 3_000)]), &[(ALL, Served(1), 3)]);
     check(&Scenario::new([until(Restart, ALWAYS)]), &[(ALL, Failed(ConnectFailed), 5)]);
