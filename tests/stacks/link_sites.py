@@ -127,6 +127,16 @@ class Site(Mesh):
         finally:
             self.switch.run("nft", "flush chain router faults")
 
+    @contextlib.contextmanager
+    def small_mtu(self):
+        """The router silently drops large datagrams. Only incoming ones: it sees a batch of outgoing ones as one packet."""
+        self.switch.run("nft", "add rule router faults iifname wan meta l4proto udp meta length > 1300 counter drop")
+        try:
+            yield
+            assert "packets 0 " not in self.switch.run("nft", "list chain router faults")
+        finally:
+            self.switch.run("nft", "flush chain router faults")
+
     def signed(self, *command, stdin=""):
         return self.front.run("starling", *command, "--dir", self.ca, stdin=stdin)
 

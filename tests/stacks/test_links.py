@@ -464,6 +464,13 @@ class TestFailures:
             wait_for_link(*direction)
             assert_echoes(connection)
 
+    def test_open_connection_survives_a_smaller_mtu_without_icmp(self, west, east):
+        """submariner-io/submariner#1774"""
+        with echo_connection(east, west) as connection, west.small_mtu(), east.small_mtu():
+            start = time.monotonic()
+            assert_echoes(connection)
+            print(f"\nsmaller MTU: the first echo took {time.monotonic() - start:.1f} s")
+
     def test_link_uses_tcp_while_udp_is_blocked(self, west, east):
         def connected_addresses(gateway):
             return {line.split()[-1] for line in gateway.run("ss", "-Htn", "state", "established", f"dport = :{LINK_PORT}").splitlines()}

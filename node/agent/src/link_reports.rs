@@ -167,7 +167,8 @@ fn main_error(errors: &BTreeMap<String, LinkError>) -> Option<LinkProblem> {
         }
         _ => "run `starling check` in the other mesh too",
     };
-    Some(LinkProblem::new(format!("{peer}: {error}"), hint))
+    let subject = if is_address(peer) { "" } else { "the last connection from " };
+    Some(LinkProblem::new(format!("{subject}{peer}: {error}"), hint))
 }
 
 /// Node names have no colon.
