@@ -283,10 +283,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn tcp_writes_have_the_limited_rate() {
-        let (mut link, began) = (
-            TcpLink::new(faults(LinkEffect::Bandwidth(100_000.try_into().unwrap())), (PEER, 1).into()),
-            Instant::now(),
-        );
+        let mut link = TcpLink::new(faults(LinkEffect::Bandwidth(100_000.try_into().unwrap())), (PEER, 1).into());
+        let began = Instant::now();
+
         for _ in 0..100 {
             poll_fn(|cx| link.poll_write(cx, 10_000)).await;
         }
