@@ -84,6 +84,7 @@ impl Decoder {
     }
 
     /// The next header message without its length prefix; `None`: more bytes are needed.
+    #[inline]
     pub(crate) fn poll_head(&mut self, limit: usize) -> Result<Option<Bytes>, MalformedStream> {
         if let State::Start { .. } = self.state {
             let Some(len) = self.take_four() else { return Ok(None) };
@@ -106,6 +107,7 @@ impl Decoder {
     }
 
     /// The next frame; `None`: more bytes are needed.
+    #[inline]
     pub(crate) fn poll_frame(&mut self) -> Result<Option<Frame>, MalformedStream> {
         loop {
             match &mut self.state {

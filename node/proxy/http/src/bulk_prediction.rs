@@ -46,8 +46,8 @@ pub struct BulkPrediction {
 
 impl PredictionKey {
     fn of(service: &ServiceName, uri: &Uri) -> Self {
-        let path = uri.path();
-        let directory = path.rfind('/').map_or(path, |end| &path[..end]);
+        let path = uri.path().as_bytes();
+        let directory = path.iter().rposition(|byte| *byte == b'/').map_or(path, |end| &path[..end]);
         let mut hasher = FixedState::with_seed(0).build_hasher();
         (service.path(), directory).hash(&mut hasher);
         // `?limit=500` and `?watch=true` return different sizes.
