@@ -137,6 +137,20 @@ class Site(Mesh):
         finally:
             self.switch.run("nft", "flush chain router faults")
 
+    @contextlib.contextmanager
+    def isolated(self, gateway):
+        """The gateway reaches only the internet."""
+        self[gateway].run("nft", "-f", "-", stdin=f"""
+            table ip isolated {{
+                chain input {{ type filter hook input priority filter; iifname != lo ip saddr {self.subnet}.0/24 drop; }}
+                chain output {{ type filter hook output priority filter; oifname != lo ip daddr {self.subnet}.0/24 drop; }}
+            }}
+        """)
+        try:
+            yield
+        finally:
+            self[gateway].run("nft", "delete table ip isolated")
+
     def signed(self, *command, stdin=""):
         return self.front.run("starling", *command, "--dir", self.ca, stdin=stdin)
 

@@ -408,6 +408,18 @@ class TestFailures:
                 with pytest.raises(ConnectionResetError):
                     connection.recv(1)
 
+    def test_gets_leave_a_far_gateway_that_keeps_the_link_but_loses_its_mesh(self, west, east):
+        """The grace exceeds the client's timeout."""
+        with configured(west.gateways, 'mesh.outage_grace = "10m"'):
+            wait_for_link(west, east)
+
+            with Load(east.front, ORDERS, methods=["GET"]) as load, west.isolated("gw-1"):
+                load.run_for(3)
+                load.wait_for_gets()
+
+        print(f"\nisolated gateway: the slowest GET took {load.slowest('GET'):.1f} s")
+        assert not load.failures()
+
     def test_crashed_far_host_fails_no_get_and_repeats_no_post(self, west, east):
         with Load(east.front, ORDERS) as load:
             with west["a"].disconnected():

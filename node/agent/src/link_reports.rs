@@ -8,14 +8,10 @@ use starling_gossip::{Member, State as GossipState};
 use starling_history::{GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService, NodeLinks};
 use starling_link::{LinkError, ServedLink};
 use starling_proto::{Offer, ServiceName, joined};
-use starling_proxy::links::{Link, Session, Terms};
+use starling_proxy::links::{Session, Terms};
 
 use crate::registry::{InstanceSource, Refusal, Registry};
 use crate::state::State;
-
-pub(crate) fn is_up(link: &Link) -> bool {
-    link.sessions.borrow().iter().any(|session| !session.is_lost())
-}
 
 /// All links, as far as documents and gossip describe them.
 pub(crate) fn known(state: &State) -> Vec<LinkReport> {
@@ -185,7 +181,7 @@ fn import_problem(
     if !partner.exports.contains_key(service) {
         return Some(LinkProblem::new(
             "not exported by the other mesh",
-            "its owner must list the service in spec.exports",
+            "correct the name, or ask the other owner to list it in spec.exports",
         ));
     }
     if let Some(Refusal { cause, .. }) = refusal {
@@ -204,7 +200,7 @@ fn import_problem(
 fn export_problem(partner: &MeshLink, service: &ServiceName, offer: Option<&Offer>) -> Option<LinkProblem> {
     let (cause, hint) = match offer {
         _ if !partner.imports.contains_key(service) => {
-            ("not imported by the other mesh", "its owner must list the service in spec.imports")
+            ("not imported by the other mesh", "correct the name, or ask the other owner to list it in spec.imports")
         }
         Some(offer) if is_healthy(offer) => return None,
         Some(_) => ("no healthy instance", "`starling why SERVICE` shows details"),

@@ -14,9 +14,9 @@ use starling_proto::ServiceName;
 use starling_proxy::ProxyState;
 use tokio::sync::watch;
 
+use crate::service_reports;
 use crate::state::State;
 use crate::watchdog::{Watchdog, WatchdogCounts};
-use crate::{link_reports, service_reports};
 
 /// Maximum number of document kinds with their own gauge.
 const MAX_DOCUMENT_KINDS: usize = 16;
@@ -153,7 +153,7 @@ pub(crate) fn describe() {
 
 pub(crate) fn publish_links(proxy: &ProxyState) {
     for (name, link) in proxy.links.served.load().iter() {
-        gauge!("starling_link_up", "link" => name.to_string()).set(u8::from(link_reports::is_up(link)));
+        gauge!("starling_link_up", "link" => name.to_string()).set(u8::from(link.is_up()));
     }
 }
 

@@ -138,8 +138,10 @@ impl Recorder {
             let second = self.clock.now_ms() / 1_000;
             watcher.tick(&membership, &proxy.discovery.routes.load(), &self);
             self.telemetry.tick(second);
-            endpoints.tick(&proxy.inbound.services.all(), second, &self);
-            links.tick(&proxy, &self);
+            let local = proxy.inbound.services.all();
+            endpoints.tick(&local, second, &self);
+            self.update_import_outages(&local);
+            links.tick(&proxy, &self.node, |kind, services, text| self.add_event(kind, &self.node, services, text));
             each_tick();
             let this = Arc::clone(&self);
             if is_last {

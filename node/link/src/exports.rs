@@ -3,26 +3,33 @@
 use prost::Message;
 use starling_balancing::{Cluster, Clusters, Entry};
 use starling_gossip::catalog::MAX_VALUE;
-use starling_proto::{MAX_FURTHER_PORTS, Offer, OfferedPort, Offers, Port, Protocol, RouteSettings, ServiceName};
-use starling_proxy::ProxyState;
+use starling_proto::{
+    Endpoint, MAX_FURTHER_PORTS, Offer, OfferedPort, Offers, Port, Protocol, RouteSettings, ServiceName,
+};
 use starling_proxy::links::Terms;
 use starling_routes::{Backend, ServiceRoutes};
 
 use crate::replication::MAX_OFFER_BYTES;
+use crate::worker::Shared;
 
 /// The offers of the services that both owners list. A draining gateway has none.
-pub(crate) fn offers(terms: &Terms, proxy: &ProxyState) -> Offers {
+pub(crate) fn offers(terms: &Terms, shared: &Shared) -> Offers {
+    let proxy = &shared.proxy;
     let mut offers = Offers::new();
     let Some(partner) = terms.partner.as_ref().filter(|_| !proxy.drain.is_started()) else { return offers };
     let clusters = proxy.discovery.clusters.load();
     let table = proxy.discovery.routes.load();
     let is_local = |service: &ServiceName| !proxy.links.is_foreign(service);
+    let can_serve = |endpoint: &Endpoint| {
+        endpoint.healthy && (endpoint.restarting || !(endpoint.draining || shared.is_cut_off(endpoint)))
+    };
+    let is_healthy = |cluster: &Cluster| cluster.entries().iter().any(|entry| can_serve(entry.endpoint()));
 
     let mut room = MAX_OFFER_BYTES;
     for service in terms.own.exports.keys().filter(|service| partner.imports.contains_key(service) && is_local(service))
     {
         let routes = table.service(service).filter(|routes| routes.has_own_routes());
-        let offer = Offer { ports: ports(service, &clusters, routes, is_local) };
+        let offer = Offer { ports: ports(service, &clusters, routes, is_local, is_healthy) };
 
         let size = offer.to_message(service).encoded_len();
         if !offer.ports.is_empty() && size <= room.min(MAX_VALUE) {
@@ -38,6 +45,7 @@ fn ports(
     clusters: &Clusters,
     routes: Option<&ServiceRoutes>,
     is_local: impl Fn(&ServiceName) -> bool,
+    is_healthy: impl Fn(&Cluster) -> bool,
 ) -> Vec<OfferedPort> {
     // A route may lead to other services. The versions of this one are among its own endpoints.
     let serves = |backend: &Backend| {
@@ -85,12 +93,4 @@ fn ports(
 
     ports.truncate(MAX_FURTHER_PORTS + 1);
     ports
-}
-
-fn is_healthy(cluster: &Cluster) -> bool {
-    cluster
-        .entries()
-        .iter()
-        .map(Entry::endpoint)
-        .any(|endpoint| endpoint.healthy && (!endpoint.draining || endpoint.restarting))
 }

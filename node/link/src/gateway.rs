@@ -61,6 +61,7 @@ impl Gateway {
             },
             local: config.mesh.link_bind,
             changed: Notify::new(),
+            workers: Vec::new().into(),
         };
         Ok(Self {
             shared: shared.into(),
@@ -142,7 +143,7 @@ impl Gateway {
     pub fn update_exports(&self, view: &View) {
         for link in self.links() {
             let terms = link.terms();
-            publish(&link.exports, exports::offers(&terms, &self.shared.proxy));
+            publish(&link.exports, exports::offers(&terms, &self.shared));
 
             // Only this node has no certificate in the view.
             let is_gateway = |member: &&Member| {

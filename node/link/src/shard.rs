@@ -30,6 +30,7 @@ pub(crate) async fn run(
     let mut listener = started
         .and_then(|started| started.inspect_err(|error| tracing::error!(%error, "the link port is closed")).ok());
     let worker = Arc::new(Worker { shared, exporter, dialer });
+    worker.shared.workers.lock().push(Arc::downgrade(&worker));
 
     let accepting = async {
         match &mut listener {

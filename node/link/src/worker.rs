@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use starling_connection::{Dialer, Limits, Tls};
 use starling_documents::Store;
 use starling_identity::Trust;
 use starling_membership::Documents;
-use starling_proto::LinkName;
+use starling_proto::{Endpoint, LinkName};
 use starling_proxy::ProxyState;
 use starling_proxy::outbound::Exporter;
 use tokio::sync::{Notify, watch};
@@ -28,6 +29,7 @@ pub(crate) struct Shared {
     pub(crate) local: IpAddr,
     /// A session, its offers or the documents of a partner have changed.
     pub(crate) changed: Notify,
+    pub(crate) workers: Mutex<Vec<Weak<Worker>>>,
 }
 
 impl Shared {
@@ -43,6 +45,11 @@ impl Shared {
             this.changed.notify_one();
         };
         link.merge(text, self.store(), on_change).await
+    }
+
+    /// Gossip may need a minute to tell an isolated node that all others are down. Its connections know in seconds.
+    pub(crate) fn is_cut_off(&self, endpoint: &Endpoint) -> bool {
+        self.workers.lock().iter().filter_map(Weak::upgrade).any(|worker| worker.exporter.is_cut_off(endpoint))
     }
 
     pub(crate) fn update_partners(&self) {

@@ -29,6 +29,8 @@ pub(crate) const CALLER_KEY: &str = "starling-caller-key";
 
 /// Interval at which a waiting call looks for a session.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(20);
+/// Interval at which a call without a response compares the offers of its peer with those of the others.
+const ISOLATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The links of this mesh.
 #[derive(Default)]
@@ -115,6 +117,11 @@ impl Link {
         *self.last_usable.lock() = Instant::now();
     }
 
+    /// Whether it has a session that is not lost.
+    pub fn is_up(&self) -> bool {
+        self.sessions.borrow().iter().any(|session| !session.is_lost())
+    }
+
     /// Whether a session that is not lost has a healthy offer of this port.
     pub fn is_healthy(&self, service: &ServiceName, port: u16) -> bool {
         self.sessions.borrow().iter().any(|session| !session.is_lost() && session.has_healthy(service, port))
@@ -124,6 +131,26 @@ impl Link {
     pub(crate) async fn denied(&self, admit: impl Fn(&Terms) -> Result<ServiceName, LinkDenial>) {
         // An error is impossible: `self` holds the sender.
         let _ = self.terms.subscribe().wait_for(|terms| admit(terms).is_err()).await;
+    }
+
+    /// Returns when a safe call should leave its session: the peer is lost, or has lost a service that another peer still offers.
+    pub(crate) async fn stranded(&self, session: &Session, service: &ServiceName, port: u16) {
+        let serves = |other: &Arc<Session>| other.is_usable() && other.has_healthy(service, port);
+        // A gateway that stops has no offers either, but finishes its calls.
+        let is_isolated = || {
+            session.phase() == Phase::Open
+                && !session.has_healthy(service, port)
+                && self.sessions.borrow().iter().any(serves)
+        };
+
+        // One check is not enough, because a change reaches the peers at different times.
+        let mut was_isolated = false;
+        while tokio::time::timeout(ISOLATION_INTERVAL, session.connection.lost(SILENCE_TIMEOUT)).await.is_err() {
+            if was_isolated && is_isolated() {
+                return;
+            }
+            was_isolated = is_isolated();
+        }
     }
 
     /// Opens a stream on the best session. As within a mesh, an unhealthy service is still tried.
@@ -146,7 +173,8 @@ impl Link {
 
             for session in &usable {
                 if let Some(Ok((send, recv))) = session.connection.open().now_or_never() {
-                    return Ok(LinkStream { send, recv, call: session.connection.begin_call() });
+                    let call = session.connection.begin_call();
+                    return Ok(LinkStream { send, recv, call, session: Arc::clone(session) });
                 }
             }
 

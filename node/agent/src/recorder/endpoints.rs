@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use starling_history::{EndpointId, EventKind, Instance, Query};
 use starling_host::sock_diag::{Transport, receivers};
 use starling_proto::{CONTAINER_LABEL, MeshName, Protocol, ServiceName};
-use starling_proxy::inbound::{LocalEndpoint, Readiness};
+use starling_proxy::inbound::{HealthState, LocalEndpoint, Readiness};
 
 use super::Recorder;
 
@@ -96,7 +97,20 @@ impl Recorder {
         self.add_endpoint_event(kind, &instance.service, &id, format!("{} {text}", id.in_container(container)));
     }
 
-    pub(super) fn key(&self, endpoint: &LocalEndpoint) -> (ServiceName, EndpointId) {
+    pub(super) fn update_import_outages(&self, endpoints: &[Arc<LocalEndpoint>]) {
+        let mut outages = self.import_outages.lock();
+        let before = std::mem::take(&mut *outages);
+
+        for endpoint in endpoints {
+            if endpoint.application.import().is_some() && endpoint.health_state() != HealthState::Healthy {
+                let key = self.key(endpoint);
+                let since = before.get(&key).copied().unwrap_or_else(Instant::now);
+                outages.insert(key, since);
+            }
+        }
+    }
+
+    fn key(&self, endpoint: &LocalEndpoint) -> (ServiceName, EndpointId) {
         let id = EndpointId::new(&self.node, &endpoint.instance, endpoint.number, &endpoint.port_name);
         (endpoint.service.clone(), id)
     }

@@ -1,6 +1,7 @@
 //! The reports of all members, merged: calls by pair of services, endpoints and events.
 
 mod catalog;
+mod links;
 mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};

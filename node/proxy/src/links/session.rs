@@ -1,6 +1,7 @@
 //! One authenticated connection to a gateway of a linked mesh, with that gateway's offers.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
@@ -87,4 +88,5 @@ pub(crate) struct LinkStream {
     pub(crate) send: SendHalf,
     pub(crate) recv: RecvHalf,
     pub(crate) call: OutstandingRequest,
+    pub(crate) session: Arc<Session>,
 }

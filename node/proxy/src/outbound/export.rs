@@ -6,27 +6,38 @@ mod tcp;
 use std::sync::Arc;
 use std::time::Instant;
 
-use starling_connection::{RecvHalf, SendHalf};
+use starling_connection::{PoolTarget, RecvHalf, SendHalf};
 use starling_http::Failure;
 use starling_proto::hop_header::Head;
 use starling_proto::mesh::v1;
-use starling_proto::{ErrorCode, ServiceName};
+use starling_proto::{Endpoint, ErrorCode, LinkState, ServiceName};
 use starling_telemetry::{InheritedContext, TraceContext};
 
 use crate::inbound::{send_error, wait_for_head};
-use crate::links::{CALLER_KEY, Link, Terms};
+use crate::links::{CALLER_KEY, Link, SILENCE_TIMEOUT, Terms};
 use crate::outbound::caller::ForeignCall;
 use crate::outbound::{Caller, Context, Destination};
 use crate::pin_in_place;
 
-/// Feeds the calls of linked meshes into the pipeline of one shard. Use it on that shard's thread.
+/// Feeds the calls of linked meshes into the pipeline of one shard.
 #[derive(Clone)]
 pub struct Exporter(pub(crate) Arc<Context>);
 
 impl Exporter {
-    /// Serves a stream that a gateway of the other mesh has opened, in a task of its own.
+    /// Serves a stream that a gateway of the other mesh has opened, in a task of its own. Call it on the shard's thread.
     pub fn serve(&self, link: &Arc<Link>, send: SendHalf, recv: RecvHalf) {
         tokio::spawn(pin_in_place(|| serve(Arc::clone(&self.0), Arc::clone(link), send, recv)));
+    }
+
+    /// Whether this shard has heard nothing from an endpoint's node for [`SILENCE_TIMEOUT`]. If so, it dials again. Any thread may ask.
+    pub fn is_cut_off(&self, endpoint: &Endpoint) -> bool {
+        let pool = &self.0.pool;
+        let status = pool.status(&endpoint.spiffe, Instant::now());
+        let target = || PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address };
+
+        status.link == LinkState::CutOff
+            && status.unusable_since.is_some_and(|since| since.elapsed() >= SILENCE_TIMEOUT)
+            && !matches!(pool.try_connection(&target()), Some(Ok(_)))
     }
 }
 

@@ -13,7 +13,7 @@ use starling_telemetry::{ByteCounts, RequestObserver};
 
 use crate::inbound::request::{InboundRequest, caller_has_left};
 use crate::inbound::tunnel;
-use crate::links::{CALLER_KEY, Import, Link, LinkStream, SILENCE_TIMEOUT, errors};
+use crate::links::{CALLER_KEY, Import, Link, LinkStream, errors};
 use crate::relay::{Hop, record_end};
 
 /// A call that the terms of its link allow.
@@ -86,7 +86,7 @@ pub(in crate::inbound) async fn connect(
     caller: &SendHalf,
 ) -> Result<Box<ImportCall>, Failure> {
     let mut call = ImportCall::open(inbound, import, caller).await?;
-    let LinkStream { send, recv, call: outstanding } = &mut call.stream;
+    let LinkStream { send, recv, session, .. } = &mut call.stream;
     let head = v1::StreamHeader {
         protocol: v1::Protocol::Tcp.into(),
         source: inbound.head.source.clone(),
@@ -104,7 +104,7 @@ pub(in crate::inbound) async fn connect(
     let response = tokio::select! {
         biased;
         response = exchange => response.map_err(|_| lost(import, true))?,
-        () = outstanding.connection().lost(SILENCE_TIMEOUT) => return Err(lost(import, true)),
+        () = call.link.stranded(session, &import.service, inbound.endpoint.port) => return Err(lost(import, true)),
         _ = caller.stopped() => return Err(caller_has_left()),
     };
     if response.error.is_empty() { Ok(call.into()) } else { Err(remote_failure(import, response, true)) }

@@ -24,7 +24,7 @@ use crate::inbound::request::{
     too_many_interim_responses, wait_until_received,
 };
 use crate::inbound::request_body::{append_body, receive_body};
-use crate::links::{CALLER_KEY, Import, LinkStream, SILENCE_TIMEOUT, body, errors};
+use crate::links::{CALLER_KEY, Import, Link, LinkStream, Session, body, errors};
 use crate::relay::{Hop, MAX_REPLAY_BYTES};
 
 /// Sends the request across the link, and forwards its response.
@@ -118,8 +118,9 @@ impl Exchange<'_> {
     ) -> Result<Option<(ImportCall, RecvHalf)>, ExchangeFailure> {
         let request = &self.inbound.head;
         if !request.upgrade.is_empty() {
-            let LinkStream { send, recv: response, .. } = &mut call.stream;
-            let head = beside(send.flush(), self.read_head(response)).await.map_err(ExchangeFailure::BeforeResponse)?;
+            let LinkStream { send, recv: response, session, .. } = &mut call.stream;
+            let reading = self.read_head(&call.link, session, response);
+            let head = beside(send.flush(), reading).await.map_err(ExchangeFailure::BeforeResponse)?;
             if head.status == 101 {
                 self.send.send_head(&head).await.map_err(|error| ExchangeFailure::DuringResponse(cancelled(error)))?;
                 return Ok(Some((call, recv)));
@@ -129,7 +130,7 @@ impl Exchange<'_> {
             return self.respond(head, call.stream.recv).await.map(|()| None).map_err(ExchangeFailure::DuringResponse);
         }
 
-        let LinkStream { mut send, recv: mut response, call: _outstanding } = call.stream;
+        let LinkStream { mut send, recv: mut response, call: _outstanding, session } = call.stream;
         let request_body = (!request.no_body).then(|| receive_body(request, recv, None, &mut self.observer).0);
         // If it fails, `send` is dropped unfinished, which cancels the request.
         let mut upload = pin!(maybe_done(async move {
@@ -138,7 +139,8 @@ impl Exchange<'_> {
             }
         }));
 
-        let head = beside(&mut upload, self.read_head(&mut response)).await.map_err(ExchangeFailure::BeforeResponse)?;
+        let reading = self.read_head(&call.link, &session, &mut response);
+        let head = beside(&mut upload, reading).await.map_err(ExchangeFailure::BeforeResponse)?;
         beside(&mut upload, self.respond(head, response)).await.map_err(ExchangeFailure::DuringResponse)?;
 
         // A program may respond first, and read the body afterwards.
@@ -147,9 +149,13 @@ impl Exchange<'_> {
     }
 
     /// Forwards interim responses, and returns the final head for the caller.
-    async fn read_head(&mut self, response: &mut RecvHalf) -> Result<v1::ResponseHead, Failure> {
+    async fn read_head(
+        &mut self,
+        link: &Link,
+        session: &Session,
+        response: &mut RecvHalf,
+    ) -> Result<v1::ResponseHead, Failure> {
         let Self { inbound, import, is_safe, .. } = *self;
-        let connection = response.connection().clone();
         let mut interim_responses = 0;
 
         loop {
@@ -157,7 +163,7 @@ impl Exchange<'_> {
                 biased;
                 head = response.recv_head(frame::MAX_HEAD) => head.map_err(|_| lost(import, is_safe))?,
                 _ = self.send.stopped() => return Err(caller_has_left()),
-                () = connection.lost(SILENCE_TIMEOUT), if is_safe => return Err(lost(import, is_safe)),
+                () = link.stranded(session, &import.service, inbound.endpoint.port), if is_safe => return Err(lost(import, is_safe)),
             };
             if !head.error.is_empty() {
                 return Err(remote_failure(import, head.into(), is_safe));
