@@ -1,11 +1,19 @@
 //! Translates the errors beyond an importing gateway. Callers of all versions retry and fail over by the error code, and take each
 //! code to be about the gateway itself.
 
+use starling_balancing::{is_idempotent, is_safe};
 use starling_proto::ErrorCode;
 use starling_proto::error_code::Processed;
 
-/// The code for the caller, in place of a response. `is_safe`: the call may run twice at the same time.
-pub(crate) const fn before_response(code: ErrorCode, is_safe: bool) -> ErrorCode {
+/// The code for a request that was sent, and may still run in the other mesh.
+pub(crate) fn for_lost_request(method: &str, is_repeatable: bool) -> ErrorCode {
+    // Callers would repeat a PUT or DELETE, so those get a final code. Other calls must not: gRPC clients do not reconnect after it.
+    let may_overtake_itself = is_idempotent(method) && !is_safe(method) && !is_repeatable;
+    if may_overtake_itself { ErrorCode::Deadline } else { ErrorCode::ConnectionLost }
+}
+
+/// The code for the caller, in place of a response. `if_lost`: see [`for_lost_request`].
+pub(crate) const fn before_response(code: ErrorCode, if_lost: ErrorCode) -> ErrorCode {
     match code {
         ErrorCode::BadRequest
         | ErrorCode::HeaderTooLarge
@@ -23,9 +31,7 @@ pub(crate) const fn before_response(code: ErrorCode, is_safe: bool) -> ErrorCode
         | ErrorCode::Deadline => code,
         // `no-endpoint` would prevent a failover, and `draining` would retire the connection to this gateway.
         _ if matches!(code.processed(), Processed::No) => ErrorCode::NotServedHere,
-        _ if is_safe => ErrorCode::ConnectionLost,
-        // Callers would repeat a PUT that may still run. This code is final.
-        _ => ErrorCode::Deadline,
+        _ => if_lost,
     }
 }
 
@@ -46,8 +52,12 @@ mod tests {
     #[test]
     fn translation_keeps_whether_a_request_may_have_run() {
         for &code in ErrorCode::ALL {
-            for is_safe in [true, false] {
-                assert_eq!(before_response(code, is_safe).processed(), code.processed(), "{code}");
+            for method in ["GET", "PUT"] {
+                assert_eq!(
+                    before_response(code, for_lost_request(method, false)).processed(),
+                    code.processed(),
+                    "{code}"
+                );
             }
             assert_eq!(during_response(code).processed(), Processed::Maybe, "{code}");
         }
@@ -56,14 +66,19 @@ mod tests {
     #[test]
     fn unavailable_mesh_lets_the_caller_fail_over() {
         for code in [ErrorCode::NoEndpoint, ErrorCode::NoSuchService, ErrorCode::Revoked, ErrorCode::Draining] {
-            assert_eq!(before_response(code, false), ErrorCode::NotServedHere);
-            assert_eq!(Outcome::from_error(before_response(code, false)), Outcome::Failure);
+            assert_eq!(before_response(code, ErrorCode::Deadline), ErrorCode::NotServedHere);
+            assert_eq!(Outcome::from_error(before_response(code, ErrorCode::Deadline)), Outcome::Failure);
         }
     }
 
     #[test]
-    fn lost_request_is_final_unless_it_is_safe() {
-        assert_eq!(before_response(ErrorCode::ConnectionLost, true), ErrorCode::ConnectionLost);
-        assert_eq!(before_response(ErrorCode::ConnectionLost, false), ErrorCode::Deadline);
+    fn lost_request_gets_a_final_code_only_if_its_caller_would_repeat_it_too_early() {
+        for method in ["GET", "POST", "PATCH"] {
+            assert_eq!(for_lost_request(method, false), ErrorCode::ConnectionLost, "{method}");
+        }
+        for method in ["PUT", "DELETE"] {
+            assert_eq!(for_lost_request(method, false), ErrorCode::Deadline, "{method}");
+            assert_eq!(for_lost_request(method, true), ErrorCode::ConnectionLost, "{method}");
+        }
     }
 }

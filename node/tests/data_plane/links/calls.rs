@@ -119,16 +119,19 @@ async fn retries_do_not_multiply_and_a_post_runs_once() {
 }
 
 #[tokio::test]
-async fn put_is_not_repeated_after_its_link_is_lost() {
+async fn put_and_post_are_not_repeated_after_their_link_is_lost() {
     let (backend, _release, held) = holding_backend().await;
     let (west, east) = linked(2, backend.address, "http").await;
 
-    let mut stream = send_bytes(east.host.listener(IMPORT), "PUT / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-    eventually("the request arrives", || held.load(Relaxed) == 1).await;
+    let mut put = send_bytes(east.host.listener(IMPORT), "PUT / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    let mut post = send_bytes(east.host.listener(IMPORT), "POST / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    eventually("the requests arrive", || held.load(Relaxed) == 2).await;
     west.signed("delete MeshLink east").await;
 
-    assert!(expect_head(&mut stream, 504).await.contains("deadline-exceeded"));
-    assert_eq!(held.load(Relaxed), 1);
+    assert!(expect_head(&mut put, 504).await.contains("deadline-exceeded"));
+    // For gRPC, this is UNAVAILABLE, after which clients reconnect.
+    assert!(expect_head(&mut post, 502).await.contains("connection-lost"));
+    assert_eq!(held.load(Relaxed), 2);
 }
 
 #[tokio::test]

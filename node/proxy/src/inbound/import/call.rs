@@ -103,11 +103,15 @@ pub(in crate::inbound) async fn connect(
     };
     let response = tokio::select! {
         biased;
-        response = exchange => response.map_err(|_| lost(import, true))?,
-        () = call.link.stranded(session, &import.service, inbound.endpoint.port) => return Err(lost(import, true)),
+        response = exchange => response.map_err(|_| lost(import, ErrorCode::ConnectionLost))?,
+        () = call.link.stranded(session, &import.service, inbound.endpoint.port) => return Err(lost(import, ErrorCode::ConnectionLost)),
         _ = caller.stopped() => return Err(caller_has_left()),
     };
-    if response.error.is_empty() { Ok(call.into()) } else { Err(remote_failure(import, response, true)) }
+    if response.error.is_empty() {
+        Ok(call.into())
+    } else {
+        Err(remote_failure(import, response, ErrorCode::ConnectionLost))
+    }
 }
 
 /// Returns when either owner withdraws what an open call needs.
@@ -128,15 +132,14 @@ pub(super) fn failure(import: &Import, code: ErrorCode, cause: impl Display) -> 
 }
 
 /// The failure of a call that was sent, and has no valid response.
-pub(super) fn lost(import: &Import, is_safe: bool) -> Failure {
-    let code = errors::before_response(ErrorCode::ConnectionLost, is_safe);
+pub(super) fn lost(import: &Import, code: ErrorCode) -> Failure {
     failure(import, code, "the call was sent to the other mesh, and its response was lost")
 }
 
 /// Takes no text from the other mesh.
-pub(super) fn remote_failure(import: &Import, head: v1::ResponseHead, is_safe: bool) -> Failure {
+pub(super) fn remote_failure(import: &Import, head: v1::ResponseHead, if_lost: ErrorCode) -> Failure {
     let Failure { code, retry_after, grpc_status, .. } = Failure::from_head(head);
-    let translated = errors::before_response(code, is_safe);
+    let translated = errors::before_response(code, if_lost);
     let grpc_status = if translated == code { grpc_status } else { None };
     Failure { retry_after, grpc_status, ..failure(import, translated, format_args!("the other mesh reports {code}")) }
 }

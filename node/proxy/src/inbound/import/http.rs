@@ -36,8 +36,11 @@ pub(in crate::inbound) async fn serve_http(
     recv: RecvHalf,
     observer: RequestObserver,
 ) {
-    let is_safe = import.is_repeatable || str::from_utf8(&inbound.head.method).is_ok_and(is_safe);
-    let mut exchange = Exchange { inbound, import, is_safe, in_flight, send, observer };
+    let method = str::from_utf8(&inbound.head.method).unwrap_or_default();
+    let is_safe = import.is_repeatable || is_safe(method);
+    let if_lost = errors::for_lost_request(method, import.is_repeatable);
+
+    let mut exchange = Exchange { inbound, import, is_safe, if_lost, in_flight, send, observer };
     let result = exchange.run(recv).await;
 
     let Exchange { send, mut observer, .. } = exchange;
@@ -57,6 +60,8 @@ struct Exchange<'e> {
     import: &'e Import,
     /// The request may run twice at the same time.
     is_safe: bool,
+    /// The code for the caller if the response is lost.
+    if_lost: ErrorCode,
     in_flight: InFlight,
     /// To the calling node.
     send: SendHalf,
@@ -155,18 +160,18 @@ impl Exchange<'_> {
         session: &Session,
         response: &mut RecvHalf,
     ) -> Result<v1::ResponseHead, Failure> {
-        let Self { inbound, import, is_safe, .. } = *self;
+        let Self { inbound, import, is_safe, if_lost, .. } = *self;
         let mut interim_responses = 0;
 
         loop {
             let head: Head<v1::ResponseHead> = tokio::select! {
                 biased;
-                head = response.recv_head(frame::MAX_HEAD) => head.map_err(|_| lost(import, is_safe))?,
+                head = response.recv_head(frame::MAX_HEAD) => head.map_err(|_| lost(import, if_lost))?,
                 _ = self.send.stopped() => return Err(caller_has_left()),
-                () = link.stranded(session, &import.service, inbound.endpoint.port), if is_safe => return Err(lost(import, is_safe)),
+                () = link.stranded(session, &import.service, inbound.endpoint.port), if is_safe => return Err(lost(import, if_lost)),
             };
             if !head.error.is_empty() {
-                return Err(remote_failure(import, head.into(), is_safe));
+                return Err(remote_failure(import, head.into(), if_lost));
             }
 
             let status = u16::try_from(head.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
@@ -174,7 +179,7 @@ impl Exchange<'_> {
             let (Some(status), None, false) =
                 (status, head.invalid_header, is_switch && inbound.head.upgrade.is_empty())
             else {
-                return Err(lost(import, is_safe));
+                return Err(lost(import, if_lost));
             };
             if is_switch || !status.is_informational() {
                 self.on_response(status, &head);
