@@ -224,8 +224,12 @@ impl Reloader {
             ServiceChange::Deregister(name) => registrations.deregister(&config, name).await?,
             ServiceChange::Drain => {
                 self.state.membership.go_away("this node drains", Drain::Leaving).await.map_err(stopped)?;
-                let draining = |name| ChangeReport::new("draining", format!("service {name}"));
-                Applied { changes: self.state.offered_services().iter().map(draining).collect(), ..Applied::default() }
+                self.state.gateway.drain();
+
+                let services = self.state.offered_services().into_iter().map(|name| format!("service {name}"));
+                let links = self.state.gateway.links().into_iter().map(|link| format!("link {}", link.name));
+                let changes = services.chain(links).map(|subject| ChangeReport::new("draining", subject)).collect();
+                Applied { changes, ..Applied::default() }
             }
         };
 

@@ -100,7 +100,7 @@ enum Verb {
     Register(register::Arguments),
     /// Stop offering a registered service; open requests finish
     Deregister(register::Name),
-    /// Ask callers to prefer other nodes for all services of this one, until the agent restarts
+    /// Ask callers to prefer other nodes for all services and links of this one, until the agent restarts
     Drain,
     /// Check a configuration and show the values that are not defaults
     Validate(configuration::ValidateArguments),

@@ -61,6 +61,7 @@ impl Gateway {
             },
             local: config.mesh.link_bind,
             changed: Notify::new(),
+            is_drained: false.into(),
             workers: Vec::new().into(),
         };
         Ok(Self {
@@ -186,6 +187,11 @@ impl Gateway {
             }
         }
         all
+    }
+
+    /// Asks the linked meshes to prefer other gateways, until the agent restarts.
+    pub fn drain(&self) {
+        self.shared.is_drained.store(true, Relaxed);
     }
 
     /// Waits until a session, its offers or the documents of a linked mesh have changed.

@@ -229,6 +229,7 @@ impl Running {
             idle: has_retired && of_peer.closing && connection.outstanding() == 1,
             gateways: self.link.gateways_up.load(Relaxed),
             process: *PROCESS,
+            drained: self.worker.shared.is_drained.load(Relaxed),
         }
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -29,6 +30,8 @@ pub(crate) struct Shared {
     pub(crate) local: IpAddr,
     /// A session, its offers or the documents of a partner have changed.
     pub(crate) changed: Notify,
+    /// `starling drain` has run.
+    pub(crate) is_drained: AtomicBool,
     pub(crate) workers: Mutex<Vec<Weak<Worker>>>,
 }
 

@@ -163,8 +163,10 @@ impl Link {
                 self.sessions.borrow().iter().filter(|session| session.is_usable()).cloned().collect();
             usable.shuffle(&mut rand::rng());
             usable.sort_by_cached_key(|session| {
+                let is_drained = session.status.lock().drained;
                 (
                     !session.has_healthy(service, port),
+                    is_drained,
                     session.phase(),
                     !session.is_on_this_thread(),
                     session.connection.outstanding(),
