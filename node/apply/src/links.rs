@@ -1,11 +1,15 @@
 //! Checks a `MeshLink` against the mesh and its other links.
 
+mod references;
+
 use std::collections::BTreeSet;
 
 use starling_admin::{MemberReport, MemberState};
 use starling_documents::{MeshLink, Problem, Store};
 use starling_manifest::Manifest;
 use starling_proto::{MAX_OFFERS, ServiceName, joined, node_list};
+
+pub use self::references::LinkReferences;
 
 /// The valid links after these documents are applied.
 pub fn links_of(store: Option<&Store>, manifests: &[Manifest]) -> Vec<MeshLink> {
@@ -54,7 +58,11 @@ impl LinkReview<'_> {
             self.links.iter().find(|other| other.fingerprint == link.fingerprint && other.name != link.name)
         {
             let cause = format!("the link {} leads to the same mesh", other.name);
-            return Err(Problem::new("spec.fingerprint", cause, "list all imports and exports in one link"));
+            return Err(Problem::new(
+                "spec.fingerprint",
+                cause,
+                "list all imports and exports in one link; to rename it, delete it first",
+            ));
         }
         if let Some(service) = link.exports.keys().find(|service| origin(&self.links, service).is_some()) {
             let hint = "a call cannot cross a second link: link those two meshes directly";

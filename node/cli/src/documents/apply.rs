@@ -43,7 +43,7 @@ pub(crate) struct ChangeArguments {
     out: OutArguments,
     #[command(flatten)]
     trial: TrialArguments,
-    /// End a trial, apply an unconfirmed trial, or allow a refused change: to the mode Audit, of a route, of a source, or a removal
+    /// End a trial, apply an unconfirmed trial, or allow a refused change: to the mode Audit, of a route, a source or a link, or a removal
     #[arg(long)]
     pub(crate) force: bool,
 }
@@ -82,6 +82,7 @@ pub(crate) async fn sign_and_publish(
     let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(present, Some(key))?))).collect();
     if !force {
         check_rights(present, &routes)?;
+        links::check_renamed(present, &proposal.pruned, manifests)?;
         if !routes.is_empty() {
             proposal.check_shares()?;
         }

@@ -10,6 +10,7 @@ use starling_manifest::Manifest;
 use starling_proto::clock;
 
 use crate::args::{Global, path};
+use crate::documents::links;
 use crate::documents::name::known_name;
 use crate::documents::sign::{OutArguments, SignerArguments};
 use crate::failure::{Exit, Failure};
@@ -76,6 +77,8 @@ pub(crate) async fn delete(global: &Global, arguments: &DeleteArguments) -> Resu
         after.merge(signed.clone(), clock::now_secs());
         warn_of_ended_policies(global, &signing.present, &after).await;
     }
+
+    links::warn_of_references(&signing.present, &names);
 
     let published = signing.publish(global, out, &signed).await?;
     if let Some(change) = &route_change {

@@ -1,12 +1,13 @@
-//! The refusals and warnings of `apply` and `diff` for links.
+//! The refusals and warnings of `apply`, `diff` and `delete` for links.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
-use starling_apply::links::{LinkReview, links_of};
+use starling_apply::links::{LinkReferences, LinkReview, links_of};
 use starling_apply::table_of;
-use starling_documents::{Document, LINK_KIND, Problem, Store};
+use starling_documents::{Document, DocumentName, LINK_KIND, Problem, Store};
 use starling_manifest::{Manifest, to_manifest};
-use starling_proto::{LINK_LABEL, LinkName};
+use starling_proto::{LINK_LABEL, LinkName, node_list};
 
 use crate::args::Global;
 use crate::documents::file::{manifest_of, refusal, warn};
@@ -68,4 +69,25 @@ pub(super) async fn review_signed(global: &Global, present: &Store, new: &[Docum
         }
     }
     review(global, &present.without(&deleted), &manifests).await
+}
+
+/// Refuses a link that may be a renamed one, if its policies or quotas still have the old name.
+pub(super) fn check_renamed(present: &Store, pruned: &[DocumentName], manifests: &[Manifest]) -> Result<(), Failure> {
+    let references = LazyCell::new(|| LinkReferences::after(present, pruned, manifests));
+    for (manifest, link) in manifests.iter().filter_map(|manifest| Some((manifest, manifest.link()?))) {
+        references.check_new(link).map_err(|problem| refusal(manifest, Exit::Denied, &problem))?;
+    }
+    Ok(())
+}
+
+/// Names the documents that refer to a link which is being deleted.
+pub(super) fn warn_of_references(present: &Store, deleted: &[DocumentName]) {
+    let references = LazyCell::new(|| LinkReferences::after(present, deleted, &[]));
+    for link in deleted.iter().filter(|name| name.kind == LINK_KIND) {
+        let documents = node_list(references.documents(&link.name));
+        if !documents.is_empty() {
+            eprintln!("warning: the link {} is still named by {documents}", link.name);
+            eprintln!("  hint: they apply to the next link with this name, and to none with another name");
+        }
+    }
 }
