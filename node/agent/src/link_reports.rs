@@ -85,7 +85,9 @@ fn status(link: &ServedLink, has_port: bool, refusals: &[Refusal], caller: Optio
     let peer = |session: &Arc<Session>| session.connection.peer().spiffe.node().to_owned();
 
     let mut errors = link.errors.lock().clone();
-    let problem = if live.is_empty() {
+    let problem = if live.is_empty() && link.link.partitions.is_cut() {
+        Some(LinkProblem::new("an injected fault cuts it", "`starling chaos list` shows it"))
+    } else if live.is_empty() {
         errors.extend(lost.iter().map(|session| (peer(session), LinkError::Silent)));
         Some(outage(&terms, has_port, &errors))
     } else {

@@ -9,6 +9,7 @@ use starling_proto::{InstanceName, ServiceName};
 use starling_quota::{Limit, QUOTA_KIND, Quota};
 use starling_routes::{Arrival, Authorizer, Rule};
 
+use crate::BackendReport;
 use crate::links::{is_transit, links_of};
 
 /// The result of a call at all backends that may serve it.
@@ -30,12 +31,14 @@ pub type Limits = BTreeMap<String, (ServiceName, Arc<Limit>)>;
 
 impl Explanation {
     /// `dialed` has the port that the client names, or 0. Returns `None` if no node offers it.
+    /// `backends` has the current shares of the rule, which say whether its standby serves.
     pub fn new(
         authorizer: &Authorizer,
         store: Option<&Store>,
         dialed: &Call<'_>,
         instance: Option<&InstanceName>,
         rule: Option<&Rule>,
+        backends: &[BackendReport],
     ) -> Option<Self> {
         let call = Call { port: authorizer.port(dialed.to, dialed.port), ..*dialed };
         let mut at_pod_ip = authorizer.decide_undeclared(dialed, instance);
@@ -44,9 +47,11 @@ impl Explanation {
             (None, Some(instance)) => authorizer.decide_pinned(&call, instance),
             (None, None) => {
                 let links = links_of(store, &[]);
-                let mut arrivals = authorizer.decide_by_rule(&call, rule);
-                arrivals.retain(|arrival| !is_transit(&links, call.from, &arrival.service));
-                if arrivals.is_empty() { authorizer.decide_by_rule(&call, None) } else { arrivals }
+                let serves_now = |name: &ServiceName| backends.iter().any(|one| one.name == *name && one.share > 0.0);
+                authorizer.decide_at_backends(&call, rule, |rule, backend| {
+                    (rule.share(backend) > 0.0 || (backend.is_standby && serves_now(&backend.service)))
+                        && !is_transit(&links, call.from, &backend.service)
+                })
             }
         };
         if arrivals.is_empty() {
@@ -133,7 +138,7 @@ mod tests {
         let rule = authorizer.routes().routes().next().unwrap().rules.first();
         let caller = caller.parse().unwrap();
         let call = Call { from: Some(&caller), to: &orders(), method: "GET", target: b"/", port: 0 };
-        Explanation::new(&authorizer, Some(&store), &call, None, rule).unwrap()
+        Explanation::new(&authorizer, Some(&store), &call, None, rule, &[]).unwrap()
     }
 
     #[test]

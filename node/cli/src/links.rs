@@ -2,11 +2,12 @@
 
 use clap::Args;
 use serde::Serialize;
+use starling_admin::ClientError;
 use starling_history::{GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService};
 use starling_proto::{joined, node_list};
 
 use crate::args::Global;
-use crate::failure::Failure;
+use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, column, filter_by_names, millis, print_document, wide_column};
 
 #[derive(Debug, Args)]
@@ -60,7 +61,14 @@ pub(super) fn state_text(state: &LinkState, problem: Option<&LinkProblem>) -> St
 }
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
-    let links = global.local_client()?.mesh_links().await?;
+    let links = global.local_client()?.mesh_links().await.map_err(|error| match error {
+        ClientError::NotFound(_) => Failure::new(
+            Exit::NotFound,
+            "this agent is too old to report links",
+            "upgrade it, or run this on a gateway",
+        ),
+        other => other.into(),
+    })?;
     let links = filter_by_names(links, &arguments.names, "link", |link, name| link.name == name)?;
     if matches!(global.output, Format::Json | Format::Yaml) {
         return print_document(global.output, &links);

@@ -8,17 +8,17 @@ use clap::Args;
 use http::{HeaderName, HeaderValue};
 use serde_json::json;
 use starling_admin::{ClientError, EndpointReport, SettingReport, WhyReport};
-use starling_apply::links::links_of;
+use starling_apply::links::{links_of, origin};
 use starling_apply::{Explanation, authorizer, offered_ports, store_with_trials, table_of};
 use starling_config::default;
-use starling_documents::Store;
+use starling_documents::{MeshLink, Store};
 use starling_policy::Call;
 use starling_proto::{
     HeaderList, Known, MeshName, ONLY_PODS_LABEL, POD_LABEL, POD_SUFFIX, Protocol, ServiceName, joined,
 };
 use starling_routes::{Request, RouteTable, ServiceRoutes};
 
-use self::crossing::Crossing;
+use self::crossing::{Crossing, UNKNOWN_EXPORT};
 use crate::args::{Global, service};
 use crate::documents::sign::agent_documents;
 use crate::failure::{Exit, Failure};
@@ -102,7 +102,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
             let rows = [vec![("request", "denied".to_owned()), ("because", reason)], link_rows].concat();
             return print_result(global.output, "denied", &value, &rows);
         }
-        return explain_request(global, &service, arguments, store.as_ref(), &table, crossing).await;
+        return explain_request(global, &service, arguments, store.as_ref(), &table, &links, crossing).await;
     }
     let rules = routes::rules(global, &service, table.service(&service)).await;
     match global.output {
@@ -150,6 +150,7 @@ async fn explain_request(
     arguments: &Arguments,
     store: Option<&Store>,
     table: &RouteTable,
+    links: &[MeshLink],
     crossing: Option<Crossing>,
 ) -> Result<(), Failure> {
     let http = arguments.method.as_deref().zip(arguments.path.as_deref());
@@ -173,21 +174,25 @@ async fn explain_request(
         let authority = (!headers.contains(Known::Host)).then_some(name.as_bytes());
         let request = Request { caller, method, target: path.as_bytes(), authority, headers: &headers, is_grpc };
         rule = authorizer.rule(to, port, &request);
-        route = RouteReport::new(global, to, port, routes, &request, &links_of(store, &[])).await;
+        route = RouteReport::new(global, to, port, routes, &request, links).await;
     }
+    let backends = route.as_ref().map_or(&[][..], |route| &route.backends);
+    let imports = crossing::of_backends(global, links, caller, backends).await;
 
     let (method, path) = http.unwrap_or_default();
     let call = Call { from: caller, to, method, target: path.as_bytes(), port: arguments.port.unwrap_or(0) };
-    let Some(explanation) = Explanation::new(&authorizer, store, &call, instance, rule) else {
+    let Some(explanation) = Explanation::new(&authorizer, store, &call, instance, rule, backends) else {
         let message = format!("no node offers port {port} of {}", arguments.name);
         return Err(Failure::new(Exit::NotFound, message, format!("`starling endpoints {to}` lists the instances")));
     };
 
     let Explanation { decision, at_pod_ip, denied_by_default, inherited, quotas } = explanation;
-    let allowed = decision.as_ref().is_none_or(|decision| decision.allowed);
-    let reason = decision
-        .as_ref()
-        .map_or_else(|| "no policy concerns the service".to_owned(), |decision| decision.reason.to_string());
+    let (allowed, reason) = match (&decision, imports.denial) {
+        (Some(decision), _) if !decision.allowed => (false, decision.reason.to_string()),
+        (_, Some(denial)) => (false, denial),
+        (Some(decision), None) => (true, decision.reason.to_string()),
+        (None, None) => (true, "no policy concerns the service".to_owned()),
+    };
     let audited = decision.and_then(|decision| decision.audited).map(|reason| reason.to_string());
 
     let faults = if http.is_some() { routes.map_or(&[][..], ServiceRoutes::faults) } else { &[] };
@@ -209,10 +214,14 @@ async fn explain_request(
     rows.extend(
         audited.map(|audited| ("audit", format!("would be {}: {audited}", if allowed { "denied" } else { "allowed" }))),
     );
+    if origin(links, to).is_some() && crossing.as_ref().and_then(Crossing::lists_caller).is_none() {
+        rows.push(("other mesh", UNKNOWN_EXPORT.to_owned()));
+    }
     if let Some(crossing) = crossing {
         rows.extend(crossing.rows());
         value["link"] = json!(crossing);
     }
+    rows.extend(imports.rows);
     if !denied_by_default.is_empty() {
         value["denied_by_default"] = json!(denied_by_default);
         rows.push(("no Allow policy", joined(&denied_by_default)));

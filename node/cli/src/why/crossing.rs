@@ -1,6 +1,7 @@
 //! The part of `starling why` for a call that crosses a link.
 
 use serde::Serialize;
+use starling_apply::BackendReport;
 use starling_apply::links::{is_transit, origin};
 use starling_documents::MeshLink;
 use starling_history::{LinkProblem, LinkState, LinkedService, UNKNOWN};
@@ -8,6 +9,9 @@ use starling_proto::{LinkName, ServiceName};
 
 use crate::args::Global;
 use crate::links::state_text;
+
+/// This agent is too old to ask the gateways, or they have never had a connection.
+pub(super) const UNKNOWN_EXPORT: &str = "it may deny the request: this agent does not know the callers of its export";
 
 /// The link of an import, or of a foreign caller.
 #[derive(Serialize)]
@@ -61,7 +65,7 @@ impl Crossing {
         rows
     }
 
-    fn lists_caller(&self) -> Option<bool> {
+    pub(super) fn lists_caller(&self) -> Option<bool> {
         self.import.as_ref()?.lists_caller
     }
 }
@@ -84,4 +88,34 @@ pub(super) fn denial(
     let caller = caller.map_or_else(|| UNKNOWN.to_owned(), ToString::to_string);
     (!crossing?.lists_caller()?)
         .then(|| format!("link {}: the other mesh does not export {foreign} to {caller}", link.name))
+}
+
+/// What the links do with a request that a route may send to imports.
+#[derive(Default)]
+pub(super) struct ImportedBackends {
+    /// The denial at a backend that gets requests now.
+    pub(super) denial: Option<String>,
+    pub(super) rows: Vec<(&'static str, String)>,
+}
+
+pub(super) async fn of_backends(
+    global: &Global,
+    links: &[MeshLink],
+    caller: Option<&ServiceName>,
+    backends: &[BackendReport],
+) -> ImportedBackends {
+    let mut found = ImportedBackends::default();
+    for BackendReport { service, share, .. } in backends.iter().filter(|one| origin(links, &one.service).is_some()) {
+        let crossing = Crossing::load(global, caller, service, true).await;
+
+        match denial(links, caller, service, crossing.as_ref()) {
+            Some(reason) if *share > 0.0 => found.denial = Some(reason),
+            Some(reason) => found.rows.push(("failover", format!("would be denied: {reason}"))),
+            None if crossing.as_ref().and_then(Crossing::lists_caller).is_none() => {
+                found.rows.push(("other mesh", format!("{service}: {UNKNOWN_EXPORT}")));
+            }
+            None => {}
+        }
+    }
+    found
 }

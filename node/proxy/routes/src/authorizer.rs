@@ -11,7 +11,7 @@ use starling_proto::{HeaderList, InstanceName, Protocol, ServiceName};
 use crate::filter::Filter;
 use crate::matching::Request;
 use crate::offered_ports::{OfferedPorts, PortGroup};
-use crate::rule::Rule;
+use crate::rule::{Backend, Rule};
 use crate::table::{RouteTable, Selection, ServiceRoutes};
 
 /// Decides on calls as the nodes on their way would.
@@ -162,13 +162,22 @@ impl Authorizer {
 
     /// The services that a call may reach by this rule.
     pub fn decide_by_rule(&self, call: &Call<'_>, rule: Option<&Rule>) -> Vec<Arrival> {
+        self.decide_at_backends(call, rule, |rule, backend| rule.share(backend) > 0.0)
+    }
+
+    /// The same, while the rule uses these backends.
+    pub fn decide_at_backends(
+        &self,
+        call: &Call<'_>,
+        rule: Option<&Rule>,
+        is_used: impl Fn(&Rule, &Backend) -> bool,
+    ) -> Vec<Arrival> {
         let mut arrivals = Vec::new();
 
         if let Some(rule) = rule {
             let of_parent = if self.leaves(rule, call) { self.parent_decision(call) } else { None };
 
-            for backend in rule.backends.iter().filter(|backend| rule.share(backend) > 0.0 && backend.is_for(call.from))
-            {
+            for backend in rule.backends.iter().filter(|backend| is_used(rule, backend) && backend.is_for(call.from)) {
                 let to = backend.serving_service(call.to, |service| self.offered.contains(service));
                 let port = self.offered.backend_port(backend, call.to, call.port);
                 let pool = self.offered.pool(to, port.unwrap_or(0));

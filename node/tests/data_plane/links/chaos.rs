@@ -57,6 +57,7 @@ async fn cut_spares_another_link_at_the_same_address_and_outlasts_a_restart() {
         assert_eq!(east.call(get("/")).await.error(), (503, "not-served-here"));
         wait_until_served(&north).await;
         assert_eq!(hits(&west.host), 0);
+        assert!(gateway.starling("links east").await.stdout.contains("an injected fault cuts it"));
 
         west.signed("chaos stop partition").await;
         wait_until_served(&east).await;

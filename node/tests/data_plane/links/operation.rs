@@ -9,7 +9,8 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::site::{EXPORTS, IMPORT, IMPORTS, Site, document, linked};
 use crate::data_plane::backend::Backend;
-use crate::data_plane::nodes::{TestNode, eventually};
+use crate::data_plane::client::post;
+use crate::data_plane::nodes::{TestNode, eventually, wait_for};
 use crate::data_plane::routes::route;
 
 /// Repeats a command until it prints all texts, and returns that output.
@@ -131,6 +132,27 @@ async fn why_applies_the_export_and_skips_imported_backends_for_foreign_callers(
 }
 
 #[tokio::test]
+async fn why_applies_the_export_and_the_policies_of_a_standby() {
+    let (_west, east) = linked(1, Backend::fixed("west").await.address, "http").await;
+    let local = east.mesh.node("orders-1").offers("orders", Backend::fixed("east").await.address).start();
+    east.host.wait_for_endpoints("orders", 1).await;
+    let standby = format!("starling.mesh/standby: {IMPORT}");
+    east.apply(&route("orders", &standby, "{ backendRefs: [{ name: orders, port: 80 }] }")).await;
+
+    let unlisted = "does not export orders to cart";
+    shows(&east.host, "why orders --from cart GET /", &["allowed", "would be denied", unlisted]).await;
+
+    local.stop().await.unwrap();
+    shows(&east.host, "why orders --from cart GET / -o json", &["\"allowed\": false", unlisted]).await;
+    shows(&east.host, "why orders --from web GET / -o json", &["\"allowed\": true"]).await;
+
+    let policy = "apiVersion: starling/v1\nkind: AuthorizationPolicy\nmetadata: { name: none, namespace: default-at-west }\n\
+                  spec: { action: Deny, services: [orders], rules: [{}] }\n";
+    east.apply(policy).await;
+    shows(&east.host, "why orders --from web GET / -o json", &["\"allowed\": false", "default-at-west/none"]).await;
+}
+
+#[tokio::test]
 async fn apply_and_diff_refuse_links_that_cannot_work() {
     let backend = Backend::fixed("local").await;
     let site = Site::new(0, |host| host.offers("desk.work-at-home", backend.address)).await;
@@ -149,6 +171,48 @@ async fn apply_and_diff_refuse_links_that_cannot_work() {
         site.mesh.apply_text(&site.host, &text).await.fails(1, cause);
         site.host.starling(&format!("diff -f {}", site.mesh.file(&text))).await.fails(1, cause);
     }
+}
+
+#[tokio::test]
+async fn renamed_link_is_refused_while_a_policy_has_its_old_name() {
+    let site = Site::calling(0).await;
+    let link = |name| document(name, Hash([1; 32]), EXPORTS);
+    let deny = |link| {
+        format!(
+            "apiVersion: starling/v1\nkind: AuthorizationPolicy\nmetadata: {{ name: no-web }}\n\
+             spec: {{ action: Deny, services: [orders], rules: [{{ from: [{{ service: web.default-at-{link} }}] }}] }}\n"
+        )
+    };
+    site.apply(&format!("{}---\n{}", link("east"), deny("east"))).await;
+
+    let deleted = site.mesh.signed(&site.host, "delete MeshLink east").await.succeeds();
+    assert!(deleted.stderr.contains("east is still named by AuthorizationPolicy default/no-web"), "{deleted:?}");
+    site.mesh.apply_text(&site.host, &link("acme")).await.fails(5, "the deleted link east is still named by");
+
+    site.apply(&link("east")).await;
+    site.signed("delete MeshLink east").await;
+    site.apply(&format!("{}---\n{}", link("acme"), deny("acme"))).await;
+}
+
+#[tokio::test]
+async fn drained_gateway_gets_calls_only_while_no_other_can_take_them() {
+    let backend = Backend::fixed("west").await;
+    let (mut west, east) = linked(2, backend.address, "http").await;
+    let requests = || west.gateways[0].metric("starling_requests_total", &[]);
+    let avoids_it = async || {
+        let before = requests();
+        for _ in 0..30 {
+            assert_eq!(east.call(post("/", "order")).await.body, "west");
+        }
+        requests() == before
+    };
+    wait_for("the gateway gets calls", async { while avoids_it().await {} }).await;
+
+    assert!(west.gateways[0].starling("drain").await.succeeds().stdout.contains("link east"));
+    wait_for("calls avoid the gateway", async { while !avoids_it().await {} }).await;
+
+    west.gateways.remove(1).stop().await.unwrap();
+    assert_eq!(east.call(post("/", "order")).await.body, "west");
 }
 
 #[tokio::test]
