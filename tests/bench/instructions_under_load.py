@@ -80,6 +80,10 @@ def backend(work: Path) -> Iterator[tuple[int, int]]:
             access_log off;
             keepalive_requests 1000000;
             client_body_temp_path {work};
+            proxy_temp_path {work};
+            fastcgi_temp_path {work};
+            scgi_temp_path {work};
+            uwsgi_temp_path {work};
             server {{ listen 127.0.0.1:{http_port}; return 200 "{BODY}"; }}
             server {{
                 listen 127.0.0.1:{grpc_port} http2;
