@@ -24,7 +24,8 @@ use crate::{Event, Output};
 
 /// Interval of rounds while records are missing, or may be.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval of rounds with a random member, the only ones of an idle node. A digest of 500 members takes 36 KB.
+/// Interval between rounds with a random member. An idle node runs no other rounds. A digest of 500 members takes 36
+/// KB.
 const RANDOM_ROUND_INTERVAL: Duration = Duration::from_mins(1);
 /// Rounds go on for this long after a change, because the next one may have been lost. Multiplied by the size factor, so
 /// that they cover all pages.
@@ -101,7 +102,8 @@ impl AntiEntropy {
         self.pushes.add(owner, (generation, sequence.saturating_sub(1)), cx.now);
     }
 
-    /// A restarted member has sent its records in a join. It has signed them before it had members to push them to.
+    /// Queues a push of the records that a restarted member has sent in its join. That member could not push them
+    /// itself, because it knew no other members when it signed them.
     pub(crate) fn on_restarted(&mut self, cx: &Context, owner: NodeId, generation: Generation) {
         self.pushes.add(owner, (generation, 0), cx.now);
     }

@@ -28,7 +28,8 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// A helper whose pull has failed is not asked for this time.
 const HELPER_PAUSE: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Minimum time between two scans of all owners, for each owner. A scan after every pull would take quadratic time.
+/// The minimum time between two scans is this value times the number of owners. A scan after every pull would take
+/// quadratic time.
 const SCAN_DELAY_PER_OWNER: Duration = Duration::from_micros(20);
 
 /// The nodes that a join has named, until each is a member with its records, or is given up.

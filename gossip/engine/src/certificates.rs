@@ -298,7 +298,8 @@ struct Lookup {
 }
 
 impl Lookup {
-    /// A repeated lookup blocks only its own reporter, which could otherwise hide a node by never responding.
+    /// Whether this lookup prevents a new one at `reporter`. Once a member has been asked twice, others may be asked
+    /// instead. Otherwise that member could hide a node by never responding.
     fn blocks(&self, reporter: NodeId, now: Instant) -> bool {
         self.sent_at + LOOKUP_INTERVAL > now && (!self.is_repeated || self.reporter == reporter)
     }

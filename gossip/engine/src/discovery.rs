@@ -29,8 +29,8 @@ const RETRY_DELAYS: [Duration; 7] = [
 const OVERLOAD_DELAY_FACTOR: u32 = 4;
 /// After this many announces the node is also dialed: it ignores datagrams of nodes that it does not know.
 const ANNOUNCES_BEFORE_DIAL: usize = 3;
-/// Reported nodes per member that never respond. A node that responds is refunded, so a larger mesh is contacted in
-/// batches. This bounds the datagrams that a member can direct at addresses of its choice.
+/// Limits how many unresponsive nodes one member may report, and so the datagrams that it can direct at addresses of
+/// its choice. A node that responds returns its token, so a larger mesh is contacted in batches.
 const UNREACHABLE_RATE: RateLimit = RateLimit { burst: 512, interval: Duration::from_secs(10) };
 /// Members whose reports are rate limited at a time.
 const MAX_REPORTERS: usize = 2 * MEMBER_LIMIT;

@@ -49,7 +49,8 @@ use crate::{
 const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 /// Members that a leaving node tells directly. The others learn it by gossip.
 const LEAVE_FANOUT: usize = 32;
-/// Nodes in one lookup that already wait in [`Reports`]. During a large join, each digest names hundreds of them.
+/// Maximum number of nodes in one lookup that are already queued in [`Reports`]. During a large join, each digest names
+/// hundreds of such nodes.
 const MAX_QUEUED_PER_LOOKUP: usize = 16;
 /// Members that learn of changed documents at once. They inform others in the same way.
 const DOCUMENTS_FANOUT: usize = 4;

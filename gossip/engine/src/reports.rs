@@ -1,7 +1,7 @@
 //! Nodes that members list in joins and in responses to lookups, until `discovery` takes them.
 //!
-//! A member may have only 512 reported nodes that have not responded, and a join may lack credentials. So the rest of a large
-//! mesh waits here.
+//! `discovery` contacts at most 512 of one member's reported nodes until some of them respond. It also needs their
+//! credentials, which a join may lack. The remaining nodes of a large mesh wait in this queue.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -28,8 +28,8 @@ const REPORT_TTL: Duration = Duration::from_secs(20);
 const MAX_REPORTERS: usize = 8;
 /// The part of a member's allowance that is left for the new identities that it gossips.
 const RESERVED_ALLOWANCE: usize = 12;
-/// Refused nodes after which the other reports of a member are dropped. Each costs a certificate check; honest members have
-/// hardly any.
+/// After this many refused nodes, the other reports of a member are dropped. Each refusal costs a certificate check,
+/// and honest members cause hardly any.
 const MAX_REFUSED: usize = 16;
 
 #[derive(Debug)]
@@ -171,8 +171,8 @@ impl Queue {
     }
 }
 
-/// Unknown nodes that gossip has named in a large mesh. Most make contact before their lookup is due. Otherwise all members
-/// would contact a new node at once.
+/// Delays the lookup of unknown nodes that gossip has named in a large mesh. Without the delay, all members would
+/// contact a new node at once. Most new nodes make contact themselves before their lookup is due.
 #[derive(Debug, Default)]
 pub(crate) struct DelayedLookups {
     /// The reporter of each node, and when the lookup is due.

@@ -12,10 +12,11 @@ use starling_proto::{Generation, NodeAddress, NodeId, PodsByNode, ServicePattern
 const PERSIST_DELAY: Duration = Duration::from_millis(500);
 /// A node that stalls repeatedly waits so many times longer. Its views would otherwise take the time that gossip needs.
 const OVERLOAD_DELAY_FACTOR: u32 = 6;
-/// From this number of endpoints or members on, views are delayed: each costs every node some microseconds per entry.
+/// Views with at least this many endpoints or members are delayed. Building a view costs every node some microseconds
+/// per entry.
 const MANY_ENTRIES: u32 = 100;
-/// Delay per entry after such a view. Limits the cost to a few percent of a core. The first change after a quiet
-/// time is published at once.
+/// After such a view, the next one waits this long for each entry. That limits the cost to a few percent of a core. The
+/// first change after a quiet time is published at once.
 const DELAY_PER_ENTRY: Duration = Duration::from_micros(100);
 /// Maximum delay: clients must not use failed endpoints for longer.
 const MAX_VIEW_DELAY: Duration = Duration::from_millis(500);

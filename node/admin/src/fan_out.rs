@@ -28,7 +28,8 @@ pub struct FanOut {
 pub type Timed<T> = (String, T, Duration);
 
 impl FanOut {
-    /// `deadline` applies to every 500 members that are asked. `concurrency`: maximum number of requests at a time, of all callers together.
+    /// A query gets `deadline` once for every 500 members that it asks. `concurrency` limits the concurrent requests of
+    /// all queries together.
     pub fn new(deadline: Duration, concurrency: usize) -> Self {
         Self { deadline, permits: Arc::new(Semaphore::new(concurrency)), late: Arc::default() }
     }

@@ -191,7 +191,8 @@ impl Checker {
         reports
     }
 
-    /// Of the periodic checks, only those of gateways query other gateways, so that an idle mesh stays quiet.
+    /// The state of all links. In a periodic check, only gateways query the other gateways, so that an idle mesh stays
+    /// quiet.
     async fn links(&self, is_periodic: bool) -> Vec<LinkReport> {
         let mut known = link_reports::known(&self.state);
         if known.is_empty() || (is_periodic && self.state.gateway.links().is_empty()) {

@@ -53,7 +53,8 @@ impl Assignment {
     }
 }
 
-/// Finds the weights that are for `NAME.NAMESPACE`. Beside such a backend, `NAME` means the one in the parent's namespace.
+/// Finds the weights that name a service as `NAME.NAMESPACE`, instead of a version. If there is such a weight, a plain
+/// `NAME` means the service in the parent's namespace.
 fn with_services(
     weights: &[Assignment],
     parent: &ServiceName,

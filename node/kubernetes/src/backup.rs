@@ -1,4 +1,5 @@
-//! Keeps the documents and the hosts of a mesh with enrollers in the cluster in a Secret, for the day when all its nodes are gone (decision 48).
+//! Backs up the mesh's documents and hosts in a Secret, if the enrollers run in the cluster. The mesh then survives the
+//! loss of all its nodes (decision 48).
 //!
 //! The enrollers write it. A new one reads it from its mount before it starts, so it never hands out an empty mesh.
 

@@ -35,8 +35,8 @@ pub(crate) async fn began_with(cluster: &Cluster, marker: &str) -> anyhow::Resul
     Ok(upgrade_time(cluster, marker).await?.map(|time| time == Timestamp::UNIX_EPOCH))
 }
 
-/// Reads a default of the installation. Only a caller that has no pods to serve yet may wait for the API server. After `None`,
-/// a node agent keeps the decision of the previous one.
+/// Reads a default of the installation. `may_wait` retries until the API server responds, so set it only while there
+/// are no pods to serve. If the result is `None`, a node agent keeps the decision of its predecessor.
 pub(crate) async fn read_default<T, F>(may_wait: bool, read: impl Fn() -> F) -> Option<T>
 where
     F: Future<Output = anyhow::Result<Option<T>>>,
@@ -50,8 +50,10 @@ where
     }
 }
 
-/// When an upgrade has added the marker: the epoch if the installation began with it, and `None` if it is missing. An
-/// installation without node agents is as old as its webhook.
+/// The time at which an upgrade added the marker. It is the Unix epoch if the installation has always had the marker,
+/// and `None` if the marker is missing.
+///
+/// The installation is as old as its node agents, or as its webhook if it has no node agents.
 async fn upgrade_time(cluster: &Cluster, marker: &str) -> anyhow::Result<Option<Timestamp>> {
     let marker = creation_time(cluster, api::CONFIG_MAP, marker);
     let agents = creation_time(cluster, DAEMON_SET, DAEMON_SET_NAME);

@@ -28,7 +28,8 @@ const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum pause while all have one. A name may still get further addresses.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
-/// Time after a change of the sessions in which a missing gateway counts like an address without a session. It may have no address in `dial`.
+/// For this long after the sessions have changed, a shard redials quickly while it has not reached all gateways. The
+/// search is limited, because a gateway may have no address in `dial`.
 const SEARCH_TIME: Duration = Duration::from_mins(1);
 
 /// Runs until it is dropped. Its sessions continue then.

@@ -98,7 +98,8 @@ impl Partner {
     }
 }
 
-/// Also finds it in a link that this version cannot read, which must replace the readable versions before it.
+/// The fingerprint in a `MeshLink`, even if this version cannot read the rest. Such a document must still replace its
+/// earlier, readable versions.
 fn linked_fingerprint(document: &Document) -> Option<Hash> {
     let spec: Value = serde_json::from_slice(document.body()?).ok()?;
     spec["fingerprint"].as_str()?.trim().parse().ok()

@@ -52,7 +52,8 @@ pub(crate) async fn run(
     worker.dialer.wait_idle().await;
 }
 
-/// Waits until the node has a link or a link port, and current documents: the stored ones may allow what is now denied.
+/// Binds the dialer once the node has a link or a link port. It also waits for current documents, because the stored
+/// ones may allow what is now denied.
 async fn bind_when_needed(shared: &Shared, has_port: bool) -> Dialer {
     let _ = shared.links.subscribe().wait_for(|links| has_port || !links.is_empty()).await;
 

@@ -50,7 +50,8 @@ impl Shared {
         link.merge(text, self.store(), on_change).await
     }
 
-    /// Gossip may need a minute to tell an isolated node that all others are down. Its connections know in seconds.
+    /// Whether a shard has lost its connection to the endpoint's node. Connections notice that in seconds, whereas
+    /// gossip may need a minute to tell an isolated node that all others are down.
     pub(crate) fn is_cut_off(&self, endpoint: &Endpoint) -> bool {
         self.workers.lock().iter().filter_map(Weak::upgrade).any(|worker| worker.exporter.is_cut_off(endpoint))
     }

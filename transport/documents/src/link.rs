@@ -135,7 +135,8 @@ impl MeshLink {
         self.gateways.iter().any(|pattern| glob(pattern.as_bytes(), node.as_bytes()))
     }
 
-    /// Whether a node is listed, and its certificate covers the link's namespaces. A name alone is too easy to get for a pod.
+    /// Whether a node is listed, and its certificate covers the link's namespaces. The name alone is not enough,
+    /// because whoever creates a pod chooses part of its node name.
     pub fn is_gateway(&self, node: &str, certified: &ServicePatterns) -> bool {
         self.lists_gateway(node) && certified.covers(&self.name.pattern())
     }

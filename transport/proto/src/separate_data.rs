@@ -39,8 +39,10 @@ pub struct DataSet(String);
 impl DataSet {
     const OF_HOSTS: &str = "hosts";
 
-    /// The data of an instance on this node. Instances count as one if they are pooled without the mesh, as by Compose on one host,
-    /// or on purpose, as configured and registered ones.
+    /// Identifies the data of an instance on `node`.
+    ///
+    /// Some instances share one data set. These are the containers of one host, which Compose pools even without the
+    /// mesh, and all configured or registered instances, which an operator has pooled on purpose.
     pub fn of<'l>(node: &str, label: impl Fn(&str) -> Option<&'l str>) -> Self {
         Self(match (label(CONTAINER_LABEL), label(DATA_LABEL)) {
             (Some(_), _) => format!("containers/{node}"),
@@ -50,7 +52,8 @@ impl DataSet {
         })
     }
 
-    /// Whether only an operator adds and removes its instances. Containers and pods also leave when they stop.
+    /// Whether these are configured or registered instances, which only an operator removes. Containers and pods also
+    /// leave the catalog when they stop.
     #[must_use]
     pub fn is_of_hosts(&self) -> bool {
         self.0 == Self::OF_HOSTS

@@ -8,7 +8,8 @@ use crate::context::Context;
 
 pub(super) const FIRST_PAGE: NodeId = NodeId::from_bytes([0; 16]);
 
-/// The page that begins at an id, and the beginning of the next one. With up to 500 members up, there is only one page.
+/// Returns the page of the digest that begins at `start`, and the ID at which the next page begins. While up to 500
+/// members are up, the digest has only one page.
 pub(super) fn page(cx: &Context, start: NodeId) -> (Digest, NodeId) {
     let (nodes, next) =
         if cx.admission.up() < BASE_MESH_SIZE { (all_nodes(cx), FIRST_PAGE) } else { nodes_from(cx, start) };

@@ -304,7 +304,8 @@ impl Engine {
     }
 }
 
-/// When to contact a member in a new identity. After a restart, which skips generations, it contacts all members itself.
+/// The time at which to contact a member whose identity has changed. A jump in its generation means that it has
+/// restarted. A restarted member contacts all others itself, so nodes of a large mesh wait for that.
 fn contact_time(cx: &mut Context, identity: &MemberIdentity) -> Instant {
     let has_restarted = cx
         .admission

@@ -17,7 +17,8 @@ use crate::envelope::VERSION;
 use crate::keyring::exchange;
 use crate::{ConnectedPeer, Event, Output, Refusal, Violation, failure_detector, older_members};
 
-/// Limits of a join state, whose receiver reads up to 8 MiB. What does not fit is requested later. Records, in bytes.
+/// Maximum size of the records in a join state, in bytes. The receiver reads at most 8 MiB in all, and later requests
+/// whatever did not fit.
 const MAX_STATE_RECORDS: usize = 160 << 10;
 /// The same for a receiver that takes its catalog for complete without those that it has to pull.
 const MAX_STATE_RECORDS_FOR_OLDER: usize = 5 << 20;
@@ -29,7 +30,8 @@ const MAX_STATE_CREDENTIALS: usize = 1 << 20;
 const MAX_RESOLVED: usize = 4 << 20;
 /// A member receives the credentials of all others for this long after it joined.
 const SEND_CREDENTIALS_FOR: Duration = Duration::from_secs(10);
-/// Refused records per state after which the rest is ignored. Each costs a signature check; honest peers have hardly any.
+/// After this many refused records, the rest of a state is ignored. Each refusal costs a signature check, and honest
+/// peers cause hardly any.
 const MAX_REFUSED_RECORDS: usize = 256;
 
 impl Engine {
@@ -44,7 +46,8 @@ impl Engine {
         self.state_for(receiver, false)
     }
 
-    /// The same, or if `is_partial` only with the entries and records of the two nodes. A response is partial if the request is.
+    /// Like [`Self::join_state`]. A partial state has only the entries and records of this node and the receiver. A
+    /// partial request gets a partial response.
     #[must_use]
     pub fn state_for(&self, receiver: Option<NodeId>, is_partial: bool) -> v1::JoinState {
         let (cx, local) = (&self.cx, &self.cx.local);

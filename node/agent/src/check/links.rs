@@ -10,7 +10,8 @@ use crate::name_list::list;
 
 const CHECK: &str = "links";
 
-/// An outage fails only on the affected gateway: other nodes cannot fix it. `this`: the name of this node.
+/// Checks one link on the node named `this`. An outage fails the check only on the affected gateway. Other nodes cannot
+/// fix it, so they only warn.
 pub(super) fn check(link: &LinkReport, this: &str, services: &Services) -> Vec<CheckReport> {
     let LinkReport { name, state, problem, gateways } = link;
     let mut reports = Vec::new();

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use starling_proto::{DataSet, ServiceName};
 
-/// Time for which absent data stays established. Only the agent's uptime counts, so that a power cut ends no hold.
+/// Time for which a database stays established after it was last seen. Only the agent's uptime counts, so a long power
+/// cut does not release a held instance.
 const MAX_ABSENT_HOURS: u32 = 7 * 24;
 
 /// The data that gets the calls of each service now.
@@ -81,7 +82,8 @@ impl Established {
         self.0.get(name).is_some_and(|service| service.has(data))
     }
 
-    /// Whether an instance of this node with storage of its own gets no calls. Without `has_catalog`, a rival may be unknown.
+    /// Whether a local database instance is held, and so gets no calls to its service. While `has_catalog` is false, an
+    /// established instance with other data may still be unknown.
     pub(super) fn holds(
         &mut self,
         name: &ServiceName,
@@ -104,7 +106,8 @@ impl Established {
         !has_catalog || service.held.contains(data)
     }
 
-    /// Ends the holds of instances that this node no longer has, while their rival serves. `is_offered` gets their data.
+    /// Forgets the held instances that this node no longer offers, but only while an established instance of their
+    /// service is serving.
     pub(super) fn forget_removed(&mut self, is_offered: impl Fn(&ServiceName, &DataSet) -> bool) {
         for (name, service) in &mut self.0 {
             if service.established.values().any(|one| one.presence == Presence::Serving) {

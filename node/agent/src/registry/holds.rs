@@ -56,7 +56,8 @@ impl Holds {
         self.stored.lock().upgraded
     }
 
-    /// Returns the update with the label on each held instance, and with the other sources whose labels have changed.
+    /// Labels the held instances of an update. The result also includes any other source in which an instance has
+    /// gained or lost that label.
     pub(super) async fn mark(&mut self, registry: &Registry, update: &Update) -> Update {
         let mut marked = update.clone();
         let is_database = |instance: &Instance| instance.data_set(&registry.node.name).is_some();
@@ -195,8 +196,10 @@ pub(crate) async fn follow(registry: Registry) {
     }
 }
 
-/// A new node, such as the sidecar of a replaced pod, has never seen a database that is stopped. Enrollers are trusted and
-/// long-lived, so other members are asked only in a mesh without one.
+/// Asks other members which databases are established. A new node, such as the sidecar of a replaced pod, cannot see a
+/// stopped database in the catalog.
+///
+/// It asks the enrollers, because they are trusted and long-lived. Other members are asked only if no enroller is up.
 async fn ask_members(registry: &Registry, stored: &Mutex<Stored>) {
     let Registry { membership, saved, .. } = registry;
     let unknown = saved.lock().await.holds.unknown_services();

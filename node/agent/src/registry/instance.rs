@@ -42,7 +42,7 @@ pub struct Instance {
     pub further_ports: Vec<InstancePort>,
     /// Set in one instance of a pod that is served at all its ports. If the pod declares none, the default port is 0.
     pub pod: Option<PodInfo>,
-    /// It shares calls whatever its data is: it has no storage, or is older than the rule that holds new databases.
+    /// The instance is never held. Either it has no storage, or it is older than the rule that holds new databases.
     pub is_pooled: bool,
     /// The address of a sidecar's pod, at which its program may listen instead of loopback.
     pub fallback_address: Option<IpAddr>,

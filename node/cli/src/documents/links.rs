@@ -13,7 +13,8 @@ use crate::args::Global;
 use crate::documents::file::{manifest_of, refusal, warn};
 use crate::failure::{Exit, Failure};
 
-/// `store`: without the documents that the change deletes. Without an agent, only documents are compared.
+/// Refuses or warns about the links in `manifests`. `store` must not contain the documents that the change deletes.
+/// Without an agent, only documents are compared.
 pub(super) async fn review(global: &Global, store: &Store, manifests: &[Manifest]) -> Result<(), Failure> {
     let new: Vec<_> = manifests.iter().filter_map(|manifest| Some((manifest, manifest.link()?))).collect();
     if new.is_empty() {

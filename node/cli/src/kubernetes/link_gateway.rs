@@ -39,8 +39,8 @@ pub(super) fn run(Arguments { configuration, links }: Arguments) -> Result<(), F
     if has_certificate { agent::run_in_pod(sources, Box::new(|_| Ok(()))) } else { Ok(()) }
 }
 
-/// Enrollers may learn of a link after this pod has started. With their first certificate, it would replace a working gateway
-/// without being one.
+/// Waits until the certificate covers all links. Enrollers may learn of a link only after this pod has started. With an
+/// earlier certificate, the pod would become ready and replace a working gateway, although it cannot serve the link.
 async fn wait_for_certificate(config: &Config, links: &[LinkName]) -> Result<(), Failure> {
     let uncovered = |services: &ServicePatterns| links.iter().find(|link| !services.covers(&link.pattern()));
     if Identity::load(&config.identity.dir).is_ok_and(|stored| uncovered(stored.services()).is_none()) {

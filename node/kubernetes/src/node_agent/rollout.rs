@@ -67,8 +67,8 @@ fn max_surge(daemon_set: &Value) -> usize {
     count.and_then(|count| count.try_into().ok()).unwrap_or(1).max(1)
 }
 
-/// The name of an earlier pod of this rollout that has not proved itself, if there are `max_surge` such pods. Kubernetes deletes
-/// the previous pod of a node that is off or broken, so such a node does not count.
+/// If `max_surge` earlier pods of this rollout have not finished their upgrade, returns the name of one. A node that is
+/// off or broken does not count, because Kubernetes deletes its previous pod.
 fn unfinished_upgrade(pods: &Mirror<AgentPod>, own: &AgentPod, has_fallback: bool, max_surge: usize) -> Option<String> {
     let outdated =
         all(pods).filter(|pod| pod.revision() != own.revision() && pod.metadata.deletion_timestamp.is_none());

@@ -1,4 +1,5 @@
-//! What decides whether the pods of a Service share calls with other instances: their data, and a second name (decision 97).
+//! Decides whether the pods of a Service share calls with other instances. That depends on their data, and on a second
+//! name from `also-serves` (decision 97).
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -34,7 +35,8 @@ impl Metadata {
 }
 
 impl Service {
-    /// Whether calls to it must stay in the cluster even before it has a pod. See [`Offers::mark_databases`] for the argument.
+    /// Whether this Service is a new database, whose calls stay in the cluster even before it has a pod.
+    /// [`Offers::mark_databases`] explains `pooled_before`.
     pub(crate) fn is_new_database(&self, pooled_before: Timestamp) -> bool {
         let mut ports = self.ports().filter(|port| !port.mesh_protocol().is_http());
         let is_new = !self.metadata.is_replicated() && self.metadata.created() >= pooled_before;
@@ -75,7 +77,10 @@ impl Offers {
         }
     }
 
-    /// Services from before `pooled_before` may share calls already. A database without a volume stores data in its container.
+    /// Marks the offers that have data of their own. Services created before `pooled_before` are exempt, because they
+    /// may already share calls with other instances.
+    ///
+    /// A pod at a usual database port counts even without a volume, because it then stores data in its container.
     pub(crate) fn mark_databases(&mut self, has_volume: bool, pooled_before: Timestamp) {
         for offer in &mut self.services {
             let has_storage = has_volume || offer.ports().any(is_database_port);
@@ -84,7 +89,8 @@ impl Offers {
         }
     }
 
-    /// Drops the second names that their namespaces do not grant. Otherwise any namespace could take the calls of another.
+    /// Drops each `also-serves` name that the target namespace has not granted. Otherwise any namespace could take the
+    /// calls of another.
     pub(crate) fn check_second_names(&mut self, namespace: &str, namespaces: &Objects<Namespace>) {
         let is_granted = |other: &str| {
             let granting = namespaces.get(&(String::new(), other.to_owned()));

@@ -46,7 +46,8 @@ async fn leave_if_crowded(
     Ok(())
 }
 
-/// Whether a ready replica with a lower name has the same node. While pods start or end, the scheduler may spread them itself.
+/// Whether this replica shares its node with a replica whose name sorts first. It is false while any replica starts or
+/// ends, because the scheduler may then spread them itself.
 fn is_redundant(name: &str, replicas: &[PlacedPod]) -> bool {
     let Some(own) = replicas.iter().find(|pod| pod.metadata.name == name) else { return false };
     let is_settled = |pod: &PlacedPod| {

@@ -144,8 +144,8 @@ impl Fault {
         Some(Period { id, until: fault.until.unwrap_or(0), seconds })
     }
 
-    /// The start that the signer meant for a fault of links. The first call fixes it, so a clock that is behind delays it by at most
-    /// the lead time.
+    /// The time at which a fault of links begins, as its signer intended. The first call stores the result. A local
+    /// clock that is behind delays the start by at most the lead time.
     pub fn start(&self, now: Instant, unix_millis: u64) -> Instant {
         *self.start.get_or_init(|| {
             let remaining = Duration::from_millis(self.until.unwrap_or(0).saturating_sub(unix_millis));

@@ -31,7 +31,8 @@ impl Partitions {
         self.visit(has_begun, |fault| _ = fault.hits.fetch_add(1, Relaxed))
     }
 
-    /// Counts a call of the other mesh. None arrives during the cut, so those of the lead time show that programs lose the link.
+    /// Counts a call of the other mesh for each announced fault. No call can arrive during the cut. The calls just
+    /// before it are therefore the only evidence that the fault affects programs.
     pub fn on_incoming_call(&self) {
         self.visit(|_| true, count_call);
     }

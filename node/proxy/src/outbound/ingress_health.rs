@@ -10,8 +10,10 @@ use starling_routes::ServiceRoutes;
 
 use crate::outbound::Context;
 
-/// A health check fails if the ingress reaches the host of none of its services. The state of their programs does not count: it is
-/// the same for all ingresses, and one site that is down must not take the others out of the load balancer.
+/// Fails the health check if the ingress cannot reach a host of any of its services.
+///
+/// The health of the programs on those hosts does not count, because it is the same for all ingresses. One site that is
+/// down would otherwise take all other sites out of the load balancer.
 pub(super) fn response(context: &Context, services: &[ServiceName]) -> Response<Bytes> {
     let discovery = &context.state.discovery;
     let now = Instant::now();

@@ -11,7 +11,8 @@ use parking_lot::RwLock;
 
 use crate::TransportProtocol;
 
-/// Minimum lifetime of a cut. It outlasts its connection, which would send its queued data while it closes.
+/// Minimum lifetime of a cut. A cut must outlast its connection, because a closing connection still sends its queued
+/// data.
 const CUT_TTL: Duration = Duration::from_secs(2);
 
 /// The connections that a fault may cut, by the protocol, address and port of their peer.
