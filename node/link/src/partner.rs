@@ -105,7 +105,7 @@ fn linked_fingerprint(document: &Document) -> Option<Hash> {
     spec["fingerprint"].as_str()?.trim().parse().ok()
 }
 
-/// What the other mesh of this link learns of this one.
+/// The documents that the other mesh of this link receives: `Mesh` versions, revocations, and the link itself.
 pub(crate) fn shared_documents(own: &Store, link: &LinkName) -> String {
     let link = DocumentName::cluster_wide(LINK_KIND, link.as_str());
     to_text(
@@ -115,7 +115,8 @@ pub(crate) fn shared_documents(own: &Store, link: &LinkName) -> String {
     )
 }
 
-/// What a gateway needs to accept the certificates of this mesh, including that of a gateway whose revocation was undone.
+/// The documents that another mesh needs to accept this mesh's certificates. They include undone revocations, without
+/// which it would refuse a readmitted gateway.
 pub(crate) fn public_documents(own: &Store) -> String {
     let undone =
         own.documents().filter(|document| document.name().kind == REVOCATION_KIND && document.body().is_none());

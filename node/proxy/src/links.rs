@@ -62,7 +62,7 @@ pub struct Import {
 /// The documents of both owners.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Terms {
-    /// That of this mesh.
+    /// This mesh's document.
     pub own: MeshLink,
     /// `None` until a gateway of the other mesh has sent it.
     pub partner: Option<MeshLink>,

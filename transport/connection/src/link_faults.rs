@@ -30,7 +30,7 @@ const MAX_DELAYED_BYTES: usize = 32 << 20;
 /// The faults of all links of a node.
 #[derive(Debug)]
 pub struct LinkFaults {
-    /// Those of the links to other meshes.
+    /// The faults that cut links to other meshes.
     pub cuts: Cuts,
     is_active: AtomicBool,
     links: ArcSwap<BTreeMap<IpAddr, Link>>,

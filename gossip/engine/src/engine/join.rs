@@ -20,11 +20,13 @@ use crate::{ConnectedPeer, Event, Output, Refusal, Violation, failure_detector, 
 /// Maximum size of the records in a join state, in bytes. The receiver reads at most 8 MiB in all, and later requests
 /// whatever did not fit.
 const MAX_STATE_RECORDS: usize = 160 << 10;
-/// The same for a receiver that takes its catalog for complete without those that it has to pull.
+/// The same limit for a receiver with protocol version 1 to 3. Such a node considers its catalog complete after the
+/// join, even while records are missing.
 const MAX_STATE_RECORDS_FOR_OLDER: usize = 5 << 20;
-/// Records of a state that are verified at once, in some 20 ms. Those of further owners are pulled.
+/// Maximum number of records of a state that are verified at once, which takes about 20 ms. The records of the
+/// remaining owners are pulled later.
 const MAX_MERGED_RECORDS: usize = 400;
-/// Credentials in bytes; 1 KiB each as a rule, at most 16 KiB.
+/// Maximum size of the credentials in a join state, in bytes. One credential usually takes 1 KiB, and at most 16 KiB.
 const MAX_STATE_CREDENTIALS: usize = 1 << 20;
 /// Credentials in one response to `mesh.v1.Resolve`, in bytes.
 const MAX_RESOLVED: usize = 4 << 20;

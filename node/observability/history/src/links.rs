@@ -28,7 +28,7 @@ states! {
 pub struct LinkReport {
     /// This mesh's name for the other one.
     pub name: String,
-    /// Of all gateways together.
+    /// The combined state of all gateways.
     pub state: LinkState,
     /// Why it carries no calls.
     pub problem: Option<LinkProblem>,

@@ -624,7 +624,8 @@ pub enum OnLoss {
     Wait,
     /// It leaves a suspended connection once another endpoint or backend is reachable.
     MoveIfPossible,
-    /// The same, but already after [`limits::SESSION`], because no attempt can start beside it.
+    /// Like [`Self::MoveIfPossible`], but it leaves after [`limits::SESSION`] of silence, because no second attempt may
+    /// run beside it.
     MoveSession,
     /// It leaves a suspended connection, because another pod of its headless Service is ready.
     Move,

@@ -165,7 +165,7 @@ impl Authorizer {
         self.decide_at_backends(call, rule, |rule, backend| rule.share(backend) > 0.0)
     }
 
-    /// The same, while the rule uses these backends.
+    /// Like [`Self::decide_by_rule`], but `is_used` selects the backends, so it can include a standby.
     pub fn decide_at_backends(
         &self,
         call: &Call<'_>,

@@ -612,7 +612,7 @@ pub struct Backend {
     pub counts: Arc<BackendCounts>,
     /// References of other kinds have no instances.
     pub is_service: bool,
-    /// Its namespace has the form of those that links own.
+    /// Its namespace has the form `NAMESPACE-at-LINK`, so it is an import if that link exists.
     may_be_import: bool,
     /// Spares working backends the lock.
     has_outage: AtomicBool,

@@ -31,11 +31,11 @@ pub struct Session {
 /// Whether a session takes new calls, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// It does.
+    /// It takes new calls.
     Open,
-    /// Only if no other session can: the peer drains, or the connection has reached a limit.
+    /// It takes new calls only if no other session can. The peer is stopping, or the connection has reached a limit.
     Retiring,
-    /// It takes none.
+    /// It takes no new calls.
     Closing,
 }
 

@@ -124,7 +124,7 @@ fn failure_in(response: &ProxyResponse) -> Option<Failure> {
     Some(Failure { retry_after, grpc_status: headers::grpc_status(&head.headers), ..Failure::new(code, "") })
 }
 
-/// Of the responses of other nodes, only the refusal of a quota keeps `starling-error`.
+/// Whether the response has `starling-error`. If it comes from another node, that marks the refusal of a quota.
 fn is_marked_by_mesh(response: &ProxyResponse) -> bool {
     matches!(response, ProxyResponse::Complete(response) if response.head.headers.contains(Known::StarlingError))
 }
