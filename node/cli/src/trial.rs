@@ -53,7 +53,7 @@ pub(super) struct TrialArguments {
 /// Selects the trials for `confirm` and `undo`.
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Kind of the document, or a service for its routes; without it, all trials of the last command
+    /// Kind of the document, or a service for its routes; without it, all running trials, if one command has started them
     #[arg(value_name = "KIND|SERVICE")]
     kind: Option<String>,
     /// Names, or NAMESPACE/NAME
@@ -83,7 +83,7 @@ impl TrialArguments {
         if self.is_trial()
             && let Some(link) = names.iter().find(|name| name.kind == LINK_KIND)
         {
-            let hint = "the other mesh sees only permanent versions: leave out --try";
+            let hint = "the other mesh sees only permanent versions: leave out --for";
             return Err(Failure::new(Exit::Usage, format!("{link} cannot be tried"), hint));
         }
         if self.time.is_some_and(|time| time > MAX_TRIAL) {
