@@ -12,8 +12,10 @@ use crate::documents::file::warn;
 use crate::output::counted;
 use crate::protection::Proposal;
 
-/// The nodes admit at most this much more than a rate limit, on average over a minute.
+/// A few nodes admit at most this much more than a rate limit, on average over a minute.
 const MAX_MINUTE_FACTOR: f64 = 1.03;
+/// The same for many nodes, without the excess of their worst second.
+const STEADY_FACTOR: f64 = 1.01;
 
 /// Compares new quotas with the mesh, and warns. Returns the bound of each limit.
 pub(crate) async fn review(global: &Global, proposal: &Proposal<'_>) -> Vec<String> {
@@ -129,8 +131,25 @@ fn bound(limit: &Limit, nodes: usize) -> Option<String> {
     } else {
         let reserve = (limit.burst - limit.requests).next_multiple_of(nodes as u64) as f64;
         let second = max_per_second(limit.requests, nodes) + reserve;
-        let minute = (limit.requests as f64 * MAX_MINUTE_FACTOR + reserve / 60.0).ceil().min(second);
+        let minute = (max_minute_mean(limit.requests, nodes) + reserve / 60.0).ceil().min(second);
         format!("{second:.0} in any second, {minute:.0} on average over a minute")
     };
     Some(format!("{} over {}: at most {most}", limit.name, counted(nodes, "node")))
+}
+
+/// The highest mean rate over a minute. Later seconds do not make up for the excess of one second, which grows with the nodes.
+fn max_minute_mean(requests: u64, nodes: usize) -> f64 {
+    let rate = requests as f64;
+    let excess = max_per_second(requests, nodes) - rate;
+    (rate * MAX_MINUTE_FACTOR).max(rate * STEADY_FACTOR + excess / 60.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mean_over_a_minute_grows_with_many_nodes() {
+        assert_eq!([4, 200].map(|nodes| max_minute_mean(1000, nodes).round() as u64), [1030, 1048]);
+    }
 }
