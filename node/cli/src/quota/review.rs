@@ -150,6 +150,6 @@ mod tests {
 
     #[test]
     fn mean_over_a_minute_grows_with_many_nodes() {
-        assert_eq!([4, 200].map(|nodes| max_minute_mean(1000, nodes).round() as u64), [1030, 1048]);
+        assert_eq!([4, 200].map(|nodes| format!("{:.0}", max_minute_mean(1000, nodes))), ["1030", "1048"]);
     }
 }
