@@ -237,7 +237,16 @@ pub(crate) fn refused(node: &Membership, source: &str, reason: &str) -> u64 {
     node.counts().refused.get(source).and_then(|reasons| reasons.get(reason)).copied().unwrap_or(0)
 }
 
-/// Binds the address of a killed node.
+/// Binds the address of a killed node. A child process that another test is starting may still hold its socket.
 pub(crate) async fn take_over(address: SocketAddr) -> tokio::net::UdpSocket {
-    tokio::net::UdpSocket::bind(address).await.unwrap()
+    let mut socket = None;
+    eventually("the address is free", || {
+        socket = std::net::UdpSocket::bind(address).ok();
+        socket.is_some()
+    })
+    .await;
+
+    let socket = socket.unwrap();
+    socket.set_nonblocking(true).unwrap();
+    tokio::net::UdpSocket::from_std(socket).unwrap()
 }
