@@ -95,6 +95,23 @@ def test_failure_shows_its_output_and_resume_repeats_only_that_check(checkout):
     assert checkout.results() == dict.fromkeys(NIGHTLY, "kept") | {"web:two": "passed"}
 
 
+@pytest.mark.parametrize(("file", "expected"), [("notes", set()), ("web", {"web:one", "web:two"}), ("core", NIGHTLY - {"sim"})])
+def test_resume_repeats_the_checks_whose_inputs_have_changed(checkout, file, expected):
+    checkout.run()
+    checkout.write(file, "new")
+    assert checkout.run("--resume") == expected
+    assert checkout.run("--resume") == set()
+
+    (checkout.directory / file).unlink()
+    assert checkout.run("--resume") == expected
+
+
+def test_resume_repeats_a_check_whose_inputs_changed_after_the_build(checkout):
+    checkout.write("script-web:one", "echo changed >core")
+    checkout.run()
+    assert checkout.run("--resume") == NIGHTLY - {"sim"}
+
+
 def test_ignored_check_is_not_kept(checkout):
     checkout.write("script-latency", "exit 77")
     checkout.run()
