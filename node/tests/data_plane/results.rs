@@ -64,8 +64,9 @@ async fn open_tcp_connection_has_response_times() {
     client.write_all(b"two").await.unwrap();
     expect(&mut client, "two").await;
 
-    let call = only_call(&web, |call| call["p50"].is_number()).await;
-    assert_eq!([&call["requests"], &call["open"]], [0, 1]);
+    // The response times may come from the called node, whose second can end before that of the caller.
+    let call = only_call(&web, |call| call["p50"].is_number() && call["open"] == 1).await;
+    assert_eq!(call["requests"], 0);
 }
 
 #[tokio::test]
