@@ -101,14 +101,17 @@ async fn slow_request_is_hedged_to_a_second_endpoint() {
     let (_mesh, [_one, _two, web]) = hedging("80s").await;
     let before = web.metric("starling_hedges_total", &[]);
     let listener = web.listener("orders");
-    for n in 0..5 {
-        let response = wait_for(
-            "a response, long before any timeout",
-            with_background_load(listener, call(listener, get(&format!("/1/{n}")))),
-        );
-        assert_eq!(response.await.status, 200);
-    }
-    assert!(web.metric("starling_hedges_total", &[]) >= before + 5);
+    let hedges = || web.metric("starling_hedges_total", &[]) - before;
+
+    // A hedge that overtakes the first attempt is the one that stalls, and only hedges that win are counted.
+    let requests = async {
+        let mut sent = 0;
+        while sent < 5 || hedges() < 5 {
+            assert_eq!(call(listener, get(&format!("/1/{sent}"))).await.status, 200);
+            sent += 1;
+        }
+    };
+    wait_for("five hedges, long before any timeout", with_background_load(listener, requests)).await;
 }
 
 #[tokio::test]

@@ -137,7 +137,16 @@ pub(crate) async fn trio(orders: [SocketAddr; 2], service: &str, caller: &str) -
         .map(|(name, address)| mesh.node(name).offers("orders", address).with(service).start());
     let web = mesh.node("web-1").with_listener("orders").with(caller).start();
     web.wait_for_endpoints("orders", 2).await;
+    wait_until_all_know(&[&one, &two, &web], "orders", 2).await;
     (mesh, [one, two, web])
+}
+
+/// Waits until each node knows all others, and this many endpoints of a service. Commands and quotas use the view of their
+/// own node, which may lag behind that of the caller.
+pub(crate) async fn wait_until_all_know(nodes: &[&TestNode], service: &str, endpoints: usize) {
+    let knows_all =
+        |node: &&TestNode| node.source.members().len() == nodes.len() && node.endpoints(service).len() == endpoints;
+    eventually("all nodes know each other", || nodes.iter().all(knows_all)).await;
 }
 
 impl TestMesh {

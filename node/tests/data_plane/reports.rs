@@ -137,12 +137,14 @@ async fn standby_is_no_problem_until_the_primary_is_demoted() {
     role.store(503, Ordering::Relaxed);
     let page = poll("the outage", async || {
         let page = dashboard(&node).await;
-        (page["problems"][0]["cause"] == "no instance passes its strict health check").then_some(page)
+        // The cause comes from the catalog, and the event from the history.
+        let has_cause = page["problems"][0]["cause"] == "no instance passes its strict health check";
+        let has_event = page["events"][0]["instances"] == json!(["blue.db.default"]);
+        (has_cause && has_event).then_some(page)
     })
     .await;
 
     assert_eq!(page["problems"][0]["severity"], "failing");
-    assert_eq!(page["events"][0]["instances"], json!(["blue.db.default"]));
     assert!(warnings(&node).await.concat().contains("a (instance blue) is standby"));
 }
 

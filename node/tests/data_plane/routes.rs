@@ -16,7 +16,8 @@ use tokio::io::AsyncWriteExt;
 use super::backend::{Backend, closed_port, full, holding_backend, read_head};
 use super::client::{FullResponse, call, expect, expect_head, get, post, send_bytes, with_headers};
 use super::http2::{connect, fetch, read, request};
-use super::nodes::{TestMesh, TestNode, eventually, wait_for};
+use super::nodes::{TestMesh, TestNode, eventually, wait_for, wait_until_all_know};
+use super::reports::poll;
 
 /// A route for `service` with these annotations and rules, in YAML.
 pub(crate) fn route(service: &str, annotations: &str, rules: &str) -> String {
@@ -35,6 +36,7 @@ pub(crate) async fn versions(addresses: [SocketAddr; 2], caller: &str) -> (TestM
         });
     let web = mesh.node("web-1").may_run("web").with_listener("orders").with("source = \"web\"\n").with(caller).start();
     web.wait_for_endpoints("orders", 2).await;
+    wait_until_all_know(&[&one, &two, &web], "orders", 2).await;
     (mesh, [one, two, web])
 }
 
@@ -147,7 +149,11 @@ async fn failing_version_is_left_out_and_returns() {
         }
     };
     wait_for("two probes", probing).await;
-    assert!(web.metric("starling_route_requests_total", &["orders-v2", "failover"]) >= 2);
+
+    // A request is counted after its response is written.
+    let failovers = || web.metric("starling_route_requests_total", &["orders-v2", "failover"]);
+    eventually("both failovers are counted", || failovers() >= 2).await;
+
     status.store(200, Relaxed);
     wait_for("v2 gets its users back", async { while text(&web.call(of_user("user41")).await) != "v2" {} }).await;
 }
@@ -439,8 +445,15 @@ async fn dashboard_has_versions_shares_and_mirrors_of_all_callers() {
     mesh.apply_text(&web, &route("orders", "", MIRROR)).await.succeeds();
     text(&web.call(get("/")).await);
     eventually("the copy", || web.metric("starling_mirrored_total", &["success"]) == 1).await;
-    let query = serde_json::from_value(json!({ "view": "service", "q": "orders" })).unwrap();
-    let page: Value = serde_json::from_slice(&one.source.mesh_view().page(query).await).unwrap();
+
+    // The original request is counted after its response is written, which may be later than its copy.
+    let page = poll("the request is counted", async || {
+        let query = serde_json::from_value(json!({ "view": "service", "q": "orders" })).unwrap();
+        let page: Value = serde_json::from_slice(&one.source.mesh_view().page(query).await).unwrap();
+        (page["rules"][0]["backends"][0]["requests"] == 1).then_some(page)
+    })
+    .await;
+
     let backend = |name, role| json!({ "name": name, "role": role, "share": 1.0, "endpoints": 1, "usable": 1, "requests": 1, "failed": 0 });
     assert_eq!(page["rules"][0]["backends"], json!([backend("orders-v1", "backend"), backend("orders-v2", "mirror")]));
     assert_eq!(page["services"][0]["endpoints"][1]["version"], "v2");

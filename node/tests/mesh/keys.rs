@@ -77,7 +77,9 @@ async fn keys_survive_a_kill_and_reach_a_node_that_joins_later() {
     // The identity of `c` is issued before the rotation.
     fleet.identity("c");
     a.wait_for_view("b", |view| alive(view) == 2).await;
-    for state in rotation(&fleet) {
+    let states = rotation(&fleet);
+    let last_statement = states[2].signed.as_ref().unwrap().statement.clone();
+    for state in states {
         b.membership.change_keys(state).await.unwrap();
     }
     wait_for_revision(&[&a, &b], 3).await;
@@ -86,7 +88,10 @@ async fn keys_survive_a_kill_and_reach_a_node_that_joins_later() {
     let nodes = [("a", a), ("b", b), ("c", c)];
     for (name, _) in &nodes {
         let file = fleet.path(&format!("{name}-data/keyring"));
-        eventually("written", || std::fs::metadata(&file).is_ok_and(|about| about.len() > 100)).await;
+        // Each revision is written in the background.
+        let has_last_revision =
+            |bytes: Vec<u8>| bytes.windows(last_statement.len()).any(|part| *part == last_statement);
+        eventually("the last revision is written", || std::fs::read(&file).is_ok_and(has_last_revision)).await;
         assert_eq!(std::fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         let members = fleet.path(&format!("{name}-data/members"));
         eventually("members", || std::fs::read_to_string(&members).is_ok_and(|text| text.lines().count() >= 2)).await;
