@@ -5,7 +5,6 @@ mod kubeconfig;
 
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
-use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 use std::sync::Arc;
@@ -340,8 +339,9 @@ async fn stale_socket_is_replaced_and_a_live_one_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let config = Admin { listen: None, ..config(&dir, "127.0.0.1:0".parse().unwrap()) };
     std::fs::create_dir(dir.path().join("run")).unwrap();
-    // A dropped listener leaves its file behind, as a killed process does.
-    drop(UnixListener::bind(&config.socket).unwrap());
+    // A dropped socket leaves its file behind, as a killed process does. It never listens, because a child process that
+    // another test is starting may hold it until its `exec`.
+    tokio::net::UnixSocket::new_stream().unwrap().bind(&config.socket).unwrap();
     let first = Server::bind(&config).unwrap();
     let error = Server::bind(&config).unwrap_err();
     assert!(matches!(error, AdminError::Taken { .. }), "{error}");

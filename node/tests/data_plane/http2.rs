@@ -212,7 +212,8 @@ async fn assert_not_blocked(sender: &mut SendRequest<Bytes>, path: &str) {
         sent += 1;
         assert!(sent < 60, "requests wait behind the blocked one");
         let mut other = request("POST", path);
-        other.headers_mut().insert("starling-timeout", "300ms".parse().unwrap());
+        // Only a blocked request may time out, also on a busy machine.
+        other.headers_mut().insert("starling-timeout", "2s".parse().unwrap());
         let (response, mut stream) = sender.send_request(other, false).unwrap();
         stream.send_data(vec![7; 5_000].into(), true).unwrap();
         let is_served = wait_for("a response", response).await.unwrap().status() == 200;

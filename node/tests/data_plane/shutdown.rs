@@ -83,7 +83,9 @@ async fn draining_node_serves_local_clients_until_all_requests_finish() {
     let mut end = [0; 1];
     assert_eq!(wait_for("an idle connection is closed", idle.read(&mut end)).await.unwrap_or(0), 0);
     assert_eq!(stopping.await.unwrap(), Ok(()));
-    assert!(TcpStream::connect(listener).await.is_err());
+
+    // A child process that another test is starting holds the socket until its `exec`.
+    eventually("the listener is closed", || std::net::TcpStream::connect(listener).is_err()).await;
 }
 
 #[tokio::test]

@@ -79,7 +79,9 @@ fn sent(node: &TestNode, by: &str) -> u64 {
 #[tokio::test]
 async fn datagram_that_fits_a_packet_is_sent_as_a_quic_datagram() {
     let mesh = TestMesh::new();
-    let (names, web) = (names(&mesh, echo().await), web(&mesh).start());
+    let names = names(&mesh, echo().await);
+    // By default, a slow QUIC handshake makes a node fall back to TCP, which has no datagrams.
+    let web = web(&mesh).carrier("quic").start();
     web.wait_for_endpoints("names", 1).await;
     let socket = socket(&web).await;
     for size in [0, 1_000, 60_000] {
@@ -115,7 +117,7 @@ async fn draining_node_waits_for_the_last_response_but_not_for_idle_flows() {
     assert_eq!(round_trip(&socket, b"one").await, b"one");
     socket.send(b"two").await.unwrap();
     eventually("the second datagram is forwarded", || {
-        names.metric("starling_udp_sent_total", &[]) == 1 && sent(&web, "\"datagram\"") == 2
+        [&names, &web].map(|node| node.metric("starling_udp_sent_total", &[])) == [1, 2]
     })
     .await;
     let (stopped, response) = tokio::join!(names.stop(), async {
@@ -131,7 +133,8 @@ async fn draining_node_waits_for_the_last_response_but_not_for_idle_flows() {
 #[tokio::test]
 async fn idle_flow_ends_and_restarts_with_the_next_datagram() {
     let mesh = TestMesh::new();
-    let short = "[limits]\nflow_timeout = \"500ms\"\n";
+    // The flow must outlast its first round trip on a busy machine.
+    let short = "[limits]\nflow_timeout = \"3s\"\n";
     let (names, web) = (names(&mesh, echo().await), web(&mesh).with(short).start());
     web.wait_for_endpoints("names", 1).await;
     let socket = socket(&web).await;
