@@ -7,7 +7,7 @@ names_of() {
 }
 
 # Checks that measure latency, or need both cores.
-alone=(differential{,:more-seeds} hosts:alone stacks:incidents chaos:{cascading-overload,gray-failure,isolated-minority,slow-wan,thundering-herd})
+alone=(differential{,:more-seeds} operations hosts:alone stacks:incidents chaos:{cascading-overload,gray-failure,isolated-minority,slow-wan,thundering-herd})
 alone+=(rustdoc shuttle fuzz mass-failure package:source)
 
 # These take turns in one of the jobs. Three clusters at once starve the agents, whose restarts then outlast what callers wait.
@@ -39,7 +39,7 @@ prepare() {
   required_step "optimized build" cargo build --locked --quiet --profile=optimized --bin={starling,starling-{testbed,sim,launcher},shop-orders}
   use_programs optimized
 
-  if [[ " $* " =~ \ (upgrade|kubernetes:upgrade|package:connections|stacks:released|stacks:links) ]]; then
+  if [[ " $* " =~ \ (upgrade|operations|kubernetes:upgrade|package:connections|stacks:released|stacks:links) ]]; then
     required_step "released versions" xargs --arg-file=tests/compat/releases.txt --max-args=1 tests/compat/released
   fi
 }
@@ -48,6 +48,9 @@ check() {
   local part=${1#*:}
   # `cargo test` runs only a sample of the seeds and cases of slow tests.
   local -x ALL_CASES=1
+  # The day of the year gives each night other seeds.
+  local day
+  day=$(date --utc +%-j)
 
   case $1 in
     hosts:parallel) cargo test --locked --no-fail-fast --test=system ;;
@@ -58,9 +61,9 @@ check() {
     compat) .ci/pytest tests/compat/test_suites.py ;;
     compare) .ci/pytest tests/compat/comparison --capture=no ;;
     toxiproxy) .ci/pytest tests/compat/test_toxiproxy.py ;;
-    # The day of the year gives each night other requests and faults.
-    differential) .ci/pytest tests/stacks/differential --capture=no --seeds="$(date --utc +%-j)" ;;
+    differential) .ci/pytest tests/stacks/differential --capture=no --seeds="$day" ;;
     differential:more-seeds) .ci/pytest tests/stacks/differential --capture=no --seeds=1001,1002 ;;
+    operations) .ci/pytest tests/stacks/operations/test_operations.py --capture=no --seeds="$((3 * day)),$((3 * day + 1)),$((3 * day + 2))" ;;
     stacks:*) .ci/pytest "tests/stacks/test_$part.py" ;;
     package:*) .ci/pytest "deploy/package/test/test_$part.py" ;;
     # This run builds for one architecture.
@@ -68,7 +71,7 @@ check() {
     # The default rate needs a release build and the machine to itself.
     kubernetes:*) .ci/pytest deploy/kubernetes/test --cluster="$part" --rate=30 ;;
     chaos:*) chaos_scenario "$part" ;;
-    sequences) named_tests --test=loopback each_host_follows_the_last requests_are_distributed_as_each ;;
+    sequences) SEQUENCES_SEED=$day named_tests --test=loopback each_host_follows_the_last requests_are_distributed_as_each ;;
     sim:cases) cargo test --locked --no-fail-fast --lib -- scenarios:: simulation:: canary:: ;;
     sim:propagation) named_tests --lib new_document_reaches_five_hundred_members ;;
     sim:churn) named_tests --lib churn_reaches_five_hundred_members ;;
@@ -122,15 +125,17 @@ affected_by() {
     node/tests/*) echo sequences ;;
     *.md | docs/* | .github/* | justfile | deploy/manual/* | tests/bench/* | tests/sim/*) ;;
     node/kubernetes/* | deploy/kubernetes/*) echo kubernetes ;;
-    node/containers/* | node/acme/*) echo stacks package ;;
+    node/containers/*) echo stacks package operations ;;
+    node/acme/*) echo stacks package ;;
     node/observability/dashboard/web/*) echo dashboard ;;
     chaos/toxiproxy/*) echo toxiproxy ;;
     deploy/package/test/*) echo package ;;
     deploy/release/*) echo release package:source ;;
     tests/fuzz/*) echo fuzz ;;
     tests/stacks/differential/*) echo differential ;;
+    tests/stacks/operations/*) echo operations ;;
     tests/stacks/test_*.py) names_of stacks "$1" ;;
-    tests/stacks/* | examples/clusters/*) echo stacks differential package ;;
+    tests/stacks/* | examples/clusters/*) echo stacks differential operations package ;;
     tests/compat/comparison/*) echo compare ;;
     tests/compat/*.py | tests/compat/*/* | tests/compat/expected.toml) echo compat compare toxiproxy ;;
     *) echo all ;;

@@ -1,0 +1,96 @@
+"""Operations on the hosts that have Docker."""
+
+from dataclasses import dataclass
+
+from . import programs
+from .model import ORDERS_HOSTS, Instance
+from .operation import HostOperation, Operation, flag, one_of
+from .releases import orders_hosts_are_members
+
+SECOND_DATABASE = Instance("db", "d")
+
+
+@dataclass(frozen=True)
+class ComposeUp(Operation):
+    """Replaces the containers of `orders`, and continues with the next host once Starling lists them as ready."""
+
+    def is_possible(self, model):
+        return orders_hosts_are_members(model)
+
+    def start_options(self):
+        return {}
+
+    def run(self, shell, model):
+        for instance in model.orders():
+            programs.compose_up(shell, instance, **self.start_options())
+            for host in ORDERS_HOSTS:
+                programs.wait_until_ready(shell, host, instance)
+
+    def intermediate_models(self, model):
+        models = [model.copy() for _ in model.orders()]
+        for intermediate, instance in zip(models, model.orders(), strict=True):
+            intermediate.instances.remove(instance)
+        return models
+
+    def used_hosts(self, model):
+        return set(ORDERS_HOSTS)
+
+
+@dataclass(frozen=True)
+class SlowStart(ComposeUp):
+    """The new containers have a health check, and need some seconds before they can serve."""
+
+    seconds: int = one_of(3, 15)
+    binds_early: bool = flag()
+
+    def start_options(self):
+        return {"warm_up": self.seconds, "binds_early": self.binds_early}
+
+    def run(self, shell, model):
+        super().run(shell, model)
+        for host in ORDERS_HOSTS:
+            shell.wait(host, '[ -z "$(docker ps --quiet --filter health=starting)" ]')
+
+
+@dataclass(frozen=True)
+class StartSecondDatabase(Operation):
+    """Someone omits `--no-deps`, so the other host gets an empty database."""
+
+    def is_possible(self, model):
+        return orders_hosts_are_members(model) and not model.has_second_database
+
+    def run(self, shell, model):
+        programs.compose_up(shell, SECOND_DATABASE)
+
+    def apply(self, model):
+        model.has_second_database = True
+
+    def used_hosts(self, model):
+        return {SECOND_DATABASE.host}
+
+
+@dataclass(frozen=True)
+class RemoveSecondDatabase(Operation):
+    def is_possible(self, model):
+        return model.has_second_database
+
+    def run(self, shell, model):
+        programs.remove(shell, model, SECOND_DATABASE)
+
+    def apply(self, model):
+        model.has_second_database = False
+
+    def used_hosts(self, model):
+        return {SECOND_DATABASE.host}
+
+
+@dataclass(frozen=True)
+class StopConnector(HostOperation):
+    host: str = one_of(*ORDERS_HOSTS)
+    seconds: int = one_of(1, 10)
+
+    def run(self, shell, model):
+        shell.run(self.host, f"systemctl stop starling-containers && sleep {self.seconds} && systemctl start starling-containers")
+
+
+OPERATIONS = [ComposeUp, SlowStart, StartSecondDatabase, RemoveSecondDatabase, StopConnector]

@@ -1,0 +1,103 @@
+"""The rules for single calls. No I/O."""
+
+import itertools
+from collections import Counter
+from dataclasses import dataclass, field
+
+from .journal import Call
+from .model import BROKEN_VERSION, Model
+
+# Only ends the wait for a mesh that never recovers. A circuit breaker stays open for at most this long.
+SETTLE_SECONDS = 60
+
+
+@dataclass
+class Period:
+    """A time in which the mesh may be in any of several states: a step until its effect has spread, or the calm after it."""
+
+    start: float
+    models: list[Model]
+    operations: list = field(default_factory=list)
+    disrupted_hosts: set[str] = field(default_factory=set)
+
+    @classmethod
+    def of_step(cls, start, before, operations):
+        """Each of two overlapping operations can be in any of its states, whatever the other one does."""
+        models = []
+        for order in itertools.permutations(operations):
+            states = [before]
+            for operation in order:
+                possible = [model for model in states if operation.is_possible(model)]
+                states += [state for model in possible for state in [*operation.intermediate_models(model), operation.result(model)]]
+            models += states
+
+        return cls(start, models, list(operations), {host for operation in operations for host in operation.disrupted_hosts(before)})
+
+
+@dataclass
+class Violation:
+    invariant: str
+    text: str
+    # The details by which exceptions recognize it.
+    period: Period | None = None
+    call: Call | None = None
+    failed_check: str = ""
+
+    def __str__(self):
+        return f"{self.invariant}: {self.text}"
+
+
+class Violated(Exception):
+    def __init__(self, invariant, text):
+        super().__init__(text)
+        self.violation = Violation(invariant, text)
+
+
+def merged_period(periods, call):
+    """All that may have been true between the start and the end of a call. It starts with the first of these steps, or with the call."""
+    merged = Period(call.start, [])
+    ends = [period.start for period in periods[1:]] + [float("inf")]
+
+    for period, end in zip(periods, ends, strict=True):
+        if period.start <= call.end and call.start < end:
+            if period.operations and not merged.operations:
+                merged.start = period.start
+            merged.models += period.models
+            merged.operations += period.operations
+            merged.disrupted_hosts |= period.disrupted_hosts
+    return merged
+
+
+def judge_call(call, period):
+    """Returns a violation only if the call's result is wrong in every state of the period."""
+    models = period.models
+
+    def violation(invariant, text):
+        return Violation(invariant, f"{call} {text}", period, call)
+
+    if call.server:
+        # A revoked host keeps its own programs, and only other hosts refuse it.
+        is_inside_revoked_host = call.server == call.host and any(model.hosts[call.host].is_revoked for model in models)
+        if is_inside_revoked_host:
+            return None
+        if not any(model.is_allowed(call.host, call.caller, call.service) for model in models):
+            return violation("denied", f"was served by {call.server}")
+        if all(model.hosts[call.server].is_revoked for model in models):
+            return violation("denied", f"was served by {call.server}, which is revoked")
+        if all(model.is_withheld(call.service, call.version) for model in models):
+            return violation("withheld", f"was served by version {call.version} on {call.server}")
+        if call.service == "db" and all(model.database_host != call.server for model in models):
+            return violation("data", f"has reached the second database on {call.server}")
+
+    if not call.error or call.version == BROKEN_VERSION:
+        return None
+
+    involved = {call.host} | {instance.host for model in models for instance in model.instances_of(call.service)}
+    if involved & period.disrupted_hosts or not all(model.must_succeed(call.host, call.caller, call.service) for model in models):
+        return None
+    return violation("available", f"has failed after {call.end - call.start:.1f} s: {call.error}")
+
+
+def repeated_runs(runs):
+    counts = Counter(run.run for run in runs)
+    return [Violation("once", f"call {run.run} to {run.service} has run {counts[run.run]} times") for run in runs if counts[run.run] > 1]

@@ -1,0 +1,85 @@
+"""Commands that set up the hosts, as users do: with `starling init`, tokens and `starling join --start`."""
+
+import json
+import shlex
+
+from container_hosts import AGENT, CONNECTOR
+from engines import CONTAINERD_CONFIG, DOCKER_CONFIG, IMAGE
+
+from . import programs
+from .administration import ROLES, AddKey, export
+from .files import BackUp
+from .model import CLIENTS, HOSTS, ORDERS_HOSTS, ORDERS_NAMES, SPARE_SERVICES, Instance
+
+
+def token_file(host, number):
+    return f"token-{host}-{number}"
+
+
+def create_token(shell, model, via, host, spares, number=None):
+    """Returns the token's file. By default, it follows the tokens that the model has for the host."""
+    services = {CLIENTS[host]} | {instance.service for instance in model.instances if instance.host == host} | spares
+    if host in ORDERS_HOSTS:
+        services |= set(ORDERS_NAMES)
+    if model.has_engine(host):
+        services.add("db")
+
+    file = token_file(host, len(model.hosts[host].tokens) if number is None else number)
+    options = " ".join(f"--service {service}" for service in sorted(services))
+    shell.run(via, f"starling token create --name {host} {options} --uses 50 --ttl 30d --dir ca >{file}")
+    return file
+
+
+def write_file(shell, host, path, text):
+    shell.run(host, f"echo {shlex.quote(text)} | install -D -m 644 /dev/stdin {path}")
+
+
+def start_docker(shell, host):
+    # Without `dns`, Docker would replace the host's resolver on loopback with public ones.
+    write_file(shell, host, "/etc/docker/daemon.json", json.dumps(DOCKER_CONFIG | {"dns": [shell.testbed.switch.address]}))
+    write_file(shell, host, "/etc/containerd/config.toml", CONTAINERD_CONFIG)
+    programs.write_unit(shell, host, "containerd", "containerd", f"test -e {DOCKER_CONFIG['containerd']}")
+    programs.write_unit(shell, host, "docker", "dockerd", "docker info")
+    programs.write_unit(shell, host, "starling-containers", f"setpriv {' '.join(CONNECTOR)} starling containers --user nobody", "true")
+
+    shell.run(host, "systemctl start containerd && systemctl start starling-containers && systemctl start docker")
+    shell.run(host, f"mkdir /etc/compose && docker import image.tar {IMAGE}")
+
+
+def provision(shell, model, host, join_command):
+    """Boots a new machine, lets it join, and starts the programs that the model has for it."""
+    shell.create(host, model.hosts[host].address_number)
+    client = Instance(CLIENTS[host], host)
+    fixed = [client, *(instance for instance in sorted(model.instances) if instance.host == host and not instance.version)]
+
+    lines = ["node.shards = 2"]
+    if not model.has_engine(host):
+        lines += [line for instance in fixed for line in programs.configuration(instance)]
+    write_file(shell, host, "/etc/starling/starling.toml", "\n".join(lines))
+
+    agent = f"setpriv {' '.join(AGENT)} /usr/bin/python3 /run/shared/service_manager.py starling agent"
+    programs.write_unit(shell, host, "starling", agent, "starling status")
+    shell.run(host, join_command)
+
+    if model.has_engine(host):
+        start_docker(shell, host)
+    for instance in fixed:
+        if model.has_engine(host):
+            programs.compose_up(shell, instance)
+        else:
+            programs.start_unit(shell, instance)
+    for instance in model.orders(host):
+        programs.add(shell, model, instance)
+
+
+def create_mesh(shell, model):
+    provision(shell, model, "a", "starling init --dir ca")
+    for host in HOSTS[1:]:
+        token = create_token(shell, model, "a", host, SPARE_SERVICES, number=0)
+        provision(shell, model, host, f"starling join - --start <{token}")
+
+    # With these, the first step can already remove a key, sign offline or restore a backup.
+    for key in ROLES:
+        AddKey("a", key).run(shell, model)
+    export(shell, "a")
+    BackUp().run(shell, model)

@@ -1,0 +1,144 @@
+"""The state that the successful commands have asked for. No I/O."""
+
+import copy
+from dataclasses import dataclass, field
+
+HOSTS = ("a", "b", "c", "d", "e")
+# Each host has a client, which calls as this service.
+CLIENTS = {"a": "shop", "b": "batch", "c": "shop", "d": "batch", "e": "shop"}
+WEB_HOST = "b"
+# These run the service that has releases. In the profile `containers`, they have Docker.
+ORDERS_HOSTS = ("c", "d")
+ORDERS_NAMES = ("orders", "sales")
+VERSIONS = ("1", "2", "3", "4")
+BROKEN_VERSION = "9"
+# Certificates name these services although nothing runs them, so that a host can be narrowed.
+SPARE_SERVICES = frozenset({"mail", "reports"})
+
+
+@dataclass(frozen=True, order=True)
+class Instance:
+    service: str
+    host: str
+    version: str = ""
+
+
+@dataclass(frozen=True)
+class Token:
+    spares: frozenset[str]
+    is_valid: bool = True
+
+
+@dataclass
+class HostState:
+    address_number: int
+    spares: frozenset[str] = SPARE_SERVICES
+    # After a restore, the certificate may name more services until its next renewal.
+    certified_spares: frozenset[str] = SPARE_SERVICES
+    tokens: list[Token] = field(default_factory=lambda: [Token(SPARE_SERVICES)])
+    is_running: bool = True
+    is_revoked: bool = False
+    is_enroller: bool = False
+    was_enroller: bool = False
+    is_downgraded: bool = False
+    shares_token_with_predecessor: bool = False
+    # The spare services of the certificate in the backup. None if the backup's identity is obsolete.
+    backup: frozenset[str] | None = SPARE_SERVICES
+    # Whether the last export of the documents knows this host's key.
+    is_exported: bool = True
+
+    @property
+    def is_member(self):
+        return self.is_running and not self.is_revoked
+
+
+@dataclass(frozen=True)
+class Split:
+    """Weights by version. `demoted` are the versions that have weight 0 because they lost a guarded release."""
+
+    weights: dict[str, int] = field(default_factory=dict)
+    demoted: frozenset[str] = frozenset()
+
+    def with_percentages(self, weights):
+        return Split(dict.fromkeys(self.weights, 0) | weights, self.demoted - set(weights))
+
+
+@dataclass
+class Model:
+    profile: str
+    hosts: dict[str, HostState]
+    instances: set[Instance]
+    # The only host whose copy of the database may get writes.
+    database_host: str
+    has_second_database: bool = False
+    orders_name: str = "orders"
+    splits: dict[str, Split] = field(default_factory=lambda: dict.fromkeys(ORDERS_NAMES, Split()))
+    # The split that `undo` restores, if the model knows it.
+    previous_splits: dict[str, Split] = field(default_factory=dict)
+    # Allowed callers by service. The policy `orders` covers both names of that service.
+    policies: dict[str, frozenset[str]] = field(default_factory=dict)
+    default_action: str = "allow"
+    keys: set[str] = field(default_factory=lambda: {"editor", "operator"})
+    days: int = 0
+
+    @classmethod
+    def initial(cls, profile):
+        database_host = "c" if profile == "containers" else "e"
+        hosts = {name: HostState(number) for number, name in enumerate(HOSTS, 1)}
+        hosts["a"].is_enroller = hosts["a"].was_enroller = True
+
+        instances = {Instance("web", WEB_HOST), Instance("db", database_host)} | {Instance("orders", host, "1") for host in ORDERS_HOSTS}
+        return cls(profile, hosts, instances, database_host)
+
+    def copy(self):
+        return copy.deepcopy(self)
+
+    def with_hosts_off(self, *hosts):
+        model = self.copy()
+        for host in hosts:
+            model.hosts[host].is_running = False
+        return model
+
+    def has_engine(self, host):
+        return self.profile == "containers" and host in ORDERS_HOSTS
+
+    def members(self):
+        return [name for name, host in self.hosts.items() if host.is_member]
+
+    def enrollers(self):
+        return {name for name, host in self.hosts.items() if host.is_enroller}
+
+    def has_lasting_fault(self):
+        return any(host.is_revoked for host in self.hosts.values())
+
+    def orders(self, host=None):
+        return sorted(instance for instance in self.instances if instance.service in ORDERS_NAMES and host in (None, instance.host))
+
+    def is_allowed(self, host, caller, service):
+        callers = self.policies.get("orders" if service in ORDERS_NAMES else service)
+        is_admitted = self.default_action == "allow" if callers is None else caller in callers
+        return is_admitted and not self.hosts[host].is_revoked
+
+    def instances_of(self, service):
+        """Clients use only the current name of `orders`, so both names have the same instances here."""
+        return self.orders() if service in ORDERS_NAMES else [instance for instance in self.instances if instance.service == service]
+
+    def serving(self, service):
+        """The instances that may get the service's calls."""
+        split = self.splits.get(service, Split())
+        running = [instance for instance in self.instances_of(service) if self.hosts[instance.host].is_member]
+
+        weighted = [instance for instance in running if split.weights.get(instance.version)]
+        unnamed = [instance for instance in running if instance.version not in split.weights]
+        demoted = [instance for instance in running if instance.version in split.demoted]
+        return weighted or unnamed or demoted
+
+    def serving_versions(self):
+        return {instance.version for instance in self.serving(self.orders_name)}
+
+    def is_withheld(self, service, version):
+        has_weight_zero = self.splits.get(service, Split()).weights.get(version) == 0
+        return has_weight_zero and all(instance.version != version for instance in self.serving(service))
+
+    def must_succeed(self, host, caller, service):
+        return self.hosts[host].is_member and self.is_allowed(host, caller, service) and bool(self.serving(service))

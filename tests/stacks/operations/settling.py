@@ -1,0 +1,96 @@
+"""Compares the running mesh with the model, after a step."""
+
+import json
+from collections import defaultdict
+
+from .invariants import Violation, judge_call
+from .model import CLIENTS, ORDERS_NAMES, SPARE_SERVICES
+
+# Each client sends these at least once a second.
+FREQUENT_CALLS = (("orders", "get"), ("orders", "post"), ("web", "post"), ("db", "write"), ("db", "held"))
+CONSECUTIVE_RESULTS = 2
+
+
+def latest_calls(calls, period):
+    """The latest calls of each kind must have the result that the model predicts. A call that must fail may also wait."""
+    (model,) = period.models
+    by_kind = defaultdict(list)
+    for call in sorted(calls, key=lambda call: call.start):
+        by_kind[call.host, call.caller, "orders" if call.service in ORDERS_NAMES else call.service, call.kind].append(call)
+
+    for host, caller in CLIENTS.items():
+        for service, kind in FREQUENT_CALLS:
+            latest = by_kind[host, caller, service, kind][-CONSECUTIVE_RESULTS:]
+            name = model.orders_name if service == "orders" else service
+            if len(latest) < CONSECUTIVE_RESULTS and model.must_succeed(host, caller, name):
+                yield Violation("available", f"{kind} from {caller} on {host} to {name} does not end", period)
+            yield from filter(None, (judge_call(call, period) for call in latest))
+
+
+def report(testbed, host, command):
+    return json.loads(testbed.query(host, f"starling {command} -o json").stdout or "[]")
+
+
+def comparisons(testbed, model, host):
+    """Yields a subject, what the host's agent says about it, and what the model says."""
+    yield "live members", sorted(member["name"] for member in report(testbed, host, "members") if member["state"] == "alive"), model.members()
+
+    for service in (model.orders_name, "web", "db"):
+        # A circuit breaker stays open until its instance gets a request, which a split or a policy may prevent.
+        usable = [endpoint for endpoint in report(testbed, host, f"endpoints {service}") if endpoint["state"] in ("ready", "ejected")]
+        found = sorted((endpoint["node"], endpoint["labels"].get("version", "")) for endpoint in usable)
+        expected = sorted((instance.host, instance.version) for instance in model.instances_of(service) if instance.host in model.members())
+        yield f"instances of {service}", found, expected
+
+    state = model.hosts[host]
+    if not state.was_enroller:
+        services = (report(testbed, host, "identity") or {}).get("services", [])
+        spares = {service.rpartition("/")[2] for service in services} & SPARE_SERVICES
+        if not state.spares <= spares <= state.certified_spares:
+            yield "spare services", sorted(spares), sorted(state.spares)
+
+    # The other hosts must have the same documents as this one.
+    if host == model.members()[0]:
+        yield "administrators", {admin["name"] for admin in report(testbed, host, "admin list")} - {"owner"}, model.keys
+        yield "policies", {policy["metadata"]["name"] for policy in report(testbed, host, "get AuthorizationPolicy")} - {"clients"}, set(model.policies)
+
+
+def agents(testbed, period, executor):
+    """Each agent must show the members, instances, documents and rights of the model."""
+    (model,) = period.models
+    hosts = model.members()
+
+    for host, results in zip(hosts, executor.map(lambda host: list(comparisons(testbed, model, host)), hosts), strict=True):
+        for subject, found, expected in results:
+            if found != expected:
+                yield Violation("effect", f"{host} lists the {subject} {found}, instead of {expected}", period)
+
+    first, *others = executor.map(lambda host: report(testbed, host, "get all"), hosts)
+    for host, documents in zip(hosts[1:], others, strict=True):
+        if documents != first:
+            differing = [document for document in first + documents if document not in first or document not in documents]
+            yield Violation("effect", f"{hosts[0]} and {host} differ in these documents: {json.dumps(differing)}", period)
+
+
+def checks(testbed, period, executor):
+    """`starling check` must fail on some host if, and only if, the model has a lasting fault."""
+    (model,) = period.models
+    results = executor.map(lambda host: testbed.query(host, "starling check -o json"), model.hosts)
+    failed = []
+
+    for host, result in zip(model.hosts, results, strict=True):
+        findings = json.loads(result.stdout or "[]") or [{"check": "agent", "state": "failed", "found": result.stderr}]
+        failed += [(host, finding) for finding in findings if finding["state"] == "failed"]
+
+    if not model.has_lasting_fault():
+        for host, finding in failed:
+            yield Violation("check", f"`{finding['check']}` fails on {host}: {finding['found']}", period, failed_check=finding["check"])
+    elif not failed:
+        yield Violation("check", "it fails on no host, although one is revoked", period)
+
+
+def panics(directory):
+    for log in directory.glob("*-starling*.log"):
+        for line in log.read_text(errors="replace").splitlines():
+            if "panicked" in line:
+                yield Violation("panic", f"{log.name}: {line}")
