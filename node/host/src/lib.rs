@@ -12,6 +12,7 @@
 //! - [`loopback`]: this host's addresses, and listeners that only it reaches
 //! - [`container_bridge`]: listeners that only this host and its containers reach
 //! - [`packet_socket`]: whole Ethernet frames
+//! - [`state_file`]: JSON files that keep state across a restart
 //! - [`memory`]: the only unsafe code
 
 pub mod accept;
@@ -34,3 +35,4 @@ pub mod packet_socket;
 pub mod parcel;
 pub mod sock_diag;
 mod stable_hash;
+pub mod state_file;
