@@ -13,6 +13,7 @@ use futures_util::future::OptionFuture;
 use futures_util::{StreamExt, stream};
 use nix::unistd::User;
 use starling_host::capture::{BridgeRules, Fingerprint, HeldLookups, PodRules, PodSockets};
+use starling_host::state_file::{DamagedFiles, StateFile};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -22,10 +23,10 @@ use crate::channel::Channel;
 use crate::container::{Container, ContainerKey, Exit};
 use crate::engine::Engine;
 use crate::fallback::{self, AGENT_GRACE};
-use crate::known;
+use crate::known::{self, KnownContainers};
 use crate::logs::LogCopies;
 use crate::protocol::{DIRECTORY, Inventory, Report, Request, WantedCapture, log_directory, socket_path};
-use crate::shut_ports::{self, ShutPorts};
+use crate::shut_ports::{self, SavedShutPorts};
 use crate::watcher::{EngineSnapshot, EngineSocket, Watcher};
 
 /// Interval at which direct traffic is read, rules are verified, and failed steps are repeated.
@@ -51,7 +52,9 @@ struct Connector {
     is_current: bool,
     /// When the agent counts as absent; `None` while it is connected.
     absent_at: Option<Instant>,
-    shut_ports: ShutPorts,
+    shut_ports: SavedShutPorts,
+    known_file: StateFile<KnownContainers>,
+    damaged_files: DamagedFiles,
     /// The containers of an earlier connector. Their rules are better than the saved ones.
     inherited: BTreeSet<ContainerKey>,
     slots: BTreeMap<ContainerKey, Slot>,
@@ -76,7 +79,8 @@ pub async fn run(sockets: Vec<EngineSocket>, user: &User, stop: impl Future) -> 
     let mut stop = pin!(stop);
     let (listener, _lock) = listen(user).context(DIRECTORY)?;
 
-    let mut known = known::load();
+    let damaged_files = DamagedFiles::default();
+    let (known_file, mut known) = known::open(Path::new(DIRECTORY), &damaged_files);
     let mut connector = Connector {
         engine_count: sockets.iter().map(EngineSocket::path).collect::<BTreeSet<_>>().len(),
         engines: BTreeMap::new(),
@@ -86,7 +90,9 @@ pub async fn run(sockets: Vec<EngineSocket>, user: &User, stop: impl Future) -> 
         wanted: BTreeMap::new(),
         is_current: false,
         absent_at: Some(Instant::now() + AGENT_GRACE),
-        shut_ports: ShutPorts::load(),
+        shut_ports: SavedShutPorts::open(Path::new(shut_ports::DIRECTORY), &damaged_files),
+        known_file,
+        damaged_files,
         inherited: known.values().flat_map(BTreeMap::values).map(Container::key).collect(),
         slots: BTreeMap::new(),
         logs: LogCopies::default(),
@@ -114,7 +120,7 @@ pub async fn run(sockets: Vec<EngineSocket>, user: &User, stop: impl Future) -> 
         tokio::select! {
             Ok((stream, _)) = listener.accept(), if !has_agent => connector.on_connection(stream, user),
             request = async { connector.agent.as_mut()?.recv().await }, if has_agent => connector.on_request(request),
-            Some((socket, snapshot)) = snapshots.recv() => connector.on_snapshot(socket, snapshot),
+            Some((socket, snapshot)) = snapshots.recv() => connector.on_snapshot(socket, snapshot).await,
             _ = polls.tick() => connector.poll().await,
             _ = sweeps.tick() => connector.logs.sweep(connector.slots.keys()),
             Some(()) = OptionFuture::from(grace_end.map(tokio::time::sleep_until)) => {}
@@ -191,15 +197,17 @@ impl Connector {
         self.engines.len() == self.engine_count
     }
 
-    fn on_snapshot(&mut self, socket: PathBuf, mut snapshot: EngineSnapshot) {
+    async fn on_snapshot(&mut self, socket: PathBuf, mut snapshot: EngineSnapshot) {
         self.exits.append(&mut snapshot.exits);
         self.exits.drain(..self.exits.len().saturating_sub(MAX_EXITS));
         self.engines.insert(socket, snapshot);
+        self.save_known().await;
+    }
 
-        if self.has_all_engines()
-            && let Err(error) = known::save(&self.engines)
-        {
-            tracing::warn!(%error, "the list of containers cannot be saved");
+    async fn save_known(&mut self) {
+        if self.has_all_engines() {
+            // `poll` repeats a failed write.
+            let _ = self.known_file.save(&known::of(&self.engines)).await;
         }
     }
 
@@ -226,16 +234,13 @@ impl Connector {
     }
 
     async fn save_shut_ports(&mut self, inventory: &Inventory) {
-        let running = self.wanted.iter().filter_map(|(key, one)| Some((inventory.containers.get(key)?, &one.rules)));
-        let shut_ports = self.shut_ports.updated(running);
-        if shut_ports == self.shut_ports {
+        // A lost file is replaced only by the rules for all running containers.
+        if self.shut_ports.is_lost() && !inventory.is_complete() {
             return;
         }
 
-        self.shut_ports.clone_from(&shut_ports);
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || shut_ports.save()).await {
-            tracing::warn!(%error, "the shut ports cannot be saved: after a reboot they are open until the agent runs");
-        }
+        let running = self.wanted.iter().filter_map(|(key, one)| Some((inventory.containers.get(key)?, &one.rules)));
+        self.shut_ports.update(running).await;
     }
 
     /// The rules that the containers must have now.
@@ -243,7 +248,8 @@ impl Connector {
         let mut captures = self.wanted.clone();
 
         // Also one that the agent refuses: a wrong label must not open a port.
-        let may_inherit = !self.is_current && !is_absent;
+        // Without the saved ports, the rules of an earlier connector are the only exact ones.
+        let may_inherit = self.shut_ports.is_lost() || (!self.is_current && !is_absent);
         let has_rules = |key| self.wanted.contains_key(key) || (may_inherit && self.inherited.contains(key));
         let others = inventory.containers.iter().filter(|(key, _)| !has_rules(*key));
         captures.extend(others.filter_map(|(key, one)| Some((key.clone(), self.shut_ports.capture(one)?))));
@@ -255,7 +261,7 @@ impl Connector {
     }
 
     fn inventory(&self) -> Inventory {
-        let mut inventory = Inventory::default();
+        let mut inventory = Inventory { damaged_files: self.damaged_files.list(), ..Inventory::default() };
         for (socket, snapshot) in &self.engines {
             inventory.engines.extend(snapshot.state.clone().map(|state| (socket.clone(), state)));
             inventory.containers.extend(snapshot.containers.values().map(|one| (one.key(), one.clone())));
@@ -361,6 +367,9 @@ impl Connector {
 
     async fn poll(&mut self) {
         self.restore_bridge_rules().await;
+        if self.known_file.is_outdated() {
+            self.save_known().await;
+        }
 
         let mut readings = BTreeMap::new();
         for (key, slot) in &mut self.slots {

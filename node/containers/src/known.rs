@@ -1,25 +1,50 @@
 //! Keeps the containers of each engine for the next connector, which serves them even if the engine does not respond then.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 
-use starling_proto::atomic_file;
+use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
 
 use crate::container::Container;
-use crate::protocol::DIRECTORY;
 use crate::watcher::EngineSnapshot;
 
-fn file() -> PathBuf {
-    Path::new(DIRECTORY).join("containers.json")
-}
+const FILE: &str = "containers.json";
+const OPTIONS: Options = Options::new(Durability::Unsynced, "containers are unknown until their engine responds");
 
 /// By the engine's socket, and by id.
-pub(crate) fn load() -> BTreeMap<PathBuf, BTreeMap<String, Container>> {
-    fs::read(file()).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
+pub(crate) type KnownContainers = BTreeMap<PathBuf, BTreeMap<String, Container>>;
+
+pub(crate) fn open(directory: &Path, damaged: &DamagedFiles) -> (StateFile<KnownContainers>, KnownContainers) {
+    match StateFile::open(directory.join(FILE), OPTIONS, damaged) {
+        (file, Stored::Found(known)) => (file, known),
+        // Running containers keep their rules meanwhile.
+        (file, Stored::Missing | Stored::Damaged(_)) => (file, KnownContainers::new()),
+    }
 }
 
-pub(crate) fn save(engines: &BTreeMap<PathBuf, EngineSnapshot>) -> anyhow::Result<()> {
-    let containers: BTreeMap<_, _> = engines.iter().map(|(socket, engine)| (socket, &engine.containers)).collect();
-    Ok(atomic_file::replace_without_sync(&file(), &serde_json::to_vec(&containers)?, atomic_file::PRIVATE)?)
+pub(crate) fn of(engines: &BTreeMap<PathBuf, EngineSnapshot>) -> KnownContainers {
+    engines.iter().map(|(socket, engine)| (socket.clone(), engine.containers.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_host::state_file::testing::Accident;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn accident_leaves_no_known_container_and_damage_is_reported() {
+        for accident in Accident::ALL {
+            let directory = tempfile::tempdir().unwrap();
+            let damaged = DamagedFiles::default();
+            let known = [("/run/docker.sock".into(), [("1".to_owned(), Container::default())].into())].into();
+            open(directory.path(), &damaged).0.save(&known).await.unwrap();
+            assert_eq!(open(directory.path(), &damaged).1, known);
+
+            accident.hit(&directory.path().join(FILE));
+
+            assert!(open(directory.path(), &damaged).1.is_empty());
+            assert_eq!(damaged.list().is_empty(), accident == Accident::Deleted);
+        }
+    }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use starling_host::capture::{DirectReading, HeldLookups, PodRules, Redirects};
+use starling_host::state_file::DamagedFile;
 
 use crate::container::{Container, ContainerKey, Exit, NetworkNames};
 use crate::projects::Projects;
@@ -82,6 +83,9 @@ pub struct Inventory {
     pub labelled: BTreeSet<String>,
     /// Why the rules of a container are missing or outdated.
     pub failures: BTreeMap<ContainerKey, String>,
+    /// The connector's damaged state files. A connector up to 0.4.0 leaves them out.
+    #[serde(default)]
+    pub damaged_files: Vec<DamagedFile>,
 }
 
 impl Inventory {

@@ -1,25 +1,34 @@
 //! Remembers the shut ports of containers over a reboot, so that they are shut even if the agent does not start.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use starling_host::capture::{PodRules, Redirects};
+use starling_host::capture::{InboundRules, PodRules, Redirects};
 use starling_host::dns::VirtualIpRange;
-use starling_proto::atomic_file;
+use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
+use starling_proto::DNS_SUFFIX;
 
 use crate::container::{Container, LABEL_PREFIX};
 use crate::protocol::WantedCapture;
 
 pub(crate) const DIRECTORY: &str = "/var/lib/starling-containers";
 const FILE: &str = "shut-ports.json";
+const OPTIONS: Options =
+    Options::new(Durability::WithSpare, "the ports to block in containers are unknown until the agent runs");
 /// Beyond this number, the entries of containers that do not run are dropped.
 const MAX_ENTRIES: usize = 4_096;
 
+/// The shut ports on disk.
+pub(crate) struct SavedShutPorts {
+    file: StateFile<ShutPorts>,
+    /// `None` from the loss of the file until an agent has sent its rules.
+    ports: Option<ShutPorts>,
+}
+
 /// By [`role`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ShutPorts(BTreeMap<String, Entry>);
+struct ShutPorts(BTreeMap<String, Entry>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
@@ -36,18 +45,61 @@ fn role(container: &Container) -> String {
     }
 }
 
+fn is_enabled(container: &Container) -> bool {
+    let enable = container.labels.get(&format!("{LABEL_PREFIX}enable"));
+    enable.is_some_and(|enable| enable.trim().eq_ignore_ascii_case("true"))
+}
+
+impl SavedShutPorts {
+    pub(crate) fn open(directory: &Path, damaged: &DamagedFiles) -> Self {
+        let (file, stored) = StateFile::open(directory.join(FILE), OPTIONS, damaged);
+        let ports = match stored {
+            Stored::Found(ports) => Some(ports),
+            Stored::Missing => Some(ShutPorts::default()),
+            Stored::Damaged(_) => None,
+        };
+        Self { file, ports }
+    }
+
+    pub(crate) const fn is_lost(&self) -> bool {
+        self.ports.is_none()
+    }
+
+    /// Takes the rules that the agent wants for the running containers. The next call repeats a failed write.
+    pub(crate) async fn update<'c>(&mut self, running: impl Iterator<Item = (&'c Container, &'c PodRules)>) {
+        let before = self.ports.take().unwrap_or_default();
+        let after = self.ports.insert(before.updated(running));
+
+        if *after != before || self.file.is_outdated() {
+            let _ = self.file.save(after).await;
+        }
+    }
+
+    /// The rules for a container that no agent has asked for; `None` if it needs none.
+    pub(crate) fn capture(&self, container: &Container) -> Option<WantedCapture> {
+        match &self.ports {
+            Some(ports) => ports.capture(container),
+            None => shut_all(container),
+        }
+    }
+}
+
+/// Without the file, any port may be one that a policy protects.
+fn shut_all(container: &Container) -> Option<WantedCapture> {
+    // Rules in a shared network namespace would block the ports of its owner.
+    let mode = &container.network_mode;
+    let shares_namespace = mode == "host" || mode.starts_with("container:") || mode.starts_with("ns:");
+    if !is_enabled(container) || shares_namespace {
+        return None;
+    }
+
+    let inbound = InboundRules { shut_all_except: Some(BTreeSet::new()), ..container.inbound_rules(BTreeSet::new()) };
+    let rules = PodRules { inbound, ..PodRules::new(VirtualIpRange::OF_NEW_HOSTS, DNS_SUFFIX) };
+    Some(WantedCapture { rules, redirects: Redirects::default() })
+}
+
 impl ShutPorts {
-    pub(crate) fn load() -> Self {
-        let text = fs::read(Path::new(DIRECTORY).join(FILE)).unwrap_or_default();
-        serde_json::from_slice(&text).unwrap_or_default()
-    }
-
-    pub(crate) fn save(&self) -> anyhow::Result<()> {
-        Ok(atomic_file::replace_private(&Path::new(DIRECTORY).join(FILE), &serde_json::to_vec(self)?)?)
-    }
-
-    /// Takes the rules that the agent wants for the running containers.
-    pub(crate) fn updated<'c>(&self, running: impl Iterator<Item = (&'c Container, &'c PodRules)>) -> Self {
+    fn updated<'c>(&self, running: impl Iterator<Item = (&'c Container, &'c PodRules)>) -> Self {
         let mut current = BTreeMap::new();
         for (container, rules) in running {
             let empty = || Entry { ports: BTreeSet::new(), range: rules.range, suffix: rules.suffix.clone() };
@@ -60,12 +112,12 @@ impl ShutPorts {
         Self(all)
     }
 
-    /// The rules for a container that no agent has asked for; `None` if it needs none.
-    pub(crate) fn capture(&self, container: &Container) -> Option<WantedCapture> {
-        let enable = container.labels.get(&format!("{LABEL_PREFIX}enable"))?;
-        let Entry { ports, range, suffix } =
-            self.0.get(&role(container)).filter(|_| enable.trim().eq_ignore_ascii_case("true"))?;
+    fn capture(&self, container: &Container) -> Option<WantedCapture> {
+        if !is_enabled(container) {
+            return None;
+        }
 
+        let Entry { ports, range, suffix } = self.0.get(&role(container))?;
         let rules = PodRules { inbound: container.inbound_rules(ports.clone()), ..PodRules::new(*range, suffix) };
         Some(WantedCapture { rules, redirects: Redirects::default() })
     }
@@ -73,6 +125,9 @@ impl ShutPorts {
 
 #[cfg(test)]
 mod tests {
+    use starling_host::state_file::testing::Accident;
+    use tempfile::TempDir;
+
     use super::*;
 
     fn replica(name: &str, enable: &str) -> Container {
@@ -92,5 +147,56 @@ mod tests {
         assert_eq!(saved.capture(&replica("shop-db-2", "true")).unwrap().rules, shut);
         assert_eq!(saved.capture(&replica("shop-db-1", "false")), None);
         assert_eq!(saved.updated([(&first, &open)].into_iter()).capture(&first), None);
+    }
+
+    fn shut_rules(container: &Container) -> PodRules {
+        PodRules { inbound: container.inbound_rules([3306].into()), ..PodRules::new(VirtualIpRange::default(), "mesh") }
+    }
+
+    async fn directory_with_a_shut_port(container: &Container) -> TempDir {
+        let directory = tempfile::tempdir().unwrap();
+        let mut saved = SavedShutPorts::open(directory.path(), &DamagedFiles::default());
+        assert_eq!(saved.capture(container), None);
+
+        saved.update([(container, &shut_rules(container))].into_iter()).await;
+        directory
+    }
+
+    #[tokio::test]
+    async fn accident_to_the_file_shuts_the_same_ports() {
+        let db = replica("shop-db-1", "true");
+        let other = Container { labels: [("starling.enable".into(), "true".into())].into(), ..db.clone() };
+
+        for accident in Accident::ALL {
+            let directory = directory_with_a_shut_port(&db).await;
+            accident.hit(&directory.path().join(FILE));
+
+            let damaged = DamagedFiles::default();
+            let saved = SavedShutPorts::open(directory.path(), &damaged);
+
+            assert_eq!(saved.capture(&db).map(|capture| capture.rules), Some(shut_rules(&db)), "{accident:?}");
+            assert_eq!(saved.capture(&other), None);
+            assert_eq!(damaged.list().len(), 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn damage_to_file_and_spare_shuts_all_ports_until_an_agent_sends_rules() {
+        let db = replica("shop-db-1", "true");
+
+        for accident in Accident::DAMAGING {
+            let directory = directory_with_a_shut_port(&db).await;
+            accident.hit_with_spare(&directory.path().join(FILE));
+            let open = || SavedShutPorts::open(directory.path(), &DamagedFiles::default());
+
+            let mut saved = open();
+            assert_eq!(saved.capture(&db).unwrap().rules.inbound.shut_all_except, Some(BTreeSet::new()));
+            assert_eq!(saved.capture(&replica("shop-db-1", "false")), None);
+            assert_eq!(saved.capture(&Container { network_mode: "container:1".to_owned(), ..db.clone() }), None);
+            assert!(open().is_lost());
+
+            saved.update(std::iter::empty()).await;
+            assert_eq!([saved.capture(&db), open().capture(&db)], [None, None]);
+        }
     }
 }
