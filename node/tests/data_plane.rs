@@ -57,6 +57,7 @@ mod sessions;
 mod shared_connections;
 mod shutdown;
 mod source_address;
+mod state_files;
 mod strict_health;
 mod tcp;
 mod telemetry;

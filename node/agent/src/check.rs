@@ -187,6 +187,7 @@ impl Checker {
         reports.extend(self.missing_host_setup());
         reports.extend(self.unpublished_services());
         reports.extend(self.missing_namespaces());
+        reports.extend(self.state.damaged_files.list().iter().map(crate::state_files::report));
         reports.extend(self.state.recorder.check(&self.state.programs.all()));
         reports
     }

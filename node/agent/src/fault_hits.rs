@@ -1,19 +1,19 @@
 //! Keeps the hits of faults over a restart of the agent.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use starling_proto::atomic_file;
+use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
 use starling_proxy::Discovery;
 use starling_routes::Fault;
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 
 const FILE: &str = "fault-hits.json";
+const OPTIONS: Options = Options::new(Durability::Unsynced, "active faults count their hits from zero");
 /// A crash loses the hits of this time.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -26,16 +26,18 @@ struct Counts {
 /// The file with the hits of the faults that end by themselves.
 pub(crate) struct FaultHits {
     discovery: Arc<Discovery>,
-    path: PathBuf,
+    file: StateFile<BTreeMap<String, Counts>>,
     saved: BTreeMap<String, Counts>,
 }
 
 impl FaultHits {
-    /// Adds the saved hits to the faults in effect. A damaged file counts as empty.
-    pub(crate) fn restore(discovery: Arc<Discovery>, data_dir: &Path) -> Self {
-        let path = data_dir.join(FILE);
-        let saved: BTreeMap<String, Counts> =
-            std::fs::read(&path).ok().and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default();
+    /// Adds the saved hits to the faults in effect.
+    pub(crate) fn restore(discovery: Arc<Discovery>, data_dir: &Path, damaged: &DamagedFiles) -> Self {
+        let (file, stored) = StateFile::<BTreeMap<String, Counts>>::open(data_dir.join(FILE), OPTIONS, damaged);
+        let saved = match stored {
+            Stored::Found(saved) => saved,
+            Stored::Missing | Stored::Damaged(_) => BTreeMap::new(),
+        };
 
         for (fault, _) in discovery.routes.load().faults() {
             if let Some(counts) = id(fault).and_then(|id| saved.get(&id)) {
@@ -43,7 +45,7 @@ impl FaultHits {
                 fault.link_calls.fetch_add(counts.link_calls, Relaxed);
             }
         }
-        Self { discovery, path, saved }
+        Self { discovery, file, saved }
     }
 
     /// Saves changes until `stop`, and once after it.
@@ -58,15 +60,9 @@ impl FaultHits {
         let counts = |fault: &Fault| Counts { hits: fault.hits(), link_calls: fault.link_calls.load(Relaxed) };
         let current: BTreeMap<_, _> =
             self.discovery.routes.load().faults().filter_map(|(fault, _)| Some((id(fault)?, counts(fault)))).collect();
-        if current == self.saved {
-            return;
-        }
-
-        let path = self.path.clone();
-        let text = serde_json::to_vec(&current).expect("the keys are strings");
-        // `starling check` reports a data directory that cannot be written.
-        if let Ok(Ok(())) = spawn_blocking(move || atomic_file::replace_without_sync(&path, &text, 0o600)).await {
+        if current != self.saved || self.file.is_outdated() {
             self.saved = current;
+            let _ = self.file.save(&self.saved).await;
         }
     }
 }

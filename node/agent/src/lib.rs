@@ -38,6 +38,7 @@ mod sites;
 mod start_error;
 mod start_gate;
 mod state;
+mod state_files;
 mod syn_filters;
 mod ticks;
 mod traceparent;
@@ -84,6 +85,7 @@ pub use starling_connection::drain::Cut;
 use starling_connection::drain::{self, DrainSignal};
 use starling_host::dns::VirtualIpTable;
 pub use starling_host::parcel::Parcel;
+use starling_host::state_file::DamagedFiles;
 use starling_identity::{Identity, IdentityFiles, IdentityStore};
 use starling_link::Gateway;
 use starling_membership::{EnrollmentConfig, EnrollmentServer, Heartbeat, Membership, MembershipConfig};
@@ -166,7 +168,8 @@ impl Node {
         drop(std::mem::take(&mut bound.inherited_fds));
         let mut containers = if programs == Programs::Host { Some(Containers::connect().await) } else { None };
 
-        let holds = registry::holds::Holds::load(&config.node.data_dir);
+        // Once the membership has started, a new node looks like an upgraded one.
+        let has_run = starling_membership::has_run(&config.node.data_dir);
 
         // Join last, so that peers never see a failed start.
         let membership = Box::pin(Membership::start(membership_config(&config, &identity, &tls))).await;
@@ -192,8 +195,9 @@ impl Node {
             proxy.parking.restore(parcel);
         }
 
-        let registry = Registry::new(&config.node, &proxy, &membership, holds);
-        let mut registrations = Registrations::load(&registry);
+        let damaged_files = DamagedFiles::default();
+        let registry = Registry::new(&config.node, &proxy, &membership, has_run, &damaged_files);
+        let mut registrations = Registrations::load(&registry, &damaged_files);
         registrations.apply_configuration(&config, instances).await;
         let local_programs = local_programs::LocalPrograms::new(&proxy, &recorder);
         local_programs.update(&config, &registrations.services(&config)).await;
@@ -202,7 +206,7 @@ impl Node {
             containers.offer(&registry, &config, &identity.load_full()).await;
         }
 
-        let sites = Sites::open(&config, &proxy).await;
+        let sites = Sites::open(&config, &proxy, &damaged_files).await;
         let policies = updates::start_policies(&proxy, &membership).await;
         let (stop, stop_shards) = (CancellationToken::new(), CancellationToken::new());
         let clock = Arc::<ClockOffset>::default();
@@ -245,7 +249,7 @@ impl Node {
         let listeners = Listeners::new(bound.listeners, shards.listener_senders.clone(), shards.udp_senders.clone());
         telemetry.with(node_metrics::describe);
 
-        let monitors = Monitors { watchdog, clock: Arc::clone(&clock), recorder: Arc::clone(&recorder) };
+        let monitors = Monitors { watchdog, clock: Arc::clone(&clock), recorder: Arc::clone(&recorder), damaged_files };
         let state = Arc::new(State::new(
             &config,
             &membership,
@@ -284,7 +288,8 @@ impl Node {
             recorder.run(membership.clone(), Arc::clone(&state.proxy), stop.clone(), move || mesh_view.sweep());
         let save_quotas = quotas::keep_saved(quotas, config.node.data_dir.clone(), stop.clone());
         let save_vips = vips.keep_persisted(stop.clone());
-        let save_hits = fault_hits::FaultHits::restore(discovery, &config.node.data_dir).keep_saved(stop.clone());
+        let hits = fault_hits::FaultHits::restore(discovery, &config.node.data_dir, &state.damaged_files);
+        let save_hits = hits.keep_saved(stop.clone());
         // In a large mesh a check takes long enough to stall gossip.
         let check = stop.clone().run_until_cancelled_owned(checker.run_periodically());
         let background = async { _ = tokio::join!(keep_current, record, save_quotas, save_vips, save_hits, check) };

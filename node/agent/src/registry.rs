@@ -26,6 +26,7 @@ pub use source::InstanceSource;
 pub(crate) use source::Update;
 use starling_admin::ChangeReport;
 use starling_config::Node;
+use starling_host::state_file::DamagedFiles;
 use starling_membership::Membership;
 use starling_proto::departure::INSTANCE_TTL;
 use starling_proto::{CONTAINER_LABEL, Endpoint, POD_SUFFIX, Port, Protocol, ServiceName};
@@ -61,14 +62,24 @@ struct Saved {
 }
 
 impl Registry {
-    pub(crate) fn new(node: &Node, proxy: &Arc<ProxyState>, membership: &Membership, holds: Holds) -> Self {
+    /// `has_run`: an agent has used `node.data_dir` before.
+    pub(crate) fn new(
+        node: &Node,
+        proxy: &Arc<ProxyState>,
+        membership: &Membership,
+        has_run: bool,
+        damaged: &DamagedFiles,
+    ) -> Self {
+        let holds = Holds::load(&node.data_dir, has_run, damaged);
+        let numbers = SavedNumbers::load(&node.data_dir, damaged);
+
         Self {
             proxy: Arc::clone(proxy),
             membership: membership.clone(),
             node: node.clone().into(),
             admitted: Arc::default(),
             upgraded: holds.upgraded(),
-            saved: Arc::new(Saved { numbers: SavedNumbers::load(&node.data_dir), holds }.into()),
+            saved: Arc::new(Saved { numbers, holds }.into()),
         }
     }
 
@@ -104,6 +115,7 @@ impl Registry {
         let mut saved = self.saved.lock().await;
         let marked = saved.holds.mark(self, update).await;
         if marked.is_empty() {
+            saved.numbers.repair().await;
             return Applied::default();
         }
 
@@ -112,7 +124,7 @@ impl Registry {
         self.admitted.store(Arc::clone(&after));
         let changes = endpoint_changes(&before, &after, still_runs);
         self.forget_later(self.proxy.inbound.services.apply(changes, &after.refused_endpoints()));
-        saved.numbers.save(&after);
+        saved.numbers.save(&after).await;
 
         let mut applied = Applied { refusals: after.refusals_of(update), ..Applied::default() };
         for old in before.entries.values() {

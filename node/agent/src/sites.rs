@@ -14,7 +14,8 @@ use starling_admin::{CheckReport, CheckState};
 use starling_config::{Acme, Config};
 use starling_connection::edge::{EdgeProtocol, EdgeServer};
 use starling_history::EventKind;
-use starling_proto::{ServiceName, Services, atomic_file, is_public_name};
+use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
+use starling_proto::{ServiceName, Services, is_public_name};
 use starling_proxy::ProxyState;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -25,6 +26,7 @@ use crate::state::State;
 
 const CHECK: &str = "sites";
 const OWNERS_FILE: &str = "sites.json";
+const OWNERS_OPTIONS: Options = Options::new(Durability::WithSpare, "only running services keep their public names");
 /// Interval at which the results of orders are reported.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two scans of the catalog.
@@ -38,6 +40,7 @@ pub(crate) struct Sites {
     /// The certificate files of the ingress. Their names need no order.
     files: Option<EdgeServer>,
     owners: Owners,
+    owners_file: StateFile<Owners>,
     /// By host name.
     renewals: BTreeMap<String, RunningRenewal>,
     claim_reports: Vec<CheckReport>,
@@ -55,15 +58,22 @@ struct RunningRenewal {
 
 impl Sites {
     /// Serves the stored sites. Call it before the ingress accepts connections.
-    pub(crate) async fn open(config: &Config, proxy: &Arc<ProxyState>) -> Self {
+    pub(crate) async fn open(config: &Config, proxy: &Arc<ProxyState>, damaged: &DamagedFiles) -> Self {
         let directory = config.node.data_dir.join("acme");
-        let stored = tokio::fs::read(directory.join(OWNERS_FILE)).await.unwrap_or_default();
+        let (owners_file, stored) = StateFile::open(directory.join(OWNERS_FILE), OWNERS_OPTIONS, damaged);
+        let owners = match stored {
+            Stored::Found(owners) => owners,
+            // A name that several services claim then has no owner, and is not served.
+            Stored::Missing | Stored::Damaged(_) => Owners::new(),
+        };
+
         let mut sites = Self {
             proxy: Arc::clone(proxy),
             directory,
             authority: None,
             files: None,
-            owners: serde_json::from_slice(&stored).unwrap_or_default(),
+            owners,
+            owners_file,
             renewals: BTreeMap::new(),
             claim_reports: Vec::new(),
             recorded: BTreeSet::new(),
@@ -103,6 +113,10 @@ impl Sites {
                 self.start_renewals(&state);
                 self.record_refusals(&state, refused);
             }
+            if self.owners_file.is_outdated() {
+                let _ = self.owners_file.save(&self.owners).await;
+            }
+
             self.report(&state);
             tokio::time::sleep(SCAN_INTERVAL).await;
         }
@@ -181,15 +195,10 @@ impl Sites {
     }
 
     async fn set_owners(&mut self, owners: Owners) {
-        if owners == self.owners {
-            return;
-        }
-        self.owners.clone_from(&owners);
-
-        let path = self.directory.join(OWNERS_FILE);
-        let store = move || atomic_file::replace_private(&path, &serde_json::to_vec(&owners)?);
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(store).await {
-            tracing::warn!(%error, "cannot store the owners of public names: the next agent knows only running sites");
+        if owners != self.owners {
+            self.owners = owners;
+            // `run` repeats a failed write.
+            let _ = self.owners_file.save(&self.owners).await;
         }
     }
 

@@ -16,6 +16,7 @@ use starling_connection::{ConnectionPool, Tls};
 use starling_documents::{DocumentName, Store, TRIAL_KIND, TrialDocument};
 use starling_gossip::Certificate;
 use starling_host::loopback::may_have_address;
+use starling_host::state_file::DamagedFiles;
 use starling_link::Gateway;
 use starling_membership::{CertificateHistory, Counts, Membership, Status, median_offset};
 use starling_proto::{MemberIdentity, Seed, ServiceName, clock};
@@ -59,6 +60,7 @@ pub(crate) struct State {
     pub(crate) watchdog: Watchdog,
     pub(crate) clock: Arc<ClockOffset>,
     pub(crate) recorder: Arc<Recorder>,
+    pub(crate) damaged_files: DamagedFiles,
     pub(crate) certificate_history: Arc<CertificateHistory>,
     pub(crate) pools: Vec<ConnectionPool>,
     pub(crate) tls: Tls,
@@ -93,6 +95,7 @@ pub(crate) struct Monitors {
     pub(crate) watchdog: Watchdog,
     pub(crate) clock: Arc<ClockOffset>,
     pub(crate) recorder: Arc<Recorder>,
+    pub(crate) damaged_files: DamagedFiles,
 }
 
 /// The last status that the membership reported.
@@ -111,7 +114,7 @@ impl State {
         monitors: Monitors,
     ) -> Self {
         let Connections { pools, tls, gateway } = connections;
-        let Monitors { watchdog, clock, recorder } = monitors;
+        let Monitors { watchdog, clock, recorder, damaged_files } = monitors;
         let started = Instant::now();
         Self {
             config: ArcSwap::from_pointee(config.clone()),
@@ -122,6 +125,7 @@ impl State {
             watchdog,
             clock,
             recorder,
+            damaged_files,
             certificate_history: Arc::new(CertificateHistory::open(&config.node.data_dir)),
             pools,
             tls,

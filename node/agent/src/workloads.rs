@@ -13,6 +13,7 @@ use starling_admin::CheckReport;
 use starling_host::capture::{PodRules, PodSockets};
 use starling_host::dns::{DnsServer, OutsideNames, Zone};
 use starling_host::netns::Netns;
+use starling_host::state_file::DamagedFiles;
 use starling_proto::{Endpoint, LinkName, POD_LABEL, POD_SUFFIX, Port, Protocol, ServiceName};
 use starling_proxy::outbound::{ListenerConfig, ListenerKind, LiveListener};
 use starling_proxy::shard::BoundListener;
@@ -36,6 +37,11 @@ impl Workloads {
     /// The instances of the node.
     pub const fn registry(&self) -> &Registry {
         &self.registry
+    }
+
+    /// The list from which `starling check` reports state files.
+    pub fn damaged_files(&self) -> &DamagedFiles {
+        &self.state.damaged_files
     }
 
     /// The default port of each pod that a node agent offers with several ports under this service.

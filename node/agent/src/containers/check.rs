@@ -89,6 +89,7 @@ pub(super) fn reports(facts: &Facts<'_>) -> Vec<CheckReport> {
         ));
     }
     reports.extend(pooled_volumes(facts));
+    reports.extend(inventory.damaged_files.iter().map(crate::state_files::report));
 
     if facts.range.is_loopback() && !inventory.engines.is_empty() {
         let found = format!("a container that is not captured reaches itself instead of a service, at {}", facts.range);

@@ -20,11 +20,11 @@ pub(super) struct Server {
 }
 
 /// What this node knows about the databases of the mesh. Other versions may read it, so fields are only ever added.
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Established(BTreeMap<ServiceName, Service>);
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Service {
     established: BTreeMap<DataSet, Sighting>,
@@ -32,7 +32,7 @@ struct Service {
     held: BTreeSet<DataSet>,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 struct Sighting {
     node: String,
     absent_hours: u32,
@@ -70,11 +70,15 @@ impl Established {
         serde_json::to_vec(&self.0.get(name).map(|service| &service.established)).unwrap_or_default()
     }
 
-    /// Takes the knowledge of another node about a service that this one has never seen.
-    pub(super) fn adopt(&mut self, name: &ServiceName, exported: &[u8]) {
-        if let Ok(established) = serde_json::from_slice::<BTreeMap<_, _>>(exported) {
-            self.0.entry(name.clone()).or_insert_with(|| Service { established, held: BTreeSet::new() });
+    /// Adds the knowledge of another node about a service. Returns false if that node does not know the service.
+    pub(super) fn adopt(&mut self, name: &ServiceName, exported: &[u8]) -> bool {
+        let Ok(established) = serde_json::from_slice::<BTreeMap<DataSet, Sighting>>(exported) else { return false };
+
+        let service = self.0.entry(name.clone()).or_default();
+        for (data, sighting) in established {
+            service.established.entry(data).or_insert(sighting);
         }
+        true
     }
 
     /// Whether this data has served the service.
@@ -285,6 +289,15 @@ mod tests {
 
         b.table.adopt(&db(), &enroller.table.export(&db()));
         assert!(b.holds("b") && !b.holds("a"));
+    }
+
+    #[test]
+    fn node_that_has_lost_its_file_learns_that_its_own_database_has_served() {
+        let enroller = Observer::seeing(&["a", "b"]);
+        let mut b = Observer::seeing(&["a"]);
+
+        assert!(b.table.adopt(&db(), &enroller.table.export(&db())));
+        assert!(!b.holds("b") && b.holds("c"));
     }
 
     #[test]

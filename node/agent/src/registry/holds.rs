@@ -1,8 +1,7 @@
 //! Applies the decisions of [`Established`] to the instances of this node, and keeps them over restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,46 +9,59 @@ use futures_util::future::join_all;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
 use starling_proto::{HELD_LABEL, NodeId, REPLICATED_LABEL, ServiceName, Services, atomic_file};
 
 use super::established::{Established, Server, Serving};
 use super::{Instance, InstanceSource, Registry, Update};
 
 const FILE: &str = "databases.json";
+const OPTIONS: Options = Options {
+    mode: atomic_file::PUBLIC,
+    is_indented: true,
+    ..Options::new(Durability::WithSpare, "this node must ask other members which databases are new")
+};
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
+/// Interval at which a failed write, or a query that has found no member, is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of members that are asked about a service.
 const MAX_ASKED: usize = 3;
 
 pub(crate) struct Holds {
-    path: PathBuf,
+    file: StateFile<Decisions>,
     /// Other members read it, too.
-    stored: Arc<Mutex<Stored>>,
+    stored: Arc<Mutex<Decisions>>,
     /// The services that other members were asked about.
     asked: BTreeSet<ServiceName>,
-    /// The content of the file.
-    written: Vec<u8>,
+    /// The file was lost, so a service that this node knows may have further established data, including its own.
+    is_incomplete: bool,
     /// The last instances of each source that has a database, with the label of those that are held.
     instances: BTreeMap<InstanceSource, Vec<Instance>>,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-struct Stored {
+struct Decisions {
     /// When this node was upgraded from a version that held no instances.
     upgraded: Option<Timestamp>,
     services: Established,
 }
 
 impl Holds {
-    /// Call it before the membership starts, which would make a new node look like an upgraded one.
-    pub(crate) fn load(data_dir: &Path) -> Self {
-        let path = data_dir.join(FILE);
-        let written = fs::read(&path).unwrap_or_default();
-        let stored = serde_json::from_slice(&written).unwrap_or_else(|_| Stored {
-            upgraded: starling_membership::has_run(data_dir).then(Timestamp::now),
-            services: Established::default(),
-        });
-        Self { path, stored: Arc::new(Mutex::new(stored)), asked: BTreeSet::new(), written, instances: BTreeMap::new() }
+    /// `has_run`: an agent has used this directory before.
+    pub(crate) fn load(data_dir: &Path, has_run: bool, damaged: &DamagedFiles) -> Self {
+        let (file, stored) = StateFile::open(data_dir.join(FILE), OPTIONS, damaged);
+        let is_incomplete = matches!(stored, Stored::Damaged(_));
+
+        let decisions = match stored {
+            Stored::Found(decisions) => decisions,
+            // A deleted file would have left its spare, so the previous agent was one that held nothing.
+            Stored::Missing => Decisions { upgraded: has_run.then(Timestamp::now), ..Decisions::default() },
+            Stored::Damaged(_) => Decisions::default(),
+        };
+
+        let stored = Arc::new(Mutex::new(decisions));
+        Self { file, stored, asked: BTreeSet::new(), is_incomplete, instances: BTreeMap::new() }
     }
 
     pub(super) fn upgraded(&self) -> Option<Timestamp> {
@@ -110,8 +122,8 @@ impl Holds {
         }
 
         for (source, data, instance) in new {
-            let is_informed =
-                has_catalog && (services.knows(&instance.service) || self.asked.contains(&instance.service));
+            let is_known = services.knows(&instance.service) && !self.is_incomplete;
+            let is_informed = has_catalog && (is_known || self.asked.contains(&instance.service));
             let is_held = services.holds(&instance.service, &data, is_informed, &is_up);
             if !is_held {
                 add(&mut serving, data, instance);
@@ -122,25 +134,23 @@ impl Holds {
         changed
     }
 
-    /// The services of held instances about which this node knows nothing, and has not asked.
+    /// The services of held instances about which this node knows too little, and has not asked.
     fn unknown_services(&self) -> BTreeSet<ServiceName> {
         let held = self.instances.values().flatten().filter(|one| one.is_held()).map(|one| &one.service);
-        held.filter(|name| !self.asked.contains(name) && !self.stored.lock().services.knows(name)).cloned().collect()
+        let is_known = |name| self.stored.lock().services.knows(name) && !self.is_incomplete;
+        held.filter(|name| !self.asked.contains(name) && !is_known(name)).cloned().collect()
     }
 
     /// Comes before the instances are offered, so that no crash loses a decision that has had an effect.
     async fn save(&mut self) {
-        let text = serde_json::to_vec_pretty(&*self.stored.lock()).unwrap_or_default();
-        if text == self.written {
+        // After a restart, a file without the responses of other members would pass for complete.
+        if self.is_incomplete && !self.unknown_services().is_empty() {
             return;
         }
 
-        self.written.clone_from(&text);
-        let path = self.path.clone();
-        let writing = tokio::task::spawn_blocking(move || atomic_file::replace(&path, &text, atomic_file::PUBLIC));
-        if let Ok(Err(error)) = writing.await {
-            tracing::warn!(path = %self.path.display(), %error, "a restart will forget which databases are new");
-        }
+        let decisions = self.stored.lock().clone();
+        // `follow` repeats a failed write.
+        let _ = self.file.save(&decisions).await;
     }
 }
 
@@ -188,8 +198,16 @@ pub(crate) async fn follow(registry: Registry) {
         tokio::time::sleep(REVIEW_INTERVAL).await;
 
         if has_catalog {
+            let must_retry = {
+                let saved = registry.saved.lock().await;
+                saved.numbers.is_outdated()
+                    || saved.holds.file.is_outdated()
+                    || !saved.holds.unknown_services().is_empty()
+            };
+
             tokio::select! {
                 _ = services.changed() => {}
+                () = tokio::time::sleep(RETRY_INTERVAL), if must_retry => {}
                 _ = hours.tick() => stored.lock().services.age(),
             }
         }
@@ -200,9 +218,10 @@ pub(crate) async fn follow(registry: Registry) {
 /// stopped database in the catalog.
 ///
 /// It asks the enrollers, because they are trusted and long-lived. Other members are asked only if no enroller is up.
-async fn ask_members(registry: &Registry, stored: &Mutex<Stored>) {
+async fn ask_members(registry: &Registry, stored: &Mutex<Decisions>) {
     let Registry { membership, saved, .. } = registry;
     let unknown = saved.lock().await.holds.unknown_services();
+    let must_reach_member = saved.lock().await.holds.is_incomplete && membership.has_previous_members();
 
     for service in unknown {
         let view = membership.view().load_full();
@@ -211,13 +230,91 @@ async fn ask_members(registry: &Registry, stored: &Mutex<Stored>) {
             others.partition(|member| membership.documents().is_enroller(member.id));
 
         let asked = if enrollers.is_empty() { others } else { enrollers };
+        if asked.is_empty() && must_reach_member {
+            return;
+        }
+
         let requests = asked
             .iter()
             .take(MAX_ASKED)
             .map(|member| membership.established_at(member.address.quic(), service.to_string()));
         for list in join_all(requests).await.into_iter().flatten() {
-            stored.lock().services.adopt(&service, &list);
+            if stored.lock().services.adopt(&service, &list) {
+                break;
+            }
         }
         saved.lock().await.holds.asked.insert(service);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_host::state_file::testing::Accident;
+    use starling_proto::{CONTAINER_LABEL, DataSet};
+    use tempfile::TempDir;
+
+    use super::*;
+
+    fn data(host: &str) -> DataSet {
+        DataSet::of(host, |key| (key == CONTAINER_LABEL).then_some("db-1"))
+    }
+
+    fn holds_data_of(holds: &Holds, host: &str) -> bool {
+        holds.stored.lock().services.holds(&"db".parse().unwrap(), &data(host), true, &|_| true)
+    }
+
+    /// The directory of a node that has seen `db` on host `a`, and holds it on host `b`.
+    async fn directory_with_a_hold() -> TempDir {
+        let directory = tempfile::tempdir().unwrap();
+        let mut holds = Holds::load(directory.path(), false, &DamagedFiles::default());
+
+        let server = Server { node: "a".to_owned(), is_replicated: false };
+        let serving = [("db".parse().unwrap(), [(data("a"), server)].into())].into();
+        holds.stored.lock().services.observe(serving, &|_| true);
+        assert!(holds_data_of(&holds, "b"));
+
+        holds.save().await;
+        directory
+    }
+
+    #[tokio::test]
+    async fn accident_to_the_file_changes_no_decision() {
+        for accident in Accident::ALL {
+            let directory = directory_with_a_hold().await;
+            accident.hit(&directory.path().join(FILE));
+
+            let damaged = DamagedFiles::default();
+            let holds = Holds::load(directory.path(), true, &damaged);
+
+            assert_eq!(holds.upgraded(), None, "{accident:?}");
+            assert!(holds_data_of(&holds, "b") && !holds_data_of(&holds, "a"), "{accident:?}");
+            assert_eq!(damaged.list().len(), 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn damage_to_file_and_spare_is_no_upgrade() {
+        for accident in Accident::DAMAGING {
+            let directory = directory_with_a_hold().await;
+            accident.hit_with_spare(&directory.path().join(FILE));
+
+            let holds = Holds::load(directory.path(), true, &DamagedFiles::default());
+
+            assert!(holds.upgraded().is_none() && holds.is_incomplete, "{accident:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn directory_of_a_version_without_holds_is_an_upgrade_whose_time_survives_accidents() {
+        for accident in Accident::ALL {
+            let directory = tempfile::tempdir().unwrap();
+            let mut upgraded = Holds::load(directory.path(), true, &DamagedFiles::default());
+            assert!(upgraded.upgraded().is_some() && !upgraded.is_incomplete);
+
+            upgraded.save().await;
+            accident.hit(&directory.path().join(FILE));
+
+            assert_eq!(Holds::load(directory.path(), true, &DamagedFiles::default()).upgraded(), upgraded.upgraded());
+        }
     }
 }

@@ -1,26 +1,29 @@
 //! `starling register` as a source of instances.
 
 use std::collections::BTreeMap;
-use std::fs;
-use std::io::ErrorKind;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use starling_admin::{Registration, ReloadError};
 use starling_config::{Config, Service};
-use starling_proto::{InstanceName, MeshName, atomic_file};
+use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
+use starling_proto::{InstanceName, MeshName};
 use tokio::time::Instant;
 
 use super::{Applied, Instance, InstancePort, InstanceSource, Refusal, Registry, Update};
 use crate::health;
 
 const FILE: &str = "registered.json";
+/// The file is private, because the headers of a health check may hold a token.
+const OPTIONS: Options = Options {
+    is_indented: true,
+    ..Options::new(Durability::WithSpare, "registered services may be lost; register them again")
+};
 /// Time for which one request waits for a check, unless the check needs longer. The command repeats its request.
 const CHECK_WAIT: Duration = Duration::from_secs(3);
 
 /// The registered instances, kept in `node.data_dir` over restarts.
 pub(crate) struct Registrations {
-    path: PathBuf,
+    file: StateFile<BTreeMap<MeshName, Registration>>,
     /// The key of an instance with the default name is its service, as in the files of released versions.
     all: BTreeMap<MeshName, Registration>,
     registry: Registry,
@@ -28,16 +31,13 @@ pub(crate) struct Registrations {
 
 impl Registrations {
     /// Reads the instances that were registered before this start.
-    pub(crate) fn load(registry: &Registry) -> Self {
-        let path = registry.node.data_dir.join(FILE);
-        let stored = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        let all = stored.unwrap_or_else(|error| {
-            if error.kind() != ErrorKind::NotFound {
-                tracing::error!(path = %path.display(), %error, "registered services are lost: register them again");
-            }
-            BTreeMap::new()
-        });
-        Self { path, all, registry: registry.clone() }
+    pub(crate) fn load(registry: &Registry, damaged: &DamagedFiles) -> Self {
+        let (file, stored) = StateFile::open(registry.node.data_dir.join(FILE), OPTIONS, damaged);
+        let all = match stored {
+            Stored::Found(all) => all,
+            Stored::Missing | Stored::Damaged(_) => BTreeMap::new(),
+        };
+        Self { file, all, registry: registry.clone() }
     }
 
     /// The configured instances, and the registered ones with the defaults of this configuration.
@@ -51,10 +51,9 @@ impl Registrations {
     pub(crate) async fn apply_configuration(&mut self, config: &Config, configured: Vec<Instance>) -> Applied {
         let count = self.all.len();
         self.all.retain(|name, _| !is_configured(config, name));
-        if self.all.len() < count
-            && let Err(error) = self.store(self.all.clone())
-        {
-            tracing::warn!("{error}");
+        if self.all.len() < count || self.file.is_outdated() {
+            // The next reload or registration repeats a failed write.
+            let _ = self.file.save(&self.all).await;
         }
 
         for (name, keys) in &self.all {
@@ -85,7 +84,7 @@ impl Registrations {
         self.registry.check(&update).await?;
 
         if all != self.all {
-            self.store(all)?;
+            self.store(all).await?;
         }
         let applied = self.registry.apply(&update, |_| true).await;
         match applied.refusals.first() {
@@ -100,7 +99,7 @@ impl Registrations {
 
         let mut all = self.all.clone();
         all.remove(&name).ok_or(ReloadError::NotRegistered(name))?;
-        self.store(all)?;
+        self.store(all).await?;
         Ok(self.registry.apply(&self.update(config, &self.all), |_| true).await)
     }
 
@@ -118,12 +117,13 @@ impl Registrations {
         [(InstanceSource::Registration, self.valid(config, all).iter().map(instance).collect())].into()
     }
 
-    fn store(&mut self, all: BTreeMap<MeshName, Registration>) -> Result<(), ReloadError> {
-        let text = serde_json::to_vec_pretty(&all).unwrap_or_default();
-        let failed = |error| ReloadError::Refused(format!("{} cannot be written: {error}", self.path.display()));
+    async fn store(&mut self, all: BTreeMap<MeshName, Registration>) -> Result<(), ReloadError> {
+        if let Err(error) = self.file.save(&all).await {
+            // The file may have got the refused change, if only its spare has failed.
+            let _ = self.file.save(&self.all).await;
+            return Err(ReloadError::Refused(format!("{} cannot be written: {error}", self.file.path().display())));
+        }
 
-        // The headers of a health check may hold a token.
-        atomic_file::replace(&self.path, &text, atomic_file::PRIVATE).map_err(failed)?;
         self.all = all;
         Ok(())
     }
