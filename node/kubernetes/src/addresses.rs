@@ -9,12 +9,13 @@ pub(crate) mod table;
 #[cfg(test)]
 mod tests;
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_agent::{CheckReport, Workloads};
 use starling_host::capture::Redirects;
+use starling_host::state_file::StateFile;
 use tokio::sync::watch;
 use tokio::task::{JoinSet, spawn_blocking};
 
@@ -109,15 +110,15 @@ impl Addresses {
             table: watch::Sender::new(None),
             redirects,
         };
-        let stored = if was_capturing { AddressTable::load(state_dir) } else { None };
-        affinities::restore(workloads.affinities(), state_dir);
-        updater.update(stored.map(Arc::new)).await;
+        let (table_file, stored) = AddressTable::open(state_dir, workloads.damaged_files());
+        let affinities_file = affinities::restore(workloads.affinities(), state_dir, workloads.damaged_files());
+        updater.update(if was_capturing { stored.map(Arc::new) } else { None }).await;
 
         let table = updater.table.subscribe();
         let slices = watches.slices.clone();
         let mut tasks = JoinSet::new();
-        tasks.spawn(keep_stored(table.clone(), state_dir.to_owned()));
-        tasks.spawn(affinities::keep_stored(workloads.clone(), state_dir.to_owned()));
+        tasks.spawn(keep_stored(table.clone(), table_file));
+        tasks.spawn(affinities::keep_stored(workloads.clone(), affinities_file));
         tasks.spawn(updater.follow(watches));
         Self { workloads, table, slices, _tasks: tasks }
     }
@@ -203,12 +204,12 @@ impl Updater {
     }
 }
 
-async fn keep_stored(mut tables: watch::Receiver<SharedTable>, state_dir: PathBuf) {
-    while tables.changed().await.is_ok() {
+async fn keep_stored(mut tables: watch::Receiver<SharedTable>, mut file: StateFile<AddressTable>) {
+    let mut has_failed = false;
+
+    while has_failed || tables.changed().await.is_ok() {
         let table = tables.borrow_and_update().clone().unwrap_or_default();
-        if let Err(error) = table.store(&state_dir).await {
-            tracing::warn!(%error, "cannot store the cluster IPs: the next agent needs the API server");
-        }
+        has_failed = file.save(&table).await.is_err();
 
         tokio::time::sleep(MIN_STORE_INTERVAL).await;
     }

@@ -119,7 +119,7 @@ fn add(dirs: &NodeDirs, arguments: &str, sandbox: Sandbox) -> Result<(), String>
             Ok(response) => return response,
             Err(cause) => cause,
         };
-        if !Plan::load(&dirs.state_dir).must_wait(uid, namespace) {
+        if !Plan::peek(&dirs.state_dir).must_wait(uid, namespace) {
             return Ok(());
         }
         if is_agent_expected(dirs) {
@@ -153,7 +153,9 @@ fn is_agent_expected(dirs: &NodeDirs) -> bool {
 pub(crate) fn sandboxes(dirs: &NodeDirs, exists: impl Fn(&Sandbox) -> bool) -> BTreeMap<String, Sandbox> {
     let mut containers = BTreeMap::<_, Vec<Value>>::new();
     for path in result_files(dirs) {
-        let Some(cached) = crate::load_json::<Value>(&path) else { continue };
+        // The runtime may be writing or deleting the file.
+        let Ok(text) = fs::read(&path) else { continue };
+        let Ok(cached) = serde_json::from_slice::<Value>(&text) else { continue };
         containers.entry(cached["containerId"].to_string()).or_default().push(cached);
     }
 

@@ -36,13 +36,11 @@ mod secret_seed;
 pub mod sidecar;
 pub mod webhook;
 
-use std::fs::{self, Permissions};
+use std::fs::Permissions;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use serde::Serialize;
-use serde::de::DeserializeOwned;
 use starling_proto::atomic_file::{self, Draft};
 
 pub use self::installation::Settings;
@@ -53,14 +51,4 @@ fn replace_file(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
     let draft = Draft::new(path, atomic_file::PRIVATE)?;
     draft.file().set_permissions(Permissions::from_mode(mode))?;
     draft.replace(content)
-}
-
-/// `None` if the file is missing or damaged.
-fn load_json<T: DeserializeOwned>(path: &Path) -> Option<T> {
-    serde_json::from_slice(&fs::read(path).ok()?).ok()
-}
-
-/// Replaces a private file of the state directory, without blocking the runtime.
-async fn store_json(path: PathBuf, value: impl Serialize + Send + 'static) -> io::Result<()> {
-    tokio::task::spawn_blocking(move || replace_file(&path, &serde_json::to_vec(&value)?, 0o600)).await?
 }

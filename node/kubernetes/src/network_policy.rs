@@ -16,8 +16,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
+use starling_agent::pod_filter::{Blocked, InboundCall, OutboundCall, PodFilter};
+use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
 use starling_proto::ServiceName;
 
 use self::denials::Denials;
@@ -27,6 +30,8 @@ use self::rules::{Rules, SelectablePod};
 use crate::plan::Workload;
 
 const FILE: &str = "network-policies.json";
+const OPTIONS: Options =
+    Options::new(Durability::WithSpare, "the NetworkPolicies are unknown until the API server responds");
 
 /// What happens to a call through the mesh that the network policies forbid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
@@ -54,28 +59,59 @@ pub(crate) struct NetworkPolicies {
     rules: Option<Arc<Rules>>,
     own_namespace: String,
     denials: Arc<Denials>,
+    file: StateFile<SavedPolicies>,
+    /// The stored rules were damaged, and have not been replaced yet.
+    are_lost: bool,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Stored {
+struct SavedPolicies {
     mode: NetworkPolicyMode,
     rules: Option<Arc<Rules>>,
 }
 
-impl Stored {
-    fn load(dir: &Path) -> Option<Self> {
-        crate::load_json(&dir.join(FILE))
+/// The filter of a node whose pods may have had policies that are now unknown.
+pub(crate) struct RefuseAll;
+
+impl PodFilter for RefuseAll {
+    fn check_outbound(&self, _: &OutboundCall<'_>) -> Result<Bytes, Blocked> {
+        Err(Blocked::Egress)
+    }
+
+    fn check_inbound(&self, _: &InboundCall<'_>) -> Result<(), Blocked> {
+        Err(Blocked::RulesUnknown)
     }
 }
 
 impl NetworkPolicies {
     /// Without a `mode`, that of the previous agent holds. Older agents enforced nothing.
-    pub(crate) fn load(dir: &Path, mode: Option<NetworkPolicyMode>, own_namespace: String) -> Self {
-        let stored = Stored::load(dir).unwrap_or(Stored { mode: NetworkPolicyMode::Audit, rules: None });
-        let mode = mode.unwrap_or(stored.mode);
+    pub(crate) fn load(
+        dir: &Path,
+        mode: Option<NetworkPolicyMode>,
+        own_namespace: String,
+        damaged: &DamagedFiles,
+    ) -> Self {
+        let (file, stored) = StateFile::open(dir.join(FILE), OPTIONS, damaged);
+        let are_lost = matches!(stored, Stored::Damaged(_));
+        let saved = match stored {
+            Stored::Found(saved) => saved,
+            // After damage, the agent has waited for the API server. So `mode` is missing only with an older chart.
+            Stored::Missing | Stored::Damaged(_) => SavedPolicies { mode: NetworkPolicyMode::Audit, rules: None },
+        };
 
-        let rules = stored.rules.filter(|_| mode != NetworkPolicyMode::Ignore);
-        Self { mode, rules, own_namespace, denials: Arc::default() }
+        let mode = mode.unwrap_or(saved.mode);
+        let rules = if mode == NetworkPolicyMode::Ignore { None } else { saved.rules };
+        Self { mode, rules, own_namespace, denials: Arc::default(), file, are_lost }
+    }
+
+    /// Whether the mode of the previous agent is unknown. A running agent is not affected.
+    pub(crate) fn is_damaged(dir: &Path) -> bool {
+        matches!(StateFile::<SavedPolicies>::peek(&dir.join(FILE)), Stored::Damaged(_))
+    }
+
+    /// While this holds, [`RefuseAll`] takes the place of [`Self::filter`].
+    pub(crate) fn must_refuse_all(&self) -> bool {
+        self.are_lost && self.are_missing()
     }
 
     pub(crate) const fn mode(&self) -> NetworkPolicyMode {
@@ -96,10 +132,17 @@ impl NetworkPolicies {
         has_changed
     }
 
-    pub(crate) async fn store(&self, dir: &Path) {
-        let stored = Stored { mode: self.mode, rules: self.rules.clone() };
-        if let Err(error) = crate::store_json(dir.join(FILE), stored).await {
-            tracing::warn!(%error, "cannot store the NetworkPolicies: the next agent needs the API server");
+    pub(crate) async fn store(&mut self) {
+        // A file without rules would let the next agent allow all calls.
+        if !self.must_refuse_all() {
+            let _ = self.file.save(&SavedPolicies { mode: self.mode, rules: self.rules.clone() }).await;
+        }
+    }
+
+    /// Repeats a failed write.
+    pub(crate) async fn repair_file(&mut self) {
+        if self.file.is_outdated() {
+            self.store().await;
         }
     }
 

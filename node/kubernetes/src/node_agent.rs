@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use starling_agent::{CheckReport, Node, Parcel, Successor, Workloads};
 use starling_host::capture::PodSockets;
+use starling_host::state_file::StateFile;
 
 use self::cni_entry::CniEntry;
 use self::drain::Drain;
@@ -75,7 +76,7 @@ impl NodeAgent {
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&dirs.state_dir);
         created.map_err(|error| install::unwritable(&dirs.state_dir, &error))?;
         let cluster = Cluster::connect()?;
-        let stored = Plan::load(&dirs.state_dir);
+        let stored = Plan::peek(&dirs.state_dir);
 
         let zone = async {
             match tokio::time::timeout(API_TIMEOUT, cluster.api(NODE, None).get(&node_name)).await {
@@ -84,21 +85,23 @@ impl NodeAgent {
             }
         };
         let is_new_node = stored.workloads.is_empty();
-        let began_with = |marker| {
+        let began_with = |marker, may_wait| {
             let cluster = &cluster;
-            installation::read_default(is_new_node, move || installation::began_with(cluster, marker))
+            installation::read_default(may_wait, move || installation::began_with(cluster, marker))
         };
         let pooled_before = installation::read_default(is_new_node, || installation::pooled_before(&cluster));
         let captures_addresses = async {
             match settings.capture_addresses {
                 Some(is_on) => is_on,
-                None => began_with(CAPTURE_MARKER).await.unwrap_or(stored.cluster.is_some()),
+                None => began_with(CAPTURE_MARKER, is_new_node).await.unwrap_or(stored.cluster.is_some()),
             }
         };
         let network_policy_mode = async {
+            // A guess would either allow or deny calls for as long as this agent runs.
+            let may_wait = is_new_node || NetworkPolicies::is_damaged(&dirs.state_dir);
             match settings.network_policies {
                 Some(mode) => Some(mode),
-                None => began_with(NETWORK_POLICY_MARKER).await.map(NetworkPolicyMode::by_default),
+                None => began_with(NETWORK_POLICY_MARKER, may_wait).await.map(NetworkPolicyMode::by_default),
             }
         };
 
@@ -146,14 +149,17 @@ impl NodeAgent {
         let mut requests = node_socket::listen(&dirs.state_dir).context("the socket of the node agent")?;
         let mut policies = workloads.policy_changes();
         let mut links = workloads.links();
+        let damaged = workloads.damaged_files();
         let network_policies =
-            NetworkPolicies::load(&dirs.state_dir, network_policy_mode, cluster.namespace().to_owned());
+            NetworkPolicies::load(&dirs.state_dir, network_policy_mode, cluster.namespace().to_owned(), damaged);
         let mut watches = Watches::start(&cluster, &node_name, network_policies.mode());
-        let plan = Plan { zone, pooled_before, ..Plan::load(&dirs.state_dir) };
+        let (plan_file, stored_plan) = Plan::open(&dirs.state_dir, damaged);
+        let plan = Plan { zone, pooled_before, ..stored_plan };
         let address_watches = captures_addresses.then(|| watches.add_addresses(&cluster, node_name.clone(), &plan));
         let mut agent = Running {
             addresses: None,
             plan,
+            plan_file,
             pods: Pods::new(workloads.clone(), dirs.clone(), node_name, inherited, network_policies),
             cni: CniEntry::default(),
             direct: DirectCalls::new(workloads.clone(), cluster.clone()),
@@ -175,7 +181,7 @@ impl NodeAgent {
             plan.ignore_pod_ips();
             agent.set_plan(plan).await;
         }
-        agent.pods.network_policies.store(&agent.dirs.state_dir).await;
+        agent.pods.network_policies.store().await;
 
         let mut terminated = pin!(terminated);
         let mut terminated_at: Option<Instant> = None;
@@ -240,6 +246,7 @@ struct Running {
     workloads: Workloads,
     dirs: NodeDirs,
     plan: Plan,
+    plan_file: StateFile<Plan>,
     pods: Pods,
     /// `None` if only mesh names are captured.
     addresses: Option<Addresses>,
@@ -280,7 +287,7 @@ impl Running {
             self.set_plan(plan).await;
         }
         if has_new_rules {
-            self.pods.network_policies.store(&self.dirs.state_dir).await;
+            self.pods.network_policies.store().await;
         }
     }
 
@@ -296,12 +303,16 @@ impl Running {
         self.pods.find_sandboxes(&plan);
         // A pod that terminates cannot wait for the disk.
         self.pods.update_instances(&plan).await;
-        if let Err(error) = plan.store(&self.dirs.state_dir).await {
-            tracing::warn!(%error, "cannot store the pods of this node: the next agent needs the API server");
-        }
+        // `on_tick` repeats a failed write.
+        let _ = self.plan_file.save(&plan).await;
     }
 
     async fn on_tick(&mut self) {
+        if self.plan_file.is_outdated() {
+            let _ = self.plan_file.save(&self.plan).await;
+        }
+        self.pods.network_policies.repair_file().await;
+
         self.cni.keep(&self.dirs).await;
         self.pods.find_sandboxes(&self.plan);
         self.pods.drop_inherited();

@@ -5,12 +5,12 @@ mod pod_ips;
 mod protection;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::net::IpAddr;
 use std::path::Path;
 
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
+use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
 use starling_proto::{MeshName, Port, ServiceName};
 
 use crate::api::{Objects, in_namespace};
@@ -19,6 +19,10 @@ use crate::objects::{
 };
 
 const FILE: &str = "pods.json";
+const OPTIONS: Options = Options::new(
+    Durability::WithSpare,
+    "the node agent needs the API server, and pods lose the policies of Services that no longer select them",
+);
 
 /// The wanted state. Versions of the agent and of the plugin may differ, so fields are only ever added.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -105,13 +109,23 @@ pub(crate) struct Sources<'s> {
 }
 
 impl Plan {
-    /// The stored plan; empty if there is none.
-    pub(crate) fn load(dir: &Path) -> Self {
-        crate::load_json(&dir.join(FILE)).unwrap_or_default()
+    /// The stored plan, for the agent that serves the node. It is empty if there is none.
+    pub(crate) fn open(dir: &Path, damaged: &DamagedFiles) -> (StateFile<Self>, Self) {
+        let (file, stored) = StateFile::open(dir.join(FILE), OPTIONS, damaged);
+        (file, Self::or_empty(stored))
     }
 
-    pub(crate) async fn store(self, dir: &Path) -> io::Result<()> {
-        crate::store_json(dir.join(FILE), self).await
+    /// The stored plan, for the CNI plugin and for an agent that has not taken over yet.
+    pub(crate) fn peek(dir: &Path) -> Self {
+        Self::or_empty(StateFile::peek(&dir.join(FILE)))
+    }
+
+    fn or_empty(stored: Stored<Self>) -> Self {
+        match stored {
+            Stored::Found(plan) => plan,
+            // As on a new node, the agent then waits for the API server. Running pods keep their rules meanwhile.
+            Stored::Missing | Stored::Damaged(_) => Self::default(),
+        }
     }
 
     /// While it is unknown, all Services count as old.
@@ -249,6 +263,7 @@ impl Workload {
 mod tests {
     use serde::de::DeserializeOwned;
     use serde_json::{Value, json};
+    use starling_host::state_file::testing::Accident;
 
     use super::*;
     use crate::objects::from_manifest;
@@ -293,15 +308,33 @@ mod tests {
             json!({"workloads": {"db-0": {"namespace": "old", "name": "db-0", "number": 7, "offers": [offer]}}});
         std::fs::write(dir.path().join(FILE), released.to_string()).unwrap();
 
-        let loaded = Plan::load(dir.path());
+        let (mut file, loaded) = Plan::open(dir.path(), &DamagedFiles::default());
         let plan = updated(&loaded, &[pod("old", "db-0", &json!({"app": "db"}))]);
         assert_eq!(plan.workloads["db-0"].number, 7);
         assert_eq!(plan.workloads["db-0"].offers, loaded.workloads["db-0"].offers);
 
-        plan.clone().store(dir.path()).await.unwrap();
-        assert_eq!(Plan::load(dir.path()), plan);
+        file.save(&plan).await.unwrap();
+        assert_eq!(Plan::peek(dir.path()), plan);
         for (key, value) in offer.as_object().unwrap() {
             assert_eq!(json!(plan)["workloads"]["db-0"]["offers"][0][key], *value, "a rollback needs {key}");
+        }
+    }
+
+    #[tokio::test]
+    async fn plan_survives_an_accident_to_its_file() {
+        for accident in Accident::ALL {
+            let dir = tempfile::tempdir().unwrap();
+            let damaged = DamagedFiles::default();
+            let mut plan = updated(&Plan::default(), &[pod("old", "db-0", &json!({"app": "db"}))]);
+            // The API server could not provide this again.
+            plan.workloads.get_mut("db-0").unwrap().former_names.push("ledger".to_owned());
+            Plan::open(dir.path(), &damaged).0.save(&plan).await.unwrap();
+
+            accident.hit(&dir.path().join(FILE));
+
+            assert_eq!(Plan::peek(dir.path()), plan, "{accident:?}");
+            assert_eq!(Plan::open(dir.path(), &damaged).1, plan, "{accident:?}");
+            assert_eq!(damaged.list().len(), 1);
         }
     }
 

@@ -31,7 +31,7 @@ use self::node_rules::InstalledNodeRules;
 use self::retired::RetiredPods;
 use self::return_path::ReturnPath;
 use crate::cni::{self, NodeDirs};
-use crate::network_policy::{LocalPod, NetworkPolicies};
+use crate::network_policy::{LocalPod, NetworkPolicies, RefuseAll};
 use crate::node_socket::Sandbox;
 use crate::plan::{Plan, Workload};
 
@@ -457,6 +457,11 @@ impl Pods {
 
     /// Gives the proxy the network policies with the labels of all pods. Call it before a new pod is offered or captured.
     fn publish_filter(&self, plan: &Plan) {
+        if self.network_policies.must_refuse_all() {
+            self.workloads.set_pod_filter(Box::new(RefuseAll));
+            return;
+        }
+
         let pods = plan.workloads.iter().map(|(uid, workload)| {
             let sandbox = self.sandboxes.get(uid);
             LocalPod {

@@ -2,12 +2,11 @@
 //! it can restart without the API server.
 
 use std::collections::BTreeMap;
-use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddrV4};
 use std::path::Path;
-use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
 use starling_proto::{MeshName, ServiceName};
 
 use super::slices::{Backend, EndpointSlice, Locality, backends};
@@ -15,6 +14,7 @@ use crate::api::Objects;
 use crate::objects::{INJECT, Namespace, Service};
 
 const FILE: &str = "addresses.json";
+const OPTIONS: Options = Options::new(Durability::Synced, "cluster IPs are unknown until the API server responds");
 pub(crate) const DNS_PORT: u16 = 53;
 
 /// Another version may read it, so fields are only ever added, with a default.
@@ -65,12 +65,12 @@ pub(super) struct TableSources<'s> {
 }
 
 impl AddressTable {
-    pub(super) fn load(dir: &Path) -> Option<Self> {
-        crate::load_json(&dir.join(FILE))
-    }
-
-    pub(super) async fn store(self: Arc<Self>, dir: &Path) -> io::Result<()> {
-        crate::store_json(dir.join(FILE), self).await
+    pub(super) fn open(dir: &Path, damaged: &DamagedFiles) -> (StateFile<Self>, Option<Self>) {
+        match StateFile::open(dir.join(FILE), OPTIONS, damaged) {
+            (file, Stored::Found(table)) => (file, Some(table)),
+            // Unlike an empty table, this makes new pods wait.
+            (file, Stored::Missing | Stored::Damaged(_)) => (file, None),
+        }
     }
 
     pub(super) fn new(sources: TableSources<'_>) -> Self {

@@ -5,6 +5,8 @@ use std::time::{Duration, Instant};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use starling_agent::{MeshSnapshot, Upstream};
+use starling_host::state_file::DamagedFiles;
+use starling_host::state_file::testing::Accident;
 use starling_proto::departure::BACKEND_TTL;
 use starling_proto::testing::endpoint;
 use starling_proto::{Endpoint, HELD_LABEL, POD_LABEL};
@@ -117,9 +119,24 @@ async fn stored_table_leaves_out_dns_and_udp_and_notes_ipv6() {
     assert_eq!(table.ports.keys().map(ToString::to_string).collect::<Vec<_>>(), ["10.96.0.5:80"]);
     assert_eq!(table.with_ipv6, [meshed(1).key.service]);
 
-    let table = std::sync::Arc::new(table);
-    table.clone().store(dir.path()).await.unwrap();
-    assert_eq!(AddressTable::load(dir.path()).as_ref(), Some(&*table));
+    let damaged = DamagedFiles::default();
+    AddressTable::open(dir.path(), &damaged).0.save(&table).await.unwrap();
+    assert_eq!(AddressTable::open(dir.path(), &damaged).1, Some(table));
+}
+
+#[tokio::test]
+async fn accident_to_the_file_leaves_the_table_unknown_and_damage_is_reported() {
+    for accident in Accident::ALL {
+        let dir = tempfile::tempdir().unwrap();
+        let damaged = DamagedFiles::default();
+        let (mut file, _) = AddressTable::open(dir.path(), &damaged);
+        file.save(&Fixture::new(&[1], &[]).table()).await.unwrap();
+
+        accident.hit(file.path());
+
+        assert_eq!(AddressTable::open(dir.path(), &damaged).1, None);
+        assert_eq!(damaged.list().is_empty(), accident == Accident::Deleted);
+    }
 }
 
 #[test]

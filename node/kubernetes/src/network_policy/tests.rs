@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 use serde_json::{Value, json};
 use starling_agent::pod_filter::{Blocked, InboundCall, OutboundCall, PodFilter};
+use starling_host::state_file::DamagedFiles;
+use starling_host::state_file::testing::Accident;
 use starling_identity::PeerIdentity;
 use starling_proto::Endpoint;
 use starling_proto::testing::endpoint;
@@ -29,6 +31,10 @@ const SIDECAR: usize = 3;
 
 fn ip(pod: usize) -> IpAddr {
     [10, 244, 0, u8::try_from(pod).unwrap()].into()
+}
+
+fn load(dir: &Path, mode: Option<NetworkPolicyMode>) -> NetworkPolicies {
+    NetworkPolicies::load(dir, mode, "starling".to_owned(), &DamagedFiles::default())
 }
 
 fn member(name: &str) -> PeerIdentity {
@@ -61,12 +67,12 @@ impl Cluster {
 
     async fn with(policy: &Value, id: &str, mode: NetworkPolicyMode) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut policies = NetworkPolicies::load(dir.path(), Some(mode), "starling".to_owned());
+        let mut policies = load(dir.path(), Some(mode));
         assert_eq!(policies.are_missing(), mode == NetworkPolicyMode::Enforce);
 
         policies.set_rules(rules(policy, id));
-        policies.store(dir.path()).await;
-        Self(NetworkPolicies::load(dir.path(), None, "starling".to_owned()))
+        policies.store().await;
+        Self(load(dir.path(), None))
     }
 
     fn agent_of(&self, pod: usize) -> Filter {
@@ -323,4 +329,51 @@ async fn sidecar_applies_the_ingress_rules_of_its_pod() {
         call_of_vm(&*SidecarPolicies::default().filter(None), "vm1", &[], ip(SIDECAR)),
         Err(Blocked::RulesUnknown)
     );
+}
+
+/// The state directory of an agent that has enforced these rules.
+async fn directory_with(rules: Rules) -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    let mut policies = load(dir.path(), Some(NetworkPolicyMode::Enforce));
+    assert!(!policies.must_refuse_all(), "a new node has no pods to protect");
+
+    policies.set_rules(rules);
+    policies.store().await;
+    dir
+}
+
+#[tokio::test]
+async fn mode_and_rules_survive_an_accident_to_their_file() {
+    let deny_all = || rules(&json!({"podSelector": {}}), "a1");
+
+    for accident in Accident::ALL {
+        let dir = directory_with(deny_all()).await;
+        accident.hit(&dir.path().join(super::FILE));
+        assert!(!NetworkPolicies::is_damaged(dir.path()));
+
+        let policies = load(dir.path(), None);
+
+        assert_eq!(policies.mode(), NetworkPolicyMode::Enforce, "{accident:?}");
+        assert_eq!(policies.rules.as_deref(), Some(&deny_all()));
+    }
+}
+
+#[tokio::test]
+async fn damage_to_file_and_spare_refuses_all_calls_until_the_rules_arrive() {
+    let deny_all = || rules(&json!({"podSelector": {}}), "a1");
+
+    for accident in Accident::DAMAGING {
+        let dir = directory_with(deny_all()).await;
+        accident.hit_with_spare(&dir.path().join(super::FILE));
+        assert!(NetworkPolicies::is_damaged(dir.path()));
+        assert!(!load(dir.path(), Some(NetworkPolicyMode::Audit)).must_refuse_all());
+
+        load(dir.path(), Some(NetworkPolicyMode::Enforce)).store().await;
+        let mut restarted = load(dir.path(), Some(NetworkPolicyMode::Enforce));
+        assert!(restarted.must_refuse_all(), "{accident:?}");
+
+        restarted.set_rules(deny_all());
+        restarted.store().await;
+        assert!(!restarted.must_refuse_all() && !NetworkPolicies::is_damaged(dir.path()));
+    }
 }

@@ -1,17 +1,20 @@
 //! Gets the network policies of a sidecar's pod from the webhook, and keeps the last ones while that is down.
 
-use std::path::PathBuf;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use starling_agent::Workloads;
 use starling_documents::{Hash, PublicKey};
+use starling_host::state_file::{DamagedFiles, Durability, Options, StateFile, Stored};
 use tokio::sync::watch;
 
 use super::protocol::{MAX_WAIT, Query, SignedRules};
 use crate::network_policy::sidecar::{IngressRules, SidecarPolicies};
 
 const FILE: &str = "ingress-rules.json";
+const OPTIONS: Options =
+    Options::new(Durability::WithSpare, "the pod's NetworkPolicies are unknown until the webhook responds");
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which `starling check` learns of denied calls.
@@ -28,18 +31,37 @@ pub(super) struct Ingress {
     pub(super) awaits_rules: bool,
 }
 
+/// The rules of the previous sidecar process.
+struct SavedRules {
+    file: StateFile<Arc<IngressRules>>,
+    rules: SharedRules,
+    /// The pod has had rules, even if they are lost. It then takes no calls without them.
+    have_existed: bool,
+}
+
+impl SavedRules {
+    fn open(data_dir: &Path, damaged: &DamagedFiles) -> Self {
+        let (file, stored) = StateFile::open(data_dir.join(FILE), OPTIONS, damaged);
+
+        match stored {
+            Stored::Found(rules) => Self { file, rules: Some(rules), have_existed: true },
+            Stored::Missing => Self { file, rules: None, have_existed: false },
+            Stored::Damaged(_) => Self { file, rules: None, have_existed: true },
+        }
+    }
+}
+
 impl Ingress {
     /// Puts the stored rules into effect before it returns.
     pub(super) fn start(self, workloads: &Workloads) -> watch::Receiver<SharedRules> {
-        let path = workloads.data_dir().join(FILE);
+        let saved = SavedRules::open(&workloads.data_dir(), workloads.damaged_files());
         let policies = SidecarPolicies::default();
-        let stored: SharedRules = crate::load_json(&path);
-        if stored.is_some() || self.awaits_rules {
-            workloads.set_pod_filter(policies.filter(stored.as_deref()));
+        if saved.have_existed || self.awaits_rules {
+            workloads.set_pod_filter(policies.filter(saved.rules.as_deref()));
         }
 
-        let (rules, receiver) = watch::channel(stored);
-        tokio::spawn(self.follow(workloads.clone(), policies, rules, path));
+        let (rules, receiver) = watch::channel(saved.rules);
+        tokio::spawn(self.follow(workloads.clone(), policies, rules, saved.file));
         receiver
     }
 
@@ -48,7 +70,7 @@ impl Ingress {
         workloads: Workloads,
         policies: SidecarPolicies,
         rules: watch::Sender<SharedRules>,
-        path: PathBuf,
+        mut file: StateFile<Arc<IngressRules>>,
     ) {
         let mut known = None;
         let mut problem: Option<String> = None;
@@ -64,15 +86,13 @@ impl Ingress {
 
             problem = result.as_ref().err().cloned();
             match result {
-                Ok((hash, _)) if known == Some(hash) => {}
+                // Each response is a chance to repeat a failed write.
+                Ok((hash, _)) if known == Some(hash) && !file.is_outdated() => {}
                 Ok((hash, received)) => {
                     known = Some(hash);
                     workloads.set_pod_filter(policies.filter(Some(&received)));
                     rules.send_replace(Some(Arc::clone(&received)));
-
-                    if let Err(error) = crate::store_json(path.clone(), received).await {
-                        tracing::warn!(%error, "cannot store the NetworkPolicies: a restart needs the webhook");
-                    }
+                    let _ = file.save(&received).await;
                 }
                 Err(_) => {
                     known = None;
@@ -93,5 +113,47 @@ impl Ingress {
         let text =
             signed.verify(&self.uid, nonce, self.key).ok_or("the webhook has another key now; replace this pod")?;
         Ok((Hash::of(text.as_bytes()), serde_json::from_str(&text).map_err(|error| error.to_string())?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use starling_host::state_file::testing::Accident;
+    use tempfile::TempDir;
+
+    use super::*;
+
+    async fn directory_with_rules() -> TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        let mut saved = SavedRules::open(dir.path(), &DamagedFiles::default());
+        assert!(!saved.have_existed);
+
+        let rules = json!({"mode": "enforce", "own_namespace": "own", "pod": {}, "rules": {}});
+        saved.file.save(&serde_json::from_value(rules).unwrap()).await.unwrap();
+        dir
+    }
+
+    #[tokio::test]
+    async fn rules_survive_an_accident_to_their_file() {
+        for accident in Accident::ALL {
+            let dir = directory_with_rules().await;
+            accident.hit(&dir.path().join(FILE));
+
+            let damaged = DamagedFiles::default();
+            assert!(SavedRules::open(dir.path(), &damaged).rules.is_some(), "{accident:?}");
+            assert_eq!(damaged.list().len(), 1);
+        }
+    }
+
+    #[tokio::test]
+    async fn damage_to_file_and_spare_makes_the_pod_wait_for_its_rules() {
+        for accident in Accident::DAMAGING {
+            let dir = directory_with_rules().await;
+            accident.hit_with_spare(&dir.path().join(FILE));
+
+            let saved = SavedRules::open(dir.path(), &DamagedFiles::default());
+            assert!(saved.rules.is_none() && saved.have_existed, "{accident:?}");
+        }
     }
 }
