@@ -12,6 +12,30 @@ use crate::failure::Failure;
 use crate::protection::warn_of_ended_policies;
 use crate::seen_certificates::known_certificates;
 
+/// Adds the versions that the owner has signed again for a removal that the mesh does not have yet.
+///
+/// The CA directory keeps them with the removal. If a later change published the removal alone, it would end the policies and
+/// revocations that the owner has chosen to keep.
+pub(super) fn with_replacements(present: &Store, store: &Store, signed: &[Document]) -> Vec<Document> {
+    let mut documents = signed.to_vec();
+    let Some(mesh) = store.mesh() else { return documents };
+
+    let is_in_effect = |version: &&Document| {
+        present.effective(version.name()).is_some_and(|found| found.document.hash() == version.hash())
+    };
+    for version in present.documents().filter(is_in_effect) {
+        let name = version.name();
+        if mesh.spec.may_sign(version.signer(), name) || signed.iter().any(|document| document.name() == name) {
+            continue;
+        }
+
+        // A version with other content is a change in a file, which only `apply` publishes.
+        let is_replacement = |next: &&Document| next.has_seen(version.hash()) && next.body() == version.body();
+        documents.extend(store.effective(name).map(|found| found.document).filter(is_replacement).cloned());
+    }
+    documents
+}
+
 /// Refuses an ordinary removal that would end something that its signer did not see. Otherwise lists what it ends.
 ///
 /// Any change may bring a removal with it, because the CA directory keeps those that were never applied.
