@@ -2,12 +2,13 @@
 //! every host must authorize and admit as the last successful commands specify.
 //!
 //! The built program talks to the admin sockets of hosts that exchange documents without a network. A failure lists its
-//! commands. `PROPTEST_RNG_SEED=7 PROPTEST_CASES=500` runs other sequences.
+//! commands. `SEQUENCES_SEED=7 PROPTEST_CASES=500` runs other sequences.
 
 mod agent;
 mod expected;
 mod mesh;
 mod play;
+mod removal;
 mod step;
 mod world;
 
@@ -16,14 +17,17 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, RngSeed, TestError, TestRunner};
 use starling_proto::testing::sample;
 use step::Right::Edit;
-use step::Signer::{Alice, Carol, Owner};
+use step::Signer::{Alice, Bob, Carol, Owner};
 use step::Step::{Apply, ApplyFile, Delete, Grant, Heal, Remove, Revoke, Sign, Split};
 use step::{PolicyName, Signer, Step};
+
+use crate::seed::Seed;
 
 /// Number of sequences.
 const CASES: u32 = 24;
 /// Number of steps in each.
 const MAX_STEPS: usize = 30;
+const DEFAULT_SEED: u64 = 1;
 
 #[test]
 fn each_host_follows_the_last_successful_commands() {
@@ -32,9 +36,10 @@ fn each_host_follows_the_last_successful_commands() {
     if std::env::var_os("PROPTEST_CASES").is_none() {
         config.cases = sample(0..CASES).count().try_into().unwrap();
     }
-    if config.rng_seed == RngSeed::Random {
-        config.rng_seed = RngSeed::Fixed(1);
-    }
+
+    let seed = Seed::from_environment();
+    config.rng_seed = RngSeed::Fixed(seed.value.unwrap_or(DEFAULT_SEED));
+
     let steps = proptest::collection::vec(step::step(), 1..MAX_STEPS);
     match TestRunner::new(config).run(&steps, |steps| play(&steps).map_err(TestCaseError::fail)) {
         Ok(()) => {}
@@ -87,4 +92,16 @@ fn policy_of_a_removed_editor_stays_although_the_owner_has_signed_another_into_a
 fn file_with_an_older_version_than_that_of_the_mesh_is_refused() {
     let delete = Sign(Box::new(Delete { by: Owner, policy: POLICY }));
     check(&[(0, only(None, Owner)), (0, delete), (0, only(Some("web.shop"), Owner)), (0, ApplyFile)]);
+}
+
+#[test]
+fn revocation_of_a_stolen_key_stays_if_another_command_publishes_the_removal() {
+    let remove = Sign(Box::new(Remove { target: Bob, namespace: None, stolen: true }));
+    check(&[(0, Revoke { by: Bob, host: 2 }), (0, remove), (0, Revoke { by: Owner, host: 2 })]);
+}
+
+#[test]
+fn outdated_removal_ends_no_policy_in_its_file_or_with_a_later_change() {
+    let remove = Sign(Box::new(Remove { target: Alice, namespace: None, stolen: false }));
+    check(&[(0, remove), (0, only(None, Alice)), (0, ApplyFile), (0, Step::Default("deny"))]);
 }

@@ -2,6 +2,8 @@
 
 #[path = "support/matrix.rs"]
 mod matrix;
+#[path = "support/seed.rs"]
+mod seed;
 #[path = "support/wait.rs"]
 mod wait;
 

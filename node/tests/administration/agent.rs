@@ -191,7 +191,7 @@ impl Source for Agent {
     }
 
     async fn tokens(&self) -> Vec<TokenReport> {
-        unreachable!("{UNUSED}")
+        Vec::new()
     }
 
     fn status(&self) -> StatusReport {
@@ -203,7 +203,7 @@ impl Source for Agent {
     }
 
     fn services(&self) -> Vec<ServiceReport> {
-        unreachable!("{UNUSED}")
+        Vec::new()
     }
 
     async fn inventory(&self) -> Result<Inventory, String> {

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_documents::DefaultAction;
 use starling_proto::NodeId;
 
+use super::removal::Removal;
 use super::step::{CALLERS, POLICIES, PolicyName, Right, SERVICES, Signer};
 
 /// A part of the state that commands change.
@@ -44,6 +45,8 @@ pub(crate) struct Expected {
     changes: Vec<(Fact, Basis)>,
     /// Signers and authorities that lost their rights.
     ended: Vec<Basis>,
+    /// The facts that each published [`Removal`] has ended, by its ID.
+    removals: BTreeMap<usize, Vec<Fact>>,
 }
 
 impl Expected {
@@ -59,6 +62,29 @@ impl Expected {
 
     pub(crate) fn end(&mut self, basis: Basis) {
         self.ended.push(basis);
+    }
+
+    pub(crate) fn add_removal(&mut self, removal: &Removal) {
+        // No member sees a certificate that a revoked host gets, so the removal of its issuer may not keep it.
+        if matches!(removal.target, Basis::Authority(_)) {
+            let revoked = self.facts.keys().filter_map(|fact| match fact {
+                Fact::Revoked(host) if self.is_true(*fact) => Some(Fact::Certificate(*host)),
+                _ => None,
+            });
+            for certificate in revoked.collect::<Vec<_>>() {
+                self.facts.entry(certificate).or_default().push(Value::Flag(false));
+            }
+        }
+
+        for fact in &removal.ends {
+            self.set(*fact, Value::Flag(false), Basis::Signer(Signer::Owner));
+        }
+        self.end(removal.target.clone());
+        self.removals.insert(removal.id, removal.ends.clone());
+    }
+
+    pub(crate) fn has_removal(&self, removal: &Removal) -> bool {
+        self.removals.contains_key(&removal.id)
     }
 
     pub(crate) fn value(&self, fact: Fact) -> Option<&Value> {
@@ -97,10 +123,13 @@ impl Expected {
         for fact in facts {
             // A host that joined later has no fact in `base`.
             let before = base.facts.get(&fact).cloned().unwrap_or_else(|| vec![Value::Flag(false)]);
+            let bases_of = |this: usize| -> Vec<&Basis> {
+                let changes = sides[this].changes[base.changes.len()..].iter().filter(|(changed, _)| *changed == fact);
+                changes.map(|(_, basis)| basis).collect()
+            };
             let changed = |this: usize| {
                 let (side, other) = (sides[this], sides[1 - this]);
-                let changes = side.changes[base.changes.len()..].iter().filter(|(changed, _)| *changed == fact);
-                let bases: Vec<&Basis> = changes.map(|(_, basis)| basis).collect();
+                let bases = bases_of(this);
                 let is_ended = |basis: &&Basis| other.ended[base.ended.len()..].contains(basis);
                 let is_void = is_lost[this] || bases.iter().any(is_ended);
                 (!bases.is_empty()).then(|| (side.facts[&fact].clone(), is_void))
@@ -110,7 +139,9 @@ impl Expected {
                 (Some((values, false)), None) | (None, Some((values, false))) => values,
                 (Some((values, true)), None) | (None, Some((values, true))) => [values, before].concat(),
                 (Some((left, false)), Some((right, false))) => {
-                    if left != right && matches!(fact, Fact::Policy(_)) {
+                    // Hosts keep one version of each signer, so two versions of the same key are no conflict.
+                    let shares_signer = bases_of(0).iter().any(|basis| bases_of(1).contains(basis));
+                    if left != right && !shares_signer && matches!(fact, Fact::Policy(_)) {
                         conflicts.push(fact);
                     }
                     safer(fact, [left, right].concat())
@@ -119,6 +150,15 @@ impl Expected {
             };
             merged.facts.insert(fact, values);
         }
+
+        // A removal that both sides have published does not conflict with a change that followed it on one side.
+        let is_shared = |id: &usize| !base.removals.contains_key(id) && sides[1].removals.contains_key(id);
+        for fact in sides[0].removals.iter().filter(|(id, _)| is_shared(id)).flat_map(|(_, facts)| facts) {
+            let values = sides.iter().filter_map(|side| side.facts.get(fact)).flatten().cloned();
+            merged.facts.entry(*fact).or_default().extend(values);
+        }
+        merged.removals = sides.iter().flat_map(|side| side.removals.clone()).collect();
+
         let new = |this: usize| sides[this].changes[base.changes.len()..].iter().cloned();
         merged.changes = base.changes.iter().cloned().chain(new(0)).chain(new(1)).collect();
         let new = |this: usize| sides[this].ended[base.ended.len()..].iter().cloned();

@@ -12,8 +12,9 @@ use starling_proto::{NodeId, SpiffeId};
 
 use super::expected::{Basis, Expected, Fact, Value};
 use super::mesh::Host;
+use super::removal::Removal;
 use super::step::{NAMESPACES, POLICIES, RIGHTS, Right, Signer, Step, document_name, policy_spec};
-use super::world::{Failure, Output, STEP_SECONDS, SignedFile, World, copy, ids, recovery_key};
+use super::world::{Failure, Output, STEP_SECONDS, SignedFile, World, copy, ensure, ids, recovery_key};
 
 /// Runs the steps in order. The error lists the commands, so that they can be repeated by hand.
 pub(crate) fn play(steps: &[(usize, Step)]) -> Result<(), Failure> {
@@ -25,12 +26,12 @@ pub(crate) fn play(steps: &[(usize, Step)]) -> Result<(), Failure> {
     Ok(())
 }
 
-fn ensure(condition: bool, failure: impl FnOnce() -> Failure) -> Result<(), Failure> {
-    if condition { Ok(()) } else { Err(failure()) }
-}
-
-/// Checks that the command has succeeded exactly if `may` is true.
+/// Checks that the command has succeeded exactly if `may` is true, unless a pending removal has caused its refusal.
 fn as_expected(may: bool, output: &Output) -> Result<bool, Failure> {
+    if output.is_outdated_removal() {
+        return Ok(false);
+    }
+
     ensure(output.ok == may, || {
         format!("the command {}, and should not", if output.ok { "succeeded" } else { "failed" })
     })?;
@@ -38,10 +39,6 @@ fn as_expected(may: bool, output: &Output) -> Result<bool, Failure> {
 }
 
 impl World {
-    fn side(&self, at: NodeId) -> usize {
-        self.mesh.lock().hosts.iter().find(|host| host.id == at).unwrap().side
-    }
-
     /// The first member at or after this index.
     fn member(&self, number: usize) -> Option<NodeId> {
         let mesh = self.mesh.lock();
@@ -49,12 +46,22 @@ impl World {
         order.filter(|host| self.expected[host.side].is_member(host.id)).map(|host| host.id).next()
     }
 
-    /// Runs a command that changes documents. In a partition, it must warn of the hosts that lack them.
+    /// Runs a command that signs documents.
     fn change(&mut self, at: NodeId, arguments: &str, stdin: &str) -> Result<Output, Failure> {
         if let Some(file) = &self.out {
             return Ok(self.run(at, &format!("{arguments} --out {file}"), stdin));
         }
-        let output = self.run(at, arguments, stdin);
+
+        let side = self.side(at);
+        let uses_directory = arguments.contains(&self.signer(side, Signer::Owner));
+        let removals = if uses_directory { self.pending_removals(side) } else { Vec::new() };
+        self.publish(at, arguments, stdin, &removals)
+    }
+
+    /// Runs a command that publishes documents. In a partition, it must warn of the hosts that lack them.
+    fn publish(&mut self, at: NodeId, arguments: &str, stdin: &str, removals: &[Removal]) -> Result<Output, Failure> {
+        let output = self.run_with_removals(at, arguments, stdin, removals)?;
+
         let mesh = self.mesh.lock();
         let this = mesh.hosts.iter().position(|host| host.id == at).unwrap();
         let is_partial = mesh.cut_off(this).next().is_some();
@@ -100,9 +107,10 @@ impl World {
             Step::Default(action) => {
                 let signer = self.signer(side, Signer::Owner);
                 let output = self.change(at, &format!("policy default {action} {signer}"), "")?;
-                as_expected(true, &output)?;
-                let action = if *action == "deny" { DefaultAction::Deny } else { DefaultAction::Allow };
-                self.expected[side].set(Fact::Default, Value::Default(action), basis(Signer::Owner));
+                if as_expected(true, &output)? {
+                    let action = if *action == "deny" { DefaultAction::Deny } else { DefaultAction::Allow };
+                    self.expected[side].set(Fact::Default, Value::Default(action), basis(Signer::Owner));
+                }
             }
             Step::Grant { to, right } => {
                 let (name, signer) = (to.name(), self.signer(side, Signer::Owner));
@@ -111,8 +119,9 @@ impl World {
                     Right::Operate => "operator".to_owned(),
                 };
                 let output = self.change(at, &format!("admin add {name} {name}.key.pub --role {role} {signer}"), "")?;
-                as_expected(true, &output)?;
-                self.expected[side].set(Fact::May(*to, *right), Value::Flag(true), basis(Signer::Owner));
+                if as_expected(true, &output)? {
+                    self.expected[side].set(Fact::May(*to, *right), Value::Flag(true), basis(Signer::Owner));
+                }
             }
             Step::Remove { target, namespace, stolen } => self.remove(at, *target, *namespace, *stolen)?,
             Step::Revoke { by, host } => self.revoke(at, *by, *host)?,
@@ -159,25 +168,43 @@ impl World {
         if stolen {
             arguments.push_str(" --stolen");
         }
-        let of_thief: Vec<_> = POLICIES.into_iter().filter(|name| self.signed_by(at, *name, target)).collect();
+        let of_target: Vec<_> = POLICIES.into_iter().filter(|name| self.signed_by(at, *name, target)).collect();
+
         let output = self.change(at, &arguments, "")?;
-        if !as_expected(may, &output)? {
+        if !as_expected(may, &output)? && !output.is_outdated_removal() {
             return Ok(());
         }
-        let policy_changes = self.policy_changes.clone();
-        let expected = &mut self.expected[side];
-        for right in rights {
-            expected.set(Fact::May(target, right), Value::Flag(false), Basis::Signer(Signer::Owner));
+
+        let ends = rights.iter().map(|right| Fact::May(target, *right)).collect();
+        self.record_removal(side, &output, Basis::Signer(target), ends, stolen);
+        if !output.ok {
+            return Ok(());
         }
-        expected.end(Basis::Signer(target));
-        for policy in of_thief.into_iter().filter(|_| stolen) {
-            let others = policy_changes.iter().filter(|(by, name, _)| *by != target && *name == policy);
-            let others = others.map(|(_, _, spec)| Value::Policy(spec.clone()));
-            let values = [Value::Policy(expected.policy(policy).cloned()), Value::Policy(None)];
-            let values = values.into_iter().chain(others).collect();
-            expected.allow(Fact::Policy(policy), values, Basis::Signer(Signer::Owner));
+
+        let expected = &mut self.expected[side];
+        for policy in of_target.into_iter().filter(|(namespace, _)| rights.contains(&Right::Edit(namespace))) {
+            let mut values = vec![Value::Policy(expected.policy(policy).cloned())];
+            if stolen {
+                let others = self.policy_changes.iter().filter(|(by, name, _)| *by != target && *name == policy);
+                values.extend(others.map(|(_, _, spec)| spec.clone()).chain([None]).map(Value::Policy));
+            }
+
+            // The owner signs the policy again, and in a file that version may conflict with a later one.
+            if stolen || self.out.is_some() {
+                expected.allow(Fact::Policy(policy), values, Basis::Signer(Signer::Owner));
+            }
         }
         Ok(())
+    }
+
+    /// Adds a signed removal to the model if its command has published it, and otherwise to the CA directory.
+    fn record_removal(&mut self, side: usize, output: &Output, target: Basis, ends: Vec<Fact>, is_urgent: bool) {
+        let removal = Removal { id: self.log.len(), ends, target, is_urgent };
+        if output.ok && self.out.is_none() {
+            self.expected[side].add_removal(&removal);
+        } else {
+            self.removals[side].push(removal);
+        }
     }
 
     fn signed_by(&self, at: NodeId, policy: super::step::PolicyName, signer: Signer) -> bool {
@@ -209,6 +236,10 @@ impl World {
             && self.expected[side].value(Fact::Revoked(target)).is_none()
         {
             return Ok(());
+        }
+        // A refused removal does not delay a revocation.
+        if output.is_outdated_removal() {
+            self.expected[side].set(Fact::Revoked(target), Value::Flag(true), Basis::Signer(by));
         }
         if as_expected(may, &output)? {
             let keys = ids(&output.json["keys"]);
@@ -286,12 +317,11 @@ impl World {
         let signer = self.signer(side, Signer::Owner);
         let option = since.map(|since| format!(" --since {since}")).unwrap_or_default();
         let refused = since.map(|since| self.first_seen_after(at, name, since)).unwrap_or_default();
-        if self.change(at, &format!("ca remove {name} {signer}{option}"), "")?.ok {
-            let expected = &mut self.expected[side];
-            for id in refused {
-                expected.set(Fact::Certificate(id), Value::Flag(false), Basis::Signer(Signer::Owner));
-            }
-            expected.end(Basis::Authority(name.to_owned()));
+
+        let output = self.change(at, &format!("ca remove {name} {signer}{option}"), "")?;
+        if output.ok || output.is_outdated_removal() {
+            let ends = refused.into_iter().map(Fact::Certificate).collect();
+            self.record_removal(side, &output, Basis::Authority(name.to_owned()), ends, since.is_some());
         }
         Ok(())
     }
@@ -320,10 +350,11 @@ impl World {
         let is_wanted = |text: &&String| text.parse::<RecoveryKey>().unwrap().public_key() == wanted;
         let key = self.recovery_keys.iter().find(is_wanted).unwrap().clone();
         let directory = format!("ca-{}", self.recovery_keys.len());
-        let output = self.change(at, &format!("ca init --recover --dir {directory}"), &key)?;
+        let output = self.publish(at, &format!("ca init --recover --dir {directory}"), &key, &[])?;
         as_expected(true, &output)?;
         self.recovery_keys.extend(recovery_key(&output.stderr));
         self.authority[side] = directory;
+        self.removals[side].clear();
         self.expected[side].end(Basis::Signer(Signer::Owner));
         Ok(())
     }
@@ -386,18 +417,25 @@ impl World {
         self.out = None;
         let expected = std::mem::replace(&mut self.expected[side], base.clone());
         if self.path(&name).exists() {
-            self.file = Some(SignedFile { name, side, base, expected });
+            let removals = if step.is_signed_by_owner() { self.pending_removals(side) } else { Vec::new() };
+            self.file = Some(SignedFile { name, side, base, expected, removals });
         }
         signed
     }
 
     fn apply_file(&mut self, at: NodeId) -> Result<(), Failure> {
         let side = self.side(at);
-        let Some(SignedFile { name, base, expected, .. }) = self.file.take_if(|file| file.side == side) else {
+        let Some(SignedFile { name, base, expected, mut removals, .. }) = self.file.take_if(|file| file.side == side)
+        else {
             return Ok(());
         };
+        removals.retain(|removal| !self.expected[side].has_removal(removal));
+
         // The command fails if the mesh has a later version.
-        if self.change(at, &format!("apply -f {name}"), "")?.ok {
+        if self.publish(at, &format!("apply -f {name}"), "", &removals)?.ok {
+            let is_in_effect = removals.iter().all(|removal| self.expected[side].has_removal(removal));
+            ensure(is_in_effect, || "the command succeeded, but its removal is not in effect".to_owned())?;
+
             let (merged, conflicts) = Expected::merge(&base, [&self.expected[side], &expected], [false; 2]);
             self.expected[side] = merged;
             self.check_conflicts(at, &conflicts)?;
@@ -435,6 +473,7 @@ impl World {
         let copied = format!("{}-copy", self.authority[0]);
         copy(&self.path(&self.authority[0]), &self.path(&copied));
         self.authority[1] = copied;
+        self.removals[1] = self.removals[0].clone();
     }
 
     fn heal(&mut self) -> Result<(), Failure> {
@@ -459,8 +498,9 @@ impl World {
         let is_owner = |directory: &String| {
             SigningKey::read(&self.path(directory).join("admin.key")).unwrap().public_key() == owner
         };
-        let kept = self.authority.iter().find(|directory| is_owner(directory)).cloned();
-        self.authority[0] = kept.ok_or("no directory has the key of the owner")?;
+        let kept = self.authority.iter().position(is_owner).ok_or("no directory has the key of the owner")?;
+        self.authority.swap(0, kept);
+        self.removals.swap(0, kept);
         Ok(())
     }
 }

@@ -75,7 +75,7 @@ pub(crate) enum Step {
         service: &'static str,
     },
     Restart,
-    /// Signs a document into a file.
+    /// Signs a document or a removal into a file.
     Sign(Box<Step>),
     /// Applies the last signed file.
     ApplyFile,
@@ -100,6 +100,18 @@ impl Signer {
             Self::Alice => "alice",
             Self::Bob => "bob",
             Self::Carol => "carol",
+        }
+    }
+}
+
+impl Step {
+    /// Whether the command of a step that can be signed into a file uses the CA directory.
+    pub(crate) const fn is_signed_by_owner(&self) -> bool {
+        match self {
+            Self::Apply { by, .. } | Self::Delete { by, .. } | Self::Revoke { by, .. } | Self::Unrevoke { by, .. } => {
+                matches!(by, Signer::Owner)
+            }
+            _ => true,
         }
     }
 }
@@ -155,22 +167,38 @@ pub(crate) fn step() -> impl Strategy<Value = (usize, Step)> {
     let delete = (signer(), one_of(&POLICIES)).prop_map(|(by, policy)| Step::Delete { by, policy }).boxed();
     let revoke = (operator(), host()).prop_map(|(by, host)| Step::Revoke { by, host }).boxed();
     let unrevoke = (operator(), host()).prop_map(|(by, host)| Step::Unrevoke { by, host }).boxed();
-    let signed = prop_oneof![apply.clone(), delete.clone(), revoke.clone(), unrevoke.clone()];
+    let remove = (administrator(), proptest::option::weighted(0.3, one_of(&NAMESPACES)), any::<bool>())
+        .prop_map(|(target, namespace, stolen)| Step::Remove {
+            target,
+            namespace,
+            stolen: stolen && namespace.is_none(),
+        })
+        .boxed();
+    let remove_authority = (one_of(&["a", "b", "root", "root-2"]), proptest::option::of(1..10_i64))
+        .prop_map(|(name, since)| Step::RemoveAuthority { name, since })
+        .boxed();
+    let signed = prop_oneof![
+        apply.clone(),
+        delete.clone(),
+        revoke.clone(),
+        unrevoke.clone(),
+        remove.clone(),
+        remove_authority.clone(),
+    ];
+
     let services: &'static [&'static [&'static str]] = &[&["shop/*"], &["shop/*", "bank/*"], &["*/*"]];
     let step = prop_oneof![
         8 => apply,
         5 => delete,
         2 => one_of(&["allow", "deny"]).prop_map(Step::Default),
         4 => (administrator(), one_of(&RIGHTS)).prop_map(|(to, right)| Step::Grant { to, right }),
-        4 => (administrator(), proptest::option::weighted(0.3, one_of(&NAMESPACES)), any::<bool>())
-            .prop_map(|(target, namespace, stolen)| Step::Remove { target, namespace, stolen: stolen && namespace.is_none() }),
+        4 => remove,
         4 => revoke,
         3 => unrevoke,
-        3 => signed.prop_map(|step| Step::Sign(Box::new(step))),
-        3 => Just(Step::ApplyFile),
+        6 => signed.prop_map(|step| Step::Sign(Box::new(step))),
+        4 => Just(Step::ApplyFile),
         2 => (0..3_usize, one_of(services)).prop_map(|(host, services)| Step::Enroller { host, services }),
-        2 => (one_of(&["a", "b", "root", "root-2"]), proptest::option::of(1..10_i64))
-            .prop_map(|(name, since)| Step::RemoveAuthority { name, since }),
+        2 => remove_authority,
         1 => Just(Step::Rotate),
         1 => Just(Step::Recover),
         4 => (operator(), one_of(&["d", "e"]), one_of(&["web.shop", "batch.bank"]))

@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::agent::Agent;
 use super::expected::{Basis, Expected, Fact, Value};
 use super::mesh::{Host, Mesh};
+use super::removal::Removal;
 use super::step::{ADMINISTRATORS, POLICIES, PolicyName, RIGHTS, Right, Signer, document_name};
 
 /// Seconds between two steps.
@@ -79,6 +80,13 @@ pub(crate) struct Output {
     pub(crate) stderr: String,
 }
 
+impl Output {
+    /// Whether the command was refused because a removal would end something that its signer did not see.
+    pub(crate) fn is_outdated_removal(&self) -> bool {
+        !self.ok && self.stderr.contains("a removal would end what its signer did not see")
+    }
+}
+
 pub(crate) struct World {
     dir: tempfile::TempDir,
     pub(crate) mesh: Arc<Mutex<Mesh>>,
@@ -88,6 +96,8 @@ pub(crate) struct World {
     pub(crate) base: Option<Expected>,
     /// Directory of the authority, on each side.
     pub(crate) authority: [String; 2],
+    /// The removals that the directory of each side has signed into a file, or that the mesh has refused.
+    pub(crate) removals: [Vec<Removal>; 2],
     pub(crate) recovery_keys: Vec<String>,
     /// All policies that were applied or deleted.
     pub(crate) policy_changes: Vec<(Signer, PolicyName, Option<Json>)>,
@@ -108,10 +118,16 @@ pub(crate) struct SignedFile {
     pub(crate) base: Expected,
     /// The model with these documents.
     pub(crate) expected: Expected,
+    /// The removals that the file publishes.
+    pub(crate) removals: Vec<Removal>,
 }
 
 /// The reason why a case fails.
 pub(crate) type Failure = String;
+
+pub(crate) fn ensure(condition: bool, failure: impl FnOnce() -> Failure) -> Result<(), Failure> {
+    if condition { Ok(()) } else { Err(failure()) }
+}
 
 fn run(dir: &Path, arguments: &[&str], stdin: &str) -> Output {
     let program = std::env::var_os("STARLING_BIN").unwrap_or_else(|| env!("CARGO_BIN_EXE_starling").into());
@@ -186,6 +202,7 @@ impl World {
             expected: [Expected::default(), Expected::default()],
             base: None,
             authority: ["ca".to_owned(), "ca".to_owned()],
+            removals: [Vec::new(), Vec::new()],
             recovery_keys: vec![recovery_key.clone()],
             policy_changes: Vec::new(),
             out: None,
@@ -252,6 +269,10 @@ impl World {
         let agent = Arc::new(Agent { mesh: Arc::clone(&self.mesh), id });
         let stop = self.stop.clone();
         RUNTIME.spawn(async move { server.serve(agent, stop).await });
+    }
+
+    pub(crate) fn side(&self, at: NodeId) -> usize {
+        self.mesh.lock().hosts.iter().find(|host| host.id == at).unwrap().side
     }
 
     pub(crate) fn signer(&self, side: usize, by: Signer) -> String {

@@ -4,13 +4,14 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
-use proptest::test_runner::TestRunner;
+use proptest::test_runner::{Config, RngSeed, TestRunner};
 use starling_proto::testing::sample;
 
 use super::backend::{Backend, closed_port};
 use super::client::{get, with_headers};
 use super::nodes::{CommandOutput, TestMesh, TestNode, eventually};
 use super::routes::{fixed_versions, of_user, route, text};
+use crate::seed::Seed;
 
 const TO_V1: &str = "{ backendRefs: [{ name: orders-v1, port: 80 }] }";
 const BY_USER: &str = "starling.mesh/split-by: 'header:x-user-id'";
@@ -256,7 +257,12 @@ async fn assert_distributed_as_printed(web: &TestNode, output: &CommandOutput, s
 
 #[tokio::test]
 async fn requests_are_distributed_as_each_successful_command_prints() {
-    let mut runner = TestRunner::deterministic();
+    let seed = Seed::from_environment();
+    let mut runner = match seed.value {
+        Some(value) => TestRunner::new(Config { rng_seed: RngSeed::Fixed(value), ..Config::default() }),
+        None => TestRunner::deterministic(),
+    };
+
     for _ in sample(0..3) {
         let steps = prop::collection::vec(step(), 30).new_tree(&mut runner).unwrap().current();
         let (mesh, [_one, _two, web]) = fixed_versions("").await;
