@@ -7,7 +7,7 @@ from testnet import ROOT, run, until
 from testnet.installing import INSTALL_TIMEOUT, install_packages
 
 
-@pytest.mark.parametrize("release", ["eefd3dbb", "ed47b281"])
+@pytest.mark.parametrize("release", ["eefd3dbb", "ed47b281", "cbb3dd22"])
 def test_released_caller_follows_a_split(tmp_path, release):
     install_packages("nginx")
     released = run(ROOT / "tests/compat/released", release, timeout=INSTALL_TIMEOUT).strip()

@@ -1,4 +1,4 @@
-"""The public sites that format 5 stores: the ACME account, certificates, and the owners of names."""
+"""The public sites that formats 5 and 6 store: the ACME account, certificates, and the owners of names."""
 
 import sys
 
@@ -9,13 +9,11 @@ from test_public_sites import ECHO, SHOP, configure, register, serial, wait_for_
 from testnet import ROOT, run, until
 from testnet.installing import INSTALL_TIMEOUT
 
-RELEASE = "ed47b281"
 
-
-@pytest.fixture
-def mesh(tmp_path):
+@pytest.fixture(params=["ed47b281", "cbb3dd22"])
+def mesh(request, tmp_path):
     install_pebble()
-    released = run(ROOT / "tests/compat/released", RELEASE, timeout=INSTALL_TIMEOUT).strip()
+    released = run(ROOT / "tests/compat/released", request.param, timeout=INSTALL_TIMEOUT).strip()
 
     with Mesh(tmp_path, ca_binary=released) as mesh:
         mesh.pebble = Pebble(mesh)

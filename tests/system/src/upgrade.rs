@@ -3,7 +3,9 @@
 
 mod open_connection;
 mod stored_data;
+mod stored_hold;
 mod stored_instances;
+mod stored_link;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -12,7 +14,9 @@ use anyhow::ensure;
 
 use self::open_connection::OpenConnection;
 use self::stored_data::{EARLY_CALLER, EARLY_LISTENER, LOG_FILE, StoredData};
+use self::stored_hold::StoredHold;
 use self::stored_instances::StoredInstances;
+use self::stored_link::StoredLink;
 use crate::backend::{Backend, Capacity};
 use crate::goodput::testbed::PROXY_ADDRESS;
 use crate::roll::{Clients, DEADLINE, RELEASED_KEEP_ALIVE};
@@ -81,6 +85,9 @@ pub enum DataFormat {
     /// With parked connections, and with public sites, which need an ACME server: `tests/stacks/test_released_sites.py` has one.
     #[value(name = "5")]
     Sites,
+    /// With links between meshes, and with holds of new databases.
+    #[value(name = "6")]
+    Links,
 }
 
 /// Version of the command line that an administrator uses.
@@ -108,10 +115,16 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
     let stored_instances = (options.format >= DataFormat::Instances).then(|| StoredInstances::create(&upgrade));
     let open_connection =
         (options.format >= DataFormat::Sites).then(|| OpenConnection::create(&upgrade.mesh, CALLERS[0], SERVERS[0]));
+    let stored_hold = (options.format >= DataFormat::Links).then(|| StoredHold::create(&upgrade));
+    let mut stored_link = (options.format >= DataFormat::Links).then(|| StoredLink::create(&upgrade));
 
     let begin = Instant::now();
     let clients = Clients::start(&upgrade.mesh, CALLERS, options.rate, DEADLINE, RELEASED_KEEP_ALIVE);
     for (step, number) in [SERVERS[0], CALLERS[0], SERVERS[1], CALLERS[1], SERVERS[2]].into_iter().enumerate() {
+        if let Some(stored_link) = &mut stored_link {
+            stored_link.prepare_upgrade_of(number);
+        }
+
         upgrade.mesh.upgrade(number);
         upgrade.mesh.restart_agent(number, CONVERGENCE_TIMEOUT);
         upgrade.wait_for_members();
@@ -135,6 +148,12 @@ pub fn run(options: &UpgradeOptions) -> anyhow::Result<()> {
         }
         if let Some(open_connection) = &open_connection {
             open_connection.check();
+        }
+        if let Some(stored_hold) = &stored_hold {
+            stored_hold.check(&upgrade);
+        }
+        if let Some(stored_link) = &mut stored_link {
+            stored_link.check(&upgrade);
         }
         println!("node-{number} upgraded after {:.1} s", begin.elapsed().as_secs_f64());
     }
@@ -175,6 +194,10 @@ impl<'o> Upgrade<'o> {
             }
             if format >= DataFormat::Sites && number == SERVERS[0] {
                 OpenConnection::configure_server(node);
+            }
+            if format >= DataFormat::Links {
+                StoredHold::configure(number, node);
+                StoredLink::configure(number, node);
             }
         });
         let backends =
