@@ -290,6 +290,7 @@ pub(crate) async fn publish_removal(
     force: bool,
 ) -> Result<(), Failure> {
     let present = store_of(&required_agent_documents(global).await?)?;
+    let signed = &removal::with_replacements(&present, store, signed);
     removal::review(global, &present, store, signed, force).await?;
     warn_of_restored_default(&present, store, signed);
 
