@@ -41,7 +41,7 @@ fn each_host_follows_the_last_successful_commands() {
     config.rng_seed = RngSeed::Fixed(seed.value.unwrap_or(DEFAULT_SEED));
 
     let steps = proptest::collection::vec(step::step(), 1..MAX_STEPS);
-    match TestRunner::new(config).run(&steps, |steps| play(&steps).map_err(TestCaseError::fail)) {
+    match TestRunner::new(config).run(&steps, |steps| play(&steps).map(drop).map_err(TestCaseError::fail)) {
         Ok(()) => {}
         Err(TestError::Fail(reason, steps)) => {
             let steps: String =
@@ -98,6 +98,16 @@ fn file_with_an_older_version_than_that_of_the_mesh_is_refused() {
 fn revocation_of_a_stolen_key_stays_if_another_command_publishes_the_removal() {
     let remove = Sign(Box::new(Remove { target: Bob, namespace: None, stolen: true }));
     check(&[(0, Revoke { by: Bob, host: 2 }), (0, remove), (0, Revoke { by: Owner, host: 2 })]);
+}
+
+#[test]
+fn revocation_of_a_stolen_key_stays_if_another_file_brings_the_removal() {
+    let remove = Sign(Box::new(Remove { target: Bob, namespace: None, stolen: true }));
+    let later = Sign(Box::new(only(None, Owner)));
+    let log = play(&[(0, Revoke { by: Bob, host: 2 }), (0, remove), (0, later), (0, ApplyFile)]).unwrap();
+
+    // The model accepts each loss that a command warns about.
+    assert!(log.contains("applied") && !log.contains(removal::LOSS_WARNING), "{log}");
 }
 
 #[test]

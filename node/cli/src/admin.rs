@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
 use starling_admin::TokenReport;
-use starling_apply::{present, store_of};
+use starling_apply::{merge_checked, present, store_of};
 use starling_documents::{
     Administrator, Change, DefaultAction, Document, Intent, MeshSpec, PublicKey, REVOCATION_KIND, Role, Store,
 };
@@ -16,7 +16,7 @@ use starling_policy::KIND;
 use starling_proto::{joined, node_list};
 
 use crate::args::{CaDirectory, Global, path};
-use crate::documents::sign::{KnownArguments, OutArguments, required_agent_documents};
+use crate::documents::sign::{KnownArguments, OutArguments, Published, required_agent_documents, show_recovery_key};
 use crate::failure::{Exit, Failure};
 use crate::output::{Listing, column, print_result, wide_column};
 use crate::removal;
@@ -179,7 +179,7 @@ async fn add(global: &Global, arguments: AddArguments) -> Result<(), Failure> {
         Ok(())
     });
     let change = change.await?;
-    let published = owner.out.publish_change(global, &change).await?;
+    let published = owner.publish_change(global, &change).await?;
     let all = administrator_rows(&change.store).into_iter().filter(|one| one.name == name && one.role == role);
     let all: Vec<String> = all.flat_map(|one| one.namespaces).collect();
     let mut rows = vec![("added", name.clone())];
@@ -205,6 +205,15 @@ impl OwnerArguments {
             removal::refuse_pending(global, &administrator, &known).await?;
         }
         Ok(ca::change_mesh(&administrator, known, change)?)
+    }
+
+    /// Publishes a new version of the `Mesh` document, or writes it to the file of `--out`.
+    pub(super) async fn publish_change(&self, global: &Global, change: &MeshChange) -> Result<Published, Failure> {
+        show_recovery_key(change.recovery_key.as_ref());
+
+        let store = merge_checked(&change.store, &change.signed_again)?;
+        let present = present(&store, self.known.read(global, store.domain()).await?);
+        self.out.publish(global, &present, &store, &change.signed_again).await
     }
 }
 
@@ -272,7 +281,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
         Ok(())
     })?;
     change.signed_again = signed;
-    let published = owner.out.publish_change(global, &change).await?;
+    let published = owner.publish_change(global, &change).await?;
 
     let names = |all: &[&Document]| all.iter().map(|one| one.name().to_string()).collect::<Vec<_>>();
     let kept = names(&kept);

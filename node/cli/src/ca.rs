@@ -365,7 +365,7 @@ pub(super) async fn rotate(global: &Global, owner: &OwnerArguments) -> Result<()
         let value = json!({ "root": name, "published": false });
         return print_result(global.output, &name, &value, &[("root", name.clone())]);
     }
-    let published = owner.out.publish_change(global, &change).await?;
+    let published = owner.publish_change(global, &change).await?;
     let value = json!({ "root": name, "published": !owner.out.is_given() });
     let rows = vec![("root", name.clone()), ("next", "renew the identities, then remove the old root".to_owned())];
     published.report(global, &name, "root", value, rows)
@@ -394,7 +394,7 @@ pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Resu
 
     let request = RemoveRequest { is_stolen: since.is_some(), is_active_in_mesh, ..kept };
     let change = ca::remove(owner.dir.path(global)?, &request, store.documents().cloned().collect())?;
-    let published = owner.out.publish_change(global, &change).await?;
+    let published = owner.publish_change(global, &change).await?;
 
     let valid: BTreeSet<&str> =
         trusted.iter().filter(|one| hashes.contains(&one.sha256)).map(|one| &*one.name).collect();

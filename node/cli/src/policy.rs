@@ -139,7 +139,7 @@ async fn set_ports(global: &Global, owner: &OwnerArguments, mode: PortsMode) -> 
         spec.all_ports = mode == PortsMode::Enforce;
         Ok(())
     });
-    let published = owner.out.publish_change(global, &change.await?).await?;
+    let published = owner.publish_change(global, &change.await?).await?;
 
     let name = format!("{mode:?}");
     published.report(global, &name, "ports", json!({ "ports": name }), vec![("ports", name.clone())])
@@ -152,7 +152,7 @@ async fn set_traceparent(global: &Global, owner: &OwnerArguments, mode: Tracepar
         spec.traceparent = Some(name.to_owned());
         Ok(())
     });
-    let published = owner.out.publish_change(global, &change.await?).await?;
+    let published = owner.publish_change(global, &change.await?).await?;
 
     published.report(
         global,

@@ -61,8 +61,9 @@ pub(super) async fn revoke(global: &Global, arguments: &Arguments) -> Result<(),
         signed.push(signing.sign(Revocation::name(*id), Some(body))?);
     }
     let store = merge_checked(&signing.store, &signed)?;
+    let present = signing.present.clone();
     let (store, mut rows) = remove_authorities(Signing { store, ..signing }, &seen, &keys)?;
-    let published = out.publish(global, &store, &signed).await?;
+    let published = out.publish(global, &present, &store, &signed).await?;
     let ids: Vec<_> = keys.keys().map(ToString::to_string).collect();
     rows.splice(0..0, [("revoked", node.clone()), ("keys", ids.join(", "))]);
     for link in links_of(Some(&store), &[]).iter().filter(|link| keys.values().any(|name| link.lists_gateway(name))) {

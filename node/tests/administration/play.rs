@@ -16,14 +16,14 @@ use super::removal::Removal;
 use super::step::{NAMESPACES, POLICIES, RIGHTS, Right, Signer, Step, document_name, policy_spec};
 use super::world::{Failure, Output, STEP_SECONDS, SignedFile, World, copy, ensure, ids, recovery_key};
 
-/// Runs the steps in order. The error lists the commands, so that they can be repeated by hand.
-pub(crate) fn play(steps: &[(usize, Step)]) -> Result<(), Failure> {
+/// Runs the steps in order. The result and the error list the commands with their output, so that they can be repeated by hand.
+pub(crate) fn play(steps: &[(usize, Step)]) -> Result<String, Failure> {
     let mut world = World::new();
     for (host, step) in steps {
         let done = world.run_step(*host, step).and_then(|()| world.check());
         done.map_err(|failure| format!("{failure}\n\nafter these commands:\n{}", world.log))?;
     }
-    Ok(())
+    Ok(std::mem::take(&mut world.log))
 }
 
 /// Checks that the command has succeeded exactly if `may` is true, unless a pending removal has caused its refusal.

@@ -15,7 +15,7 @@ use super::expected::{Basis, Fact, Value};
 use super::step::{POLICIES, Signer, document_name};
 use super::world::{Failure, Output, World, ensure};
 
-const LOSS_WARNING: &str = "warning: this removal ends ";
+pub(crate) const LOSS_WARNING: &str = "warning: this removal ends ";
 
 /// The removal of an administrator's rights, or of an authority.
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@ use starling_admin::{ClientError, DocumentsReport, SharedSigner};
 use starling_apply::{RouteChange, check_mesh, merge_checked, present, store_of, store_of_file, verified_documents};
 use starling_documents::{Author, Document, DocumentName, MESH_KIND, Store};
 use starling_identity::SigningKey;
-use starling_identity::ca::{self, Administrator, CaError, MeshChange, RecoveryKey};
+use starling_identity::ca::{self, Administrator, CaError, RecoveryKey};
 use starling_proto::{TrustDomain, atomic_file, clock, node_list, text_file};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
@@ -132,22 +132,18 @@ impl OutArguments {
     pub(crate) async fn publish(
         &self,
         global: &Global,
+        present: &Store,
         store: &Store,
         signed: &[Document],
     ) -> Result<Published, Failure> {
         if let Some(file) = &self.out {
-            std::fs::write(file, starling_documents::to_text(store.mesh_documents().chain(signed)))
+            let documents = removal::with_replacements(present, store, signed);
+            std::fs::write(file, starling_documents::to_text(store.mesh_documents().chain(&documents)))
                 .map_err(|error| Failure::new(Exit::Failed, format!("{}: {error}", file.display()), ""))?;
             return Ok(Published::File(file.clone()));
         }
         publish(global, store, signed).await?;
         Ok(Published::InEffect)
-    }
-
-    /// Publishes a new version of the `Mesh` document.
-    pub(crate) async fn publish_change(&self, global: &Global, change: &MeshChange) -> Result<Published, Failure> {
-        show_recovery_key(change.recovery_key.as_ref());
-        self.publish(global, &merge_checked(&change.store, &change.signed_again)?, &change.signed_again).await
     }
 }
 
@@ -220,7 +216,7 @@ impl Signing {
         signed: &[Document],
     ) -> Result<Published, Failure> {
         let after = merge_checked(&self.store, signed)?;
-        let published = out.publish(global, &after, signed).await?;
+        let published = out.publish(global, &self.present, &after, signed).await?;
         if let Some(dir) = &self.dir {
             ca::write_documents(dir, &after)?;
         }

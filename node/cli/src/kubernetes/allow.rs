@@ -71,7 +71,7 @@ pub(super) async fn run(global: &Global, arguments: Arguments) -> Result<(), Fai
         Ok(())
     });
     let change = change.await?;
-    let published = owner.out.publish_change(global, &change).await?;
+    let published = owner.publish_change(global, &change).await?;
 
     for other in change.store.mesh().iter().flat_map(|mesh| &mesh.spec.administrators) {
         let is_shared = |namespace: &String| {
