@@ -441,12 +441,12 @@ impl Source for AdminApi {
             return Err(RefusedDocument { document: format!("line {line}"), reason: error.to_string() });
         }
         let signed = parsed.iter().map(|document| document.signed().clone()).collect();
-        let mut policies = self.state.proxy.inbound.services.policy_changes();
-        policies.mark_unchanged();
+        let mut applied = self.state.applied_documents.clone();
+        applied.mark_unchanged();
         let merged = documents.merge(signed).await;
         if merged.changed {
             // An error means that the node is stopping.
-            let _ = policies.changed().await;
+            let _ = applied.changed().await;
         }
         match merged.refused.into_iter().next() {
             None => Ok(reports::documents(&self.state, part)),

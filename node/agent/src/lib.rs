@@ -255,6 +255,7 @@ impl Node {
             &membership,
             &proxy,
             local_programs,
+            policies.clone(),
             Connections { pools: shards.pools, tls, gateway },
             monitors,
         ));

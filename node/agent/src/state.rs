@@ -57,6 +57,8 @@ pub(crate) struct State {
     pub(crate) proxy: Arc<ProxyState>,
     pub(crate) programs: LocalPrograms,
     pub(crate) discovery: Arc<Discovery>,
+    /// The documents whose policies, routes and quotas are in effect.
+    pub(crate) applied_documents: watch::Receiver<Arc<Store>>,
     pub(crate) watchdog: Watchdog,
     pub(crate) clock: Arc<ClockOffset>,
     pub(crate) recorder: Arc<Recorder>,
@@ -110,6 +112,7 @@ impl State {
         membership: &Membership,
         proxy: &Arc<ProxyState>,
         programs: LocalPrograms,
+        applied_documents: watch::Receiver<Arc<Store>>,
         connections: Connections,
         monitors: Monitors,
     ) -> Self {
@@ -122,6 +125,7 @@ impl State {
             proxy: Arc::clone(proxy),
             programs,
             discovery: Arc::clone(&proxy.discovery),
+            applied_documents,
             watchdog,
             clock,
             recorder,
