@@ -52,6 +52,10 @@ def start(command, kept):
     os.execvp(command[0], command)
 
 
+def has_ended(child):
+    return os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+
+
 def main(command):
     path = os.path.join(tempfile.mkdtemp(), "notify")
     notices = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -62,12 +66,13 @@ def main(command):
     kept = {}
     while True:
         child = start(command, kept)
-        while not (asked := signal.sigtimedwait(SIGNALS, POLL_INTERVAL)):
+        # SIGCHLD also arrives if the program is paused or continues.
+        while not (asked := signal.sigtimedwait(SIGNALS, POLL_INTERVAL)) or (asked.si_signo == signal.SIGCHLD and not has_ended(child)):
             take(notices, kept)
         asked = asked.si_signo
         if asked != signal.SIGCHLD:
             os.kill(child, signal.SIGINT if asked == signal.SIGHUP else signal.SIGTERM)
-        while os.waitid(os.P_PID, child, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
+        while not has_ended(child):
             take(notices, kept)
             signal.sigtimedwait({signal.SIGCHLD}, POLL_INTERVAL)
         _, status = os.waitpid(child, 0)
