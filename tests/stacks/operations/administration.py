@@ -87,8 +87,8 @@ class Prune(Delete):
 @dataclass(frozen=True)
 class ChangeDefault(SignedOperation):
     def is_possible(self, model):
-        # Most calls must stay allowed, or the next steps would have no load.
-        return super().is_possible(model) and (model.default_action == "deny" or len(model.policies) >= len(SERVICES) - 1)
+        # Some calls must stay allowed, or the next steps would have no load.
+        return super().is_possible(model) and (model.default_action == "deny" or bool(model.policies))
 
     def run(self, shell, model):
         shell.run(self.via, f"starling policy default {self.result(model).default_action} --dir ca")

@@ -20,6 +20,8 @@ OPERATIONS = {operation.__name__: operation for group in GROUPS.values() for ope
 PROFILES = ("hosts", "containers")
 
 OVERLAP_PROBABILITY = 0.3
+# A lasting fault makes many operations impossible, and excuses a failing `starling check`. This ends it after a few steps.
+REPAIR_PROBABILITY = 0.3
 MAX_DELAY_SECONDS = 3
 # Draws of parameters before an operation counts as impossible.
 MAX_DRAWS = 50
@@ -76,10 +78,14 @@ def possible_operations(step, model):
 
 def draw(rng, kinds, model, busy_hosts=frozenset()):
     """Each kind of operation that is possible is equally likely."""
+    must_repair = not busy_hosts and model.has_lasting_fault() and rng.random() < REPAIR_PROBABILITY
+
     for kind in rng.sample(kinds, len(kinds)):
         for _ in range(MAX_DRAWS):
             operation = kind(**{parameter.name: rng.choice(parameter.metadata["choices"]) for parameter in fields(kind)})
-            if operation.is_possible(model) and not operation.used_hosts(model) & busy_hosts:
+            if not operation.is_possible(model) or operation.used_hosts(model) & busy_hosts:
+                continue
+            if not must_repair or not operation.result(model).has_lasting_fault():
                 return operation
     return None
 
