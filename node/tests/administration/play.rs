@@ -473,7 +473,8 @@ impl World {
         let copied = format!("{}-copy", self.authority[0]);
         copy(&self.path(&self.authority[0]), &self.path(&copied));
         self.authority[1] = copied;
-        self.removals[1] = self.removals[0].clone();
+        let [first, second] = &mut self.removals;
+        second.clone_from(first);
     }
 
     fn heal(&mut self) -> Result<(), Failure> {

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use starling_documents::Hash;
+use starling_documents::{Document, Hash};
 use starling_proto::NodeId;
 
 use super::expected::{Basis, Fact, Value};
@@ -74,7 +74,7 @@ impl World {
     fn mesh_versions(&self, at: NodeId) -> BTreeSet<Hash> {
         let mesh = self.mesh.lock();
         let host = mesh.hosts.iter().find(|host| host.id == at).unwrap();
-        host.store.mesh_documents().map(|version| version.hash()).collect()
+        host.store.mesh_documents().map(Document::hash).collect()
     }
 
     /// Lets the document or certificate that a warning names fall back to any earlier value.
