@@ -9,6 +9,7 @@
 //! | `missing` | members that have not returned since a start, and since when | replaced after each change |
 //! | `records` | catalog values with the signatures of their owners | appended; compacted when half of it is stale |
 //! | `documents` | signed documents, one a line | replaced and synced before a change is in effect |
+//! | `documents.spare` | a second copy | replaced after `documents` |
 //! | `awaiting-documents` | nothing; a new node has not received the documents yet | removed when they are in effect |
 //! | `received-documents` | fingerprint of the mesh whose documents have arrived | replaced when a member confirms them after a start |
 //! | `certificates` | certificates of members, and when they were seen first | replaced after each new one |
@@ -18,6 +19,7 @@
 //! | `keyring` | group keys (secret); the last statement counts | appended; replaced when a key was removed |
 
 mod backup;
+pub(crate) mod documents_file;
 mod file;
 mod keyring_file;
 mod members_file;

@@ -8,13 +8,13 @@ use parking_lot::Mutex;
 use starling_documents::{Document, DocumentError, DocumentName, Hash, PublicKey, Store};
 use starling_identity::{Identity, IdentityStore, Trust};
 use starling_proto::mesh::v1::SignedDocument;
-use starling_proto::{NodeId, atomic_file, clock};
+use starling_proto::{NodeId, clock};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::command::{Command, Commands};
 use crate::config::MembershipConfig;
 use crate::counters::{Counters, increment};
-use crate::data_dir::{DOCUMENTS, if_writable};
+use crate::data_dir::{DOCUMENTS, documents_file};
 use crate::trials::Trials;
 
 /// Maximum number of changes that wait. Senders wait for free space.
@@ -221,7 +221,7 @@ fn merge(
     let mut store = store.clone();
     let merged = store.merge(verified, clock::now_secs());
     refused.extend(merged.refused.into_iter().map(|(name, error)| (Some(name), error)));
-    let written = if merged.changed { write(path, &store) } else { Ok(()) };
+    let written = if merged.changed { documents_file::write(path, &store) } else { Ok(()) };
     let lost = merged.lost.iter().filter_map(|one| {
         let by = store.versions(one.name()).find(|other| other.signer() == one.signer())?.hash();
         Some(LostVersion { name: one.name().clone(), revision: one.revision(), signer: one.signer(), by })
@@ -230,17 +230,12 @@ fn merge(
     (DocumentsMerged { changed: merged.changed, refused, lost }, merged.changed.then_some(store), written)
 }
 
-fn write(path: &Path, store: &Store) -> std::io::Result<()> {
-    let text = starling_documents::to_text(store.documents());
-    if_writable(atomic_file::replace(path, text.as_bytes(), atomic_file::PRIVATE)).map(drop)
-}
-
 /// Owners of the mesh with their terms, who may change the group keys.
 pub(crate) fn owners(store: &Store) -> Vec<(u64, [u8; 32])> {
     store.owners().map(|(term, key)| (term, key.0)).collect()
 }
 
-/// The documents at start. Damaged lines are left out: peers have the documents.
+/// The documents at start.
 fn restore(path: &Path, identity: &Identity) -> Store {
     let documents = identity.documents();
     let domain = identity.trust_domain();
@@ -250,17 +245,7 @@ fn restore(path: &Path, identity: &Identity) -> Store {
     } else {
         Store::of_trusted(domain.clone(), documents.to_vec(), clock::now_secs())
     };
-    match std::fs::read_to_string(path) {
-        Ok(text) => {
-            let (stored, errors) = starling_documents::parse(&text, domain);
-            for (line, error) in errors {
-                tracing::warn!(path = %path.display(), line, %error, "a signed document is left out");
-            }
-            store.merge(stored, clock::now_secs());
-        }
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-        Err(error) => tracing::warn!(path = %path.display(), %error, "signed documents cannot be read"),
-    }
+    documents_file::read(path, &mut store);
     store
 }
 
