@@ -265,6 +265,7 @@ impl Node {
         let dns = dns.serve(&state, shards.vip_senders, shards.udp_senders, &stop);
         let workloads = Workloads { state: Arc::clone(&state), registry, shards: shards.listener_senders, dns };
         let reloader = Arc::new(Reloader::new(&workloads, &identity, listeners, registrations, cluster_keys));
+        spawn(stop.clone().run_until_cancelled_owned(Arc::clone(&reloader).keep_registrations_saved()));
         start_gate::open_when_current(&state, policies);
         if let Some(containers) = containers {
             spawn(stop.clone().run_until_cancelled_owned(containers.run(workloads.clone())));

@@ -27,6 +27,8 @@ use crate::{certificates, preflight};
 /// Maximum wait until local callers see changed services. It usually takes milliseconds, and half a second with
 /// thousands of endpoints.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval at which a failed write of the registrations is repeated.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Reloads the configuration.
 pub(crate) struct Reloader {
@@ -59,6 +61,15 @@ impl Reloader {
             cluster_keys,
             changeable: Changeable { listeners, registrations }.into(),
             source: OnceLock::new(),
+        }
+    }
+
+    /// Writes the registrations again after a damaged file or a failed write, once the disk allows it.
+    pub(crate) async fn keep_registrations_saved(self: Arc<Self>) {
+        let mut ticks = crate::ticks::every(REPAIR_INTERVAL);
+        loop {
+            ticks.tick().await;
+            self.changeable.lock().await.registrations.repair_file().await;
         }
     }
 

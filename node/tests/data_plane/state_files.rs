@@ -88,24 +88,46 @@ async fn registrations_without_a_spare_are_reported_as_lost_and_their_text_is_ke
 }
 
 #[tokio::test]
-async fn failed_write_of_the_databases_is_repeated_without_a_further_change() {
+async fn failed_write_is_repeated_without_a_further_change() {
+    let orders = Backend::fixed("orders").await;
     let mesh = TestMesh::new();
-    let host = mesh.node("host-1").start();
-    let file = state_file(&host, "databases.json");
-    let draft = file.with_added_extension("new");
-    eventually("the first write", || file.with_added_extension("spare").exists()).await;
+    let mut host = host_with_registration(&mesh, &orders).await;
 
-    // A directory in place of the draft makes each write fail.
-    let host = restart_after(host, || {
-        Accident::Deleted.hit(&file);
-        fs::create_dir(&draft).unwrap();
-    })
-    .await;
-    expect_warning_and_end_it(&host, &file).await;
-    assert!(!file.exists());
+    for name in ["databases.json", "registered.json"] {
+        let file = state_file(&host, name);
+        let draft = file.with_added_extension("new");
+        eventually("the first write", || file.with_added_extension("spare").exists()).await;
 
-    fs::remove_dir(&draft).unwrap();
-    eventually("the file is back", || file.exists()).await;
+        // A directory in place of the draft makes each write fail.
+        host = restart_after(host, || {
+            Accident::Deleted.hit(&file);
+            fs::create_dir(&draft).unwrap();
+        })
+        .await;
+        expect_warning_and_end_it(&host, &file).await;
+        assert!(!file.exists());
+
+        fs::remove_dir(&draft).unwrap();
+        eventually(&format!("{name} is back"), || file.exists()).await;
+    }
+}
+
+#[tokio::test]
+async fn lone_host_keeps_denying_after_an_accident_to_its_documents() {
+    let orders = Backend::fixed("orders").await;
+    let mesh = TestMesh::new();
+    let mut host = host_with_registration(&mesh, &orders).await;
+    mesh.signed(&host, "policy default deny").await.succeeds();
+
+    for accident in Accident::ALL {
+        for name in ["documents", "documents.spare"] {
+            let file = state_file(&host, name);
+            host = restart_after(host, || accident.hit(&file)).await;
+
+            host.wait_for_endpoints("orders", 1).await;
+            assert_eq!(host.call(get("/")).await.status, 403, "{accident:?} {name}");
+        }
+    }
 }
 
 #[tokio::test]

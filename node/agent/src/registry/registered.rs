@@ -40,6 +40,13 @@ impl Registrations {
         Self { file, all, registry: registry.clone() }
     }
 
+    /// Repeats a write that has failed.
+    pub(crate) async fn repair_file(&mut self) {
+        if self.file.is_outdated() {
+            let _ = self.file.save(&self.all).await;
+        }
+    }
+
     /// The configured instances, and the registered ones with the defaults of this configuration.
     pub(crate) fn with_configured(&self, config: &Config, configured: Vec<Instance>) -> Update {
         let mut update = self.update(config, &self.all);
@@ -52,7 +59,7 @@ impl Registrations {
         let count = self.all.len();
         self.all.retain(|name, _| !is_configured(config, name));
         if self.all.len() < count || self.file.is_outdated() {
-            // The next reload or registration repeats a failed write.
+            // `repair_file` repeats a failed write.
             let _ = self.file.save(&self.all).await;
         }
 
