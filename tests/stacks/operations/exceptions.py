@@ -54,7 +54,7 @@ def host_name_is_reused(violation):
 
 def host_starts_with_old_documents(violation):
     restored = {operation.host for operation in violation.period.operations if isinstance(operation, Restore) and operation.directory == DATA_DIRECTORY}
-    return violation.invariant in ("denied", "withheld") and bool(restored & {violation.call.host, violation.call.server})
+    return violation.invariant == "withheld" and violation.call.host in restored
 
 
 # By their headings in docs/limits.md.
