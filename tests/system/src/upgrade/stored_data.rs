@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::{CALLERS, CONVERGENCE_TIMEOUT, ROUTE, SERVERS, Upgrade, Version, status};
+use super::mesh::{CALLERS, CONVERGENCE_TIMEOUT, ROUTE, SERVERS, Upgrade, Version, status};
 use crate::goodput::testbed::PROXY_ADDRESS;
 use crate::wait_until;
 

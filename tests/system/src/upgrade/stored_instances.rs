@@ -4,7 +4,7 @@ use std::fs;
 
 use serde_json::Value;
 
-use super::{CALLERS, CONVERGENCE_TIMEOUT, SERVERS, Upgrade, Version};
+use super::mesh::{CALLERS, CONVERGENCE_TIMEOUT, SERVERS, Upgrade, Version};
 use crate::{NodeConfig, Process, wait_until};
 
 /// The host that offers `stock` beside `orders`.

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use serde_json::{Value, json};
 use starling_launcher::{Mesh, Node};
 
-use super::{CALLERS, CONVERGENCE_TIMEOUT, REVOKED, SERVERS, Upgrade, Version, status};
+use super::mesh::{CALLERS, CONVERGENCE_TIMEOUT, REVOKED, SERVERS, Upgrade, Version, status};
 use crate::{NodeConfig, Process, Program, wait_until};
 
 const GATEWAY: usize = SERVERS[1];

@@ -1,0 +1,235 @@
+//! The mesh that is upgraded: its hosts, its documents, and the commands and checks of its administrators.
+
+use std::path::Path;
+use std::time::Duration;
+
+use crate::backend::{Backend, Capacity};
+use crate::goodput::testbed::PROXY_ADDRESS;
+use crate::{MeshOfHosts, MeshPlan, NodeConfig, Output, Program, wait_until};
+
+pub(super) const CALLERS: [usize; 2] = [0, 1];
+pub(super) const SERVERS: [usize; 3] = [2, 3, 4];
+pub(super) const REVOKED: usize = 5;
+const CAPACITY: Capacity = Capacity { workers: 8, mean: Duration::from_millis(5) };
+pub(super) const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
+/// A listener whose callers are the service `cart`.
+pub(super) const CART: &str = "127.0.0.1:9002";
+
+/// Only `web` may call `orders`.
+const ORDERS: &str = r#"{"services":["orders"],"rules":[{"from":[{"service":"web"}]}]}"#;
+/// Denies everything below `/private`.
+const PRIVATE: &str = r#"{"services":["orders"],"action":"Deny","rules":[{"to":[{"paths":["/private/*"]}]}]}"#;
+/// Denies everything below `/reports`. It is applied and deleted during the upgrade.
+const REPORTS: &str = r#"{"services":["orders"],"action":"Deny","rules":[{"to":[{"paths":["/reports/*"]}]}]}"#;
+/// Adds a header to the responses of `orders`.
+pub(super) const ROUTE: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: { name: orders }
+spec:
+  parentRefs: [{ kind: Service, name: orders }]
+  rules:
+    - backendRefs: [{ name: orders, port: 80 }]
+      filters: [{ type: ResponseHeaderModifier, responseHeaderModifier: { set: [{ name: x-routed, value: 'yes' }] } }]
+";
+
+/// Refuses all requests for one path.
+pub(super) const QUOTA: &str = "
+apiVersion: starling/v1
+kind: Quota
+metadata: { name: orders }
+spec: { service: orders, limits: [{ requests: 0, per: day, to: [{ paths: [/limited] }] }] }
+";
+
+/// Version of the command line that an administrator uses.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Version {
+    Old,
+    New,
+}
+
+pub(super) struct Upgrade<'o> {
+    pub(super) mesh: MeshOfHosts,
+    pub(super) older: &'o Path,
+    /// The policy [`REPORTS`] is in effect.
+    has_reports: bool,
+}
+
+impl<'o> Upgrade<'o> {
+    #[track_caller]
+    pub(super) fn start(older: &'o Path, configure: impl FnMut(usize, &mut NodeConfig)) -> (Self, [Backend; 3]) {
+        let plan = MeshPlan::new("upgrade", REVOKED + 1).captured().managed().old_program(older);
+        let mesh = plan.start(configure);
+        let backends =
+            SERVERS.map(|number| Backend::start_on(mesh.host(number), "127.0.0.1:9000", CAPACITY, number as u64, &[]));
+        mesh.wait_until_converged(CONVERGENCE_TIMEOUT);
+        wait_until(CONVERGENCE_TIMEOUT, "all callers reach the backends", || {
+            [&CALLERS[..], &[REVOKED]]
+                .concat()
+                .into_iter()
+                .all(|number| status(&mesh, number, &PROXY_ADDRESS.to_string(), "/1") == "200")
+        });
+        (Self { mesh, older, has_reports: false }, backends)
+    }
+
+    /// Runs a command with the admin socket of a host's agent.
+    #[track_caller]
+    pub(super) fn starling(&self, version: Version, number: usize, arguments: &[&str]) -> Output {
+        let output = match version {
+            Version::New => self.mesh.starling(number, arguments),
+            Version::Old => {
+                let mut program = Program::new(self.older);
+                program.args(arguments).env("STARLING_ADMIN", self.mesh.node(number).socket());
+                self.mesh.host(number).run_program(&program)
+            }
+        };
+        output.expect_success(&format!("{version:?} starling {}", arguments.join(" ")));
+        output
+    }
+
+    fn key(&self, name: &str) -> String {
+        self.mesh.host(0).directory().join(name).display().to_string()
+    }
+
+    #[track_caller]
+    pub(super) fn apply(&self, version: Version, number: usize, name: &str, spec: &str, signer: [&str; 2]) {
+        let file = self.mesh.host(number).directory().join("policy.json");
+        let policy = format!(
+            r#"{{"apiVersion":"starling/v1","kind":"AuthorizationPolicy","metadata":{{"name":"{name}"}},"spec":{spec}}}"#
+        );
+        std::fs::write(&file, policy).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+        self.starling(version, number, &["apply", "-f", &file.display().to_string(), signer[0], signer[1]]);
+    }
+
+    #[track_caller]
+    pub(super) fn apply_as_editor(&self, version: Version, document: &str) -> Output {
+        let file = self.mesh.host(SERVERS[0]).directory().join("document.yaml");
+        std::fs::write(&file, document).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+
+        self.starling(version, SERVERS[0], &["apply", "-f", &file.display().to_string(), "--key", &self.key("alice")])
+    }
+
+    /// Uses every administrative feature of the older version.
+    #[track_caller]
+    pub(super) fn administer(&self) {
+        let (ca, older) = (self.mesh.ca(), Version::Old);
+        let owner = ["--dir", &*ca];
+        for number in [CALLERS[0], SERVERS[0]] {
+            let (name, out) = (format!("node-{number}"), self.mesh.host(number).directory().join("identity"));
+            let request = ["ca", "enroller", "--name", &name, "--service", "*/*", "--out", &out.display().to_string()];
+            self.starling(older, number, &[&request[..], &owner].concat());
+        }
+        for (name, role) in [("alice", &["editor", "--namespace", "default"][..]), ("bob", &["operator"])] {
+            let key = self.key(name);
+            self.starling(older, 0, &["admin", "key", &key]);
+            let add = ["admin", "add", name, &format!("{key}.pub"), "--role"];
+            self.starling(older, 0, &[&add[..], role, &owner].concat());
+        }
+        for number in [CALLERS[1], SERVERS[1]] {
+            self.starling(older, number, &["identity", "--renew"]);
+        }
+        self.apply(older, 1, "orders", ORDERS, owner);
+        self.apply(older, 2, "private", PRIVATE, ["--key", &self.key("alice")]);
+        self.starling(older, 0, &[&["revoke", "node-5"][..], &owner].concat());
+    }
+
+    /// The first upgraded host names the members of the older version as missing in the history of the mesh.
+    #[track_caller]
+    pub(super) fn check_history(&self) {
+        wait_until(CONVERGENCE_TIMEOUT, "`stat --mesh` names the members without a history", || {
+            let Output { stdout, stderr, .. } = self.starling(Version::New, SERVERS[0], &["stat", "--mesh"]);
+            stdout.contains("orders") && stderr.contains("node-0") && stderr.contains("its version keeps no history")
+        });
+    }
+
+    /// An editor changes policies with the new command line and an old agent, and vice versa.
+    #[track_caller]
+    pub(super) fn change_policies(&mut self) {
+        let (ca, alice) = (self.mesh.ca(), self.key("alice"));
+        self.apply(Version::New, CALLERS[1], "reports", REPORTS, ["--key", &alice]);
+        self.has_reports = true;
+        self.check("after a new version has applied a policy beside an old agent");
+        let carol = self.key("carol");
+        self.starling(Version::New, 0, &["admin", "key", &carol]);
+        let add = ["admin", "add", "carol", &format!("{carol}.pub"), "--role", "auditor", "--dir", &ca];
+        self.starling(Version::New, CALLERS[1], &add);
+        let delete = ["delete", "AuthorizationPolicy", "reports", "--key", &alice];
+        self.starling(Version::Old, SERVERS[0], &delete);
+        self.has_reports = false;
+        self.starling(Version::Old, SERVERS[0], &["admin", "remove", "carol", "--dir", &ca]);
+    }
+
+    /// Members of the older version keep a route without applying it, and `apply` names them.
+    #[track_caller]
+    pub(super) fn apply_route(&self) {
+        let stderr = self.apply_as_editor(Version::New, ROUTE).stderr;
+        assert!(stderr.contains("node-0") && stderr.contains("ignores routes"), "{stderr}");
+        assert!(!self.is_routed(CALLERS[0]));
+    }
+
+    /// A caller of the older version passes the refusal of an upgraded server on, and `apply` names the older servers.
+    #[track_caller]
+    pub(super) fn apply_quota(&self) {
+        let stderr = self.apply_as_editor(Version::New, QUOTA).stderr;
+        assert!(stderr.contains("does not enforce quotas"), "{stderr}");
+        let url = format!("http://{PROXY_ADDRESS}/limited");
+        wait_until(CONVERGENCE_TIMEOUT, "the upgraded server refuses a request", || {
+            let response = self.mesh.host(CALLERS[0]).run("curl", ["-si", "--max-time", "5", &url]).stdout;
+            assert!(!response.starts_with("HTTP/1.1 50"), "{response}");
+            response.starts_with("HTTP/1.1 429") && response.contains("x-ratelimit-limit: 0")
+        });
+    }
+
+    /// Does the host apply [`ROUTE`]?
+    pub(super) fn is_routed(&self, number: usize) -> bool {
+        let url = format!("http://{PROXY_ADDRESS}/1");
+        self.mesh.host(number).run("curl", ["-si", "--max-time", "5", &url]).stdout.contains("x-routed: yes")
+    }
+
+    /// An operator readmits the revoked host with the new command line and an old agent. The owner revokes it again with the old
+    /// command line and a new agent.
+    #[track_caller]
+    pub(super) fn change_members(&self) {
+        let (ca, bob) = (self.mesh.ca(), self.key("bob"));
+        self.starling(Version::New, CALLERS[1], &["unrevoke", "node-5", "--key", &bob]);
+        wait_until(CONVERGENCE_TIMEOUT, "the host is back", || {
+            CALLERS.iter().all(|number| self.mesh.state(*number, REVOKED).as_deref() == Some("alive"))
+        });
+        self.starling(Version::Old, CALLERS[0], &["revoke", "node-5", "--dir", &ca]);
+    }
+
+    #[track_caller]
+    pub(super) fn wait_for_members(&self) {
+        let members = || CALLERS.into_iter().chain(SERVERS);
+        wait_until(CONVERGENCE_TIMEOUT, "all members see each other alive", || {
+            members().all(|seen_by| members().all(|of| self.mesh.state(seen_by, of).as_deref() == Some("alive")))
+        });
+    }
+
+    /// Checks that policies and the revocation are enforced.
+    #[track_caller]
+    pub(super) fn check(&self, when: &str) {
+        let (web, reports) = (PROXY_ADDRESS.to_string(), if self.has_reports { "403" } else { "200" });
+        for number in CALLERS {
+            let expected =
+                [(&*web, "/1", "200"), (&web, "/private/1", "403"), (&web, "/reports/1", reports), (CART, "/1", "403")];
+            for (listener, path, expected) in expected {
+                let found = status(&self.mesh, number, listener, path);
+                assert_eq!(found, expected, "{path} of node-{number} through {listener} {when}");
+            }
+        }
+        wait_until(CONVERGENCE_TIMEOUT, &format!("the revoked host reaches nothing {when}"), || {
+            status(&self.mesh, REVOKED, &web, "/1") != "200"
+        });
+        let alive = |seen_by: &usize| self.mesh.state(*seen_by, REVOKED).as_deref() == Some("alive");
+        wait_until(CONVERGENCE_TIMEOUT, &format!("the revoked host is no member {when}"), || {
+            !CALLERS.iter().any(alive)
+        });
+    }
+}
+
+/// Status of a response to a request of a host, `000` without one.
+pub(super) fn status(mesh: &MeshOfHosts, number: usize, listener: &str, path: &str) -> String {
+    let url = format!("http://{listener}{path}");
+    mesh.host(number).run("curl", ["-s", "-o", "/dev/null", "--max-time", "5", "-w", "%{http_code}", &url]).stdout
+}
