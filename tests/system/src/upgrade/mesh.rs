@@ -112,10 +112,12 @@ impl<'o> Upgrade<'o> {
     /// Uses every administrative feature of the older version.
     #[track_caller]
     pub(super) fn administer(&self) {
-        let (ca, older) = (self.mesh.ca(), Version::Old);
+        let ca = self.mesh.ca();
+        let older = Version::Old;
         let owner = ["--dir", &*ca];
         for number in [CALLERS[0], SERVERS[0]] {
-            let (name, out) = (format!("node-{number}"), self.mesh.host(number).directory().join("identity"));
+            let name = format!("node-{number}");
+            let out = self.mesh.host(number).directory().join("identity");
             let request = ["ca", "enroller", "--name", &name, "--service", "*/*", "--out", &out.display().to_string()];
             self.starling(older, number, &[&request[..], &owner].concat());
         }
@@ -145,7 +147,8 @@ impl<'o> Upgrade<'o> {
     /// An editor changes policies with the new command line and an old agent, and vice versa.
     #[track_caller]
     pub(super) fn change_policies(&mut self) {
-        let (ca, alice) = (self.mesh.ca(), self.key("alice"));
+        let ca = self.mesh.ca();
+        let alice = self.key("alice");
         self.apply(Version::New, CALLERS[1], "reports", REPORTS, ["--key", &alice]);
         self.has_reports = true;
         self.check("after a new version has applied a policy beside an old agent");
@@ -190,7 +193,8 @@ impl<'o> Upgrade<'o> {
     /// command line and a new agent.
     #[track_caller]
     pub(super) fn change_members(&self) {
-        let (ca, bob) = (self.mesh.ca(), self.key("bob"));
+        let ca = self.mesh.ca();
+        let bob = self.key("bob");
         self.starling(Version::New, CALLERS[1], &["unrevoke", "node-5", "--key", &bob]);
         wait_until(CONVERGENCE_TIMEOUT, "the host is back", || {
             CALLERS.iter().all(|number| self.mesh.state(*number, REVOKED).as_deref() == Some("alive"))
@@ -209,7 +213,8 @@ impl<'o> Upgrade<'o> {
     /// Checks that policies and the revocation are enforced.
     #[track_caller]
     pub(super) fn check(&self, when: &str) {
-        let (web, reports) = (PROXY_ADDRESS.to_string(), if self.has_reports { "403" } else { "200" });
+        let web = PROXY_ADDRESS.to_string();
+        let reports = if self.has_reports { "403" } else { "200" };
         for number in CALLERS {
             let expected =
                 [(&*web, "/1", "200"), (&web, "/private/1", "403"), (&web, "/reports/1", reports), (CART, "/1", "403")];
