@@ -22,7 +22,7 @@ pub use canary::{Canary, InstanceSet};
 pub use desired_state::{check_source, needs_signature, prunable};
 pub use explanation::{Explanation, Limits};
 pub use instances::{BackendReport, Instances};
-pub use losses::{losses, refuse_removal};
+pub use losses::{check_replacements, losses, refuse_removal};
 pub use preview::{authorizer, check_rights, table_of};
 pub use publish::{PublishError, merge_checked, publish, send};
 pub use route_change::{MemberVersions, RouteChange, Surprise, is_running};

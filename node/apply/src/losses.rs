@@ -51,3 +51,17 @@ pub fn refuse_removal(removal: &Removal<'_>, before: &Store, losses: &[String]) 
         format!("repeat {} with --admin ssh://HOST, or with new --documents from this host", commands.join(" and "));
     Refusal::new(RefusalKind::Denied, message, hint)
 }
+
+/// Refuses a removal that arrives without the documents that the owner has signed again for it.
+pub fn check_replacements(removal: &Removal<'_>, before: &Store) -> Result<(), Refusal> {
+    let Some(first) = removal.unreplaced.first() else { return Ok(()) };
+
+    let kept: Vec<String> = removal.unreplaced.iter().copied().map(describe).collect();
+    let message = format!("a removal would end what its signer has kept: {}", short_list(&kept, MAX_NAMES));
+    let hint = format!(
+        "first apply the file that `starling admin remove {} --stolen` wrote, or repeat that command with --admin \
+         ssh://HOST, or with new --documents from this host",
+        before.signer_name(first.signer())
+    );
+    Err(Refusal::new(RefusalKind::Denied, message, hint))
+}

@@ -21,6 +21,10 @@ use crate::failure::{Exit, Failure};
 use crate::output::{Listing, column, print_result, wide_column};
 use crate::removal;
 
+/// Maximum number of kept versions that the removal of a stolen key names. The `Mesh` document has room for few changes, and
+/// any one of them reveals a file that lacks the replacements.
+const MAX_NAMED_KEPT_VERSIONS: usize = 16;
+
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
     /// Create a key pair for an administrator: FILE (secret) and FILE.pub
@@ -274,6 +278,10 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     let deliberate = limited.iter().filter_map(|name| Some(present.effective(name)?.document)).filter(is_deliberate);
     let intents: Vec<_> = deliberate.map(|version| Intent::Ends(version.hash()).to_change(rand::random())).collect();
     after.changes.extend(intents);
+
+    let replaced = signed.iter().filter_map(|replacement| Some(present.effective(replacement.name())?.document));
+    let named = replaced.filter(|version| is_stolen(version.signer())).take(MAX_NAMED_KEPT_VERSIONS);
+    after.changes.extend(named.map(|version| Intent::Keeps(version.hash()).to_change(rand::random())));
 
     let documents = store.documents().chain(&signed).cloned().collect();
     let mut change = ca::change_mesh(&administrator, documents, |spec| {

@@ -1,7 +1,7 @@
 //! Compares the mesh before and after a change that removes an administrator or an authority.
 
 use jiff::Timestamp;
-use starling_apply::{losses, refuse_removal, send, store_of};
+use starling_apply::{check_replacements, losses, refuse_removal, send, store_of};
 use starling_documents::{Document, MESH_KIND, REVOCATION_KIND, Removal, Store};
 use starling_identity::ca::{self, Administrator};
 use starling_proto::clock;
@@ -20,10 +20,7 @@ pub(super) fn with_replacements(present: &Store, store: &Store, signed: &[Docume
     let mut documents = signed.to_vec();
     let Some(mesh) = store.mesh() else { return documents };
 
-    let is_in_effect = |version: &&Document| {
-        present.effective(version.name()).is_some_and(|found| found.document.hash() == version.hash())
-    };
-    for version in present.documents().filter(is_in_effect) {
+    for version in present.effective_versions() {
         let name = version.name();
         if mesh.spec.may_sign(version.signer(), name) || signed.iter().any(|document| document.name() == name) {
             continue;
@@ -36,7 +33,8 @@ pub(super) fn with_replacements(present: &Store, store: &Store, signed: &[Docume
     documents
 }
 
-/// Refuses an ordinary removal that would end something that its signer did not see. Otherwise lists what it ends.
+/// Refuses a removal that would end something that its signer has kept, or an ordinary one that would end something that its
+/// signer did not see. Otherwise lists what it ends.
 ///
 /// Any change may bring a removal with it, because the CA directory keeps those that were never applied.
 pub(super) async fn review(
@@ -55,9 +53,16 @@ pub(super) async fn review(
     let Some(removal) = Removal::between(present, &after) else { return Ok(()) };
 
     let losses = find_losses(global, &removal, &after).await?;
-    if !losses.is_empty() && !removal.is_urgent && !force {
+    let verdict = if losses.is_empty() || removal.is_urgent {
+        check_replacements(&removal, present)
+    } else {
+        Err(refuse_removal(&removal, present, &losses))
+    };
+    if let Err(refusal) = verdict
+        && !force
+    {
         publish_revocations(global, present, signed).await?;
-        return Err(refuse_removal(&removal, present, &losses).into());
+        return Err(refusal.into());
     }
 
     for loss in &losses {

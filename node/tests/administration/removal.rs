@@ -4,7 +4,8 @@
 //! another machine" in `docs/reference/cli.md`:
 //!
 //! - An ordinary removal ends no document and no certificate. If it would, the command is refused.
-//! - An urgent removal is never refused, and the command warns about everything that it ends.
+//! - An urgent removal is refused only if it would end a document that the owner has kept. Otherwise the command warns about
+//!   everything that it ends.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +52,7 @@ impl World {
         let is_urgent = is_urgent_command || removals.iter().any(|removal| removal.is_urgent);
         if output.is_outdated_removal() {
             ensure(!removals.is_empty(), || "a change is refused although no removal is pending".to_owned())?;
-            ensure(!is_urgent, || "an urgent removal is refused".to_owned())?;
+            ensure(!is_urgent || output.lacks_replacements(), || "an urgent removal is refused".to_owned())?;
             ensure(!has_published, || "a refused removal is in effect".to_owned())?;
         }
 

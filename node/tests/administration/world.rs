@@ -81,9 +81,14 @@ pub(crate) struct Output {
 }
 
 impl Output {
-    /// Whether the command was refused because a removal would end something that its signer did not see.
+    /// Whether the command was refused because a removal would end something that its signer did not see, or has kept.
     pub(crate) fn is_outdated_removal(&self) -> bool {
-        !self.ok && self.stderr.contains("a removal would end what its signer did not see")
+        !self.ok && self.stderr.contains("a removal would end what its signer")
+    }
+
+    /// Whether the command was refused because a removal came without the documents that were signed again for it.
+    pub(crate) fn lacks_replacements(&self) -> bool {
+        !self.ok && self.stderr.contains("a removal would end what its signer has kept")
     }
 }
 

@@ -58,6 +58,26 @@ fn thief_cannot_block_the_removal_of_a_stolen_key() {
 }
 
 #[test]
+fn file_that_brings_the_removal_of_a_stolen_key_without_its_revocations_is_refused() {
+    let owner = Owner::new();
+    owner.add_administrator("alice", "operator");
+    owner.run(&format!("revoke {STOLEN} --key alice"));
+    owner.export();
+    owner.sign_offline("admin remove alice --stolen");
+    owner.run("policy default audit --dir ca --admin nowhere --out later");
+
+    let refusal = owner.exits_with(5, "apply -f later");
+    assert!(refusal.contains(&format!("has kept: the revocation of {STOLEN}")), "{refusal}");
+    assert!(refusal.contains("`starling admin remove alice --stolen`"), "{refusal}");
+    assert_eq!(owner.names("Revocation"), [STOLEN]);
+
+    owner.run("apply -f signed");
+    owner.run("apply -f later");
+    assert!(!owner.run("admin list").contains("alice"));
+    assert_eq!(owner.names("Revocation"), [STOLEN]);
+}
+
+#[test]
 fn removal_does_not_restore_a_policy_that_was_deleted_meanwhile_unless_it_is_forced() {
     let owner = Owner::new();
     owner.add_administrator("bob", "editor --namespace default");

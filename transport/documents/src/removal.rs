@@ -13,6 +13,8 @@ pub enum Intent<'a> {
     StolenAuthority(&'a Authority),
     /// This version of a document may end.
     Ends(Hash),
+    /// This version of a stolen key's document may not end: the owner has signed its content again.
+    Keeps(Hash),
 }
 
 impl Intent<'_> {
@@ -32,6 +34,7 @@ impl Intent<'_> {
             Self::StolenKey(key) => format!("{STOLEN} {key}"),
             Self::StolenAuthority(authority) => format!("{STOLEN} {}", authority.part()),
             Self::Ends(version) => format!("ends {version}"),
+            Self::Keeps(version) => format!("keeps {version}"),
         }
     }
 }
@@ -43,9 +46,11 @@ const STOLEN: &str = "stolen";
 pub struct Removal<'s> {
     /// Versions that end with their signer's rights, and that no new version replaces.
     pub documents: Vec<&'s Document>,
+    /// The part of `documents` that the signer has kept, with replacements that have not arrived.
+    pub unreplaced: Vec<&'s Document>,
     /// Authorities that are removed, in their new state.
     pub authorities: Vec<&'s Authority>,
-    /// It answers a theft. It must then apply whatever it ends, or the thief could block it.
+    /// It answers a theft. It must then apply whatever its signer did not see, or the thief could block it.
     pub is_urgent: bool,
     after: &'s MeshSpec,
 }
@@ -66,9 +71,15 @@ impl<'s> Removal<'s> {
             old.authorities.iter().any(|known| known.certificate == authority.certificate && known.removed.is_none())
         };
         let reports_theft = |change: &Change| change.part.starts_with(STOLEN) && !old.changes.contains(change);
+        let lacks_replacement = |version: &&Document| {
+            Intent::Keeps(version.hash()).is_in(new)
+                && !after.versions(version.name()).any(|next| next.has_seen(version.hash()))
+        };
 
+        let documents: Vec<_> = before.effective_versions().filter(ends).collect();
         Some(Self {
-            documents: before.effective_versions().filter(ends).collect(),
+            unreplaced: documents.iter().copied().filter(lacks_replacement).collect(),
+            documents,
             authorities: new.authorities.iter().filter(|one| one.removed.is_some() && was_active(one)).collect(),
             is_urgent: new.term > old.term || new.changes.iter().any(reports_theft),
             after: new,

@@ -454,7 +454,7 @@ impl Store {
     }
 
     /// The version in effect of each document other than `Mesh`, deletions included.
-    pub(crate) fn effective_versions(&self) -> impl Iterator<Item = &Document> {
+    pub fn effective_versions(&self) -> impl Iterator<Item = &Document> {
         self.others.values().filter_map(|versions| Some(effective(versions.values())?.document))
     }
 
