@@ -21,6 +21,8 @@ pub struct RouteChange {
     /// The routes that the command names.
     names: Vec<DocumentName>,
     before: RouteTable,
+    /// Has a route whose deletion is on trial.
+    before_without_trials: RouteTable,
     /// With all running trials.
     after: RouteTable,
     /// The tables of the hosts that trials name.
@@ -69,6 +71,7 @@ impl RouteChange {
         Self {
             names: names.to_vec(),
             before: table_with(before, |_| true),
+            before_without_trials: table_with(before, |_| false),
             after: table_with(after, |_| true),
             by_host: hosts.iter().map(|host| (host.clone(), table_with(after, |trial| trial.is_for(host)))).collect(),
             common: table_with(after, |trial| trial.is_for("")),
@@ -88,14 +91,18 @@ impl RouteChange {
     }
 
     async fn with_instances(mut self, client: &Client) -> Option<Self> {
-        let tables = || [&self.before, &self.after, &self.common].into_iter().chain(self.by_host.values());
-        let named = tables().flat_map(|table| self.named(table));
+        let named = self.tables().flat_map(|table| self.named(table));
         let services: BTreeSet<_> = named.flat_map(|route| &route.parents).map(|parent| &parent.service).collect();
 
         let is_related = |route: &&Route| route.parents.iter().any(|parent| services.contains(&parent.service));
-        let related: Vec<_> = tables().flat_map(RouteTable::routes).map(|route| &**route).filter(is_related).collect();
+        let routes = self.tables().flat_map(RouteTable::routes).map(|route| &**route);
+        let related: Vec<_> = routes.filter(is_related).collect();
         self.instances = Instances::load(client, related.into_iter()).await?;
         Some(self)
+    }
+
+    fn tables(&self) -> impl Iterator<Item = &RouteTable> {
+        [&self.before, &self.before_without_trials, &self.after, &self.common].into_iter().chain(self.by_host.values())
     }
 
     const fn effect<'e>(&'e self, table: &'e RouteTable) -> RouteEffect<'e> {
@@ -111,7 +118,7 @@ impl RouteChange {
     }
 
     fn scopes(&self) -> BTreeSet<Scope> {
-        let routes = self.named(&self.before).chain(self.named(&self.after));
+        let routes = self.tables().flat_map(|table| self.named(table));
         routes.flat_map(|route| route.parents.iter().map(|parent| Scope::new(route, parent))).collect()
     }
 

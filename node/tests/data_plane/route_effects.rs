@@ -143,6 +143,20 @@ async fn deletion_that_leaves_requests_without_a_rule_fails() {
 }
 
 #[tokio::test]
+async fn deletion_on_trial_prints_its_effect_when_it_is_repeated_or_confirmed() {
+    let (mesh, [_one, _two, web]) = fixed_versions("").await;
+    mesh.apply_text(&web, &route("orders", "", TO_V1)).await.succeeds();
+
+    for _ in 0..2 {
+        let deleted = mesh.signed(&web, "delete HTTPRoute orders --for 1h --on orders-1").await.succeeds();
+        assert!(deleted.stderr.contains("effect on other hosts: orders, all requests: orders-v1 100%"), "{deleted:?}");
+    }
+
+    let confirmed = mesh.signed(&web, "confirm --force").await.succeeds();
+    assert!(confirmed.stderr.contains("effect: orders, all requests: any instance"), "{confirmed:?}");
+}
+
+#[tokio::test]
 async fn undo_reverts_a_split_once() {
     let (mesh, [_one, _two, web]) = fixed_versions("").await;
     mesh.signed(&web, "split orders v1=100 v2=0").await.succeeds();
