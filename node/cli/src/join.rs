@@ -385,20 +385,27 @@ async fn request_renewal(config: &Config) -> Result<IdentityFiles, EnrollError> 
     seeds.extend(stored_seeds(dir));
     let known = known_addresses(&config.node.data_dir).into_iter().sample(&mut rand::rng(), MAX_KNOWN_MEMBERS);
     seeds.extend(known.into_iter().map(Seed::Addr));
-    let request = RenewRequest::read(dir, seeds.clone())?;
+    let request = RenewRequest::read(dir, seeds)?;
+
+    // The node may have become an enroller since its last renewal, or ceased to be one.
+    let renew_as_enroller = || {
+        let request = RenewRequest::read(dir, Vec::new())?.with_stored_documents(&config.node.data_dir)?;
+        renew_own_certificate(dir, &request)
+    };
+
     // An enroller renews its own expired certificate, as after the whole mesh was off. One that is not valid yet
     // suggests a wrong clock.
-    let own = if request.has_expired() { renew_own_certificate(dir, &request)? } else { None };
-    if let Some(files) = own {
+    if request.has_expired()
+        && let Some(files) = renew_as_enroller()?
+    {
         return Ok(files);
     }
+
     let client = EnrollClient::new(config.mesh.bind, config.mesh.carriers)?;
     match client.renew(request).await {
         Ok(enrolled) => Ok(enrolled.files),
         // The peers have the same time and no valid certificate either.
-        Err(error @ (EnrollError::NoEnroller | EnrollError::Refused { .. })) => {
-            renew_own_certificate(dir, &RenewRequest::read(dir, seeds)?)?.ok_or(error)
-        }
+        Err(error @ (EnrollError::NoEnroller | EnrollError::Refused { .. })) => renew_as_enroller()?.ok_or(error),
         Err(error) => Err(error),
     }
 }

@@ -2,11 +2,14 @@
 
 use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
-use starling_identity::Identity;
+use starling_documents::Signer as _;
+use starling_identity::{CertificateRequest, Enroller, Identity, IdentityFiles, SigningKey};
 use starling_launcher::{Mesh, Node, NodeConfig, Process, wait_until};
 use starling_membership::{RenewRequest, renew_own_certificate};
 
+use super::owner::Owner;
 use crate::wait::DEADLINE;
 
 pub(super) fn mesh() -> Mesh {
@@ -137,6 +140,32 @@ fn enroller_accepts_the_first_certificate_that_it_issues_to_itself() {
     renew_own_certificate(&dir, &request).unwrap().unwrap().write(&dir).unwrap();
 
     assert!(Identity::load(&dir).unwrap().is_from_enroller());
+}
+
+#[test]
+fn newly_promoted_enroller_starts_alone_with_an_expired_certificate() {
+    let mut owner = Owner::new();
+    let mut host = owner.add_host("b");
+    exits_with(0, host.node.command(&["ca", "enroller", "--service", "*/*", "--dir"]).arg(owner.mesh.ca()));
+    owner.seed.process.kill9();
+    host.process.kill9();
+
+    let dir = owner.mesh.path("b/identity");
+    let identity = Identity::load(&dir).unwrap();
+    let key = SigningKey::generate();
+    let request = CertificateRequest {
+        spiffe: identity.spiffe().clone(),
+        services: vec!["*/*".parse().unwrap()],
+        gossip_key: SigningKey::from_seed(identity.gossip_seed()).public_key(),
+        key: key.public_key(),
+        lifetime: Duration::ZERO,
+    };
+    let issuer = Enroller::load(&owner.mesh.path("seed/identity")).unwrap().unwrap();
+    IdentityFiles::of_certificate(&issuer.issue(&request).unwrap(), &key).write(&dir).unwrap();
+    wait_until(DEADLINE, "the certificate has expired", || Identity::load(&dir).is_err());
+
+    let host = Agent::start(host.node);
+    assert_eq!(host.node.json(&["members", "b"])[0]["certificate"]["issuer"], "b");
 }
 
 #[test]

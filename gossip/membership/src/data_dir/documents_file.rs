@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use starling_documents::Store;
-use starling_proto::{atomic_file, clock};
+use starling_documents::{Document, Store};
+use starling_proto::{TrustDomain, atomic_file, clock};
 
 use super::if_writable;
 
@@ -31,6 +31,12 @@ pub(crate) fn read(path: &Path, store: &mut Store) {
             tracing::warn!(%error, "signed documents cannot be written to node.data_dir; going on without");
         }
     }
+}
+
+/// The documents of both files, for a process that does not own them.
+pub(crate) fn peek(path: &Path, domain: &TrustDomain) -> Vec<Document> {
+    let texts = [read_text(path), read_text(&spare_of(path))];
+    texts.iter().flat_map(|text| starling_documents::parse(text, domain).0).collect()
 }
 
 /// The spare is not synced, because the next start repairs it from the file.

@@ -30,6 +30,7 @@ use tokio::time::Instant;
 
 use super::rules::MAX_CLOCK_OFFSET;
 use crate::control_protocol::RequestError;
+use crate::data_dir::{DOCUMENTS, documents_file};
 use crate::document_exchange::{enroll_request, mesh_request};
 use crate::seed_resolver::Resolver;
 
@@ -401,6 +402,12 @@ impl RenewRequest {
         let gossip_key = SigningKey::read(&dir.join(name::GOSSIP_KEY))?;
         let key = SigningKey::read(&dir.join(name::NODE_KEY)).ok();
         Ok(Self { certificate: Bytes::copy_from_slice(&found[0]), gossip_key, key, documents, seeds })
+    }
+
+    /// Adds the documents that the node has received while it ran. Those of its identity date from the last renewal.
+    pub fn with_stored_documents(mut self, data_dir: &Path) -> Result<Self, EnrollError> {
+        self.documents.extend(documents_file::peek(&data_dir.join(DOCUMENTS), &domain_of(&self.certificate)?));
+        Ok(self)
     }
 
     /// Has the certificate ended?
