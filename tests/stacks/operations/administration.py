@@ -24,7 +24,9 @@ def sign(shell, via, command, is_offline):
 
     offline = f"rm -f change.signed && {command} --admin /run/no-agent --documents mesh.signed --out change.signed"
     shell.run(via, offline)
-    if shell.attempt(via, "starling apply -f change.signed").returncode == OUTDATED:
+    attempt = shell.attempt(via, "starling apply -f change.signed")
+    # Both refusals of an outdated export ask for a new one.
+    if attempt.returncode == OUTDATED or "the mesh has a later version" in attempt.stderr:
         export(shell, via)
         shell.run(via, offline)
     shell.run(via, "starling apply -f change.signed")
