@@ -107,7 +107,7 @@ async fn changed_or_withdrawn_record_reaches_all_nodes() {
     a.offer("web").await;
     wait_for_views(&[&b, &c], "all", |view| alive(view) == 3 && offers(view, "web") == 1).await;
     let draining = |view: &starling_gossip::View| {
-        view.services.get(&"web".parse().unwrap()).is_some_and(|endpoints| endpoints[0].draining)
+        view.services.get(&"web".parse().unwrap()).is_some_and(|endpoints| endpoints[0].is_draining())
     };
     a.membership.go_away("test", Drain::Leaving).await.unwrap();
     wait_for_views(&[&b, &c], "web drains", draining).await;

@@ -352,11 +352,10 @@ fn member(cx: &Context, peer: &Peer, flapping: bool) -> Member {
 
 /// Marks the endpoints of flapping members as unhealthy if another endpoint of the service is usable.
 fn avoid_flapping(endpoints: &mut [Endpoint], is_flapping: impl Fn(&Endpoint) -> bool) {
-    if endpoints.iter().any(|endpoint| endpoint.healthy && !endpoint.draining && !is_flapping(endpoint)) {
-        endpoints
-            .iter_mut()
-            .filter(|endpoint| !endpoint.strict && is_flapping(endpoint))
-            .for_each(|endpoint| endpoint.healthy = false);
+    if endpoints.iter().any(|endpoint| endpoint.takes_calls() && !is_flapping(endpoint)) {
+        for endpoint in endpoints.iter_mut().filter(|endpoint| !endpoint.is_strict() && is_flapping(endpoint)) {
+            endpoint.status = endpoint.status.with_health(false);
+        }
     }
 }
 

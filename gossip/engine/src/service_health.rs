@@ -57,7 +57,7 @@ impl ServiceHealth {
     /// Replaces the health in the record of an instance with that of later notices.
     pub(crate) fn apply(&self, mut endpoint: Endpoint) -> Endpoint {
         if let Some(reported) = self.changes.get(&endpoint.key) {
-            endpoint.healthy = reported.healthy;
+            endpoint.status = endpoint.status.with_health(reported.healthy);
         }
         if endpoint.further_ports.iter().any(|port| self.changes.contains_key(&port.key)) {
             endpoint.further_ports = endpoint.further_ports.iter().map(|port| self.apply(port.clone())).collect();

@@ -461,7 +461,7 @@ fn failures(Explanation { endpoint, stats, .. }: &Explanation) -> Option<String>
         CircuitBreakerState::HalfOpen(_) => stats.recent.failed > 0,
     };
     let Trip { failed, observed } = stats.recent;
-    (is_failing && endpoint.healthy && !endpoint.draining).then(|| match stats.consecutive_failures {
+    (is_failing && endpoint.takes_calls()).then(|| match stats.consecutive_failures {
         0 | 1 => format!("failed {failed} of {observed} requests"),
         count => format!("failed {count} requests in a row"),
     })

@@ -494,7 +494,8 @@ impl Containers {
         let is_silent = |key: &&ContainerKey| self.starting.time_of(key) >= Some(check::SLOW_START);
         let services = node.state.discovery.services();
         let crashes = self.exits.crashes(Instant::now()).filter(|(service, exit)| {
-            let has_ready_instance = services.get(service).is_some_and(|all| all.iter().any(|one| one.healthy));
+            let has_ready_instance =
+                services.get(service).is_some_and(|all| all.iter().any(starling_proto::Endpoint::is_healthy));
             let only_calls = self.workloads.values().any(|one| one.service == *service && one.instance.is_none());
             !has_ready_instance && !only_calls && self.inventory.labelled.contains(&exit.container.id)
         });

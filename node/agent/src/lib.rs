@@ -503,6 +503,6 @@ fn is_only_instance(proxy: &ProxyState, membership: &Membership) -> bool {
         !entries
             .iter()
             .map(starling_balancing::Entry::endpoint)
-            .any(|other| other.key.node != this && other.healthy && !other.draining)
+            .any(|other| other.key.node != this && other.takes_calls())
     })
 }

@@ -15,7 +15,7 @@ use starling_history::{
     UNKNOWN,
 };
 use starling_membership::{HistoryReader, RemoteReadError};
-use starling_proto::{CONTAINER_LABEL, ServiceName, VERSION_LABEL, clock};
+use starling_proto::{CONTAINER_LABEL, Condition, ServiceName, VERSION_LABEL, clock};
 use starling_proxy::PublicSites;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -178,12 +178,13 @@ fn service(instances: &[starling_proto::Endpoint]) -> Option<Service> {
     let first = instances.first()?;
     let mut service = Service { protocol: first.protocol.to_string(), port: first.port, ..Service::default() };
     for endpoint in instances.iter().flat_map(starling_proto::Endpoint::all_ports) {
-        let state = match endpoint {
-            _ if endpoint.is_standby() => Endpoint::Standby,
-            _ if endpoint.is_starting() => Endpoint::Starting,
-            _ if !endpoint.healthy => Endpoint::Unhealthy,
-            _ if endpoint.draining => Endpoint::Draining,
-            _ => Endpoint::Ready,
+        let state = match endpoint.condition() {
+            Condition::Ready if endpoint.is_draining() => Endpoint::Draining,
+            Condition::Ready => Endpoint::Ready,
+            Condition::Held => Endpoint::Held,
+            Condition::Starting => Endpoint::Starting,
+            Condition::Standby => Endpoint::Standby,
+            Condition::CheckFails | Condition::Down => Endpoint::Unhealthy,
         };
 
         service.endpoints.insert(endpoint.into(), state);

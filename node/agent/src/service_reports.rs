@@ -9,7 +9,7 @@ use starling_admin::{
     EndpointReport, EndpointState, PodReport, PortReport, ReportedLoad, ServiceReport, SiblingReport,
 };
 use starling_balancing::{CircuitBreakerState, Cluster, Entry, Explanation};
-use starling_proto::{CONTAINER_LABEL, Endpoint, LINK_LABEL, NodeId, Port};
+use starling_proto::{CONTAINER_LABEL, Condition, Endpoint, LINK_LABEL, NodeId, Port};
 
 use crate::state::State;
 
@@ -38,7 +38,9 @@ pub(crate) fn is_silent(state: &State, endpoint: &Endpoint) -> bool {
 /// Gossip marks the endpoints of a flapping member as unhealthy, whatever their programs do.
 pub(crate) fn is_flapping(state: &State, endpoint: &Endpoint) -> bool {
     let view = state.membership.view().load();
-    !endpoint.healthy && !endpoint.strict && view.members.get(&endpoint.key.node).is_some_and(|member| member.flapping)
+    !endpoint.is_healthy()
+        && !endpoint.is_strict()
+        && view.members.get(&endpoint.key.node).is_some_and(|member| member.flapping)
 }
 
 /// The cluster of a further port also has the default endpoints with that port number.
@@ -109,7 +111,7 @@ fn ports(state: &State, service: &Arc<Cluster>, targets: &Targets<'_>) -> Vec<Po
             }
         }
 
-        port.strict |= own.strict;
+        port.strict |= own.is_strict();
         port.endpoints += 1;
         port.usable += usize::from(explanation.is_outside_subset || endpoint(state, explanation).chosen);
     }
@@ -154,32 +156,28 @@ pub(crate) fn instances(state: &State, service: &Arc<Cluster>) -> Vec<EndpointRe
 pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointReport {
     let Explanation { endpoint, stats, last_report, remote_trips, slow_start, chosen, reason: why, .. } = explanation;
     let is_silent = is_silent(state, &endpoint);
-    let (state, chosen, why) = match stats.breaker {
-        _ if endpoint.is_held() => {
-            (EndpointState::Unhealthy, false, "it is new, and may have other data than the service".to_owned())
-        }
-        _ if is_flapping(state, &endpoint) => {
+
+    let (state, chosen, why) = match endpoint.condition() {
+        Condition::Held => (EndpointState::Unhealthy, false, why),
+        Condition::Starting | Condition::CheckFails | Condition::Down if is_flapping(state, &endpoint) => {
             (EndpointState::Unhealthy, chosen, "its node keeps failing: avoided until it is steady for 30 s".to_owned())
         }
-        _ if endpoint.is_starting() => (EndpointState::Starting, chosen, "it has not opened a port yet".to_owned()),
-        _ if !endpoint.healthy && endpoint.labels.get(CONTAINER_LABEL).is_some() => {
-            (EndpointState::Unhealthy, chosen, format!("{why}; the HEALTHCHECK of a container counts too"))
+        Condition::Starting => (EndpointState::Starting, chosen, "it has not opened a port yet".to_owned()),
+        Condition::Standby | Condition::CheckFails | Condition::Down => {
+            (EndpointState::Unhealthy, chosen, explain_unhealthy(&endpoint, why))
         }
-        _ if !endpoint.healthy
-            && let Some(link) = endpoint.labels.get(LINK_LABEL) =>
-        {
-            (EndpointState::Unhealthy, chosen, format!("the link {link} is down, or leads to no healthy instance"))
-        }
-        _ if !endpoint.healthy => (EndpointState::Unhealthy, chosen, why),
-        _ if endpoint.draining => (EndpointState::Draining, chosen, why),
-        CircuitBreakerState::Open(_) => (EndpointState::Ejected, chosen, why),
-        CircuitBreakerState::Closed | CircuitBreakerState::HalfOpen(_) if is_silent => {
-            (EndpointState::Silent, false, "the connection to its node is unresponsive".to_owned())
-        }
-        // The next request shows whether it works again.
-        CircuitBreakerState::HalfOpen(_) => (EndpointState::Ready, true, why),
-        CircuitBreakerState::Closed => (EndpointState::Ready, chosen, why),
+        Condition::Ready if endpoint.is_draining() => (EndpointState::Draining, chosen, why),
+        Condition::Ready => match stats.breaker {
+            CircuitBreakerState::Open(_) => (EndpointState::Ejected, chosen, why),
+            CircuitBreakerState::Closed | CircuitBreakerState::HalfOpen(_) if is_silent => {
+                (EndpointState::Silent, false, "the connection to its node is unresponsive".to_owned())
+            }
+            // The next request shows whether it works again.
+            CircuitBreakerState::HalfOpen(_) => (EndpointState::Ready, true, why),
+            CircuitBreakerState::Closed => (EndpointState::Ready, chosen, why),
+        },
     };
+
     EndpointReport {
         node: endpoint.spiffe.node().to_owned(),
         zone: endpoint.zone.to_string(),
@@ -204,8 +202,19 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
         port_name: endpoint.port_name.to_string(),
         protocol: Some(endpoint.protocol),
         target: endpoint.target,
-        strict: endpoint.strict && !endpoint.is_held(),
+        strict: endpoint.is_strict() && !endpoint.is_held(),
         standby: endpoint.is_standby(),
         further_ports: Vec::new(),
+    }
+}
+
+/// Adds what load balancing does not know to its `reason`.
+fn explain_unhealthy(endpoint: &Endpoint, reason: String) -> String {
+    if endpoint.labels.contains_key(CONTAINER_LABEL) {
+        format!("{reason}; the HEALTHCHECK of a container counts too")
+    } else if let Some(link) = endpoint.labels.get(LINK_LABEL) {
+        format!("the link {link} is down, or leads to no healthy instance")
+    } else {
+        reason
     }
 }

@@ -20,9 +20,8 @@ pub(crate) fn offers(terms: &Terms, shared: &Shared) -> Offers {
     let clusters = proxy.discovery.clusters.load();
     let table = proxy.discovery.routes.load();
     let is_local = |service: &ServiceName| !proxy.links.is_foreign(service);
-    let can_serve = |endpoint: &Endpoint| {
-        endpoint.healthy && (endpoint.restarting || !(endpoint.draining || shared.is_cut_off(endpoint)))
-    };
+    let can_serve =
+        |endpoint: &Endpoint| endpoint.keeps_callers() && (endpoint.is_restarting() || !shared.is_cut_off(endpoint));
     let is_healthy = |cluster: &Cluster| cluster.entries().iter().any(|entry| can_serve(entry.endpoint()));
 
     let mut room = MAX_OFFER_BYTES;

@@ -66,7 +66,7 @@ impl Departures {
             self.add_differences(before, after, liveness, now);
         }
 
-        let restarted = self.instances.values().flatten().filter(|departed| departed.endpoint.restarting);
+        let restarted = self.instances.values().flatten().filter(|departed| departed.endpoint.is_restarting());
         self.expiries = restarted.map(|departed| departed.since + limits::RESTART).collect();
     }
 
@@ -81,7 +81,7 @@ impl Departures {
 
         let departed = |endpoint: &Endpoint| {
             let reason = match liveness(endpoint.key.node) {
-                _ if endpoint.draining => Reason::Drained,
+                _ if endpoint.is_draining() => Reason::Drained,
                 Some(Liveness::Down) => Reason::NodeDown,
                 _ => Reason::Withdrawn,
             };
@@ -100,7 +100,7 @@ impl Departures {
 
             for endpoint in missing(endpoints, remaining) {
                 self.instances.entry(service.clone()).or_default().push(departed(endpoint));
-                if endpoint.draining {
+                if endpoint.is_draining() {
                     self.drained.insert(service.clone());
                 }
             }
@@ -170,7 +170,7 @@ impl Departures {
     /// The endpoints of a port that have just left because their agent restarts.
     pub(crate) fn restarted(&self, service: &ServiceName, port: u16, now: Instant) -> impl Iterator<Item = &Endpoint> {
         self.within(service, limits::RESTART, now)
-            .filter(|departed| departed.endpoint.restarting)
+            .filter(|departed| departed.endpoint.is_restarting())
             .map(move |departed| port_or_default(&departed.endpoint, port))
     }
 
@@ -184,7 +184,7 @@ impl Departures {
     }
 
     pub(crate) fn has_restarted(&self) -> bool {
-        self.instances.values().flatten().any(|departed| departed.endpoint.restarting)
+        self.instances.values().flatten().any(|departed| departed.endpoint.is_restarting())
     }
 
     fn within(&self, service: &ServiceName, period: Duration, now: Instant) -> impl Iterator<Item = &Departed> {
@@ -196,7 +196,7 @@ impl Departures {
 fn missing<'e>(before: &'e [Endpoint], after: &'e [Endpoint]) -> impl Iterator<Item = &'e Endpoint> {
     let after = by_key(after.iter());
     before.iter().filter(move |old| {
-        after.get(&old.key).is_none_or(|new| new.instance != old.instance || (old.draining && new != old))
+        after.get(&old.key).is_none_or(|new| new.instance != old.instance || (old.is_draining() && new != old))
     })
 }
 
@@ -211,7 +211,7 @@ fn port_or_default(instance: &Endpoint, port: u16) -> &Endpoint {
 
 #[cfg(test)]
 mod tests {
-    use starling_proto::testing::{endpoint, with_port};
+    use starling_proto::testing::{DRAINING, endpoint, with_port};
 
     use super::*;
 
@@ -237,7 +237,7 @@ mod tests {
     fn port_of_a_pod_stays_declared_while_its_agent_is_replaced() {
         let address: SocketAddr = "10.244.1.2:8080".parse().unwrap();
         let spiffe = "spiffe://test.example/node/node1.starling.pod".parse().unwrap();
-        let draining = view(Endpoint { spiffe, target: Some(address), draining: true, ..endpoint("db", 1) });
+        let draining = view(Endpoint { spiffe, target: Some(address), status: DRAINING, ..endpoint("db", 1) });
         let now = Instant::now();
 
         for after in [Arc::default(), view(endpoint("db", 1))] {
@@ -271,7 +271,7 @@ mod tests {
         assert_eq!(withdrawn.still_running(&db(), now), [endpoint("db", 1)]);
         assert!(withdrawn.still_running(&db(), now + INSTANCE_TTL).is_empty() && withdrawn.down_count() == 0);
 
-        let drained = after_losing(Endpoint { draining: true, ..endpoint("db", 1) }, DOWN, now);
+        let drained = after_losing(Endpoint { status: DRAINING, ..endpoint("db", 1) }, DOWN, now);
         assert!(drained.still_running(&db(), now).is_empty() && drained.down_count() == 0);
     }
 

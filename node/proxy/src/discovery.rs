@@ -180,7 +180,7 @@ impl Discovery {
 
     /// Whether a service may lack instances only because one of their agents or this one restarts.
     pub fn is_restarting(&self, service: &ServiceName) -> bool {
-        let is_listed = self.services().get(service).is_some_and(|all| all.iter().any(|endpoint| endpoint.restarting));
+        let is_listed = self.services().get(service).is_some_and(|all| all.iter().any(Endpoint::is_restarting));
         let has_left = || self.departures.lock().restarted(service, 0, Instant::now()).next().is_some();
         is_listed || !self.has_all_services() || has_left()
     }

@@ -93,7 +93,7 @@ async fn unhealthy_state_reaches_all_nodes_and_survives_a_new_record() {
     b.offer_with_label("web", &"x".repeat(2_000)).await;
     a.wait_for_view("web", |view| offers(view, "web") == 1).await;
     let service = "web".parse().unwrap();
-    let healthy = |view: &starling_gossip::View| view.services.get(&service).map(|endpoints| endpoints[0].healthy);
+    let healthy = |view: &starling_gossip::View| view.services.get(&service).map(|endpoints| endpoints[0].is_healthy());
     for ok in [false, true, false] {
         b.membership.set_health(&service, 0, ok).await.unwrap();
         wait_for_views(&[&a, &b], "its health", |view| healthy(view) == Some(ok)).await;
@@ -101,7 +101,7 @@ async fn unhealthy_state_reaches_all_nodes_and_survives_a_new_record() {
     // The drain writes the record again.
     b.membership.go_away("test", Drain::Leaving).await.unwrap();
     a.wait_for_view("draining and unhealthy", |view| {
-        view.services.get(&service).is_some_and(|endpoints| endpoints[0].draining && !endpoints[0].healthy)
+        view.services.get(&service).is_some_and(|endpoints| endpoints[0].is_draining() && !endpoints[0].is_healthy())
     })
     .await;
 }

@@ -8,12 +8,10 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::v1;
-use crate::{Generation, InstanceName, LabelSet, NodeId, POD_SUFFIX, Port, RouteSettings, ServiceName, SpiffeId};
+use crate::{
+    EndpointStatus, Generation, InstanceName, LabelSet, NodeId, POD_SUFFIX, Port, RouteSettings, ServiceName, SpiffeId,
+};
 
-/// Label of a service instance whose program responds, but reports in its health check that it is unhealthy.
-pub const CHECK_FAILS_LABEL: &str = "starling.mesh/check-fails";
-/// Label of an instance that is unhealthy only because it has not opened a port yet.
-pub const STARTING_LABEL: &str = "starling.mesh/starting";
 /// The label with the name of an instance's container.
 pub const CONTAINER_LABEL: &str = "container";
 /// The label of an instance that serves only its own namespace, and the callers that a policy allows.
@@ -143,7 +141,6 @@ pub struct EndpointKey {
 
 /// One port of one instance of a service, as the data plane sees it; taken from gossip's `View`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools, reason = "independent flags of its record")]
 pub struct Endpoint {
     /// Unique key.
     pub key: EndpointKey,
@@ -165,18 +162,12 @@ pub struct Endpoint {
     pub zone: Arc<str>,
     /// Labels set by its owner.
     pub labels: LabelSet,
-    /// Its health check succeeds.
-    pub healthy: bool,
+    /// Health and drain; see [`Self::condition`].
+    pub status: EndpointStatus,
     /// Its node has found that the TCP port of its program refuses connections.
     pub closed: bool,
-    /// Its node refuses calls while it is unhealthy, unless they are pinned.
-    pub strict: bool,
     /// Fingerprint of its active health check; 0: none, or its node does not publish it.
     pub check: u32,
-    /// It is draining: new requests should use other endpoints.
-    pub draining: bool,
-    /// It is draining only because its agent restarts, so it keeps its sessions.
-    pub restarting: bool,
     /// Relative capacity; default 100.
     pub weight: u32,
     /// Failover tier: lower ones are used first.
@@ -222,24 +213,6 @@ impl Endpoint {
             && self.target.is_some()
             && self.target == other.target
             && self.client_port().is_udp == other.client_port().is_udp
-    }
-
-    /// Whether its program responds, but does not pass a strict health check, like a replica under the name of the primary.
-    #[must_use]
-    pub fn is_standby(&self) -> bool {
-        self.strict && !self.healthy && self.responds()
-    }
-
-    /// Whether its program has not opened a port yet.
-    #[must_use]
-    pub fn is_starting(&self) -> bool {
-        !self.healthy && self.labels.contains_key(STARTING_LABEL)
-    }
-
-    /// Does its program respond? It may be unhealthy by its own report.
-    #[must_use]
-    pub fn responds(&self) -> bool {
-        self.healthy || self.labels.contains_key(CHECK_FAILS_LABEL)
     }
 }
 

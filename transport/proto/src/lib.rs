@@ -4,6 +4,7 @@
 //! - [`NodeId`], [`Generation`], [`NodeAddress`], [`MemberIdentity`]: nodes and their addresses
 //! - [`ServiceName`], [`ServicePattern`], [`ServicePatterns`], [`SpiffeId`], [`TrustDomain`]: names
 //! - [`Endpoint`]: one port of an instance, as the data plane sees it; [`RouteSettings`]: settings for requests to it
+//! - [`Condition`], [`Drain`]: the state of an endpoint
 //! - [`PeerStatus`]: whether a node can be reached
 //! - [`departure`]: how long endpoints are remembered after they have left the catalog
 //! - [`decode`]: decoders with limits; [`frame`] and [`hop_header`]: format of streams between nodes; [`error_code`]:
@@ -13,12 +14,14 @@
 mod account;
 pub mod atomic_file;
 pub mod clock;
+mod condition;
 pub mod decode;
 pub mod departure;
 mod direct;
 pub mod duration;
 mod endpoint;
 pub mod error_code;
+mod finding;
 pub mod frame;
 pub mod header_list;
 pub mod header_name;
@@ -47,13 +50,14 @@ mod traceparent;
 pub mod version;
 
 pub use account::account_label;
+pub use condition::{CHECK_FAILS_LABEL, Condition, Drain, EndpointStatus, STARTING_LABEL};
 pub use direct::{DirectResult, PortGuard};
 pub use endpoint::{
-    CHECK_FAILS_LABEL, CONTAINER_LABEL, Endpoint, EndpointKey, LARGE_MESH_INSTANCES, Liveness, NodeStatus,
-    ONLY_PODS_LABEL, PRIVATE_LABEL, Protocol, STARTING_LABEL, ServiceDirectory, Services, UnknownProtocol,
-    is_large_mesh,
+    CONTAINER_LABEL, Endpoint, EndpointKey, LARGE_MESH_INSTANCES, Liveness, NodeStatus, ONLY_PODS_LABEL, PRIVATE_LABEL,
+    Protocol, ServiceDirectory, Services, UnknownProtocol, is_large_mesh,
 };
 pub use error_code::ErrorCode;
+pub use finding::{Finding, Severity};
 pub use header_list::{HeaderList, Known};
 pub use instance::{InstanceName, InstancePin, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, MeshName, POD_LABEL, Port};
 pub use label_set::LabelSet;

@@ -68,12 +68,6 @@ impl DataSet {
 }
 
 impl Endpoint {
-    /// See [`HELD_LABEL`].
-    #[must_use]
-    pub fn is_held(&self) -> bool {
-        self.labels.contains_key(HELD_LABEL)
-    }
-
     /// See [`may_be_database`].
     #[must_use]
     pub fn may_be_database(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::{Endpoint, EndpointKey, NodeId, Port, Protocol};
+use crate::{Drain, Endpoint, EndpointKey, EndpointStatus, NodeId, Port, Protocol};
 
 /// The seeds or cases of a slow test: every seventh one, or with `ALL_CASES=1` all, as in `.ci/extended`.
 pub fn sample<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> {
@@ -10,6 +10,11 @@ pub fn sample<T>(cases: impl IntoIterator<Item = T>) -> impl Iterator<Item = T> 
     let step = if std::env::var_os("ALL_CASES").is_some() { 1 } else { 7 };
     cases.into_iter().step_by(step)
 }
+
+/// The status of an endpoint that fails its health check.
+pub const UNHEALTHY: EndpointStatus = EndpointStatus::READY.with_health(false);
+/// The status of a healthy endpoint that is leaving.
+pub const DRAINING: EndpointStatus = EndpointStatus::READY.with_drain(Drain::Leaving);
 
 /// A healthy HTTP endpoint of a service, on node `n`.
 #[must_use]
@@ -25,12 +30,9 @@ pub fn endpoint(service: &str, n: u8) -> Endpoint {
         protocol: Protocol::Http,
         zone: "".into(),
         labels: crate::LabelSet::default(),
-        healthy: true,
+        status: EndpointStatus::READY,
         closed: false,
-        strict: false,
         check: 0,
-        draining: false,
-        restarting: false,
         weight: 100,
         tier: 0,
         route: Arc::default(),

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use starling_proto::mesh::v1;
 use starling_proto::{
-    CHECK_FAILS_LABEL, Endpoint, EndpointKey, InstanceName, LabelSet, MAX_FURTHER_PORTS, MAX_INSTANCE_NUMBER, NodeId,
-    POD_LABEL, Pod, PodInfo, Port, Protocol, RouteSettings, ServiceName, SpiffeId,
+    CHECK_FAILS_LABEL, Drain, Endpoint, EndpointKey, EndpointStatus, InstanceName, LabelSet, MAX_FURTHER_PORTS,
+    MAX_INSTANCE_NUMBER, NodeId, POD_LABEL, Pod, PodInfo, Port, Protocol, RouteSettings, ServiceName, SpiffeId,
 };
 
 use super::record::{RecordError, body, plain};
@@ -26,10 +26,8 @@ pub struct ServiceEntry {
     pub name: Option<InstanceName>,
     /// Zone; empty if unset.
     pub zone: Arc<str>,
-    /// The owner wants no new requests.
-    pub draining: bool,
-    /// It drains only because its agent restarts.
-    pub restarting: bool,
+    /// Whether the owner wants no new requests.
+    pub drain: Drain,
     /// Relative capacity, 1 to 10,000; 100 is the default.
     pub weight: u32,
     /// Failover priority: lower tiers are used first.
@@ -102,8 +100,7 @@ impl ServiceEntry {
             instance,
             name,
             zone: record.zone.into(),
-            draining: record.drain != i32::from(v1::Drain::None),
-            restarting: record.drain == i32::from(v1::Drain::Restarting),
+            drain: Drain::of_record(record.drain),
             weight: if record.weight == 0 { DEFAULT_WEIGHT } else { record.weight },
             tier,
             further_ports: read_further_ports(record.ports, instance, &default_port)?,
@@ -126,12 +123,9 @@ impl ServiceEntry {
             protocol: port.protocol,
             zone: Arc::clone(&self.zone),
             labels: port.labels.clone(),
-            healthy: port.healthy,
+            status: EndpointStatus::READY.with_health(port.healthy).with_strict(port.strict).with_drain(self.drain),
             closed: port.closed,
-            strict: port.strict,
             check: port.check,
-            draining: self.draining,
-            restarting: self.restarting,
             weight: self.weight,
             tier: self.tier,
             route: Arc::clone(&port.route),
@@ -150,7 +144,7 @@ impl ServiceEntry {
             port: 0,
             port_name: Arc::default(),
             protocol: Protocol::Detect,
-            healthy: true,
+            status: default.status.with_health(true),
             closed: false,
             further_ports: Arc::default(),
             ..default.clone()

@@ -68,8 +68,8 @@ fn service_record_is_decoded() {
     let [(of, ref entry)] = entries[..] else { panic!("{entries:?}") };
     assert_eq!((of, entry.service.path(), entry.instance), (owner.id, "ns/shop/svc/orders", 2));
     assert_eq!(
-        (entry.default_port.number, entry.weight, entry.default_port.healthy, entry.draining),
-        (80, 100, true, false)
+        (entry.default_port.number, entry.weight, entry.default_port.healthy, entry.drain),
+        (80, 100, true, starling_proto::Drain::No)
     );
     let spiffe: starling_proto::SpiffeId = "spiffe://demo.example/node/a".parse().unwrap();
     let endpoint = entry.endpoint(of, &spiffe, "10.0.0.1:7".parse().unwrap());

@@ -484,7 +484,7 @@ fn exhausted_withdrawal_quota_starts_a_new_generation() {
 fn healthy(world: &World, name: &str) -> Vec<Option<bool>> {
     let of = |n: usize| {
         let view = world.nodes[n].engine.view();
-        view.services.get(&name.parse().unwrap()).map(|endpoints| endpoints[0].healthy)
+        view.services.get(&name.parse().unwrap()).map(|endpoints| endpoints[0].is_healthy())
     };
     (0..world.nodes.len()).map(of).collect()
 }

@@ -246,7 +246,7 @@ fn services(world: &World, n: usize) -> usize {
     let view = world.nodes[n].engine.view();
     let honest = (0..HONEST).filter(|other| {
         let name = format!("s{other}").parse().unwrap();
-        view.services.get(&name).is_some_and(|endpoints| endpoints.len() == 1 && endpoints[0].healthy)
+        view.services.get(&name).is_some_and(|endpoints| endpoints.len() == 1 && endpoints[0].is_healthy())
     });
     honest.count()
 }

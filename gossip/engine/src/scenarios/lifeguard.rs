@@ -363,7 +363,7 @@ fn flapping(world: &World, n: usize) -> Vec<usize> {
 fn healthy(world: &World, n: usize, name: &str, owner: usize) -> bool {
     let view = world.nodes[n].engine.view();
     let of_owner = |endpoint: &&starling_proto::Endpoint| endpoint.key.node == world.nodes[owner].id;
-    view.services[&name.parse().unwrap()].iter().find(of_owner).is_some_and(|endpoint| endpoint.healthy)
+    view.services[&name.parse().unwrap()].iter().find(of_owner).is_some_and(|endpoint| endpoint.is_healthy())
 }
 
 #[test]

@@ -127,7 +127,7 @@ impl Inventory {
             matching.filter_map(|endpoint| Some((endpoint, self.nodes.get(&endpoint.key.node)?))).collect();
 
         // An instance that has moved gets the labels of its new node.
-        endpoints.sort_by_key(|(endpoint, node)| (!node.state.is_up(), endpoint.draining));
+        endpoints.sort_by_key(|(endpoint, node)| (!node.state.is_up(), endpoint.is_draining()));
 
         let mut groups = BTreeMap::new();
         for (endpoint, node) in endpoints {
@@ -149,9 +149,9 @@ impl Inventory {
         group.label("port", &endpoint.port);
         group.label("port_name", &endpoint.port_name);
         group.label("protocol", &endpoint.protocol);
-        group.label("healthy", &(endpoint.healthy && node.state.is_up()));
-        group.label("draining", &endpoint.draining);
-        group.label("strict", &endpoint.strict);
+        group.label("healthy", &(endpoint.is_healthy() && node.state.is_up()));
+        group.label("draining", &endpoint.is_draining());
+        group.label("strict", &endpoint.is_strict());
 
         // With `labelmap`, a label that follows the health would start new series.
         for (key, value) in endpoint.labels.iter().filter(|(key, _)| ![CHECK_FAILS_LABEL, STARTING_LABEL].contains(key))

@@ -22,8 +22,8 @@ pub(super) fn check(state: &State) -> Vec<CheckReport> {
         let Explanation { endpoint, stats, is_passed_over, is_outside_subset, chosen, .. } = &explanation;
         let is_ejected = matches!(stats.breaker, CircuitBreakerState::Open(_)) && !chosen;
         let is_flapping = service_reports::is_flapping(state, endpoint);
-        let is_left_out = is_flapping || *is_passed_over || (is_ejected && endpoint.healthy);
-        if !is_left_out || endpoint.draining || *is_outside_subset {
+        let is_left_out = is_flapping || *is_passed_over || (is_ejected && endpoint.is_healthy());
+        if !is_left_out || endpoint.is_draining() || *is_outside_subset {
             continue;
         }
 

@@ -57,7 +57,7 @@ fn held(service: &ServiceName, instances: &[Endpoint]) -> Option<CheckReport> {
 /// The check `containers` reports containers with separate volumes.
 fn pooled(service: &ServiceName, instances: &[Endpoint]) -> Option<CheckReport> {
     let undeclared = instances.iter().filter(|one| {
-        one.may_be_database() && !one.strict && !one.draining && !one.labels.contains_key(REPLICATED_LABEL)
+        one.may_be_database() && !one.is_strict() && !one.is_draining() && !one.labels.contains_key(REPLICATED_LABEL)
     });
 
     let pod = undeclared.clone().find(|one| is_pod(one))?.data_set();
@@ -84,7 +84,7 @@ mod tests {
         let pod = Endpoint {
             spiffe: SpiffeId::try_new(vm.spiffe.trust_domain().clone(), "db-0.default.pod").unwrap(),
             labels: labels.iter().map(|key| (*key, "true")).collect(),
-            strict: labels.contains(&HELD_LABEL),
+            status: starling_proto::EndpointStatus::READY.with_strict(labels.contains(&HELD_LABEL)),
             protocol,
             ..endpoint("db", 2)
         };

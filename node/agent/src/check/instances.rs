@@ -21,7 +21,7 @@ pub(super) fn check(view: &View) -> Vec<CheckReport> {
 /// A draining owner yields to its successor, so it does not count.
 fn duplicate_names(services: &Services) -> Option<CheckReport> {
     let mut owners: BTreeMap<_, Vec<String>> = BTreeMap::new();
-    for endpoint in instances(services).filter(|endpoint| !endpoint.draining) {
+    for endpoint in instances(services).filter(|endpoint| !endpoint.is_draining()) {
         let name = MeshName { service: endpoint.key.service.clone(), instance: Some(endpoint.instance.clone()) };
         owners.entry(name).or_default().push(endpoint.spiffe.node().to_owned());
     }
@@ -46,9 +46,9 @@ fn partly_strict(services: &Services) -> Option<CheckReport> {
 
     let lenient: Vec<_> = pools
         .into_values()
-        .filter(|pool| pool.iter().any(|endpoint| endpoint.strict))
+        .filter(|pool| pool.iter().any(|endpoint| endpoint.is_strict()))
         .flatten()
-        .filter(|endpoint| !endpoint.strict)
+        .filter(|endpoint| !endpoint.is_strict())
         .map(|endpoint| format!("{} on {}", endpoint.key.service, EndpointId::from(endpoint)))
         .collect();
 
@@ -65,7 +65,7 @@ fn older_nodes(services: &Services, older: &[String]) -> Option<CheckReport> {
 
     let is_needed = instances(services).any(|endpoint| {
         let default_name = InstanceName::default_for(endpoint.spiffe.node(), endpoint.labels.get(POD_LABEL));
-        endpoint.strict || !endpoint.further_ports.is_empty() || endpoint.instance != default_name
+        endpoint.is_strict() || !endpoint.further_ports.is_empty() || endpoint.instance != default_name
     });
 
     let state = if is_needed { CheckState::Warning } else { CheckState::Ok };
@@ -83,7 +83,7 @@ fn instances(services: &Services) -> impl Iterator<Item = &Endpoint> {
 #[cfg(test)]
 mod tests {
     use starling_proto::Protocol;
-    use starling_proto::testing::{endpoint, with_port};
+    use starling_proto::testing::{DRAINING, endpoint, with_port};
 
     use super::*;
 
@@ -97,12 +97,15 @@ mod tests {
 
         let report = duplicate_names(&db(&[endpoint("db", 1), twin.clone()])).unwrap();
         assert!(report.found.ends_with("n1.db.default (on n1, n2)"), "{report:?}");
-        assert_eq!(duplicate_names(&db(&[endpoint("db", 1), Endpoint { draining: true, ..twin }])), None);
+        assert_eq!(duplicate_names(&db(&[endpoint("db", 1), Endpoint { status: DRAINING, ..twin }])), None);
     }
 
     #[test]
     fn instance_without_the_strict_check_of_its_port_is_named() {
-        let strict = |n| Endpoint { strict: true, ..with_port(endpoint("db", n), "metrics", 9187, Protocol::Http) };
+        let strict = |n| Endpoint {
+            status: starling_proto::EndpointStatus::READY.with_strict(true),
+            ..with_port(endpoint("db", n), "metrics", 9187, Protocol::Http)
+        };
         assert_eq!(partly_strict(&db(&[strict(1), strict(2)])), None);
 
         let report = partly_strict(&db(&[strict(1), endpoint("db", 2)])).unwrap();

@@ -83,7 +83,7 @@ fn unready(link: &LinkReport, verb: &str, services: fn(&GatewayStatus) -> &[Link
 fn other_offers(link: &LinkReport, services: &Services) -> Option<CheckReport> {
     let is_import = |endpoint: &Endpoint| {
         let is_listed = link.gateways.iter().any(|gateway| gateway.node == endpoint.spiffe.node());
-        endpoint.labels.contains_key(LINK_LABEL) && (is_listed || endpoint.draining)
+        endpoint.labels.contains_key(LINK_LABEL) && (is_listed || endpoint.is_draining())
     };
     let names: BTreeSet<_> = services
         .iter()

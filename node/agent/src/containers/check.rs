@@ -106,7 +106,7 @@ pub(super) fn reports(facts: &Facts<'_>) -> Vec<CheckReport> {
 fn pooled_volumes(facts: &Facts<'_>) -> impl Iterator<Item = CheckReport> {
     let services = facts.services.iter().filter(|(service, _)| facts.namespaces.contains(service.namespace()));
     services.filter_map(|(service, instances)| {
-        let serving = instances.iter().filter(|one| !one.draining && !one.is_held());
+        let serving = instances.iter().filter(|one| !one.is_draining() && !one.is_held());
         let with_volumes =
             serving.filter_map(|one| Some((one.spiffe.node(), one.instance.as_str(), one.labels.get(VOLUMES_LABEL)?)));
         Some(CheckReport::warning(CHECK, format!("{service}: {}", separate_data(with_volumes)?), SEPARATE_DATA_HINT))

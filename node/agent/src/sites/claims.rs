@@ -97,7 +97,7 @@ impl Claims<'_> {
 
     /// Why a site that is served may fail.
     fn weakness(&self, host: &str, service: &ServiceName) -> Option<CheckReport> {
-        let mut serving = self.services.get(service)?.iter().filter(|instance| !instance.draining);
+        let mut serving = self.services.get(service)?.iter().filter(|instance| !instance.is_draining());
 
         if serving.clone().any(|one| one.labels.contains_key(PRIVATE_LABEL)) && !(self.admits_clients)(service) {
             let found = format!("{service} is private, so the clients of {host} get 403");

@@ -51,9 +51,9 @@ impl<'m> Offered<'m> {
     }
 
     fn add(&mut self, endpoint: &'m Endpoint, port: &TablePort, number: u16) {
-        self.has_healthy |= endpoint.healthy;
+        self.has_healthy |= endpoint.is_healthy();
         let is_sidecar = endpoint.target.is_some_and(|target| target.ip().is_loopback());
-        if is_sidecar && endpoint.healthy && !endpoint.draining {
+        if is_sidecar && endpoint.takes_calls() {
             self.sidecars.extend(endpoint.pod_address().map(|pod| pod.ip()).filter(IpAddr::is_ipv4));
         }
 

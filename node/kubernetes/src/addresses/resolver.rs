@@ -209,7 +209,7 @@ impl PortFacts<'_> {
     fn can_balance(&self) -> bool {
         self.is_mesh_service()
             && !self.has_unselected_sidecars
-            && self.offered.pool.iter().any(|endpoint| endpoint.healthy)
+            && self.offered.pool.iter().any(|endpoint| endpoint.is_healthy())
     }
 
     /// Captures a Service before its first endpoint is listed, so that no connection wins a race against the agent.

@@ -8,7 +8,7 @@ use starling_agent::{MeshSnapshot, Upstream};
 use starling_host::state_file::DamagedFiles;
 use starling_host::state_file::testing::Accident;
 use starling_proto::departure::BACKEND_TTL;
-use starling_proto::testing::endpoint;
+use starling_proto::testing::{UNHEALTHY, endpoint};
 use starling_proto::{Endpoint, HELD_LABEL, POD_LABEL};
 
 use super::resolver::{ANNOUNCEMENT_TIMEOUT, Resolver};
@@ -166,7 +166,7 @@ fn scaling_from_zero_is_never_direct_while_gossip_lags() {
     fixture.endpoints.push(ready(1));
     assert_eq!(fixture.upstreams(), REFUSED);
 
-    fixture.offer(&[Endpoint { healthy: false, ..meshed(1) }]);
+    fixture.offer(&[Endpoint { status: UNHEALTHY, ..meshed(1) }]);
     assert_eq!(fixture.upstreams(), Some(vec![Upstream::Pod(address(1))]));
 
     fixture.offer(&[meshed(1)]);
@@ -179,7 +179,7 @@ fn service_is_refused_only_if_neither_source_has_a_ready_pod() {
     fixture.endpoints[0]["conditions"] = json!({"ready": false});
     assert_eq!(fixture.upstreams(), Some(vec![orders()]));
 
-    fixture.offer(&[Endpoint { healthy: false, ..meshed(1) }]);
+    fixture.offer(&[Endpoint { status: UNHEALTHY, ..meshed(1) }]);
     assert_eq!(fixture.upstreams(), REFUSED);
 }
 
@@ -307,7 +307,7 @@ fn calls_to_a_pod_that_is_only_offered_for_routes_stay_direct() {
 #[test]
 fn cluster_ip_of_a_new_database_never_leads_to_the_vm_with_its_name() {
     let vm = endpoint("orders.shop", 9);
-    let held = Endpoint { healthy: false, labels: [(HELD_LABEL, "true")].into_iter().collect(), ..meshed(1) };
+    let held = Endpoint { status: UNHEALTHY, labels: [(HELD_LABEL, "true")].into_iter().collect(), ..meshed(1) };
     assert_eq!(Fixture::new(&[1], &[held.clone(), vm.clone()]).upstreams(), Some(vec![Upstream::Pod(address(1))]));
     assert_eq!(Fixture::new(&[], &[held, vm.clone()]).upstreams(), REFUSED);
 

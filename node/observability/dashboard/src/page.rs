@@ -353,6 +353,7 @@ impl<'m> Selection<'m> {
                 (Some(fault), _) => (EndpointHealth::Degraded, fault.text.clone()),
                 (None, Endpoint::Ready) => (EndpointHealth::Ready, String::new()),
                 (None, Endpoint::Standby) => (EndpointHealth::Standby, String::new()),
+                (None, Endpoint::Held) => (EndpointHealth::Down, "it is held".to_owned()),
                 (None, Endpoint::Starting) => (EndpointHealth::Degraded, "it has not opened a port yet".to_owned()),
                 (None, Endpoint::Unhealthy | Endpoint::Down) => (EndpointHealth::Down, "it is unhealthy".to_owned()),
                 (None, Endpoint::Draining) => (EndpointHealth::Degraded, "it drains".to_owned()),

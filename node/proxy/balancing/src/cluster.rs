@@ -144,7 +144,7 @@ impl Cluster {
             _ => HealthyCount::default().updated(&source, now),
         };
 
-        let has_strict_endpoint = source.iter().any(|endpoint| endpoint.strict);
+        let has_strict_endpoint = source.iter().any(Endpoint::is_strict);
         let ignores_checks = !has_strict_endpoint && healthy.is_too_low(&source);
         for entry in &mut entries {
             entry.update_readiness(ignores_checks);
@@ -203,7 +203,7 @@ impl Cluster {
     pub fn availability(&self, is_excluded: impl Fn(&Endpoint) -> bool, now: Instant) -> Availability {
         let mut best = Availability::None;
         // Failed health checks count even while the service ignores them: another backend may be healthy.
-        for entry in self.entries[..self.ready].iter().filter(|entry| entry.endpoint().healthy) {
+        for entry in self.entries[..self.ready].iter().filter(|entry| entry.endpoint().is_healthy()) {
             let breaker = entry.stats().breaker();
             if breaker.is_closed() && !is_excluded(entry.endpoint()) {
                 return Availability::Usable;

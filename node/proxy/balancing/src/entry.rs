@@ -71,13 +71,13 @@ impl Entry {
 
     /// `ignores_checks`: too few endpoints pass their health checks.
     pub(crate) fn update_readiness(&mut self, ignores_checks: bool) {
-        let Endpoint { healthy, draining, .. } = *self.endpoint;
-        self.is_ready = !draining && (healthy || (ignores_checks && self.endpoint.responds()));
+        let endpoint = &self.endpoint;
+        self.is_ready = endpoint.takes_calls() || (ignores_checks && !endpoint.is_draining() && endpoint.responds());
     }
 
     /// Whether it is ready, or would be if its agent did not restart.
     pub(crate) fn holds_sessions(&self) -> bool {
-        self.is_ready || (self.endpoint.restarting && self.endpoint.healthy)
+        self.is_ready || self.endpoint.keeps_callers()
     }
 
     /// The entry for calls that must reach this endpoint.
@@ -196,7 +196,7 @@ impl Pick {
     /// What an error says about the endpoint. A refusal by a strict health check is no failure: its role has changed.
     #[must_use]
     pub fn outcome_of(&self, error: ErrorCode) -> Outcome {
-        if error == ErrorCode::NotServedHere && self.endpoint().strict {
+        if error == ErrorCode::NotServedHere && self.endpoint().is_strict() {
             Outcome::Neutral
         } else {
             Outcome::from_error(error)

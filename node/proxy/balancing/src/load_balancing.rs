@@ -300,9 +300,9 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
         let endpoint = entry.endpoint();
         if reachability == Reachability::Unreachable {
             Rank::Avoided
-        } else if !endpoint.healthy && !entry.is_ready() {
+        } else if !endpoint.is_healthy() && !entry.is_ready() {
             Rank::Unhealthy
-        } else if endpoint.draining {
+        } else if endpoint.is_draining() {
             Rank::Draining
         } else if self.passes(entry) {
             Rank::Good

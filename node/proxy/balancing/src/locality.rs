@@ -320,7 +320,11 @@ mod tests {
     #[test]
     fn insufficient_tiers_share_in_proportion() {
         let now = epoch();
-        let ill = |n| Endpoint { healthy: n % 5 == 0, tier: u8::from(n > 10), ..endpoint("orders", n) };
+        let ill = |n| Endpoint {
+            status: starling_proto::EndpointStatus::READY.with_health(n % 5 == 0),
+            tier: u8::from(n > 10),
+            ..endpoint("orders", n)
+        };
         let cluster = crate::testing::cluster_of((1..=20).map(ill).collect(), now);
         assert_eq!(percent(&cluster, now), [50, 50]);
     }

@@ -406,7 +406,7 @@ impl Recovery {
             }
 
             State::Restart { not_before, until } => {
-                let is_back = |entry: &Entry| !entry.endpoint().draining && at.mesh.connect(entry.endpoint());
+                let is_back = |entry: &Entry| !entry.endpoint().is_draining() && at.mesh.connect(entry.endpoint());
                 if now >= not_before
                     && let Some(next) = at.successor_with(is_back)
                 {
@@ -725,7 +725,7 @@ const fn is_caused_by_network(error: ErrorCode) -> bool {
 /// previous process arrives.
 fn is_caused_by_restart(error: ErrorCode, endpoint: &EndpointKey, mesh: &impl MeshView, now: Instant) -> bool {
     let clusters = mesh.clusters();
-    let Some(running) = clusters.endpoint(endpoint).filter(|known| !known.draining) else {
+    let Some(running) = clusters.endpoint(endpoint).filter(|known| !known.is_draining()) else {
         // Its successor would decide the same.
         return !matches!(error, ErrorCode::Denied | ErrorCode::Quota);
     };
@@ -746,7 +746,7 @@ fn has_node_just_started(mesh: &impl MeshView, now: Instant) -> bool {
 
 /// Whether a session moves to another endpoint, once it has waited. The node is dialed again, so that the session can return.
 fn is_lost(own: &Endpoint, mesh: &impl MeshView, now: Instant) -> bool {
-    let is_given_up = own.restarting || end_of_patience(own, mesh, now).is_some_and(|end| now >= end);
+    let is_given_up = own.is_restarting() || end_of_patience(own, mesh, now).is_some_and(|end| now >= end);
     is_given_up && !mesh.connect(own)
 }
 
@@ -756,7 +756,7 @@ fn end_of_patience(own: &Endpoint, mesh: &impl MeshView, now: Instant) -> Option
 
     // Both nodes may have restarted together, so that this one has missed the announcement.
     let may_restart = has_node_just_started(mesh, now) && !peer.is_silent;
-    let patience = if own.restarting || peer.is_restarting || may_restart {
+    let patience = if own.is_restarting() || peer.is_restarting || may_restart {
         limits::RESTART
     } else if peer.link == LinkState::CutOff {
         limits::SESSION

@@ -108,7 +108,7 @@ impl RetryState {
     ) -> RetryDecision {
         let mut policy = self.policy;
         let was_refused = failure.cause == ErrorCode::UpstreamConnect.into();
-        if was_refused && self.untried(failure.endpoint, cluster).any(|endpoint| endpoint.healthy) {
+        if was_refused && self.untried(failure.endpoint, cluster).any(Endpoint::is_healthy) {
             policy.retries += policy.spare_retries;
         }
 

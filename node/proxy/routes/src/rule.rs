@@ -488,7 +488,7 @@ impl Rule {
         for index in indexes {
             let backend = &self.backends[index];
             if let Some(cluster) = self.cluster_of(index, options.parent_cluster, options.clusters, options.now) {
-                let is_healthy = cluster.entries().iter().any(|entry| entry.endpoint().healthy);
+                let is_healthy = cluster.entries().iter().any(|entry| entry.endpoint().is_healthy());
                 // A stopping instance can be ejected before gossip reports its stop.
                 let is_first_try = options.failed.is_none() && self.other_versions != Some(index);
                 let may_fail_over = is_first_try && self.may_fall_back(&cluster, options);

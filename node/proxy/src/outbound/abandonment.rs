@@ -41,7 +41,7 @@ pub(super) async fn abandoned(context: &Context, to: &Destination, client: &Stre
         return pending().await;
     }
 
-    while mesh.cut_off_endpoint(None, Instant::now()).is_none_or(|endpoint| endpoint.draining)
+    while mesh.cut_off_endpoint(None, Instant::now()).is_none_or(|endpoint| endpoint.is_draining())
         || attest::is_client_closed(client, netns).await == Some(false)
     {
         tokio::time::sleep(CLIENT_CHECK_INTERVAL).await;

@@ -51,5 +51,5 @@ pub(super) fn try_timeout(context: &Context, cluster: &Cluster) -> Option<Durati
 /// do so while it completes its requests.
 pub(super) fn ignores_health_checks(context: &Context, endpoint: &Endpoint) -> bool {
     let clusters = context.state.discovery.clusters.load();
-    clusters.endpoint(&endpoint.key).is_some_and(|current| !current.draining && !current.responds())
+    clusters.endpoint(&endpoint.key).is_some_and(|current| !current.is_draining() && !current.responds())
 }

@@ -21,7 +21,7 @@ pub(super) fn response(context: &Context, services: &[ServiceName]) -> Response<
     let routes = discovery.routes.load();
 
     let is_reachable =
-        |endpoint: &Endpoint| endpoint.restarting || !context.pool.status(&endpoint.spiffe, now).is_unreachable();
+        |endpoint: &Endpoint| endpoint.is_restarting() || !context.pool.status(&endpoint.spiffe, now).is_unreachable();
     let reaches = |service: &ServiceName| catalog.get(service).is_some_and(|all| all.iter().any(is_reachable));
     let reaches_backend = |service: &ServiceName| {
         let rules = routes.service(service).into_iter().flat_map(ServiceRoutes::rules);

@@ -29,7 +29,7 @@ impl<'c> Mesh<'c> {
         let has_version = version.is_none_or(|version| {
             endpoint.labels.get(VERSION_LABEL).is_some_and(|label| label == version || version_name(label) == version)
         });
-        has_version && (self.to.pin.is_some() || endpoint.healthy || (!endpoint.strict && endpoint.responds()))
+        has_version && (self.to.pin.is_some() || endpoint.is_last_resort())
     }
 }
 

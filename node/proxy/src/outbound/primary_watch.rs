@@ -25,7 +25,7 @@ pub(super) struct PrimaryWatch {
 impl PrimaryWatch {
     /// `None` if no other endpoint can take the place of this one.
     pub(super) fn new(context: &Context, pinned: &str, endpoint: &Arc<Endpoint>) -> Option<Box<Self>> {
-        if !endpoint.strict || !pinned.is_empty() {
+        if !endpoint.is_strict() || !pinned.is_empty() {
             return None;
         }
 
@@ -77,6 +77,6 @@ impl PrimaryWatch {
 /// Whether no other endpoint of its port is healthy.
 pub(super) fn is_alone(state: &ProxyState, key: &EndpointKey) -> bool {
     state.discovery.clusters.load().cluster_of(key).is_none_or(|cluster| {
-        cluster.entries().iter().map(Entry::endpoint).all(|other| other.key == *key || !other.healthy)
+        cluster.entries().iter().map(Entry::endpoint).all(|other| other.key == *key || !other.is_healthy())
     })
 }

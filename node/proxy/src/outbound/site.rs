@@ -42,7 +42,7 @@ fn can_serve(context: &Context, service: &ServiceName) -> bool {
 fn is_running(context: &Context, service: &ServiceName) -> bool {
     let clusters = context.state.discovery.clusters.load();
     let mut instances = clusters.cluster(service).into_iter().flat_map(|cluster| cluster.entries());
-    instances.any(|entry| !entry.endpoint().draining && !entry.endpoint().is_starting())
+    instances.any(|entry| !entry.endpoint().is_draining() && !entry.endpoint().is_starting())
 }
 
 /// Whether the owner had no program for the request, or that has just stopped listening.

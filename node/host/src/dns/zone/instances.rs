@@ -46,7 +46,7 @@ impl Zone {
         let instances = self.vips.instances_of(service);
         let mut endpoints: Vec<_> = instances.iter().filter_map(|default| select(default, port, is_udp)).collect();
         // A draining instance may share its name with its successor.
-        endpoints.sort_by_key(|&endpoint| (&endpoint.instance, endpoint.draining));
+        endpoints.sort_by_key(|&endpoint| (&endpoint.instance, endpoint.is_draining()));
         endpoints.dedup_by(|later, first| later.instance == first.instance);
 
         let record = |endpoint: &Endpoint| {
@@ -76,7 +76,7 @@ mod tests {
     use hickory_proto::op::ResponseCode;
     use hickory_proto::rr::{Name, RecordType};
     use starling_proto::Protocol;
-    use starling_proto::testing::{endpoint, with_port};
+    use starling_proto::testing::{DRAINING, UNHEALTHY, endpoint, with_port};
 
     use super::*;
     use crate::dns::zone::tests::{addresses, ask, code_of, located, now, query, zone};
@@ -84,8 +84,8 @@ mod tests {
     /// Offers two instances of `web` on one node. `green` is unhealthy and has further ports.
     fn offer(zone: &Zone) {
         let blue = Endpoint { instance: "blue".parse().unwrap(), ..endpoint("web", 1) };
-        let former_blue = Endpoint { port: 79, draining: true, ..blue.clone() };
-        let green = Endpoint { instance: "green".parse().unwrap(), port: 81, healthy: false, ..blue.clone() };
+        let former_blue = Endpoint { port: 79, status: DRAINING, ..blue.clone() };
+        let green = Endpoint { instance: "green".parse().unwrap(), port: 81, status: UNHEALTHY, ..blue.clone() };
         let green = with_port(with_port(green, "metrics", 9090, Protocol::Http), "stats", 81, Protocol::Udp);
 
         let endpoints: Arc<[Endpoint]> = [green, former_blue, blue].into();

@@ -138,26 +138,32 @@ impl<'m> Diagnosis<'m> {
         if let Some(outage) = self.outages.get(node) {
             return Some(outage.clone());
         }
-        if state == Endpoint::Standby {
-            return None;
-        }
-        if state == Endpoint::Unhealthy
-            && let Some(fault) = self.of_import(service, id)
-        {
-            return Some(fault);
-        }
-
         let program = self.mesh.program(service, id);
         let in_program = |kind, at, text: &str| {
             let evidence = Evidence::Logs { service: service.to_owned(), node: Some(node.to_owned()) };
             let fault = Finding::new(kind, at, format!("{} {text}", self.server_at(service, id)), evidence);
             Finding { program: Some((id.clone(), text.to_owned())), ..fault }
         };
-        if state == Endpoint::Starting {
-            // A worker may expose a port that it never opens.
-            let missed = active(program?.traffic.failing).filter(|_| program.is_some_and(|one| !one.is_shared))?;
-            return Some(in_program(Cause::ProgramStopped, missed.first, "has not opened a port yet"));
+
+        match state {
+            Endpoint::Standby => return None,
+            Endpoint::Held => {
+                let text = "is held, because it is new and may have other data than the service";
+                return Some(in_program(Cause::HealthCheck, self.start_of_history(), text));
+            }
+            Endpoint::Starting => {
+                // A worker may expose a port that it never opens.
+                let missed = active(program.filter(|program| !program.is_shared)?.traffic.failing)?;
+                return Some(in_program(Cause::ProgramStopped, missed.first, "has not opened a port yet"));
+            }
+            Endpoint::Unhealthy => {
+                if let Some(fault) = self.of_import(service, id) {
+                    return Some(fault);
+                }
+            }
+            Endpoint::Ready | Endpoint::Draining | Endpoint::Down => {}
         }
+
         if let Some(since) = program.and_then(|program| program.hangs_since) {
             return Some(in_program(Cause::ProgramHangs, since, "accepts requests but does not respond"));
         }
@@ -392,6 +398,14 @@ mod tests {
 
         mesh.set_endpoint("db", "c", Endpoint::Ready);
         assert_eq!(headline(&mesh), "db has 1 of 2 endpoints left: host b does not respond");
+    }
+
+    #[test]
+    fn held_database_is_not_reported_as_stopped() {
+        let mesh = db([(id("b", "b", ""), Endpoint::Held), (id("c", "c", ""), Endpoint::Ready)]);
+
+        let cause = "its program on host b is held, because it is new and may have other data than the service";
+        assert_eq!(headline(&mesh), format!("db has 1 of 2 endpoints left: {cause}"));
     }
 
     #[test]

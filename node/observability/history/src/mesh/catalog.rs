@@ -148,6 +148,8 @@ pub struct Service {
 pub enum Endpoint {
     /// The endpoint can get requests.
     Ready,
+    /// A new database, which gets no calls to its service.
+    Held,
     /// The container has not opened a port yet.
     Starting,
     /// The program fails the health check, or accepts no connections.

@@ -22,7 +22,7 @@ impl Cluster {
     /// A program that fails an active check may be a replica. One that only refused connections is harmless to try.
     pub(crate) fn is_candidate(&self, entry: &Entry) -> bool {
         let endpoint = entry.endpoint();
-        if entry.is_ready() || endpoint.healthy {
+        if entry.is_ready() || endpoint.is_healthy() {
             return true;
         }
 
@@ -61,11 +61,19 @@ mod tests {
     /// An endpoint whose program responds to its check.
     fn checked(n: u8, healthy: bool) -> Endpoint {
         let label = (!healthy).then_some((starling_proto::CHECK_FAILS_LABEL, "true"));
-        Endpoint { healthy, check: 1, labels: label.into_iter().collect(), ..endpoint("orders", n) }
+        Endpoint {
+            status: starling_proto::EndpointStatus::READY.with_health(healthy),
+            check: 1,
+            labels: label.into_iter().collect(),
+            ..endpoint("orders", n)
+        }
     }
 
     fn strict(n: u8, healthy: bool) -> Endpoint {
-        Endpoint { strict: true, ..checked(n, healthy) }
+        Endpoint {
+            status: starling_proto::EndpointStatus::READY.with_health(healthy).with_strict(true),
+            ..checked(n, healthy)
+        }
     }
 
     /// The picks of three endpoints that have changed after a minute.

@@ -25,7 +25,7 @@ pub(super) struct HealthyCount {
 
 impl HealthyCount {
     pub(super) fn updated(self, endpoints: &[Endpoint], now: u64) -> Self {
-        let current = endpoints.iter().filter(|endpoint| !endpoint.draining && endpoint.healthy).count();
+        let current = endpoints.iter().filter(|endpoint| endpoint.takes_calls()).count();
         let has_lasted = now.saturating_sub(self.since) >= nanos(MIN_HEALTHY_TIME);
         let usual = self.usual.max(if has_lasted { self.current } else { 0 });
         Self {
@@ -36,7 +36,7 @@ impl HealthyCount {
     }
 
     pub(super) fn is_too_low(self, endpoints: &[Endpoint]) -> bool {
-        let responding = endpoints.iter().filter(|endpoint| !endpoint.draining && endpoint.responds()).count();
+        let responding = endpoints.iter().filter(|endpoint| !endpoint.is_draining() && endpoint.responds()).count();
         self.current * 100 < self.usual.min(responding) * MIN_HEALTHY_PERCENT
     }
 }

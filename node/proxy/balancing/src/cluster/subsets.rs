@@ -108,7 +108,7 @@ impl Cluster {
         let owners = instances.get(&pin.instance).into_iter().flatten();
         let mut owners = owners.filter(|owner| pin.node.is_none_or(|node| owner.source[0].key.node == node));
 
-        let mut live = owners.clone().filter(|owner| !owner.source[0].draining);
+        let mut live = owners.clone().filter(|owner| !owner.source[0].is_draining());
         match (live.next(), live.next()) {
             (Some(_), Some(_)) => Err(PinError::Ambiguous),
             (only, _) => only.or_else(|| owners.next()).ok_or(PinError::Unknown),
@@ -245,7 +245,7 @@ impl Cluster {
 #[cfg(test)]
 mod tests {
     use starling_proto::Protocol;
-    use starling_proto::testing::{endpoint, with_port};
+    use starling_proto::testing::{DRAINING, UNHEALTHY, endpoint, with_port};
 
     use super::*;
     use crate::testing::{cluster_of, epoch};
@@ -275,14 +275,14 @@ mod tests {
     #[test]
     fn name_needs_exactly_one_live_owner() {
         let pin = InstancePin { instance: "n1".parse().unwrap(), node: None };
-        let twin = Endpoint { instance: pin.instance.clone(), healthy: false, ..endpoint("db", 2) };
+        let twin = Endpoint { instance: pin.instance.clone(), status: UNHEALTHY, ..endpoint("db", 2) };
         let find = |endpoints: &[Endpoint], pin: &InstancePin| {
             cluster(endpoints).of_instance(pin, epoch()).map(|one| names(one))
         };
 
         assert_eq!(find(&[endpoint("db", 2)], &pin), Err(PinError::Unknown));
         assert_eq!(find(&[endpoint("db", 1), twin.clone()], &pin), Err(PinError::Ambiguous));
-        assert_eq!(find(&[Endpoint { draining: true, ..endpoint("db", 1) }, twin.clone()], &pin).unwrap(), ["n2:80"]);
+        assert_eq!(find(&[Endpoint { status: DRAINING, ..endpoint("db", 1) }, twin.clone()], &pin).unwrap(), ["n2:80"]);
 
         let by_address = InstancePin { node: Some(twin.key.node), ..pin };
         assert_eq!(find(&[endpoint("db", 1), twin], &by_address).unwrap(), ["n2:80"]);

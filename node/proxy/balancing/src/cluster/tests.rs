@@ -197,8 +197,8 @@ fn remote_trip_lowers_the_threshold_without_opening() {
 #[test]
 fn explanation_names_the_reason_for_each_endpoint() {
     let start = epoch();
-    let draining = Endpoint { draining: true, tier: 2, ..endpoint("orders", 6) };
-    let unhealthy = Endpoint { healthy: false, tier: 2, ..endpoint("orders", 7) };
+    let draining = Endpoint { status: starling_proto::testing::DRAINING, tier: 2, ..endpoint("orders", 6) };
+    let unhealthy = Endpoint { status: starling_proto::testing::UNHEALTHY, tier: 2, ..endpoint("orders", 7) };
     let second = Endpoint { tier: 1, ..endpoint("orders", 8) };
     let all = (1..=5).map(|n| endpoint("orders", n)).chain([draining, unhealthy, second]).collect();
     let cluster = crate::testing::cluster_of(all, start);
@@ -333,7 +333,11 @@ fn used_after(phases: &[(u64, u8)], responds: bool) -> usize {
     for (seconds, failing) in phases {
         let with = |n: u8| {
             let label = (n <= *failing && responds).then_some((CHECK_FAILS_LABEL, "true"));
-            Endpoint { healthy: n > *failing, labels: label.into_iter().collect(), ..endpoint("orders", n) }
+            Endpoint {
+                status: starling_proto::EndpointStatus::READY.with_health(n > *failing),
+                labels: label.into_iter().collect(),
+                ..endpoint("orders", n)
+            }
         };
         clusters = clusters.rebuild(&BTreeMap::from([(service("orders"), (1..=5).map(with).collect())]), now);
         now += Duration::from_secs(*seconds);

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use starling_proto::{Balance, Endpoint};
+use starling_proto::{Balance, Condition, Endpoint};
 
 use super::cost::{EndpointLoad, MAX_IDLE_SLOWNESS};
 use crate::locality::PriorityLevel;
@@ -87,7 +87,8 @@ fn explain(cluster: &Cluster, requests: u64, now: u64) -> Vec<Explanation> {
         }
 
         let unused_for = stats.unused_for(now);
-        let is_passed_over = is_busy && entry.is_ready() && entry.endpoint().healthy && unused_for.as_secs() >= SECONDS;
+        let is_passed_over =
+            is_busy && entry.is_ready() && entry.endpoint().is_healthy() && unused_for.as_secs() >= SECONDS;
         if is_passed_over {
             let cause = if can_serve && !is_outside_subset { of_request(cluster, entry, now) } else { None };
             why = format!("no request for {} s: {}", unused_for.as_secs(), cause.unwrap_or(&why));
@@ -119,23 +120,31 @@ fn explain(cluster: &Cluster, requests: u64, now: u64) -> Vec<Explanation> {
 fn reason(cluster: &Cluster, entry: &Entry, place: Option<(&PriorityLevel, f64)>, now: u64) -> (bool, String) {
     let endpoint = entry.endpoint();
     let panic = cluster.is_in_panic_mode();
-    if endpoint.strict && !endpoint.healthy {
-        return (false, "it does not pass its strict health check".to_owned());
+
+    match endpoint.condition() {
+        Condition::Ready => {}
+        Condition::Held => return (false, "it is new, and may have other data than the service".to_owned()),
+        Condition::Starting | Condition::Standby | Condition::CheckFails | Condition::Down => {
+            if endpoint.is_strict() {
+                return (false, "it does not pass its strict health check".to_owned());
+            }
+            if !entry.is_ready() {
+                return (false, "its node says that it can't serve".to_owned());
+            }
+        }
     }
-    if !endpoint.healthy && !entry.is_ready() {
-        return (false, "its node says that it can't serve".to_owned());
-    }
-    if endpoint.draining && cluster.is_strict() && cluster.ready == 0 {
+
+    if endpoint.is_draining() && cluster.is_strict() && cluster.ready == 0 {
         return (true, "it drains, but no other instance passes its strict health check".to_owned());
     }
-    if endpoint.draining {
+    if endpoint.is_draining() {
         return (false, "its node says that it drains".to_owned());
     }
     let failed = of_breaker(entry, now);
     if let (Some(failed), false) = (&failed, panic) {
         return (false, failed.clone());
     }
-    if !endpoint.healthy {
+    if !endpoint.is_healthy() {
         return (
             true,
             format!(

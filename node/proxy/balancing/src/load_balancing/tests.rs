@@ -170,9 +170,9 @@ fn least_request_divides_the_cost_by_the_weight() {
 #[test]
 fn worse_rank_is_chosen_only_without_a_better_one() {
     let now = epoch();
-    let draining = Endpoint { draining: true, ..endpoint("orders", 3) };
-    let unhealthy = Endpoint { healthy: false, ..endpoint("orders", 4) };
-    let both = Endpoint { healthy: false, draining: true, ..endpoint("orders", 5) };
+    let draining = Endpoint { status: starling_proto::testing::DRAINING, ..endpoint("orders", 3) };
+    let unhealthy = Endpoint { status: starling_proto::testing::UNHEALTHY, ..endpoint("orders", 4) };
+    let both = Endpoint { status: starling_proto::testing::DRAINING.with_health(false), ..endpoint("orders", 5) };
     let all = vec![endpoint("orders", 1), endpoint("orders", 2), draining, unhealthy, both, endpoint("orders", 6)];
     let cluster = cluster_of(all, now);
     eject(&cluster, 2, now);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::rngs::SmallRng;
+use starling_proto::{Drain, EndpointStatus};
 use starling_proto::{Endpoint, ErrorCode, LinkState, PeerStatus, Priority, RouteSettings, Services};
 
 use super::{
@@ -323,13 +324,11 @@ impl World<'_> {
     fn endpoint(&self, n: u8) -> Endpoint {
         let hosts = &self.scenario.hosts;
         let shows = |fault| hosts[usize::from(n) - 1].has(fault, 0, self.trace.time - GOSSIP);
-        Endpoint {
-            strict: hosts.iter().any(|host| host.fault == Fault::Demotion),
-            healthy: !shows(Fault::Demotion),
-            draining: shows(Fault::Restart),
-            restarting: shows(Fault::Restart),
-            ..endpoint("orders", n)
-        }
+        let status = EndpointStatus::READY
+            .with_strict(hosts.iter().any(|host| host.fault == Fault::Demotion))
+            .with_health(!shows(Fault::Demotion))
+            .with_drain(if shows(Fault::Restart) { Drain::Restarting } else { Drain::No });
+        Endpoint { status, ..endpoint("orders", n) }
     }
 
     fn situation<'s>(&'s self, cluster: &'s mut Arc<Cluster>, deadline: Deadline) -> Situation<'s, Self> {

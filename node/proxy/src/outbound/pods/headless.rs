@@ -93,7 +93,7 @@ impl<'c> HeadlessCall<'c> {
         let clusters = state.discovery.clusters.load();
 
         let ready = clusters.cluster(self.service)?.entries().iter().map(Entry::endpoint);
-        let pods = ready.filter(|endpoint| endpoint.healthy && !endpoint.draining).filter_map(|one| one.pod_address());
+        let pods = ready.filter(|endpoint| endpoint.takes_calls()).filter_map(|one| one.pod_address());
         let addresses = pods.map(|pod| SocketAddr::new(pod.ip(), self.called.port()));
         let address = addresses.filter(|address| !tried.contains(address)).choose(&mut *self.call.context.rng())?;
 

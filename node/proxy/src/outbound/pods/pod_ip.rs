@@ -77,7 +77,7 @@ fn choose<'e>(
     endpoints.iter().copied().min_by_key(|endpoint| {
         let listens_there = endpoint.target.is_some_and(|target| target.port() == port);
         let relevance = policies.relevance(&endpoint.key.service, source);
-        (Reverse(relevance), endpoint.draining, !listens_there, !endpoint.responds())
+        (Reverse(relevance), endpoint.is_draining(), !listens_there, !endpoint.responds())
     })
 }
 
