@@ -27,7 +27,7 @@ ci:
 
 # Run the Rust tests on hosts in network namespaces; ARGS select tests by name
 hosts *ARGS:
-    cargo test --test system {{ARGS}}
+    cargo test --test hosts {{ARGS}}
 
 # Upgrade a mesh of each released version under load (root)
 upgrade:

@@ -34,7 +34,7 @@ release_only=(differential:more-seeds fuzz mass-failure package:source release s
 prepare() {
   require_root
   required_step install .ci/install
-  required_step build cargo test --locked --no-run --quiet --tests --test=system
+  required_step build cargo test --locked --no-run --quiet --tests --test={hosts,programs}
   required_step examples cargo build --locked --quiet --workspace --examples
   required_step "optimized build" cargo build --locked --quiet --profile=optimized --bin={starling,starling-{testbed,sim,launcher},shop-orders}
   use_programs optimized
@@ -53,9 +53,9 @@ check() {
   day=$(date --utc +%-j)
 
   case $1 in
-    hosts:parallel) cargo test --locked --no-fail-fast --test=system ;;
-    hosts:alone) cargo test --locked --no-fail-fast --test=system -- --ignored --test-threads=1 --skip=runs_its_role --skip=64_of_72 ;;
-    mass-failure) named_tests --test=system sessions_move_on_when_64_of_72 ;;
+    hosts:parallel) cargo test --locked --no-fail-fast --test={hosts,programs} ;;
+    hosts:alone) cargo test --locked --no-fail-fast --test={hosts,programs} -- --ignored --test-threads=1 --skip=runs_its_role --skip=64_of_72 ;;
+    mass-failure) named_tests --test=hosts sessions_move_on_when_64_of_72 ;;
     upgrade) tests/compat/upgrade ;;
     dashboard) .ci/dashboard ;;
     compat) .ci/pytest tests/compat/test_suites.py ;;
@@ -121,7 +121,7 @@ affected_by() {
     examples/linked-meshes/*) echo stacks:links_example ;;
     docs/reference/metrics.md | examples/*/README.md | deploy/prometheus/* | deploy/grafana/*) echo hosts ;;
     node/tests/support/*) echo hosts sequences ;;
-    node/tests/system/* | tests/system/tests/* | tests/system/examples/*) echo hosts mass-failure ;;
+    node/tests/programs/* | tests/system/tests/* | tests/system/examples/*) echo hosts mass-failure ;;
     node/tests/*) echo sequences ;;
     *.md | docs/* | .github/* | justfile | deploy/manual/* | tests/bench/* | tests/sim/*) ;;
     node/kubernetes/* | deploy/kubernetes/*) echo kubernetes ;;

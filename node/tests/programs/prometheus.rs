@@ -35,7 +35,7 @@ fn every_alert_fires_and_none_on_healthy_values() {
         assert!(include_str!("alerts.yml").contains(&format!("\"{alert}\"")), "{alert} has no test");
     }
     promtool(|command| {
-        command.args(["test", "rules", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system/alerts.yml")])
+        command.args(["test", "rules", concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs/alerts.yml")])
     });
 }
 

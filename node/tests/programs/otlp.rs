@@ -9,7 +9,7 @@ use starling_launcher::{Process, free_address, loopback_address, metric, wait_un
 
 use crate::services::{self, SPAN, TIMEOUT, TRACE};
 
-const HERE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/system");
+const HERE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/programs");
 
 /// Runs a script of this directory with the packages of OpenTelemetry.
 pub(crate) fn python(script: &str) -> Command {
