@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use starling_documents::{Problem, shown};
+use starling_documents::shown;
 use starling_launcher::{MAX_HOSTS, NodeConfig};
-use starling_proto::{InstanceName, Protocol, ServiceName};
+use starling_proto::{Finding, InstanceName, Protocol, ServiceName};
 use toml::Table;
 
 use crate::{read_duration, unknown};
@@ -62,17 +62,21 @@ pub(crate) struct ServiceSpec {
 
 impl HostsFile {
     /// Validates a file.
-    pub fn read(file: &Value) -> Result<Self, Vec<Problem>> {
+    pub fn read(file: &Value) -> Result<Self, Vec<Finding>> {
         let file: Self = crate::read_file(file)?;
         let count = file.zones.values().fold(0, |sum: usize, count| sum.saturating_add(*count));
         let is_label = |zone: &&String| ServiceName::try_new("default", &format!("{zone}-{MAX_HOSTS}")).is_ok();
         let problems = if !(1..=MAX_HOSTS).contains(&count) || file.zones.values().any(|count| *count == 0) {
             let cause = format!("a zone has at least 1 host, and all together at most {MAX_HOSTS}");
-            vec![Problem::new("zones", cause, "write zones: { a: 2, b: 2 }")]
+            vec![Finding::error_at("zones", cause, "write zones: { a: 2, b: 2 }")]
         } else if let Some(zone) = file.zones.keys().find(|zone| !is_label(zone)) {
-            vec![Problem::new("zones", format!("{} is no name", shown(zone)), "use lower-case letters, digits and -")]
+            vec![Finding::error_at(
+                "zones",
+                format!("{} is no name", shown(zone)),
+                "use lower-case letters, digits and -",
+            )]
         } else if file.services.len() > MAX_SERVICES {
-            vec![Problem::new("services", format!("the limit is {MAX_SERVICES}"), "")]
+            vec![Finding::error_at("services", format!("the limit is {MAX_SERVICES}"), "")]
         } else {
             file.problems_of_services()
         };
@@ -122,7 +126,7 @@ impl HostsFile {
         Ok(())
     }
 
-    fn problems_of_services(&self) -> Vec<Problem> {
+    fn problems_of_services(&self) -> Vec<Finding> {
         let (hosts, mut problems) = (self.hosts(), Vec::new());
         let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
         for (index, service) in self.services.iter().enumerate() {
@@ -160,7 +164,7 @@ impl HostsFile {
             } else {
                 continue;
             };
-            problems.push(Problem::new(key(at), cause, ""));
+            problems.push(Finding::error_at(key(at), cause, ""));
         }
         problems
     }

@@ -46,16 +46,16 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 pub use series::{CallSeries, Figures, Subject};
-use starling_documents::{Problem, read_spec, shown, unquote};
-use starling_proto::{duration, nearest};
+use starling_documents::{read_spec, shown, unquote};
+use starling_proto::{Finding, duration, nearest};
 pub use virtual_hosts::{HostsKeeper, InternalCommand, RestoreGuard, VirtualHost, VirtualHosts};
 pub use writes::{WriteRecord, WritesReport};
 
 /// Deserializes a whole file. Unknown keys are errors.
-pub(crate) fn read_file<T: DeserializeOwned>(file: &Value) -> Result<T, Vec<Problem>> {
-    let in_file = |problem: Problem| {
-        let key = problem.key.trim_start_matches("spec").trim_start_matches('.').to_owned();
-        Problem { key, ..problem }
+pub(crate) fn read_file<T: DeserializeOwned>(file: &Value) -> Result<T, Vec<Finding>> {
+    let in_file = |problem: Finding| {
+        let key = problem.place.trim_start_matches("spec").trim_start_matches('.').to_owned();
+        problem.at(key)
     };
 
     let mut file = file.clone();
@@ -69,7 +69,7 @@ pub(crate) fn unknown<'k>(
     what: &str,
     name: &str,
     known: impl Iterator<Item = &'k str>,
-) -> Option<Problem> {
+) -> Option<Finding> {
     let known: Vec<_> = known.collect();
     let hint = match nearest(name, known.iter().copied()) {
         _ if known.contains(&name) => return None,
@@ -77,7 +77,7 @@ pub(crate) fn unknown<'k>(
         None if known.is_empty() => String::new(),
         None => format!("known: {}", known[..known.len().min(20)].join(", ")),
     };
-    Some(Problem::new(key, format!("there is no {what} {}", shown(name)), hint))
+    Some(Finding::error_at(key, format!("there is no {what} {}", shown(name)), hint))
 }
 
 /// A duration such as `1m30s`.

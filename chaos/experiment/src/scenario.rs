@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::Value;
-use starling_documents::Problem;
-use starling_proto::ServiceName;
+use starling_proto::{Finding, ServiceName};
 
 pub(crate) use self::expectation::Expectation;
 pub(crate) use self::probe::{HttpProbe, MeshProbe};
@@ -45,13 +44,13 @@ pub struct Scenario {
 
 impl Scenario {
     /// Validates a file. `default_name` applies if it has no `name`.
-    pub fn read(file: &Value, default_name: &str) -> Result<Self, Vec<Problem>> {
+    pub fn read(file: &Value, default_name: &str) -> Result<Self, Vec<Finding>> {
         let mut scenario: Self = crate::read_file(file)?;
         for (key, count, limit) in
             [("steps", scenario.steps.len(), MAX_STEPS), ("probes", scenario.probes.len(), MAX_PROBES)]
         {
             if count > limit {
-                return Err(vec![Problem::new(key, format!("there are {count}, and the limit is {limit}"), "")]);
+                return Err(vec![Finding::error_at(key, format!("there are {count}, and the limit is {limit}"), "")]);
             }
         }
         if scenario.name.is_empty() {
@@ -137,8 +136,8 @@ mod tests {
     use super::*;
 
     fn error(file: &Value) -> String {
-        let Problem { key, cause, hint } = Scenario::read(file, "file").unwrap_err().swap_remove(0);
-        format!("{key}: {cause}; {hint}")
+        let Finding { place, message, hint, .. } = Scenario::read(file, "file").unwrap_err().swap_remove(0);
+        format!("{place}: {message}; {hint}")
     }
 
     #[test]

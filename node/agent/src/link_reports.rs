@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use starling_documents::{Document, MeshLink, Problem};
+use starling_documents::{Document, MeshLink};
 use starling_gossip::{Member, State as GossipState};
 use starling_history::{GatewayReport, GatewayStatus, LinkProblem, LinkReport, LinkState, LinkedService, NodeLinks};
 use starling_link::{LinkError, ServedLink};
-use starling_proto::{Offer, ServiceName, joined};
+use starling_proto::{Finding, Offer, ServiceName, joined};
 use starling_proxy::links::{Session, Terms};
 
 use crate::registry::{InstanceSource, Refusal, Registry};
@@ -19,7 +19,7 @@ pub(crate) fn known(state: &State) -> Vec<LinkReport> {
     let view = state.membership.view().load();
     let mut owners: BTreeMap<_, _> = store.fingerprints().map(|own| (own, "this mesh".to_owned())).collect();
 
-    let report = |(document, link): (&Document, Result<MeshLink, Problem>)| {
+    let report = |(document, link): (&Document, Result<MeshLink, Finding>)| {
         let name = &document.name().name;
         let unserved = |state, cause: String, hint: &str| LinkReport {
             name: name.clone(),

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use starling_admin::{Client, EndpointReport, EndpointState};
-use starling_documents::Problem;
 use starling_proto::version::{label_named, version_name};
-use starling_proto::{LinkName, ONLY_PODS_LABEL, POD_SUFFIX, ServiceName, VERSION_LABEL, nearest};
+use starling_proto::{Finding, LinkName, ONLY_PODS_LABEL, POD_SUFFIX, ServiceName, VERSION_LABEL, nearest};
 use starling_routes::{Backend, OfferedPorts, Parent, Route, Rule};
 
 use crate::offered_ports;
@@ -99,7 +98,7 @@ impl Instances {
     }
 
     /// Refuses a route or a fault for a port without HTTP.
-    pub fn check_protocol(&self, key: &str, service: &ServiceName, port: Option<u16>) -> Result<(), Problem> {
+    pub fn check_protocol(&self, key: &str, service: &ServiceName, port: Option<u16>) -> Result<(), Finding> {
         let Some(protocol) =
             self.offered.protocol(service, port.unwrap_or(0)).filter(|protocol| !protocol.may_be_http())
         else {
@@ -107,13 +106,13 @@ impl Instances {
         };
 
         let problem = if self.offered.may_serve_http(service) {
-            Problem::new(
+            Finding::error_at(
                 key,
                 format!("this port of {service} is a {protocol} port"),
                 "set port to an HTTP or gRPC port",
             )
         } else {
-            Problem::new(
+            Finding::error_at(
                 key,
                 format!("{service} is a {protocol} service"),
                 "routes and faults apply to HTTP and gRPC, and a delay also to TCP",
@@ -123,7 +122,7 @@ impl Instances {
     }
 
     /// Refuses a parent whose `sectionName` means another port than the default one, which the route would take over.
-    fn check_port_name(&self, parent: &Parent) -> Result<(), Problem> {
+    fn check_port_name(&self, parent: &Parent) -> Result<(), Finding> {
         let (Some(name), None) = (&parent.port_name, parent.port) else { return Ok(()) };
         let service = &parent.service;
         let sibling = ServiceName::try_new(service.namespace(), &format!("{}-{name}", service.name())).ok();
@@ -136,11 +135,11 @@ impl Instances {
             _ => return Ok(()),
         };
         let cause = format!("a name selects no port, so the route would apply to the default port of {service}");
-        Err(Problem::new(format!("{}.sectionName", parent.key), cause, hint))
+        Err(Finding::error_at(format!("{}.sectionName", parent.key), cause, hint))
     }
 
     /// Refuses a route if this parent, or a backend of it, has no HTTP at its port, or if that is not the intended port.
-    pub fn check_protocols(&self, route: &Route, parent: &Parent) -> Result<(), Problem> {
+    pub fn check_protocols(&self, route: &Route, parent: &Parent) -> Result<(), Finding> {
         self.check_port_name(parent)?;
         self.check_protocol(&parent.key, &parent.service, parent.port)?;
 
@@ -326,20 +325,20 @@ impl Instances {
     }
 
     /// Reports a service that no node offers.
-    pub fn missing_service(&self, key: &str, service: &ServiceName) -> Option<Problem> {
-        let problem = || Problem::new(key, format!("no node offers {service}"), self.nearest(service));
+    pub fn missing_service(&self, key: &str, service: &ServiceName) -> Option<Finding> {
+        let problem = || Finding::warning_at(key, format!("no node offers {service}"), self.nearest(service));
         (!self.is_offered(service)).then(problem)
     }
 
     /// Reports a parent with a port that its service lacks.
-    pub fn missing_port(&self, parent: &Parent) -> Option<Problem> {
+    pub fn missing_port(&self, parent: &Parent) -> Option<Finding> {
         let ports = self.other_ports(&parent.service, parent.port)?;
         let cause = format!("{} has the port {ports}, so the route has no effect", parent.service);
-        Some(Problem::new(format!("{}.port", parent.key), cause, "correct the port, or remove it"))
+        Some(Finding::warning_at(format!("{}.port", parent.key), cause, "correct the port, or remove it"))
     }
 
     /// Reports a backend that has a weight, but no instance.
-    pub fn missing_instances(&self, parent: &Parent, backend: &Backend) -> Option<Problem> {
+    pub fn missing_instances(&self, parent: &Parent, backend: &Backend) -> Option<Finding> {
         let report = self.backend(&parent.service, parent.port.unwrap_or(0), backend, 0.0);
         if report.instances > 0 || backend.weight == 0 || !backend.is_service {
             return None;
@@ -351,11 +350,11 @@ impl Instances {
             None => self.nearest(&backend.service),
         };
         let cause = format!("{} gets no requests: {}", backend.service, report.left_out.unwrap_or_default());
-        Some(Problem::new(&backend.key, cause, hint))
+        Some(Finding::warning_at(&backend.key, cause, hint))
     }
 
     /// Warnings of a route for one of its parents.
-    pub fn warnings(&self, route: &Route, parent: &Parent) -> Vec<Problem> {
+    pub fn warnings(&self, route: &Route, parent: &Parent) -> Vec<Finding> {
         let mut found = Vec::new();
         let service = &parent.service;
         let called = parent.port.unwrap_or(0);
@@ -372,7 +371,7 @@ impl Instances {
                 found.extend(self.missing_instances(parent, backend));
 
                 let name = &backend.service;
-                let mut warn = |cause: String, hint: &str| found.push(Problem::new(&backend.key, cause, hint));
+                let mut warn = |cause: String, hint: &str| found.push(Finding::warning_at(&backend.key, cause, hint));
                 let label = backend.version_label(service);
                 if self.offered.contains(name) && label.is_some() && !self.of_version(service, label).is_empty() {
                     warn(format!("{name} is a service, and also a version of {service}: the service is used"), "");
@@ -395,7 +394,7 @@ impl Instances {
                 let cause = format!("if the others fail, {canary} gets {:.0} times its load", 1.0 / rule.share(canary));
                 let hint =
                     "to return 503 for those requests instead, set the annotation starling.mesh/failover: \"off\"";
-                found.push(Problem::new(&canary.key, cause, hint));
+                found.push(Finding::warning_at(&canary.key, cause, hint));
             }
         }
         found

@@ -5,9 +5,9 @@ mod references;
 use std::collections::BTreeSet;
 
 use starling_admin::{MemberReport, MemberState};
-use starling_documents::{MeshLink, Problem, Store};
+use starling_documents::{MeshLink, Store};
 use starling_manifest::Manifest;
-use starling_proto::{MAX_OFFERS, ServiceName, joined, node_list};
+use starling_proto::{Finding, MAX_OFFERS, ServiceName, joined, node_list};
 
 pub use self::references::LinkReferences;
 
@@ -44,7 +44,7 @@ pub struct LinkReview<'r> {
 
 impl LinkReview<'_> {
     /// Refuses a new or changed link that cannot work, or that takes over local names.
-    pub fn check(&self, link: &MeshLink) -> Result<(), Problem> {
+    pub fn check(&self, link: &MeshLink) -> Result<(), Finding> {
         let before = links_of(Some(self.store), &[]).into_iter().find(|old| old.name == link.name);
         if before.as_ref() == Some(link) {
             return Ok(());
@@ -52,13 +52,13 @@ impl LinkReview<'_> {
 
         if self.store.has_fingerprint(link.fingerprint) {
             let hint = "run `starling identity --fingerprint` in the other mesh";
-            return Err(Problem::new("spec.fingerprint", "this is the mesh's own fingerprint", hint));
+            return Err(Finding::error_at("spec.fingerprint", "this is the mesh's own fingerprint", hint));
         }
         if let Some(other) =
             self.links.iter().find(|other| other.fingerprint == link.fingerprint && other.name != link.name)
         {
             let cause = format!("the link {} leads to the same mesh", other.name);
-            return Err(Problem::new(
+            return Err(Finding::error_at(
                 "spec.fingerprint",
                 cause,
                 "list all imports and exports in one link; to rename it, delete it first",
@@ -66,21 +66,21 @@ impl LinkReview<'_> {
         }
         if let Some(service) = link.exports.keys().find(|service| origin(&self.links, service).is_some()) {
             let hint = "a call cannot cross a second link: link those two meshes directly";
-            return Err(Problem::new("spec.exports", format!("{service} belongs to a linked mesh"), hint));
+            return Err(Finding::error_at("spec.exports", format!("{service} belongs to a linked mesh"), hint));
         }
 
         let services = self.instances.iter().map(|(service, _)| service);
         let taken: BTreeSet<_> = services.filter(|service| link.name.foreign_name(service).is_some()).collect();
         if before.is_none() && !taken.is_empty() {
             let cause = format!("the link's namespaces are in use by {}", node_list(taken));
-            return Err(Problem::new("metadata.name", cause, "give the link another name"));
+            return Err(Finding::error_at("metadata.name", cause, "give the link another name"));
         }
 
         self.check_room(link)
     }
 
     /// The patterns stand for gateways that have not joined yet.
-    fn check_room(&self, link: &MeshLink) -> Result<(), Problem> {
+    fn check_room(&self, link: &MeshLink) -> Result<(), Finding> {
         for node in self.listed(link).map(|member| &member.name).chain(&link.gateways) {
             let imports: usize =
                 self.links.iter().filter(|one| one.lists_gateway(node)).map(|one| one.imports.len()).sum();
@@ -88,14 +88,14 @@ impl LinkReview<'_> {
 
             if count > MAX_OFFERS {
                 let cause = format!("{node} would have {count} imports and instances; the limit is {MAX_OFFERS}");
-                return Err(Problem::new("spec.imports", cause, "import fewer services, or use other gateways"));
+                return Err(Finding::error_at("spec.imports", cause, "import fewer services, or use other gateways"));
             }
         }
         Ok(())
     }
 
     /// Gateways and exports that the mesh does not have yet.
-    pub fn warnings(&self, link: &MeshLink) -> Vec<Problem> {
+    pub fn warnings(&self, link: &MeshLink) -> Vec<Finding> {
         let mut found = Vec::new();
         if self.members.is_empty() {
             return found;
@@ -103,7 +103,7 @@ impl LinkReview<'_> {
 
         if self.listed(link).next().is_none() {
             let cause = format!("no member matches {}", joined(&link.gateways));
-            found.push(Problem::new("spec.gateways", cause, "`starling members` lists all"));
+            found.push(Finding::warning_at("spec.gateways", cause, "`starling members` lists all"));
         }
 
         let is_uncovered = |member: &&MemberReport| {
@@ -115,7 +115,11 @@ impl LinkReview<'_> {
         let uncovered = node_list(self.listed(link).filter(is_uncovered).map(|member| &member.name));
         if !uncovered.is_empty() {
             let cause = format!("the certificate of {uncovered} does not cover {}", link.name.pattern().short());
-            found.push(Problem::new("spec.gateways", cause, "a gateway needs a certificate with that service pattern"));
+            found.push(Finding::warning_at(
+                "spec.gateways",
+                cause,
+                "a gateway needs a certificate with that service pattern",
+            ));
         }
 
         let is_known = |service: &ServiceName| {
@@ -123,7 +127,7 @@ impl LinkReview<'_> {
         };
         let unknown = node_list(link.exports.keys().filter(|service| !is_known(service)));
         if !unknown.is_empty() {
-            found.push(Problem::new(
+            found.push(Finding::warning_at(
                 "spec.exports",
                 format!("no node offers {unknown}"),
                 "`starling services` lists all",

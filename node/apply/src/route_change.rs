@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use starling_admin::Client;
-use starling_documents::{Document, DocumentName, Problem, Refusal, Store, TrialDocument};
-use starling_proto::{clock, node_list};
+use starling_documents::{Document, DocumentName, Refusal, Store, TrialDocument};
+use starling_proto::{Finding, clock, node_list};
 use starling_routes::{GRPC_ROUTE, HTTP_ROUTE, KEEP_VERSION, Route, RouteTable, Rule};
 
 use crate::instances::Instances;
@@ -38,7 +38,7 @@ pub struct Surprise<'c> {
     /// The changed route.
     pub route: &'c DocumentName,
     /// Key, cause and hint.
-    pub problem: Problem,
+    pub problem: Finding,
     /// Whether the change needs `--force`.
     pub is_blocking: bool,
 }
@@ -144,7 +144,7 @@ impl RouteChange {
             let known = previous.map(|previous| self.effect(&self.before).surprises(previous)).unwrap_or_default();
 
             for (rule, problem) in self.effect(&self.after).surprises(route) {
-                if Some(rule) == intended || !known.iter().any(|(_, known)| known.cause == problem.cause) {
+                if Some(rule) == intended || !known.iter().any(|(_, known)| known.message == problem.message) {
                     found.push(blocking(problem));
                 }
             }
@@ -156,7 +156,7 @@ impl RouteChange {
                 && let Some((key, result)) = self.newer_feature(route)
             {
                 let cause = format!("{} run an older version, and would {result}", node_list(older_members));
-                let problem = Problem::new(key, cause, "upgrade them first");
+                let problem = Finding::error_at(key, cause, "upgrade them first");
                 // A member that ignores the route already must not block its rollback.
                 let was_ignored = route.keeps_version && previous.is_some_and(|previous| previous.keeps_version);
                 found.push(Surprise { route: &route.name, problem, is_blocking: !was_ignored });

@@ -2,8 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use starling_documents::Problem;
-use starling_proto::{HeaderList, ServiceName, joined};
+use starling_proto::{Finding, HeaderList, ServiceName, joined};
 use starling_routes::{Backend, Filter, GRPC_ROUTE, Parent, Redirect, Request, Route, RouteTable, Rule, Selection};
 
 use crate::instances::Instances;
@@ -117,7 +116,7 @@ impl<'e> RouteEffect<'e> {
     }
 
     /// Why the requests of each rule, given by its index, fail or go elsewhere than the weights say.
-    pub(crate) fn surprises(self, route: &Route) -> Vec<(usize, Problem)> {
+    pub(crate) fn surprises(self, route: &Route) -> Vec<(usize, Finding)> {
         let mut found = Vec::new();
         // With a port that the service lacks, the route has no effect, and `apply` warns of that.
         for parent in route.parents.iter().filter(|parent| self.instances.missing_port(parent).is_none()) {
@@ -129,14 +128,14 @@ impl<'e> RouteEffect<'e> {
         found
     }
 
-    fn surprises_of_rule(self, scope: &Scope, route: &Route, index: usize) -> Vec<Problem> {
+    fn surprises_of_rule(self, scope: &Scope, route: &Route, index: usize) -> Vec<Finding> {
         let Scope { service, port, .. } = scope;
         let rule = &route.rules[index];
         let key = format!("spec.rules[{index}]");
 
         if let Some((winner, at)) = self.hiding_rule(scope, route, index) {
             let cause = format!("it would get no request: rule {} of {} takes them all", at + 1, winner.name);
-            return vec![Problem::new(key, cause, "change or delete that rule")];
+            return vec![Finding::error_at(key, cause, "change or delete that rule")];
         }
 
         let reports = self.instances.shares(service, *port, rule, Some(scope.caller()));
@@ -148,7 +147,7 @@ impl<'e> RouteEffect<'e> {
         let mut problems = Vec::new();
         if fails_by_accident(rule) {
             let cause = "its requests would get 500 no-backend";
-            problems.push(Problem::new(&key, cause, format!("add backendRefs, such as {}", service.name())));
+            problems.push(Finding::error_at(&key, cause, format!("add backendRefs, such as {}", service.name())));
         }
 
         for (backend, report) in rule.backends.iter().zip(&reports).filter(|(backend, _)| backend.is_service) {
@@ -159,13 +158,13 @@ impl<'e> RouteEffect<'e> {
                     report.left_out.as_deref().unwrap_or_default(),
                     describe_shares(rule, scope.caller(), |index| reports[index].usable > 0),
                 );
-                problems.push(Problem::new(&backend.key, cause, self.hint_for_absent(service, backend)));
+                problems.push(Finding::error_at(&backend.key, cause, self.hint_for_absent(service, backend)));
             }
 
             if rule.share(backend) > 0.0 && self.instances.shuts_out_hosts(service, &report.service) {
                 let cause =
                     format!("{backend} would deny callers outside its cluster: its NetworkPolicies admit only pods");
-                problems.push(Problem::new(
+                problems.push(Finding::error_at(
                     &backend.key,
                     cause,
                     "add an ipBlock with the addresses of the calling hosts",
@@ -182,14 +181,14 @@ impl<'e> RouteEffect<'e> {
                     at + 1,
                     other.name,
                 );
-                problems.push(Problem::new(&backend.key, cause, "name a version in that rule"));
+                problems.push(Finding::error_at(&backend.key, cause, "name a version in that rule"));
             }
         }
         problems
     }
 
     /// The backends that get a larger share than in the previous version of the route, although none of their instances runs.
-    pub(crate) fn raised_in_vain(self, route: &Route, previous: &Route) -> Vec<Problem> {
+    pub(crate) fn raised_in_vain(self, route: &Route, previous: &Route) -> Vec<Finding> {
         let share_in = |rule: &Rule, backend: &Backend| -> f64 {
             rule.backends.iter().filter(|one| one.service == backend.service).map(|one| rule.share(one)).sum()
         };
@@ -203,7 +202,7 @@ impl<'e> RouteEffect<'e> {
                     {
                         let why = report.left_out.unwrap_or_default();
                         let cause = format!("{backend} cannot take its {}: {why}", share(rule.share(backend)));
-                        problems.push(Problem::new(&backend.key, cause, "start it first"));
+                        problems.push(Finding::error_at(&backend.key, cause, "start it first"));
                     }
                 }
             }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use starling_admin::{ClientError, MemberReport};
 use starling_apply::links::links_of;
 use starling_apply::{authorizer, offered_ports};
-use starling_documents::{DocumentName, Problem, Store};
+use starling_documents::{DocumentName, Store};
 use starling_manifest::{KnownNames, Manifest, test_all};
 use starling_policy::{Access, Policies};
 use starling_proto::{ServiceName, joined, node_list};
@@ -105,8 +105,8 @@ impl<'p> Proposal<'p> {
         }
 
         for manifest in self.manifests {
-            for Problem { key, cause, hint } in known.unknown(manifest) {
-                warn(manifest, &key, &cause, &hint);
+            for warning in known.unknown(manifest) {
+                warn(manifest, &warning);
             }
         }
     }

@@ -12,7 +12,7 @@ use crate::output::sanitize;
 pub(crate) async fn blocking<'c>(global: &Global, change: &'c RouteChange, rule: Option<usize>) -> Vec<Surprise<'c>> {
     let mut surprises = change.surprises(&global.client(), rule).await;
     for Surprise { route, problem, .. } in surprises.extract_if(.., |surprise| !surprise.is_blocking) {
-        eprintln!("warning: {}", sanitize(&format!("{route}: {}", problem.cause)));
+        eprintln!("warning: {}", sanitize(&format!("{route}: {}", problem.message)));
     }
     surprises
 }

@@ -8,9 +8,11 @@ use starling_admin::{CallReport, MemberReport, MemberState, SettingReport};
 use starling_apply::links::is_transit;
 use starling_apply::{BackendReport, Instances, destination, parent_port, share, table_of};
 use starling_config::status_codes;
-use starling_documents::{DocumentName, MeshLink, Problem, Store, TrialDocument};
+use starling_documents::{DocumentName, MeshLink, Store, TrialDocument};
 use starling_manifest::Manifest;
-use starling_proto::{HeaderList, LinkName, Protocol, RouteSettings, ServiceName, duration, nearest, node_list};
+use starling_proto::{
+    Finding, HeaderList, LinkName, Protocol, RouteSettings, ServiceName, duration, nearest, node_list,
+};
 use starling_routes::{Authorizer, Filter, Links, Request, Route, RouteTable, Rule, Selection, ServiceRoutes, Side};
 
 use crate::args::Global;
@@ -100,15 +102,15 @@ pub(super) async fn review(
         }
         // A backend may stand in many rules.
         let mut shown = BTreeSet::new();
-        for Problem { key, cause, hint } in warnings.iter().filter(|problem| shown.insert(&problem.cause)) {
-            warn(manifest, key, cause, hint);
+        for warning in warnings.iter().filter(|warning| shown.insert(&warning.message)) {
+            warn(manifest, warning);
         }
     }
     Ok(())
 }
 
 /// Refuses a fault of a link that neither the mesh nor `manifests` have.
-fn check_link(link: &LinkName, present: &Store, manifests: &[Manifest]) -> Result<(), Problem> {
+fn check_link(link: &LinkName, present: &Store, manifests: &[Manifest]) -> Result<(), Finding> {
     let mut known: Vec<_> = MeshLink::all(present).filter_map(|(_, link)| Some(link.ok()?.name)).collect();
     known.extend(manifests.iter().filter_map(Manifest::link).map(|link| link.name.clone()));
     if known.contains(link) {
@@ -117,12 +119,12 @@ fn check_link(link: &LinkName, present: &Store, manifests: &[Manifest]) -> Resul
 
     let hint = nearest(link.as_str(), known.iter().map(LinkName::as_str))
         .map_or_else(|| "`starling links` lists all".to_owned(), |name| format!("did you mean {name}?"));
-    Err(Problem::new("spec.between", format!("no link is called '{link}'"), hint))
+    Err(Finding::error_at("spec.between", format!("no link is called '{link}'"), hint))
 }
 
 /// Refuses unknown hosts and zones, an empty side, and hosts that a fault cannot tell apart.
-fn check_sides(links: &Links, members: &[MemberReport]) -> Result<(), (Exit, Problem)> {
-    let refuse = |exit, cause: String, hint: String| Err((exit, Problem::new("spec.between", cause, hint)));
+fn check_sides(links: &Links, members: &[MemberReport]) -> Result<(), (Exit, Finding)> {
+    let refuse = |exit, cause: String, hint: String| Err((exit, Finding::error_at("spec.between", cause, hint)));
     let members: Vec<_> = members.iter().filter(|member| member.state != MemberState::Left).collect();
     for side in &links.sides {
         let (what, names, known): (_, _, Vec<&str>) = match side {
@@ -154,7 +156,7 @@ fn check_sides(links: &Links, members: &[MemberReport]) -> Result<(), (Exit, Pro
     Ok(())
 }
 
-fn missing_faults(route: &Route, table: &RouteTable, manifests: &[Manifest]) -> Vec<Problem> {
+fn missing_faults(route: &Route, table: &RouteTable, manifests: &[Manifest]) -> Vec<Finding> {
     let namespace = &route.name.namespace;
     let is_known = |name: &String| {
         let mut new = manifests.iter().filter_map(Manifest::fault);
@@ -166,7 +168,7 @@ fn missing_faults(route: &Route, table: &RouteTable, manifests: &[Manifest]) -> 
     let missing = filters.filter_map(|(index, filter)| match filter {
         Filter::Fault(name) if !is_known(name) => {
             let cause = format!("no Fault {namespace}/{name} is in effect, so the filter does nothing");
-            Some(Problem::new(format!("spec.rules[{index}]"), cause, ""))
+            Some(Finding::warning_at(format!("spec.rules[{index}]"), cause, ""))
         }
         _ => None,
     });

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use serde_json::Value;
-use starling_documents::{Problem, Refusal, RefusalKind};
-use starling_proto::text_file;
+use starling_documents::{Refusal, RefusalKind};
+use starling_proto::{Finding, text_file};
 
 use crate::yaml::{self, FileError, Node};
 
@@ -21,14 +21,15 @@ pub fn read_yaml(file: &Path) -> Result<Vec<Node>, Refusal> {
 /// Reads a file with exactly one document.
 pub fn read_one(file: &Path) -> Result<Node, Refusal> {
     let mut all = read_yaml(file).map_err(|refusal| Refusal { kind: RefusalKind::Invalid, ..refusal })?;
-    let problem = || vec![Problem::new("", "the file has one document, and no list", "")];
+    let problem = || vec![Finding::error_at("", "the file has one document, and no list", "")];
     all.get(1).map_or(Ok(()), |second| Err(refuse_file(file, second, RefusalKind::Invalid, problem())))?;
     Ok(all.swap_remove(0))
 }
 
 /// Lists the problems of a document of a file, each with its line.
-pub fn refuse_file(file: &Path, document: &Node, kind: RefusalKind, problems: Vec<Problem>) -> Refusal {
-    let error = |Problem { key, cause, hint }| FileError { line: document.line_of(&key), key, cause, hint };
+pub fn refuse_file(file: &Path, document: &Node, kind: RefusalKind, problems: Vec<Finding>) -> Refusal {
+    let error =
+        |Finding { place: key, message: cause, hint, .. }| FileError { line: document.line_of(&key), key, cause, hint };
     let errors: Vec<_> = problems.into_iter().map(error).collect();
     Refusal { kind, ..refusal(file, &errors) }
 }

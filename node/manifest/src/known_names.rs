@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_documents::{MeshLink, Problem};
-use starling_proto::{ServiceName, ServicePattern, nearest};
+use starling_documents::MeshLink;
+use starling_proto::{Finding, ServiceName, ServicePattern, nearest};
 
 use crate::manifest::Manifest;
 
@@ -20,7 +20,7 @@ pub struct KnownNames {
 
 impl KnownNames {
     /// The keys of a policy with unknown values, each with cause and hint.
-    pub fn unknown(&self, manifest: &Manifest) -> Vec<Problem> {
+    pub fn unknown(&self, manifest: &Manifest) -> Vec<Finding> {
         let Some(policy) = manifest.policy() else { return Vec::new() };
         let services = policy.services().map(|(key, service)| (key, service.clone()));
         let mut found: Vec<_> =
@@ -34,7 +34,7 @@ impl KnownNames {
             let known = known.iter().map(u16::to_string).collect::<Vec<_>>().join(" or ");
             found.extend(ports.map(|(key, port)| {
                 let cause = format!("no selected service has port {port}");
-                Problem::new(
+                Finding::warning_at(
                     key,
                     cause,
                     format!("callers reach {service} at port {known}, whatever the port of its program"),
@@ -44,7 +44,7 @@ impl KnownNames {
         found
     }
 
-    fn name(&self, key: String, name: &ServicePattern) -> Option<Problem> {
+    fn name(&self, key: String, name: &ServicePattern) -> Option<Finding> {
         let certified = self.named.iter().filter_map(ServicePattern::service);
         let single: Vec<ServiceName> = self.offered.keys().cloned().chain(certified).collect();
         if single.iter().any(|service| name.matches(service)) {
@@ -55,7 +55,7 @@ impl KnownNames {
             let is_listed = link.imports.contains_key(&foreign)
                 || link.exports.keys().any(|service| link.admit(Some(&foreign), service).is_ok());
             let cause = format!("the link {} lists {foreign} neither as an import nor as a caller", link.name);
-            return (!is_listed).then(|| Problem::new(key, cause, ""));
+            return (!is_listed).then(|| Finding::warning_at(key, cause, ""));
         }
 
         // A certificate for `shop/*` names every service of `shop`, also a misspelled one.
@@ -75,7 +75,7 @@ impl KnownNames {
         }
         let shown = wanted.map_or_else(|| name.to_string(), |service| service.to_string());
         let cause = format!("no service or certificate of the mesh has the name {shown}");
-        Some(Problem::new(key, cause, meant.map_or_else(String::new, |meant| format!("did you mean {meant}?"))))
+        Some(Finding::warning_at(key, cause, meant.map_or_else(String::new, |meant| format!("did you mean {meant}?"))))
     }
 }
 

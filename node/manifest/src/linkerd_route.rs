@@ -1,7 +1,7 @@
 //! Converts Linkerd's `HTTPRoute` with a Service as parent to that of Gateway API.
 
 use serde_json::{Map, Value, json};
-use starling_documents::Problem;
+use starling_proto::Finding;
 use starling_routes::{ANNOTATION_PREFIX, GATEWAY_API_GROUP, HTTP_ROUTE};
 
 use crate::manifest::Manifest;
@@ -53,7 +53,7 @@ impl LinkerdRoute {
     }
 
     /// The valid document for `starling apply`.
-    pub fn convert(&self) -> Result<Value, Problem> {
+    pub fn convert(&self) -> Result<Value, Finding> {
         let mut parents: Vec<Value> = self.parents().into_iter().cloned().collect();
         for parent in &mut parents {
             parent["group"] = json!("");
@@ -65,7 +65,7 @@ impl LinkerdRoute {
         }
         for (index, rule) in spec["rules"].as_array_mut().into_iter().flatten().enumerate() {
             add_default_backend(rule, &parents)
-                .map_err(|cause| Problem::new(format!("spec.rules[{index}]"), cause, "write backendRefs"))?;
+                .map_err(|cause| Finding::error_at(format!("spec.rules[{index}]"), cause, "write backendRefs"))?;
         }
         spec["parentRefs"] = json!(parents);
 

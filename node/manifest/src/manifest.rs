@@ -8,11 +8,10 @@ use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 use starling_documents::{
-    DocumentName, LINK_KIND, MESH_KIND, MeshLink, Problem, PublicKey, REVOCATION_KIND, Refusal, RefusalKind, Store,
-    TRIAL_KIND,
+    DocumentName, LINK_KIND, MESH_KIND, MeshLink, PublicKey, REVOCATION_KIND, Refusal, RefusalKind, Store, TRIAL_KIND,
 };
 use starling_policy::{AuthorizationPolicy, Effect, KIND, key_hint};
-use starling_proto::ServiceName;
+use starling_proto::{Finding, ServiceName};
 use starling_quota::{QUOTA_KIND, Quota, QuotaBody};
 use starling_routes::{
     ANNOTATION_PREFIX, FAULT_KIND, Fault, FaultBody, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE, Rights, Route,
@@ -144,7 +143,7 @@ impl Manifest {
     }
 
     /// Validates a document that a command has made.
-    pub fn of_value(value: &Value) -> Result<Self, Problem> {
+    pub fn of_value(value: &Value) -> Result<Self, Finding> {
         let mut errors = Vec::new();
         match read_value(value, Timestamp::now(), &mut errors) {
             Some(manifest) if errors.is_empty() => Ok(manifest),
@@ -163,12 +162,12 @@ impl Manifest {
     }
 
     /// Values that are valid but suspicious.
-    pub fn warnings(&self) -> Vec<Problem> {
+    pub fn warnings(&self) -> Vec<Finding> {
         match &self.content {
             Content::Policy(policy) => policy
                 .problems()
                 .iter()
-                .map(|problem| Problem::new(&problem.key, &problem.cause, &problem.hint))
+                .map(|problem| Finding::warning_at(&problem.key, &problem.cause, &problem.hint))
                 .collect(),
             Content::Quota(quota, _) => quota.warnings.clone(),
             Content::Route(body, _) => Route::read(&self.document_name(), body, Rights::Owner, None)
@@ -234,14 +233,18 @@ pub(crate) fn read<'f>(file: &'f Path, places: &mut BTreeMap<DocumentName, &'f P
         {
             let place =
                 if other == file { "this file twice".to_owned() } else { format!("{}, too", shown_name(other)) };
-            problems.push(Problem::new("metadata.name", format!("{name} is in {place}"), "remove one, or rename it"));
+            problems.push(Finding::error_at(
+                "metadata.name",
+                format!("{name} is in {place}"),
+                "remove one, or rename it",
+            ));
         }
         let document =
             manifest.as_ref().filter(|_| is_route).map(|one| format!("{}: ", one.document_name())).unwrap_or_default();
-        errors.extend(problems.into_iter().map(|Problem { key, cause, hint }| FileError {
-            line: node.line_of(&key),
-            key: format!("{document}{key}"),
-            cause,
+        errors.extend(problems.into_iter().map(|Finding { place, message, hint, .. }| FileError {
+            line: node.line_of(&place),
+            key: format!("{document}{place}"),
+            cause: message,
             hint,
         }));
         manifests.extend(manifest.map(|manifest| Manifest { source: Some((shown_name(file), node)), ..manifest }));
@@ -267,14 +270,14 @@ fn is_resource(document: &Value) -> bool {
 }
 
 /// As [`read_value`], and refuses look-alike characters.
-pub(crate) fn read_node(node: &Node, now: Timestamp, errors: &mut Vec<Problem>) -> Option<Manifest> {
+pub(crate) fn read_node(node: &Node, now: Timestamp, errors: &mut Vec<Finding>) -> Option<Manifest> {
     let value = node.to_value();
     node.visit("", &mut |key, _, text, _| {
         // Foreign annotations and labels are dropped.
         let is_dropped = key.starts_with("status")
             || (is_resource(&value) && key.starts_with("metadata.") && !key.contains(ANNOTATION_PREFIX));
         if !is_dropped && let Some((cause, hint)) = look_alike(text) {
-            errors.push(Problem::new(key, format!("'{text}' has {cause}"), hint));
+            errors.push(Finding::error_at(key, format!("'{text}' has {cause}"), hint));
         }
     });
 
@@ -282,8 +285,8 @@ pub(crate) fn read_node(node: &Node, now: Timestamp, errors: &mut Vec<Problem>) 
 }
 
 /// Reads one document, and adds its errors to `errors`. Returns `None` if its header is invalid.
-fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Option<Manifest> {
-    let mut add_error = |key: &str, cause: String, hint: String| errors.push(Problem::new(key, cause, hint));
+fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Finding>) -> Option<Manifest> {
+    let mut add_error = |key: &str, cause: String, hint: String| errors.push(Finding::error_at(key, cause, hint));
     let Some(fields) = value.as_object() else {
         add_error("", "this is not a document".to_owned(), format!("it begins with apiVersion: {API_VERSION}"));
         return None;
@@ -322,7 +325,8 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
         KIND => {
             let policy = AuthorizationPolicy::new(&name.namespace, &name.name, "", &manifest.spec);
             let problems = policy.problems().iter().filter(|problem| problem.effect != Effect::Suspicious);
-            let problems = problems.map(|one| Problem::new(&one.key, &one.cause, &one.hint)).collect();
+            let problems =
+                problems.map(|problem| Finding::error_at(&problem.key, &problem.cause, &problem.hint)).collect();
             (Content::Policy(policy), problems)
         }
         FAULT_KIND => {
@@ -360,21 +364,29 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Problem>) -> Optio
 }
 
 /// The annotations of Starling, and the creation time.
-fn read_route_metadata(metadata: &Value, errors: &mut Vec<Problem>) -> (BTreeMap<String, String>, Option<Timestamp>) {
+fn read_route_metadata(metadata: &Value, errors: &mut Vec<Finding>) -> (BTreeMap<String, String>, Option<Timestamp>) {
     let mut annotations = BTreeMap::new();
     for (key, value) in metadata["annotations"].as_object().into_iter().flatten() {
         match value {
             _ if !key.starts_with(ANNOTATION_PREFIX) || key == REPLACE_REVISION => {}
             Value::String(text) => drop(annotations.insert(key.clone(), text.clone())),
             _ => {
-                errors.push(Problem::new(format!("metadata.annotations.{key}"), "this is no text", "put it in quotes"));
+                errors.push(Finding::error_at(
+                    format!("metadata.annotations.{key}"),
+                    "this is no text",
+                    "put it in quotes",
+                ));
             }
         }
     }
     let written = Some(&metadata["creationTimestamp"]).filter(|time| !time.is_null());
     let created = written.and_then(|time| time.as_str()?.parse().ok());
     if written.is_some() && created.is_none() {
-        errors.push(Problem::new("metadata.creationTimestamp", "this is no time", "write it as 2026-01-31T12:00:00Z"));
+        errors.push(Finding::error_at(
+            "metadata.creationTimestamp",
+            "this is no time",
+            "write it as 2026-01-31T12:00:00Z",
+        ));
     }
     (annotations, created)
 }

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 use serde_json::Value;
-use starling_documents::Problem;
+use starling_proto::Finding;
 
 use crate::manifest::{Manifest, read_node};
 use crate::normalize::without_nulls;
@@ -11,13 +11,13 @@ use crate::yaml;
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// Validates an object by the rules for files. Fails with all errors.
-pub fn read_resource(mut object: Value) -> Result<Manifest, Vec<Problem>> {
+pub fn read_resource(mut object: Value) -> Result<Manifest, Vec<Finding>> {
     if let Some(spec) = spec_as_written(&object) {
         object["spec"] = spec;
     }
 
     let nodes = yaml::parse(&object.to_string());
-    let nodes = nodes.map_err(|error| vec![Problem::new(error.key, error.cause, error.hint)])?;
+    let nodes = nodes.map_err(|error| vec![Finding::error_at(error.key, error.cause, error.hint)])?;
 
     let mut errors = Vec::new();
     match nodes.first().and_then(|node| read_node(node, Timestamp::now(), &mut errors)) {
@@ -53,7 +53,7 @@ mod tests {
         assert!(read_resource(policy(&json!({"from": [{"service": "front"}]}))).unwrap().policy().is_some());
 
         let errors = read_resource(policy(&json!({"form": [{"service": "front"}]}))).unwrap_err();
-        assert_eq!(errors[0].key, "spec.rules[0].form");
+        assert_eq!(errors[0].place, "spec.rules[0].form");
     }
 
     #[test]
@@ -62,6 +62,6 @@ mod tests {
         let written = policy(&json!({"from": null, "to": [{"methods": ["GET"]}]}));
         stored["metadata"]["annotations"][LAST_APPLIED] = written.to_string().into();
 
-        assert_eq!(read_resource(stored).unwrap_err()[0].key, "spec.rules[0].from");
+        assert_eq!(read_resource(stored).unwrap_err()[0].place, "spec.rules[0].from");
     }
 }

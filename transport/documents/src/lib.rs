@@ -35,7 +35,7 @@ pub use mesh::{
 };
 pub use refusal::{Refusal, RefusalKind};
 pub use removal::{Intent, Removal};
-pub use spec::{Problem, read_spec, shown, unquote};
+pub use spec::{read_spec, shown, unquote};
 pub use store::{Effective, MAX_EXCHANGE, MAX_NAMES, MAX_OWNER_NAMES, Merged, Page, Store};
 pub use trial::{
     Arrivals, Covered, HostTime, MAX_TRIAL, Ordinary, Period, TRIAL_KIND, Trial, TrialDocument, TrialResult,

@@ -7,9 +7,11 @@ use std::str::FromStr;
 
 use serde::Deserialize;
 use serde_json::Value;
-use starling_proto::{LinkName, LinkNameError, MAX_OFFERS, Seed, ServiceName, ServicePattern, ServicePatterns, glob};
+use starling_proto::{
+    Finding, LinkName, LinkNameError, MAX_OFFERS, Seed, ServiceName, ServicePattern, ServicePatterns, glob,
+};
 
-use crate::{Document, DocumentName, Hash, Problem, Store, read_spec, shown};
+use crate::{Document, DocumentName, Hash, Store, read_spec, shown};
 
 /// Kind of the document. It has no namespace, so only the owner signs it.
 pub const LINK_KIND: &str = "MeshLink";
@@ -72,9 +74,9 @@ struct ExportSpec {
 
 impl MeshLink {
     /// Validates a link. Unknown keys are errors, because a later version may restrict a link with them.
-    pub fn read(document: &DocumentName, spec: &Value) -> Result<Self, Problem> {
+    pub fn read(document: &DocumentName, spec: &Value) -> Result<Self, Finding> {
         if !document.namespace.is_empty() {
-            return Err(Problem::new("metadata.namespace", "a link has no namespace", "remove the key"));
+            return Err(Finding::error_at("metadata.namespace", "a link has no namespace", "remove the key"));
         }
         let name: LinkName = parse("metadata.name", &document.name, "")?;
         let spec: LinkSpec = read_spec(spec).map_err(|mut problems| problems.swap_remove(0))?;
@@ -82,7 +84,7 @@ impl MeshLink {
         let hint = "`starling identity --fingerprint` prints it in the other mesh";
         let fingerprint = parse("spec.fingerprint", spec.fingerprint.trim(), hint)?;
         if spec.gateways.is_empty() {
-            return Err(Problem::new(
+            return Err(Finding::error_at(
                 "spec.gateways",
                 "the list is empty",
                 "name nodes of this mesh, such as \"gw-*\"",
@@ -93,7 +95,7 @@ impl MeshLink {
         let read_export = |key: &str, export: &ExportSpec| {
             let service: ServiceName = parse(&format!("{key}.service"), &export.service, "")?;
             if !exported.insert(service.clone()) {
-                return Err(Problem::new(
+                return Err(Finding::error_at(
                     key,
                     format!("{service} is exported twice"),
                     "list all its callers in one from",
@@ -102,7 +104,11 @@ impl MeshLink {
 
             let key = format!("{key}.from");
             if export.from.is_empty() {
-                return Err(Problem::new(key, "the list is empty", "name callers of the other mesh, or write \"*/*\""));
+                return Err(Finding::error_at(
+                    key,
+                    "the list is empty",
+                    "name callers of the other mesh, or write \"*/*\"",
+                ));
             }
             Ok((service, list(&key, &export.from, MAX_CALLERS, |key, caller| read_caller(&name, key, caller))?))
         };
@@ -122,7 +128,7 @@ impl MeshLink {
     }
 
     /// The links of a store, each with its document. Those with a namespace are ignored, because any editor can sign them.
-    pub fn all(store: &Store) -> impl Iterator<Item = (&Document, Result<Self, Problem>)> {
+    pub fn all(store: &Store) -> impl Iterator<Item = (&Document, Result<Self, Finding>)> {
         let documents = store.effective_of(LINK_KIND).map(|found| found.document);
         documents.filter(|document| document.name().namespace.is_empty()).map(|document| {
             let spec = serde_json::from_slice(document.body().unwrap_or_default()).unwrap_or_default();
@@ -173,34 +179,34 @@ impl MeshLink {
     }
 }
 
-fn parse<T: FromStr<Err: Display>>(key: &str, text: &str, hint: &str) -> Result<T, Problem> {
-    text.parse().map_err(|error: T::Err| Problem::new(key, error.to_string(), hint))
+fn parse<T: FromStr<Err: Display>>(key: &str, text: &str, hint: &str) -> Result<T, Finding> {
+    text.parse().map_err(|error: T::Err| Finding::error_at(key, error.to_string(), hint))
 }
 
 fn list<S, T, C: FromIterator<T>>(
     key: &str,
     entries: &[S],
     limit: usize,
-    mut read: impl FnMut(&str, &S) -> Result<T, Problem>,
-) -> Result<C, Problem> {
+    mut read: impl FnMut(&str, &S) -> Result<T, Finding>,
+) -> Result<C, Finding> {
     if entries.len() > limit {
-        return Err(Problem::new(key, format!("it has {} entries; the limit is {limit}", entries.len()), ""));
+        return Err(Finding::error_at(key, format!("it has {} entries; the limit is {limit}", entries.len()), ""));
     }
     entries.iter().enumerate().map(|(index, entry)| read(&format!("{key}[{index}]"), entry)).collect()
 }
 
-fn localize(link: &LinkName, key: &str, foreign: &ServiceName) -> Result<ServiceName, Problem> {
+fn localize(link: &LinkName, key: &str, foreign: &ServiceName) -> Result<ServiceName, Finding> {
     if let Some(meant) = link.foreign_name(foreign) {
-        return Err(Problem::new(
+        return Err(Finding::error_at(
             key,
             format!("{foreign} is a name in this mesh"),
             format!("write the other mesh's name, {meant}"),
         ));
     }
-    link.localize(foreign).map_err(|error| Problem::new(key, error.to_string(), "give the link a shorter name"))
+    link.localize(foreign).map_err(|error| Finding::error_at(key, error.to_string(), "give the link a shorter name"))
 }
 
-fn read_caller(link: &LinkName, key: &str, text: &str) -> Result<ServicePattern, Problem> {
+fn read_caller(link: &LinkName, key: &str, text: &str) -> Result<ServicePattern, Finding> {
     let pattern: ServicePattern = parse(key, text, "write NAME.NAMESPACE, or a pattern such as \"shop/*\"")?;
     if let Some(caller) = pattern.service() {
         localize(link, key, &caller)?;
@@ -208,14 +214,14 @@ fn read_caller(link: &LinkName, key: &str, text: &str) -> Result<ServicePattern,
     Ok(pattern)
 }
 
-fn read_gateway(key: &str, text: &str) -> Result<String, Problem> {
+fn read_gateway(key: &str, text: &str) -> Result<String, Finding> {
     if is_host_name(&text.replace('*', "a")) {
         return Ok(text.to_owned());
     }
-    Err(Problem::new(key, format!("{} is not a node name", shown(text)), "`starling members` lists all"))
+    Err(Finding::error_at(key, format!("{} is not a node name", shown(text)), "`starling members` lists all"))
 }
 
-fn read_address(key: &str, text: &str) -> Result<Seed, Problem> {
+fn read_address(key: &str, text: &str) -> Result<Seed, Finding> {
     let named = || {
         let (name, port) = text.rsplit_once(':')?;
         let name = name.strip_prefix("dns:").unwrap_or(name);
@@ -227,7 +233,7 @@ fn read_address(key: &str, text: &str) -> Result<Seed, Problem> {
     let address =
         text.parse().ok().filter(|address: &SocketAddr| address.port() != 0 && !address.ip().is_unspecified());
     address.map(Seed::Addr).or_else(named).ok_or_else(|| {
-        Problem::new(
+        Finding::error_at(
             key,
             format!("{} is not an address", shown(text)),
             "write HOST:PORT, with the gateway's mesh.link_port",
@@ -245,7 +251,7 @@ mod tests {
 
     use super::*;
 
-    fn read(keys: &Value) -> Result<MeshLink, Problem> {
+    fn read(keys: &Value) -> Result<MeshLink, Finding> {
         let mut spec = json!({ "fingerprint": "ab".repeat(32), "gateways": ["gw-*"] });
         spec.as_object_mut().unwrap().extend(keys.as_object().unwrap().clone());
         MeshLink::read(&DocumentName::cluster_wide(LINK_KIND, "east"), &spec)
@@ -298,7 +304,7 @@ mod tests {
             (json!({ "imports": vec!["orders"; 256] }), "spec.imports"),
             (json!({ "import": [] }), "spec.import"),
         ] {
-            assert_eq!(read(&keys).unwrap_err().key, key);
+            assert_eq!(read(&keys).unwrap_err().place, key);
         }
     }
 }

@@ -1,44 +1,18 @@
 //! Deserializes the `spec` of a document, with errors that name the key and the cause.
 
-use std::fmt;
-
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_path_to_error::Segment;
-use starling_proto::{nearest, serde_error};
+use starling_proto::{Finding, nearest, serde_error};
 
 /// Maximum number of values that [`unquote`] changes. Each takes one pass over the input.
 const MAX_UNQUOTED: usize = 1_000;
 /// Maximum length of a value in a message, in characters.
 const MAX_SHOWN: usize = 60;
 
-/// An error or a warning.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
-    /// Path of the key, such as `spec.rules[0].matches`.
-    pub key: String,
-    /// The cause.
-    pub cause: String,
-    /// Empty if there is none.
-    pub hint: String,
-}
-
-impl Problem {
-    /// A problem of the key with this path.
-    pub fn new(key: impl Into<String>, cause: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { key: key.into(), cause: cause.into(), hint: hint.into() }
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.key, self.cause)
-    }
-}
-
 /// Deserializes `spec`. Unknown keys are errors.
-pub fn read_spec<'v, T: Deserialize<'v>>(spec: &'v Value) -> Result<T, Vec<Problem>> {
+pub fn read_spec<'v, T: Deserialize<'v>>(spec: &'v Value) -> Result<T, Vec<Finding>> {
     // Tracking the path takes three times as long, so it is left to a second pass.
     T::deserialize(spec).or_else(|_| serde_path_to_error::deserialize(spec)).map_err(|error| {
         let path = error.path().to_string();
@@ -51,12 +25,12 @@ pub fn read_spec<'v, T: Deserialize<'v>>(spec: &'v Value) -> Result<T, Vec<Probl
                 let hint = nearest(word, known.iter().copied())
                     .map_or_else(|| format!("known here: {}", known.join(", ")), |one| format!("did you mean {one}?"));
                 let what = if cause.starts_with("unknown field") { "key" } else { "value" };
-                Problem::new(key, format!("unknown {what} {}", shown(word)), hint)
+                Finding::error_at(key, format!("unknown {what} {}", shown(word)), hint)
             }
-            _ if cause.ends_with("expected a string") => Problem::new(key, "this is no text", "put it in quotes"),
+            _ if cause.ends_with("expected a string") => Finding::error_at(key, "this is no text", "put it in quotes"),
             _ => {
                 let hint = if quoted_scalar(&cause).is_some() { "write it without quotes" } else { "" };
-                Problem::new(key, serde_error::describe(&cause), hint)
+                Finding::error_at(key, serde_error::describe(&cause), hint)
             }
         };
         vec![problem]

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::Value;
-use starling_documents::{DocumentName, Problem};
-use starling_proto::ServiceName;
+use starling_documents::DocumentName;
+use starling_proto::{Finding, ServiceName};
 use starling_routes::{FAULT_KIND, Fault, FaultBody, Side};
 
 use super::expectation::Expectation;
@@ -192,7 +192,7 @@ impl Step {
         })
     }
 
-    fn read_fault(&self) -> Option<Result<Fault, Vec<Problem>>> {
+    fn read_fault(&self) -> Option<Result<Fault, Vec<Finding>>> {
         let spec = self.fault.clone()?;
         let name =
             DocumentName { kind: FAULT_KIND.to_owned(), namespace: namespace_of_fault(&spec), name: String::new() };
@@ -205,7 +205,7 @@ impl Step {
     }
 
     /// The keys are relative to the step.
-    pub(super) fn problems(&self) -> Vec<Problem> {
+    pub(super) fn problems(&self) -> Vec<Finding> {
         let has_no_programs =
             || matches!(self.action(), StepAction::Change(_, these) if these.programs == Some(Vec::new()));
         let takes_hosts = [&self.run, &self.select, &self.wait_for, &self.until].into_iter().any(Option::is_some);
@@ -219,7 +219,7 @@ impl Step {
                 "a step has one of wait, waitFor, fault, heal, run, select, kill, stop, start, restart, pause and resume"
             }
             Some(Err(problems)) => {
-                let in_step = |one: Problem| Problem { key: one.key.replacen("spec", ".fault", 1), ..one };
+                let in_step = |error: Finding| Finding { place: error.place.replacen("spec", ".fault", 1), ..error };
                 return problems.into_iter().map(in_step).collect();
             }
             Some(Ok(fault)) if fault.services.is_empty() && fault.links.is_none() => "a fault has services or between",
@@ -250,7 +250,7 @@ impl Step {
             _ if !self.background && self.timeout() <= self.planned_time() => "the timeout is shorter than the step",
             _ => return Vec::new(),
         };
-        vec![Problem::new("", cause, "")]
+        vec![Finding::error_at("", cause, "")]
     }
 }
 

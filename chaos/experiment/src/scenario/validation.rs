@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use starling_documents::{Problem, shown};
-use starling_proto::duration;
+use starling_documents::shown;
+use starling_proto::{Finding, duration};
 
 use super::{Scenario, Step, StepAction, When};
 use crate::selection::{HostFilter, Selections, step_of};
@@ -19,10 +19,10 @@ const MAX_EXPECTATIONS: usize = 32;
 const MAX_PROBE_COPIES: usize = 256;
 
 impl Scenario {
-    pub(super) fn problems(&self) -> Vec<Problem> {
+    pub(super) fn problems(&self) -> Vec<Finding> {
         let mut problems = Vec::new();
         if self.steps.is_empty() {
-            problems.push(Problem::new("steps", "a scenario needs a step", ""));
+            problems.push(Finding::error_at("steps", "a scenario needs a step", ""));
         }
 
         let mut names = BTreeSet::new();
@@ -30,13 +30,13 @@ impl Scenario {
         let step_names = self.steps.iter().enumerate().map(|(index, one)| (format!("steps[{index}]"), &one.name));
         for (key, name) in probe_names.chain(step_names) {
             if name.is_empty() || !names.insert(name) {
-                problems.push(Problem::new(key, "it needs a name that no other probe or step has", ""));
+                problems.push(Finding::error_at(key, "it needs a name that no other probe or step has", ""));
             }
         }
 
         for (index, probe) in self.probes.iter().enumerate() {
             let key = format!("probes[{index}]");
-            problems.extend(probe.problem().map(|(at, cause)| Problem::new(format!("{key}{at}"), cause, "")));
+            problems.extend(probe.problem().map(|(at, cause)| Finding::error_at(format!("{key}{at}"), cause, "")));
             let steps = || self.steps.iter().map(|step| &*step.name);
             problems
                 .extend(probe.during.iter().filter_map(|name| unknown(format!("{key}.during"), "step", name, steps())));
@@ -44,7 +44,7 @@ impl Scenario {
 
         for (index, step) in self.steps.iter().enumerate() {
             let own = step.problems().into_iter().chain(self.problems_of_references(step, &self.steps[..index]));
-            problems.extend(own.map(|one| Problem { key: format!("steps[{index}]{}", one.key), ..one }));
+            problems.extend(own.map(|error| Finding { place: format!("steps[{index}]{}", error.place), ..error }));
         }
 
         problems.extend(self.problems_of_expectations());
@@ -53,7 +53,7 @@ impl Scenario {
     }
 
     /// The keys are relative to the step.
-    fn problems_of_references(&self, step: &Step, earlier: &[Step]) -> Vec<Problem> {
+    fn problems_of_references(&self, step: &Step, earlier: &[Step]) -> Vec<Finding> {
         let probes = || self.probes.iter().map(|probe| &*probe.name);
         let background = || earlier.iter().filter(|step| step.background).map(|step| &*step.name);
         let mut problems = Vec::new();
@@ -81,9 +81,13 @@ impl Scenario {
         problems
     }
 
-    fn problems_of_expectations(&self) -> Vec<Problem> {
+    fn problems_of_expectations(&self) -> Vec<Finding> {
         if self.expect.len() > MAX_EXPECTATIONS || self.steps.iter().any(|step| step.expect.len() > MAX_EXPECTATIONS) {
-            return vec![Problem::new("expect", format!("a list has at most {MAX_EXPECTATIONS} expectations"), "")];
+            return vec![Finding::error_at(
+                "expect",
+                format!("a list has at most {MAX_EXPECTATIONS} expectations"),
+                "",
+            )];
         }
 
         let mut problems = Vec::new();
@@ -93,19 +97,20 @@ impl Scenario {
                 let what = "probe with `when: continuous` called";
                 problems.extend(unknown(format!("{key}.probe"), what, name, continuous.map(|probe| &*probe.name)));
             }
-            problems.extend(one.problem().map(|cause| Problem::new(&key, cause, "")));
+            problems.extend(one.problem().map(|cause| Finding::error_at(&key, cause, "")));
             problems.extend(self.problem_of_filter(&key, one.filter(), one.probe.as_ref()));
             problems.extend(unknown_selections(&key, one.filter().entries(), &self.steps));
         }
         problems
     }
 
-    fn problem_of_filter(&self, key: &str, filter: HostFilter<'_>, probe: Option<&String>) -> Option<Problem> {
+    fn problem_of_filter(&self, key: &str, filter: HostFilter<'_>, probe: Option<&String>) -> Option<Finding> {
         let has_hosts = self.probes.iter().any(|one| Some(&one.name) == probe && one.hosts.is_some());
-        (filter.is_given() && !has_hosts).then(|| Problem::new(key, "hosts and except need a probe that has hosts", ""))
+        (filter.is_given() && !has_hosts)
+            .then(|| Finding::error_at(key, "hosts and except need a probe that has hosts", ""))
     }
 
-    fn problem_of_timeout(&self) -> Option<Problem> {
+    fn problem_of_timeout(&self) -> Option<Finding> {
         let cause = if self.timeout() > MAX_RUN_TIME {
             format!("it is at most {}", duration::format_compound(MAX_RUN_TIME))
         } else if self.planned_time() >= self.timeout() {
@@ -114,18 +119,18 @@ impl Scenario {
         } else {
             return None;
         };
-        Some(Problem::new("timeout", cause, ""))
+        Some(Finding::error_at("timeout", cause, ""))
     }
 
     /// Unknown services, hosts and programs. Without virtual hosts, each key that needs them is a problem.
-    pub fn unknown_names(&self, services: &[String], hosts: Option<&VirtualHosts>) -> Vec<Problem> {
+    pub fn unknown_names(&self, services: &[String], hosts: Option<&VirtualHosts>) -> Vec<Finding> {
         let known = || services.iter().map(String::as_str);
         let mut problems: Vec<_> =
             self.services().filter_map(|(key, name)| unknown(key, "service", &name.to_string(), known())).collect();
 
         for HostUse { key, filter, programs } in self.uses_of_hosts() {
             let Some(hosts) = hosts else {
-                problems.push(Problem::new(key, "this needs virtual hosts", "`starling chaos up` starts them"));
+                problems.push(Finding::error_at(key, "this needs virtual hosts", "`starling chaos up` starts them"));
                 continue;
             };
 
@@ -147,7 +152,7 @@ impl Scenario {
         problems
     }
 
-    fn problems_of_probe_hosts(&self, hosts: &VirtualHosts) -> Vec<Problem> {
+    fn problems_of_probe_hosts(&self, hosts: &VirtualHosts) -> Vec<Finding> {
         let mut problems = Vec::new();
         let mut names = BTreeSet::new();
 
@@ -159,7 +164,7 @@ impl Scenario {
 
             for name in probe.senders(Some(hosts)).into_iter().map(|host| probe.name_on(host)) {
                 if let Some(name) = names.replace(name) {
-                    problems.push(Problem::new(
+                    problems.push(Finding::error_at(
                         format!("probes[{index}]"),
                         format!("two probes are called {}", shown(&name)),
                         "",
@@ -170,7 +175,7 @@ impl Scenario {
 
         if names.len() > MAX_PROBE_COPIES {
             let cause = format!("with their hosts there are {}, and the limit is {MAX_PROBE_COPIES}", names.len());
-            problems.push(Problem::new("probes", cause, ""));
+            problems.push(Finding::error_at("probes", cause, ""));
         }
         problems
     }
@@ -211,7 +216,7 @@ struct HostUse<'s> {
     programs: &'s [String],
 }
 
-fn unknown_selections<'e>(key: &str, entries: impl Iterator<Item = &'e String>, steps: &[Step]) -> Vec<Problem> {
+fn unknown_selections<'e>(key: &str, entries: impl Iterator<Item = &'e String>, steps: &[Step]) -> Vec<Finding> {
     let known = || steps.iter().filter(|step| step.select.is_some()).map(|step| &*step.name);
     let used = entries.filter_map(|entry| step_of(entry));
     used.filter_map(|name| unknown(key.to_owned(), "earlier select step", name, known())).collect()

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_documents::{Document, DocumentName, LINK_KIND, MeshLink, Problem, Store};
+use starling_documents::{Document, DocumentName, LINK_KIND, MeshLink, Store};
 use starling_manifest::Manifest;
-use starling_proto::{LinkName, node_list};
+use starling_proto::{Finding, LinkName, node_list};
 use starling_quota::QUOTA_KIND;
 
 use super::links_of;
@@ -55,7 +55,7 @@ impl LinkReferences {
 
     /// Refuses a new link while a policy or quota refers to a deleted link instead. A deletion has no fingerprint, so both may
     /// lead to the same mesh, whose callers would then escape that document.
-    pub fn check_new(&self, link: &MeshLink) -> Result<(), Problem> {
+    pub fn check_new(&self, link: &MeshLink) -> Result<(), Finding> {
         if self.before.iter().any(|old| old.name == link.name) {
             return Ok(());
         }
@@ -67,7 +67,7 @@ impl LinkReferences {
         for old in &self.deleted {
             let escaped = node_list(self.documents(old).filter(is_escaped));
             if !escaped.is_empty() {
-                return Err(Problem::new(
+                return Err(Finding::error_at(
                     "metadata.name",
                     format!("the deleted link {old} is still named by {escaped}, which would not apply to this link"),
                     format!("replace -at-{old} with -at-{} there, or delete them; --force applies it", link.name),

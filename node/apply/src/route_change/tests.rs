@@ -23,7 +23,7 @@ fn change(present: &[Value], route: &Value) -> RouteChange {
 }
 
 fn causes(change: &RouteChange, intended: Option<usize>) -> String {
-    joined(change.surprises_with(&[], intended).iter().map(|surprise| &surprise.problem.cause))
+    joined(change.surprises_with(&[], intended).iter().map(|surprise| &surprise.problem.message))
 }
 
 #[test]

@@ -67,7 +67,7 @@ fn convert_route(route: &LinkerdRoute) -> Option<Value> {
         note(format!("metadata.annotations.{key}: left out; write timeouts and retry in the rules"));
     }
 
-    route.convert().map_err(|problem| note(format!("{}: {}; not converted", problem.key, problem.cause))).ok()
+    route.convert().map_err(|problem| note(format!("{}: {}; not converted", problem.place, problem.message))).ok()
 }
 
 /// A document with its fields in the order of the reference.

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use clap::Args;
 use serde_json::Value;
-use starling_documents::Problem;
 use starling_manifest::Manifest;
+use starling_proto::Finding;
 
 use crate::args::path;
 use crate::failure::{Exit, Failure};
@@ -27,8 +27,8 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<Vec<Manifest>, Failure> {
     }
 
     for manifest in &input.manifests {
-        for Problem { key, cause, hint } in manifest.warnings() {
-            warn(manifest, &key, &cause, &hint);
+        for warning in manifest.warnings() {
+            warn(manifest, &warning);
         }
     }
     Ok(input.manifests)
@@ -36,16 +36,15 @@ pub(crate) fn read(paths: &[PathBuf]) -> Result<Vec<Manifest>, Failure> {
 
 /// Validates a document that a command has made from its arguments.
 pub(crate) fn manifest_of(value: &Value) -> Result<Manifest, Failure> {
-    Manifest::of_value(value)
-        .map_err(|Problem { key, cause, hint }| Failure::new(Exit::Usage, sanitize(&format!("{key}: {cause}")), hint))
+    Manifest::of_value(value).map_err(|error| Failure::new(Exit::Usage, sanitize(&error.to_string()), error.hint))
 }
 
 /// The failure of a command that refuses a document.
-pub(crate) fn refusal(manifest: &Manifest, exit: Exit, Problem { key, cause, hint }: &Problem) -> Failure {
-    Failure::new(exit, manifest.describe(key, cause, ""), hint.clone())
+pub(crate) fn refusal(manifest: &Manifest, exit: Exit, error: &Finding) -> Failure {
+    Failure::new(exit, manifest.describe(&error.place, &error.message, ""), &error.hint)
 }
 
 /// Writes a warning about a key.
-pub(crate) fn warn(manifest: &Manifest, key: &str, cause: &str, hint: &str) {
-    eprintln!("warning: {}", manifest.describe(key, cause, hint));
+pub(crate) fn warn(manifest: &Manifest, finding: &Finding) {
+    eprintln!("warning: {}", manifest.describe(&finding.place, &finding.message, &finding.hint));
 }

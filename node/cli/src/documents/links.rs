@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 
 use starling_apply::links::{LinkReferences, LinkReview, links_of};
 use starling_apply::table_of;
-use starling_documents::{Document, DocumentName, LINK_KIND, Problem, Store};
+use starling_documents::{Document, DocumentName, LINK_KIND, Store};
 use starling_manifest::{Manifest, to_manifest};
-use starling_proto::{LINK_LABEL, LinkName, node_list};
+use starling_proto::{Finding, LINK_LABEL, LinkName, node_list};
 
 use crate::args::Global;
 use crate::documents::file::{manifest_of, refusal, warn};
@@ -45,8 +45,8 @@ pub(super) async fn review(global: &Global, store: &Store, manifests: &[Manifest
     };
     for (manifest, link) in new {
         review.check(link).map_err(|problem| refusal(manifest, Exit::Failed, &problem))?;
-        for Problem { key, cause, hint } in review.warnings(link) {
-            warn(manifest, &key, &cause, &hint);
+        for warning in review.warnings(link) {
+            warn(manifest, &warning);
         }
     }
     Ok(())
@@ -91,11 +91,11 @@ pub(super) fn check_renamed(present: &Store, pruned: &[DocumentName], manifests:
 /// Warns about a link that [`check_renamed`] would refuse.
 pub(super) fn warn_of_renamed(present: &Store, pruned: &[DocumentName], manifests: &[Manifest]) {
     if let Some((manifest, problem)) = find_renamed(manifests, || LinkReferences::after(present, pruned, manifests)) {
-        warn(manifest, &problem.key, &problem.cause, &problem.hint);
+        warn(manifest, &problem);
     }
 }
 
-fn find_renamed(manifests: &[Manifest], references: impl FnOnce() -> LinkReferences) -> Option<(&Manifest, Problem)> {
+fn find_renamed(manifests: &[Manifest], references: impl FnOnce() -> LinkReferences) -> Option<(&Manifest, Finding)> {
     let references = LazyCell::new(references);
     manifests.iter().find_map(|manifest| {
         let link = manifest.link()?;

@@ -4,7 +4,7 @@ use starling_apply::Instances;
 use starling_documents::Store;
 use starling_history::HOUR;
 use starling_manifest::Manifest;
-use starling_proto::{joined, node_list};
+use starling_proto::{Finding, joined, node_list};
 use starling_quota::{
     Attribute, Limit, QUOTA_KIND, Quota, max_minute_mean, max_of_amount, max_per_second, predecessors,
 };
@@ -42,7 +42,10 @@ pub(crate) async fn review(global: &Global, proposal: &Proposal<'_>) -> Vec<Stri
         nodes.dedup();
 
         if nodes.is_empty() && !limits.iter().all(|limit| limit.is_for_gateways()) {
-            warn(manifest, "spec.service", &format!("no node offers {service}"), &instances.nearest(service));
+            warn(
+                manifest,
+                &Finding::warning_at("spec.service", format!("no node offers {service}"), instances.nearest(service)),
+            );
         }
         warn_of_older_nodes(proposal, manifest, quota, &nodes, &without_quotas);
 
@@ -75,7 +78,7 @@ fn warn_of_lost_counts(store: &Store, manifest: &Manifest) {
         if limit.is_amount() && kept[index].is_none() && !ended.is_empty() {
             let cause = format!("it does not keep the counts of {ended}");
             let hint = "to keep them, leave service, per and by as they are, and change the name in a step of its own";
-            warn(manifest, &format!("spec.limits[{index}]"), &cause, hint);
+            warn(manifest, &Finding::warning_at(format!("spec.limits[{index}]"), cause, hint));
         }
     }
 }
@@ -90,7 +93,7 @@ fn warn_of_older_nodes(
     let older = node_list(nodes.iter().filter(|node| without_quotas.contains(node)));
     if !older.is_empty() {
         let cause = format!("{older} run a version that does not enforce quotas");
-        warn(manifest, "spec.service", &cause, "upgrade them; until then they admit all requests");
+        warn(manifest, &Finding::warning_at("spec.service", cause, "upgrade them; until then they admit all requests"));
     }
 
     // A quota without instances is for gateways, which may ask any node.
@@ -100,20 +103,27 @@ fn warn_of_older_nodes(
     if quota.has_plans && !older.is_empty() {
         let cause = format!("{older} run a version that cannot read overrides, burst and headers");
         let hint = "upgrade them; until then they keep the previous version of this quota, and lose it at a restart";
-        warn(manifest, "spec.limits", &cause, hint);
+        warn(manifest, &Finding::warning_at("spec.limits", cause, hint));
     }
 }
 
 fn warn_of_limit(manifest: &Manifest, index: usize, limit: &Limit, nodes: usize, has_ingress: bool) {
     if has_ingress && limit.by == [Attribute::Caller] {
         let hint = "by: remote_address or by: \"header:x-api-key\" counts each client";
-        warn(manifest, &format!("spec.limits[{index}].by"), "all clients of an ingress count as one caller", hint);
+        warn(
+            manifest,
+            &Finding::warning_at(
+                format!("spec.limits[{index}].by"),
+                "all clients of an ingress count as one caller",
+                hint,
+            ),
+        );
     }
 
     if !limit.is_amount() && (1..nodes as u64).contains(&limit.requests) {
         let cause = "with less than one request a second for each node, bursts can exceed the limit several times";
         let hint = format!("write requests: {}, per: minute", limit.requests * 60);
-        warn(manifest, &format!("spec.limits[{index}].per"), cause, &hint);
+        warn(manifest, &Finding::warning_at(format!("spec.limits[{index}].per"), cause, hint));
     }
 }
 

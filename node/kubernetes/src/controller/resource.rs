@@ -2,8 +2,9 @@
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use starling_documents::{DocumentName, Problem};
+use starling_documents::DocumentName;
 use starling_manifest::{Manifest, REPLACE_REVISION, read_resource};
+use starling_proto::Finding;
 use starling_routes::{GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE};
 
 pub(super) const POLICY: &str = "AuthorizationPolicy";
@@ -22,7 +23,7 @@ pub(super) struct Resource {
     pub(super) parents: Vec<(usize, Value)>,
     /// See [`REPLACE_REVISION`].
     pub(super) replaces: Option<u64>,
-    pub(super) manifest: Result<Manifest, Vec<Problem>>,
+    pub(super) manifest: Result<Manifest, Vec<Finding>>,
 }
 
 impl From<Value> for Resource {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use starling_admin::DirectCallReport;
 use starling_apply::managed::controller_name;
 use starling_apply::{Instances, authorizer};
-use starling_documents::{Problem, PublicKey, Store};
+use starling_documents::{PublicKey, Store};
 use starling_manifest::Manifest;
 use starling_proto::{DirectResult, ServiceName, short_list};
 use starling_routes::{Authorizer, Backend, Gap, Parent, Route, Rule};
@@ -108,14 +108,14 @@ impl<'m> Review<'m> {
         })
     }
 
-    fn gaps_of(&self, key: &str, is_named: impl Fn(&ServiceName) -> bool) -> Vec<Problem> {
+    fn gaps_of(&self, key: &str, is_named: impl Fn(&ServiceName) -> bool) -> Vec<starling_proto::Finding> {
         let gaps = self.gaps.iter().filter(|gap| is_named(&gap.protected));
-        gaps.map(|gap| Problem::new(key, &gap.cause, &gap.hint)).collect()
+        gaps.map(|gap| starling_proto::Finding::warning_at(key, &gap.cause, &gap.hint)).collect()
     }
 
     fn unmatched(&self, route: &Route, parent: &Parent) -> Option<Finding> {
         if let Some(problem) = self.instances.missing_port(parent) {
-            return Some(Finding::new(Reason::NoMatchingParent, problem.cause));
+            return Some(Finding::new(Reason::NoMatchingParent, problem.message));
         }
 
         let problem = self.instances.check_protocols(route, parent).err()?;
@@ -145,7 +145,7 @@ impl<'m> Review<'m> {
             let Some(problem) = self.instances.missing_instances(parent, backend) else { continue };
             match self.remark_on(backend, &problem) {
                 Some(remark) => remarks.insert(remark),
-                None => return Finding::new(Reason::BackendNotFound, problem.cause),
+                None => return Finding::new(Reason::BackendNotFound, problem.message),
             };
         }
 
@@ -156,18 +156,18 @@ impl<'m> Review<'m> {
     }
 
     /// Explains a backend without instances; `None` if the reference is wrong. In Gateway API, a Service without pods is valid.
-    fn remark_on(&self, backend: &Backend, problem: &Problem) -> Option<String> {
+    fn remark_on(&self, backend: &Backend, problem: &starling_proto::Finding) -> Option<String> {
         let name = &backend.service;
         let kind = self.services.0.get(name).filter(|_| !self.instances.is_offered(name))?;
 
         Some(match kind {
-            ServiceKind::Pods => problem.cause.clone(),
+            ServiceKind::Pods => problem.message.clone(),
             ServiceKind::Import(target) => {
                 format!(
                     "{name} leads to {target} for the pods of node agents; other callers need that name in the route"
                 )
             }
-            ServiceKind::Other => format!("{} (annotate it with starling.mesh/export=enabled)", problem.cause),
+            ServiceKind::Other => format!("{} (annotate it with starling.mesh/export=enabled)", problem.message),
         })
     }
 }

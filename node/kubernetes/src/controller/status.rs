@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
-use starling_documents::Problem;
 
 use super::resource::Resource;
 
@@ -166,8 +165,8 @@ pub(super) fn event(resource: &Resource, verdict: &Verdict) -> Option<Value> {
 }
 
 /// Formats problems for a message.
-pub(super) fn describe(problems: &[Problem]) -> String {
-    let describe = |problem: &Problem| {
+pub(super) fn describe(problems: &[starling_proto::Finding]) -> String {
+    let describe = |problem: &starling_proto::Finding| {
         if problem.hint.is_empty() { problem.to_string() } else { format!("{problem} ({})", problem.hint) }
     };
     problems.iter().map(describe).collect::<Vec<_>>().join("; ")

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use siphasher::sip::SipHasher13;
-use starling_documents::{Document, DocumentName, Problem, read_spec, shown};
+use starling_documents::{Document, DocumentName, read_spec, shown};
 use starling_policy::{Effect, RequestSelector, read_selector};
-use starling_proto::ServiceName;
+use starling_proto::{Finding, ServiceName, Severity};
 
 use self::overrides::OverrideSpec;
 use crate::key::{self, Attribute};
@@ -119,7 +119,7 @@ pub struct Quota {
     /// In the order of the document.
     pub limits: Vec<Arc<Limit>>,
     /// Valid values that probably mean something else.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<Finding>,
     /// It has `overrides`, `burst` or `headers`, which earlier versions cannot read.
     pub has_plans: bool,
 }
@@ -171,19 +171,23 @@ pub struct Limit {
 
 impl Quota {
     /// Reads a signed document; `None` in a deletion.
-    pub fn of_document(document: &Document) -> Option<Result<Self, Problem>> {
+    pub fn of_document(document: &Document) -> Option<Result<Self, Finding>> {
         let body =
-            serde_json::from_slice(document.body()?).map_err(|error| Problem::new("spec", error.to_string(), ""));
+            serde_json::from_slice(document.body()?).map_err(|error| Finding::error_at("spec", error.to_string(), ""));
         Some(body.and_then(|body| Self::read(document.name(), &body).map_err(|mut all| all.swap_remove(0))))
     }
 
     /// Validates a body. The error has at least one problem.
-    pub fn read(name: &DocumentName, body: &QuotaBody) -> Result<Self, Vec<Problem>> {
+    pub fn read(name: &DocumentName, body: &QuotaBody) -> Result<Self, Vec<Finding>> {
         let spec: Spec = read_spec(&body.spec)?;
         let service = read_service(&name.namespace, &spec.service).map_err(|problem| vec![problem])?;
         if !(1..=MAX_LIMITS).contains(&spec.limits.len()) {
             let cause = format!("it has {} entries, not 1 to {MAX_LIMITS}", spec.limits.len());
-            return Err(vec![Problem::new("spec.limits", cause, "write limits: [{ requests: 100, per: second }]")]);
+            return Err(vec![Finding::error_at(
+                "spec.limits",
+                cause,
+                "write limits: [{ requests: 100, per: second }]",
+            )]);
         }
         let (mut limits, mut errors, mut warnings) = (Vec::<Arc<Limit>>::new(), Vec::new(), Vec::new());
         for (index, written) in spec.limits.iter().enumerate() {
@@ -317,13 +321,13 @@ pub fn predecessors(before: &[Arc<Limit>], after: &[Arc<Limit>]) -> Vec<Option<u
     found
 }
 
-fn read_service(namespace: &str, name: &str) -> Result<ServiceName, Problem> {
+fn read_service(namespace: &str, name: &str) -> Result<ServiceName, Finding> {
     ServiceName::try_new(namespace, name).map_err(|error| match name.parse::<ServiceName>() {
         Ok(meant) if name.contains(['.', '/']) => {
             let hint = format!("write service: {}, and namespace: {} in metadata", meant.name(), meant.namespace());
-            Problem::new("spec.service", "a quota limits a service of its own namespace", hint)
+            Finding::error_at("spec.service", "a quota limits a service of its own namespace", hint)
         }
-        _ => Problem::new("spec.service", error.to_string(), "name one service"),
+        _ => Finding::error_at("spec.service", error.to_string(), "name one service"),
     })
 }
 
@@ -367,17 +371,21 @@ fn describe(limit: &LimitSpec, requests: u64, by: &[Attribute]) -> String {
 
 struct LimitReader<'p> {
     index: usize,
-    errors: &'p mut Vec<Problem>,
-    warnings: &'p mut Vec<Problem>,
+    errors: &'p mut Vec<Finding>,
+    warnings: &'p mut Vec<Finding>,
 }
 
 impl LimitReader<'_> {
-    fn problem(&self, key: &str, cause: impl Into<String>, hint: impl Into<String>) -> Problem {
-        Problem::new(format!("spec.limits[{}].{key}", self.index), cause, hint)
+    fn problem(&self, key: &str, cause: impl Into<String>, hint: impl Into<String>) -> Finding {
+        Finding::error_at(format!("spec.limits[{}].{key}", self.index), cause, hint)
     }
 
     fn error(&mut self, key: &str, cause: impl Into<String>, hint: impl Into<String>) {
         self.errors.push(self.problem(key, cause, hint));
+    }
+
+    fn warning(&mut self, key: &str, cause: impl Into<String>, hint: impl Into<String>) {
+        self.warnings.push(self.problem(key, cause, hint).with_severity(Severity::Warning));
     }
 
     fn number(&mut self, key: &str, value: &Value) -> u64 {
@@ -430,7 +438,7 @@ impl LimitReader<'_> {
         }
         if let Some(key) = attributes.iter().find(|attribute| matches!(attribute, Attribute::Descriptor(_))) {
             let cause = format!("only gateways send '{key}', so requests in the mesh do not count");
-            self.warnings.push(self.problem("by", cause, format!("for a header, write \"header:{key}\"")));
+            self.warning("by", cause, format!("for a header, write \"header:{key}\""));
         }
         attributes
     }
@@ -440,8 +448,11 @@ impl LimitReader<'_> {
         let rule: Map<_, _> = conditions.filter_map(|(key, value)| Some((key.to_owned(), value.clone()?))).collect();
         let (selector, problems) = (!rule.is_empty()).then(|| read_selector(namespace, &rule.into()))?;
         for found in problems {
-            let problem = self.problem(&found.key, found.cause, found.hint);
-            if found.effect == Effect::Suspicious { self.warnings.push(problem) } else { self.errors.push(problem) }
+            if found.effect == Effect::Suspicious {
+                self.warning(&found.key, found.cause, found.hint);
+            } else {
+                self.error(&found.key, found.cause, found.hint);
+            }
         }
         Some(selector)
     }

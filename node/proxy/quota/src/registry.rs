@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use prost::Message as _;
-use starling_documents::{DocumentName, Problem};
+use starling_documents::DocumentName;
 use starling_proto::mesh::v1::{CounterReport, LimitReport, SavedQuotas};
-use starling_proto::{NodeId, ServiceName};
+use starling_proto::{Finding, NodeId, ServiceName};
 
 use crate::counters::{Group, QuotaResult};
 use crate::document::{Limit, Quota};
@@ -31,7 +31,7 @@ struct Inner {
     clock: WindowClock,
     /// The last readable version of each document.
     documents: BTreeMap<DocumentName, Quota>,
-    unreadable: BTreeMap<DocumentName, Problem>,
+    unreadable: BTreeMap<DocumentName, Finding>,
     /// Services that have a quota or a local instance.
     services: BTreeMap<ServiceName, Arc<ServiceQuota>>,
     /// Counts of limits that no document has now. They stay until their window ends: a change may be undone.
@@ -118,7 +118,7 @@ impl Quotas {
     /// mirrored requests to this service?
     pub fn set_documents(
         &self,
-        documents: impl IntoIterator<Item = (DocumentName, Result<Quota, Problem>)>,
+        documents: impl IntoIterator<Item = (DocumentName, Result<Quota, Finding>)>,
         is_mirror: impl Fn(&ServiceName) -> bool,
         now: Instant,
     ) {
@@ -151,7 +151,7 @@ impl Quotas {
     }
 
     /// Documents that this version cannot read.
-    pub fn unreadable(&self) -> Vec<(DocumentName, Problem)> {
+    pub fn unreadable(&self) -> Vec<(DocumentName, Finding)> {
         self.inner.lock().unreadable.clone().into_iter().collect()
     }
 

@@ -10,11 +10,11 @@ use prost::Message as _;
 use rand::rngs::SmallRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
-use starling_documents::{DocumentName, Problem};
+use starling_documents::DocumentName;
 use starling_policy::Caller;
 use starling_proto::mesh::v1::SavedQuotas;
 use starling_proto::testing::sample;
-use starling_proto::{Generation, HeaderList, NodeId, ServiceName, SpiffeId};
+use starling_proto::{Finding, Generation, HeaderList, NodeId, ServiceName, SpiffeId};
 
 use crate::{
     Exchange, Member, QUOTA_KIND, Quota, QuotaBody, Quotas, Refusal, Request, ServiceQuota, max_minute_mean,
@@ -31,7 +31,7 @@ const SEND_TIMEOUT_MS: u64 = 2_000;
 /// 2027-03-31T10:00:00Z
 const EPOCH: Duration = Duration::from_hours(501_802);
 
-pub(crate) fn read(spec: &Value) -> Result<Quota, Vec<Problem>> {
+pub(crate) fn read(spec: &Value) -> Result<Quota, Vec<Finding>> {
     Quota::read(
         &document_name("orders"),
         &QuotaBody { api_version: String::new(), secret: [7; 16], spec: spec.clone() },

@@ -7,12 +7,11 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message as _;
 use serde_json::{Value, json};
-use starling_documents::Problem;
 use starling_policy::Caller;
 use starling_proto::mesh::v1::{
     CounterReport, LimitReport, LimitUsage, QuotaCount, QuotaReport, QuotaReports, SavedQuotas,
 };
-use starling_proto::{ServiceName, ServicePatterns};
+use starling_proto::{Finding, ServiceName, ServicePatterns};
 
 use crate::simulation::{Mesh, document_name, node_id, orders, read, request};
 use crate::{Descriptor, MAX_COUNTERS, Refusal, RejectedReport, Request, Status};
@@ -87,8 +86,8 @@ fn invalid_document_is_refused_with_key_and_hint() {
         ),
         (with(json!({ "bursts": 5 })), "unknown key 'bursts'"),
     ] {
-        let Problem { key, cause, hint } = read(&spec).unwrap_err().swap_remove(0);
-        assert!(format!("{key}: {cause} {hint}").contains(expected), "{spec}: {key}: {cause} {hint}");
+        let Finding { place, message, hint, .. } = read(&spec).unwrap_err().swap_remove(0);
+        assert!(format!("{place}: {message} {hint}").contains(expected), "{spec}: {place}: {message} {hint}");
     }
     assert!(read(&with(json!({ "by": "x-api-key" }))).unwrap().warnings[0].hint.contains("\"header:x-api-key\""));
 }
@@ -339,7 +338,11 @@ fn changed_document_applies_to_what_was_used() {
 fn unreadable_version_leaves_the_previous_one_in_effect() {
     let mesh = Mesh::new(1, &daily(0, "caller"));
     let quotas = &mesh.nodes[0].quotas;
-    quotas.set_documents([(document_name("orders"), Err(Problem::new("spec", "later", "")))], |_| false, mesh.now());
+    quotas.set_documents(
+        [(document_name("orders"), Err(Finding::error_at("spec", "later", "")))],
+        |_| false,
+        mesh.now(),
+    );
     assert!(send_with(&mesh, 0, &[]).is_err() && quotas.unreadable().len() == 1);
     quotas.set_documents([], |_| false, mesh.now());
     assert!(!mesh.nodes[0].quota.has_limits() && quotas.unreadable().is_empty());

@@ -10,8 +10,8 @@ use http::StatusCode;
 use rand::{Rng, RngExt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use starling_documents::{Document, DocumentName, Hash, Period, Problem, read_spec, unquote};
-use starling_proto::{Delay, ServiceName, ServicePattern, duration};
+use starling_documents::{Document, DocumentName, Hash, Period, read_spec, unquote};
+use starling_proto::{Delay, Finding, ServiceName, ServicePattern, duration};
 
 use crate::links::{LinkSpec, Links, Side};
 use crate::validation::Validation;
@@ -126,7 +126,7 @@ impl Fault {
     }
 
     /// Validates a fault.
-    pub fn read(name: &DocumentName, body: &FaultBody) -> Result<Self, Vec<Problem>> {
+    pub fn read(name: &DocumentName, body: &FaultBody) -> Result<Self, Vec<Finding>> {
         let spec: FaultSpec = read_spec(&body.spec)?;
         let mut validation = Validation::default();
         let fault = validation.at("spec", |validation| spec.read(validation, name, body.until));
@@ -414,7 +414,7 @@ mod tests {
         assert_eq!(read("latency", "80ms").unwrap().to_string(), "latency 80ms ± 5ms between zone=a and all others");
         assert_eq!(read("delay", "80ms").unwrap_err()[0].hint, "write latency to delay packets");
         for by in ["0s", "11s"] {
-            assert_eq!(read("latency", by).unwrap_err()[0].key, "spec.latency");
+            assert_eq!(read("latency", by).unwrap_err()[0].place, "spec.latency");
         }
     }
 

@@ -8,8 +8,8 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_balancing::KeyHash;
-use starling_documents::{DocumentName, Problem, read_spec, shown};
-use starling_proto::{ServiceName, SplitBy, nearest};
+use starling_documents::{DocumentName, read_spec, shown};
+use starling_proto::{Finding, ServiceName, SplitBy, nearest};
 
 use crate::matching::{GrpcMatchSpec, HttpMatchSpec, MatchSpec};
 use crate::rights::Rights;
@@ -108,7 +108,7 @@ pub struct Route {
     /// See [`KEEP_VERSION`].
     pub keeps_version: bool,
     /// Valid parts that have no effect, or another one than their author may expect.
-    pub warnings: Vec<Problem>,
+    pub warnings: Vec<Finding>,
     totals: Totals,
     pub(crate) rights: Rights,
 }
@@ -120,7 +120,7 @@ impl Route {
         body: &RouteBody,
         rights: Rights,
         previous: Option<&Self>,
-    ) -> Result<Self, Vec<Problem>> {
+    ) -> Result<Self, Vec<Finding>> {
         let mut validation = Validation::default();
         let version = body.api_version.strip_prefix(GATEWAY_API_GROUP).and_then(|rest| rest.strip_prefix('/'));
         if !version.is_some_and(|version| API_VERSIONS.contains(&version)) {
@@ -140,7 +140,7 @@ impl Route {
             totals: Totals::new(),
         };
         let (parents, rules) = validation.at("spec", |validation| {
-            Ok::<_, Vec<Problem>>(if reader.is_grpc {
+            Ok::<_, Vec<Finding>>(if reader.is_grpc {
                 read_spec::<RouteSpec<GrpcMatchSpec>>(&body.spec)?.read(validation, &mut reader)
             } else {
                 read_spec::<RouteSpec<HttpMatchSpec>>(&body.spec)?.read(validation, &mut reader)
@@ -175,7 +175,7 @@ impl Route {
 
     /// Warnings of rules that may lose requests to another rule of this route, or to one of `other`, only by their order.
     #[must_use]
-    pub fn overlaps(&self, other: &Self) -> Vec<Problem> {
+    pub fn overlaps(&self, other: &Self) -> Vec<Finding> {
         let mut problems = Vec::new();
         for (index, rule) in self.rules.iter().enumerate() {
             let is_before = |at: usize| (other.created, &other.name, at) < (self.created, &self.name, index);
@@ -188,7 +188,7 @@ impl Route {
                 let cause =
                     format!("it overlaps with rule {} of {} ({}), which wins", at + 1, other.name, one.conditions());
                 let hint = "regular expressions precede prefixes; otherwise the older route and the first rule win";
-                problems.push(Problem::new(format!("spec.rules[{index}]"), cause, hint));
+                problems.push(Finding::warning_at(format!("spec.rules[{index}]"), cause, hint));
             }
         }
         problems
@@ -408,7 +408,7 @@ mod tests {
         body.spec["hostnames"] = json!(["*.example.com"]);
         body.spec["parentRefs"] = json!([{ "name": "edge" }]);
         let route = read(&body).unwrap();
-        let keys: Vec<&str> = route.warnings.iter().map(|warning| &*warning.key).collect();
+        let keys: Vec<&str> = route.warnings.iter().map(|warning| &*warning.place).collect();
         let expected = [
             "spec.parentRefs[0]",
             "spec.hostnames",
@@ -425,7 +425,7 @@ mod tests {
         let rules =
             json!([regex("/x/y.*/.*"), regex("/x/y./z"), regex("/other/.*"), path("PathPrefix", "/x/yy"), {}, {}]);
         let route = read(&body(&rules, &[])).unwrap();
-        let keys: Vec<_> = route.overlaps(&route).into_iter().map(|problem| problem.key).collect();
+        let keys: Vec<_> = route.overlaps(&route).into_iter().map(|problem| problem.place).collect();
         assert_eq!(keys, ["spec.rules[1]", "spec.rules[3]", "spec.rules[5]"]);
     }
 

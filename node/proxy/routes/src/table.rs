@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::de::DeserializeOwned;
-use starling_documents::{Document, DocumentName, Hash, Problem, Store};
-use starling_proto::{IndexMap, MAX_VERSION_LENGTH, ServiceName};
+use starling_documents::{Document, DocumentName, Hash, Store};
+use starling_proto::{Finding, IndexMap, MAX_VERSION_LENGTH, ServiceName};
 
 use crate::baggage;
 use crate::fault::{FAULT_KIND, Fault};
@@ -23,7 +23,7 @@ pub struct RouteTable {
     /// Faults whose time is over. They keep their hits.
     ended: BTreeSet<DocumentName>,
     /// Documents that this version cannot read have no effect.
-    unreadable: BTreeMap<DocumentName, Problem>,
+    unreadable: BTreeMap<DocumentName, Finding>,
     /// The documents that were read, and the `Mesh` document with the rights of their signers.
     hashes: BTreeMap<DocumentName, Hash>,
     mesh: Option<Hash>,
@@ -151,7 +151,7 @@ impl RouteTable {
     }
 
     /// The documents that this version cannot read, each with its first error.
-    pub fn unreadable(&self) -> impl Iterator<Item = (&DocumentName, &Problem)> {
+    pub fn unreadable(&self) -> impl Iterator<Item = (&DocumentName, &Finding)> {
         self.unreadable.iter()
     }
 
@@ -179,9 +179,9 @@ impl RouteTable {
     }
 }
 
-fn body<T: DeserializeOwned>(document: &Document) -> Result<T, Vec<Problem>> {
+fn body<T: DeserializeOwned>(document: &Document) -> Result<T, Vec<Finding>> {
     let body = serde_json::from_slice(document.body().unwrap_or_default());
-    body.map_err(|error| vec![Problem::new("body", error.to_string(), "")])
+    body.map_err(|error| vec![Finding::error_at("body", error.to_string(), "")])
 }
 
 /// The routes and faults of one called service.

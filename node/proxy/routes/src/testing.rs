@@ -4,8 +4,8 @@ use jiff::Timestamp;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde_json::{Value, json};
-use starling_documents::{DocumentName, Problem};
-use starling_proto::{HeaderList, ServiceName};
+use starling_documents::DocumentName;
+use starling_proto::{Finding, HeaderList, ServiceName};
 
 use crate::{HTTP_ROUTE, Request, Rights, Route, RouteBody};
 
@@ -52,6 +52,6 @@ pub(crate) fn body(rules: &Value, annotations: &[(&str, &str)]) -> RouteBody {
 }
 
 /// Reads `default/orders`, signed by an editor of that namespace.
-pub(crate) fn read(body: &RouteBody) -> Result<Route, Vec<Problem>> {
+pub(crate) fn read(body: &RouteBody) -> Result<Route, Vec<Finding>> {
     Route::read(&document_name(HTTP_ROUTE, "default/orders"), body, Rights::Editor(["default".to_owned()].into()), None)
 }

@@ -3,8 +3,8 @@
 use std::fmt::{self, Write as _};
 use std::time::Duration;
 
-use starling_documents::{Problem, shown};
-use starling_proto::{ServiceName, duration};
+use starling_documents::shown;
+use starling_proto::{Finding, ServiceName, duration};
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -16,8 +16,8 @@ enum Step {
 #[derive(Debug, Default)]
 pub(crate) struct Validation {
     path: Vec<Step>,
-    errors: Vec<Problem>,
-    warnings: Vec<Problem>,
+    errors: Vec<Finding>,
+    warnings: Vec<Finding>,
     /// Memory of the regular expressions so far, in bytes.
     pub(crate) regex_memory: usize,
 }
@@ -69,11 +69,11 @@ impl Validation {
     }
 
     pub(crate) fn error(&mut self, key: &str, cause: impl Into<String>, hint: &str) {
-        self.errors.push(Problem::new(self.path(key), cause, hint));
+        self.errors.push(Finding::error_at(self.path(key), cause, hint));
     }
 
     pub(crate) fn warn(&mut self, key: &str, cause: impl Into<String>, hint: &str) {
-        self.warnings.push(Problem::new(self.path(key), cause, hint));
+        self.warnings.push(Finding::warning_at(self.path(key), cause, hint));
     }
 
     /// The value, or `None` after its error was recorded.
@@ -140,7 +140,7 @@ impl Validation {
     }
 
     /// The warnings, or the errors if there are any.
-    pub(crate) fn finish(self) -> Result<Vec<Problem>, Vec<Problem>> {
+    pub(crate) fn finish(self) -> Result<Vec<Finding>, Vec<Finding>> {
         if self.errors.is_empty() { Ok(self.warnings) } else { Err(self.errors) }
     }
 }

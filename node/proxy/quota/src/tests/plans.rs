@@ -1,5 +1,7 @@
 //! Overrides, bursts, and the status for the headers of a response.
 
+use starling_proto::Finding;
+
 use super::*;
 
 fn passed(mesh: &Mesh, node: usize, key: &str, requests: usize) -> usize {
@@ -32,9 +34,9 @@ fn invalid_plan_is_refused_with_key_and_cause() {
         let mut limit = json!({ "requests": 5, "per": "second" });
         limit.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
 
-        let Problem { key, cause, .. } =
+        let Finding { place, message, .. } =
             read(&json!({ "service": "orders", "limits": [limit] })).unwrap_err().swap_remove(0);
-        assert!(format!("{key}: {cause}").contains(expected), "{key}: {cause}");
+        assert!(format!("{place}: {message}").contains(expected), "{place}: {message}");
     }
 }
 
