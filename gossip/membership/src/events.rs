@@ -176,6 +176,7 @@ impl EventLog {
             Refusal::NameTaken { .. } => DiagnosticKind::DuplicateName,
             Refusal::KeyTaken { .. } => DiagnosticKind::DuplicateKey,
             Refusal::MemberLimit { .. } => DiagnosticKind::MemberLimit,
+            Refusal::OlderMembers { .. } | Refusal::TooOld { .. } => DiagnosticKind::OlderVersion,
             // The node dialed itself through one of its seeds.
             Refusal::Ourselves => return,
             // `starling check` names members with expired certificates.
@@ -199,6 +200,8 @@ pub enum DiagnosticKind {
     MemberLimit,
     /// The generation was lower than the mesh remembers: the clock was set back, or the data directory was lost.
     GenerationTooLow,
+    /// A node was refused because it or a member runs a version with a lower member limit.
+    OlderVersion,
     /// A node was refused for another reason.
     JoinRefused,
     /// A member sends messages that no correct node sends.
@@ -210,7 +213,7 @@ impl DiagnosticKind {
     const fn ttl(self) -> Duration {
         match self {
             Self::DuplicateName | Self::DuplicateKey | Self::MemberLimit => REPEATED_TTL,
-            Self::GenerationTooLow | Self::JoinRefused | Self::ProtocolViolation => TTL,
+            Self::GenerationTooLow | Self::OlderVersion | Self::JoinRefused | Self::ProtocolViolation => TTL,
         }
     }
 }

@@ -7,6 +7,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use starling_identity::{Refusal, RefusedCertificate};
 
+use crate::refusal_code::RefusalCode;
+
 /// Maximum number of results; the oldest is dropped.
 const MAX_RESULTS: usize = 64;
 /// Lifetime of a result. Failed seeds are retried within 30 s, others within 2 min.
@@ -32,8 +34,13 @@ pub struct JoinAttempt {
 pub enum JoinOutcome {
     /// The peer responded with its state.
     Admitted,
-    /// The peer refuses this node, for this reason.
-    Refused(String),
+    /// The peer refuses this node.
+    Refused {
+        /// The cause, for decisions.
+        code: RefusalCode,
+        /// The cause, for people.
+        detail: String,
+    },
     /// This node refuses the certificate of the peer.
     Untrusted(RefusedCertificate),
     /// No response, or the name does not resolve.
@@ -54,7 +61,7 @@ impl JoinOutcome {
     }
 
     const fn is_logged(&self) -> bool {
-        matches!(self, Self::Refused(_) | Self::Untrusted(_))
+        matches!(self, Self::Refused { .. } | Self::Untrusted(_))
     }
 }
 
@@ -129,7 +136,7 @@ impl JoinAttempts {
         }
         current.into_iter().find_map(|JoinAttempt { seed, outcome, .. }| {
             match (outcome.certificate_of_other_mesh(), &outcome) {
-                (_, JoinOutcome::Refused(reason)) => Some(format!("{seed} refuses this node: {reason}")),
+                (_, JoinOutcome::Refused { detail, .. }) => Some(format!("{seed} refuses this node: {detail}")),
                 (Some(refused), _) if !has_members => {
                     Some(format!("{seed} has the certificate of another mesh: {refused}"))
                 }
@@ -153,6 +160,10 @@ mod tests {
 
     use super::*;
 
+    fn name_taken() -> JoinOutcome {
+        Refused { code: RefusalCode::NameTaken, detail: "its name is taken".into() }
+    }
+
     #[test]
     fn node_is_refused_while_every_responder_refuses_it() {
         let (join_attempts, start) = (JoinAttempts::default(), Instant::now());
@@ -162,9 +173,9 @@ mod tests {
         };
         assert!(!on(1, Unreachable("no response".into()), 0));
         assert_eq!(join_attempts.refusal(false, start), None);
-        assert!(on(2, Refused("its name is taken".into()), 0), "the first refusal is logged");
-        assert!(!on(2, Refused("its name is taken".into()), 1));
-        assert!(on(2, Refused("its name is taken".into()), 61));
+        assert!(on(2, name_taken(), 0), "the first refusal is logged");
+        assert!(!on(2, name_taken(), 1));
+        assert!(on(2, name_taken(), 61));
         assert_eq!(join_attempts.refusal(false, start).as_deref(), Some("seed-2 refuses this node: its name is taken"));
         on(1, Admitted, 62);
         assert_eq!(join_attempts.refusal(false, start), None);
@@ -191,7 +202,7 @@ mod tests {
             join_attempts.on_result(seed.to_owned(), address.map(|ip| SocketAddr::from((ip, 7947))), outcome, start)
         };
         on("dns:seeds:7947", None, Unreachable("the name has no usable address".into()));
-        on("dns:seeds:7947", Some([10, 0, 0, 1]), Refused("its name is taken".into()));
+        on("dns:seeds:7947", Some([10, 0, 0, 1]), name_taken());
         on("dns:seeds:7947", Some([10, 0, 0, 2]), Admitted);
         on("10.0.0.3:7947", Some([10, 0, 0, 3]), Unreachable("no response".into()));
         join_attempts.on_seed_removed("dns:seeds:7947");

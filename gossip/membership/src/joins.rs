@@ -21,6 +21,7 @@ use crate::control_protocol::{RequestError, connected, join_state};
 use crate::counters::increment;
 use crate::document_exchange::confirm_documents;
 use crate::join_attempts::JoinOutcome;
+use crate::refusal_code::RefusalCode;
 use crate::seed_resolver::Resolver;
 use crate::shared::Shared;
 
@@ -263,7 +264,7 @@ impl Joiner {
                 if matches!(error, RequestError::Response(_)) { "refused" } else { "untrusted" },
             );
         }
-        let is_refused = matches!(refusal, Some(JoinOutcome::Refused(_)));
+        let is_refused = matches!(refusal, Some(JoinOutcome::Refused { .. }));
         let outcome = refusal.unwrap_or_else(|| JoinOutcome::Unreachable(error.to_string()));
         let log = self.shared.join_attempts.on_result(seed.to_string(), Some(at), outcome, Instant::now());
         match (log, is_refused) {
@@ -280,7 +281,7 @@ impl Joiner {
     /// An attempt to join through a member failed. Unreachable members are reported elsewhere.
     fn on_member_join_failed(&self, at: SocketAddr, error: &RequestError) {
         let Some(outcome) = refusal(error) else { return };
-        let is_refused = matches!(outcome, JoinOutcome::Refused(_));
+        let is_refused = matches!(outcome, JoinOutcome::Refused { .. });
         let log = self.shared.join_attempts.on_result(at.to_string(), Some(at), outcome, Instant::now());
         match (log, is_refused) {
             (true, true) => tracing::warn!(%at, reason = %error, "a member refuses this node (logged once a minute)"),
@@ -299,15 +300,22 @@ fn is_refused_for(error: &RequestError, reason: &JoinRefusal) -> bool {
 /// The refusal, if one of the two nodes refuses the other. Temporary errors such as an overloaded peer are not
 /// refusals.
 fn refusal(error: &RequestError) -> Option<JoinOutcome> {
+    // With `Ourselves`, the peer has this node's key and started later. The peer is wrong, not this node.
+    if is_refused_for(error, &JoinRefusal::TooOften) || is_refused_for(error, &JoinRefusal::Ourselves) {
+        return None;
+    }
+
     match error {
-        _ if is_refused_for(error, &JoinRefusal::TooOften) => None,
-        // The peer has this node's key and started later. The peer is wrong, not this node.
-        _ if is_refused_for(error, &JoinRefusal::Ourselves) => None,
-        RequestError::Response(response) => Some(JoinOutcome::Refused(response.detail.clone())),
+        RequestError::Response(v1::ControlError { code, detail }) => {
+            Some(JoinOutcome::Refused { code: RefusalCode::of_response(code, detail), detail: detail.clone() })
+        }
         RequestError::Connect(ConnectError::Untrusted(refused)) => Some(JoinOutcome::Untrusted(refused.clone())),
-        RequestError::Connect(
-            ConnectError::Refused(_) | ConnectError::CertificateRefused(_) | ConnectError::Revoked,
-        ) => Some(JoinOutcome::Refused(error.to_string())),
+        RequestError::Connect(ConnectError::Revoked) => {
+            Some(JoinOutcome::Refused { code: RefusalCode::Revoked, detail: error.to_string() })
+        }
+        RequestError::Connect(ConnectError::Refused(text) | ConnectError::CertificateRefused(text)) => {
+            Some(JoinOutcome::Refused { code: RefusalCode::of_text(text), detail: error.to_string() })
+        }
         _ => None,
     }
 }
@@ -356,7 +364,11 @@ mod tests {
         let untrusted = outcome(ConnectError::Untrusted(refused.clone()));
         assert_eq!(untrusted, Some(JoinOutcome::Untrusted(refused)));
         let refused = outcome(ConnectError::CertificateRefused("CertificateExpired".to_owned()));
-        assert!(matches!(refused, Some(JoinOutcome::Refused(reason)) if reason.contains("CertificateExpired")));
+        let Some(JoinOutcome::Refused { code, detail }) = refused else { panic!("{refused:?}") };
+        assert!(detail.contains("CertificateExpired"));
+        assert_eq!(code, RefusalCode::CertificateExpired);
+        let revoked = outcome(ConnectError::Revoked);
+        assert!(matches!(revoked, Some(JoinOutcome::Refused { code: RefusalCode::Revoked, .. })));
         assert_eq!(outcome(ConnectError::Busy), None);
     }
 }

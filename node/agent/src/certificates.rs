@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use starling_config::{ConfigProblem, Loaded};
 use starling_connection::edge::{CertificateFile, EdgeServer};
 use starling_identity::Identity;
-use starling_proto::duration;
+use starling_proto::{Finding, Severity, duration};
 use tokio_util::sync::CancellationToken;
 
 use crate::identity::{IdentityManager, renewal_time};
@@ -50,16 +50,6 @@ pub(crate) struct Certificate {
     pub(crate) failure: Option<String>,
 }
 
-/// A certificate problem that needs an operator.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Finding {
-    /// The certificate is expired or not valid yet.
-    pub(crate) is_invalid: bool,
-    /// Names the file and the date.
-    pub(crate) message: String,
-    pub(crate) hint: &'static str,
-}
-
 impl Kind {
     const ALL: [Self; 3] = [Self::Node, Self::Root, Self::Ingress];
 
@@ -85,7 +75,7 @@ impl Certificate {
         Self { kind, file, renews: None, problem: None, failure: None }
     }
 
-    /// Returns `None` if the certificate needs no attention.
+    /// An error if the certificate is expired or not valid yet, and `None` if it needs no attention.
     pub(crate) fn finding(&self, now: SystemTime) -> Option<Finding> {
         let CertificateFile { path, not_before, not_after } = &self.file;
         let name = format!("the {} certificate {}", self.kind.as_str(), path.display());
@@ -95,21 +85,22 @@ impl Certificate {
             Some(due) => due + MAX_RENEWAL_DELAY,
             None => not_after.checked_sub(WARN_BEFORE).unwrap_or(*not_before),
         };
-        let (is_invalid, mut message, hint) = if left.is_zero() {
-            (true, format!("{name} has expired: it ended on {}", date(*not_after)), hint)
+
+        let (severity, mut message, hint) = if left.is_zero() {
+            (Severity::Error, format!("{name} has expired: it ended on {}", date(*not_after)), hint)
         } else if *not_before > now {
             let hint = "wait until then, or set this host's clock";
-            (true, format!("{name} is not valid yet: it begins on {}", date(*not_before)), hint)
+            (Severity::Error, format!("{name} is not valid yet: it begins on {}", date(*not_before)), hint)
         } else if now >= warn_from {
             let left = duration::in_units(left, &[duration::DAY, duration::HOUR]);
-            (false, format!("{name} ends in {left}, on {}", date(*not_after)), hint)
+            (Severity::Warning, format!("{name} ends in {left}, on {}", date(*not_after)), hint)
         } else {
-            return self.problem.clone().map(|message| Finding { is_invalid: false, message, hint: PROBLEM_HINT });
+            return self.problem.clone().map(|message| Finding::warning(message).with_hint(PROBLEM_HINT));
         };
         if let Some(cause) = self.failure.as_ref().or(self.problem.as_ref()) {
             message = format!("{message}: {cause}");
         }
-        Some(Finding { is_invalid, message, hint })
+        Some(Finding::new(severity, message).with_hint(hint))
     }
 }
 
@@ -211,7 +202,7 @@ pub(crate) async fn log_warnings(state: Arc<State>, manager: Arc<IdentityManager
         warned.retain(|(.., at)| now.duration_since(*at).is_ok_and(|ago| ago < WARN_INTERVAL));
         for certificate in in_use(&state, &manager) {
             let CertificateFile { path, not_after, .. } = &certificate.file;
-            let Some(Finding { is_invalid, message, hint }) = certificate.finding(now) else { continue };
+            let Some(Finding { severity, message, hint, .. }) = certificate.finding(now) else { continue };
             // Already logged when it was detected.
             if Some(&message) == certificate.problem.as_ref() {
                 continue;
@@ -219,7 +210,7 @@ pub(crate) async fn log_warnings(state: Arc<State>, manager: Arc<IdentityManager
             if warned.iter().any(|(file, end, _)| file == path && end == not_after) {
                 continue;
             }
-            if is_invalid {
+            if severity == Severity::Error {
                 tracing::error!(hint, "{message}");
             } else {
                 tracing::warn!(hint, "{message}");
@@ -238,7 +229,8 @@ mod tests {
         let day = |day: u64| SystemTime::UNIX_EPOCH + Duration::from_hours(24 * day);
         let file = CertificateFile { path: "/etc/shop.pem".into(), not_before: day(10), not_after: day(100) };
         let certificate = Certificate::new(Kind::Ingress, file.clone());
-        let finding = |now| certificate.finding(now).map(|finding| (finding.is_invalid, finding.message));
+        let finding =
+            |now| certificate.finding(now).map(|finding| (finding.severity == Severity::Error, finding.message));
         assert_eq!(finding(day(69)), None);
         let name = "the ingress certificate /etc/shop.pem";
         for (now, is_invalid, message) in [
@@ -259,7 +251,7 @@ mod tests {
         );
         // A valid certificate does not hide a broken file that the next start needs.
         renewed.problem = Some("/etc/node.key: this key does not belong to node.crt".to_owned());
-        let Finding { is_invalid, message, .. } = renewed.finding(day(50)).unwrap();
-        assert_eq!((is_invalid, &*message), (false, "/etc/node.key: this key does not belong to node.crt"));
+        let Finding { severity, message, .. } = renewed.finding(day(50)).unwrap();
+        assert_eq!((severity, &*message), (Severity::Warning, "/etc/node.key: this key does not belong to node.crt"));
     }
 }

@@ -340,7 +340,7 @@ impl Checker {
                 let up = attempt.address.and_then(|address| states.get(&address));
                 match attempt.outcome {
                     JoinOutcome::Admitted => true,
-                    JoinOutcome::Refused(_) | JoinOutcome::Untrusted(_) => up != Some(&true),
+                    JoinOutcome::Refused { .. } | JoinOutcome::Untrusted(_) => up != Some(&true),
                     JoinOutcome::Unreachable(_) => up.is_none() && !is_from_token,
                 }
             });

@@ -236,9 +236,11 @@ impl Recorder {
                 one.name.to_string() == service && one.log == one.cgroup.as_deref().and_then(Source::of_cgroup)
             };
             let state = if services.iter().any(is_implied) { CheckState::Ok } else { CheckState::Warning };
-            CheckReport::new("logs", state, format!("{service}: {}", problem.text), problem.hint)
+            CheckReport::new("logs", state, format!("{service}: {}", problem.message), problem.hint)
         });
-        of_services.chain(stores.map(|problem| CheckReport::warning("history", problem.text, problem.hint))).collect()
+        of_services
+            .chain(stores.map(|problem| CheckReport::warning("history", problem.message, problem.hint)))
+            .collect()
     }
 
     /// Call it within [`Telemetry::with`].

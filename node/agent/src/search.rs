@@ -141,7 +141,7 @@ fn program_lines(state: &State, query: &LogsQuery, seconds: u64, bounds: Bounds)
     let mut problems = Vec::new();
     for (name, problem) in state.recorder.logs.status().problems {
         if service.as_ref().is_none_or(|service| *service == name) {
-            problems.push(ErrorResponse { error: format!("{name}: {}", problem.text), hint: problem.hint });
+            problems.push(ErrorResponse { error: format!("{name}: {}", problem.message), hint: problem.hint });
         }
     }
     problems.extend(missing_source(state, query));

@@ -17,7 +17,7 @@ use starling_apply::{present, store_of, verified_documents};
 use starling_config::{default, suggest};
 use starling_documents::{Authority, Hash, MeshSpec, Store};
 use starling_identity::Identity;
-use starling_identity::ca::{self, EnrollerRequest, FileWarning, IssueRequest, Promotion, RecoveryKey, RemoveRequest};
+use starling_identity::ca::{self, EnrollerRequest, IssueRequest, Promotion, RecoveryKey, RemoveRequest};
 use starling_proto::{POD_SUFFIX, ServiceNameError, ServicePattern, TrustDomain, joined, node_list};
 use zeroize::Zeroizing;
 
@@ -134,8 +134,8 @@ fn issue(global: &Global, request: &IssueRequest) -> Result<(), Failure> {
             request.name
         );
     }
-    for FileWarning { path, what, hint } in ca::check_permissions(&request.dir) {
-        eprintln!("warning: {}: {what}\n  hint: {hint}", path.display());
+    for warning in ca::check_permissions(&request.dir) {
+        eprintln!("warning: {warning}\n  hint: {}", warning.hint);
     }
     let shown = request.out.display().to_string();
     let spiffe = issued.spiffe.to_string();

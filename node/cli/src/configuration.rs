@@ -5,7 +5,7 @@ use serde::Serialize;
 use serde_json::json;
 use starling_admin::{Client, ReloadReport};
 use starling_config::{self as config, ConfigError, ConfigProblem, Host, Loaded, SetValue};
-use starling_identity::ca::{self, FileWarning};
+use starling_identity::ca;
 use starling_identity::{Identity, IdentityFiles};
 
 use crate::args::{Configuration, Global};
@@ -151,9 +151,7 @@ pub(super) fn load_identity(loaded: &mut Loaded, unwritten: &IdentityFiles) -> R
     let dir = loaded.config.identity.dir.clone();
     let key = loaded.key("identity.dir");
     let warnings = ca::check_permissions(&dir).into_iter();
-    loaded.warnings.extend(
-        warnings.map(|FileWarning { path, what, hint }| key.problem(format!("{}: {what}", path.display()), hint)),
-    );
+    loaded.warnings.extend(warnings.map(|warning| key.problem(warning.to_string(), warning.hint)));
     let identity = Identity::load_with(&dir, unwritten).map_err(|error| {
         // If the identity exists, the error has its own hint.
         let is_there = dir.join("node.crt").exists();

@@ -10,8 +10,8 @@ use std::time::Duration;
 use ipnet::Ipv4Net;
 use starling_host::dns::{VirtualIpRange, VirtualIpRangeError};
 use starling_proto::{
-    MAX_SHARDS, NodeAddress, Seed, ServiceName, ServiceNameError, ServicePattern, SpiffeId, TransportMode, TrustDomain,
-    duration,
+    Finding, MAX_SHARDS, NodeAddress, Seed, ServiceName, ServiceNameError, ServicePattern, SpiffeId, TransportMode,
+    TrustDomain, duration,
 };
 use tracing::level_filters::LevelFilter;
 
@@ -19,7 +19,7 @@ use super::default::{ADMIN_SOCKET, DATA_DIR, DNS_SUFFIX, GOSSIP_PORT, IDENTITY_D
 use super::long_poll::{self, LongPoll};
 use super::problem::Source;
 use super::raw::{Raw, Value};
-use super::read::{Invalid, OFF, Read, invalid, is_off, text, unknown_word};
+use super::read::{OFF, Read, invalid, is_off, text, unknown_word};
 use super::schema::{Diagnostics, Field, Section, Type, keys};
 use super::source_address::SourceAddress;
 use super::suggest::did_you_mean;
@@ -422,8 +422,8 @@ fn default_name(diagnostics: &Diagnostics<'_>) -> Option<String> {
         Some(Ok(name)) => return Some(name),
         // An invalid value has been reported.
         _ if diagnostics.is_set("node.name") => return Some(String::new()),
-        Some(Err(Invalid { cause, hint })) => {
-            key.problem(format!("is missing, and the host name is not a valid node name: {cause}"), hint)
+        Some(Err(Finding { message, hint, .. })) => {
+            key.problem(format!("is missing, and the host name is not a valid node name: {message}"), hint)
         }
         None => key.problem("is missing, and this host has no name", "write name = \"web-1\""),
     };
@@ -521,7 +521,7 @@ fn read_fingerprint(raw: &Raw) -> Read<String> {
 
 /// Parses a seed, such as `10.0.0.2:7947`. The error has a hint.
 pub fn parse_seed(text: &str) -> Result<Seed, String> {
-    seed(text).map_err(|Invalid { cause, hint }| format!("{cause}; {}", hint.replace('"', "")))
+    seed(text).map_err(|Finding { message, hint, .. }| format!("{message}; {}", hint.replace('"', "")))
 }
 
 fn seed(text: &str) -> Read<Seed> {
@@ -640,8 +640,8 @@ fn read_level(raw: &Raw) -> Read<LevelFilter> {
         "none" | "silent" | "quiet" => "off",
         _ => text,
     };
-    Err(Invalid {
-        cause: format!("'{text}' is not a level"),
+    Err(Finding {
+        message: format!("'{text}' is not a level"),
         ..unknown_word("", meant, &LEVELS, &format!("write one of {}", LEVELS.join(", ")))
     })
 }

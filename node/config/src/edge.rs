@@ -10,7 +10,7 @@ use starling_proto::{Protocol, ServiceName, TraceparentMode};
 use super::acme::{Acme, Claimant, hosts_type};
 use super::ingress::{HostPattern, IngressRule, PathPrefix, RouteError};
 use super::raw::{Raw, Value};
-use super::read::{Invalid, Read, invalid};
+use super::read::{Read, invalid};
 use super::schema::{Type, keys};
 use super::service::{limit_type, traceparent_type, weight_type};
 use super::suggest::did_you_mean;
@@ -109,7 +109,7 @@ fn public_address(raw: &Raw) -> Read<SocketAddr> {
         _ => None,
     };
     read::address(raw).map_err(|invalid| match port {
-        Some(port) => Invalid { hint: format!("did you mean \"0.0.0.0:{port}\"?"), ..invalid },
+        Some(port) => invalid.with_hint(format!("did you mean \"0.0.0.0:{port}\"?")),
         None => invalid,
     })
 }

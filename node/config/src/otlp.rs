@@ -7,7 +7,7 @@ use http::{HeaderName, HeaderValue, Uri};
 
 use super::problem::{ConfigProblem, Key, Location, Source};
 use super::raw::{Raw, Value};
-use super::read::{self, Invalid, Read, invalid};
+use super::read::{self, Read, invalid};
 
 /// Default of `OTEL_EXPORTER_OTLP_TIMEOUT`.
 const VARIABLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -179,8 +179,8 @@ impl Variables<'_> {
         let Some(value) = self.value(name) else { return Ok(None) };
         let location = Location { source: Source::Env(name.into()), line: None };
         let raw = Raw { location: location.clone(), index: 0, value: Value::Text(value.to_owned()) };
-        read(&raw).map(Some).map_err(|Invalid { cause, hint }| {
-            let warning = Key { path: String::new(), location }.problem(cause, hint);
+        read(&raw).map(Some).map_err(|error| {
+            let warning = Key { path: String::new(), location }.problem(error.message, error.hint);
             if !self.warnings.contains(&warning) {
                 self.warnings.push(warning);
             }

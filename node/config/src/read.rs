@@ -6,27 +6,22 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use starling_proto::{InstanceName, Protocol, RouteSettings, ServiceName, ServiceNameError, duration};
+use starling_proto::{Finding, InstanceName, Protocol, RouteSettings, ServiceName, ServiceNameError, duration};
 
 use super::problem::Source;
 use super::raw::{Raw, Value};
 use super::suggest::{self, did_you_mean};
 
-/// The cause of an invalid value, and a hint.
-#[derive(Debug)]
-pub(crate) struct Invalid {
-    pub(crate) cause: String,
-    pub(crate) hint: String,
+/// The error of an invalid value. The caller knows the key, and adds it.
+pub(crate) fn invalid(cause: impl Into<String>, hint: impl Into<String>) -> Finding {
+    Finding::error(cause).with_hint(hint)
 }
 
-pub(crate) fn invalid(cause: impl Into<String>, hint: impl Into<String>) -> Invalid {
-    Invalid { cause: cause.into(), hint: hint.into() }
-}
-
-pub(crate) type Read<T> = Result<T, Invalid>;
+pub(crate) type Read<T> = Result<T, Finding>;
 
 /// Disables a port, a timeout or a limit.
 pub(crate) const OFF: &str = "off";
+const DURATION_RANGE_HINT: &str = "write a duration from \"1ms\" to \"24h\"";
 
 pub(crate) fn text(raw: &Raw) -> Read<&str> {
     let text = match &raw.value {
@@ -150,7 +145,7 @@ pub(crate) fn boolean(raw: &Raw) -> Read<bool> {
 }
 
 /// The error for a word that is not in `known`, with the most similar one. `hint` applies if there is none.
-pub(crate) fn unknown_word(cause: &str, text: &str, known: &[&str], hint: &str) -> Invalid {
+pub(crate) fn unknown_word(cause: &str, text: &str, known: &[&str], hint: &str) -> Finding {
     let hint = match suggest::word(text, known.iter().copied()) {
         Some(meant) => did_you_mean(&meant),
         None => hint.to_owned(),
@@ -245,7 +240,7 @@ fn is_host_name(text: &str) -> bool {
 pub(crate) fn address_or_off(raw: &Raw) -> Read<Option<SocketAddr>> {
     or_off(raw, None, "is not an address", |raw| {
         let address = address(raw).map(Some);
-        address.map_err(|invalid| Invalid { hint: format!("{} (\"off\" for none)", invalid.hint), ..invalid })
+        address.map_err(|invalid| Finding { hint: format!("{} (\"off\" for none)", invalid.hint), ..invalid })
     })
 }
 
@@ -312,7 +307,11 @@ pub(crate) fn shown_path(raw: &Raw) -> serde_json::Value {
 
 /// From 1 ms to 24 h.
 pub(crate) fn duration(raw: &Raw) -> Read<Duration> {
-    const RANGE: &str = "write a duration from \"1ms\" to \"24h\"";
+    duration_with_range_hint(raw, DURATION_RANGE_HINT)
+}
+
+/// A duration. `range_hint` is the hint for one that is out of range.
+fn duration_with_range_hint(raw: &Raw, range_hint: &str) -> Read<Duration> {
     let in_range = |duration: &Duration| (1..=86_400_000).contains(&duration.as_millis());
     let number = match &raw.value {
         Value::Integer(number) => number.to_string(),
@@ -321,16 +320,16 @@ pub(crate) fn duration(raw: &Raw) -> Read<Duration> {
     };
     match duration::parse(&number) {
         Some(duration) if in_range(&duration) => return Ok(duration),
-        Some(_) => return Err(invalid(format!("'{number}' is out of range"), RANGE)),
+        Some(_) => return Err(invalid(format!("'{number}' is out of range"), range_hint)),
         None => {}
     }
     let seconds = number.parse::<i64>().ok();
     if seconds.is_some_and(|seconds| !(1..=86_400_000).contains(&seconds)) {
-        return Err(invalid(format!("{number} is not a duration"), RANGE));
+        return Err(invalid(format!("{number} is not a duration"), DURATION_RANGE_HINT));
     }
     let meant = suggest::duration(&number);
     if meant.as_deref().and_then(duration::parse).is_some_and(|meant| !in_range(&meant)) {
-        return Err(invalid(format!("'{number}' is out of range"), RANGE));
+        return Err(invalid(format!("'{number}' is out of range"), range_hint));
     }
     let hint = match (meant, seconds) {
         (Some(meant), Some(100..=86_400)) => format!("did you mean \"{meant}\" or \"{number}s\"?"),
@@ -345,10 +344,7 @@ pub(crate) fn duration(raw: &Raw) -> Read<Duration> {
 /// A duration, or [`RouteSettings::NO_TIMEOUT`] for `"off"`.
 pub(crate) fn timeout(raw: &Raw) -> Read<Duration> {
     or_off(raw, RouteSettings::NO_TIMEOUT, "is not a duration", |raw| {
-        duration(raw).map_err(|Invalid { cause, hint }| {
-            let off = if cause.ends_with("is out of range") { ", or \"off\" for none" } else { "" };
-            Invalid { cause, hint: hint + off }
-        })
+        duration_with_range_hint(raw, &format!("{DURATION_RANGE_HINT}, or \"off\" for none"))
     })
 }
 

@@ -19,12 +19,12 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use starling_proto::ServiceName;
+use starling_proto::{Finding, ServiceName};
 
 use super::host::Host;
 use super::problem::{ConfigProblem, Key, Location, SetValue, Source};
 use super::raw::{Raw, Table, Value};
-use super::read::{self, Invalid, Read};
+use super::read::{self, Read};
 use super::suggest::nearest;
 
 /// Declares the keys of a section, and its struct unless that exists. A default may use the fields above it.
@@ -404,7 +404,7 @@ pub(crate) fn defaults<T: Keys>() -> Option<T> {
 }
 
 /// Reports an invalid part of a value: its index such as `[1]`, or "", and its location.
-pub(crate) type Report<'a> = &'a dyn Fn(&str, &Location, Invalid);
+pub(crate) type Report<'a> = &'a dyn Fn(&str, &Location, Finding);
 
 /// A section while it is read.
 pub(crate) struct Section<'a> {
@@ -446,7 +446,7 @@ impl<'a> Section<'a> {
             found.values.push(SetValue { key: key.clone(), value: show(&raw) });
         }
         let is_empty = matches!(&raw.value, Value::Text(text) if text.trim().is_empty());
-        read(&raw, &|index, location, Invalid { cause, mut hint }| {
+        read(&raw, &|index, location, Finding { message, mut hint, .. }| {
             if let Some(required) = required.filter(|_| is_empty) {
                 hint = format!("the key is required: {required}");
             }
@@ -455,7 +455,7 @@ impl<'a> Section<'a> {
                 hint = hint.replace('"', "").replace(", without quotes", "");
             }
             let path = format!("{}{index}", key.path);
-            self.diagnostics.report(Key { path, location: location.clone() }.problem(cause, hint));
+            self.diagnostics.report(Key { path, location: location.clone() }.problem(message, hint));
         })
     }
 
@@ -549,7 +549,7 @@ impl<'a> Section<'a> {
             let key = Key { path: join(&outer.path, &name), location: location.clone() };
             match read_name(&Raw { location, index: 0, value: Value::Text(name.clone()) }) {
                 Ok(valid) => read.extend(outer.table(&name).map(|section| (valid, section))),
-                Err(Invalid { cause, hint }) => self.diagnostics.report(key.problem(cause, hint)),
+                Err(error) => self.diagnostics.report(key.problem(error.message, error.hint)),
             }
         }
         read

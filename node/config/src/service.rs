@@ -6,16 +6,16 @@ use std::path::{Component, Path, PathBuf};
 
 use nix::unistd;
 use starling_balancing::{ConcurrencyLimit, InvalidLimit};
-use starling_logs::{LogProblem, Pattern, Source as LogSource};
+use starling_logs::{Pattern, Source as LogSource};
 use starling_proto::{
-    InstanceName, POD_LABEL, Protocol, PublicNameError, PublicNames, RouteSettings, ServiceName, SplitBy, SplitByError,
-    TraceparentMode,
+    Finding, InstanceName, POD_LABEL, Protocol, PublicNameError, PublicNames, RouteSettings, ServiceName, SplitBy,
+    SplitByError, TraceparentMode,
 };
 
 use super::health::Health;
 use super::ports::{self, ServicePort};
 use super::raw::{Raw, Value};
-use super::read::{Invalid, Read, invalid, text};
+use super::read::{Read, invalid, text};
 use super::schema::{Type, keys};
 use super::source_address::SourceAddress;
 use super::suggest::did_you_mean;
@@ -67,7 +67,7 @@ keys! {
         log: Option<LogSource> = Type::new("string", read_log)
             .or_else("journal of the unit of `service.cgroup`", |_| Some(cgroup.as_ref()?.as_deref().and_then(LogSource::of_cgroup)));
         /// Regular expression with the groups `trace_id`, `level` or `message`, for lines that are neither JSON nor logfmt.
-        log_pattern: Option<Pattern> = Type::new("string", |raw| text(raw)?.parse().map_err(log_problem)).optional("none");
+        log_pattern: Option<Pattern> = Type::new("string", |raw| text(raw)?.parse().map_err(Finding::from)).optional("none");
         /// Active health check: [`[service.health]`](#servicehealth).
         health: Option<Health> = schema::table();
         /// Capacity relative to other endpoints: one with 200 gets twice the requests.
@@ -201,7 +201,7 @@ fn read_labels(raw: &Raw) -> Read<BTreeMap<String, String>> {
         return Err(invalid(format!("has {} labels", table.len()), format!("the limit is {MAX_LABELS}")));
     }
     let label = |(key, raw): (&String, &Raw)| {
-        let value = text(raw).map_err(|Invalid { cause, .. }| invalid(format!("'{key}': {cause}"), HINT))?;
+        let value = text(raw).map_err(|error| invalid(format!("'{key}': {error}"), HINT))?;
         if key.len() + value.len() > MAX_LABEL_BYTES || key.chars().chain(value.chars()).any(char::is_control) {
             let cause = format!("'{key}' is too long or has control characters");
             return Err(invalid(cause, format!("a label has at most {MAX_LABEL_BYTES} bytes with its value")));
@@ -243,9 +243,5 @@ fn read_cgroup(raw: &Raw) -> Read<PathBuf> {
 }
 
 fn read_log(raw: &Raw) -> Read<Option<LogSource>> {
-    read::or_off(raw, None, "is not a log", |raw| text(raw)?.parse().map(Some).map_err(log_problem))
-}
-
-fn log_problem(LogProblem { text, hint }: LogProblem) -> Invalid {
-    invalid(text, hint)
+    read::or_off(raw, None, "is not a log", |raw| text(raw)?.parse().map(Some).map_err(Finding::from))
 }

@@ -24,7 +24,7 @@ use time::OffsetDateTime;
 
 pub use self::administrator::{Administrator, read_public_key, write_key_pair};
 pub use self::enroller::{EnrollerRequest, Promotion, enroller, prepare_enroller, promote};
-pub use self::files::{FileError, FileWarning, Secret, check_permissions, read};
+pub use self::files::{FileError, Secret, check_permissions, read};
 pub(crate) use self::files::{directory, write};
 pub use self::issue::{IssueRequest, Issued, issue};
 pub use self::mesh::{

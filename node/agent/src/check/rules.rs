@@ -7,12 +7,14 @@ use std::time::{Duration, SystemTime};
 use starling_admin::{CheckReport, CheckState};
 use starling_documents::{DocumentName, MeshDocument, Store};
 use starling_identity::{Refusal, RefusedCertificate};
-use starling_membership::{ConnectivityReport, Diagnostic, DiagnosticKind, JoinAttempt, JoinOutcome, LostVersion};
+use starling_membership::{
+    ConnectivityReport, Diagnostic, DiagnosticKind, JoinAttempt, JoinOutcome, LostVersion, RefusalCode,
+};
 use starling_policy::Policies;
-use starling_proto::ServiceName;
+use starling_proto::{Finding, ServiceName, Severity};
 
 use super::connectivity;
-use crate::certificates::{Certificate, Finding};
+use crate::certificates::Certificate;
 use crate::name_list::list;
 use crate::state::Faults;
 
@@ -135,8 +137,8 @@ fn ready(facts: &Facts) -> CheckReport {
 fn certificates(all: &[Certificate], now: SystemTime) -> Vec<CheckReport> {
     let findings = all.iter().filter_map(|certificate| certificate.finding(now));
     let reports: Vec<_> = findings
-        .map(|Finding { is_invalid, message, hint }| {
-            let state = if is_invalid { CheckState::Failed } else { CheckState::Warning };
+        .map(|Finding { severity, message, hint, .. }| {
+            let state = if severity == Severity::Error { CheckState::Failed } else { CheckState::Warning };
             CheckReport::new("certificate", state, message, hint)
         })
         .collect();
@@ -205,7 +207,7 @@ fn diagnostic(diagnostic: &Diagnostic) -> CheckReport {
         DiagnosticKind::ProtocolViolation => {
             ("members", CheckState::Failed, "stop that node and inspect it: its key or its host may be compromised")
         }
-        DiagnosticKind::JoinRefused if diagnostic.text.contains("member_limit") => {
+        DiagnosticKind::OlderVersion => {
             ("joins", CheckState::Warning, "a mesh of over 500 nodes needs 0.4.0 or later on every node")
         }
         DiagnosticKind::JoinRefused => ("joins", CheckState::Warning, "inspect that node"),
@@ -340,29 +342,13 @@ fn seed_result(attempt: &JoinAttempt, alone: bool, own: SocketAddr) -> Option<Ch
     match outcome {
         // Untrusted certificates are reported separately.
         JoinOutcome::Admitted | JoinOutcome::Untrusted(_) => None,
-        JoinOutcome::Refused(reason) => {
+        JoinOutcome::Refused { code, detail } => {
             // Use the same check name as the other node does.
-            let is_key = reason.contains("two nodes with one key");
-            let is_name = is_key || reason.contains("two nodes with one name");
-            let hint = if reason.contains("Expired") {
-                "renew the certificate of this node: `starling ca issue --force`, then `starling reload`"
-            } else if is_key {
-                "restore gossip.key of this node, or issue a new identity: `starling ca issue --name NAME` into an empty directory"
-            } else if is_name {
-                "issue each node a unique name: `starling ca issue --name NAME`; a name is free once its node is down"
-            } else if reason.contains("revoked") {
-                CheckReport::REVOKED_HINT
-            } else if reason.contains("member_limit") && reason.contains("upgrade") {
-                "upgrade the named nodes; this one then joins by itself"
-            } else if reason.contains("member_limit") {
-                "start no more nodes, or make a second mesh"
-            } else {
-                "were both identities made by the same `starling ca init`? is mesh.seeds right?"
-            };
+            let is_name = matches!(code, RefusalCode::NameTaken | RefusalCode::KeyTaken);
             let check = if is_name { "names" } else { "seeds" };
             // If others are up, this node has joined anyway.
             let state = if is_name || alone { CheckState::Failed } else { CheckState::Warning };
-            Some(CheckReport::new(check, state, format!("{seed} refuses this node: {reason}"), hint))
+            Some(CheckReport::new(check, state, format!("{seed} refuses this node: {detail}"), refusal_hint(*code)))
         }
         JoinOutcome::Unreachable(reason) => {
             // If others are up, this node needs the seed only after a network partition.
@@ -375,6 +361,24 @@ fn seed_result(attempt: &JoinAttempt, alone: bool, own: SocketAddr) -> Option<Ch
             };
             Some(CheckReport::new("seeds", state, format!("{seed} does not respond: {reason}"), hint))
         }
+    }
+}
+
+const fn refusal_hint(code: RefusalCode) -> &'static str {
+    match code {
+        RefusalCode::NameTaken => {
+            "issue each node a unique name: `starling ca issue --name NAME`; a name is free once its node is down"
+        }
+        RefusalCode::KeyTaken => {
+            "restore gossip.key of this node, or issue a new identity: `starling ca issue --name NAME` into an empty directory"
+        }
+        RefusalCode::MemberLimit => "start no more nodes, or make a second mesh",
+        RefusalCode::OlderVersion => "upgrade the named nodes; this one then joins by itself",
+        RefusalCode::CertificateExpired => {
+            "renew the certificate of this node: `starling ca issue --force`, then `starling reload`"
+        }
+        RefusalCode::Revoked => CheckReport::REVOKED_HINT,
+        RefusalCode::Other => "were both identities made by the same `starling ca init`? is mesh.seeds right?",
     }
 }
 
@@ -597,6 +601,7 @@ mod tests {
             (DiagnosticKind::DuplicateKey, "names", CheckState::Failed),
             (DiagnosticKind::MemberLimit, "members", CheckState::Failed),
             (DiagnosticKind::GenerationTooLow, "clock", CheckState::Warning),
+            (DiagnosticKind::OlderVersion, "joins", CheckState::Warning),
             (DiagnosticKind::JoinRefused, "joins", CheckState::Warning),
             (DiagnosticKind::ProtocolViolation, "members", CheckState::Failed),
         ] {
@@ -614,7 +619,8 @@ mod tests {
     fn each_refusing_or_unreachable_seed_is_reported_with_its_reason() {
         let admitted = attempt(1, JoinOutcome::Admitted);
         let unreachable = attempt(2, JoinOutcome::Unreachable("no response within 1000 ms".to_owned()));
-        let refused = attempt(3, JoinOutcome::Refused("two nodes with one name: b".to_owned()));
+        let refusal = |code, detail: &str| attempt(3, JoinOutcome::Refused { code, detail: detail.to_owned() });
+        let refused = refusal(RefusalCode::NameTaken, "two nodes with one name: b");
         let states = |join_attempts: &[JoinAttempt], alone| {
             seeds(join_attempts, alone, facts().gossip)
                 .iter()
@@ -630,7 +636,7 @@ mod tests {
         assert_eq!(lines[1].0, CheckState::Failed);
         assert!(lines[1].1.contains("refuses this node: two nodes with one name"), "{lines:?}");
         assert!(states(&[unreachable], true)[0].1.ends_with("this node is alone"));
-        let expired = attempt(3, JoinOutcome::Refused("invalid peer certificate: Expired".to_owned()));
+        let expired = refusal(RefusalCode::CertificateExpired, "invalid peer certificate: Expired");
         assert_eq!(states(std::slice::from_ref(&expired), true)[0].0, CheckState::Failed);
         assert_eq!(states(std::slice::from_ref(&expired), false)[0].0, CheckState::Warning);
         assert!(seeds(&[expired], false, facts().gossip)[0].hint.starts_with("renew the certificate of this node"));

@@ -8,8 +8,7 @@ use std::path::{Path, PathBuf};
 
 use nix::fcntl::OFlag;
 use nix::unistd::{AccessFlags, Gid, Group, User, access, getegid, geteuid};
-
-use crate::problem::LogProblem;
+use starling_proto::Finding;
 
 /// The kubelet makes links from these directories to the files of the container runtime.
 const KUBELET_DIRECTORIES: [&str; 2] = ["/var/log/pods", "/var/log/containers"];
@@ -61,14 +60,21 @@ pub(crate) fn join_group_hint(group: &str) -> String {
     format!("run `sudo usermod -aG {group} {} && sudo systemctl restart starling`", user_name())
 }
 
+/// Whether systemd's `ProtectHome` covers `path`.
+fn is_home(path: &Path) -> bool {
+    ["/home", "/root", "/run/user"].iter().any(|top| path.starts_with(top))
+}
+
 /// The hint for a path that the sandbox of `starling.service` hides.
 fn sandbox_hint(path: &Path) -> Option<String> {
-    let is_below = |directories: &[&str]| directories.iter().any(|top| path.starts_with(top));
-    let (key, value) = match (is_below(&["/home", "/root", "/run/user"]), is_below(&["/tmp", "/var/tmp"])) {
-        (true, _) => ("ProtectHome", "read-only"),
-        (_, true) => ("PrivateTmp", "false"),
-        _ => return None,
+    let (key, value) = if is_home(path) {
+        ("ProtectHome", "read-only")
+    } else if ["/tmp", "/var/tmp"].iter().any(|top| path.starts_with(top)) {
+        ("PrivateTmp", "false")
+    } else {
+        return None;
     };
+
     Some(format!(
         "starling.service hides this directory: run `sudo systemctl edit starling`, add `{key}={value}` under \
          `[Service]`, and restart it"
@@ -98,17 +104,17 @@ fn permission_hint(path: &Path) -> String {
     format!("run `sudo setfacl -R -m u:{user}:rX,d:u:{user}:rX '{quoted}'`")
 }
 
-pub(crate) fn read_problem(path: &Path, error: &io::Error) -> LogProblem {
+pub(crate) fn read_problem(path: &Path, error: &io::Error) -> Finding {
     let hint = match (error.kind(), error.raw_os_error()) {
         (io::ErrorKind::PermissionDenied, _) => {
             // A private /tmp is empty, not forbidden.
-            let sandbox = sandbox_hint(path).filter(|hint| hint.contains("ProtectHome"));
+            let sandbox = if is_home(path) { sandbox_hint(path) } else { None };
             permission_hint(path) + &sandbox.map(|hint| format!("; {hint}")).unwrap_or_default()
         }
         (_, None) => "set `log` to the real path of the log files, or to a glob that matches only them".into(),
         _ => "check the file and its file system".into(),
     };
-    LogProblem::new(format!("cannot read {}: {error}", path.display()), hint)
+    Finding::warning(format!("cannot read {}: {error}", path.display())).with_hint(hint)
 }
 
 /// The error of a directory that cannot be entered. The expansion of a glob takes it as empty.
@@ -117,7 +123,7 @@ pub(crate) fn denied(directory: &Path) -> Option<io::Error> {
     (error.kind() == io::ErrorKind::PermissionDenied).then_some(error)
 }
 
-pub(crate) fn no_match_problem(glob: &str) -> LogProblem {
+pub(crate) fn no_match_problem(glob: &str) -> Finding {
     let path = Path::new(glob);
     let hint = if path.is_dir() {
         format!("this is a directory; name its files, such as \"{glob}/*.log\"")
@@ -125,7 +131,7 @@ pub(crate) fn no_match_problem(glob: &str) -> LogProblem {
         let sandbox = sandbox_hint(path).map(|hint| format!("; {hint}")).unwrap_or_default();
         format!("check the path, and that the program has started{sandbox}")
     };
-    LogProblem::new(format!("no file matches {glob}"), hint)
+    Finding::warning(format!("no file matches {glob}")).with_hint(hint)
 }
 
 #[cfg(test)]
@@ -139,7 +145,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().set_permissions(fs::Permissions::from_mode(0o600)).unwrap();
         let problem = read_problem(file.path(), &io::ErrorKind::PermissionDenied.into());
-        assert!(problem.hint.contains(&format!(" -m u:{}:rX", user_name())), "{problem}");
+        assert!(problem.hint.contains(&format!(" -m u:{}:rX", user_name())), "{problem:?}");
         assert!(sandbox_hint(Path::new("/home/a/a.log")).unwrap().contains("ProtectHome=read-only"));
         assert!(sandbox_hint(Path::new("/var/tmp/a.log")).unwrap().contains("PrivateTmp=false"));
     }

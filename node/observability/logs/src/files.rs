@@ -10,13 +10,12 @@ use std::time::UNIX_EPOCH;
 
 use nix::unistd::{Whence, lseek};
 use serde::{Deserialize, Serialize};
-use starling_proto::clock;
+use starling_proto::{Finding, clock};
 use starling_store::checksum;
 
 use crate::access::{denied, fixed_directory, no_match_problem, open_log, read_problem};
 use crate::container;
 use crate::line::RawLine;
-use crate::problem::LogProblem;
 use crate::records::{Loss, RETENTION, Sink, extend_line};
 
 const MAX_OPEN_FILES: usize = 128;
@@ -213,7 +212,7 @@ pub(crate) struct Files {
     polls: u32,
     polls_until_scan: usize,
     is_denied: bool,
-    problem: Option<LogProblem>,
+    problem: Option<Finding>,
 }
 
 impl Files {
@@ -246,7 +245,7 @@ impl Files {
         FilePositions { files, skip_before: self.skip_before }
     }
 
-    pub(crate) fn problem(&self) -> Option<LogProblem> {
+    pub(crate) fn problem(&self) -> Option<Finding> {
         self.problem.clone()
     }
 
@@ -375,7 +374,7 @@ impl Files {
         for (index, entry) in glob::glob(&self.glob).into_iter().flatten().enumerate() {
             if index == MAX_MATCHES {
                 let text = format!("more than {MAX_MATCHES} files match {}", self.glob);
-                self.problem = Some(LogProblem::new(text, "delete old files or narrow the glob"));
+                self.problem = Some(Finding::warning(text).with_hint("delete old files or narrow the glob"));
                 break;
             }
             match entry {

@@ -14,13 +14,13 @@ use std::{fmt, fs};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use starling_proto::{atomic_file, clock};
+use starling_proto::{Finding, atomic_file, clock};
 use starling_store::{Store, StoreStatus, create_private_directory};
 
 use crate::files::{FilePositions, Files};
 use crate::journal::{Journal, JournalPosition, Programs};
 use crate::line::{Line, Pattern};
-use crate::problem::LogProblem;
+use crate::parse_error::ParseError;
 use crate::query::Query;
 use crate::records::{Forward, RETENTION, Records, Sink};
 use crate::search::{Found, SEARCH_TIMEOUT, search};
@@ -42,7 +42,7 @@ pub struct LogsStatus {
     /// Size and losses of the store.
     pub store: StoreStatus,
     /// Problems by service.
-    pub problems: Vec<(String, LogProblem)>,
+    pub problems: Vec<(String, Finding)>,
 }
 
 /// The logs of a host's programs. Drop ends the thread and saves the positions.
@@ -58,7 +58,7 @@ struct Shared {
     programs: Programs,
     records: Records,
     sources: Mutex<Sources>,
-    problems: Mutex<Vec<(String, LogProblem)>>,
+    problems: Mutex<Vec<(String, Finding)>>,
 }
 
 #[derive(Default)]
@@ -310,10 +310,10 @@ fn is_unit(name: &str) -> bool {
 }
 
 impl FromStr for Source {
-    type Err = LogProblem;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, LogProblem> {
-        let refuse = |cause: &str, hint: &str| Err(LogProblem::new(format!("{text:?} {cause}"), hint));
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let refuse = |cause: &str, hint: &str| Err(ParseError::new(format!("{text:?} {cause}"), hint));
         if let Some(unit) = text.strip_prefix("journal:") {
             if !is_unit(unit) {
                 return refuse("does not name a systemd unit", "write one unit, such as \"journal:orders.service\"");

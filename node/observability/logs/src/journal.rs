@@ -7,10 +7,10 @@ use std::process::{Child, Command, Stdio};
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use serde::{Deserialize, Serialize};
+use starling_proto::Finding;
 
 use crate::access::join_group_hint;
 use crate::line::RawLine;
-use crate::problem::LogProblem;
 use crate::records::{Loss, RETENTION, Sink, extend_line};
 
 /// Capacity of the pipe. It limits what `journalctl` can write between two polls, and thereby its CPU time.
@@ -190,7 +190,7 @@ pub(crate) struct Journal {
     unit_check: Option<Process>,
     polls_until_unit_check: Option<u32>,
     is_unit_unknown: bool,
-    problem: Option<LogProblem>,
+    problem: Option<Finding>,
 }
 
 impl Journal {
@@ -217,10 +217,10 @@ impl Journal {
         self.position.clone()
     }
 
-    pub(crate) fn problem(&self) -> Option<LogProblem> {
+    pub(crate) fn problem(&self) -> Option<Finding> {
         let text = || format!("systemd has no unit {}", self.unit);
         let hint = "find its name with `systemctl list-units --all`";
-        self.problem.clone().or_else(|| self.is_unit_unknown.then(|| LogProblem::new(text(), hint)))
+        self.problem.clone().or_else(|| self.is_unit_unknown.then(|| Finding::warning(text()).with_hint(hint)))
     }
 
     pub(crate) fn poll(&mut self, sink: &mut Sink<'_>) {
@@ -287,7 +287,7 @@ impl Journal {
             }
             Err(error) => {
                 let hint = "install systemd's journalctl, or set `log` to the path of the program's log files";
-                self.problem = Some(LogProblem::new(format!("cannot run journalctl: {error}"), hint));
+                self.problem = Some(Finding::warning(format!("cannot run journalctl: {error}")).with_hint(hint));
                 self.polls_until_start = MAX_RETRY_POLLS;
             }
         }
@@ -320,7 +320,8 @@ impl Journal {
             return;
         }
         let cause = self.stderr.lines().last().unwrap_or("no message");
-        self.problem = Some(LogProblem::new(format!("journalctl ended: {cause}"), "run `journalctl --verify`"));
+        self.problem =
+            Some(Finding::warning(format!("journalctl ended: {cause}")).with_hint("run `journalctl --verify`"));
         // The entry after the cursor is unreadable. Start after it: by 1 ms at first, ten times as far at each failure.
         if cause.contains("Bad message") || cause.contains("cursor") {
             let step = 10_u64.saturating_pow(self.failures.saturating_add(1));
@@ -329,17 +330,19 @@ impl Journal {
     }
 
     /// Without rights, `journalctl` may keep running and show only the entries of the agent's own user.
-    fn access_problem(&self) -> Option<LogProblem> {
+    fn access_problem(&self) -> Option<Finding> {
         if ["insufficient permissions", "not seeing messages", "Permission denied"]
             .iter()
             .any(|text| self.stderr.contains(text))
         {
             let text =
                 format!("cannot read the journal of {}: the agent is not in the group systemd-journal", self.unit);
-            return Some(LogProblem::new(text, join_group_hint("systemd-journal")));
+            return Some(Finding::warning(text).with_hint(join_group_hint("systemd-journal")));
         }
         let hint = "check `Storage=` in journald.conf; in a container, mount /var/log/journal and /etc/machine-id";
-        self.stderr.contains("No journal files were found").then(|| LogProblem::new("there are no journal files", hint))
+        self.stderr
+            .contains("No journal files were found")
+            .then(|| Finding::warning("there are no journal files").with_hint(hint))
     }
 
     /// Asks systemd about the unit until it is known or has written an entry.

@@ -13,8 +13,8 @@ mod follow;
 mod journal;
 mod line;
 mod newest;
+mod parse_error;
 mod position;
-mod problem;
 mod query;
 #[cfg(feature = "raw")]
 pub mod raw;
@@ -26,7 +26,7 @@ pub use context::MAX_CONTEXT;
 pub use follow::{Logs, LogsStatus, ServiceLog, Source};
 pub use line::{Level, Line, Pattern};
 pub use newest::Newest;
+pub use parse_error::ParseError;
 pub use position::Position;
-pub use problem::LogProblem;
 pub use query::Query;
 pub use search::Found;

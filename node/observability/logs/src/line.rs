@@ -10,7 +10,7 @@ use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 
-use crate::problem::LogProblem;
+use crate::parse_error::ParseError;
 
 /// Field names, in lower case and without punctuation.
 const MESSAGE_KEYS: [&str; 5] = ["message", "msg", "body", "event", "m"];
@@ -93,11 +93,11 @@ impl Level {
 }
 
 impl FromStr for Level {
-    type Err = LogProblem;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, LogProblem> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         Self::of_name(text)
-            .ok_or_else(|| LogProblem::new(format!("{text:?} is not a log level"), "use debug, info, warning or error"))
+            .ok_or_else(|| ParseError::new(format!("{text:?} is not a log level"), "use debug, info, warning or error"))
     }
 }
 
@@ -132,17 +132,17 @@ impl PartialEq for Pattern {
 impl Eq for Pattern {}
 
 impl FromStr for Pattern {
-    type Err = LogProblem;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, LogProblem> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         let hint = r"use the groups trace_id, level or message, such as '^(?<level>\w+) (?<message>.*)'";
         let regex = Regex::new(text).map_err(|error| {
             let error = error.to_string();
             let cause = error.lines().last().unwrap_or_default().trim_start_matches("error: ");
-            LogProblem::new(format!("the pattern is not a valid regular expression: {cause}"), hint)
+            ParseError::new(format!("the pattern is not a valid regular expression: {cause}"), hint)
         })?;
         if !regex.capture_names().flatten().any(|name| ["trace_id", "level", "message"].contains(&name)) {
-            return Err(LogProblem::new("the pattern has no group named trace_id, level or message", hint));
+            return Err(ParseError::new("the pattern has no group named trace_id, level or message", hint));
         }
         Ok(Self(regex))
     }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::problem::LogProblem;
+use crate::parse_error::ParseError;
 
 /// Identifies a line of a host. A time alone does not: all lines of one read share it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -38,20 +38,20 @@ impl fmt::Display for Position {
 }
 
 impl FromStr for Position {
-    type Err = LogProblem;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, LogProblem> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
         let hex = |digits| u64::from_str_radix(digits, 16).ok();
         text.split_once('-')
             .and_then(|(micros, number)| Some(Self { micros: hex(micros)?, number: hex(number)? }))
-            .ok_or_else(|| LogProblem::new(format!("{text:?} is not a position"), "copy it from a search result"))
+            .ok_or_else(|| ParseError::new(format!("{text:?} is not a position"), "copy it from a search result"))
     }
 }
 
 impl TryFrom<String> for Position {
-    type Error = LogProblem;
+    type Error = ParseError;
 
-    fn try_from(text: String) -> Result<Self, LogProblem> {
+    fn try_from(text: String) -> Result<Self, ParseError> {
         text.parse()
     }
 }

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use starling_proto::Finding;
 
 use crate::block::Block;
 pub use crate::block::{Label, Summary, checksum};
@@ -31,21 +32,6 @@ const DAMAGE_REPORT_TIME: Duration = Duration::from_hours(1);
 /// The last file without any good block is kept under this name, until its space is needed.
 const SET_ASIDE: &str = "damaged";
 
-/// A write error or a damaged file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct StoreProblem {
-    /// The cause.
-    pub text: String,
-    /// The remedy.
-    pub hint: String,
-}
-
-impl StoreProblem {
-    fn new(text: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { text: text.into(), hint: hint.into() }
-    }
-}
-
 /// Size of a store, and its losses since it was opened.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct StoreStatus {
@@ -60,7 +46,7 @@ pub struct StoreStatus {
     /// Files that were set aside, cut, or have an unreadable block.
     pub damaged_files: u64,
     /// The current write error, or else a damaged or unreadable file found in the last hour.
-    pub problem: Option<StoreProblem>,
+    pub problem: Option<Finding>,
 }
 
 /// Compressed blocks in rotated files, within a budget.
@@ -81,7 +67,7 @@ struct State {
     next_number: u64,
     set_aside_bytes: u64,
     status: StoreStatus,
-    damage: Option<(Instant, StoreProblem)>,
+    damage: Option<(Instant, Finding)>,
 }
 
 /// One file.
@@ -151,15 +137,17 @@ impl State {
         tracing::warn!("{text}");
 
         let hint = "check its owner, its permissions and the limit of open files; reading resumes without a restart";
-        self.damage = Some((Instant::now(), StoreProblem::new(text, hint)));
+        self.damage = Some((Instant::now(), Finding::warning(text).with_hint(hint)));
     }
 
     fn report_damage(&mut self, path: &Path) {
         let text = format!("{} was damaged; its unreadable part is lost", path.display());
         tracing::warn!("{text}");
         self.status.damaged_files += 1;
-        self.damage =
-            Some((Instant::now(), StoreProblem::new(text, "this is normal after a power cut; else check the disk")));
+        self.damage = Some((
+            Instant::now(),
+            Finding::warning(text).with_hint("this is normal after a power cut; else check the disk"),
+        ));
     }
 }
 
@@ -258,8 +246,7 @@ impl Store {
             let written = block.and_then(|block| self.write(state, summary, &block));
             state.status.problem = written.err().map(|error| {
                 state.status.unwritten_records += summary.records;
-                StoreProblem::new(
-                    format!("cannot write to {}: {error}", self.directory.display()),
+                Finding::warning(format!("cannot write to {}: {error}", self.directory.display())).with_hint(
                     "check the budget, the free space and the permissions; writing resumes without a restart",
                 )
             });

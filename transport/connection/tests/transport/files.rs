@@ -255,7 +255,7 @@ fn secret_readable_by_others_is_reported() {
     fs::set_permissions(request.out.join("node.key"), fs::Permissions::from_mode(0o644)).unwrap();
     let warnings = ca::check_permissions(&request.out);
     assert_eq!(warnings.len(), 1);
-    assert!(warnings[0].what.contains("mode 0644") && warnings[0].path.ends_with("node.key"), "{warnings:?}");
+    assert!(warnings[0].message.contains("mode 0644") && warnings[0].place.ends_with("/node.key"), "{warnings:?}");
 }
 
 #[test]
@@ -321,6 +321,6 @@ mod system {
         chown(request.out.join("node.key"), Some(65_534), None).unwrap();
         assert_eq!(ca::check_permissions(&request.out), []);
         chown(&request.out, Some(65_533), None).unwrap();
-        assert!(ca::check_permissions(&request.out).iter().any(|warning| warning.path.ends_with("node.key")));
+        assert!(ca::check_permissions(&request.out).iter().any(|warning| warning.place.ends_with("/node.key")));
     }
 }

@@ -6,7 +6,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 
 use starling_proto::atomic_file::{self, Draft};
-use starling_proto::text_file;
+use starling_proto::{Finding, text_file};
 
 use super::name;
 
@@ -116,20 +116,9 @@ fn keep_access(file: &File, path: &Path, replaced: Option<&Metadata>) -> io::Res
     replaced.map_or(Ok(()), |replaced| file.set_permissions(replaced.permissions()))
 }
 
-/// A secret file with wrong permissions.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct FileWarning {
-    /// File.
-    pub path: PathBuf,
-    /// Problem.
-    pub what: String,
-    /// Command that fixes it.
-    pub hint: String,
-}
-
 /// Checks owner and mode of the secrets in the directory of an authority or an identity.
 #[must_use]
-pub fn check_permissions(dir: &Path) -> Vec<FileWarning> {
+pub fn check_permissions(dir: &Path) -> Vec<Finding> {
     let Ok(owner) = fs::metadata(dir).map(|metadata| metadata.uid()) else { return Vec::new() };
     let mut warnings = Vec::new();
     for path in SECRETS.map(|file| dir.join(file)) {
@@ -139,13 +128,13 @@ pub fn check_permissions(dir: &Path) -> Vec<FileWarning> {
         if mode & 0o006 != 0 {
             let what = format!("every user of this host may read this secret (mode {mode:04o})");
             let hint = format!("chmod 600 {}", path.display());
-            warnings.push(FileWarning { path, what, hint });
+            warnings.push(Finding::warning_at(path.display().to_string(), what, hint));
         } else if owner != 0 && uid != owner && mode & 0o040 == 0 {
             let what = format!(
                 "it belongs to user {uid} and its directory to user {owner}: an agent that runs as the latter cannot read it"
             );
             let hint = format!("chown --reference={} {}", dir.display(), path.display());
-            warnings.push(FileWarning { path, what, hint });
+            warnings.push(Finding::warning_at(path.display().to_string(), what, hint));
         }
     }
     warnings

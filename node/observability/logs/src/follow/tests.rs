@@ -110,7 +110,7 @@ impl Host {
             .status()
             .problems
             .iter()
-            .map(|(name, problem)| format!("{name}: {problem}"))
+            .map(|(name, problem)| format!("{name}: {problem}; {}", problem.hint))
             .collect::<Vec<_>>()
             .concat()
     }
@@ -386,7 +386,7 @@ fn stored_file_that_cannot_be_opened_at_the_start_is_kept_and_read_later() {
 
     let status = host.agent().status().store;
     assert!(status.damaged_files == 0 && status.bytes > 0, "{status:?}");
-    assert!(status.problem.unwrap().text.contains("Permission denied"));
+    assert!(status.problem.unwrap().message.contains("Permission denied"));
 
     set_mode(host.path("store/0000000000.zst"), 0o600);
     assert_eq!(host.texts_after(0), ["one"]);
