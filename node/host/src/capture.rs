@@ -114,7 +114,7 @@ impl CaptureConfig {
     }
 
     fn resolver(&self) -> Option<&ResolverPaths> {
-        self.resolver.as_ref().filter(|_| self.netns.is_none())
+        if self.netns.is_none() { self.resolver.as_ref() } else { None }
     }
 }
 
@@ -134,15 +134,15 @@ pub struct Report {
 /// Result of [`status`].
 #[derive(Debug)]
 pub struct Status {
-    /// Is the redirect installed? Listing it requires privileges; [`redirect_works`] does not.
+    /// Whether the redirect is installed. Listing it requires privileges; [`redirect_works`] does not.
     pub redirect: Result<bool, NftError>,
     /// Other installed rules, if visible.
     pub standing: InstalledRules,
-    /// Is the resolver entry installed? `None` if the resolver is left unchanged.
+    /// Whether the resolver entry is installed; `None` if the resolver is left unchanged.
     pub resolver: Option<Result<bool, ResolverError>>,
 }
 
-/// Why the installation failed. Partial changes are undone.
+/// The cause of a failed installation. Partial changes are undone.
 #[derive(Debug, thiserror::Error)]
 pub enum CaptureError {
     /// The node must listen on 127.0.0.1, where redirects of local traffic end.
@@ -150,7 +150,7 @@ pub enum CaptureError {
     Address {
         /// Configuration key.
         key: &'static str,
-        /// Its value.
+        /// The configured value.
         address: SocketAddrV4,
     },
     /// The redirect could not be installed.
@@ -199,6 +199,7 @@ pub fn install(config: &CaptureConfig) -> Result<Report, CaptureError> {
         range_route::install(config.range).map_err(CaptureError::Route)?;
         Ok(skipped)
     })??;
+
     let nameserver = config.range.dns_address();
     match config.resolver().map(|resolver| resolver.install(&config.suffix, nameserver)).transpose() {
         Ok(resolver) => Ok(Report { range: config.range, nameserver, resolver, skipped }),
@@ -220,8 +221,10 @@ pub fn uninstall(config: &CaptureConfig, keep_shut: bool) -> Result<(), CaptureE
     if let Err(error) = forget(config, keep_shut) {
         tracing::warn!(%error, "the options of earlier installations are still remembered");
     }
+
     // The resolver entry first, so that no queries are sent to a missing server.
     let resolver = config.resolver().map_or(Ok(()), ResolverPaths::uninstall);
+
     let unload = move |config: &CaptureConfig| {
         ruleset::unload(&config.nft, keep_shut)?;
         range_route::remove().map_err(CaptureError::Route)

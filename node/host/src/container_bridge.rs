@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 const INTERFACES_DIR: &str = "/sys/class/net";
 /// Time for which the list of addresses is used to admit clients.
 const MAX_AGE: Duration = Duration::from_secs(5);
-/// Time for which it is used to refuse them. Short, because a container may call as soon as its network exists.
+/// Time for which the list is used to refuse clients. Short, because a container may call as soon as its network exists.
 const MAX_AGE_FOR_REFUSAL: Duration = Duration::from_millis(100);
 
 static CACHE: Mutex<Option<Addresses>> = Mutex::new(None);

@@ -1,6 +1,6 @@
 //! Outgoing connections of the node that must not be redirected back to it.
 //!
-//! They carry a mark that the rules of `starling capture install` exclude. If the node may not set it, its user must be
+//! These connections carry a mark that the rules of `starling capture install` exclude. If the node may not set it, its user must be
 //! excluded (`--agent-user`); otherwise [`is_own_connection`] detects redirected connections.
 
 use std::collections::BTreeSet;
@@ -73,6 +73,7 @@ pub async fn connect_external(address: SocketAddr, within: Option<&Arc<Netns>>) 
     } else {
         None
     };
+
     let connecting = TcpSocket::from_std_stream(socket.into()).connect(address);
     let stream = tokio::time::timeout(CONNECT_TIMEOUT, connecting).await.map_err(|_| io::ErrorKind::TimedOut)??;
     let _ = stream.set_nodelay(true);
@@ -107,7 +108,7 @@ pub async fn connect_from(source: Option<IpAddr>, address: SocketAddr) -> io::Re
 pub fn keep_alive(stream: &TcpStream, peer: IpAddr) {
     let is_here = peer.is_loopback() || stream.local_addr().is_ok_and(|local| local.ip() == peer);
     if !is_here {
-        // Optional.
+        // The connection also works without keep-alive.
         let _ = SockRef::from(stream).set_tcp_keepalive(&KEEPALIVE);
     }
 }
@@ -154,7 +155,9 @@ where
     F: Future<Output = io::Result<T>>,
 {
     let mut failure = io::Error::from(io::ErrorKind::NotFound);
-    let (mut untried, mut attempts) = (alternate_families(addresses).into_iter(), FuturesUnordered::new());
+    let mut untried = alternate_families(addresses).into_iter();
+    let mut attempts = FuturesUnordered::new();
+
     loop {
         if let Some(address) = untried.next() {
             attempts.push(connect(address));
@@ -179,7 +182,7 @@ fn alternate_families(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
     (0..longest).flat_map(|_| families.each_mut().map(Iterator::next)).flatten().copied().collect()
 }
 
-/// Is this a connection of the node itself that was redirected back to it?
+/// Whether this is a connection of the node itself that was redirected back to it.
 pub fn is_own_connection(peer: SocketAddr) -> bool {
     UNMARKED.lock().contains(&peer.port())
 }

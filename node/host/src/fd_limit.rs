@@ -70,8 +70,10 @@ pub fn on_full() {
     );
 }
 
-fn on_failure(why: &str, is_reached: bool) {
-    let (mut failures, now) = (FAILURES.lock(), Instant::now());
+fn on_failure(cause: &str, is_reached: bool) {
+    let mut failures = FAILURES.lock();
+    let now = Instant::now();
+
     failures.count += 1;
     if is_reached {
         failures.reached = Some(now);
@@ -79,17 +81,17 @@ fn on_failure(why: &str, is_reached: bool) {
     if failures.logged.is_none_or(|at| now - at >= LOG_INTERVAL) {
         failures.logged = Some(now);
         let count = std::mem::take(&mut failures.count);
-        tracing::warn!(count, "cannot accept connections: {why}");
+        tracing::warn!(count, "cannot accept connections: {cause}");
     }
 }
 
 /// The limit of open files, if it was reached recently.
 pub fn reached_limit() -> Option<u64> {
-    let reached = FAILURES.lock().reached;
-    reached
-        .filter(|at| at.elapsed() < REPORT_TIME)
-        .and_then(|_| getrlimit(Resource::RLIMIT_NOFILE).ok())
-        .map(|(soft, _)| soft)
+    let reached = FAILURES.lock().reached?;
+    if reached.elapsed() >= REPORT_TIME {
+        return None;
+    }
+    getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft)
 }
 
 fn is_exhausted(error: &io::Error) -> bool {

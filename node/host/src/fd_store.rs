@@ -16,7 +16,7 @@ use crate::parcel::Parcel;
 
 const PARCEL_NAME: &str = "connections";
 
-/// What the service manager has passed to this process (`sd_listen_fds(3)`).
+/// The descriptors that the service manager has passed to this process (`sd_listen_fds(3)`).
 static INHERITED: LazyLock<Mutex<ListenFd>> = LazyLock::new(|| Mutex::new(ListenFd::from_env()));
 
 /// Sockets of the previous agent process, by address.
@@ -31,9 +31,9 @@ impl FdStore {
     pub fn take_parcel() -> Option<Parcel> {
         let mut inherited = INHERITED.lock();
         let parcel: OwnedFd = (0..inherited.len())
-            .find_map(|at| inherited.take_custom(at, libc::AF_UNIX, libc::SOCK_STREAM, PARCEL_NAME).ok()?)?;
+            .find_map(|index| inherited.take_custom(index, libc::AF_UNIX, libc::SOCK_STREAM, PARCEL_NAME).ok()?)?;
 
-        tell(&[NotifyState::FdStoreRemove, NotifyState::FdName(PARCEL_NAME)], &[]);
+        notify_manager(&[NotifyState::FdStoreRemove, NotifyState::FdName(PARCEL_NAME)], &[]);
         Some(parcel.into())
     }
 
@@ -41,29 +41,30 @@ impl FdStore {
     pub fn keep_parcel(parcel: &Parcel) {
         // By default, systemd discards a socket whose other end is closed.
         let no_poll = NotifyState::Custom("FDPOLL=0");
-        tell(&[NotifyState::FdStore, NotifyState::FdName(PARCEL_NAME), no_poll], &[parcel.as_fd()]);
+        notify_manager(&[NotifyState::FdStore, NotifyState::FdName(PARCEL_NAME), no_poll], &[parcel.as_fd()]);
     }
 
     /// Takes the listening sockets of the previous process.
     pub fn take_over() -> Self {
         let mut kept = Self::default();
-        let mut handed = INHERITED.lock();
-        for at in 0..handed.len() {
+        let mut inherited = INHERITED.lock();
+        for index in 0..inherited.len() {
             // Other descriptors do not come from an agent.
-            if let Ok(Some(listener)) = handed.take_tcp_listener(at) {
+            if let Ok(Some(listener)) = inherited.take_tcp_listener(index) {
                 if let Ok(address) = listener.local_addr() {
                     kept.listeners.entry(address).or_default().push(listener);
                 }
-            } else if let Ok(Some(socket)) = handed.take_udp_socket(at)
+            } else if let Ok(Some(socket)) = inherited.take_udp_socket(index)
                 && let Ok(address) = socket.local_addr()
             {
                 kept.of_datagrams.insert(address, socket);
             }
         }
-        // All are removed from the store and added again later: a listener that nobody accepts from would get a share
-        // of the connections.
+
+        // All sockets are removed from the store and added again later: a listener that nobody accepts from would get a
+        // share of the connections.
         for address in kept.listeners.keys().chain(kept.of_datagrams.keys()) {
-            tell(&[NotifyState::FdStoreRemove, NotifyState::FdName(&name(*address))], &[]);
+            notify_manager(&[NotifyState::FdStoreRemove, NotifyState::FdName(&name(*address))], &[]);
         }
         kept
     }
@@ -105,20 +106,20 @@ impl FdStore {
         }
         for (address, sockets) in by_address {
             for sockets in sockets.chunks(MAX_FDS) {
-                tell(&[NotifyState::FdStore, NotifyState::FdName(&name(address))], sockets);
+                notify_manager(&[NotifyState::FdStore, NotifyState::FdName(&name(address))], sockets);
             }
         }
     }
 
     /// Removes the listeners of an address from the store.
     pub fn release(address: SocketAddr) {
-        tell(&[NotifyState::FdStoreRemove, NotifyState::FdName(&name(address))], &[]);
+        notify_manager(&[NotifyState::FdStoreRemove, NotifyState::FdName(&name(address))], &[]);
     }
 }
 
-/// Would one address prevent the other from being bound?
-pub fn overlaps(one: SocketAddr, other: SocketAddr) -> bool {
-    one.port() == other.port() && (one == other || one.ip().is_unspecified() || other.ip().is_unspecified())
+/// Whether one address would prevent the other from being bound.
+pub fn overlaps(first: SocketAddr, second: SocketAddr) -> bool {
+    first.port() == second.port() && (first == second || first.ip().is_unspecified() || second.ip().is_unspecified())
 }
 
 /// Names in the store must not contain a colon.
@@ -126,7 +127,7 @@ fn name(address: SocketAddr) -> String {
     address.to_string().replace(':', "-")
 }
 
-fn tell(state: &[NotifyState<'_>], sockets: &[BorrowedFd<'_>]) {
+fn notify_manager(state: &[NotifyState<'_>], sockets: &[BorrowedFd<'_>]) {
     if let Err(error) = sd_notify::notify_with_fds(state, sockets) {
         tracing::warn!(%error, "the service manager could not be told of sockets");
     }
@@ -148,8 +149,11 @@ mod tests {
 
     /// Counts and closes the descriptors of all queued messages.
     fn count_received(manager: &UnixDatagram) -> usize {
-        let (mut text, mut control, mut count) = ([0; 256], nix::cmsg_space!([RawFd; MAX_SHARDS]), 0);
-        let (mut text, flags) = ([IoSliceMut::new(&mut text)], MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_CMSG_CLOEXEC);
+        let mut text = [0; 256];
+        let mut control = nix::cmsg_space!([RawFd; MAX_SHARDS]);
+        let mut count = 0;
+        let mut text = [IoSliceMut::new(&mut text)];
+        let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_CMSG_CLOEXEC;
         while let Ok(message) = recvmsg::<()>(manager.as_raw_fd(), &mut text, Some(&mut control), flags) {
             for part in message.cmsgs().unwrap() {
                 if let ControlMessageOwned::ScmRights(received) = part {
@@ -182,7 +186,8 @@ mod tests {
         let unit = include_str!("../../../deploy/systemd/starling.service");
         let size = unit.lines().find_map(|line| line.strip_prefix("FileDescriptorStoreMax=")).unwrap();
         let size: usize = size.parse().unwrap();
-        let (virtual_ips, dns) = (512, 2);
+        let virtual_ips = 512;
+        let dns = 2;
         assert!(size >= 8 * MAX_SHARDS + virtual_ips + dns);
         // `LISTEN_FDNAMES` lists all names, and execve(2) fails if a variable exceeds 128 KiB.
         let longest = name(SocketAddr::from(([u16::MAX; 8], u16::MAX)));

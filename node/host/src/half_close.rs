@@ -1,7 +1,7 @@
 //! Keep-alives for half-closed connections.
 //!
 //! The kernel forgets the redirect of such a connection after 60 s without a packet (`nf_conntrack_tcp_timeout_close_wait`).
-//! Its response would then be lost, and its client would hang. Other connections get no frequent keep-alives: one that is
+//! The response would then be lost, and the client would hang. Other connections get no frequent keep-alives: one that is
 //! sent while a firewall reload has removed the rules resets its connection.
 
 use std::convert::Infallible;

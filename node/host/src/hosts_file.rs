@@ -17,7 +17,7 @@ const MARKER: &str = " # added by starling";
 pub struct HostsEntry {
     /// Such as `a.db.default.mesh`.
     pub name: String,
-    /// Where the program listens.
+    /// The address at which the program listens.
     pub ip: IpAddr,
 }
 

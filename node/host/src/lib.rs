@@ -8,7 +8,7 @@
 //! - [`sock_diag`]: user and process of a connection
 //! - [`fd_passing`]: sockets that one process hands to another
 //! - [`fd_store`]: listening sockets that survive a restart of the agent
-//! - [`parcel`]: open connections that do
+//! - [`parcel`]: open connections that survive a restart of the agent
 //! - [`loopback`]: this host's addresses, and listeners that only it reaches
 //! - [`container_bridge`]: listeners that only this host and its containers reach
 //! - [`packet_socket`]: whole Ethernet frames

@@ -24,7 +24,7 @@ pub fn serve_this_host(socket: &impl AsFd, address: IpAddr) {
     }
 }
 
-/// The same for a socket at any address, such as a virtual IP.
+/// Like [`serve_this_host`], for a socket at any address, such as a virtual IP.
 pub fn bind_to_loopback(socket: &impl AsFd) {
     let socket = SockRef::from(socket);
     // A socket of the previous agent process is bound already, which only a privileged process may change.
@@ -44,7 +44,7 @@ pub fn allow_missing_address(socket: &impl AsFd, address: IpAddr) -> io::Result<
     if address.is_ipv4() { socket.set_freebind_v4(true) } else { socket.set_freebind_v6(true) }
 }
 
-/// Is this an address of this host? False if that is unknown.
+/// Whether this is an address of this host. False if that is unknown.
 pub fn is_own_address(ip: IpAddr) -> bool {
     has_address(ip).unwrap_or(false)
 }
@@ -54,8 +54,8 @@ pub fn may_have_address(ip: IpAddr) -> bool {
     has_address(ip).unwrap_or(true)
 }
 
-/// Has this host an address? Also right where programs may bind any address (`ip_nonlocal_bind`, as keepalived
-/// needs it).
+/// Whether this host has the address. Also correct where programs may bind any address (`ip_nonlocal_bind`, which
+/// keepalived needs).
 ///
 /// # Errors
 /// If no socket can be created.
@@ -72,6 +72,7 @@ fn has_address(ip: IpAddr) -> io::Result<bool> {
     if ip.is_unspecified() {
         return Ok(true);
     }
+
     // Connecting sends no packet. For IPv4, the kernel refuses a source address of another host; for IPv6, it selects the
     // destination as the source if this host has it (RFC 6724, section 5, rule 1).
     if ip.is_ipv4() {

@@ -33,18 +33,20 @@ impl Netns {
     pub fn enter(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
         let of_thread = file.try_clone()?;
-        let (jobs, asked) = mpsc::channel::<Job>();
+        let (jobs, queue) = mpsc::channel::<Job>();
         let (entered, result) = mpsc::channel();
+
         std::thread::Builder::new().name("netns".to_owned()).spawn(move || {
             let outcome = setns(of_thread, CloneFlags::CLONE_NEWNET);
-            let within = outcome.is_ok();
+            let has_entered = outcome.is_ok();
             let _ = entered.send(outcome);
-            if within {
-                for job in &asked {
+            if has_entered {
+                for job in &queue {
                     job();
                 }
             }
         })?;
+
         result.recv().map_err(|_| gone())??;
         Ok(Self { path: path.to_owned(), file, jobs })
     }
@@ -78,18 +80,22 @@ impl Netns {
     /// If the thread has ended because an earlier function panicked.
     pub fn run<R: Send + 'static>(&self, job: impl FnOnce() -> R + Send + 'static) -> io::Result<R> {
         let (done, result) = mpsc::channel();
-        let job = Box::new(move || drop(done.send(job())));
+        let job = Box::new(move || {
+            let _ = done.send(job());
+        });
         self.jobs.send(job).map_err(|_| gone())?;
         result.recv().map_err(|_| gone())
     }
 
-    /// The same without blocking this thread.
+    /// Like [`Netns::run`], without blocking this thread.
     ///
     /// # Errors
     /// As [`Netns::run`].
     pub async fn run_async<R: Send + 'static>(&self, job: impl FnOnce() -> R + Send + 'static) -> io::Result<R> {
         let (done, result) = tokio::sync::oneshot::channel();
-        let job = Box::new(move || drop(done.send(job())));
+        let job = Box::new(move || {
+            let _ = done.send(job());
+        });
         self.jobs.send(job).map_err(|_| gone())?;
         result.await.map_err(|_| gone())
     }

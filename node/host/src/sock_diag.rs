@@ -58,7 +58,7 @@ impl Tuple {
 /// A socket that receives without a peer: a TCP listener or an unconnected UDP socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Receiver {
-    /// Address that it is bound to.
+    /// Address that the socket is bound to.
     pub address: SocketAddr,
     /// Inode, which the descriptors of its processes name.
     pub inode: u64,
@@ -206,23 +206,24 @@ pub fn control_groups() -> Option<PathBuf> {
 fn mounted(mounts: &str) -> Option<PathBuf> {
     let mount = mounts.lines().find_map(|line| {
         let mut words = line.split(' ').skip(1);
-        let (point, kind) = (words.next()?, words.next()?);
+        let point = words.next()?;
+        let kind = words.next()?;
         (kind == "cgroup2").then_some(point)
     })?;
     Some(PathBuf::from(mount.replace("\\040", " ")))
 }
 
-/// Is the control group with this id, the inode of its directory, `top` or below it? False for deleted groups.
+/// Whether the control group with this id, the inode of its directory, is `top` or below it. False for deleted groups.
 pub fn is_within(top: &Path, number: u64) -> bool {
-    let mut left = vec![top.to_owned()];
+    let mut unvisited = vec![top.to_owned()];
     for _ in 0..MAX_DIRECTORIES {
-        let Some(directory) = left.pop() else { return false };
+        let Some(directory) = unvisited.pop() else { return false };
         let Ok(found) = fs::metadata(&directory) else { continue };
         if found.ino() == number {
             return true;
         }
         let entries = fs::read_dir(&directory).into_iter().flatten().flatten();
-        left.extend(
+        unvisited.extend(
             entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path()),
         );
     }
@@ -233,7 +234,7 @@ pub fn is_within(top: &Path, number: u64) -> bool {
 /// The program that listens on a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortOwner {
-    /// Address that it is bound to, such as `0.0.0.0:80`.
+    /// Address that the program's listener is bound to, such as `0.0.0.0:80`.
     pub address: SocketAddr,
     /// Process id and name, if visible to this user.
     pub process: Option<(u32, String)>,
@@ -288,11 +289,12 @@ fn datagram_socket_in_proc(tuple: Tuple) -> io::Result<Option<SocketOwner>> {
     };
     search_proc(tables, |line| {
         let mut fields = line.split_ascii_whitespace().skip(1);
-        let (local, remote) = (fields.next()?, fields.next()?);
-        let is_it = socket_address(local)?.port() == tuple.local.port()
+        let local = fields.next()?;
+        let remote = fields.next()?;
+        let is_match = socket_address(local)?.port() == tuple.local.port()
             && fits(local, tuple.local)?
             && fits(remote, tuple.remote)?;
-        is_it.then(|| owner_in_fields(fields))?
+        is_match.then(|| owner_in_fields(fields))?
     })
 }
 
@@ -306,7 +308,8 @@ fn search_proc(tables: [&str; 2], owner: impl Fn(&str) -> Option<SocketOwner>) -
                 }
             }
             // Hosts without IPv6 have no second table.
-            Err(error) => failed = failed.or_else(|| (!table.ends_with('6')).then_some(error)),
+            Err(_) if table.ends_with('6') => {}
+            Err(error) => failed = failed.or(Some(error)),
         }
     }
     failed.map_or(Ok(None), Err)
@@ -532,9 +535,11 @@ mod tests {
         #[test]
         #[ignore = "needs IPv6"]
         fn netlink_and_proc_list_the_same_receivers() {
-            let (ipv4, ipv6) = (TcpListener::bind("127.0.0.1:0").unwrap(), TcpListener::bind("[::]:0").unwrap());
+            let ipv4 = TcpListener::bind("127.0.0.1:0").unwrap();
+            let ipv6 = TcpListener::bind("[::]:0").unwrap();
             let (client, _server) = pair("127.0.0.1:0");
-            let (free, connected) = (UdpSocket::bind("[::1]:0").unwrap(), UdpSocket::bind("127.0.0.1:0").unwrap());
+            let free = UdpSocket::bind("[::1]:0").unwrap();
+            let connected = UdpSocket::bind("127.0.0.1:0").unwrap();
             connected.connect("127.0.0.1:9").unwrap();
             let udp = [free.local_addr(), connected.local_addr()].map(Result::unwrap);
             let tcp = [ipv4.local_addr(), ipv6.local_addr(), client.local_addr()].map(Result::unwrap);

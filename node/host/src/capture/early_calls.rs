@@ -56,7 +56,7 @@ pub(super) fn forget_unanswered() -> io::Result<()> {
 
     let mut socket = Socket::open(SockProtocol::NetlinkNetFilter)?;
     for tuple in socket.query(Message::new(CT_GET, NLM_F_DUMP, HEADER), unanswered)? {
-        // It may have ended meanwhile.
+        // The connection may have ended meanwhile.
         let _ =
             socket.execute(&[Message::new(CT_DELETE, NLM_F_ACK, HEADER).with(CTA_TUPLE_ORIG | NLA_F_NESTED, &tuple)]);
     }

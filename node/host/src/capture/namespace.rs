@@ -33,7 +33,7 @@ pub struct CapturedNamespace {
 }
 
 impl CapturedNamespace {
-    /// Binds the sockets, unless an earlier process has passed them on. Its rules stay until the first [`Self::apply`]. From
+    /// Binds the sockets, unless an earlier process has passed them on. Existing rules stay until the first [`Self::apply`]. From
     /// then on, a task writes each change of `redirects` to the address sets.
     pub async fn open(
         netns: Netns,

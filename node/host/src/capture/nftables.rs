@@ -7,7 +7,7 @@ use std::process::{Command, Output, Stdio};
 use serde::Serialize;
 use serde_json::{Value, json};
 
-/// Why an nftables command failed.
+/// The cause of a failed nftables command.
 #[derive(Debug, thiserror::Error)]
 pub enum NftError {
     /// `nft` is not installed.
@@ -24,7 +24,7 @@ pub enum NftError {
     Run(#[from] io::Error),
 }
 
-/// The PATH of ordinary users often lacks its directory.
+/// The `PATH` of ordinary users often lacks the directory of `nft`.
 pub(super) fn find_nft() -> PathBuf {
     let usual = ["/usr/sbin/nft", "/sbin/nft", "/usr/bin/nft"].map(PathBuf::from);
     usual.into_iter().find(|path| path.exists()).unwrap_or_else(|| "nft".into())

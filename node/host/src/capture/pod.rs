@@ -38,7 +38,7 @@ use crate::marks::{POD_QUERY_ZONE, SOCKET_MARK};
 const NAME_OFFSET: usize = 8 + 12;
 /// Maximum size of the labels before the suffix, in bytes: `_PORT._tcp._instances.SERVICE.NAMESPACE`.
 const MAX_PREFIX: usize = 3 * 64 + "._tcp._instances".len();
-/// The same before a search domain: `SERVICE.NAMESPACE`. Longer names resolve at the end of the search.
+/// Maximum size of the labels before a search domain, in bytes: `SERVICE.NAMESPACE`. Longer names resolve at the end of the search.
 const MAX_SEARCHED_PREFIX: usize = 2 * 64;
 /// Connections that wait in the kernel, also while one agent replaces another.
 const BACKLOG: i32 = 4096;
@@ -71,7 +71,7 @@ impl PodRules {
         self.install_with(&Redirects::default())
     }
 
-    /// The same with cluster IPs and pod IPs.
+    /// Like [`Self::install`], and also redirects cluster IPs and pod IPs.
     pub fn install_with(&self, redirects: &Redirects) -> io::Result<Fingerprint> {
         let tcp_dns = format!(
             "tcp dport 53 oifname != lo meta mark != {SOCKET_MARK} meta nfproto != @no_agent redirect to :{DNS_PORT}"
@@ -79,7 +79,7 @@ impl PodRules {
         self.load(&self.content(redirects, &tcp_dns, &self.inbound.admission_to_pod()))
     }
 
-    /// The same for a container. DNS over TCP is not redirected, because its agent cannot relay that from inside.
+    /// Like [`Self::install_with`], for a container. DNS over TCP is not redirected, because the agent cannot relay it from inside.
     pub(super) fn install_in_container(&self, redirects: &Redirects) -> io::Result<Fingerprint> {
         let content = self.content(redirects, "", &self.inbound.admission_to_container());
         let fingerprint = self.load(&format!("{}{content}", early_calls::CHAIN))?;
@@ -188,7 +188,7 @@ impl PodRules {
     }
 }
 
-/// Redirects the queries whose name has these labels after so many bytes.
+/// Redirects the queries whose name has these labels after a prefix with one of these lengths, in bytes.
 fn name_rules(labels: &str, prefixes: RangeInclusive<usize>) -> String {
     prefixes.fold(String::new(), |mut rules, prefix| {
         let matches = name_match(labels, prefix);
@@ -236,6 +236,7 @@ impl PodSockets {
         SockRef::from(&capture).listen(BACKLOG)?;
         capture.set_nonblocking(true)?;
         loopback::serve_this_host(&capture, Ipv4Addr::LOCALHOST.into());
+
         let mut dns = vec![UdpSocket::bind((Ipv4Addr::LOCALHOST, DNS_PORT))?];
         dns.extend(UdpSocket::bind((Ipv6Addr::LOCALHOST, DNS_PORT)));
         Ok(Self { capture, dns })
@@ -273,6 +274,7 @@ impl PodSockets {
         const RETURN: u16 = 0x06; // BPF_RET | BPF_K
         const FLAGS: u32 = 13;
         const SYN: u32 = 0x02;
+
         let socket = SockRef::from(&self.capture);
         if !is_paused {
             return socket.detach_filter();

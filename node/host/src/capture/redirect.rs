@@ -40,7 +40,7 @@ pub const fn reserved_port(configured: u16, reserved: u16) -> u16 {
     if configured < FIRST_UNPRIVILEGED { configured } else { reserved }
 }
 
-/// May every user of this network namespace listen on the reserved ports? Containers often allow it.
+/// Whether every user of this network namespace may listen on the reserved ports. Containers often allow that.
 pub(super) fn reserved_ports_are_open_to_all() -> bool {
     let first = fs::read_to_string(FIRST_UNPRIVILEGED_FILE).ok().and_then(|text| text.trim().parse::<u16>().ok());
     first.is_some_and(|first| first <= CAPTURE_PORT)
@@ -68,7 +68,7 @@ pub fn original_destination(stream: &impl AsFd) -> io::Result<SocketAddr> {
     }
 }
 
-/// Do connections to virtual IPs reach a node? Listing nftables requires privileges, so the node connects to the
+/// Whether connections to virtual IPs reach a node. Listing nftables requires privileges, so the node connects to the
 /// reserved [`VirtualIpRange::probe_address`], and the receiver must respond with [`answer_probe`].
 ///
 /// False if the redirect is missing, or no node responds within a second.
@@ -76,7 +76,7 @@ pub async fn redirect_works(range: VirtualIpRange) -> bool {
     is_greeted_at((range.probe_address(), PROBE_PORT).into()).await
 }
 
-/// Are the rules for this range? Those of another one may redirect the same probe address.
+/// Whether the installed rules are for this range. The rules for another range may redirect the same probe address.
 pub async fn redirect_covers(range: VirtualIpRange) -> bool {
     for address in range.ends() {
         // Without a route to the range, the probe would leave the host.
@@ -104,7 +104,7 @@ async fn is_greeted_at(address: SocketAddr) -> bool {
     false
 }
 
-/// Is this the original destination of a connection from [`redirect_works`] or [`redirect_covers`]?
+/// Whether this is the original destination of a connection from [`redirect_works`] or [`redirect_covers`].
 pub fn is_probe(range: VirtualIpRange, destination: SocketAddrV4) -> bool {
     *destination.ip() == range.probe_address()
         || (destination.port() == PROBE_PORT && range.ends().contains(destination.ip()))
@@ -116,7 +116,7 @@ pub async fn answer_probe(mut stream: TcpStream) -> io::Result<()> {
     stream.shutdown().await
 }
 
-/// Did a rule drop a packet? The sender sees it as an error.
+/// Whether a rule has dropped a packet. The sender sees that as an error.
 pub(super) fn was_dropped(sent: &io::Result<usize>) -> bool {
     matches!(sent, Err(error) if error.kind() == io::ErrorKind::PermissionDenied)
 }

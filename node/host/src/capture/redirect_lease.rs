@@ -68,9 +68,10 @@ impl RedirectLease {
         Ok(Self(Mutex::new(State { netfilter: Netfilter::open()?, latest: None })))
     }
 
-    /// Keeps the redirects active for at least the next five seconds. Call it every second: it changes the rules only if
-    /// the lease ends soon, or another installation has replaced them. False if none are installed. `is_reserved`: does the
-    /// node listen on the reserved port? Otherwise they lead to the configured one.
+    /// Keeps the redirects active for at least the next five seconds. Returns false if no redirects are installed.
+    ///
+    /// Call this every second: it changes the rules only if the lease ends soon, or another installation has replaced them.
+    /// `is_reserved` means that the node listens on the reserved port. Otherwise the redirects lead to the configured port.
     ///
     /// # Errors
     /// `PermissionDenied` without privileges.

@@ -48,11 +48,14 @@ struct Family {
 /// Datagrams to services and their responses are rewritten without connection tracking. It would forget a flow after half a
 /// minute without a datagram, and lead one that lasts to the port of an agent that has ended.
 pub(super) fn script(config: &CaptureConfig) -> String {
-    let (range, listen, dns) = (config.range, config.listen.port(), config.dns.port());
+    let range = config.range;
+    let listen = config.listen.port();
+    let dns = config.dns.port();
     let family =
         Family { name: "ip", address: "ipv4_addr", ttl: "ttl", icmp: "icmp", own: range.probe_address().into() };
     let addresses =
         if range.is_loopback() { range.to_string() } else { format!("{{ {range}, {} }}", range.probe_address()) };
+
     format!(
         "table {OPTIONAL} {{
   {nameservers}
@@ -87,7 +90,7 @@ table {OPTIONAL} {{
     )
 }
 
-/// The same for DNS servers with an IPv6 address.
+/// Like [`script`], for DNS servers with an IPv6 address.
 pub(super) fn script_of_ipv6(config: &CaptureConfig) -> String {
     let family =
         Family { name: "ip6", address: "ipv6_addr", ttl: "hoplimit", icmp: "icmpv6", own: Ipv6Addr::LOCALHOST.into() };
@@ -113,7 +116,7 @@ pub(super) fn zones(config: &CaptureConfig) -> String {
     )
 }
 
-/// The same for IPv6.
+/// Like [`zones`], for IPv6.
 pub(super) fn zones_of_ipv6() -> String {
     zones_of_family(OPTIONAL_IPV6, "ip6", "hoplimit")
 }
@@ -137,9 +140,12 @@ fn zones_of_family(table: Table, name: &str, ttl: &str) -> String {
 /// the resolver's next attempt reaches the server. Without [`zones`], a flow stays redirected after the registration has
 /// ended, so other users may never respond to one.
 fn of_family(Family { name, address, ttl, icmp, own }: &Family, config: &CaptureConfig) -> String {
-    let (listen, dns) = (config.listen.port(), config.dns.port());
-    let (reserved, agents) = (config.reserved_dns(), of_others(config));
+    let listen = config.listen.port();
+    let dns = config.dns.port();
+    let reserved = config.reserved_dns();
+    let agents = of_others(config);
     let guard = guard(config, &agents);
+
     format!(
         "
   set unprivileged {{ type ether_type; flags dynamic,timeout; timeout 3s; size 2; elements = {{ {name} }}; }}
@@ -204,7 +210,8 @@ fn guard(config: &CaptureConfig, others: &str) -> String {
 
 /// Marks the packets of a socket as the agent's own.
 pub fn mark_as_agent(socket: &impl AsFd) -> io::Result<()> {
-    let (socket, ttl) = (SockRef::from(socket), u32::from(REGISTRATION_TTL));
+    let socket = SockRef::from(socket);
+    let ttl = u32::from(REGISTRATION_TTL);
     let is_ipv4 = socket.local_addr()?.is_ipv4();
     if is_ipv4 { socket.set_ttl_v4(ttl) } else { socket.set_unicast_hops_v6(ttl) }
 }
@@ -245,12 +252,12 @@ impl Registrar {
         Ok(Self { range, ipv4: open(Ipv4Addr::UNSPECIFIED.into())?, ipv6: open(Ipv6Addr::UNSPECIFIED.into()).ok() })
     }
 
-    /// Are there rules for DNS servers? If not, further registrations would leave the host.
+    /// Whether the rules for DNS servers are installed. Without them, further registrations would leave the host.
     pub fn takes_nameservers(&self) -> bool {
         was_dropped(&self.ipv4.send_to(&[], (self.range.probe_address(), REGISTER)))
     }
 
-    /// Are there rules for UDP services?
+    /// Whether the rules for UDP services are installed.
     pub fn takes_datagrams(&self) -> bool {
         was_dropped(&self.ipv4.send_to(&[], (self.range.probe_address(), PROBE)))
     }

@@ -19,7 +19,7 @@ pub struct ResolvConf {
     pub nameservers: Vec<SocketAddr>,
     /// Search domains.
     pub search: Vec<String>,
-    /// Does the file contain our lines?
+    /// Whether the file contains our lines.
     pub has_our_lines: bool,
     /// Value of `options timeout:` in seconds.
     timeout: Option<u64>,
@@ -65,13 +65,13 @@ impl ResolvConf {
         if others.is_empty() { vec![DEFAULT_SERVER] } else { others }
     }
 
-    /// Is the first server a stub listener of systemd-resolved?
+    /// Whether the first server is a stub listener of systemd-resolved.
     pub fn is_resolved_stub(&self) -> bool {
         self.nameservers.first().is_some_and(is_stub)
     }
 }
 
-/// Is this a stub listener of systemd-resolved?
+/// Whether this is a stub listener of systemd-resolved.
 pub fn is_stub(server: &SocketAddr) -> bool {
     [Ipv4Addr::new(127, 0, 0, 53), Ipv4Addr::new(127, 0, 0, 54)].map(IpAddr::V4).contains(&server.ip())
 }

@@ -65,7 +65,7 @@ pub struct ResolverPaths {
     pub programs: Option<PathBuf>,
 }
 
-/// Why the resolver entry could not be created or removed.
+/// The reason why the resolver entry could not be created or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum ResolverError {
     /// A file can't be read or written.
@@ -135,9 +135,9 @@ impl ResolverPaths {
     /// Determines the resolver: systemd-resolved if programs use it, or if it generates `resolv.conf`.
     pub fn kind(&self) -> Result<ResolverKind, ResolverError> {
         let text = read(&self.resolv_conf)?.unwrap_or_default();
-        let asks_it = ResolvConf::parse(&without_our_lines(&text)).is_resolved_stub();
+        let uses_stub = ResolvConf::parse(&without_our_lines(&text)).is_resolved_stub();
         let is_resolved =
-            self.resolved_runtime.is_dir() && (asks_it || leads_into(&self.resolv_conf, &self.resolved_runtime));
+            self.resolved_runtime.is_dir() && (uses_stub || leads_into(&self.resolv_conf, &self.resolved_runtime));
         Ok(if is_resolved { ResolverKind::SystemdResolved } else { ResolverKind::ResolvConf })
     }
 
@@ -146,14 +146,14 @@ impl ResolverPaths {
         let kind = self.kind()?;
         match kind {
             ResolverKind::SystemdResolved => {
-                // Older versions wrote them into a file that systemd-resolved generates.
+                // Older versions wrote our lines into a file that systemd-resolved generates.
                 self.remove_lines()?;
                 SystemdResolved(self).install(suffix, nameserver)?;
             }
             ResolverKind::ResolvConf => {
                 SystemdResolved(self).uninstall()?;
                 self.install_lines(nameserver)?;
-                // Without it, the agent only stops asking for lost rules once these lines are gone.
+                // Without the marker, the agent only stops asking for lost rules once these lines are gone.
                 let _optional = fs::write(self.marker(), "");
             }
         }
@@ -202,7 +202,7 @@ impl ResolverPaths {
     }
 }
 
-/// Is the capture of this host installed? That stays true when somebody removes all rules, until an uninstallation.
+/// Whether the capture of this host is installed. That stays true when somebody removes all rules, until an uninstallation.
 pub fn is_installed() -> bool {
     let paths = ResolverPaths::default();
     // Older versions wrote no marker.
@@ -268,11 +268,13 @@ impl SystemdResolved<'_> {
         if self.remove_drop_ins()? {
             self.restart()?;
         }
+
         let found_before = finds_root(self.0.stub);
         self.keep_unmanaged()?;
         self.add_link(nameserver)?;
         self.run("resolvectl", &["dns", LINK, &nameserver.to_string()])?;
         self.run("resolvectl", &["domain", LINK, &format!("{ROUTING_ONLY}{suffix}")])?;
+
         for (setting, value) in
             [("default-route", "no"), ("dnssec", "no"), ("dnsovertls", "no"), ("llmnr", "no"), ("mdns", "no")]
         {
@@ -280,6 +282,7 @@ impl SystemdResolved<'_> {
             let _unknown = self.run("resolvectl", &[setting, LINK, value]);
         }
         self.keep_fallback(nameserver)?;
+
         let _flushed = self.run("resolvectl", &["flush-caches"]);
         if found_before && !finds_root(self.0.stub) {
             return Err(ResolverError::OtherNames);
@@ -303,7 +306,7 @@ impl SystemdResolved<'_> {
         if self.remove_drop_ins()? || fallback { self.restart() } else { Ok(()) }
     }
 
-    /// Is a link or a file of ours present?
+    /// Whether our link or our drop-in file is present.
     fn is_installed(&self) -> bool {
         self.has_link() || self.0.resolved_drop_ins.join("starling.conf").exists()
     }
@@ -348,6 +351,7 @@ impl SystemdResolved<'_> {
             }
             self.run("ip", &["link", "delete", LINK])?;
         }
+
         let mut made = Ok(String::new());
         for kind in LINK_TYPES {
             made = self.run("ip", &["link", "add", LINK, "type", kind]);
@@ -356,6 +360,7 @@ impl SystemdResolved<'_> {
             }
         }
         made?;
+
         // No IPv6 address, so the link sends nothing.
         let _without_ipv6 = self.run("ip", &["link", "set", LINK, "addrgenmode", "none"]);
         self.run("ip", &["address", "add", &address, "dev", LINK, "scope", "global"])?;
@@ -405,7 +410,10 @@ fn servers(text: &str) -> Vec<(u32, IpAddr)> {
     let mut numbers = text.split_ascii_whitespace().skip(1).map_while(|number| number.parse::<u32>().ok());
     let count = numbers.next().unwrap_or(0);
     let mut server = || {
-        let (link, _family, length) = (numbers.next()?, numbers.next()?, numbers.next()?);
+        let link = numbers.next()?;
+        let _family = numbers.next()?;
+        let length = numbers.next()?;
+
         let bytes = numbers.by_ref().take(usize::try_from(length).ok()?).map(|byte| u8::try_from(byte).ok());
         let bytes: Vec<u8> = bytes.collect::<Option<_>>()?;
         let ip = if length == 4 {
@@ -418,7 +426,7 @@ fn servers(text: &str) -> Vec<(u32, IpAddr)> {
     (0..count).map_while(|_| server()).collect()
 }
 
-/// Is the file, or the target of its links, in this directory?
+/// Whether the file, or the target of its links, is in this directory.
 fn leads_into(file: &Path, directory: &Path) -> bool {
     fs::canonicalize(file).and_then(|file| Ok(file.starts_with(fs::canonicalize(directory)?))).unwrap_or(false)
 }
@@ -472,17 +480,17 @@ pub fn agent_name(suffix: &str) -> String {
     format!("{AGENT_NAME}.{suffix}.")
 }
 
-/// Does the server at this address resolve names outside the mesh (the root servers)?
+/// Whether the server at this address resolves names outside the mesh (the root servers).
 fn finds_root(server: Ipv4Addr) -> bool {
     Question::new(Name::root(), RecordType::NS).and_then(|question| question.ask(server)).unwrap_or(false)
 }
 
-/// Does it resolve services?
+/// Whether the server at this address resolves the names of services.
 fn finds_services(server: Ipv4Addr, suffix: &str) -> bool {
     Question::of_agent(suffix).and_then(|question| question.ask(server)).unwrap_or(false)
 }
 
-/// The same without blocking the thread.
+/// Whether the server at this address resolves the names of services. Does not block the thread.
 ///
 /// # Errors
 /// If the system reports an error, or no response arrives in time.
@@ -491,6 +499,7 @@ pub async fn answers_for_services(server: Ipv4Addr, suffix: &str) -> io::Result<
     let socket = tokio::net::UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).await?;
     socket.connect((server, 53)).await?;
     socket.send(&question.bytes).await?;
+
     let mut reply = [0; 512];
     let length = tokio::time::timeout(LOOKUP_TIMEOUT, socket.recv(&mut reply)).await??;
     Ok(question.is_found(&reply[..length]))
@@ -644,8 +653,8 @@ esac
     #[test]
     fn installation_of_an_older_version_is_replaced_and_removed() {
         let (root, paths) = host(Some("nameserver 127.0.0.53\n"), true);
-        let (drop_in, anchor) =
-            (paths.resolved_drop_ins.join("starling.conf"), paths.trust_anchors.join("starling.negative"));
+        let drop_in = paths.resolved_drop_ins.join("starling.conf");
+        let anchor = paths.trust_anchors.join("starling.negative");
         for undo in [ResolverPaths::uninstall, |paths: &ResolverPaths| paths.install("mesh", OURS).map(drop)] {
             for path in [&drop_in, &anchor] {
                 fs::create_dir_all(path.parent().unwrap()).unwrap();

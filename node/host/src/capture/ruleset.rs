@@ -1,6 +1,6 @@
 //! The nftables rules of `starling capture install`: redirects of virtual IPs and of selected traffic, and shut ports.
 //!
-//! They are written as libnftables-json(5), which `--dry-run` prints. Only the optional rules are scripts: the
+//! The rules are written as libnftables-json(5), which `--dry-run` prints. Only the optional rules are scripts: the
 //! JSON of nft 1.0.6 (Debian 12) has no statement that updates a map.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ const MAX_COMMENT: usize = 127;
 
 /// Set of the address families served by a node. Nothing is redirected while it is empty.
 pub(super) const ACTIVE: &str = "active";
-/// Those of them whose node may not use the reserved port.
+/// Set of the active address families whose node may not use the reserved port.
 pub(super) const UNPRIVILEGED: &str = "unprivileged";
 /// Chain that captured connections end in.
 const REDIRECTS_CHAIN: &str = "redirects";
@@ -41,9 +41,9 @@ const QUESTION_PORT: u16 = 2;
 /// Rules found in a rule set.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct InstalledRules {
-    /// Are there redirects in addition to those of virtual IPs?
+    /// Whether there are redirects in addition to those of virtual IPs.
     pub captures: bool,
-    /// Does a node keep them active, for IPv4 or IPv6?
+    /// Whether a node keeps these redirects active, for IPv4 or IPv6.
     pub active: bool,
     /// Ports blocked for other hosts.
     pub blocked_ports: BTreeSet<u16>,
@@ -61,7 +61,7 @@ impl InstalledRules {
         Self {
             captures: SELECTED.find("rule", ruleset).any(is_redirect),
             active: SELECTED.find("set", ruleset).any(|set| set["name"] == ACTIVE && has_elements(set)),
-            blocked_ports: shut.flat_map(expressions).flat_map(|one| tcp_ports(&one["match"])).collect(),
+            blocked_ports: shut.flat_map(expressions).flat_map(|expression| tcp_ports(&expression["match"])).collect(),
             remembered: chain(VIRTUAL_IPS, VIPS_CHAIN).find_map(|rule| rule["comment"].as_str().map(PathBuf::from)),
         }
     }
@@ -78,11 +78,11 @@ starling_proto::labels! {
         Ipv6Registrations = "ipv6-registrations",
         /// Conntrack zones of DNS queries, which some kernels lack.
         Zones = "zones",
-        /// The same for IPv6.
+        /// Conntrack zones of DNS queries over IPv6.
         Ipv6Zones = "ipv6-zones",
         /// The copy of source ports. Some kernels let no container change packets.
         SourcePorts = "source-ports",
-        /// The same for IPv6.
+        /// The copy of source ports for IPv6.
         Ipv6SourcePorts = "ipv6-source-ports",
         /// The refusal of connections to unavailable instances. It needs nftables 0.9.3 and Linux 5.4.
         SynFilter = "syn-filter",
@@ -132,7 +132,9 @@ fn load_optional(nft: &Path, table: Table, parts: &[(OptionalRules, String)]) ->
         let extended = format!("{script}{part}\n");
         match check_script(nft, &extended) {
             Ok(()) => script = extended,
-            Err(error) => drop(skipped.insert(*rules, error.to_string())),
+            Err(error) => {
+                skipped.insert(*rules, error.to_string());
+            }
         }
     }
 
@@ -147,20 +149,24 @@ pub(super) fn load_shut(nft: &Path, config: &CaptureConfig) -> Result<(), NftErr
     run_for_any_kernel(nft, |rejects_early| shut(&config.selection, rejects_early))
 }
 
-/// Removes our tables, if present. `keep_shut`: but not that of shut ports.
+/// Removes our tables, if present. With `keep_shut`, the table of shut ports stays.
 pub(super) fn unload(nft: &Path, keep_shut: bool) -> Result<(), NftError> {
     // If privileges are missing, the following command fails, too.
     let _ipv6 = run(nft, &OPTIONAL_IPV6.removal());
-    let tables = [VIRTUAL_IPS, OPTIONAL, SELECTED].into_iter().chain((!keep_shut).then_some(SHUT));
-    run(nft, &tables.flat_map(Table::removal).collect::<Vec<_>>())
+
+    let mut tables = vec![VIRTUAL_IPS, OPTIONAL, SELECTED];
+    if !keep_shut {
+        tables.push(SHUT);
+    }
+    run(nft, &tables.into_iter().flat_map(Table::removal).collect::<Vec<_>>())
 }
 
-/// Is the redirect of virtual IPs installed, and which other rules?
+/// Returns whether the redirect of virtual IPs is installed, and the other installed rules.
 pub(super) fn installed(nft: &Path) -> Result<(bool, InstalledRules), NftError> {
     nftables::list(nft).map(|ruleset| (has_redirect(&ruleset), InstalledRules::of(&ruleset)))
 }
 
-/// Is this port shut? Listing the rules needs privileges; this does not.
+/// Whether this port is shut. Listing the rules needs privileges; this test does not.
 pub fn is_shut(port: u16) -> bool {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0));
     socket.is_ok_and(|socket| was_dropped(&socket.send_to(&port.to_be_bytes(), (Ipv4Addr::LOCALHOST, QUESTION_PORT))))
@@ -189,14 +195,17 @@ fn commands(config: &CaptureConfig, rejects_early: bool) -> Vec<Value> {
 fn virtual_ips(config: &CaptureConfig) -> Vec<Value> {
     let address = payload("ip", "daddr");
     let dns = |protocol| {
-        let (server, port) = (equals(&address, config.range.dns_address()), equals(&port_of(protocol), 53));
+        let server = equals(&address, config.range.dns_address());
+        let port = equals(&port_of(protocol), 53);
         VIRTUAL_IPS.rule(VIPS_CHAIN, &[server, port, redirect(config.reserved_dns())])
     };
+
     let mut first = dns("udp");
     let file = config.remembered.as_ref().and_then(|file| file.path().to_str());
     if let Some(file) = file.filter(|file| file.len() <= MAX_COMMENT) {
         first["add"]["rule"]["comment"] = file.into();
     }
+
     let range = equals(&address, prefix(config.range.net().into()));
     let mut commands = VIRTUAL_IPS.removal();
     commands.extend([
@@ -235,6 +244,7 @@ fn selected(selection: &Selection, reserved: u16, configured: u16) -> Vec<Value>
     if !selection.captures() {
         return commands;
     }
+
     let set = |name| SELECTED.add("set", json!({"name": name, "type": "nf_proto", "flags": ["timeout"]}));
     commands.extend([
         SELECTED.create(),
@@ -247,9 +257,16 @@ fn selected(selection: &Selection, reserved: u16, configured: u16) -> Vec<Value>
         SELECTED.rule(REDIRECTS_CHAIN, &[is_tcp(), redirect(reserved)]),
     ]);
     commands.extend(exclusions(selection).map(|traffic| SELECTED.rule("capture", &[traffic, json!({"return": null})])));
-    let ports = any_of(&port_of("tcp"), &selection.ports).filter(|_| !selection.all);
-    let owners = [any_of(&meta("skuid"), &selection.users), any_of(&meta("skgid"), &selection.groups)];
-    let mut owners: Vec<_> = owners.into_iter().filter(|owner| owner.is_some() && !selection.all).collect();
+
+    let mut ports = None;
+    let mut owners = Vec::new();
+    if !selection.all {
+        ports = any_of(&port_of("tcp"), &selection.ports);
+        owners.extend([any_of(&meta("skuid"), &selection.users), any_of(&meta("skgid"), &selection.groups)]);
+        owners.retain(Option::is_some);
+    }
+
+    // Either a user or a group must match, so each has its own rule. Without both, a single rule matches any owner.
     if owners.is_empty() {
         owners.push(None);
     }
@@ -269,17 +286,19 @@ fn exclusions(selection: &Selection) -> impl Iterator<Item = Value> {
         (!nets.is_empty()).then(|| one_of(&payload(protocol, "daddr"), nets))
     };
     let always = [differs(&meta("l4proto"), "tcp"), equals(&meta("mark"), SOCKET_MARK), equals(&meta("oifname"), "lo")];
-    let (users, ports) = (&selection.agent_users, &selection.exclude_ports);
+    let users = &selection.agent_users;
+    let ports = &selection.exclude_ports;
     let chosen =
         [any_of(&meta("skuid"), users), any_of(&port_of("tcp"), ports), to_nets("ip", true), to_nets("ip6", false)];
     always.into_iter().chain(chosen.into_iter().flatten())
 }
 
-/// Shuts the ports of the selection, and opens all others. `rejects_early`: does the kernel reject packets before it
-/// redirects them (Linux 5.9)? Otherwise it only drops them.
+/// Shuts the ports of the selection, and opens all others. `rejects_early` means that the kernel can reject packets
+/// before it redirects them (Linux 5.9). Otherwise it only drops them.
 fn shut(selection: &Selection, rejects_early: bool) -> Vec<Value> {
     let mut commands = SHUT.removal();
     let Some(tcp) = any_of(&port_of("tcp"), &selection.blocked_ports) else { return commands };
+
     // Published ports of containers are redirected at -100, after connection tracking at -200.
     commands.extend([
         SHUT.create(),
@@ -287,7 +306,9 @@ fn shut(selection: &Selection, rejects_early: bool) -> Vec<Value> {
         SHUT.base_chain(LAST_SHUT_CHAIN, "filter", "input", 0),
         SHUT.base_chain("question", "filter", "output", 0),
     ]);
-    let (drop, reset) = (json!({"drop": null}), json!({"reject": {"type": "tcp reset"}}));
+
+    let drop = json!({"drop": null});
+    let reset = json!({"reject": {"type": "tcp reset"}});
     let mut reject = |port: &Value, is_request: &Value, rejection: &Value| {
         let request = [differs(&meta("iifname"), "lo"), port.clone(), is_request.clone()];
         let to_this_host = equals(&json!({"fib": {"result": "type", "flags": ["daddr"]}}), "local");
@@ -296,11 +317,13 @@ fn shut(selection: &Selection, rejects_early: bool) -> Vec<Value> {
         // Ports that are redirected to one of this host.
         commands.push(SHUT.rule(LAST_SHUT_CHAIN, &[&request[..], std::slice::from_ref(rejection)].concat()));
     };
+
     // Responses to connections of this host pass.
     let tracked = equals(&json!({"ct": {"key": "direction"}}), "original");
     reject(&tcp, &tracked, &reset);
     // A firewall may exclude packets from connection tracking (`notrack`): then the flags of the first packet tell.
-    let (syn, ack) = (0x02, 0x10);
+    let syn = 0x02;
+    let ack = 0x10;
     reject(&tcp, &equals(&json!({"&": [payload("tcp", "flags"), syn | ack]}), syn), &reset);
 
     if let Some(udp) = any_of(&port_of("udp"), &(&selection.blocked_ports - &selection.mesh_udp_ports)) {
@@ -346,7 +369,7 @@ fn has_redirect(ruleset: &Value) -> bool {
 }
 
 fn is_redirect(rule: &Value) -> bool {
-    expressions(rule).any(|one| !one["redirect"].is_null())
+    expressions(rule).any(|expression| !expression["redirect"].is_null())
 }
 
 fn expressions(rule: &Value) -> impl Iterator<Item = &Value> {
@@ -391,12 +414,12 @@ pub struct Selection {
     pub agent_users: BTreeSet<u32>,
     /// Connections and datagrams from other hosts to these ports are rejected: clients must use the mesh.
     pub blocked_ports: BTreeSet<u16>,
-    /// Those of them that stay open for datagrams, because the agent uses them for gossip or QUIC.
+    /// The blocked ports that stay open for datagrams, because the agent uses them for gossip or QUIC.
     pub mesh_udp_ports: BTreeSet<u16>,
 }
 
 impl Selection {
-    /// Is anything captured in addition to virtual IPs?
+    /// Whether anything is captured in addition to virtual IPs.
     pub fn captures(&self) -> bool {
         self.all || !self.ports.is_empty() || !self.users.is_empty() || !self.groups.is_empty()
     }
@@ -404,10 +427,9 @@ impl Selection {
 
 /// A network or a single address.
 pub fn network(text: &str) -> Result<IpNet, String> {
-    let one = || text.parse::<IpAddr>().map(IpNet::from);
     text.parse::<IpNet>()
         .map(|net| net.trunc())
-        .or_else(|_| one())
+        .or_else(|_| text.parse::<IpAddr>().map(IpNet::from))
         .map_err(|_| format!("'{text}' is no network: write 10.0.0.0/8, or one address"))
 }
 
@@ -444,7 +466,7 @@ impl RememberedFile {
         &self.0
     }
 
-    /// What is remembered for this network namespace; `None`: the current one.
+    /// The remembered options of this network namespace, or of the current one for `None`.
     ///
     /// # Errors
     /// If the file exists and cannot be read.
@@ -458,13 +480,15 @@ impl RememberedFile {
     /// If the file cannot be written.
     pub fn write(&self, netns: Option<&Path>, remembered: &Remembered) -> io::Result<()> {
         // A malformed file is replaced.
-        let (before, place) = (self.all().unwrap_or_default(), place(netns));
+        let before = self.all().unwrap_or_default();
+        let place = place(netns);
         let mut all = before.clone();
         if *remembered == Remembered::default() {
             all.remove(&place);
         } else {
             all.insert(place, remembered.clone());
         }
+
         if all.is_empty() {
             return fs::remove_file(&self.0).or_else(|error| if is_missing(&error) { Ok(()) } else { Err(error) });
         }
@@ -494,11 +518,16 @@ fn is_missing(error: &io::Error) -> bool {
 
 /// Several namespaces may share a file system: each has its own options.
 fn place(netns: Option<&Path>) -> String {
-    let current = || {
-        let [current, host] = [CURRENT, OF_HOST].map(|path| fs::read_link(path).ok());
-        if current == host || host.is_none() { "host".into() } else { current.unwrap_or_default() }
-    };
-    netns.map_or_else(current, Path::to_owned).display().to_string()
+    if let Some(path) = netns {
+        return path.display().to_string();
+    }
+
+    let [current, host] = [CURRENT, OF_HOST].map(|path| fs::read_link(path).ok());
+    if current == host || host.is_none() {
+        "host".to_owned()
+    } else {
+        current.unwrap_or_default().display().to_string()
+    }
 }
 
 #[cfg(test)]

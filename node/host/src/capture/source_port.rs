@@ -50,7 +50,7 @@ pub fn save_source_ports(listener: &impl AsFd) {
     unsafe { libc::setsockopt(fd, libc::IPPROTO_TCP, libc::TCP_SAVE_SYN, (&raw const on).cast(), 4) };
 }
 
-/// What the rules have copied into the SYN of a connection.
+/// The values that the rules have copied into the SYN of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SynSource {
     /// Port of the client's socket.

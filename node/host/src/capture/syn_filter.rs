@@ -81,7 +81,7 @@ pub(super) fn rules(range: VirtualIpRange, from_agent: &str) -> String {
 pub struct SynFilter {
     pub(super) range: VirtualIpRange,
     pub(super) socket: UdpSocket,
-    /// Its rules also take addresses outside the range.
+    /// The namespace's rules also accept addresses outside the range.
     pub(super) has_pod_ips: bool,
 }
 

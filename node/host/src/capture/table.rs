@@ -14,7 +14,7 @@ use crate::netlink::{Message, NLM_F_DUMP, attribute};
 pub(super) const VIRTUAL_IPS: Table = Table { family: IP, name: "starling" };
 /// The rules of a host that some kernels refuse. Separate, since one transaction cannot hold both JSON and a script.
 pub(super) const OPTIONAL: Table = Table { family: IP, name: "starling-optional" };
-/// The same for IPv6, which some hosts lack.
+/// Like [`OPTIONAL`], for IPv6, which some hosts lack.
 pub(super) const OPTIONAL_IPV6: Table = Table { family: IP6, name: "starling" };
 /// Traffic captured in addition to virtual IPs.
 pub(super) const SELECTED: Table = Table { family: INET, name: "starling" };

@@ -18,7 +18,7 @@ pub const MAX_LISTENERS: usize = 512;
 /// Maximum number of searches for port owners in one update: each scans `/proc`.
 const MAX_PROC_SCANS: usize = 16;
 
-/// Why a virtual IP and port can't be bound. Never fatal: other ways to call the service remain.
+/// The reason why a virtual IP and port can't be bound. Never fatal: other ways to call the service remain.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VirtualIpBindError {
     /// A program uses the port on all addresses.
@@ -67,7 +67,7 @@ pub struct ListenerChanges {
 /// Listeners on virtual IPs, for a host without the redirect.
 #[derive(Debug)]
 pub struct VirtualIpListeners {
-    most: usize,
+    max_listeners: usize,
     /// Ports of local services.
     reserved: BTreeSet<u16>,
     /// Listeners of the previous agent process.
@@ -81,7 +81,7 @@ pub struct VirtualIpListeners {
 impl Default for VirtualIpListeners {
     fn default() -> Self {
         Self {
-            most: MAX_LISTENERS,
+            max_listeners: MAX_LISTENERS,
             reserved: BTreeSet::new(),
             inherited: BTreeMap::new(),
             open: BTreeSet::new(),
@@ -107,7 +107,7 @@ impl VirtualIpListeners {
         self.reserved = ports;
     }
 
-    /// Is this address bound?
+    /// Whether this address is bound.
     pub fn is_open(&self, address: SocketAddrV4) -> bool {
         self.open.contains(&address)
     }
@@ -124,6 +124,7 @@ impl VirtualIpListeners {
         let reserved = std::mem::take(&mut self.reserved);
         let in_use = LazyCell::new(|| sock_diag::ports_in_use(Transport::Tcp));
         let mut inherited = std::mem::take(&mut self.inherited);
+
         let changes = self.update_with(wanted, &mut |address, before| {
             if let Some(listener) = inherited.remove(&address) {
                 loopback::bind_to_loopback(&listener);
@@ -134,7 +135,9 @@ impl VirtualIpListeners {
             }
             bind(address, before, &mut scans)
         });
-        (self.reserved, self.inherited) = (reserved, inherited);
+
+        self.reserved = reserved;
+        self.inherited = inherited;
         changes
     }
 
@@ -143,12 +146,13 @@ impl VirtualIpListeners {
             ListenerChanges { closed: self.open.difference(wanted).copied().collect(), ..ListenerChanges::default() };
         self.open.retain(|address| wanted.contains(address));
         self.failed.retain(|address, _| wanted.contains(address));
+
         let mut beyond = 0;
         for address in wanted {
             if self.open.contains(address) {
                 continue;
             }
-            if self.open.len() >= self.most {
+            if self.open.len() >= self.max_listeners {
                 beyond += 1;
                 continue;
             }
@@ -165,6 +169,7 @@ impl VirtualIpListeners {
                 }
             }
         }
+
         if self.beyond == 0 && beyond > 0 {
             changes.failed.push(VirtualIpBindError::TooMany(beyond));
         }
@@ -239,7 +244,7 @@ mod tests {
 
     #[test]
     fn number_of_listeners_is_limited() {
-        let mut listeners = VirtualIpListeners { most: 3, ..VirtualIpListeners::default() };
+        let mut listeners = VirtualIpListeners { max_listeners: 3, ..VirtualIpListeners::default() };
         let wanted: BTreeSet<_> = (1..=4).map(vip).collect();
         let changes = listeners.update_with(&wanted, &mut any_listener);
         assert_eq!((changes.opened.len(), changes.failed), (3, vec![VirtualIpBindError::TooMany(1)]));

@@ -32,7 +32,7 @@ struct Current {
     /// `None` if the configuration is unreadable.
     resolver: Option<Arc<TokioResolver>>,
     versions: [Option<Version>; 2],
-    looked_at: Instant,
+    checked_at: Instant,
 }
 
 /// Identifies a version of a file: inode, size, and modification time in seconds and nanoseconds.
@@ -62,18 +62,20 @@ impl HostResolver {
     fn current(&self) -> Option<Arc<TokioResolver>> {
         let mut current = self.current.lock();
         let now = Instant::now();
-        if let Some(current) = current.as_mut().filter(|current| now < current.looked_at + CHECK_INTERVAL) {
+        if let Some(current) = current.as_mut().filter(|current| now < current.checked_at + CHECK_INTERVAL) {
             return current.resolver.clone();
         }
+
         let versions = [0, 1].map(|file| version(&self.files[file]));
         if let Some(current) = current.as_mut().filter(|current| current.versions == versions) {
-            current.looked_at = now;
+            current.checked_at = now;
             if current.resolver.is_some() {
                 return current.resolver.clone();
             }
         }
+
         let resolver = self.build();
-        *current = Some(Current { resolver: resolver.clone(), versions, looked_at: now });
+        *current = Some(Current { resolver: resolver.clone(), versions, checked_at: now });
         resolver
     }
 
@@ -110,7 +112,7 @@ mod tests {
         let resolver = HostResolver { files: files.clone(), ..HostResolver::default() };
         let first = resolver.current().expect("missing files are no error");
         let look_again = || {
-            resolver.current.lock().as_mut().unwrap().looked_at -= CHECK_INTERVAL;
+            resolver.current.lock().as_mut().unwrap().checked_at -= CHECK_INTERVAL;
             resolver.current().unwrap()
         };
         assert!(Arc::ptr_eq(&first, &look_again()));

@@ -26,12 +26,12 @@ const PROBE_OFFSET: u32 = 1;
 
 /// Range of virtual IPs, `127.77.0.0/16` by default.
 ///
-/// Its first and last address, [`VirtualIpRange::dns_address`] and [`VirtualIpRange::probe_address`] are reserved.
+/// The first and last address, [`VirtualIpRange::dns_address`] and [`VirtualIpRange::probe_address`] are reserved.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Ipv4Net")]
 pub struct VirtualIpRange(Ipv4Net);
 
-/// Why a range cannot be used for virtual IPs.
+/// The reason why a range cannot be used for virtual IPs.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VirtualIpRangeError {
     /// The host could no longer reach the owners of these addresses.
@@ -75,7 +75,7 @@ impl VirtualIpRange {
         self.0
     }
 
-    /// Whether it is within `127.0.0.0/8`. Other ranges need a route, and rules that keep other machines out.
+    /// Whether the range is within `127.0.0.0/8`. Other ranges need a route, and rules that keep other machines out.
     pub const fn is_loopback(&self) -> bool {
         self.0.addr().is_loopback()
     }
@@ -96,18 +96,18 @@ impl VirtualIpRange {
         self.of_agent().address_at(PROBE_OFFSET)
     }
 
-    /// Its first and last address. Rules that redirect both cover the whole range.
+    /// The first and last address. Rules that redirect both cover the whole range.
     pub fn ends(&self) -> [Ipv4Addr; 2] {
         [self.0.network(), self.0.broadcast()]
     }
 
-    /// Can this address be assigned to a service?
+    /// Whether this address can be assigned to a service.
     pub fn is_assignable(&self, address: Ipv4Addr) -> bool {
         let reserved = [self.0.network(), self.0.broadcast(), self.dns_address(), self.probe_address()];
         self.0.contains(&address) && !reserved.contains(&address)
     }
 
-    /// Is the address in the range, reserved ones included?
+    /// Whether the address is in the range, including the reserved addresses.
     pub fn contains(&self, address: Ipv4Addr) -> bool {
         self.0.contains(&address) || address == self.dns_address() || address == self.probe_address()
     }

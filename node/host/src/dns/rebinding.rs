@@ -13,7 +13,7 @@ use super::zone::EXTENDED_ERROR;
 /// Extended DNS error 17, "Filtered" (RFC 8914, section 4.18).
 const FILTERED: [u8; 2] = [0, 17];
 
-/// Is this an address of this host that leads to a service of the mesh?
+/// Returns whether an address of this host leads to a service of the mesh.
 pub type LeadsIntoMesh = Box<dyn Fn(IpAddr) -> bool + Send + Sync>;
 
 /// Removes addresses that lead into the mesh from responses of the host's DNS servers.
@@ -28,7 +28,7 @@ impl RebindingGuard {
     pub fn new(exempt: &[String], leads_into_mesh: LeadsIntoMesh) -> Self {
         let domain =
             |name: &String| Some(Name::from_ascii(format!("{}.", name.trim_end_matches('.'))).ok()?.to_lowercase());
-        // Some hosts look it up (RFC 6761, section 6.3).
+        // Some hosts look up `localhost` in DNS (RFC 6761, section 6.3).
         let localhost = "localhost".to_owned();
         Self { exempt: exempt.iter().chain([&localhost]).filter_map(domain).collect(), leads_into_mesh }
     }
@@ -39,13 +39,12 @@ impl RebindingGuard {
         let Ok(mut message) = Message::from_vec(&reply) else {
             return (!reply.contains(&Ipv4Addr::LOCALHOST.octets()[0])).then_some((reply, false));
         };
-        if message
-            .queries
-            .iter()
-            .any(|query| self.exempt.iter().any(|domain| domain.zone_of(&query.name().to_lowercase())))
-        {
+
+        let is_exempt = |name: &Name| self.exempt.iter().any(|domain| domain.zone_of(&name.to_lowercase()));
+        if message.queries.iter().any(|query| is_exempt(query.name())) {
             return Some((reply, false));
         }
+
         let mut removed = false;
         for section in [&mut message.answers, &mut message.authorities, &mut message.additionals] {
             let before = section.len();
@@ -55,6 +54,7 @@ impl RebindingGuard {
         if !removed {
             return Some((reply, false));
         }
+
         if let Some(edns) = &mut message.edns {
             let text = b"an address of the service mesh: see dns.private_domains of Starling";
             edns.options_mut().insert(EdnsOption::Unknown(EXTENDED_ERROR, [&FILTERED[..], text].concat()));

@@ -94,14 +94,14 @@ impl DnsServer {
     /// Returns the virtual IP of a service only if it leads into the mesh.
     #[must_use]
     pub fn with_on_demand_listeners(mut self, openings: Arc<OnDemandListeners>) -> Self {
-        // Exclusive before the server runs.
+        // The handler is not shared before the server runs.
         if let Some(handler) = Arc::get_mut(&mut self.handler) {
             handler.openings = Some(openings);
         }
         self
     }
 
-    /// Keeps other addresses than those of services out of responses, too.
+    /// Replaces the default guard, which removes only the addresses of services from responses.
     #[must_use]
     pub fn with_guard(mut self, guard: Arc<RebindingGuard>) -> Self {
         if let Some(handler) = Arc::get_mut(&mut self.handler) {
@@ -155,6 +155,7 @@ async fn serve_udp(socket: &Arc<UdpSocket>, handler: &Arc<QueryHandler>) {
                 continue;
             }
         };
+
         let Some(is_local) = handler.admit(client) else { continue };
         let pending = match handler.handle(&buffer[..length], is_local) {
             HandledQuery::Reply(reply) => {
@@ -164,15 +165,17 @@ async fn serve_udp(socket: &Arc<UdpSocket>, handler: &Arc<QueryHandler>) {
             HandledQuery::Nothing => continue,
             HandledQuery::Pending(pending) => pending,
         };
+
         let query = buffer[..length].to_vec();
-        let place = handler.enter(&handler.forwarding);
-        let (socket, handler) = (Arc::clone(socket), Arc::clone(handler));
+        let slot = handler.enter(&handler.forwarding);
+        let socket = Arc::clone(socket);
+        let handler = Arc::clone(handler);
         tokio::spawn(async move {
             let forwarded = Forwarded { query: &query, over_tcp: false, was_leaving: !is_loopback(client) };
             let is_forwarded = matches!(pending, Pending::Forward);
             let reply = tokio::select! {
                 reply = handler.finish(pending, forwarded) => reply,
-                _ = place => Zone::refuse(&query, ResponseCode::ServFail),
+                _ = slot => Zone::refuse(&query, ResponseCode::ServFail),
             };
             if let Some(reply) = reply {
                 let reply = if is_forwarded { reply } else { handler.fit(reply, &query, client) };
@@ -198,14 +201,16 @@ async fn serve_tcp(listener: &TcpListener, handler: &Arc<QueryHandler>, stop: &C
                 continue;
             }
         };
+
         let Some(is_local) = handler.admit(client) else { continue };
-        let place = handler.enter(&handler.connections);
-        let (handler, stop) = (Arc::clone(handler), stop.clone());
+        let slot = handler.enter(&handler.connections);
+        let handler = Arc::clone(handler);
+        let stop = stop.clone();
         tokio::spawn(async move {
             tokio::select! {
                 // Errors of a single client are ignored.
                 _ = handler.serve_connection(stream, client, is_local) => {}
-                _ = place => {}
+                _ = slot => {}
                 () = stop.cancelled() => {}
             }
         });
@@ -215,7 +220,7 @@ async fn serve_tcp(listener: &TcpListener, handler: &Arc<QueryHandler>, stop: &C
 enum HandledQuery {
     Reply(Vec<u8>),
     Nothing,
-    /// Needs more time.
+    /// The response needs more time.
     Pending(Pending),
 }
 
@@ -231,7 +236,7 @@ struct QueryHandler {
     upstreams: Upstreams,
     /// `None` if virtual IPs always lead into the mesh.
     openings: Option<Arc<OnDemandListeners>>,
-    /// The network namespace of the pod that it serves.
+    /// The network namespace of the pod that this handler serves.
     pod: Option<Arc<Netns>>,
     aliases: Arc<Aliases>,
     guard: Arc<RebindingGuard>,
@@ -269,13 +274,13 @@ impl QueryHandler {
         Some(is_local)
     }
 
-    /// Counts the query or connection that makes room.
-    fn enter(&self, limit: &TaskLimit) -> Place {
-        let (place, made_room) = limit.enter();
+    /// Takes a slot, and counts an overload if an older query or connection is evicted for it.
+    fn enter(&self, limit: &TaskLimit) -> Slot {
+        let (slot, made_room) = limit.enter();
         if made_room {
             self.counts.on(QueryResult::Overload);
         }
-        place
+        slot
     }
 
     fn handle(&self, query: &[u8], is_local: bool) -> HandledQuery {
@@ -293,8 +298,10 @@ impl QueryHandler {
             }
             ZoneResponse::Agent(reply) => HandledQuery::Reply(reply),
             ZoneResponse::Address(address, name) => {
-                let known =
-                    self.openings.as_ref().filter(|_| is_local).map_or(Some(true), |openings| openings.get(&name));
+                let known = match &self.openings {
+                    Some(openings) if is_local => openings.get(&name),
+                    _ => Some(true),
+                };
                 if known.is_some() {
                     self.counts.on(QueryResult::Answered);
                 }
@@ -435,18 +442,18 @@ fn is_loopback(client: SocketAddr) -> bool {
 pub struct DnsCounts([AtomicU64; QueryResult::ALL.len()]);
 
 impl DnsCounts {
-    fn on(&self, what: QueryResult) {
-        if let Some(count) = self.0.get(what as usize) {
+    fn on(&self, result: QueryResult) {
+        if let Some(count) = self.0.get(result as usize) {
             count.fetch_add(1, Ordering::Relaxed);
         }
     }
 
     /// Publishes the sum of several servers' counters with the macros of `metrics`.
     pub fn publish<'a>(servers: &(impl Iterator<Item = &'a Self> + Clone)) {
-        for (what, result) in QueryResult::ALL {
-            let count = servers.clone().filter_map(|counts| counts.0.get(what as usize));
+        for (result, label) in QueryResult::ALL {
+            let count = servers.clone().filter_map(|counts| counts.0.get(result as usize));
             let sum = count.map(|count| count.load(Ordering::Relaxed)).sum();
-            metrics::counter!("starling_dns_queries_total", "result" => result).absolute(sum);
+            metrics::counter!("starling_dns_queries_total", "result" => label).absolute(sum);
         }
     }
 }
@@ -488,34 +495,35 @@ impl QueryResult {
     }
 }
 
-/// Limits concurrent tasks. At the limit, the oldest one makes room: it is the least likely to get a response, and one
-/// program cannot take all places.
+/// Limits concurrent tasks. At the limit, the oldest task is evicted: it is the least likely to get a response, and one
+/// program cannot take all slots.
 #[derive(Debug)]
 struct TaskLimit {
-    most: usize,
+    max_tasks: usize,
     /// Oldest first. Closed once the task has ended.
     running: Mutex<VecDeque<oneshot::Sender<()>>>,
 }
 
-/// The place of a task, free once this is dropped. Completes when another task takes it.
-type Place = oneshot::Receiver<()>;
+/// The slot of a task, free once this is dropped. Completes when another task takes the slot.
+type Slot = oneshot::Receiver<()>;
 
 impl TaskLimit {
-    fn new(most: usize) -> Self {
-        Self { most, running: Mutex::default() }
+    fn new(max_tasks: usize) -> Self {
+        Self { max_tasks, running: Mutex::default() }
     }
 
-    /// A place, and whether another task had to make room.
-    fn enter(&self) -> (Place, bool) {
+    /// Returns a slot, and whether another task was evicted for it.
+    fn enter(&self) -> (Slot, bool) {
         let mut running = self.running.lock();
-        if running.len() >= self.most {
+        if running.len() >= self.max_tasks {
             running.retain(|task| !task.is_closed());
         }
-        let oldest = if running.len() >= self.most { running.pop_front() } else { None };
+        let oldest = if running.len() >= self.max_tasks { running.pop_front() } else { None };
         let made_room = oldest.is_some_and(|task| task.send(()).is_ok());
-        let (task, place) = oneshot::channel();
+
+        let (task, slot) = oneshot::channel();
         running.push_back(task);
-        (place, made_room)
+        (slot, made_room)
     }
 }
 
@@ -548,11 +556,11 @@ impl OnDemandListeners {
 
     /// Waits until the state is known; `None` after a timeout.
     pub async fn open(&self, name: &MeshName) -> Option<bool> {
-        let (done, told) = oneshot::channel();
+        let (done, finished) = oneshot::channel();
         if self.wanted.try_send(ListenerRequest { name: name.clone(), done }).is_err() {
             return None;
         }
-        let _dropped = tokio::time::timeout(OPEN_TIMEOUT, told).await;
+        let _dropped = tokio::time::timeout(OPEN_TIMEOUT, finished).await;
         self.get(name)
     }
 }
@@ -596,7 +604,8 @@ mod tests {
         vips.observe(&["orders".parse().unwrap()], SystemTime::now());
         let zone = Zone::try_new("mesh", vips).unwrap();
         let server = DnsServer::bind("127.0.0.1:0".parse().unwrap(), zone, upstreams).unwrap();
-        let (address, stop) = (server.local_address().unwrap(), CancellationToken::new());
+        let address = server.local_address().unwrap();
+        let stop = CancellationToken::new();
         tokio::spawn(server.run(stop.clone()));
         (address, stop)
     }
@@ -743,7 +752,7 @@ mod tests {
     async fn failing_resolver_is_followed_by_the_next_one() {
         let failing = {
             let (server, stop) = start(Upstreams::Servers(vec![]));
-            // It refuses foreign names while the test runs.
+            // This server refuses foreign names while the test runs.
             drop(stop);
             server
         };
@@ -761,7 +770,7 @@ mod tests {
         let mut buffer = [0; 2048];
         for _ in 0..=MAX_FORWARDED {
             crawler.send_to(&query("silent.example."), server).await.unwrap();
-            // It has been forwarded, and gets no response.
+            // The query has been forwarded, and gets no response.
             tokio::time::timeout(DEADLINE, resolver.recv(&mut buffer)).await.expect("a query in time").unwrap();
         }
         let answer = async {

@@ -128,6 +128,7 @@ impl Upstreams {
             Self::System(system) => (system.servers(forwarded.was_leaving), system.current().timeout(), &system.silent),
         };
         servers.truncate(MAX_SERVERS);
+
         let Forwarded { query, over_tcp, .. } = forwarded;
         let exchange = async |server| {
             if over_tcp { ask_by_tcp(server, query).await } else { ask_by_udp(server, query).await }
@@ -142,6 +143,7 @@ impl Upstreams {
         if dead_since.lock().is_some_and(is_dead) {
             return None;
         }
+
         let answered = tokio::time::timeout(EXPANDED_TIMEOUT, self.ask(forwarded)).await;
         let is_dead = matches!(answered, Err(_) | Ok(Answered::NoReply));
         *dead_since.lock() = is_dead.then(Instant::now);
@@ -152,7 +154,7 @@ impl Upstreams {
     }
 }
 
-/// Would a query to `server` reach a socket bound to `own`?
+/// Whether a query to `server` would reach a socket bound to `own`.
 fn is_same(own: SocketAddr, server: SocketAddr) -> bool {
     let same = own.ip() == server.ip() || (own.ip().is_unspecified() && server.ip().is_loopback());
     same && own.port() == server.port()
@@ -193,6 +195,7 @@ impl SystemResolvers {
         if !(was_leaving || conf.has_our_lines || self.always || stands_in) {
             return Vec::new();
         }
+
         let mut servers = conf.servers(self.range);
         servers.retain(|server| self.own.is_none_or(|own| !is_same(own, *server)));
         if was_leaving && servers.iter().any(|server| !server.ip().is_loopback()) {
@@ -211,13 +214,14 @@ async fn ask_by_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
     socket.connect(server).await?;
-    let asked = with_new_id(query);
-    socket.send(&asked).await?;
+
+    let sent_query = with_new_id(query);
+    socket.send(&sent_query).await?;
     let mut reply = vec![0; MAX_REPLY];
     loop {
         let length = socket.recv(&mut reply).await?;
         // A forged response does not end the query: the real one may follow.
-        if is_reply(&reply[..length], &asked) {
+        if is_reply(&reply[..length], &sent_query) {
             reply.truncate(length);
             reply[..2].copy_from_slice(&query[..2]);
             return Ok(reply);
@@ -231,13 +235,13 @@ async fn ask_by_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     capture::mark_as_agent(&socket)?;
     let mut stream = TcpSocket::from_std_stream(socket.into()).connect(server).await?;
 
-    let asked = with_new_id(query);
-    let length = u16::try_from(asked.len()).map_err(too_long)?;
-    stream.write_all(&[&length.to_be_bytes()[..], &asked].concat()).await?;
+    let sent_query = with_new_id(query);
+    let length = u16::try_from(sent_query.len()).map_err(too_long)?;
+    stream.write_all(&[&length.to_be_bytes()[..], &sent_query].concat()).await?;
     let length = stream.read_u16().await?;
     let mut reply = vec![0; length.into()];
     stream.read_exact(&mut reply).await?;
-    if !is_reply(&reply, &asked) {
+    if !is_reply(&reply, &sent_query) {
         return Err(io::ErrorKind::InvalidData.into());
     }
     reply[..2].copy_from_slice(&query[..2]);
@@ -246,21 +250,21 @@ async fn ask_by_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
 
 /// `query` was decoded before, so it has a header.
 fn with_new_id(query: &[u8]) -> Vec<u8> {
-    let mut asked = query.to_vec();
-    asked[..2].copy_from_slice(&rand::random::<[u8; 2]>());
-    asked
+    let mut copy = query.to_vec();
+    copy[..2].copy_from_slice(&rand::random::<[u8; 2]>());
+    copy
 }
 
-/// Does a message respond to this query? Its id and its question must match (RFC 5452, section 9.1); the kernel has
+/// Whether a message responds to this query. Its id and its question must match (RFC 5452, section 9.1); the kernel has
 /// compared the addresses and ports.
-fn is_reply(message: &[u8], asked: &[u8]) -> bool {
+fn is_reply(message: &[u8], query: &[u8]) -> bool {
     let [id @ .., flags, code] = message.first_chunk::<4>().copied().unwrap_or_default();
-    if message.len() < HEADER || id != asked[..2] || flags & 0x80 == 0 {
+    if message.len() < HEADER || id != query[..2] || flags & 0x80 == 0 {
         return false;
     }
     // A server that cannot read the query repeats no question.
     let is_unread = code & 0x0f == FORMAT_ERROR && message[4..HEADER] == [0; 8];
-    let expected = question(asked);
+    let expected = question(query);
     is_unread || (expected.is_some() && question(message) == expected)
 }
 
@@ -313,19 +317,21 @@ async fn ask_in_turn<E: Future<Output = io::Result<Vec<u8>>>>(
 ) -> Answered {
     let Ok(count @ 1..) = u32::try_from(servers.len()) else { return Answered::NobodyToAsk };
     let delay = SERVER_TIMEOUT.min(client_timeout / count);
-    let mut asked = FuturesUnordered::new();
+    let mut pending = FuturesUnordered::new();
     let mut failure = None;
+
     for (index, server) in servers.iter().copied().enumerate() {
         let exchange = tokio::time::timeout(SERVER_TIMEOUT, exchange(server));
-        asked.push(async move { (server, exchange.await) });
+        pending.push(async move { (server, exchange.await) });
         let was_silent = silent.contains(server);
         let is_last = index + 1 == servers.len();
         let next = tokio::time::sleep(if was_silent { SILENT_DELAY } else { delay });
         tokio::pin!(next);
+
         // After a failure the next server is queried at once. After the last server, all pending ones are awaited.
         loop {
             let (from, outcome) = tokio::select! {
-                Some(answered) = asked.next() => answered,
+                Some(answered) = pending.next() => answered,
                 () = &mut next, if !is_last => {
                     silent.insert(server);
                     break;
@@ -353,7 +359,7 @@ async fn ask_in_turn<E: Future<Output = io::Result<Vec<u8>>>>(
     failure.map_or(Answered::NoReply, Answered::Reply)
 }
 
-/// Is the response SERVFAIL, NOTIMP or REFUSED?
+/// Whether the response is SERVFAIL, NOTIMP or REFUSED.
 fn is_failure(reply: &[u8]) -> bool {
     reply.get(3).is_some_and(|flags| matches!(flags & 0x0f, 2 | 4 | 5))
 }
@@ -450,7 +456,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silent_server_delays_later_queries_less_until_it_responds() {
         let silent = SilentServers::default();
-        let (down, up) = ([None, Some((5, OK))], [Some((5, OK)), Some((5, OK))]);
+        let down = [None, Some((5, OK))];
+        let up = [Some((5, OK)), Some((5, OK))];
         let mut took = Vec::new();
         for servers in [&down, &down, &up, &down] {
             took.push(time(servers, 1_000, &silent).await.1);

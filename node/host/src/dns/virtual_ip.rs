@@ -39,7 +39,7 @@ const USE_INTERVAL: Duration = Duration::from_hours(1);
 /// Minimum interval between disk writes.
 const PERSIST_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The same for each service, since the whole table is written.
+/// Minimum interval between disk writes for each service in the table, since the whole table is written.
 const PERSIST_INTERVAL_PER_SERVICE: Duration = Duration::from_millis(2);
 
 /// Maximum size of the file in bytes; a full table takes up to 6 MB.
@@ -51,7 +51,7 @@ const MAX_FILE: u64 = 8 << 20;
 /// survive restarts. Lock-free for readers; writers ([`VirtualIpTable::observe`]) take turns.
 pub struct VirtualIpTable {
     range: VirtualIpRange,
-    most: usize,
+    max_services: usize,
     path: Option<PathBuf>,
     vips: ArcSwap<Vips>,
     /// Services of the mesh. Not persisted.
@@ -66,7 +66,7 @@ pub struct VirtualIpTable {
 }
 
 impl VirtualIpTable {
-    /// Name of its file in `node.data_dir`.
+    /// Name of the table's file in `node.data_dir`.
     pub const FILE: &str = "vips.json";
 
     /// An empty table without a file.
@@ -82,10 +82,10 @@ impl VirtualIpTable {
     }
 
     fn with(range: VirtualIpRange, path: Option<PathBuf>, vips: Vips) -> Self {
-        let most = MAX_SERVICES.min(range.capacity());
+        let max_services = MAX_SERVICES.min(range.capacity());
         Self {
             range,
-            most,
+            max_services,
             path,
             vips: ArcSwap::from_pointee(vips),
             services: ArcSwap::default(),
@@ -103,7 +103,7 @@ impl VirtualIpTable {
         self.complete.store(complete, Ordering::Relaxed);
     }
 
-    /// Is the start of the node over?
+    /// Whether the start of the node is over.
     pub fn is_complete(&self) -> bool {
         self.complete.load(Ordering::Relaxed)
     }
@@ -125,6 +125,7 @@ impl VirtualIpTable {
         if self.vips.load().get(name).is_none_or(is_noted) {
             return;
         }
+
         let _turn = self.writing.lock();
         let mut vips = Vips::clone(&self.vips.load());
         if let Some(vip) = vips.get_mut(name) {
@@ -187,9 +188,10 @@ impl VirtualIpTable {
         self.vips.load().of_service.get(service).filter(|vip| vip.is_resolvable(unix(now))).map(|vip| vip.address)
     }
 
-    /// Does any name in this namespace resolve?
+    /// Whether any name in this namespace resolves.
     pub fn has_namespace(&self, namespace: &str, now: SystemTime) -> bool {
-        let (now, vips) = (unix(now), self.vips.load());
+        let now = unix(now);
+        let vips = self.vips.load();
         vips.of_service.iter().any(|(name, vip)| name.namespace() == namespace && vip.is_resolvable(now))
             || self.services.load().keys().any(|name| name.namespace() == namespace)
     }
@@ -219,7 +221,7 @@ impl VirtualIpTable {
         self.vips.load().of_service.len()
     }
 
-    /// Is the table empty?
+    /// Whether the table is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -243,11 +245,12 @@ impl VirtualIpTable {
         if self.vips.load().knows_just(&known) {
             return TableChanges::default();
         }
+
         let mut vips = Vips::clone(&self.vips.load());
         let (new, changed) = vips.mark(&known, unix(now));
         let mut observed = TableChanges::default();
         for name in new {
-            match vips.place(self.range, self.most, name) {
+            match vips.place(self.range, self.max_services, name) {
                 Some(address) => observed.added.push((name.clone(), address)),
                 None => observed.refused += 1,
             }
@@ -337,7 +340,7 @@ impl Vips {
         }
     }
 
-    /// Does each of these have an address, and is every other one marked as missing?
+    /// Whether each known service has an address, and every other service is marked as missing.
     fn knows_just(&self, known: &BTreeSet<&ServiceName>) -> bool {
         let present = self.of_service.iter().filter(|(_, vip)| vip.absent_since.is_none()).map(|(name, _)| name);
         present.eq(known.iter().copied())
@@ -346,8 +349,10 @@ impl Vips {
     /// Marks unknown services as missing, and only those. Returns services without an address, and whether any mark
     /// changed.
     fn mark<'a>(&mut self, known: &BTreeSet<&'a ServiceName>, now: u64) -> (Vec<&'a ServiceName>, bool) {
-        let (mut new, mut changed) = (Vec::new(), false);
-        // Both are sorted by name.
+        let mut new = Vec::new();
+        let mut changed = false;
+
+        // `known` and the table are both sorted by name.
         let mut addressed = self.of_service.iter_mut().peekable();
         for service in known {
             while let Some((_, vip)) = addressed.next_if(|(name, _)| name < service) {
@@ -364,8 +369,8 @@ impl Vips {
         (new, changed)
     }
 
-    fn place(&mut self, range: VirtualIpRange, most: usize, name: &ServiceName) -> Option<Ipv4Addr> {
-        if self.of_service.len() >= most {
+    fn place(&mut self, range: VirtualIpRange, max_services: usize, name: &ServiceName) -> Option<Ipv4Addr> {
+        if self.of_service.len() >= max_services {
             self.evict_longest_missing()?;
         } else if self.of_address.len() >= range.capacity() {
             self.evict_longest_missing().or_else(|| self.evict_instance(|_| true))?;
@@ -409,7 +414,7 @@ struct Vip {
 }
 
 impl Vip {
-    /// Marks it as missing since `now`; false if it was missing before.
+    /// Marks the entry as missing since `now`; false if it was already missing.
     fn miss(&mut self, now: u64) -> bool {
         let was_known = self.absent_since.is_none();
         self.absent_since.get_or_insert(now);
@@ -434,16 +439,16 @@ fn unix(now: SystemTime) -> u64 {
 struct Stored {
     range: Ipv4Net,
     services: BTreeMap<ServiceName, Vip>,
-    /// Older versions ignore it.
+    /// Older versions ignore this field.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     instances: BTreeMap<MeshName, Vip>,
-    /// Does it record the use of addresses? Older versions did not.
+    /// Whether the file records the use of addresses. Older versions did not.
     #[serde(default)]
     has_uses: bool,
 }
 
-/// Loads valid entries: at most `most` services, each with a unique address in the range.
-fn load(path: &Path, range: VirtualIpRange, most: usize) -> Vips {
+/// Loads valid entries: at most `max_services` services, each with a unique address in the range.
+fn load(path: &Path, range: VirtualIpRange, max_services: usize) -> Vips {
     let stored = match read(path) {
         Ok(Some(stored)) => stored,
         Ok(None) => return Vips::default(),
@@ -452,11 +457,12 @@ fn load(path: &Path, range: VirtualIpRange, most: usize) -> Vips {
             return Vips::default();
         }
     };
+
     let mut vips = Vips::default();
     let count = stored.services.len() + stored.instances.len();
     vips.lacks_uses = !stored.has_uses;
 
-    let services = stored.services.into_iter().take(most).map(|(service, vip)| (MeshName::from(service), vip));
+    let services = stored.services.into_iter().take(max_services).map(|(service, vip)| (MeshName::from(service), vip));
     let instances = stored.instances.into_iter().filter(|(name, _)| name.instance.is_some());
     for (name, vip) in services.chain(instances.take(instances::budget(range))) {
         if range.is_assignable(vip.address) && !vips.of_address.contains_key(&vip.address) {
@@ -533,16 +539,14 @@ pub(super) mod tests {
 
     #[test]
     fn nodes_choose_the_same_address() {
-        let (one, other) = (
-            VirtualIpTable::in_memory(VirtualIpRange::default()),
-            VirtualIpTable::in_memory(VirtualIpRange::default()),
-        );
-        one.observe(&names(&["orders", "stock", "web.shop"]), at(0));
+        let first = VirtualIpTable::in_memory(VirtualIpRange::default());
+        let other = VirtualIpTable::in_memory(VirtualIpRange::default());
+        first.observe(&names(&["orders", "stock", "web.shop"]), at(0));
         other.observe(&names(&["orders"]), at(5));
         let orders = "orders".parse().unwrap();
-        assert!(one.address_of(&orders).is_some());
-        assert_eq!(one.address_of(&orders), other.address_of(&orders));
-        assert_eq!(one.name_of(one.address_of(&orders).unwrap()), Some(orders.into()));
+        assert!(first.address_of(&orders).is_some());
+        assert_eq!(first.address_of(&orders), other.address_of(&orders));
+        assert_eq!(first.name_of(first.address_of(&orders).unwrap()), Some(orders.into()));
     }
 
     #[test]

@@ -55,7 +55,7 @@ pub struct Zone {
 /// Gets the labels of a name outside the zone, in lower case, and returns what it stands for.
 pub type OutsideNames = Arc<dyn Fn(&[&str]) -> Option<AliasTarget> + Send + Sync>;
 
-/// What a name outside the zone stands for.
+/// The target that a name outside the zone stands for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AliasTarget {
     /// The response has a CNAME record.
@@ -79,7 +79,7 @@ pub enum ZoneResponse {
     Ignore,
 }
 
-/// Why a suffix is invalid.
+/// The error for an invalid suffix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("'{0}' is not a domain: write one or more labels such as mesh or mesh.internal")]
 pub struct ZoneError(String);
@@ -122,6 +122,7 @@ impl Zone {
         if bytes.len() < HEADER_LENGTH || is_response {
             return ZoneResponse::Ignore;
         }
+
         let Ok(request) = Message::from_vec(bytes) else {
             return reply(&Message::error_msg(u16::from_be_bytes([high, low]), OpCode::Query, ResponseCode::FormErr));
         };
@@ -129,6 +130,7 @@ impl Zone {
             return reply(&response(&request, ResponseCode::NotImp));
         }
         let [query] = &request.queries[..] else { return reply(&response(&request, ResponseCode::FormErr)) };
+
         let Some(found) = self.find(query.name(), now) else {
             return self.answer_alias(&request, query, now).unwrap_or(ZoneResponse::Forward);
         };
@@ -138,6 +140,7 @@ impl Zone {
         if !matches!(query.query_class(), DNSClass::IN | DNSClass::ANY) {
             return reply(&response(&request, ResponseCode::Refused));
         }
+
         match (&found.entry, self.answer(&request, query, &found, now)) {
             (Entry::Unknown, _) => reply(&response(&request, ResponseCode::ServFail)),
             (Entry::Agent, answer) => answer.to_vec().map_or(ZoneResponse::Ignore, ZoneResponse::Agent),
@@ -161,7 +164,7 @@ impl Zone {
         Message::from_vec(bytes).is_ok_and(|request| request.queries.iter().any(is_ours))
     }
 
-    /// Is it a name of the mesh with one of these search domains appended?
+    /// Whether the query is for a name of the mesh with one of these search domains appended.
     pub fn is_expanded(&self, bytes: &[u8], search: &[String], now: SystemTime) -> bool {
         let Ok(request) = Message::from_vec(bytes) else { return false };
         let [query] = &request.queries[..] else { return false };
@@ -197,11 +200,13 @@ impl Zone {
         if reply.len() <= usize::from(PLAIN_PAYLOAD) {
             return reply;
         }
-        let taken = Message::from_vec(query).ok().and_then(|query| Some(query.edns?.max_payload()));
-        let taken = taken.map_or(PLAIN_PAYLOAD, |taken| taken.clamp(PLAIN_PAYLOAD, EDNS_PAYLOAD));
-        if reply.len() <= usize::from(taken) {
+        let max_payload = Message::from_vec(query).ok().and_then(|query| Some(query.edns?.max_payload()));
+        let max_payload =
+            max_payload.map_or(PLAIN_PAYLOAD, |max_payload| max_payload.clamp(PLAIN_PAYLOAD, EDNS_PAYLOAD));
+        if reply.len() <= usize::from(max_payload) {
             return reply;
         }
+
         let Ok(mut message) = Message::from_vec(&reply) else { return reply };
         message.metadata.truncation = true;
         message.answers.clear();
@@ -213,7 +218,7 @@ impl Zone {
     fn answer(&self, request: &Message, query: &Query, found: &Found, now: SystemTime) -> Message {
         let mut answer = response(request, ResponseCode::NoError);
         answer.metadata.authoritative = true;
-        let asks = |kind| matches!(query.query_type(), asked if asked == kind || asked == RecordType::ANY);
+        let asks = |kind| query.query_type() == kind || query.query_type() == RecordType::ANY;
         let name = || query.name().clone();
         match &found.entry {
             Entry::Service { vip, .. } if asks(RecordType::A) => {
@@ -258,6 +263,7 @@ impl Zone {
             }
             _ => {}
         }
+
         if answer.answers.is_empty() {
             answer.add_authority(self.authority(&found.zone, TTL));
         }
@@ -285,15 +291,17 @@ impl Zone {
         let labels: Option<Vec<String>> =
             name.iter().take(depth).map(|label| Some(std::str::from_utf8(label).ok()?.to_ascii_lowercase())).collect();
         let Some(labels) = labels else { return Entry::None };
+
         let (underscored, service): (Vec<&String>, Vec<&String>) =
             labels.iter().partition(|label| label.starts_with('_'));
         let in_front = labels.iter().take(underscored.len()).all(|label| label.starts_with('_'));
         if !in_front || service.is_empty() {
             return if labels.is_empty() { Entry::Top } else { Entry::None };
         }
-        let at = self.service(&service, now);
-        match (&underscored[..], at) {
-            ([], at) => at,
+
+        let found = self.service(&service, now);
+        match (&underscored[..], found) {
+            ([], found) => found,
             ([below @ .., last], Entry::Service { service, .. }) if *last == instances::LABEL => {
                 self.instance_list(&service, below)
             }
@@ -316,6 +324,7 @@ impl Zone {
             _ => return Entry::None,
         };
         let Ok(service) = service else { return Entry::None };
+
         if let Some(vip) = self.vips.look_up(&service, now) {
             let ports = self.vips.ports_of(&service);
             return Entry::Service { service, vip, ports };
@@ -338,8 +347,8 @@ impl Zone {
     /// Reverse lookups such as `4.3.77.127.in-addr.arpa`, for addresses in the range only.
     fn reverse(&self, name: &Name, now: SystemTime) -> Option<Found> {
         let range = self.vips.range().net();
-        let Ok(IpNet::V4(asked)) = name.parse_arpa_name() else { return None };
-        if !range.contains(&asked) {
+        let Ok(IpNet::V4(queried)) = name.parse_arpa_name() else { return None };
+        if !range.contains(&queried) {
             return None;
         }
         // The zone is cut at the label boundary before the range; the remaining addresses belong to this host, too.
@@ -347,10 +356,10 @@ impl Zone {
         let zone = name.trim_to(labels);
         let entry = if name.num_labels() == zone.num_labels() {
             Entry::Top
-        } else if asked.prefix_len() < 32 {
+        } else if queried.prefix_len() < 32 {
             Entry::Between
         } else {
-            self.named(asked.addr(), now)
+            self.named(queried.addr(), now)
         };
         Some(Found { zone, entry })
     }
@@ -360,7 +369,7 @@ impl Zone {
         name.and_then(|name| self.host_name(&name)).map_or(Entry::None, Entry::Address)
     }
 
-    /// `None` if it is too long with the suffix.
+    /// `None` if the name is too long with the suffix.
     fn host_name(&self, name: &MeshName) -> Option<Name> {
         Name::from_ascii(name.to_string()).ok()?.append_domain(&self.suffix).ok()
     }
@@ -384,11 +393,11 @@ fn response(request: &Message, code: ResponseCode) -> Message {
     response.metadata.response_code = code;
     response.metadata.recursion_available = request.metadata.recursion_desired;
     response.queries.clone_from(&request.queries);
-    if let Some(asked) = &request.edns {
+    if let Some(client_edns) = &request.edns {
         let mut edns = Edns::new();
         edns.set_max_payload(EDNS_PAYLOAD);
-        // The bit is copied (RFC 3225, section 3).
-        edns.set_dnssec_ok(asked.flags().dnssec_ok);
+        // The DNSSEC OK bit is copied (RFC 3225, section 3).
+        edns.set_dnssec_ok(client_edns.flags().dnssec_ok);
         response.set_edns(edns);
     }
     response
@@ -757,7 +766,8 @@ mod tests {
 
     #[test]
     fn service_name_with_a_search_domain_is_recognized() {
-        let (zone, search) = (zone(), ["svc.cluster.local".to_owned(), "corp.example".to_owned()]);
+        let zone = zone();
+        let search = ["svc.cluster.local".to_owned(), "corp.example".to_owned()];
         let is_expanded = |name| zone.is_expanded(&query(name, RecordType::A).to_vec().unwrap(), &search, now());
         assert!(is_expanded("orders.mesh.svc.cluster.local.") && is_expanded("Orders.Shop.mesh.corp.example."));
         for other in ["nobody.mesh.corp.example.", "orders.mesh.example.", "orders.corp.example.", "corp.example."] {

@@ -117,15 +117,17 @@ pub(super) fn owner(body: &[u8], tuple: Tuple, transport: Transport) -> io::Resu
     else {
         return Err(io::ErrorKind::InvalidData.into());
     };
+
     let is_connected = remote == tuple.remote.port().to_be_bytes();
-    let is_it = match transport {
+    let is_match = match transport {
         // Without a matching connection, the kernel returns the listener on that port.
         Transport::Tcp => *state != TCP_LISTEN && is_connected,
         Transport::Udp => is_connected || remote == [0, 0],
     };
-    if !is_it {
+    if !is_match {
         return Ok(None);
     }
+
     let cgroup = attribute(body.get(SOCKET..).unwrap_or_default(), INET_DIAG_CGROUP_ID);
     let cgroup = cgroup.and_then(|value| value.first_chunk()).map(|value| u64::from_ne_bytes(*value));
     Ok(Some(SocketOwner { uid, cgroup, orphaned: inode == 0 }))

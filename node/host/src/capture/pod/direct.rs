@@ -84,9 +84,9 @@ pub struct DirectTraffic {
     pub connections: u64,
     /// A connection was open at the last search of the pod's sockets.
     pub is_open: bool,
-    /// The rules have rejected it.
+    /// The rules have rejected the flow.
     pub is_blocked: bool,
-    /// Its source is the pod's node, which has forwarded it.
+    /// The source is the pod's node, which has forwarded the flow.
     pub is_masqueraded: bool,
 }
 

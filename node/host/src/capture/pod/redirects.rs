@@ -16,7 +16,7 @@ use crate::netlink::netfilter::Netfilter;
 const SERVICES: Set = Set { table: POD, name: "services" };
 const UNREADY: Set = Set { table: POD, name: "unready" };
 const POD_IPS: Set = Set { table: POD, name: "pod_ips" };
-/// Connection tracking takes the next packet of a connection that is older than the rules for a new connection.
+/// Connection tracking mistakes the next packet of a connection that is older than the rules for a new connection.
 const IS_SYN: &str = "tcp flags & (syn | ack) == syn";
 
 /// The content of the address sets. Call its methods on a thread in the pod's network namespace.

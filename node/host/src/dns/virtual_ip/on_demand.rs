@@ -33,7 +33,7 @@ impl VirtualIpTable {
         let _turn = self.writing.lock();
         let before = self.vips.load();
         let needs_room = !before.of_service.contains_key(service)
-            && (before.of_service.len() >= self.most || before.of_address.len() >= self.range.capacity());
+            && (before.of_service.len() >= self.max_services || before.of_address.len() >= self.range.capacity());
         let evicted = if needs_room { Some(before.longest_idle_service(seconds)?) } else { None };
 
         let mut vips = Vips::clone(&before);
