@@ -123,7 +123,7 @@ impl Addresses {
         Self { workloads, table, slices, _tasks: tasks }
     }
 
-    /// Until then, a new pod would call meshed Services directly.
+    /// Until the addresses are known, a new pod would call meshed Services directly.
     pub(crate) fn are_known(&self) -> bool {
         self.table.borrow().is_some()
     }

@@ -20,7 +20,7 @@ const READ_MARGIN: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Short, because a new pod waits until its node agent sees it.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// For the lists of a whole cluster, which all nodes request at once when the API server returns.
+/// Maximum retry delay for cluster-wide lists, which all nodes request at once when the API server returns.
 const MAX_BACKOFF: Duration = Duration::from_secs(16);
 
 /// Group, version and name of a kind of objects.
@@ -80,8 +80,12 @@ impl Cluster {
         let connect = || async {
             let agents = self.node_agents().await.unwrap_or_default()["status"]["desiredNumberScheduled"].as_u64();
             let seconds = WATCH_SECONDS * size_factor(agents.and_then(|count| count.try_into().ok()).unwrap_or(0));
-            let longer = (seconds > WATCH_SECONDS).then(|| Self::connect_for_watches(seconds).ok()).flatten();
-            longer.map_or_else(|| (self.client.clone(), WATCH_SECONDS), |cluster| (cluster.client, seconds))
+            if seconds > WATCH_SECONDS
+                && let Ok(cluster) = Self::connect_for_watches(seconds)
+            {
+                return (cluster.client, seconds);
+            }
+            (self.client.clone(), WATCH_SECONDS)
         };
 
         let (client, seconds) = self.long_watches.get_or_init(connect).await.clone();
@@ -109,7 +113,7 @@ impl Cluster {
     }
 }
 
-/// A copy of objects that follows the API server, and stays as it is while that is away.
+/// A copy of objects that follows the API server, and stays unchanged while the server is unreachable.
 #[derive(Debug)]
 pub(crate) struct Mirror<T> {
     /// `None` before the first complete list.
@@ -173,6 +177,7 @@ where
                 event = next => event.ok().flatten(),
                 () = sender.closed() => return,
             };
+
             let has_failed = matches!(event, Some(Err(_)));
             if matches!(event, None | Some(Ok(Event::InitDone | Event::Apply(_) | Event::Delete(_)))) {
                 failures = 0;
@@ -203,6 +208,7 @@ impl<T: DeserializeOwned + PartialEq> Mirror<T> {
             Some(Ok(event)) => event,
             None => return self.error.take().is_some(),
         };
+
         let has_recovered = !matches!(event, Event::Init) && self.error.take().is_some();
         let has_changed = match (event, &mut self.objects) {
             (Event::Init, _) => {
@@ -218,10 +224,11 @@ impl<T: DeserializeOwned + PartialEq> Mirror<T> {
                 true
             }
             (Event::Apply(object), Some(objects)) => parse(&object).is_some_and(|parsed| {
-                objects.get(&key(&object)) != Some(&parsed) && {
+                let is_changed = objects.get(&key(&object)) != Some(&parsed);
+                if is_changed {
                     objects.insert(key(&object), parsed);
-                    true
                 }
+                is_changed
             }),
             (Event::Delete(object), Some(objects)) => objects.remove(&key(&object)).is_some(),
             (Event::Apply(_) | Event::Delete(_), None) => false,

@@ -1,7 +1,7 @@
 //! Backs up the mesh's documents and hosts in a Secret, if the enrollers run in the cluster. The mesh then survives the
 //! loss of all its nodes (decision 48).
 //!
-//! The enrollers write it. A new one reads it from its mount before it starts, so it never hands out an empty mesh.
+//! The enrollers write the Secret. A new enroller reads the mounted Secret before it starts, so it never serves an empty mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -108,7 +108,9 @@ impl Backup {
             let secret = secrets.borrow().objects.as_ref().map(|all| all.values().next().cloned().unwrap_or_default());
             let mut problem = secrets.borrow().error.clone();
 
-            if let Some(secret) = secret.filter(|_| is_outdated || are_hosts_new) {
+            if (is_outdated || are_hosts_new)
+                && let Some(secret) = secret
+            {
                 let result = match self.next_content(&secret, &documents, &hosts, are_hosts_new).await {
                     Some(content) => Box::pin(self.write(&api, &secret, &content)).await,
                     None => Ok(()),

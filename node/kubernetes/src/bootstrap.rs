@@ -29,6 +29,7 @@ pub async fn create_mesh(domain: &TrustDomain) -> anyhow::Result<bool> {
     if secrets.get_opt(ENROLLERS_SECRET).await?.is_some() {
         return Ok(false);
     }
+
     let work = tempfile::tempdir()?;
     let dir = work.path().join("ca");
     match secrets.get_opt(CA_SECRET).await? {
@@ -41,12 +42,15 @@ pub async fn create_mesh(domain: &TrustDomain) -> anyhow::Result<bool> {
         }
         None => ca::init(&dir, domain)?,
     }
+
     let mut enrollers = BTreeMap::new();
     for name in ENROLLERS {
-        let (out, services) = (work.path().join(name), vec!["*/*".parse()?]);
+        let out = work.path().join(name);
+        let services = vec!["*/*".parse()?];
         let request =
             EnrollerRequest { dir: dir.clone(), name: name.to_owned(), services, lifetime: None, out, force: true };
         let (_, change) = ca::enroller(&request, Vec::new())?;
+
         if let Some(key) = change.recovery_key {
             crate::replace_file(&dir.join("recovery-key"), key.to_text().as_bytes(), 0o600)?;
         }
@@ -54,6 +58,7 @@ pub async fn create_mesh(domain: &TrustDomain) -> anyhow::Result<bool> {
         enrollers.insert("fingerprint".to_owned(), BASE64_STANDARD.encode(fingerprint.to_string()));
         enrollers.extend(encode_files(&request.out, &format!("{name}."))?);
     }
+
     for (name, data) in [(CA_SECRET, encode_files(&dir, "")?), (ENROLLERS_SECRET, enrollers)] {
         let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": name}, "data": data});
         secrets.patch(name, &PatchParams::apply("starling").force(), &Patch::Apply(secret)).await?;
@@ -106,7 +111,9 @@ impl ClusterTrust {
         let read = |file: &str| ca::read(&Path::new(ACCOUNT_DIR).join(file));
         let claims = read("token")?.split('.').nth(1).and_then(|claims| BASE64_URL_SAFE_NO_PAD.decode(claims).ok());
         let claims: Value = serde_json::from_slice(&claims.unwrap_or_default()).unwrap_or_default();
-        let (host, port) = (env::var("KUBERNETES_SERVICE_HOST")?, env::var("KUBERNETES_SERVICE_PORT")?);
+        let host = env::var("KUBERNETES_SERVICE_HOST")?;
+        let port = env::var("KUBERNETES_SERVICE_PORT")?;
+
         Ok(Self {
             issuer: claims["iss"].as_str().context("the token of this pod names no issuer")?.to_owned(),
             keys: None,
@@ -118,7 +125,8 @@ impl ClusterTrust {
 
     /// The section, with rules that let the node agents in `namespace` run these services, and its link gateways serve these links.
     pub fn to_toml(&self, namespace: &str, services: &[String], links: &[LinkName]) -> String {
-        let (issuer, url) = (Some(self.issuer.clone()), Some(self.url.clone()));
+        let issuer = Some(self.issuer.clone());
+        let url = Some(self.url.clone());
         let keys = [
             ("issuer", &issuer),
             ("keys", &self.keys),
@@ -126,12 +134,12 @@ impl ClusterTrust {
             ("url_ca", &self.url_ca),
             ("url_token_file", &self.url_token_file),
         ];
-        // A string of JSON is also one of TOML.
+        // A JSON string is also a valid TOML string.
         let lines = keys.iter().filter_map(|(key, value)| Some(format!("{key} = {}\n", json!(value.as_ref()?))));
         let mut section = format!("\n[identity.pods]\n{}", lines.collect::<String>());
 
         let mut services = services.to_vec();
-        if services.iter().all(|one| one != "*/*") {
+        if services.iter().all(|service| service != "*/*") {
             services.push(format!("{namespace}/starling-gateway"));
         }
         section.push_str(&account_rule(&format!("{namespace}/starling-node"), &services));

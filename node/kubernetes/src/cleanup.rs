@@ -65,7 +65,9 @@ pub async fn run(template: &str) -> anyhow::Result<Vec<String>> {
                 problems.push(format!("{node} has no cleanup pod"));
                 if !is_ready || agents.state_on(&node) == AgentState::Absent || started.elapsed() > AGENT_TIMEOUT {
                     match create_pod(&pod_api, template.clone(), &node).await {
-                        Ok(name) => drop(created.insert(node, (namespace.to_owned(), name))),
+                        Ok(name) => {
+                            created.insert(node, (namespace.to_owned(), name));
+                        }
                         Err(error) => problems.push(error.to_string()),
                     }
                 }

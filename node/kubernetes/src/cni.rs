@@ -28,9 +28,9 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(90);
 const ADD_TIMEOUT: Duration = Duration::from_secs(10);
 const DELETE_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Time without a pod of the agent after which the installation counts as removed,
+/// Time without an agent pod after which the installation counts as removed.
 const ABSENCE: Duration = Duration::from_secs(20);
-/// and the same after an agent has stopped for a successor.
+/// Replaces [`ABSENCE`] after an agent has stopped for a successor.
 const ABSENCE_AFTER_STOP: Duration = Duration::from_mins(5);
 /// File that the active agent has locked.
 pub(crate) const LOCK: &str = "agent.lock";
@@ -76,11 +76,13 @@ pub fn run(dirs: &NodeDirs) -> Result<Option<Value>, Value> {
     if command.is_empty() {
         return Err(json!({"code": 4, "msg": "CNI_COMMAND is not set: the container runtime runs this command"}));
     }
+
     let config = serde_json::from_reader::<_, Value>(io::stdin().take(MAX_CONFIG));
     let version = config.as_ref().ok().and_then(|config| config["cniVersion"].as_str()).unwrap_or("1.0.0").to_owned();
     let error =
         |code: u32, text: String| json!({"cniVersion": version, "code": code, "msg": format!("starling: {text}")});
     let netns = variable("CNI_NETNS");
+
     match &*command {
         "VERSION" => {
             let supported = ["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"];
@@ -111,6 +113,7 @@ fn add(dirs: &NodeDirs, arguments: &str, sandbox: Sandbox) -> Result<(), String>
     let (Some(&uid), Some(&namespace)) = (arguments.get("K8S_POD_UID"), arguments.get("K8S_POD_NAMESPACE")) else {
         return Ok(());
     };
+
     let request = Request::Add { uid: uid.to_owned(), namespace: namespace.to_owned(), sandbox };
     let started = Instant::now();
     let mut agent_seen = started;
@@ -122,6 +125,7 @@ fn add(dirs: &NodeDirs, arguments: &str, sandbox: Sandbox) -> Result<(), String>
         if !Plan::peek(&dirs.state_dir).must_wait(uid, namespace) {
             return Ok(());
         }
+
         if is_agent_expected(dirs) {
             agent_seen = Instant::now();
         } else if agent_seen.elapsed() > ABSENCE {
@@ -131,6 +135,7 @@ fn add(dirs: &NodeDirs, arguments: &str, sandbox: Sandbox) -> Result<(), String>
             }
             return Ok(());
         }
+
         if started.elapsed() > AGENT_TIMEOUT {
             return Err(format!(
                 "the node agent does not respond ({cause}); see its pod of the DaemonSet starling-node"
@@ -170,7 +175,7 @@ fn sandbox_of(results: &[Value]) -> Option<(String, Sandbox)> {
     let uid = arguments.find(|pair| pair[0] == "K8S_POD_UID")?[1].as_str()?;
 
     let interfaces = results.iter().filter_map(|cached| cached["result"]["interfaces"].as_array()).flatten();
-    let paths = results.iter().map(|cached| &cached["netns"]).chain(interfaces.map(|one| &one["sandbox"]));
+    let paths = results.iter().map(|cached| &cached["netns"]).chain(interfaces.map(|interface| &interface["sandbox"]));
     let netns = paths.filter_map(Value::as_str).find(|path| !path.is_empty())?;
 
     let ips = results.iter().flat_map(|cached| Sandbox::new(netns, &cached["result"]).ips).collect();
@@ -202,7 +207,7 @@ mod tests {
             fs::write(root.path().join("results").join(file), cached.to_string()).unwrap();
         }
         let ips = ["127.0.0.1", "10.0.0.3"].map(|ip| ip.parse().unwrap()).into();
-        assert_eq!(sandboxes(&dirs, |one| one.netns == "new")["uid"], Sandbox { netns: "new".to_owned(), ips });
+        assert_eq!(sandboxes(&dirs, |sandbox| sandbox.netns == "new")["uid"], Sandbox { netns: "new".to_owned(), ips });
     }
 
     #[test]

@@ -57,7 +57,7 @@ pub async fn run(pod: String, agent: Command, client: Client, stop: impl Future<
     Ok(())
 }
 
-/// Says in the status of each policy and quota that pods no longer apply it. A controller that still runs overwrites that.
+/// Reports in the status of each policy and quota that pods no longer apply it. A running controller overwrites that.
 pub(crate) async fn report_uninstall(cluster: &Cluster) {
     let message = "the node agents are uninstalled, so it applies only to sidecars and to hosts outside the cluster";
     let verdict = Verdict::from(Finding::new(Reason::Pending, message));

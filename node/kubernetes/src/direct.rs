@@ -95,9 +95,16 @@ enum Origin {
 }
 
 fn hint(target: &DirectTarget, caller: &DirectCaller, origin: Origin) -> String {
+    let advice = |start: &str| format!("{start} add the port to the called pod's annotation starling.mesh/open-ports");
+
+    if target.protocol != IpProtocol::Tcp {
+        return advice("pods send only TCP through the mesh, so");
+    }
+    if caller.is_masqueraded {
+        return advice("the node forwards this traffic, as for a NodePort: to keep it,");
+    }
+
     let start = match origin {
-        _ if target.protocol != IpProtocol::Tcp => "pods send only TCP through the mesh, so",
-        _ if caller.is_masqueraded => "the node forwards this traffic, as for a NodePort: to keep it,",
         Origin::MeshedPod => {
             return "the caller is in the mesh: restart it if its connection is older than the labels; \
                     if it keeps connecting directly, let it call the mesh name"
@@ -111,5 +118,5 @@ fn hint(target: &DirectTarget, caller: &DirectCaller, origin: Origin) -> String 
             "label the caller if it is a new pod, whose name follows in seconds; for a NodePort, a load balancer or a host,"
         }
     };
-    format!("{start} add the port to the called pod's annotation starling.mesh/open-ports")
+    advice(start)
 }

@@ -132,10 +132,12 @@ fn imports(services: &Objects<Service>, suffix: &str) -> Vec<Import> {
     for (key, service) in services {
         let Some(text) = service.metadata.annotation(IMPORT) else { continue };
         let name = text.strip_suffix(&format!(".{suffix}")).unwrap_or(text).parse::<MeshName>();
-        let Some(name) = name.ok().filter(|_| service.spec.selector.is_empty()) else {
+        let name = if service.spec.selector.is_empty() { name.ok() } else { None };
+        let Some(name) = name else {
             tracing::warn!(namespace = key.0, service = key.1, "{IMPORT} needs a mesh name, and no selector");
             continue;
         };
+
         let host = if name.instance.is_some() {
             format!("{name}.{suffix}.")
         } else {
@@ -157,9 +159,11 @@ fn imports(services: &Objects<Service>, suffix: &str) -> Vec<Import> {
 fn wanted_slices(imports: &BTreeMap<u16, Import>, replicas: &Objects<Slice>) -> Objects<Slice> {
     let mut slices = Objects::new();
     let Some(address_type) = replicas.values().map(|slice| &slice.address_type).min() else { return slices };
+
     let of_family = replicas.values().filter(|slice| slice.address_type == *address_type);
     let endpoints: Vec<_> = of_family.flat_map(|slice| slice.endpoints.iter().flatten()).cloned().collect();
     let endpoints = Some(endpoints).filter(|endpoints| !endpoints.is_empty());
+
     for (port, import) in imports {
         let new = || Slice { address_type: address_type.clone(), endpoints: endpoints.clone(), ports: None };
         let ports = slices.entry(import.service.clone()).or_insert_with(new).ports.get_or_insert_default();
@@ -173,27 +177,33 @@ fn slice_key((namespace, service): &(String, String)) -> (String, String) {
     (namespace.clone(), format!("{service}-starling"))
 }
 
-/// The gateway's `ClusterRole` owns the slices, so that they are removed with the chart. One that fails does not hold up
-/// the others.
+/// The gateway's `ClusterRole` owns the slices, so that they are removed with the chart. A failed write does not hold up
+/// the other slices.
 async fn write_slices(cluster: &Cluster, wanted: &Objects<Slice>, written: &Objects<Slice>) -> kube::Result<()> {
-    let (mut names, mut result) = (BTreeSet::new(), Ok(()));
+    let mut names = BTreeSet::new();
+    let mut result = Ok(());
     for (name @ (namespace, service), slice) in wanted {
         let key = slice_key(name);
         if written.get(&key) != Some(slice) {
             let (group, version, kind) = CLUSTER_ROLE;
             let uid = cluster.api(CLUSTER_ROLE, None).get(NAME).await?.metadata.uid;
+
             let mut object: Value = json!(slice);
-            (object["apiVersion"], object["kind"]) = ("discovery.k8s.io/v1".into(), ENDPOINT_SLICE.2.into());
+            object["apiVersion"] = "discovery.k8s.io/v1".into();
+            object["kind"] = ENDPOINT_SLICE.2.into();
             object["metadata"] = json!({
                 "name": key.1,
                 "labels": {SERVICE_LABEL: service, MANAGER_LABEL: MANAGER},
                 "ownerReferences": [{"apiVersion": format!("{group}/{version}"), "kind": kind, "name": NAME, "uid": uid}],
             });
-            let (api, apply) = (cluster.api(ENDPOINT_SLICE, Some(namespace)), PatchParams::apply(NAME).force());
+
+            let api = cluster.api(ENDPOINT_SLICE, Some(namespace));
+            let apply = PatchParams::apply(NAME).force();
             result = result.and(api.patch(&key.1, &apply, &Patch::Apply(object)).await.map(drop));
         }
         names.insert(key);
     }
+
     for (namespace, name) in written.keys().filter(|key| !names.contains(key)) {
         match cluster.api(ENDPOINT_SLICE, Some(namespace)).delete(name, &DeleteParams::default()).await {
             Err(kube::Error::Api(status)) if status.code == 404 => {}

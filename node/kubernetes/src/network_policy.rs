@@ -123,7 +123,7 @@ impl NetworkPolicies {
         self.mode == NetworkPolicyMode::Enforce && self.rules.is_none()
     }
 
-    /// Returns whether they have changed. The next [`Self::filter`] has them.
+    /// Returns whether the rules have changed. The next [`Self::filter`] uses the new rules.
     pub(crate) fn set_rules(&mut self, rules: Rules) -> bool {
         let has_changed = self.rules.as_deref() != Some(&rules);
         if has_changed {
@@ -146,10 +146,13 @@ impl NetworkPolicies {
         }
     }
 
-    /// Whether they deny every call of a VM to this port of a pod.
+    /// Whether the policies deny every call of a VM to this port of a pod.
     pub(crate) fn admit_only_pods(&self, pod: &Workload, port: u16) -> bool {
-        let rules = self.rules.as_ref().filter(|_| self.mode == NetworkPolicyMode::Enforce && pod.has_sandbox);
-        rules.is_some_and(|rules| {
+        if self.mode != NetworkPolicyMode::Enforce || !pod.has_sandbox {
+            return false;
+        }
+
+        self.rules.as_ref().is_some_and(|rules| {
             rules.policies.contains_key(&pod.namespace) && rules.admit_only_pods(&SelectablePod::from(pod), port)
         })
     }

@@ -58,7 +58,7 @@ pub(crate) struct NodeAgent {
     node_name: String,
     zone: Option<String>,
     captures_addresses: bool,
-    /// `None`: that of the previous agent.
+    /// `None` keeps the mode of the previous agent.
     network_policy_mode: Option<NetworkPolicyMode>,
     pooled_before: Option<jiff::Timestamp>,
 }
@@ -153,6 +153,7 @@ impl NodeAgent {
         let network_policies =
             NetworkPolicies::load(&dirs.state_dir, network_policy_mode, cluster.namespace().to_owned(), damaged);
         let mut watches = Watches::start(&cluster, &node_name, network_policies.mode());
+
         let (plan_file, stored_plan) = Plan::open(&dirs.state_dir, damaged);
         let plan = Plan { zone, pooled_before, ..stored_plan };
         let address_watches = captures_addresses.then(|| watches.add_addresses(&cluster, node_name.clone(), &plan));
@@ -172,6 +173,7 @@ impl NodeAgent {
             workloads,
             dirs,
         };
+
         agent.pods.find_sandboxes(&agent.plan);
         agent.workloads.set_imports(agent.plan.imports.clone());
         if let Some(watches) = address_watches {
@@ -187,6 +189,7 @@ impl NodeAgent {
         let mut terminated_at: Option<Instant> = None;
         let mut ticks = tokio::time::interval(TICK);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+
         let ending = loop {
             agent.pods.apply(&agent.plan).await;
             agent.respond_to_waiting();
@@ -228,8 +231,10 @@ impl NodeAgent {
                 },
             }
         };
+
         // The plugin asks the next agent.
-        drop((requests, std::mem::take(&mut agent.waiting)));
+        drop(requests);
+        agent.waiting.clear();
         agent.stop(drain, ending).await
     }
 }
@@ -257,14 +262,14 @@ struct Running {
     /// Agents that get the sockets of the pods after the drain.
     successors: Vec<Client>,
     probation: Option<Probation>,
-    /// When the rules of a pod were repaired, by UID.
+    /// The time of the last repair of each pod's rules, by UID.
     repaired: BTreeMap<String, Instant>,
     /// The last results for `starling check`. New problems are logged.
     reported: Vec<CheckReport>,
 }
 
 impl Running {
-    /// Call it before any pod is served: connections may wait in the sockets of the previous agent.
+    /// Call this before any pod is served: connections may wait in the sockets of the previous agent.
     async fn capture_addresses(&mut self, watches: AddressWatches) {
         self.pods.update_instances(&self.plan).await;
         self.workloads.update_pod_ips(self.plan.cluster).await;
@@ -350,11 +355,12 @@ impl Running {
         let is_decided = |pod: &WaitingPod| is_known(pod) && !is_blocked(pod);
 
         for pod in self.waiting.extract_if(.., |pod| is_decided(pod) || pod.since.elapsed() > UNKNOWN_POD_TIMEOUT) {
-            let result = match self.pods.failure(&pod.uid).or(blocker.as_ref()) {
-                _ if !self.plan.must_wait(&pod.uid, &pod.namespace) => Ok(()),
-                _ if !is_known(&pod) => Err("the node agent has not got this pod from the API server".to_owned()),
-                Some(cause) => Err(cause.clone()),
-                None => Ok(()),
+            let result = if !self.plan.must_wait(&pod.uid, &pod.namespace) {
+                Ok(())
+            } else if is_known(&pod) {
+                self.pods.failure(&pod.uid).or(blocker.as_ref()).cloned().map_or(Ok(()), Err)
+            } else {
+                Err("the node agent has not got this pod from the API server".to_owned())
             };
             pod.client.respond(&result);
         }
@@ -394,7 +400,9 @@ impl Running {
                 tokio::time::sleep(unlabelled::CAPTURE_GRACE).await;
                 self.pods.retire_all().await;
             }
-            Ending::Terminated => drop(fs::write(self.dirs.state_dir.join(STOPPED), "")),
+            Ending::Terminated => {
+                let _ = fs::write(self.dirs.state_dir.join(STOPPED), "");
+            }
             Ending::Replaced => {}
         }
         let parked = drain.finish().await;

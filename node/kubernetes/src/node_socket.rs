@@ -59,7 +59,7 @@ impl Sandbox {
     }
 }
 
-/// What an agent gets from the previous one.
+/// The sockets and connections that an agent inherits from its predecessor.
 #[derive(Default)]
 pub(crate) struct Inherited {
     /// By the name of their network namespace.
@@ -92,6 +92,7 @@ pub(crate) fn listen(dir: &Path) -> io::Result<mpsc::Receiver<(Request, Client)>
     let path = dir.join(SOCKET);
     let _ = std::fs::remove_file(&path);
     let listener = UnixListener::bind(path)?;
+
     let (sender, receiver) = mpsc::channel(16);
     tokio::spawn(async move {
         loop {
@@ -101,10 +102,13 @@ pub(crate) fn listen(dir: &Path) -> io::Result<mpsc::Receiver<(Request, Client)>
                 // A failed `accept` is repeated.
                 () = tokio::time::sleep(TIMEOUT) => continue,
             };
+
             let sender = sender.clone();
             tokio::spawn(async move {
                 match tokio::time::timeout(TIMEOUT, receive(stream)).await {
-                    Ok(Ok(received)) => drop(sender.send(received).await),
+                    Ok(Ok(received)) => {
+                        let _ = sender.send(received).await;
+                    }
                     failed => tracing::debug!(?failed, "no request on the socket of the node agent"),
                 }
             });
@@ -198,7 +202,8 @@ mod tests {
             capture: TcpListener::bind("127.0.0.1:0").unwrap(),
             dns: vec![UdpSocket::bind("127.0.0.1:0").unwrap()],
         };
-        let (a, b) = (bind(), bind());
+        let a = bind();
+        let b = bind();
         let waiting = TcpStream::connect(b.capture.local_addr().unwrap()).unwrap();
         let mut requests = listen(dir.path()).unwrap();
         let path = dir.path().to_owned();

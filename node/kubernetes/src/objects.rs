@@ -48,7 +48,7 @@ pub(crate) struct Metadata {
     pub(crate) namespace: String,
     pub(crate) uid: String,
     pub(crate) labels: BTreeMap<String, String>,
-    /// Only those of the mesh: others can be large.
+    /// Only the mesh's annotations: others can be large.
     #[serde(deserialize_with = "own_annotations")]
     pub(crate) annotations: BTreeMap<String, String>,
     pub(crate) creation_timestamp: Option<String>,
@@ -77,6 +77,7 @@ pub(crate) fn from_manifest<T: DeserializeOwned>(manifest: &Value) -> Result<T, 
             _ => {}
         }
     }
+
     let mut manifest = manifest.clone();
     remove_nulls(&mut manifest);
     serde_json::from_value(manifest).map_err(|error| serde_error::describe(&error))
@@ -203,7 +204,7 @@ impl Pod {
 
     /// The condition `Ready` is not used: the control plane clears it for all pods of a node that it cannot reach.
     pub(crate) fn is_ready(&self) -> bool {
-        let is_true = |kind: &str| self.status.conditions.iter().any(|one| one.is_true(kind));
+        let is_true = |kind: &str| self.status.conditions.iter().any(|condition| condition.is_true(kind));
         is_true("ContainersReady") && self.spec.readiness_gates.iter().all(|gate| is_true(&gate.condition_type))
     }
 
@@ -294,7 +295,7 @@ impl Service {
         self.spec.session_affinity_config.client_ip.timeout_seconds
     }
 
-    /// The name in the mesh that it leads to. `suffix`: domain of the mesh.
+    /// The mesh name that this Service imports. `suffix`: domain of the mesh.
     pub(crate) fn import(&self, suffix: &str) -> Option<MeshName> {
         if !self.spec.selector.is_empty() {
             return None;
@@ -306,8 +307,12 @@ impl Service {
 
     /// The target of an `ExternalName` Service, if it is in the mesh.
     pub(crate) fn external_name(&self, suffix: &str) -> Option<MeshName> {
+        if self.spec.r#type != "ExternalName" {
+            return None;
+        }
+
         let target = self.spec.external_name.trim_end_matches('.');
-        target.strip_suffix(suffix)?.strip_suffix('.').filter(|_| self.spec.r#type == "ExternalName")?.parse().ok()
+        target.strip_suffix(suffix)?.strip_suffix('.')?.parse().ok()
     }
 
     pub(crate) fn selects(&self, pod: &Pod) -> bool {
@@ -315,7 +320,7 @@ impl Service {
         !selector.is_empty() && selector.iter().all(|(key, value)| pod.metadata.labels.get(key) == Some(value))
     }
 
-    /// Whether it can become a service of the mesh.
+    /// Whether this Service can become a service of the mesh.
     fn has_backends(&self) -> bool {
         !self.spec.selector.is_empty() || self.is_exported()
     }

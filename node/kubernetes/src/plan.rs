@@ -53,42 +53,42 @@ pub(crate) struct Plan {
 pub(crate) struct Workload {
     pub(crate) namespace: String,
     pub(crate) name: String,
-    /// Identifies its cluster.
+    /// Identifies the workload's cluster.
     pub(crate) cluster: u64,
-    /// It is an exported Service without a selector, which every node offers.
+    /// The workload is an exported Service without a selector, which every node offers.
     pub(crate) is_cluster_ip: bool,
     /// Service account of a pod that is captured.
     pub(crate) account: Option<String>,
     /// Number of its instances. Numbers are reused, because the catalog remembers each withdrawn one.
     pub(crate) number: u32,
     pub(crate) ip: Option<IpAddr>,
-    /// It has a network namespace of its own.
+    /// The workload has a network namespace of its own.
     pub(crate) has_sandbox: bool,
     pub(crate) is_ready: bool,
     pub(crate) is_terminating: bool,
     pub(crate) version: Option<String>,
     pub(crate) traceparent: Option<String>,
     pub(crate) offers: Vec<Offer>,
-    /// The services whose policies protect all its ports; empty unless the mesh serves all of them.
+    /// The services whose policies protect all ports of the pod; empty unless the mesh serves all its ports.
     pub(crate) names: Vec<String>,
-    /// Offers that it has lost to a change of Services. Their policies still protect it.
+    /// Offers that the pod has lost to a change of Services. Their policies still protect the pod.
     pub(crate) former_offers: Vec<Offer>,
-    /// Those of `names` that no longer select it.
+    /// The entries of `names` whose Service no longer selects the pod.
     pub(crate) former_names: Vec<String>,
-    /// Its labels, for network policies.
+    /// The pod's labels, for network policies.
     pub(crate) labels: BTreeMap<String, String>,
     /// The ports that network policies can name.
     pub(crate) named_ports: BTreeMap<String, u16>,
-    /// It is an import gateway. Meshed pods must not call with its identity.
+    /// The pod is an import gateway. Meshed pods must not call with its identity.
     pub(crate) is_gateway: bool,
     pub(crate) open_ports: Vec<u16>,
-    /// The headless Services of its namespace. Their pods have DNS names below theirs.
+    /// The headless Services of the pod's namespace. Their pods have DNS names below the Service's name.
     pub(crate) subdomains: Vec<String>,
-    /// Why it is not in the mesh as its labels and annotations ask.
+    /// The reason why the workload is not in the mesh as its labels and annotations request.
     pub(crate) problem: Option<String>,
-    /// Settings of its Services that the mesh does not follow.
+    /// Settings of the workload's Services that the mesh does not follow.
     pub(crate) warnings: Vec<String>,
-    /// Its label asks for a sidecar, and it has none.
+    /// The pod is labelled for a sidecar, but has none.
     pub(crate) lacks_sidecar: bool,
 }
 
@@ -128,7 +128,7 @@ impl Plan {
         }
     }
 
-    /// While it is unknown, all Services count as old.
+    /// While this time is unknown, all Services count as old.
     pub(crate) fn pooled_before(&self) -> Timestamp {
         self.pooled_before.unwrap_or(Timestamp::MAX)
     }
@@ -146,7 +146,8 @@ impl Plan {
         let pods = running.map(|pod| {
             (pod.metadata.uid.clone(), Workload::of_pod(pod, sources, &default_ports, self.pooled_before()))
         });
-        let external = sources.services.values().filter(|one| one.is_exported() && one.spec.selector.is_empty());
+        let external =
+            sources.services.values().filter(|service| service.is_exported() && service.spec.selector.is_empty());
         let external = external
             .map(|service| (service.metadata.uid.clone(), Workload::of_service(service, sources, &default_ports)));
         let mut workloads: BTreeMap<_, _> = pods.chain(external).collect();
@@ -158,11 +159,13 @@ impl Plan {
             workload.number = self.workloads.get(uid).map(|known| known.number).or_else(|| free.next()).unwrap_or(0);
         }
 
-        let labelled = sources.namespaces.values().filter(|one| one.metadata.label(INJECT) == Some("enabled"));
+        let labelled =
+            sources.namespaces.values().filter(|namespace| namespace.metadata.label(INJECT) == Some("enabled"));
         let captured = workloads.values().filter(|pod| pod.account.is_some()).map(|pod| &pod.namespace);
         // After a power failure, the agent may need the pods of these two namespaces to start.
         let may_wait = |name: &&String| *name != "kube-system" && *name != sources.own_namespace;
-        let waiting = labelled.map(|one| &one.metadata.name).chain(captured).filter(may_wait).cloned().collect();
+        let waiting =
+            labelled.map(|namespace| &namespace.metadata.name).chain(captured).filter(may_wait).cloned().collect();
 
         let import = |service: &Service| {
             let imported = service.import(sources.suffix).filter(|name| name.instance.is_none())?;
@@ -221,6 +224,7 @@ impl Workload {
             }
             Err(problem) => workload.problem = Some(problem),
         }
+
         Self {
             cluster: cluster_id(sources.namespaces),
             ip: pod.status.ip.parse().ok(),
@@ -270,7 +274,9 @@ mod tests {
 
     fn objects<T: DeserializeOwned>(all: &[Value]) -> Objects<T> {
         let text = |object: &Value, key: &str| object["metadata"][key].as_str().unwrap_or_default().to_owned();
-        let entry = |one: &Value| ((text(one, "namespace"), text(one, "name")), from_manifest(one).unwrap());
+        let entry = |manifest: &Value| {
+            ((text(manifest, "namespace"), text(manifest, "name")), from_manifest(manifest).unwrap())
+        };
         all.iter().map(entry).collect()
     }
 

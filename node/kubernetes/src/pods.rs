@@ -53,11 +53,11 @@ pub(crate) struct Pods {
     offered: BTreeMap<u32, String>,
     /// Sockets of the previous agent, by the name of their network namespace.
     inherited: BTreeMap<String, PodSockets>,
-    /// Why a pod cannot be captured, by UID.
+    /// The reason why a pod cannot be captured, by UID.
     failures: BTreeMap<String, String>,
-    /// Why a service of a pod is not offered, by UID.
+    /// The reason why a service of a pod is not offered, by UID.
     refusals: BTreeMap<String, String>,
-    /// Why an alias is not offered, by `NAME-PORTNAME.NAMESPACE`.
+    /// The reason why an alias is not offered, by `NAME-PORTNAME.NAMESPACE`.
     refused_aliases: BTreeMap<String, String>,
     node_rules: InstalledNodeRules,
     external_names: ExternalNames,
@@ -151,7 +151,11 @@ impl Pods {
 
         self.failures.clear();
         for (uid, pod) in &plan.workloads {
-            let Some(account) = pod.account.as_ref().filter(|_| !self.captures.contains_key(uid)) else { continue };
+            let Some(account) = &pod.account else { continue };
+            if self.captures.contains_key(uid) {
+                continue;
+            }
+
             let captured = match self.sandboxes.get(uid).cloned() {
                 Some(sandbox) => self.capture(&pod.namespace, account, sandbox.netns).await,
                 None if pod.is_ready && !pod.is_terminating => Err(format!(
@@ -162,8 +166,12 @@ impl Pods {
                 None => continue,
             };
             match captured {
-                Ok(capture) => drop(self.captures.insert(uid.clone(), capture)),
-                Err(cause) => drop(self.failures.insert(uid.clone(), cause)),
+                Ok(capture) => {
+                    self.captures.insert(uid.clone(), capture);
+                }
+                Err(cause) => {
+                    self.failures.insert(uid.clone(), cause);
+                }
             }
         }
 
@@ -420,7 +428,7 @@ impl Pods {
         self.captures.keys().map(String::as_str).zip(readings).collect()
     }
 
-    /// Why the last [`Pods::apply`] has installed no rules at all.
+    /// The reason why the last [`Pods::apply`] installed no rules at all.
     pub(crate) fn blocker(&self) -> Option<String> {
         self.lacks_policies.then(|| "the node agent has not received the mesh's policies yet".to_owned())
     }
@@ -433,12 +441,12 @@ impl Pods {
         running.filter(move |(uid, _)| self.captures.contains_key(*uid) && lacks_address(uid)).map(|(_, pod)| pod)
     }
 
-    /// Why a pod is not captured.
+    /// The reason why a pod is not captured.
     pub(crate) fn failure(&self, uid: &str) -> Option<&String> {
         self.failures.get(uid)
     }
 
-    /// Why a pod is not captured, or does not offer all its services.
+    /// The reason why a pod is not captured, or does not offer all its services.
     pub(crate) fn problem(&self, uid: &str) -> Option<&String> {
         let of_rules = |capture| self.node_rules.problem.as_ref().or_else(|| ReturnPath::problem(capture));
         let return_path = self.captures.get(uid).map(|capture| &capture.return_path);
@@ -476,7 +484,12 @@ impl Pods {
     /// Tells the proxy which pods can see the addresses of their callers.
     fn publish_networks(&self, plan: &Plan) {
         let mut table = PodNetworkTable { cluster: plan.cluster, ..PodNetworkTable::default() };
-        for (uid, pod) in plan.workloads.iter().filter(|_| plan.cluster.is_some()) {
+        if plan.cluster.is_none() {
+            self.workloads.set_pod_networks(table);
+            return;
+        }
+
+        for (uid, pod) in &plan.workloads {
             let Some(sandbox) = self.sandboxes.get(uid) else { continue };
             table.callers.extend(instances::pod_ip(pod, &sandbox.ips).map(|ip| (netns_path(&sandbox.netns), ip)));
 

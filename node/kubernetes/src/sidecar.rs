@@ -26,7 +26,7 @@ const CONTAINER: &str = "starling";
 const CAPTURE_CONTAINER: &str = "starling-capture";
 const TOKEN_VOLUME: &str = "starling-token";
 const DATA_VOLUME: &str = "starling-data";
-/// Sidecars up to 0.3.0 have it.
+/// A volume of sidecars up to version 0.3.0.
 const IDENTITY_VOLUME: &str = "starling-identity";
 /// The Cluster Autoscaler keeps the node of a pod with an `emptyDir` on disk, unless this annotation lists the volume.
 const EVICTABLE_VOLUMES: &str = "cluster-autoscaler.kubernetes.io/safe-to-evict-local-volumes";
@@ -57,11 +57,11 @@ pub struct Sidecar {
     pub image_pull_secrets: Vec<String>,
 }
 
-/// What is known about the place where a pod will run. Only the webhook knows its cluster.
+/// The known facts about the environment in which a pod will run. Only the webhook knows the pod's cluster.
 #[derive(Default)]
 pub(crate) struct Destination<'d> {
     pub(crate) namespace: &'d str,
-    /// Its `StatefulSet` adds volume claims.
+    /// The pod's `StatefulSet` adds volume claims.
     pub(crate) has_claims: bool,
     /// Set if the namespace restricts users.
     pub(crate) user: Option<u32>,
@@ -77,7 +77,7 @@ pub(crate) struct Destination<'d> {
 pub struct Injected {
     /// Number of pods and pod templates that have a sidecar now.
     pub pods: usize,
-    /// Each begins with the kind and the name of its object.
+    /// Each warning begins with the kind and the name of its object.
     pub warnings: Vec<String>,
 }
 
@@ -92,23 +92,28 @@ impl Sidecar {
                 objects.push(manifest);
             }
         }
+
         let services = objects.iter().filter(|object| object["kind"] == "Service" && object["apiVersion"] == "v1");
         let services = services.map(|object| from_manifest(object).map_err(|error| describe(object, &error)));
         let services: Vec<Service> = services.collect::<Result<_, _>>()?;
+
         let mut injected = Injected::default();
         for object in objects {
-            let (header, is_pod) =
-                (json!({"kind": object["kind"], "metadata": object["metadata"]}), object["kind"] == "Pod");
+            let header = json!({"kind": object["kind"], "metadata": object["metadata"]});
+            let is_pod = object["kind"] == "Pod";
             let has_claims = object["spec"]["volumeClaimTemplates"].get(0).is_some();
-            let paths =
-                ["", "/spec/template", "/spec/jobTemplate/spec/template"].into_iter().skip(usize::from(!is_pod));
-            let path = paths.into_iter().find(|path| object.pointer(&format!("{path}/spec/containers")).is_some());
+
+            let paths = ["", "/spec/template", "/spec/jobTemplate/spec/template"];
+            let paths = if is_pod { &paths[..] } else { &paths[1..] };
+            let path = paths.iter().find(|path| object.pointer(&format!("{path}/spec/containers")).is_some());
             let Some(pod) = path.and_then(|path| object.pointer_mut(path)) else { continue };
+
             let namespace = header["metadata"]["namespace"].as_str().unwrap_or_default();
             let neighbours = services.iter().filter(|service| service.metadata.namespace == namespace);
             let warnings = self
                 .inject(pod, &Destination { namespace, has_claims, ..Destination::default() }, neighbours)
                 .map_err(|error| describe(&header, &error))?;
+
             injected.pods += usize::from(pod["metadata"]["labels"][SIDECAR].is_string());
             injected.warnings.extend(warnings.iter().map(|warning| describe(&header, warning)));
         }
@@ -170,7 +175,7 @@ impl Sidecar {
                 add_missing(list(container, "volumeMounts")?, "mountPath", resolver.clone());
             }
         }
-        // First, so that the other init containers reach the mesh.
+        // The sidecar starts first, so that the other init containers reach the mesh.
         list(spec, "initContainers")?.splice(..0, [container].into_iter().chain(capture));
         let sysctls = list(field(spec, "securityContext")?, "sysctls")?;
         add_missing(sysctls, "name", json!({"name": UNPRIVILEGED_PORTS, "value": "0"}));
@@ -180,8 +185,9 @@ impl Sidecar {
 
         let own = self.volumes();
         let volumes = list(spec, "volumes")?;
-        volumes
-            .retain(|volume| volume["name"] != IDENTITY_VOLUME && own.iter().all(|one| one["name"] != volume["name"]));
+        volumes.retain(|volume| {
+            volume["name"] != IDENTITY_VOLUME && own.iter().all(|added| added["name"] != volume["name"])
+        });
         volumes.extend(own);
         Ok(offers.warnings)
     }
@@ -250,7 +256,8 @@ mod tests {
 
     fn sidecar() -> Sidecar {
         let seeds = vec!["10.0.0.1:7947".parse().unwrap()];
-        let (image, suffix) = ("starling:1".to_owned(), "mesh".to_owned());
+        let image = "starling:1".to_owned();
+        let suffix = "mesh".to_owned();
         Sidecar {
             image,
             seeds,

@@ -113,7 +113,8 @@ async fn accept(listener: TcpListener, tls: &EdgeServer, router: Router) {
     let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     while let Ok(permit) = Arc::clone(&permits).acquire_owned().await {
         let stream = next_connection(&listener, "the webhook").await;
-        let (tls, service) = (tls.clone(), TowerToHyperService::new(router.clone()));
+        let tls = tls.clone();
+        let service = TowerToHyperService::new(router.clone());
         tokio::spawn(async move {
             if let Ok(Ok(stream)) = tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
                 let mut server = hyper::server::conn::http1::Builder::new();
@@ -145,6 +146,7 @@ impl Bundle {
         let files = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
         std::fs::write(&files.0, &certificate).and_then(|()| std::fs::write(&files.1, key))?;
         let server = EdgeServer::load(&[files], EdgeProtocol::Http1)?;
+
         self.add(&certificate).await;
         tokio::time::sleep(PROPAGATION_TIME).await;
         Ok((certificate, server))
@@ -194,7 +196,7 @@ impl Bundle {
 
 /// The newest certificates of a bundle that have not expired, and one more.
 fn with_certificate(bundle: &str, certificate: &str) -> String {
-    let is_valid = |one: &&str| certificate_end(one).is_some_and(|end| end > SystemTime::now());
+    let is_valid = |pem: &&str| certificate_end(pem).is_some_and(|end| end > SystemTime::now());
     let valid: Vec<_> = bundle.split_inclusive("-----END CERTIFICATE-----\n").filter(is_valid).collect();
     valid[valid.len().saturating_sub(MAX_CERTIFICATES - 1)..].concat() + certificate
 }

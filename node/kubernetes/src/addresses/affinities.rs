@@ -19,7 +19,7 @@ pub(super) struct StoredAffinity {
     endpoint: SocketAddrV4,
 }
 
-/// Their timeouts begin anew.
+/// Restores the stored affinities. Their timeouts start again.
 pub(super) fn restore(affinities: &Affinities, dir: &Path, damaged: &DamagedFiles) -> StateFile<Vec<StoredAffinity>> {
     let (file, stored) = StateFile::open(dir.join(FILE), OPTIONS, damaged);
     let entries = match stored {

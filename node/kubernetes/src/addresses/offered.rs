@@ -21,10 +21,10 @@ pub(super) enum PodKey<'m> {
 
 /// The catalog's endpoints for one port of a Service.
 pub(super) struct Offered<'m> {
-    /// Those with the Service's name and port number, including VMs.
+    /// Endpoints with the Service's name and port number, including VMs.
     pub(super) pool: Vec<&'m Endpoint>,
     by_pod: BTreeMap<PodKey<'m>, &'m Endpoint>,
-    /// The addresses of the sidecars that take its calls, at any port.
+    /// The addresses of the sidecars that take the Service's calls, at any port.
     sidecars: Vec<IpAddr>,
     /// Some instance of the service passes its checks.
     pub(super) has_healthy: bool,
@@ -35,7 +35,7 @@ pub(super) struct Offered<'m> {
 impl<'m> Offered<'m> {
     pub(super) fn new(services: &'m Services, port: &TablePort, number: u16) -> Self {
         let instances_of =
-            |name| services.get(name).into_iter().flat_map(|all| all.iter()).filter(|one| is_meshed(one));
+            |name| services.get(name).into_iter().flat_map(|all| all.iter()).filter(|instance| is_meshed(instance));
         let exists = instances_of(&port.service).next().is_some();
         let mut offered =
             Self { pool: Vec::new(), by_pod: BTreeMap::new(), sidecars: Vec::new(), has_healthy: false, exists };

@@ -31,7 +31,7 @@ struct PortHistory {
 
 #[derive(Default)]
 struct BackendHistory {
-    /// Set while gossip may still announce it.
+    /// Set while gossip may still announce the backend.
     new_until: Option<Instant>,
     offer: Option<LastOffer>,
 }
@@ -39,7 +39,7 @@ struct BackendHistory {
 struct LastOffer {
     upstream: Upstream,
     node: NodeId,
-    /// Set once the catalog has lost it.
+    /// Set once the catalog has lost the offer.
     grace: Option<PodGrace>,
 }
 
@@ -56,14 +56,15 @@ struct PortFacts<'f> {
 }
 
 impl Resolver {
-    /// The captured ports. One without upstreams refuses connections.
+    /// The captured ports. A port without upstreams refuses connections.
     pub(super) fn resolve(
         &mut self,
         table: &AddressTable,
         mesh: &MeshSnapshot,
         now: Instant,
     ) -> BTreeMap<SocketAddrV4, ClusterPort> {
-        let instances = mesh.services.values().flat_map(|all| all.iter()).filter(|one| offered::is_meshed(one));
+        let instances =
+            mesh.services.values().flat_map(|all| all.iter()).filter(|instance| offered::is_meshed(instance));
         let endpoints = instances.flat_map(Endpoint::all_ports);
         let over_tcp = endpoints.filter(|endpoint| endpoint.protocol != Protocol::Udp);
         let targets = &over_tcp.filter_map(Endpoint::pod_address).collect();

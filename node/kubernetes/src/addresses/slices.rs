@@ -11,7 +11,7 @@ use crate::objects::Metadata;
 pub(crate) struct Backend {
     pub(crate) address: SocketAddrV4,
     pub(super) pod: String,
-    /// The kube-proxy of this node would send it new connections.
+    /// The kube-proxy of this node would send new connections to this endpoint.
     pub(crate) is_active: bool,
 }
 
@@ -100,9 +100,9 @@ pub(crate) enum Locality<'l> {
     Any,
     /// `internalTrafficPolicy: Local`.
     OnlyNode(&'l str),
-    /// Those with a hint for this node.
+    /// Endpoints with a hint for this node.
     ForNode(&'l str),
-    /// Those with a hint for this zone.
+    /// Endpoints with a hint for this zone.
     ForZone(&'l str),
 }
 

@@ -17,7 +17,7 @@ const FILE: &str = "addresses.json";
 const OPTIONS: Options = Options::new(Durability::Synced, "cluster IPs are unknown until the API server responds");
 pub(crate) const DNS_PORT: u16 = 53;
 
-/// Another version may read it, so fields are only ever added, with a default.
+/// Another version may read the stored table, so fields are only ever added, with a default.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AddressTable {
     pub(super) ports: BTreeMap<SocketAddrV4, TablePort>,
@@ -40,10 +40,10 @@ pub(super) struct TablePort {
     pub(super) affinity_seconds: Option<u64>,
     /// `internalTrafficPolicy: Local`.
     pub(super) is_local: bool,
-    /// Its hints keep connections on this node.
+    /// The topology hints of the Service keep connections on this node.
     #[serde(default)]
     pub(super) prefers_node: bool,
-    /// The label of its namespace asks for the mesh.
+    /// The label of the Service's namespace enables the mesh.
     pub(super) is_labelled: bool,
     /// See [`Service::is_new_database`].
     #[serde(default)]

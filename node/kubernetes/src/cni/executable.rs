@@ -1,7 +1,7 @@
 //! The executable of the CNI plugin, which needs neither a shell nor a C library on its node.
 //!
-//! It is a script that lists the plugin's options. Its interpreter is a copy of this program, with the loader and the
-//! libraries of the image.
+//! The executable is a script that lists the plugin's options. Its interpreter is a copy of this program, with the
+//! loader and the libraries of the image.
 
 use std::ffi::OsString;
 use std::fs::{self, File, Permissions};

@@ -1,6 +1,6 @@
 //! Installs and removes the CNI plugin.
 //!
-//! Its files on a node are the plugin, its entry in the configuration of the main plugin, and the results that the
+//! The installed files on a node are the plugin, its entry in the configuration of the main plugin, and the results that the
 //! container runtime keeps.
 
 use std::os::unix::fs::PermissionsExt;
@@ -112,14 +112,17 @@ fn with_entry(text: &str) -> anyhow::Result<Option<String>> {
         #[serde(borrow, default)]
         plugins: Vec<&'t RawValue>,
     }
+
     let plugins = serde_json::from_str::<List<'_>>(text)?.plugins;
     let last = plugins
         .last()
         .context("the file has no list of plugins to append to, as with Multus; use sidecars on such nodes")?
         .get();
+
     if plugins.iter().any(|raw| serde_json::from_str(raw.get()).is_ok_and(|plugin: Value| plugin["type"] == PLUGIN)) {
         return Ok(None);
     }
+
     let (before, after) = text.split_at(last.as_ptr().addr() - text.as_ptr().addr() + last.len());
     Ok(Some([before, ENTRY, after].concat()))
 }
@@ -129,6 +132,7 @@ fn without_entry(text: &str) -> Option<String> {
     if text.contains(ENTRY) {
         return Some(text.replace(ENTRY, ""));
     }
+
     // Another chained plugin has formatted the file anew.
     let mut config: Value = serde_json::from_str(text).ok()?;
     let plugins = config.get_mut("plugins")?.as_array_mut()?;
@@ -145,6 +149,7 @@ pub(crate) fn remove_entries(dirs: &NodeDirs) {
         result["config"] = BASE64_STANDARD.encode(without_entry(&config)?).into();
         Some(result.to_string())
     };
+
     for path in config_files(dirs).into_iter().chain(result_files(dirs)) {
         let text = fs::read_to_string(&path).unwrap_or_default();
         if let Some(Err(error)) = without_entry(&text).or_else(|| in_result(&text)).map(|text| rewrite(&path, &text)) {

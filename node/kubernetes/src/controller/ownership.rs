@@ -1,4 +1,4 @@
-//! Decides who may change a document: this controller, that of another cluster, or an administrator.
+//! Decides which signer may change a document: this controller, that of another cluster, or an administrator.
 
 use serde_json::Value;
 use starling_apply::managed::controller_name;

@@ -39,11 +39,11 @@ const MAX_NAMED_MEMBERS: usize = 10;
 pub(super) struct Reconciler {
     cluster: Cluster,
     watches: Watches,
-    /// As stored; `None` before it is read, and after a failed write.
+    /// The stored inventory; `None` before it is read, and after a failed write.
     inventory: Option<Inventory>,
     /// The members that have not confirmed a document since it was published.
     late: BTreeMap<DocumentName, BTreeSet<String>>,
-    /// As stored; `None` before the first write.
+    /// The stored route backends; `None` before the first write.
     route_backends: Option<BTreeSet<ServiceName>>,
     direct_callers: DirectCallers,
 }

@@ -8,7 +8,7 @@ use starling_routes::{Route, Rule};
 use crate::api::Objects;
 use crate::objects::{IMPORT, Service};
 
-/// What a Service leads to.
+/// The kind of backend behind a Service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ServiceKind {
     Pods,
@@ -23,10 +23,11 @@ pub(super) struct Services(pub(super) BTreeMap<ServiceName, ServiceKind>);
 
 impl Services {
     pub(super) fn new(objects: &Objects<Service>) -> Self {
-        let kind = |service: &Service| match service.metadata.annotation(IMPORT) {
-            _ if !service.spec.selector.is_empty() => ServiceKind::Pods,
-            Some(name) => ServiceKind::Import(name.to_owned()),
-            None => ServiceKind::Other,
+        let kind = |service: &Service| {
+            if !service.spec.selector.is_empty() {
+                return ServiceKind::Pods;
+            }
+            service.metadata.annotation(IMPORT).map_or(ServiceKind::Other, |name| ServiceKind::Import(name.to_owned()))
         };
         Self(objects.values().filter_map(|service| Some((service.name()?, kind(service)))).collect())
     }

@@ -105,7 +105,7 @@ impl Watches {
         all
     }
 
-    /// `None` until they are listed.
+    /// `None` until the Services are listed.
     pub(super) fn services(&self) -> Option<Services> {
         self.services.borrow().objects.as_ref().map(Services::new)
     }

@@ -57,7 +57,9 @@ impl PodNames {
         for &address in addresses {
             let entry = self.known.entry(address).or_default();
             if self.lookups.len() < MAX_CONCURRENT_LOOKUPS && entry.is_due(active.contains(&address)) {
-                entry.confirmations += usize::from(entry.asked.replace(Instant::now()).is_some());
+                if entry.asked.replace(Instant::now()).is_some() {
+                    entry.confirmations += 1;
+                }
 
                 let cluster = self.cluster.clone();
                 self.lookups.spawn(async move { (address, look_up(&cluster, address).await) });

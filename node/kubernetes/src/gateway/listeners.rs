@@ -13,7 +13,7 @@ use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 use super::Import;
 
-/// Each has 16 KiB of buffers, and the chart allows 512 MiB.
+/// Each connection has 16 KiB of buffers, and the chart allows 512 MiB.
 const MAX_CONNECTIONS: usize = 8192;
 /// Minimum time between two warnings of a listener about the limit.
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
@@ -50,7 +50,7 @@ impl Listeners {
     pub(super) async fn update(&mut self, imports: &BTreeMap<u16, Import>) -> bool {
         let outdated: Vec<_> = self.open.extract_if(.., |port, open| imports.get(port) != Some(&open.import)).collect();
         for (_, listener) in outdated {
-            // Its port is free once the task has ended.
+            // The listener's port is free once its task has ended.
             listener.task.abort();
             let _ = listener.task.await;
         }

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
     use crate::gateway::wanted_slices;
 
-    /// Their first candidate is the same.
+    /// These imports have the same first candidate port.
     const COLLIDING: [&str; 2] = ["billing-137", "web"];
 
     fn import(name: &str) -> Import {

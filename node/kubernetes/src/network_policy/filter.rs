@@ -50,7 +50,7 @@ struct Caller {
 
 struct Server {
     pod: Arc<SelectablePod>,
-    /// No call of an older installation reached it through the mesh, so an audit must not open it.
+    /// Older installations sent this pod no calls through the mesh, so audit mode must not open it.
     is_route_backend: bool,
 }
 
@@ -90,7 +90,8 @@ impl Filter {
         let ip = workload.ip.or_else(|| own_ips.clone().next());
         let pod = Arc::new(SelectablePod { ip, ..SelectablePod::from(*workload) });
 
-        let is_route_backend = !workload.offers.is_empty() && workload.offers.iter().all(|one| one.is_route_backend);
+        let is_route_backend =
+            !workload.offers.is_empty() && workload.offers.iter().all(|offer| offer.is_route_backend);
         self.servers.extend(own_ips.map(|ip| (ip, Some(Server { pod: Arc::clone(&pod), is_route_backend }))));
 
         if let Some(netns) = netns {
@@ -136,8 +137,10 @@ impl Filter {
     fn deny(&self, direction: Direction, connection: &Connection<'_>, is_enforced: bool) -> Result<(), Blocked> {
         self.denials.record(direction, connection);
 
+        if !is_enforced {
+            return Ok(());
+        }
         match direction {
-            _ if !is_enforced => Ok(()),
             Direction::Ingress => Err(Blocked::Ingress),
             Direction::Egress => Err(Blocked::Egress),
         }

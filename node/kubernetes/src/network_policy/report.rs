@@ -1,4 +1,4 @@
-//! What `starling check` says about network policies.
+//! The results of `starling check` for network policies.
 
 use std::collections::BTreeSet;
 

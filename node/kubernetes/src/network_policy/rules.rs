@@ -12,7 +12,7 @@ use crate::api::Objects;
 use crate::objects::{Namespace, Pod, cluster_id};
 use crate::plan::Workload;
 
-/// Another version may read it, so fields are only ever added.
+/// Another version may read the stored rules, so fields are only ever added.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Rules {

@@ -34,9 +34,11 @@ impl IngressRules {
     pub(crate) fn new(all: &Rules, node: &str, mode: NetworkPolicyMode, own_namespace: &str) -> Option<Self> {
         let pod = all.sidecars.get(node)?;
         let mut rules = Rules { cluster: all.cluster, ..Rules::default() };
-        for (name, policy) in all.selecting(&pod.namespace, &pod.labels).filter(|_| mode != NetworkPolicyMode::Ignore) {
-            if let Some(policy) = policy.without_egress() {
-                rules.policies.entry(pod.namespace.clone()).or_default().insert(name.clone(), policy);
+        if mode != NetworkPolicyMode::Ignore {
+            for (name, policy) in all.selecting(&pod.namespace, &pod.labels) {
+                if let Some(policy) = policy.without_egress() {
+                    rules.policies.entry(pod.namespace.clone()).or_default().insert(name.clone(), policy);
+                }
             }
         }
 
@@ -45,7 +47,8 @@ impl IngressRules {
         let selectors = || peers.iter().filter_map(|peer| peer.namespace_selector.as_ref());
         let is_admitted = |other| other == pod || peers.iter().any(|peer| all.is_peer(peer, pod, Party::Pod(other)));
 
-        let namespaces = all.namespaces.iter().filter(|(_, labels)| selectors().any(|one| one.matches(labels)));
+        let namespaces =
+            all.namespaces.iter().filter(|(_, labels)| selectors().any(|selector| selector.matches(labels)));
         rules.namespaces = namespaces.map(|(name, labels)| (name.clone(), labels.clone())).collect();
         let sidecars = all.sidecars.iter().filter(|(_, other)| is_admitted(other));
         rules.sidecars = sidecars.map(|(name, other)| (name.clone(), other.clone())).collect();
@@ -53,7 +56,7 @@ impl IngressRules {
         Some(Self { mode, own_namespace: own_namespace.to_owned(), pod: pod.clone(), rules: rules.into() })
     }
 
-    /// Whether they deny every call of a VM to this port.
+    /// Whether the policies deny every call of a VM to this port.
     pub(crate) fn admit_only_pods(&self, port: u16) -> bool {
         self.mode == NetworkPolicyMode::Enforce && self.rules.admit_only_pods(&self.pod, port)
     }
@@ -66,7 +69,7 @@ pub(crate) struct SidecarPolicies {
 }
 
 impl SidecarPolicies {
-    /// Without rules, it refuses all calls.
+    /// Without rules, the filter refuses all calls.
     pub(crate) fn filter(&self, ingress: Option<&IngressRules>) -> Box<dyn PodFilter> {
         Box::new(SidecarFilter(ingress.map(|IngressRules { mode, own_namespace, pod, rules }| {
             let is_enforced = *mode == NetworkPolicyMode::Enforce;

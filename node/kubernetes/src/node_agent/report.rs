@@ -1,4 +1,4 @@
-//! What a node agent reports to `starling check` and to its readiness probe.
+//! The reports of a node agent to `starling check` and to its readiness probe.
 
 use std::collections::BTreeSet;
 
@@ -28,12 +28,15 @@ impl Running {
             let hint = "a program with NET_ADMIN in the pod changes nftables";
             self.repaired.get(uid).map(|_| CheckReport::warning("pods", found("its rules were repaired"), hint))
         });
+
         let scope = if self.addresses.is_some() { "mesh names, cluster IPs and pod IPs" } else { "mesh names only" };
         let mut checks = vec![CheckReport::ok("pods", format!("{} captured, for {scope}", self.pods.sockets().len()))];
         checks.extend(self.addresses.iter().flat_map(Addresses::warnings));
+
         let without_address = self.pod_without_address();
         let hint = "replace the pod; the container runtime's cached CNI results do not list its address";
         checks.extend(without_address.iter().map(|problem| CheckReport::failed("pods", problem, hint)));
+
         checks.extend(problems.take(MAX_REPORTED_OBJECTS));
         checks.extend(self.service_warnings().take(MAX_REPORTED_OBJECTS));
         checks.extend(watches.error().map(|error| {
@@ -45,24 +48,30 @@ impl Running {
         }));
         checks.extend(self.kept_protection().take(MAX_REPORTED_OBJECTS));
         checks.extend(self.upgrade_warning(watches, own_namespace));
+
         let hint = "until then, new pods are captured some seconds after their start";
         checks.extend(self.cni.problem.clone().map(|problem| CheckReport::failed("cni", problem, hint)));
+
         if checks != self.reported {
             for new in checks.iter().filter(|check| check.state != CheckState::Ok && !self.reported.contains(check)) {
                 tracing::warn!("{}", new.found);
             }
             self.reported = checks;
         }
-        let starting = || (!self.cni.has_plugin).then(|| "the CNI plugin is being installed".to_owned());
-        let not_ready = self.cni.problem.clone().or_else(starting).or_else(|| self.pods.blocker()).or(without_address);
+
+        let mut not_ready = self.cni.problem.clone();
+        if not_ready.is_none() && !self.cni.has_plugin {
+            not_ready = Some("the CNI plugin is being installed".to_owned());
+        }
+        let not_ready = not_ready.or_else(|| self.pods.blocker()).or(without_address);
         let not_ready = self.review_probation(not_ready);
 
-        // These change with the traffic, so they are not logged.
+        // The results for network policies change with the traffic, so they are not logged.
         let of_network = self.pods.network_policies.checks(&self.plan, &watches.foreign_kinds());
         self.workloads.set_status([self.reported.clone(), of_network].concat(), not_ready);
     }
 
-    /// It fails the readiness probe, because the same would happen on each node of a rollout.
+    /// Such a pod fails the agent's readiness probe, because the same would happen on each node of a rollout.
     fn pod_without_address(&self) -> Option<String> {
         let pod = self.pods.without_address(&self.plan).next()?;
         Some(format!("{}/{} is captured, but its address is unknown", pod.namespace, pod.name))
@@ -70,7 +79,10 @@ impl Running {
 
     /// An agent that has taken over has its predecessor as a standby. So without one, this agent is the old one.
     fn upgrade_warning(&self, watches: &Watches, own_namespace: &str) -> Option<CheckReport> {
-        let pod = watches.upgrading_agent(own_namespace).filter(|_| !has_standby(&self.dirs.state_dir))?;
+        let pod = watches.upgrading_agent(own_namespace)?;
+        if has_standby(&self.dirs.state_dir) {
+            return None;
+        }
 
         let hint = format!("if this lasts, `kubectl logs --namespace {own_namespace} {pod}` has the cause");
         Some(CheckReport::warning("upgrade", format!("the new agent {pod} has not taken over this node"), hint))

@@ -1,4 +1,4 @@
-//! What a new agent learns from the other pods of its `DaemonSet` before it asks for the handover.
+//! A new agent inspects the other pods of its `DaemonSet` before it requests the handover.
 //!
 //! New agents take turns by themselves, because `maxSurge` does not count two kinds of nodes: those whose previous pod has
 //! been ready for less than `minReadySeconds`, and those whose previous pod is from an older chart. The latter becomes
@@ -47,7 +47,9 @@ pub(super) async fn wait_for_turn(cluster: &Cluster, node_name: &str) -> anyhow:
         }
 
         match tokio::time::timeout(stable_time, pods.wait_for(|pods| unfinished(pods).is_some())).await {
-            Ok(changed) => drop(changed?),
+            Ok(changed) => {
+                changed?;
+            }
             Err(_) => return Ok(previous.iter().flat_map(AgentPod::ports).collect()),
         }
     }

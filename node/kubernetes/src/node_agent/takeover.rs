@@ -1,4 +1,4 @@
-//! Which of the agents on a Kubernetes node is the active one. File locks decide, so a crash needs no cleanup.
+//! Selects the active agent among those on a Kubernetes node. File locks decide, so a crash needs no cleanup.
 
 use std::fs::{self, File, TryLockError};
 use std::io;

@@ -28,7 +28,7 @@ pub(super) struct Watches {
 struct NetworkWatches {
     policies: watch::Receiver<Mirror<NetworkPolicy>>,
     namespaces: watch::Receiver<Mirror<Namespace>>,
-    /// Each is a member of the mesh, so there are few.
+    /// Each sidecar is a member of the mesh, so there are few.
     sidecars: watch::Receiver<Mirror<Pod>>,
     foreign_kinds: watch::Receiver<Vec<String>>,
     has_changed: bool,

@@ -26,10 +26,10 @@ pub(crate) struct Offer {
     /// Each caller stays with one pod.
     #[serde(default)]
     pub(crate) has_affinity: bool,
-    /// It is `NAME-PORTNAME`.
+    /// The name is an alias of the form `NAME-PORTNAME`.
     #[serde(default)]
     pub(crate) is_alias: bool,
-    /// Its pod is outside the mesh, and only offered because a route names the Service.
+    /// The pod is outside the mesh, and is offered only because a route names the Service.
     #[serde(default)]
     pub(crate) is_route_backend: bool,
     /// Text of a valid concurrency limit.
@@ -41,7 +41,7 @@ pub(crate) struct Offer {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct OfferedPort {
-    /// May be empty if it is the only port.
+    /// May be empty if the Service has only one port.
     #[serde(default)]
     pub(crate) port_name: String,
     /// Port that callers use.
@@ -71,7 +71,7 @@ impl Offer {
 #[derive(Debug, Default)]
 pub(crate) struct Offers {
     pub(crate) services: Vec<Offer>,
-    /// Settings of its Services that the mesh does not follow.
+    /// Settings of the pod's Services that the mesh does not follow.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -243,7 +243,7 @@ impl<'s> NamespaceServices<'s> {
 }
 
 impl Service {
-    /// The ports of a pod that it leads to.
+    /// The ports of a pod that this Service targets.
     pub(crate) fn target_ports(&self, pod: &Pod) -> Vec<u16> {
         if !self.selects(pod) {
             return Vec::new();

@@ -16,10 +16,10 @@ const SERVED_FROM: &str = "starling.mesh/served-from";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct OfferOrigin {
-    /// When its Service was created; the epoch if it has none.
+    /// Creation time of the offer's Service; the epoch if there is no Service.
     created: Timestamp,
     pub(crate) is_replicated: bool,
-    /// It is a database with storage, which must not join an established one.
+    /// The offer is a database with storage, which must not join an established database.
     pub(crate) has_own_data: bool,
     pub(crate) also_serves: Option<ServiceName>,
 }
@@ -53,7 +53,7 @@ impl Offer {
         may_be_database(self.default_port.protocol, self.ports())
     }
 
-    /// Its names in the mesh, if its pod is in this namespace.
+    /// The offer's names in the mesh, if its pod is in this namespace.
     pub(crate) fn services(&self, namespace: &str) -> impl Iterator<Item = ServiceName> + use<> {
         ServiceName::try_new(namespace, &self.name).into_iter().chain(self.origin.also_serves.clone())
     }
@@ -63,7 +63,7 @@ impl Offers {
     /// Reads the annotations of an offer's pod and Service.
     pub(super) fn origin(&mut self, offer: &Offer, pod: Option<&Pod>, service: Option<&Service>) -> OfferOrigin {
         let of_service = service.map(|service| &service.metadata);
-        let text = of_service.and_then(|metadata| metadata.annotation(ALSO_SERVES)).filter(|_| !offer.is_alias);
+        let text = if offer.is_alias { None } else { of_service.and_then(|metadata| metadata.annotation(ALSO_SERVES)) };
         let also_serves = text.and_then(|text| {
             let parsed = text.parse::<ServiceName>();
             parsed.map_err(|error| self.warnings.push(format!("{ALSO_SERVES} of {}: {error}", offer.name))).ok()

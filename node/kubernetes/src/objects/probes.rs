@@ -8,7 +8,7 @@ use serde::Deserialize;
 
 use super::{Container, Pod, Port};
 
-/// A health check sets them itself.
+/// Headers that a health check sets itself.
 const CONNECTION_HEADERS: [&str; 7] =
     ["connection", "content-length", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
 
@@ -60,7 +60,7 @@ impl Pod {
         self.containers().filter_map(|container| container.readiness_probe.as_ref()?.to_health_probe(self)).collect()
     }
 
-    /// Whether a single health check shows its readiness.
+    /// Whether a single health check shows the pod's readiness.
     pub(crate) fn has_simple_readiness(&self) -> bool {
         let has_probe =
             |container: &&Container| container.readiness_probe.is_some() || container.startup_probe.is_some();
@@ -68,7 +68,7 @@ impl Pod {
         self.spec.readiness_gates.is_empty() && probed <= 1 && self.health_probes().len() == probed
     }
 
-    /// The ports that its containers and their probes name.
+    /// The ports that the pod's containers and their probes name.
     pub(crate) fn declared_ports(&self) -> BTreeSet<u16> {
         let probes = self
             .containers()

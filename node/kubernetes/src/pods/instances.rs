@@ -125,7 +125,7 @@ pub(super) fn shut_all_except(
     has_policy.then(|| pod.open_ports.iter().copied().collect())
 }
 
-/// The services whose protection would shut a port. Those that declare it come first.
+/// The services whose protection would shut a port. Services that declare the port come first.
 pub(crate) fn guards(pod: &Workload, port: u16) -> Vec<PortGuard> {
     if pod.open_ports.contains(&port) {
         return Vec::new();

@@ -26,10 +26,10 @@ struct RetiredPod {
     uid: String,
     /// Each open connection holds a reference.
     netns: Arc<Netns>,
-    /// Dropping it closes the listener, and ends HTTP connections after their current response.
+    /// Dropping this guard closes the listener, and ends HTTP connections after their current response.
     serving: Option<DropGuard>,
     last_used: Instant,
-    /// Until then, calls through the mesh keep the addresses of their callers.
+    /// Until this time, calls through the mesh keep the addresses of their callers.
     called_until: Option<Instant>,
 }
 
@@ -68,7 +68,7 @@ impl RetiredPods {
         for mut pod in std::mem::take(&mut self.0) {
             let is_in_use = pod.poll_in_use();
             match plan.workloads.get(&pod.uid) {
-                // It is labelled again, and gets new rules.
+                // The pod is labelled again, and gets new rules.
                 Some(workload) if workload.account.is_some() => {}
                 Some(_) if is_in_use => self.0.push(pod),
                 _ => pod.remove_rules().await,

@@ -1,4 +1,4 @@
-//! Whether the responses of a pod find back to a connection that has the caller's address (decision 76).
+//! The return path of a pod's responses, for connections that have the caller's address (decision 76).
 
 use std::io;
 

@@ -15,7 +15,7 @@ pub struct ClusterState {
     pub(super) namespaces: Objects<Namespace>,
     pub(super) pods: Objects<Pod>,
     pub(super) services: Objects<Service>,
-    /// Those of the namespace.
+    /// The network policies of the namespace.
     pub(super) network_policies: Objects<NetworkPolicy>,
     pub(super) foreign_kinds: Vec<String>,
     pub(super) has_node_agents: bool,
@@ -65,7 +65,7 @@ impl ClusterState {
         }))
     }
 
-    /// Without them, the label adds sidecars to new pods.
+    /// Without node agents, the label adds sidecars to new pods.
     pub const fn has_node_agents(&self) -> bool {
         self.has_node_agents
     }

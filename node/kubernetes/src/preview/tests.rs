@@ -8,7 +8,9 @@ use crate::objects::{INJECT, from_manifest};
 
 fn objects<T: DeserializeOwned>(all: &[Value]) -> Objects<T> {
     let text = |object: &Value, key: &str| object["metadata"][key].as_str().unwrap_or_default().to_owned();
-    all.iter().map(|one| ((text(one, "namespace"), text(one, "name")), from_manifest(one).unwrap())).collect()
+    all.iter()
+        .map(|manifest| ((text(manifest, "namespace"), text(manifest, "name")), from_manifest(manifest).unwrap()))
+        .collect()
 }
 
 fn shop() -> ClusterState {

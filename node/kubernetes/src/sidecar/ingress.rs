@@ -35,7 +35,7 @@ pub(super) struct Ingress {
 struct SavedRules {
     file: StateFile<Arc<IngressRules>>,
     rules: SharedRules,
-    /// The pod has had rules, even if they are lost. It then takes no calls without them.
+    /// The pod has had rules, even if they are lost. The pod then takes no calls without rules.
     have_existed: bool,
 }
 

@@ -11,7 +11,7 @@ use starling_proto::ServiceName;
 
 use super::protocol::{Query, ServiceEntry};
 
-/// A lookup waits for it. musl repeats its query after 2.5 s.
+/// A DNS lookup waits for the query to the webhook. musl repeats its lookup after 2.5 s.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after a failed query in which the webhook is not asked.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -23,7 +23,7 @@ const MAX_ENTRIES: usize = 1024;
 
 pub(super) struct ServiceNames {
     workloads: Workloads,
-    /// Its DNS name, with the final dot.
+    /// The webhook's DNS name, with the final dot.
     webhook: String,
     entries: Mutex<BTreeMap<ServiceName, Cached>>,
     failed_at: Mutex<Option<Instant>>,

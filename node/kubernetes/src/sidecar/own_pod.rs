@@ -63,7 +63,7 @@ impl OwnPod {
         }
     }
 
-    /// `None` while it must get no calls.
+    /// `None` while the instance must get no calls.
     fn instance(&self, configured: &Instance, entry: &PodEntry, ingress: &SharedRules) -> Option<Instance> {
         let mut instance = self.selected(configured, entry)?;
         let Some(ingress) = ingress else { return (!self.awaits_rules).then_some(instance) };
@@ -100,7 +100,7 @@ impl OwnPod {
             return None;
         }
 
-        let mut health = configured.health.clone().filter(|_| offered.protocol != Protocol::Udp);
+        let mut health = if offered.protocol == Protocol::Udp { None } else { configured.health.clone() };
         if let Some(health) = &mut health
             && offered.target != address.port()
         {

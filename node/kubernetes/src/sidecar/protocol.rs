@@ -79,9 +79,10 @@ pub(crate) struct ServiceEntry {
     pub(crate) ports: Vec<u16>,
     /// The pods that kube-proxy sends connections to.
     pub(crate) ready_pods: BTreeSet<IpAddr>,
-    /// Pods with a sidecar that it does not select. They may still offer it, because they do not follow its selector.
+    /// Pods with a sidecar that the Service does not select. They may still offer the service, because they do not
+    /// follow its selector.
     pub(crate) other_pods: BTreeSet<IpAddr>,
-    /// Its calls stay direct while no pod offers it: other hosts may have another database under its name.
+    /// Calls stay direct while no pod offers the service: other hosts may have another database under its name.
     #[serde(default)]
     pub(crate) is_new_database: bool,
 }

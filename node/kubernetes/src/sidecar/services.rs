@@ -17,7 +17,8 @@ const SOURCE_ADDRESS: &str = "starling.mesh/source-address";
 /// Whether the Service with the name of the pod's service account leads to other pods, as for a worker beside web pods.
 pub(super) fn is_unselected(pod: &Pod, services: &[&Service]) -> bool {
     let namesake = services.iter().find(|service| service.metadata.name == pod.account());
-    !pod.names_its_service() && namesake.is_some_and(|one| !one.spec.selector.is_empty() && !one.selects(pod))
+    !pod.names_its_service()
+        && namesake.is_some_and(|service| !service.spec.selector.is_empty() && !service.selects(pod))
 }
 
 /// By default, enrollers grant only the name of the service account, and an agent does not start with a service that its

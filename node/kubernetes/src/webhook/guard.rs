@@ -18,7 +18,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Allows a minute for the Service's endpoints after the start of all nodes.
 const MAX_FAILED_PROBES: u32 = 12;
 
-/// Runs until the process ends. `name`: that of the `MutatingWebhookConfiguration`.
+/// Runs until the process ends. `name` is the name of the `MutatingWebhookConfiguration`.
 pub(super) async fn keep_armed(cluster: Cluster, configurations: kube::Api<DynamicObject>, name: &str) {
     let mut failed_probes = 0;
     loop {
@@ -38,12 +38,9 @@ async fn update(
     let mut configuration = configurations.get(name).await?;
 
     // Versions up to 0.3.0 added the namespace as an owner, and Argo CD never deletes an object that has one.
-    if configuration
-        .metadata
-        .owner_references
-        .take_if(|owners| owners.iter().any(|one| one.kind == "Namespace"))
-        .is_some()
-    {
+    let owners = &mut configuration.metadata.owner_references;
+    if owners.iter().flatten().any(|owner| owner.kind == "Namespace") {
+        *owners = None;
         return configurations.replace(name, &PostParams::default(), &configuration).await.map(drop);
     }
 

@@ -7,15 +7,16 @@ use starling_documents::{Hash, PublicKey, Signer};
 use starling_identity::SigningKey;
 use tokio::sync::watch;
 
-use crate::api::{self, Cluster};
+use crate::api::{self, Cluster, Mirror};
 use crate::network_policy::NetworkPolicyMode;
 use crate::network_policy::rules::Rules;
 use crate::network_policy::sidecar::IngressRules;
-use crate::objects::SIDECAR;
+use crate::network_policy::spec::NetworkPolicy;
+use crate::objects::{Namespace, Pod, SIDECAR};
 use crate::secret_seed;
 use crate::sidecar::protocol::{MAX_WAIT, SignedRules};
 
-/// Has the seed of the signing key.
+/// The Secret with the seed of the signing key.
 const SECRET: &str = "starling-webhook";
 /// Each change wakes the queries of all sidecars.
 const MIN_UPDATE_INTERVAL: Duration = Duration::from_millis(200);
@@ -28,7 +29,7 @@ pub(super) struct IngressSource {
 }
 
 impl IngressSource {
-    /// Returns once it has all objects.
+    /// Returns once all objects are known.
     pub(super) async fn start(cluster: &Cluster, mode: NetworkPolicyMode) -> anyhow::Result<Self> {
         // The first attempt fails if another replica creates the Secret at the same time.
         let seed = match secret_seed::load(cluster, SECRET).await {
@@ -47,7 +48,7 @@ impl IngressSource {
     }
 
     pub(super) fn enforced_rules(&self) -> Option<Arc<Rules>> {
-        self.rules.borrow().clone().filter(|_| self.mode == NetworkPolicyMode::Enforce)
+        if self.mode == NetworkPolicyMode::Enforce { self.rules.borrow().clone() } else { None }
     }
 
     /// The rules of the sidecar with this node name, as soon as their hash differs from `known`.
@@ -81,15 +82,19 @@ async fn follow(cluster: Cluster, sender: watch::Sender<Option<Arc<Rules>>>) {
             else => return,
         }
 
-        let current = || {
-            let policies = policies.borrow();
-            let namespaces = namespaces.borrow();
-            let sidecars = sidecars.borrow();
-            Some(Rules::new(policies.objects.as_ref()?, namespaces.objects.as_ref()?, sidecars.objects.as_ref()?))
-        };
-        if let Some(rules) = current().filter(|rules| sender.borrow().as_deref() != Some(rules)) {
+        let current = current_rules(&policies.borrow(), &namespaces.borrow(), &sidecars.borrow());
+        if let Some(rules) = current.filter(|rules| sender.borrow().as_deref() != Some(rules)) {
             sender.send_replace(Some(rules.into()));
             tokio::time::sleep(MIN_UPDATE_INTERVAL).await;
         }
     }
+}
+
+/// `None` until all objects are known.
+fn current_rules(
+    policies: &Mirror<NetworkPolicy>,
+    namespaces: &Mirror<Namespace>,
+    sidecars: &Mirror<Pod>,
+) -> Option<Rules> {
+    Some(Rules::new(policies.objects.as_ref()?, namespaces.objects.as_ref()?, sidecars.objects.as_ref()?))
 }

@@ -89,7 +89,7 @@ fn unused_user(range: &str, pod: &Value) -> Option<u32> {
     let spec = &pod["spec"];
     let containers = ["containers", "initContainers"].into_iter().filter_map(|key| spec[key].as_array()).flatten();
     let used: Vec<_> =
-        containers.chain([spec]).filter_map(|one| one["securityContext"]["runAsUser"].as_u64()).collect();
+        containers.chain([spec]).filter_map(|part| part["securityContext"]["runAsUser"].as_u64()).collect();
     (first..=last).rev().find(|user| !used.contains(&u64::from(*user)))
 }
 

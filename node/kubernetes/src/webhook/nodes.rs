@@ -1,4 +1,4 @@
-//! Which nodes get a pod of a `DaemonSet`.
+//! Predicts which nodes get a pod of a `DaemonSet`.
 
 use std::collections::BTreeMap;
 

@@ -32,13 +32,13 @@ pub(super) struct QueryServer {
     services: watch::Receiver<Mirror<Service>>,
     /// `None` if all Service names stay direct.
     slices: Option<watch::Receiver<Mirror<EndpointSlice>>>,
-    /// Only those with a sidecar.
+    /// Only the pods with a sidecar.
     pods: watch::Receiver<Mirror<Pod>>,
     injector: Arc<Injector>,
 }
 
 impl QueryServer {
-    /// Returns once it has all objects.
+    /// Returns once all objects are known.
     pub(super) async fn new(injector: Arc<Injector>, captures_addresses: bool) -> anyhow::Result<Self> {
         let cluster = &injector.cluster;
         let mut pods = api::mirror(cluster.api(api::POD, None), "", SIDECAR);
