@@ -35,17 +35,17 @@ keys! {
     }
 }
 
-/// Who may claim a name.
+/// The services that may claim a name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Claimant {
-    /// Any of its services.
+    /// Any service of this namespace.
     Namespace(String),
-    /// Only this one.
+    /// Only this service.
     Service(ServiceName),
 }
 
 impl Claimant {
-    /// Whether it is this service, or its namespace.
+    /// Whether the claimant is this service, or its namespace.
     #[must_use]
     pub fn includes(&self, service: &ServiceName) -> bool {
         match self {
@@ -56,20 +56,20 @@ impl Claimant {
 }
 
 impl Ingress {
-    /// Whether it serves the names that services claim.
+    /// Whether this ingress serves the names that services claim.
     #[must_use]
     pub const fn serves_claims(&self) -> bool {
         self.acme.is_some() || !self.hosts.is_empty()
     }
 
-    /// Who may claim a name, by the most specific pattern.
+    /// The claimant of a name, by the most specific pattern.
     #[must_use]
     pub fn claimant(&self, host: &str) -> Option<&Claimant> {
         let matching = self.claimants().iter().filter(|(pattern, _)| pattern.matches(host));
         matching.max_by_key(|(pattern, _)| pattern.rank()).map(|(_, claimant)| claimant)
     }
 
-    /// Who may claim which names.
+    /// Each host pattern with the claimant of its names.
     #[must_use]
     pub fn claimants(&self) -> &[(HostPattern, Claimant)] {
         self.acme.as_ref().map_or(&self.hosts, |acme| &acme.hosts)
@@ -81,13 +81,13 @@ impl Ingress {
         if self.acme.is_some() { "acme.hosts" } else { "ingress.hosts" }
     }
 
-    /// Whether its clients use TLS.
+    /// Whether the clients of this ingress use TLS.
     #[must_use]
     pub const fn has_tls(&self) -> bool {
         !self.tls.is_empty() || self.acme.is_some()
     }
 
-    /// The hosts that its routes name exactly.
+    /// The hosts that the routes of this ingress name exactly.
     pub fn routed_hosts(&self) -> impl Iterator<Item = &String> {
         self.routes
             .iter()

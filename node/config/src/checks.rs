@@ -23,12 +23,14 @@ pub(crate) fn check(config: &Config, diagnostics: &Diagnostics<'_>) {
     acme::check(config, diagnostics);
     check_egresses(config, diagnostics);
     check_namespaces(config, diagnostics);
+
     for (path, address) in config.mesh.connection_addresses() {
         if config.mesh.carriers != TransportMode::Quic && config.capture.shut.contains(&address.port()) {
             let cause = format!("{} is {path}, which other nodes need", address.port());
             diagnostics.report(diagnostics.key("capture.shut").problem(cause, "write ports of programs only"));
         }
     }
+
     if config.telemetry.otlp_protocol == crate::OtlpProtocol::Http
         && config.telemetry.otlp.as_ref().and_then(http::Uri::port_u16) == Some(4317)
     {
@@ -37,17 +39,20 @@ pub(crate) fn check(config: &Config, diagnostics: &Diagnostics<'_>) {
             diagnostics.key("telemetry.otlp").problem(cause, "did you mean port 4318, or otlp_protocol = \"grpc\"?"),
         );
     }
+
     if config.dns.resolv_conf.is_some() && config.dns.listen.is_none_or(|listen| listen.address.port() != 53) {
         let hint = "write dns.listen = \"127.0.0.1:53\"";
         diagnostics.report(diagnostics.key("dns.resolv_conf").problem("needs a DNS server at port 53", hint));
     }
+
     check_references(config, diagnostics);
     check_ports(config, diagnostics);
 }
 
 /// Clients call the service `orders` as `orders.mesh`. As a service name, that would mean `orders` in the namespace `mesh`.
 fn check_suffix(config: &Config, diagnostics: &Diagnostics<'_>, key: &Key, service: &ServiceName) {
-    let (name, suffix) = (service.name(), &config.dns.suffix);
+    let name = service.name();
+    let suffix = &config.dns.suffix;
     if service.namespace() == suffix {
         let cause = format!("'{service}' would be service {name} in a namespace called {suffix}");
         let hint = format!("did you mean \"{name}\"? .{suffix} is dns.suffix, for callers to append");
@@ -60,7 +65,7 @@ fn check_references(config: &Config, diagnostics: &Diagnostics<'_>) {
     for SetValue { key, value } in diagnostics.values() {
         let is_service =
             key.path.ends_with(".service") || (key.path.ends_with(".source") && !key.path.starts_with("ingress"));
-        if let Some(Ok(service)) = value.as_str().filter(|_| is_service).map(str::parse) {
+        if is_service && let Some(Ok(service)) = value.as_str().map(str::parse) {
             check_suffix(config, diagnostics, &key, &service);
         }
     }
@@ -69,7 +74,8 @@ fn check_references(config: &Config, diagnostics: &Diagnostics<'_>) {
 /// Warns of seeds that are probably wrong: Consul and Serf take the gossip port here. It is not an error, because another node may have
 /// other ports.
 fn check_seeds(config: &Config, diagnostics: &Diagnostics<'_>) {
-    let (quic, gossip) = (config.mesh.quic_port, config.mesh.gossip_port);
+    let quic = config.mesh.quic_port;
+    let gossip = config.mesh.gossip_port;
     for seed in &config.mesh.seeds {
         let (meant, port) = match seed {
             Seed::Addr(at) => (SocketAddr::new(at.ip(), quic).to_string(), at.port()),
@@ -104,7 +110,8 @@ fn check_pod(config: &Config, diagnostics: &Diagnostics<'_>) {
 }
 
 fn check_addresses(config: &Config, diagnostics: &Diagnostics<'_>) {
-    let (advertise, bind) = (config.mesh.advertise, config.mesh.bind);
+    let advertise = config.mesh.advertise;
+    let bind = config.mesh.bind;
     if diagnostics.is_reported("mesh.advertise") {
         return;
     }
@@ -112,8 +119,11 @@ fn check_addresses(config: &Config, diagnostics: &Diagnostics<'_>) {
         let cause = format!("{bind} is not of the same family as mesh.advertise, {advertise}");
         diagnostics.report(diagnostics.key("mesh.bind").problem(cause, "write both as IPv4 or both as IPv6"));
     }
+
     let remote = config.mesh.seeds.iter().find(|seed| matches!(seed, Seed::Addr(at) if !at.ip().is_loopback()));
-    if let (true, Some(seed)) = (advertise.is_loopback(), remote) {
+    if advertise.is_loopback()
+        && let Some(seed) = remote
+    {
         let cause = format!("the seed {seed} is another host, which cannot reach {advertise}");
         let hint = "write the address at which other nodes reach this node";
         diagnostics.report(diagnostics.key("mesh.advertise").problem(cause, hint));
@@ -232,12 +242,14 @@ pub(crate) fn check_ports(config: &Config, diagnostics: &Diagnostics<'_>) {
         let earlier = sockets[..index].iter().find(|earlier| earlier.layer == later.layer && collide(earlier, later));
         if let Some(earlier) = earlier {
             // The message names a key that is set.
-            let (at, other) = if later.is_default { (earlier, later) } else { (later, earlier) };
+            let (reported, other) = if later.is_default { (earlier, later) } else { (later, earlier) };
             let default = if other.is_default { ", by default" } else { "" };
-            let layer = if at.layer == Layer::Tcp { "TCP" } else { "UDP" };
-            let cause =
-                format!("{} over {layer} is taken by {}{default} ({})", at.address, other.key.path, other.key.location);
-            diagnostics.report(at.key.problem(cause, "choose another port for one of them"));
+            let layer = if reported.layer == Layer::Tcp { "TCP" } else { "UDP" };
+            let cause = format!(
+                "{} over {layer} is taken by {}{default} ({})",
+                reported.address, other.key.path, other.key.location
+            );
+            diagnostics.report(reported.key.problem(cause, "choose another port for one of them"));
         }
         if later.layer == Layer::Tcp {
             check_vip_range(config, diagnostics, &later.key, later.address);

@@ -116,7 +116,8 @@ mod tests {
         let text = "[defaults]\ntimeout = 'off'\ntry_timeout = 'off'\n[limits]\nbody_timeout = 'off'\nsend_timeout = 'off'\n\
                 idle_timeout = 'off'\n[[route]]\nservice = 'events'\ntimeout = 'off'\ntry_timeout = 'off'\n";
         let config = Files::new(text).load().unwrap().config;
-        let (defaults, limits) = (&config.defaults, &config.limits);
+        let defaults = &config.defaults;
+        let limits = &config.limits;
         let route = &config.routes[&"events".parse().unwrap()];
         let all = [
             defaults.timeout,

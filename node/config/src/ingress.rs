@@ -13,13 +13,13 @@ const MAX_DECODINGS: usize = 4;
 /// Requests that go to one service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IngressRule {
-    /// Hosts that it matches.
+    /// The hosts that this rule matches.
     pub host: HostPattern,
-    /// Paths that it matches.
+    /// The paths that this rule matches.
     pub path: PathPrefix,
     /// The service that gets these requests.
     pub service: ServiceName,
-    /// Its port; `None`: the default port.
+    /// The service's port; `None` for the default port.
     pub port: Option<u16>,
 }
 
@@ -30,20 +30,20 @@ pub enum HostPattern {
     Any,
     /// Each name with one more label before this one (`*.example.com`).
     Below(String),
-    /// Just this one.
+    /// Only this host.
     Exact(String),
 }
 
 /// A prefix of whole path segments: `/a` matches `/a` and `/a/b`, not `/ab`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PathPrefix {
-    /// As configured, without a slash at the end.
+    /// The prefix as configured, without a slash at the end.
     text: String,
-    /// As paths are compared. Servers read some prefixes in different ways: no such path matches.
+    /// The prefix in the form in which paths are compared. An ambiguous prefix matches no path.
     comparable: String,
 }
 
-/// Why no service gets a request.
+/// The reason why no service gets a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoRoute {
     /// No route matches.
@@ -57,10 +57,10 @@ pub enum NoRoute {
 /// An invalid host pattern or path prefix.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RouteError {
-    /// Of a host.
+    /// An invalid host pattern.
     #[error("'{0}' is no host: write a name, or *.name for all below it, without a port")]
     Host(String),
-    /// Of a path.
+    /// An invalid path prefix.
     #[error("'{0}' is no path: it begins with / and holds neither ? nor #")]
     Path(String),
 }
@@ -73,6 +73,7 @@ impl FromStr for HostPattern {
         if text == "*" {
             return Ok(Self::Any);
         }
+
         if !name.trim_end_matches('.').split('.').all(is_label) {
             return Err(RouteError::Host(text.to_owned()));
         }
@@ -90,6 +91,7 @@ impl FromStr for PathPrefix {
         if !is_path {
             return Err(RouteError::Path(text.to_owned()));
         }
+
         let text = text.trim_end_matches('/').to_owned();
         let comparable = comparable(text.as_bytes()).map_or_else(|| text.clone(), Into::into);
         Ok(Self { comparable: comparable.trim_end_matches('/').to_owned(), text })
@@ -104,6 +106,7 @@ pub fn prefix_of_pattern(path: &str) -> Option<String> {
     };
     let segments: Vec<&str> = path.split('/').collect();
     let first = segments.iter().position(|segment| is_pattern(segment))?;
+
     let mut prefix = segments[..first].join("/");
     // `/api*` and `/api.*` mean `/api`.
     let stem = segments[first].trim_end_matches(['*', '.']);
@@ -130,7 +133,7 @@ impl fmt::Display for PathPrefix {
 }
 
 impl HostPattern {
-    /// Whether it matches this host, in any case.
+    /// Whether the pattern matches this host, ignoring case.
     #[must_use]
     pub fn matches(&self, host: &str) -> bool {
         match self {
@@ -158,7 +161,7 @@ impl PathPrefix {
         comparable(self.text.as_bytes()).is_none()
     }
 
-    /// `None`: it depends on how a program reads the path.
+    /// `None` if the result depends on how a program reads the path.
     fn matches(&self, path: &KnownPath<'_>) -> Option<bool> {
         path.begins_with(&self.comparable)
     }
@@ -197,6 +200,7 @@ pub fn choose<'a>(routes: &'a [IngressRule], authority: &str, path: &[u8]) -> Re
     let host = host_of(authority).ok_or(NoRoute::InvalidHost)?;
     let path = KnownPath::new(path);
     let rank = |route: &IngressRule| (route.host.rank(), route.path.comparable.len());
+
     let mut best: Option<(&IngressRule, bool)> = None;
     for route in routes.iter().filter(|route| route.host.matches(host)) {
         let is_certain = match route.path.matches(&path) {
@@ -207,6 +211,7 @@ pub fn choose<'a>(routes: &'a [IngressRule], authority: &str, path: &[u8]) -> Re
             best = Some((route, is_certain));
         }
     }
+
     match best {
         Some((route, true)) => Ok(route),
         Some((_, false)) => Err(NoRoute::AmbiguousPath),
@@ -231,7 +236,7 @@ impl<'p> KnownPath<'p> {
         }
     }
 
-    /// Whether it begins with this comparable prefix of whole segments. `None`: some programs find that it does.
+    /// Whether the path begins with this comparable prefix of whole segments. `None` if it does only for some programs.
     fn begins_with(&self, prefix: &str) -> Option<bool> {
         let follows = |whole: &str, start: &str| {
             whole.strip_prefix(start).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
@@ -279,11 +284,14 @@ fn may_go_back(path: &[u8]) -> bool {
 
 /// Decodes `%` and two digits (RFC 3986, section 2.1). Anything else after `%` stays.
 fn decode(text: &[u8]) -> Vec<u8> {
-    let (mut decoded, mut rest) = (Vec::with_capacity(text.len()), text);
+    let mut decoded = Vec::with_capacity(text.len());
+    let mut rest = text;
     while let [first, after @ ..] = rest {
         let digit = |at: usize| after.get(at).and_then(|byte| char::from(*byte).to_digit(16));
         let byte = digit(0).zip(digit(1)).and_then(|(high, low)| u8::try_from(high * 16 + low).ok());
-        if let Some(byte) = byte.filter(|_| *first == b'%') {
+        if *first == b'%'
+            && let Some(byte) = byte
+        {
             decoded.push(byte);
             rest = &after[2..];
         } else {
@@ -461,7 +469,9 @@ mod tests {
         for segment in decoded.split('/').map(|segment| segment.split(';').next().unwrap_or_default()) {
             match segment {
                 "" | "." => {}
-                ".." => drop(segments.pop()),
+                ".." => {
+                    segments.pop();
+                }
                 segment => segments.push(segment.to_owned()),
             }
         }

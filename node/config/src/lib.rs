@@ -55,7 +55,7 @@ pub use starling_proto::Seed;
 pub mod default {
     /// Path of the main file in the packages.
     pub const FILE: &str = "/etc/starling/starling.toml";
-    /// Beside the main file, and read before it. It keeps the `dns.vip_range` of a new host if `conf.d` is purged.
+    /// A file beside the main file, and read before it. It keeps the `dns.vip_range` of a new host if `conf.d` is purged.
     pub const VIP_RANGE_COPY: &str = "vip-range.toml";
     /// The CA directory of `starling init`.
     pub const CA_DIR: &str = "/var/lib/starling-ca";

@@ -43,17 +43,20 @@ pub struct Loaded {
 /// # Errors
 /// All errors at once.
 pub fn load(sources: &Sources, host: &Host) -> Result<Loaded, ConfigError> {
-    let (read, fallback) = (sources.read()?, sources.main_location());
+    let read = sources.read()?;
+    let fallback = sources.main_location();
     let diagnostics = Diagnostics::new(host, &SCHEMA, fallback.clone());
     let mut config: Option<Config> = Section::root(&diagnostics, read.table).read();
     if let Some(config) = &mut config {
         port_sources::resolve(config, &diagnostics);
         checks::check(config, &diagnostics);
     }
+
     let Findings { mut problems, warnings, keys, values } = diagnostics.into_findings();
     problems.sort_by(|a, b| (&a.location, &a.key).cmp(&(&b.location, &b.key)));
     problems.dedup();
     ConfigError::check(read.unknown.into_iter().chain(problems).collect())?;
+
     let mut warnings = read.warnings.into_iter().chain(warnings).collect();
     let config = config.expect("a configuration without errors is complete");
     let otlp = Otlp::new(&config.telemetry, &sources.env, &mut warnings);
@@ -70,25 +73,31 @@ pub fn read_service(keys: &serde_json::Value, running: &Config) -> Result<Servic
             |ConfigProblem { key, cause, hint, .. }| format!("{}: {cause}; {hint}", key.replace("service[0].", ""));
         problems.into_iter().map(line).collect::<Vec<_>>().join("\n")
     };
+
     let text = toml::to_string(keys).map_err(|error| error.to_string())?;
     let table = raw::parse(&Path::new("").into(), &text).map_err(describe)?;
     let host = Host::detect();
     let diagnostics = Diagnostics::new(&host, &[], Sources::default().main_location());
     let service: Option<Service> = Section::root(&diagnostics, table).read();
+
     let mut config = Config { services: service.into_iter().collect(), ..running.clone() };
     port_sources::resolve(&mut config, &diagnostics);
     if config.has_per_node_sources() && !running.has_per_node_sources() {
         let cause = "\"per-node\" gets its route only if the configuration uses it";
         diagnostics.report(diagnostics.key("source_address").problem(cause, "set it in [defaults]"));
     }
+
     checks::check_services(&config, &diagnostics);
     checks::check_ports(&config, &diagnostics);
     let problems = diagnostics.into_findings().problems;
-    config.services.pop().filter(|_| problems.is_empty()).ok_or_else(|| describe(problems))
+    match config.services.pop() {
+        Some(service) if problems.is_empty() => Ok(service),
+        _ => Err(describe(problems)),
+    }
 }
 
 impl Service {
-    /// Checks that its user and control groups exist on this host.
+    /// Checks that the service's user and control groups exist on this host.
     ///
     /// # Errors
     /// Key, cause and hint of the first one that is missing.
@@ -124,8 +133,8 @@ impl Loaded {
     #[must_use]
     pub fn emptied_file(&self, current: &Config) -> Option<&Path> {
         let file = self.files.first()?;
-        let is_empty = || std::fs::metadata(file).is_ok_and(|file| file.len() == 0);
-        (self.config.services.is_empty() && !current.services.is_empty() && is_empty()).then_some(file)
+        let would_remove_all = self.config.services.is_empty() && !current.services.is_empty();
+        (would_remove_all && std::fs::metadata(file).is_ok_and(|metadata| metadata.len() == 0)).then_some(file)
     }
 
     /// Whether this key is set.
@@ -166,6 +175,7 @@ impl Loaded {
             let hint = "write that name, or issue a certificate for this one";
             problems.push(self.key("node.name").problem(cause, hint));
         }
+
         let allowed = match &**services {
             [] => "none".to_owned(),
             services => services.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "),
@@ -206,11 +216,13 @@ impl Loaded {
         let listeners = config.listeners.iter().map(|listener| listener.source.as_ref()).enumerate();
         let ingresses = config.ingresses.iter().map(|ingress| ingress.source.as_ref()).enumerate();
         let namespaces = config.capture.namespaces.iter().map(|namespace| &namespace.source).enumerate();
+
         let offered = offered.map(|(index, name)| ("run", format!("service[{index}].name"), name));
         let external = external.map(|(index, name)| ("run", format!("egress[{index}].name"), name));
         let listeners = listeners.map(|(index, source)| (format!("listener[{index}].source"), source));
         let ingresses = ingresses.map(|(index, source)| (format!("ingress[{index}].address"), source));
         let namespaces = namespaces.map(|(index, source)| (format!("capture.namespace[{index}].source"), Some(source)));
+
         let sources = listeners.chain(ingresses).chain(namespaces);
         let sources = sources.filter_map(|(path, source)| Some(("send requests as", path, source?)));
         offered.chain(external).chain(sources).collect()
@@ -219,7 +231,7 @@ impl Loaded {
     /// Checks that the users, control groups and network namespaces in the configuration exist on this host.
     ///
     /// # Errors
-    /// Each one that is missing.
+    /// Each user, control group or namespace that is missing.
     pub fn check_host(&mut self) -> Result<(), ConfigError> {
         let mut problems: Vec<ConfigProblem> = Vec::new();
         for (index, service) in self.config.services.iter().enumerate() {
@@ -261,12 +273,15 @@ impl Loaded {
             let is_read_only = key == "node.data_dir" && error.errno == Errno::EROFS;
             self.report_unwritable(&mut problems, key, &dir, &error, is_created_by_unit || is_read_only);
         }
+
         if let Some(AccessLog::File(path)) = self.config.log.access.clone() {
-            let checked = match path.exists() {
-                true if path.is_dir() => Err(Unwritable::new(&path, Errno::EISDIR)),
-                true => eaccess(&path, AccessFlags::W_OK).map_err(|errno| Unwritable::new(&path, errno)),
+            let checked = if !path.exists() {
                 // The agent creates the file, but not its directory.
-                false => existing_dir(path.parent().unwrap_or(Path::new("/"))),
+                existing_dir(path.parent().unwrap_or(Path::new("/")))
+            } else if path.is_dir() {
+                Err(Unwritable::new(&path, Errno::EISDIR))
+            } else {
+                eaccess(&path, AccessFlags::W_OK).map_err(|errno| Unwritable::new(&path, errno))
             };
             if let Err(error) = checked {
                 self.report_unwritable(&mut problems, "log.access", &path, &error, false);

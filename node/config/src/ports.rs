@@ -39,7 +39,7 @@ keys! {
 }
 
 impl Service {
-    /// The keys that describe its default port.
+    /// The keys that describe the service's default port.
     #[must_use]
     pub fn default_port(&self) -> ServicePort {
         ServicePort {
@@ -53,7 +53,7 @@ impl Service {
         }
     }
 
-    /// Its default port, and then the further ones.
+    /// The default port, and then the further ports.
     pub fn all_ports(&self) -> impl Iterator<Item = ServicePort> {
         std::iter::once(self.default_port()).chain(self.ports.iter().map(|(_, port)| port.clone()))
     }

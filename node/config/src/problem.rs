@@ -50,7 +50,7 @@ impl fmt::Display for Location {
 pub struct Key {
     /// Such as `service[1].address`; the index counts within the file.
     pub path: String,
-    /// The location of its value.
+    /// The location of the key's value.
     pub location: Location,
 }
 
@@ -58,7 +58,8 @@ impl Key {
     /// A problem of this key.
     #[must_use]
     pub fn problem(&self, cause: impl Into<String>, hint: impl Into<String>) -> ConfigProblem {
-        let (cause, hint) = (without_secrets(&cause.into()), without_secrets(&hint.into()));
+        let cause = without_secrets(&cause.into());
+        let hint = without_secrets(&hint.into());
         ConfigProblem { location: self.location.clone(), key: self.path.clone(), cause, hint }
     }
 }

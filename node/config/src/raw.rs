@@ -97,6 +97,7 @@ pub(crate) fn parse(path: &Arc<Path>, text: &str) -> Result<Table, Vec<ConfigPro
     if errors.is_empty() {
         return Ok(lines.table(table.into_inner()));
     }
+
     let mut problems: Vec<ConfigProblem> = Vec::new();
     for error in &errors {
         let location = lines.location(error.span().map_or(0, |span| span.start));
@@ -125,6 +126,7 @@ fn not_toml(location: &Location, text: &str, message: &str) -> (ConfigProblem, b
         let hint = "a key may appear once in a section, and a section once in a file; [[service]] and [[listener]] may be repeated";
         return (problem(format!("not valid TOML: {message}"), hint), false);
     }
+
     let line = location.line.and_then(|line| text.lines().nth(usize::try_from(line).ok()? - 1));
     if let Some(error) = line.and_then(explain) {
         return (problem(format!("not valid TOML: {}", error.cause), &error.hint), error.whole_file);
@@ -205,6 +207,7 @@ fn explain(line: &str) -> Option<SyntaxError> {
     if ["//", "/*", ";", "--"].iter().any(|mark| trimmed.starts_with(mark)) || trimmed.contains(" //") {
         return Some(syntax_error("a comment of another language", "a comment begins with #"));
     }
+
     let other_format = |format: &str| SyntaxError {
         cause: format!("this is {format}, not TOML"),
         hint: "write [section], and below it key = \"value\"".to_owned(),
@@ -214,16 +217,19 @@ fn explain(line: &str) -> Option<SyntaxError> {
     if trimmed.starts_with('{') && !trimmed.contains('=') {
         return Some(other_format("JSON"));
     }
-    let word = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b));
+
+    let is_word =
+        |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"_-.".contains(&b));
     match trimmed.split_once('=') {
         None => {
             let (key, rest) = trimmed.split_once(':')?;
             // An address without quotes has no space after its colon.
-            let is_yaml = word(key.trim_start_matches("- ")) && (rest.is_empty() || rest.starts_with(' '));
+            let is_yaml = is_word(key.trim_start_matches("- ")) && (rest.is_empty() || rest.starts_with(' '));
             is_yaml.then(|| other_format("YAML"))
         }
         Some((key, "")) => Some(syntax_error("the value is missing", format!("write {} = \"…\"", key.trim()))),
-        Some((key, value)) => unquoted(key.trim(), value.trim()).filter(|_| word(key.trim())),
+        Some((key, value)) if is_word(key.trim()) => unquoted(key.trim(), value.trim()),
+        Some(_) => None,
     }
 }
 

@@ -134,6 +134,7 @@ pub(crate) fn routes() -> Field<'static, BTreeMap<ServiceName, RouteSettings>> {
         let default = if row.default == "required" { row.default } else { "that of the service".to_owned() };
         Row { default, keys: row.keys.into_iter().map(with_service_default).collect(), ..row }
     }
+
     let rows = <(RouteService, RouteSettings)>::rows().into_iter().map(with_service_default).collect();
     let field = Field::new("list of tables", "none", move |section, key| {
         let mut routes = BTreeMap::new();
@@ -205,7 +206,9 @@ fn read_retry_on(raw: &Raw) -> Read<RetryOn> {
     let Value::List(list) = &raw.value else {
         return Err(invalid(format!("expected a list, found {}", raw.value.kind()), HINT));
     };
-    let (mut http, mut grpc) = (Vec::new(), Vec::new());
+
+    let mut http = Vec::new();
+    let mut grpc = Vec::new();
     for element in list {
         match &element.value {
             Value::Integer(status) => {

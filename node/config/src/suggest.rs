@@ -132,7 +132,8 @@ pub fn not_a_path(text: &str) -> Option<(String, String)> {
     }
     let lower = text.to_ascii_lowercase();
     if let Some(rest) = text.strip_prefix('~') {
-        let home = std::env::var_os("HOME").filter(|_| rest.is_empty() || rest.starts_with('/'));
+        let is_own_home = rest.is_empty() || rest.starts_with('/');
+        let home = if is_own_home { std::env::var_os("HOME") } else { None };
         let hint = match home {
             Some(home) => {
                 let meant = PathBuf::from(home).join(rest.trim_start_matches('/'));
@@ -168,9 +169,13 @@ pub fn not_a_path(text: &str) -> Option<(String, String)> {
             "write a path of this host, such as \"/var/lib/starling\"".to_owned(),
         ));
     }
+
     let is_word = boolean(text).is_some() && lower.len() > 1 || ["auto", "default", "system"].contains(&&*lower);
-    let hint = || format!("remove the key to get the default; a file of that name is \"./{text}\"");
-    is_word.then(|| (format!("'{text}' is a word, not a path"), hint()))
+    if is_word {
+        let hint = format!("remove the key to get the default; a file of that name is \"./{text}\"");
+        return Some((format!("'{text}' is a word, not a path"), hint));
+    }
+    None
 }
 
 /// The name of a character that looks like another one or is invisible, and its replacement.
