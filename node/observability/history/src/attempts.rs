@@ -24,21 +24,21 @@ pub struct AttemptsReport {
 pub struct EndpointAttempts {
     /// The [`EndpointId`] as text.
     pub name: String,
-    /// Name of its node.
+    /// Name of the endpoint's node.
     pub node: String,
     /// See [`EndpointId::port`].
     pub port: String,
-    /// Its label `version`.
+    /// The `version` label.
     pub version: Option<String>,
-    /// It can get requests.
+    /// The endpoint can receive requests.
     pub is_ready: bool,
-    /// It is being stopped on purpose.
+    /// The endpoint is being stopped on purpose.
     pub is_draining: bool,
-    /// Restarts of its program since the start of its agent.
+    /// Restarts of the program since its agent started.
     pub restarts: u64,
     /// Requests that are open now.
     pub open: u64,
-    /// The finished ones; `None` if its node has not reported them.
+    /// Finished attempts; `None` if the node has not reported them.
     pub counts: Option<Counts>,
 }
 

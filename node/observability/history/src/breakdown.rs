@@ -13,7 +13,7 @@ use crate::mesh::{Missing, Response};
 use crate::message::NodeBreakdown;
 use crate::{Counts, TrafficStats};
 
-/// Why a released node is missing.
+/// The reason shown for a released node, which reports no breakdowns.
 pub const NO_BREAKDOWNS: &str = "its version has no breakdowns";
 /// Maximum number of rows of paths, and of any other dimension.
 const MAX_PATH_ROWS: usize = 50;
@@ -26,7 +26,7 @@ pub struct BreakdownReport {
     pub by: String,
     /// Length of the period, in seconds.
     pub seconds: u64,
-    /// Those with the most unsuccessful requests come first, then the busiest.
+    /// Sorted by unsuccessful requests, then by all requests, highest first.
     pub rows: Vec<BreakdownRow>,
     /// Members whose requests are missing, or may be.
     pub missing: Vec<Missing>,
@@ -37,7 +37,7 @@ pub struct BreakdownReport {
 pub struct BreakdownRow {
     /// The value, such as `503 overloaded` or `GET /items/*`.
     pub name: String,
-    /// The figures.
+    /// Rates and percentiles.
     #[serde(flatten)]
     pub traffic: TrafficStats,
 }

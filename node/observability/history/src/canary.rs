@@ -13,7 +13,7 @@ use crate::{Counts, EndpointAttempts};
 /// The canary is unstable if each of its instances has stopped this many times as often as one of the old version.
 const MAX_STOP_RATIO: u64 = 2;
 
-/// What a canary must show in each step.
+/// The criteria that a canary must meet in each step.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Criteria {
     /// Minimum duration.
@@ -22,7 +22,7 @@ pub struct Criteria {
     pub max_step_time: Duration,
     /// Attempts that each version must have received.
     pub min_attempts: u64,
-    /// How much worse than the old version it may be.
+    /// How much worse than the old version the canary may be.
     pub tolerance: Tolerance,
 }
 
@@ -33,7 +33,7 @@ pub enum Verdict {
     Pending(String),
     /// The canary may get a larger share.
     Passed,
-    /// It is worse.
+    /// The canary is worse than the old version.
     Failed(String),
     /// The time is over, and the evidence is not enough.
     Inconclusive(String),
@@ -55,7 +55,7 @@ pub struct CanaryJudge {
 #[derive(Debug, Default)]
 struct Version {
     name: String,
-    /// The restarts of each endpoint that was ready in the last report, if its node has told them.
+    /// The restarts of each endpoint that was ready in the last report, if its node has reported them.
     ready: BTreeMap<String, Option<u64>>,
     /// An endpoint is away on purpose, as during a restart of its agent.
     is_draining: bool,
@@ -98,6 +98,7 @@ impl CanaryJudge {
         for (version, endpoints) in versions.iter_mut().zip(endpoints) {
             version.update(endpoints);
         }
+
         Self {
             criteria,
             step: Comparison::default(),
@@ -108,7 +109,7 @@ impl CanaryJudge {
         }
     }
 
-    /// Of the steps before, only the errors still count.
+    /// Starts the next step. Only the errors of earlier steps still count.
     pub fn begin_step(&mut self, is_last: bool) {
         self.is_last_step = is_last;
         self.step = Comparison::default();
@@ -122,13 +123,16 @@ impl CanaryJudge {
         for (at, endpoints) in endpoints.iter().enumerate() {
             self.versions[at].update(endpoints);
             self.step.open[at] = endpoints.iter().fold(0, |sum, endpoint| endpoint.open.saturating_add(sum));
-            endpoints.iter().filter_map(|endpoint| endpoint.counts.as_ref()).for_each(|one| counts[at].add(one));
+            for endpoint_counts in endpoints.iter().filter_map(|endpoint| endpoint.counts.as_ref()) {
+                counts[at].add(endpoint_counts);
+            }
         }
+
         self.step.add(&counts);
         self.release.add(&counts);
     }
 
-    /// Adds the same attempts by path, as far as their nodes have told them.
+    /// Adds the same attempts by path, as far as their nodes have reported them.
     pub fn record_paths(&mut self, paths: &[PathCounts; 2]) {
         self.paths.add(paths);
     }
@@ -150,14 +154,13 @@ impl CanaryJudge {
         let describe = |regression: &Regression| regression.describe(&canary.name, &old.name);
 
         let mut regressions = self.step.regressions(&self.criteria.tolerance);
-        regressions.extend(
-            self.release.regressions(&self.criteria.tolerance).into_iter().filter(|one| one.criterion.is_error()),
-        );
+        let release_regressions = self.release.regressions(&self.criteria.tolerance);
+        regressions.extend(release_regressions.into_iter().filter(|regression| regression.criterion.is_error()));
         regressions.extend(self.paths.regressions(&self.criteria.tolerance));
         regressions.sort_by_key(|regression| (!regression.is_certain, regression.criterion));
         let worst = regressions.first().filter(|regression| regression.is_certain);
 
-        // All else may wait: a program is slow while it warms up, and a shared dependency fails one health check first.
+        // Only errors fail a step early: a program is slow while it warms up, and a shared dependency fails one health check first.
         if let Some(worst) = worst.filter(|worst| worst.criterion.is_error()) {
             return Verdict::Failed(describe(worst));
         }
@@ -170,7 +173,7 @@ impl CanaryJudge {
 
         // A larger share settles a doubt sooner than more time does.
         let has_time = elapsed < self.criteria.max_step_time;
-        let doubt = regressions.first().filter(|_| has_time || self.is_last_step);
+        let doubt = if has_time || self.is_last_step { regressions.first() } else { None };
         let doubt = doubt.map(|regression| format!("{}, which may be chance", describe(regression)));
         match self.missing_evidence(elapsed).or(doubt) {
             None => Verdict::Passed,

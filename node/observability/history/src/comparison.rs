@@ -27,7 +27,7 @@ pub struct Tolerance {
 }
 
 impl Tolerance {
-    /// The highest latency that passes beside this one.
+    /// The highest latency that is tolerated if the old version has the latency `old`.
     pub(crate) fn limit(&self, old: Duration) -> Duration {
         old.mul_f64(self.slowdown).max(old + self.delay)
     }
@@ -55,11 +55,11 @@ impl Criterion {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Regression {
     pub(crate) criterion: Criterion,
-    /// Otherwise more attempts may show that it was chance.
+    /// False if more attempts may still show that the difference was chance.
     pub(crate) is_certain: bool,
     /// The value of the new version, and that of the old one.
     pub(crate) figures: [String; 2],
-    /// The method and path that it is limited to.
+    /// The method and path, if the regression is limited to one path.
     pub(crate) path: Option<String>,
 }
 
@@ -94,9 +94,9 @@ impl Comparison {
         let is_full = |[new, old]: &[Counts; 2]| attempts(new).saturating_add(attempts(old)) >= MIN_PERIOD_ATTEMPTS;
         let mut period = self.periods.pop_if(|last| !is_full(last)).unwrap_or_default();
 
-        for (version, counts) in counts.iter().enumerate() {
-            period[version].add(counts);
-            self.totals[version].add(counts);
+        for (index, counts) in counts.iter().enumerate() {
+            period[index].add(counts);
+            self.totals[index].add(counts);
         }
         self.periods.push(period);
     }
@@ -126,7 +126,11 @@ impl Comparison {
     }
 
     fn excess(&self, count: impl Fn(&Counts) -> u64) -> Excess {
-        Excess::of(self.periods.iter().map(|period| period.each_ref().map(|one| Tally::new(count(one), attempts(one)))))
+        Excess::of(
+            self.periods
+                .iter()
+                .map(|period| period.each_ref().map(|counts| Tally::new(count(counts), attempts(counts)))),
+        )
     }
 
     fn by_share(

@@ -53,10 +53,10 @@ pub struct Counts {
     /// Latency histogram, as sorted pairs of bucket and count.
     #[prost(uint64, repeated, tag = "11")]
     pub latency: Vec<u64>,
-    /// Those of [`Self::cancelled`] that the calling node counted. On the called node, lost hedges look the same.
+    /// The part of [`Self::cancelled`] that the calling node counted. On the called node, lost hedges look the same.
     #[prost(uint64, tag = "12")]
     pub abandoned: u64,
-    /// Those of [`Self::abandoned`] whose clients did not just leave early.
+    /// The part of [`Self::abandoned`] whose clients did not just leave early.
     #[prost(uint64, tag = "13")]
     pub timed_out: u64,
     /// Requests that were streams or long polls.
@@ -191,7 +191,7 @@ impl Counts {
         self.requests.saturating_add(self.connections)
     }
 
-    /// Calls that failed. Those that a policy refused are not among them.
+    /// Failed calls, excluding refusals by a policy.
     pub const fn failures(&self) -> u64 {
         self.failed.saturating_add(self.failed_connections)
     }
@@ -265,7 +265,7 @@ impl Counts {
         self.latencies().quantile(q)
     }
 
-    /// The same, or without requests, that of the response times within TCP connections.
+    /// Like [`Self::quantile`], but without requests it uses the response times within TCP connections.
     pub fn shown_quantile(&self, q: f64) -> Option<Duration> {
         self.quantile(q).or_else(|| self.tcp_times().quantile(q))
     }
@@ -400,22 +400,26 @@ pub(crate) struct Periods(VecDeque<Vec<u8>>);
 impl Periods {
     pub(crate) fn push(&mut self, number: u64, counts: &Counts) {
         let length = counts.encoded_len();
-        let (Ok(number), Ok(short)) = (u32::try_from(number), u16::try_from(length)) else { return };
+        let (Ok(number), Ok(stored_length)) = (u32::try_from(number), u16::try_from(length)) else { return };
+
         if self.0.back().is_none_or(|chunk| chunk.capacity() - chunk.len() < HEAD_BYTES + length) {
             self.0.push_back(Vec::with_capacity(CHUNK_BYTES.max(HEAD_BYTES + length)));
         }
+
         let chunk = self.0.back_mut().expect("a chunk has room");
         chunk.extend_from_slice(&number.to_le_bytes());
-        chunk.extend_from_slice(&short.to_le_bytes());
+        chunk.extend_from_slice(&stored_length.to_le_bytes());
         counts.encode(chunk).expect("a vector grows");
     }
 
     /// The sums of several lists, from the period `first` on.
     pub(crate) fn merge<'a>(lists: impl Iterator<Item = &'a Self>, first: u64) -> Self {
-        let (mut sums, mut merged) = (BTreeMap::<u64, Counts>::new(), Self::default());
-        lists
-            .flat_map(|list| list.from(first))
-            .for_each(|(number, counts)| sums.entry(number).or_default().add(&counts));
+        let mut sums = BTreeMap::<u64, Counts>::new();
+        for (number, counts) in lists.flat_map(|list| list.from(first)) {
+            sums.entry(number).or_default().add(&counts);
+        }
+
+        let mut merged = Self::default();
         for (number, counts) in sums {
             merged.push(number, &counts);
         }
@@ -534,6 +538,7 @@ pub(crate) fn bucket(nanos: u64) -> usize {
     let Some(decade) = below.ilog10().checked_sub(LOWEST_DECADE) else { return 0 };
     let decade = decade as usize;
     let Some(unit) = DECADES.get(decade) else { return BUCKETS - 1 };
+
     // In twentieths of the decade's unit, 20 to 199, all bounds are integers.
     #[allow(clippy::cast_possible_truncation)]
     let twentieths = (below * 20 / unit) as usize;
@@ -576,7 +581,8 @@ mod tests {
 
     #[test]
     fn increase_of_totals_is_what_was_added() {
-        let (before, mut added) = (requests(5, 1), requests(3, 20));
+        let before = requests(5, 1);
+        let mut added = requests(3, 20);
         added.add(&errors(2, ErrorCode::NoEndpoint));
         let mut now = before.clone();
         now.add(&added);
@@ -656,7 +662,8 @@ mod tests {
         #[test]
         fn buckets_are_at_most_an_eighth_wide(nanos in 10_001u64..100_000_000_000) {
             let at = bucket(nanos);
-            let (low, high) = (upper_edge(at - 1), upper_edge(at));
+            let low = upper_edge(at - 1);
+            let high = upper_edge(at);
             prop_assert!(low < nanos && nanos <= high);
             prop_assert!((high - low) * 8 <= low, "{}..{}", low, high);
         }

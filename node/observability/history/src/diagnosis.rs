@@ -41,15 +41,15 @@ pub struct Diagnosis<'m> {
     calls_from: OnceCell<IndexMap<&'m str, Vec<(&'m Pair, &'m Call)>>>,
     /// Failed attempts by service and node of the endpoint, with the calling node.
     attempts: BTreeMap<(&'m str, &'m str), Vec<(&'m str, &'m FailedAttempts)>>,
-    /// Since when a circuit breaker has ejected an endpoint, by service and endpoint.
+    /// The time at which a circuit breaker ejected an endpoint, by service and endpoint.
     ejections: BTreeMap<(&'m str, &'m str), u64>,
-    /// Time of the last change of health, by kind, service and endpoint.
+    /// Time of the last change of health, by event kind, service and endpoint.
     health_events: BTreeMap<(&'m str, String, EndpointId), u64>,
     /// Time of the last start of each agent.
     starts: BTreeMap<&'m str, u64>,
     /// The last exit of each container that has not returned, by service. Oldest first.
     exits: BTreeMap<&'m str, Vec<&'m Event>>,
-    /// Why each member that is down does not respond.
+    /// The cause of the outage of each member that is down.
     outages: BTreeMap<&'m str, Finding>,
 }
 
@@ -72,13 +72,11 @@ impl<'m> Diagnosis<'m> {
         let mut health_events = BTreeMap::new();
         let mut starts = BTreeMap::new();
         for event in &mesh.events {
+            let is_health_change =
+                [EventKind::Healthy, EventKind::Unhealthy, EventKind::Standby].into_iter().any(|kind| event.is(kind));
             if event.is(EventKind::Start) {
                 starts.insert(&*event.node, event.at / 1_000);
-            } else if [EventKind::Healthy, EventKind::Unhealthy, EventKind::Standby]
-                .into_iter()
-                .any(|kind| event.is(kind))
-                && let Some((service, id)) = event.endpoints().next()
-            {
+            } else if is_health_change && let Some((service, id)) = event.endpoints().next() {
                 health_events.insert((&*event.kind, service, id), event.at / 1_000);
             }
         }
@@ -98,14 +96,14 @@ impl<'m> Diagnosis<'m> {
     }
 
     fn calls_from(&self, service: &str) -> &[(&'m Pair, &'m Call)] {
-        let index = || {
+        let index = self.calls_from.get_or_init(|| {
             let mut by_source = IndexMap::<_, Vec<_>>::default();
             for (pair, call) in &self.mesh.calls {
                 by_source.entry(&*pair.source).or_default().push((pair, call));
             }
             by_source
-        };
-        self.calls_from.get_or_init(index).get(service).map_or(&[], Vec::as_slice)
+        });
+        index.get(service).map_or(&[], Vec::as_slice)
     }
 
     /// All problems of the mesh, worst first.

@@ -16,7 +16,7 @@ pub struct EndpointId {
 }
 
 impl EndpointId {
-    /// `number`: that of the endpoint on its node.
+    /// `number`: the number of the endpoint on its node.
     pub fn new(node: &str, instance: &InstanceName, number: u32, port_name: &str) -> Self {
         let port = match Port::split(number).1 {
             None => String::new(),

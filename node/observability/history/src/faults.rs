@@ -38,12 +38,12 @@ pub struct FaultsReport {
 /// A fault on all nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultState {
-    /// Requests or packets that it has hit, including those of the mesh itself.
+    /// Requests or packets that the fault has hit, including those of the mesh itself.
     pub hits: u64,
-    /// Calls and packets of programs that it has hit.
+    /// Calls and packets of programs that the fault has hit.
     #[serde(default)]
     pub program_hits: u64,
-    /// Members on which it is in effect.
+    /// Members on which the fault is in effect.
     pub running_on: Vec<String>,
 }
 
@@ -60,6 +60,7 @@ impl FaultsReport {
                 }
                 continue;
             };
+
             merged.members.push(node.clone());
 
             if !counts.has_latency_faults {
@@ -81,6 +82,7 @@ impl FaultsReport {
                 }
             }
         }
+
         Self { missing, ..merged }
     }
 

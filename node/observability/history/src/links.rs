@@ -16,7 +16,7 @@ states! {
         Degraded = "degraded",
         /// Not connected.
         Down = "down",
-        /// No node uses its document.
+        /// No node uses the link's document.
         Invalid = "invalid",
         /// A report is missing.
         Unknown = "unknown",
@@ -30,9 +30,9 @@ pub struct LinkReport {
     pub name: String,
     /// The combined state of all gateways.
     pub state: LinkState,
-    /// Why it carries no calls.
+    /// The reason why the link carries no calls.
     pub problem: Option<LinkProblem>,
-    /// The members that its document lists, without those that have left.
+    /// The members that the link's document lists, except those that have left.
     pub gateways: Vec<GatewayReport>,
 }
 
@@ -43,7 +43,7 @@ pub struct GatewayReport {
     pub node: String,
     /// Up, down or unknown.
     pub state: LinkState,
-    /// Without a report, it has only the problem.
+    /// Without a report from the gateway, only the problem is set.
     #[serde(flatten)]
     pub status: GatewayStatus,
 }
@@ -66,7 +66,7 @@ pub struct GatewayStatus {
     /// The shortest round trip to a peer, in seconds.
     #[prost(double, optional, tag = "2")]
     pub rtt: Option<f64>,
-    /// Why it has no peer, or else why a dialed address fails.
+    /// The reason why the gateway has no peer, or else why a dialed address fails.
     #[prost(message, optional, tag = "3")]
     pub problem: Option<LinkProblem>,
     /// All imports of the document.
@@ -81,10 +81,10 @@ pub struct GatewayStatus {
 #[derive(Clone, PartialEq, Eq, Message, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LinkedService {
-    /// Its name in this mesh.
+    /// The service's name in this mesh.
     #[prost(string, tag = "1")]
     pub service: String,
-    /// Why it is not ready.
+    /// The reason why the service is not ready.
     #[prost(message, optional, tag = "2")]
     pub problem: Option<LinkProblem>,
     /// For an import: whether the other mesh's export lists the caller of the query, if that is known.

@@ -39,7 +39,7 @@ pub struct Response {
 }
 
 states! {
-    /// Why the data of a member is missing. `Other` holds an error message.
+    /// The reason why the data of a member is missing. `Other` holds an error message.
     pub enum MissingReason {
         /// The member is down, and was not queried.
         Down = "it is down",
@@ -51,7 +51,7 @@ states! {
 pub struct Missing {
     /// Name of the member.
     pub node: String,
-    /// Why it is missing.
+    /// The reason why its data is missing.
     pub reason: MissingReason,
 }
 
@@ -122,7 +122,7 @@ pub struct NodeState {
     pub(crate) programs: BTreeMap<String, BTreeMap<EndpointId, Program>>,
     pub(crate) attempts: Vec<FailedAttempts>,
     pub(crate) ejections: Vec<Ejection>,
-    /// The TCP connections that it has received, by service.
+    /// The TCP connections that the node has received, by service.
     pub(crate) tcp: BTreeMap<String, Traffic>,
 }
 
@@ -131,7 +131,7 @@ pub struct NodeState {
 pub struct Program {
     /// Address, load and health.
     pub instance: Instance,
-    /// All attempts that it received.
+    /// All attempts that the endpoint has received.
     pub(crate) traffic: Traffic,
     pub(crate) hangs_since: Option<u64>,
     /// `traffic` includes that of other endpoints: older nodes count by service.
@@ -166,12 +166,13 @@ impl Mesh {
         }
 
         let (refusals, responses): (Vec<_>, Vec<_>) =
-            responses.into_iter().partition(|one| !one.report.refusal.is_empty());
+            responses.into_iter().partition(|response| !response.report.refusal.is_empty());
         let refusing = refusals.iter().map(|response| response.node.clone()).collect();
         missing.extend(
             refusals.into_iter().map(|Response { node, report, .. }| Missing { node, reason: report.refusal.into() }),
         );
         missing.sort();
+
         let recorded = responses.iter().map(|response| response.report.recorded).max().unwrap_or(0);
         let mut mesh = Self {
             is_partial: responses.len() < catalog.members.len(),
@@ -189,6 +190,7 @@ impl Mesh {
             refusing,
             problems: Vec::new(),
         };
+
         // A suspect that misses the query as well counts as down: gossip waits long if most members are lost.
         for Missing { node, .. } in mesh.missing.iter().filter(|missing| !mesh.refusing.contains(&missing.node)) {
             if let Some(member) =
@@ -197,6 +199,7 @@ impl Mesh {
                 member.state = MemberState::Down;
             }
         }
+
         let mut received: BTreeMap<Pair, Traffic> = BTreeMap::new();
         for response in responses {
             mesh.add_response(response, &mut received);
@@ -214,9 +217,11 @@ impl Mesh {
             mesh.total.window.add(&call.traffic.window);
             mesh.failing_calls += usize::from(call.traffic.severity() > Severity::Ok);
         }
+
         let mut hasher = DefaultHasher::new();
         mesh.nodes.keys().for_each(|node| node.hash(&mut hasher));
         mesh.reporters = hasher.finish();
+
         mesh.order_events();
         mesh.add_lost_endpoints();
         mesh.problems = Diagnosis::new(&mesh).problems();
@@ -262,13 +267,14 @@ impl Mesh {
     pub fn call_stats(&self, pair: &Pair, call: &Call) -> CallStats {
         let domain = &self.catalog.mesh;
         let source = if call.sent_as.is_empty() { &pair.source } else { &call.sent_as };
-        let identity = match source.split_once('.').unwrap_or((source, "default")) {
-            _ if source == UNKNOWN => {
-                let nodes = call.callers.iter().take(3).map(|node| format!("spiffe://{domain}/node/{node}"));
-                nodes.collect::<Vec<_>>().join(", ") + if call.callers.len() > 3 { ", ..." } else { "" }
-            }
-            (name, namespace) => format!("spiffe://{domain}/ns/{namespace}/svc/{name}"),
+        let identity = if source == UNKNOWN {
+            let nodes = call.callers.iter().take(3).map(|node| format!("spiffe://{domain}/node/{node}"));
+            nodes.collect::<Vec<_>>().join(", ") + if call.callers.len() > 3 { ", ..." } else { "" }
+        } else {
+            let (name, namespace) = source.split_once('.').unwrap_or((source, "default"));
+            format!("spiffe://{domain}/ns/{namespace}/svc/{name}")
         };
+
         CallStats {
             source: pair.source.clone(),
             destination: pair.destination.clone(),
@@ -296,6 +302,7 @@ impl Mesh {
     fn add_response(&mut self, Response { node, report, elapsed }: Response, received: &mut BTreeMap<Pair, Traffic>) {
         let Report { routes, instances, events, attempts, ejections, certificate_problem, .. } = report;
         let mut by_service: BTreeMap<String, Program> = BTreeMap::new();
+
         for mut route in routes {
             if !route.id.inbound {
                 complete_released_route(&mut route);
@@ -322,6 +329,7 @@ impl Mesh {
             by_service.entry(id.pair.destination.clone()).or_default().add(&traffic, hangs_since.min(self.now));
             received.entry(id.pair).or_default().add(&traffic);
         }
+
         // A node speaks only for itself; members and documents are taken from this node's own record.
         let is_own = node == self.catalog.node;
         self.events.extend(events.into_iter().filter(|event| is_own || !event.is_seen_by_all()));
@@ -378,8 +386,10 @@ impl Mesh {
         programs
     }
 
+    /// Sorts the events by time, drops repeated openings of circuit breakers, and keeps the newest [`MAX_EVENTS`].
     fn order_events(&mut self) {
         self.events.sort_by_key(|event| event.at);
+
         let mut opened = BTreeMap::new();
         self.events.retain(|event| {
             if !event.is(EventKind::Breaker) {
@@ -392,6 +402,7 @@ impl Mesh {
             }
             is_new
         });
+
         self.events.drain(..self.events.len().saturating_sub(MAX_EVENTS));
     }
 
@@ -406,6 +417,7 @@ impl Mesh {
                 );
             }
         }
+
         let is_down = |event: &&Event| members.get(&event.node).is_some_and(Member::is_down);
         let outages = self.events.iter().filter(|event| event.is(EventKind::MemberDown)).filter(is_down);
         let latest: BTreeMap<_, _> = outages.map(|event| (&event.node, event)).collect();
@@ -430,7 +442,7 @@ pub struct StatsReport {
     pub calls: Vec<CallStats>,
     /// The worst problem now.
     pub headline: Option<String>,
-    /// The next worst ones, including its consequences.
+    /// The next worst problems, including the consequences of the worst one.
     #[serde(default)]
     pub other_problems: Vec<String>,
     /// Members that are not included.
@@ -458,7 +470,7 @@ pub struct CallStats {
     /// The quota that refused the last call over its limit.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub limited_by: String,
-    /// The figures.
+    /// Rates and percentiles.
     #[serde(flatten)]
     pub traffic: TrafficStats,
 }
@@ -475,18 +487,18 @@ pub struct EventsReport {
 /// One line of `starling events`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventReport {
-    /// On the clock of the node that was asked.
+    /// On the clock of the node that received the request.
     pub time: Timestamp,
     /// Such as `member-down`.
     pub kind: String,
-    /// The node that it is about; empty if none.
+    /// The affected node; empty if none.
     pub node: String,
-    /// The services that it is about.
+    /// The affected services.
     pub services: Vec<String>,
-    /// The instances that it is about, as `INSTANCE.SERVICE.NAMESPACE`. Older nodes name none.
+    /// The affected instances, as `INSTANCE.SERVICE.NAMESPACE`. Older nodes name none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub instances: Vec<String>,
-    /// The further port that it is about.
+    /// The affected port, unless it is the default port.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub port: String,
     /// Description.

@@ -105,8 +105,12 @@ pub struct QuotaQuery {
 impl Query {
     /// Decodes the query of another node; `None` if it is malformed or too large.
     pub fn parse(bytes: Bytes) -> Option<Self> {
-        let query = (bytes.len() <= MAX_QUERY_BYTES).then(|| Self::decode(bytes).ok())?;
-        query.filter(|query| query.quotas.as_ref().is_none_or(|quotas| quotas.keys.len() <= MAX_QUOTA_KEYS))
+        if bytes.len() > MAX_QUERY_BYTES {
+            return None;
+        }
+
+        let query = Self::decode(bytes).ok()?;
+        query.quotas.as_ref().is_none_or(|quotas| quotas.keys.len() <= MAX_QUOTA_KEYS).then_some(query)
     }
 }
 
@@ -177,10 +181,10 @@ pub struct Report {
     /// Length of the recorded history, in seconds.
     #[prost(uint64, tag = "6")]
     pub recorded: u64,
-    /// Why the certificate of the node needs attention; empty if it does not.
+    /// The reason why the node's certificate needs attention; empty if it does not.
     #[prost(string, tag = "7")]
     pub certificate_problem: String,
-    /// Why the report is empty, such as `telemetry.share = false`.
+    /// The reason why the report is empty, such as `telemetry.share = false`.
     #[prost(string, tag = "8")]
     pub refusal: String,
     /// The response to [`Query::routes_of`].
@@ -214,8 +218,10 @@ impl Report {
 
     /// Decodes the report of another node; `None` if it is malformed or too large.
     pub fn parse(bytes: Bytes) -> Option<Self> {
-        let is_bounded = bytes.len() <= MAX_REPORT_BYTES && !has_more_fields(&bytes, MAX_REPORT_FIELDS);
-        is_bounded.then(|| Self::decode(bytes).ok())?
+        if bytes.len() > MAX_REPORT_BYTES || has_more_fields(&bytes, MAX_REPORT_FIELDS) {
+            return None;
+        }
+        Self::decode(bytes).ok()
     }
 }
 
@@ -262,10 +268,10 @@ pub struct FaultCount {
     /// The fault has not expired.
     #[prost(bool, tag = "2")]
     pub is_running: bool,
-    /// Requests or packets that it has hit.
+    /// Requests or packets that the fault has hit.
     #[prost(uint64, tag = "3")]
     pub hits: u64,
-    /// Calls of programs that it has hit.
+    /// Calls of programs that the fault has hit.
     #[prost(uint64, tag = "4")]
     pub program_hits: u64,
 }
@@ -282,7 +288,7 @@ pub struct HangingCalls {
     /// Number of calls.
     #[prost(uint64, tag = "3")]
     pub count: u64,
-    /// They are messages within TCP connections, which may block on purpose.
+    /// The calls are messages within TCP connections, which may block on purpose.
     #[prost(bool, tag = "4")]
     pub is_tcp: bool,
 }
@@ -428,7 +434,7 @@ pub struct Run {
     /// Number of calls with the symptom.
     #[prost(uint64, tag = "4")]
     pub calls: u64,
-    /// Whether it went on at the time of the report.
+    /// Whether the run was still going on at the time of the report.
     #[prost(bool, tag = "5")]
     pub is_active: bool,
 }
@@ -466,10 +472,15 @@ impl Run {
 
     /// Combines the runs of two routes or nodes. An active run replaces one that is over.
     pub(crate) fn merge(into: &mut Option<Self>, other: Option<Self>) {
-        let (Some(own), Some(other)) = (*into, other) else { return *into = into.or(other) };
+        let (Some(own), Some(other)) = (*into, other) else {
+            *into = into.or(other);
+            return;
+        };
+
         let overlaps = own.first <= other.last && other.first <= own.last;
         *into = Some(if own.is_active == other.is_active && (own.is_active || overlaps) {
-            let (first, last) = (own.first.min(other.first), own.last.max(other.last));
+            let first = own.first.min(other.first);
+            let last = own.last.max(other.last);
             Self { first, last, hits: own.hits.max(other.hits), calls: own.calls.saturating_add(other.calls), ..own }
         } else {
             std::cmp::max_by_key(own, other, |run| (run.is_active, run.last))
@@ -492,7 +503,7 @@ pub struct Instance {
     /// Concurrency limit; 0: none.
     #[prost(uint32, tag = "4")]
     pub limit: u32,
-    /// Why its health check fails; empty if it passes, or if the program accepts no connections.
+    /// The reason why the health check fails; empty if it passes, or if the program accepts no connections.
     #[prost(string, tag = "5")]
     pub check_failure: String,
     /// Name of the instance. Older nodes send neither this nor the following fields.
@@ -501,16 +512,16 @@ pub struct Instance {
     /// See [`EndpointId::port`].
     #[prost(string, tag = "7")]
     pub port: String,
-    /// Its orchestrator reports it as not ready.
+    /// The orchestrator reports the instance as not ready.
     #[prost(bool, tag = "8")]
     pub is_unready: bool,
-    /// The calls that it has received in the last minute. Without this, the inbound routes of its service describe it.
+    /// The calls received in the last minute. If absent, the inbound routes of the service describe the instance.
     #[prost(message, optional, boxed, tag = "9")]
     pub traffic: Option<Box<RouteReport>>,
-    /// Its node enforces the health check.
+    /// The node enforces the health check.
     #[prost(bool, tag = "10")]
     pub is_strict: bool,
-    /// It is an egress, and `address` is that of the external server.
+    /// The instance is an egress, and `address` is that of the external server.
     #[prost(bool, tag = "11")]
     pub is_external: bool,
     /// Restarts of its program since the start of the agent.
@@ -542,7 +553,7 @@ pub struct FailedAttempts {
     /// Number of the last error code.
     #[prost(uint32, tag = "3")]
     pub error: u32,
-    /// When they failed.
+    /// The period in which the attempts failed.
     #[prost(message, required, tag = "4")]
     pub run: Run,
 }
@@ -611,16 +622,16 @@ pub struct Event {
     /// An [`EventKind`], or a kind of a later version.
     #[prost(string, tag = "2")]
     pub kind: String,
-    /// The node that it is about; empty if none.
+    /// The affected node; empty if none.
     #[prost(string, tag = "3")]
     pub node: String,
-    /// The services that it is about, separated by spaces.
+    /// The affected services, separated by spaces.
     #[prost(string, tag = "4")]
     pub services: String,
     /// Description.
     #[prost(string, tag = "5")]
     pub text: String,
-    /// The instances that it is about, as `INSTANCE.SERVICE.NAMESPACE`, separated by spaces. Older versions record none.
+    /// The affected instances, as `INSTANCE.SERVICE.NAMESPACE`, separated by spaces. Older versions record none.
     #[prost(string, tag = "6")]
     pub instances: String,
     /// See [`EndpointId::port`].
@@ -647,7 +658,7 @@ impl Event {
         Self { instances, port: id.port.clone(), ..Self::new(at, kind, &id.node, &service.to_string(), text) }
     }
 
-    /// The endpoints that it is about, with their services.
+    /// The affected endpoints, with their services.
     pub(crate) fn endpoints(&self) -> impl Iterator<Item = (String, EndpointId)> {
         let named = self.instances.split_whitespace().filter_map(|name| {
             let MeshName { service, instance } = name.parse().ok()?;

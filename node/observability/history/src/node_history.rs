@@ -82,6 +82,7 @@ impl History {
             self.fit_budget();
         }
         self.second = second;
+
         for sample in samples {
             let id = sample.id;
             let counts = match self.routes.get_mut(id) {
@@ -124,8 +125,10 @@ impl History {
         if frame.second > self.second || frame.second + HOUR <= self.second {
             return;
         }
+
         self.began = self.began.min(frame.second.saturating_sub(BUCKET));
         frame.events.into_iter().for_each(|event| self.keep_event(event));
+
         for RouteReport { id, protocol, window, .. } in frame.routes {
             if !id.inbound {
                 self.total.bucket.add(&totals(&window));
@@ -136,6 +139,7 @@ impl History {
             route.bucket = window;
             route.close_bucket(frame.second);
         }
+
         self.total.close_bucket(frame.second);
         self.fit_budget();
     }
@@ -165,7 +169,7 @@ impl History {
         (self.merged_routes, self.dropped_events, self.dropped_frames)
     }
 
-    /// Responds to a query. `is_own`: it comes from this node, which gets all events.
+    /// Responds to a query. `is_own`: the query comes from this node, which gets all events.
     pub fn report(&self, query: &Query, is_own: bool) -> Report {
         let clock = Clock::new(self.second, query);
         if let Some(series) = &query.series {
@@ -174,24 +178,37 @@ impl History {
         if let Some(timeline) = &query.timeline {
             return self.timeline(timeline, clock);
         }
+
         let routes = self.routes.iter().map(|(id, route)| RouteReport {
             id: id.clone(),
             hangs_since: self.hangs_since(id, route).map_or(0, |since| clock.to_other(since)),
             ..route.report(query.window.min(HOUR), clock)
         });
+
         let events = self.events.iter().rev().filter(|event| is_own || !event.is_seen_by_all());
         let events = events.take(if is_own { MAX_EVENTS } else { MAX_REPORTED_EVENTS }).map(|event| clock.event(event));
+
         let attempts = self.attempts.iter().filter_map(|((service, node), (error, run))| {
             let run = clock.run(*run).filter(|run| run.is_active)?;
             Some(FailedAttempts { service: service.clone(), node: node.clone(), error: error.number(), run })
         });
-        let (routes, events, attempts) = (routes.collect(), events.collect(), attempts.collect());
-        Report { routes, events, attempts, recorded: self.recorded(), ..Report::default() }
+
+        Report {
+            routes: routes.collect(),
+            events: events.collect(),
+            attempts: attempts.collect(),
+            recorded: self.recorded(),
+            ..Report::default()
+        }
     }
 
-    /// Since when the program behind an inbound route has responded to none of its callers.
+    /// The time since which the program behind an inbound route has responded to none of its callers.
     fn hangs_since(&self, id: &RouteId, route: &RouteHistory) -> Option<u64> {
-        let since = route.hangs_since(self.second).filter(|_| id.inbound)?;
+        if !id.inbound {
+            return None;
+        }
+
+        let since = route.hangs_since(self.second)?;
         let mut others = self.routes_to(&id.pair.destination).filter(|(other, _)| other.inbound);
         others.all(|(_, other)| other.last_response <= since).then_some(since)
     }
@@ -202,19 +219,21 @@ impl History {
     }
 
     fn series(&self, query: &SeriesQuery, clock: Clock) -> Vec<Series> {
-        let (first, width) =
-            (clock.to_own(query.start).saturating_add(BUCKET / 2) / BUCKET, (query.step / BUCKET).max(1));
+        let first = clock.to_own(query.start).saturating_add(BUCKET / 2) / BUCKET;
+        let buckets_per_point = (query.step / BUCKET).max(1);
+
         let series = |id: RouteId| {
-            let is_meant = |other: &RouteId| {
+            let is_requested = |other: &RouteId| {
                 other.inbound == id.inbound && (id.pair.source == ALL || id.pair.source == other.pair.source)
             };
-            let routes = self.routes_to(&id.pair.destination).filter(|(other, _)| is_meant(other));
+            let routes = self.routes_to(&id.pair.destination).filter(|(other, _)| is_requested(other));
             let total = (id.pair.destination == ALL && !id.inbound).then_some(&self.total);
+
             let mut sums: BTreeMap<u64, Counts> = BTreeMap::new();
             for route in routes.map(|(_, route)| route).chain(total) {
                 let current = (self.second / BUCKET, route.bucket.clone());
                 for (number, counts) in route.buckets.from(first).chain([current]) {
-                    let point = number.checked_sub(first).map(|index| index / width);
+                    let point = number.checked_sub(first).map(|index| index / buckets_per_point);
                     if let Some(point) =
                         point.filter(|point| *point < query.points.min(MAX_POINTS) && !counts.is_empty())
                     {
@@ -222,12 +241,14 @@ impl History {
                     }
                 }
             }
+
             let mut points = Periods::default();
             for (point, counts) in &sums {
                 points.push(*point, counts);
             }
             (!sums.is_empty()).then(|| Series { id, points: points.into_bytes().into() })
         };
+
         let ids = |pair: &Pair| [false, true].map(|inbound| RouteId { pair: pair.clone(), inbound });
         query.pairs.iter().take(MAX_PAIRS).flat_map(ids).filter_map(series).collect()
     }
@@ -241,10 +262,12 @@ impl History {
                 by_service.entry(&pair.destination).or_default().push(route);
             }
         }
+
         let since = query.since.min(HOUR).min(MAX_NODE_POINTS / by_service.len().max(1) as u64);
         let first = (self.second + 1).saturating_sub(since);
         let oldest_second = (self.second + 1).saturating_sub(MINUTE);
         let first_single = if first >= oldest_second { first } else { oldest_second.next_multiple_of(BUCKET) };
+
         let series = |(service, routes): (&String, Vec<&RouteHistory>)| {
             let mut points = Periods::default();
             if first < first_single {
@@ -261,6 +284,7 @@ impl History {
             }
             Series { id: RouteId { pair: Pair::new(ALL, service), inbound: false }, points: points.into_bytes().into() }
         };
+
         let recent = self.events.iter().filter(|event| event.at / 1_000 >= first);
         let skipped = recent.clone().count().saturating_sub(MAX_REPORTED_EVENTS);
         Report {
@@ -297,14 +321,18 @@ impl History {
     }
 
     fn expire(&mut self) {
-        let (now, oldest) = (self.second, self.second.saturating_sub(HOUR));
+        let now = self.second;
+        let oldest = self.second.saturating_sub(HOUR);
         self.routes.retain(|_, route| route.last > oldest);
+
         for route in self.routes.values_mut().chain([&mut self.total]) {
             route.seconds.expire(now.saturating_sub(MINUTE));
             route.buckets.expire(oldest / BUCKET);
         }
+
         self.attempts.retain(|_, (_, run)| run.last + MINUTE > now);
         self.events.retain(|event| event.at / 1_000 > oldest);
+
         let unsaved = self.unsaved.len();
         self.unsaved.retain(|frame| frame.second + MAX_UNSAVED_SECONDS > now);
         self.dropped_frames += (unsaved - self.unsaved.len()) as u64;
@@ -316,10 +344,12 @@ impl History {
         if bytes <= self.max_bytes && self.routes.len() <= MAX_ROUTES {
             return;
         }
+
         let separate = self.routes.iter().filter(|(id, _)| id.pair.destination != OTHER);
-        let minute = |route: &RouteHistory| route.window(self.second, MINUTE).calls();
-        let mut order: Vec<_> = separate.map(|(id, route)| (minute(route), id.clone())).collect();
+        let recent_calls = |route: &RouteHistory| route.window(self.second, MINUTE).calls();
+        let mut order: Vec<_> = separate.map(|(id, route)| (recent_calls(route), id.clone())).collect();
         order.sort();
+
         let mut merged: BTreeMap<bool, Vec<RouteHistory>> = BTreeMap::new();
         for (_, id) in order {
             if bytes <= self.max_bytes / 10 * 9 && self.routes.len() <= MAX_ROUTES / 10 * 9 {
@@ -330,6 +360,7 @@ impl History {
             merged.entry(id.inbound).or_default().push(route);
             self.merged_routes += 1;
         }
+
         for (inbound, routes) in merged {
             let other = self.routes.entry(RouteId { pair: Pair::new(UNKNOWN, OTHER), inbound }).or_default();
             other.buckets = Periods::merge(routes.iter().chain([&*other]).map(|route| &route.buckets), 0);
@@ -377,7 +408,8 @@ mod tests {
 
     #[test]
     fn window_contains_exactly_its_seconds() {
-        let (mut history, id) = (history(), outbound("web", "orders"));
+        let mut history = history();
+        let id = outbound("web", "orders");
         history.tick(START + 1, [sample(&id, requests(90, 1))]);
         history.tick(START + 11, [sample(&id, requests(50, 2))]);
         assert_eq!([10, 11, 300].map(|seconds| history.window(&id, seconds).requests), [50, 140, 140]);
@@ -389,7 +421,8 @@ mod tests {
 
     #[test]
     fn open_connection_keeps_its_route_without_any_new_call() {
-        let (mut history, id) = (history(), outbound("web", "db"));
+        let mut history = history();
+        let id = outbound("web", "db");
         (1..=2 * HOUR).for_each(|n| history.tick(START + n, [Sample { open: 1, ..sample(&id, Counts::default()) }]));
         let route = &history.report(&query(START + 2 * HOUR), false).routes[0];
         assert_eq!((route.open, route.last), (1, START + 2 * HOUR));
@@ -397,7 +430,8 @@ mod tests {
 
     #[test]
     fn restart_adds_no_peak_and_no_active_symptom() {
-        let (mut before, id) = (history(), outbound("web", "orders"));
+        let mut before = history();
+        let id = outbound("web", "orders");
         (0..25).for_each(|n| before.tick(START + n, [sample(&id, errors(10, ErrorCode::NoEndpoint))]));
         before.add_event(Event::new((START + 24) * 1_000, EventKind::Stop, "a", "", "stop".to_owned()));
         let mut after = History::new(START + 26, 32 << 20);
@@ -415,7 +449,8 @@ mod tests {
 
     #[test]
     fn frames_of_the_future_and_of_past_hours_are_ignored() {
-        let (mut before, id) = (history(), outbound("web", "orders"));
+        let mut before = history();
+        let id = outbound("web", "orders");
         before.tick(START + 1, [sample(&id, requests(1, 1))]);
         let frame = before.take_unsaved(true).remove(0);
         for now in [START - 100, START + 2 * HOUR] {
@@ -427,7 +462,8 @@ mod tests {
 
     #[test]
     fn times_are_on_the_clock_of_the_node_that_asks() {
-        let (mut history, id) = (history(), outbound("web", "orders"));
+        let mut history = history();
+        let id = outbound("web", "orders");
         history.tick(START + 5, [sample(&id, errors(1, ErrorCode::NoEndpoint))]);
         history.add_event(Event::new((START + 5) * 1_000 + 7, EventKind::Start, "a", "", String::new()));
         let report = history.report(&query(START + 905), false);
@@ -454,7 +490,8 @@ mod tests {
 
     #[test]
     fn frames_do_not_pile_up_while_nothing_is_saved() {
-        let (mut history, id) = (history(), outbound("web", "orders"));
+        let mut history = history();
+        let id = outbound("web", "orders");
         (1..=600).for_each(|second| history.tick(START + second, [sample(&id, requests(1, 1))]));
         assert_eq!((history.take_unsaved(false).len(), history.losses().2), (12, 48));
     }
@@ -471,7 +508,8 @@ mod tests {
 
     #[test]
     fn extreme_query_is_safe() {
-        let (mut history, id) = (history(), outbound("web", "orders"));
+        let mut history = history();
+        let id = outbound("web", "orders");
         history.tick(START + 1, [sample(&id, errors(1, ErrorCode::NoEndpoint))]);
         history.add_event(Event::new(START * 1_000, EventKind::Start, "a", "", String::new()));
         for value in [0, u64::MAX] {

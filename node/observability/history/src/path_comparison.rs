@@ -16,15 +16,15 @@ use crate::text::{latency, percent};
 const MAX_PATHS: usize = 5_000;
 /// Evidence from which a difference on the only suspect path may be real.
 const SUSPICIOUS: f64 = 3.0;
-/// Evidence from which it is real. The totals need less, because their test is not exact but cautious.
+/// Evidence from which the difference is real. The totals need less, because their test is not exact but cautious.
 const CONVINCING: f64 = 10.0;
 /// Share of a path's attempts by which its failures must exceed those of the old version, unless the tolerance is wider.
 const MIN_FAILURE_EXCESS: f64 = 0.1;
-/// The same for 4xx responses. A single client with an expired login causes many.
+/// Like [`MIN_FAILURE_EXCESS`], for 4xx responses. A single client with an expired login causes many.
 const MIN_CLIENT_ERROR_EXCESS: f64 = 0.9;
 /// Fewer bad attempts on a path are ignored.
 const MIN_BAD: u64 = 2;
-/// Fewer slow ones prove nothing: the first request for a path may load its code.
+/// Fewer slow attempts prove nothing: the first request for a path may load its code.
 const MIN_CERTAIN_SLOW: u64 = 5;
 /// From this share of failures on, the old version is in trouble itself. Failover then gives the new one more of the bad times.
 const OUTAGE_SHARE: f64 = 0.05;
@@ -35,7 +35,7 @@ pub type PathCounts = BTreeMap<String, Counts>;
 /// The attempts that the instances of one version have received on one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionPaths {
-    /// Their label `version`.
+    /// The `version` label of the instances.
     pub version: Option<String>,
     /// The attempts.
     pub paths: PathCounts,
@@ -69,7 +69,9 @@ impl PathComparison {
 
         let found = [
             self.clearest(Criterion::Failures, |both| by_share(both, failure_excess, Counts::failed_or_refused)),
-            self.clearest(Criterion::ClientErrors, |both| by_share(both, client_error_excess, |one| one.client_errors)),
+            self.clearest(Criterion::ClientErrors, |both| {
+                by_share(both, client_error_excess, |counts| counts.client_errors)
+            }),
             self.clearest(Criterion::Latency(50), |both| by_latency(both, tolerance)),
         ];
         found.into_iter().flatten().collect()

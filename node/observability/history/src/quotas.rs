@@ -19,9 +19,9 @@ const POINTS: u64 = 60;
 /// The response of `GET /v1/usage/SERVICE`.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct UsageReport {
-    /// In the order in which they decide.
+    /// In the order in which the limits are evaluated.
     pub limits: Vec<LimitView>,
-    /// Members that may enforce them, and did not respond.
+    /// Members that may enforce the limits, and did not respond.
     pub missing: Vec<Missing>,
 }
 
@@ -64,12 +64,12 @@ pub struct KeyView {
     /// Number of requests in each period, if an override sets it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub requests: Option<u64>,
-    /// An override exempts it.
+    /// An override exempts the key.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unlimited: bool,
 }
 
-/// The figures of a node, as the other nodes have received them.
+/// The usage of a node, as the other nodes have received it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct NodeView {
     /// Name of the node; its id if it is no member any more.
@@ -90,17 +90,20 @@ fn rate(rate: f32) -> f64 {
 impl UsageReport {
     /// Merges the responses of the members. The limits are those that the node `this` knows.
     pub fn new(this: &str, responses: &[Response], mut missing: Vec<Missing>) -> Self {
-        for Response { node, report, .. } in responses.iter().filter(|one| one.report.quota_usage.is_none()) {
+        for Response { node, report, .. } in responses.iter().filter(|response| response.report.quota_usage.is_none()) {
             let is_older = report.refusal.is_empty() || report.refusal == NO_HISTORY;
             let reason = if is_older { "its version does not enforce quotas" } else { &report.refusal };
             missing.push(Missing { node: node.clone(), reason: reason.into() });
         }
-        let all = || {
-            let usages = responses.iter().filter_map(|one| Some((&*one.node, one.report.quota_usage.as_ref()?)));
+
+        let limits = || {
+            let usages =
+                responses.iter().filter_map(|response| Some((&*response.node, response.report.quota_usage.as_ref()?)));
             usages.flat_map(|(node, usage)| usage.limits.iter().map(move |limit| (node, limit)))
         };
-        let merged = |(_, own): (_, &LimitUsage)| LimitView::new(own, all().filter(|(_, one)| one.limit == own.limit));
-        Self { limits: all().filter(|(node, _)| *node == this).map(merged).collect(), missing }
+        let merged =
+            |(_, own): (_, &LimitUsage)| LimitView::new(own, limits().filter(|(_, usage)| usage.limit == own.limit));
+        Self { limits: limits().filter(|(node, _)| *node == this).map(merged).collect(), missing }
     }
 }
 
@@ -108,8 +111,10 @@ impl LimitView {
     /// Each node reports its own rates, and the counts of all nodes.
     fn new<'r>(own: &LimitUsage, all: impl Iterator<Item = (&'r str, &'r LimitUsage)>) -> Self {
         let resets_in = (own.resets_in > 0).then_some(own.resets_in);
-        let (mut keys, mut nodes, mut all_keys) =
-            (BTreeMap::<u64, KeyView>::new(), BTreeMap::<&str, NodeView>::new(), 0);
+        let mut keys = BTreeMap::<u64, KeyView>::new();
+        let mut nodes = BTreeMap::<&str, NodeView>::new();
+        let mut all_keys = 0;
+
         for (node, usage) in all {
             all_keys = all_keys.max(usage.all_counters);
             for counter in usage.counters.iter().take(MAX_KEYS) {
@@ -120,22 +125,30 @@ impl LimitView {
                 key.refused += rate(counter.refused);
                 key.used = resets_in.map(|_| counter.used).max(key.used);
                 key.unlimited |= counter.requests == Some(u64::MAX);
-                key.requests = counter.requests.or(key.requests).filter(|_| !key.unlimited);
-
-                let requests = key.requests.unwrap_or(own.requests);
-                key.left = key.used.filter(|_| !key.unlimited).map(|used| requests.saturating_sub(used));
+                if key.unlimited {
+                    key.requests = None;
+                    key.left = None;
+                } else {
+                    key.requests = counter.requests.or(key.requests);
+                    let requests = key.requests.unwrap_or(own.requests);
+                    key.left = key.used.map(|used| requests.saturating_sub(used));
+                }
             }
+
             for reported in &usage.nodes {
                 let known = nodes.entry(&reported.name).or_default();
-                (known.demand, known.used) = (known.demand.max(rate(reported.demand)), known.used.max(reported.used));
+                known.demand = known.demand.max(rate(reported.demand));
+                known.used = known.used.max(reported.used);
             }
             nodes.entry(node).or_default().part = Some(rate(usage.part * 100.0).min(100.0) / 100.0);
         }
+
         let mut keys: Vec<_> = keys.into_values().collect();
         keys.sort_by(|a, b| b.used.cmp(&a.used).then((b.rate + b.refused).total_cmp(&(a.rate + a.refused))));
         all_keys = all_keys.max(keys.len() as u64);
         keys.truncate(MAX_KEYS);
         nodes.retain(|_, node| node.demand > 0.0 || node.used > 0 || node.part.is_some_and(|part| part < 1.0));
+
         Self {
             quota: own.quota.clone(),
             name: own.name.clone(),
@@ -171,7 +184,7 @@ impl CallersReport {
         Self { start: (now + 1).next_multiple_of(60).saturating_sub(HOUR), step: BUCKET, callers, missing: Vec::new() }
     }
 
-    /// The queries whose responses fill it.
+    /// The queries whose responses fill the report.
     pub fn queries(&self, service: &str) -> Vec<SeriesQuery> {
         let pairs: Vec<_> = self.callers.keys().map(|caller| Pair::new(caller, service)).collect();
         let starts = (0..HOUR / BUCKET / POINTS).map(|part| self.start + part * POINTS * BUCKET);
@@ -187,12 +200,14 @@ impl CallersReport {
                 *sum = sum.saturating_add(counts.calls());
             }
         }
+
         for ((id, point), sum) in sums {
             let index = usize::try_from((start - self.start) / BUCKET + point).unwrap_or(usize::MAX);
             if let Some(calls) = self.callers.get_mut(&id.pair.source).and_then(|points| points.get_mut(index)) {
                 *calls = sum.max(*calls);
             }
         }
+
         self.missing.extend_from_slice(missing);
         self.missing.sort();
         self.missing.dedup_by(|a, b| a.node == b.node);

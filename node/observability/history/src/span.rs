@@ -40,7 +40,7 @@ pub struct SpanRef<'a> {
     pub trace: u128,
     /// Id of this span.
     pub span: u64,
-    /// Id of its parent.
+    /// Id of the parent span.
     pub parent: u64,
     /// Bytes from the client.
     pub bytes_in: u64,
@@ -62,7 +62,7 @@ pub struct SpanRef<'a> {
     pub is_slow: bool,
     /// The request failed or was refused.
     pub is_failed: bool,
-    /// It was a stream or a long poll.
+    /// The request was a stream or a long poll.
     pub is_stream: bool,
     /// The client gave up waiting.
     pub is_abandoned: bool,
@@ -78,7 +78,7 @@ pub struct SpanRef<'a> {
     pub method: &'a [u8],
     /// Path without query.
     pub path: &'a [u8],
-    /// The rule that denied it.
+    /// The rule that denied the request.
     pub policy: &'a [u8],
     /// Attempts that ended with an error of the mesh.
     pub failed_attempts: Vec<AttemptRef<'a>>,
@@ -102,14 +102,16 @@ impl<'a> SpanRef<'a> {
         let mut fixed = [0; 2 + FIXED_BYTES];
         let numbers = [self.at, self.duration, self.span, self.parent, self.bytes_in, self.bytes_out];
         fixed[2..18].copy_from_slice(&self.trace.to_le_bytes());
-        for (place, number) in fixed[18..66].as_chunks_mut().0.iter_mut().zip(numbers) {
-            *place = number.to_le_bytes();
+        for (field, number) in fixed[18..66].as_chunks_mut().0.iter_mut().zip(numbers) {
+            *field = number.to_le_bytes();
         }
+
         fixed[66..68].copy_from_slice(&self.status.to_le_bytes());
         fixed[68..70].copy_from_slice(&self.grpc_status.unwrap_or(NO_GRPC_STATUS).to_le_bytes());
         fixed[70] = self.error.map_or(0, error_byte);
         fixed[71] = self.protocol as u8;
         fixed[72] = self.attempts;
+
         let flag = |is_set: bool, flag: u8| u8::from(is_set) * flag;
         fixed[73] = flag(self.is_inbound, INBOUND)
             | flag(self.is_slow, SLOW)
@@ -117,16 +119,19 @@ impl<'a> SpanRef<'a> {
             | flag(self.is_stream, STREAM)
             | flag(self.is_abandoned, ABANDONED)
             | flag(self.is_sampled, SAMPLED);
+
         let start = out.len();
         out.extend_from_slice(&fixed);
         for text in [self.source, self.destination, self.peer, self.method, self.path, self.policy] {
             write_text(out, text);
         }
+
         for attempt in self.failed_attempts.iter().take(MAX_ATTEMPTS) {
             write_text(out, attempt.node);
             out.push(error_byte(attempt.error));
             out.extend_from_slice(&attempt.ended.to_le_bytes());
         }
+
         #[allow(clippy::cast_possible_truncation, reason = "a record has under 4 KiB")]
         let length = (out.len() - start - 2) as u16;
         out[start..start + 2].copy_from_slice(&length.to_le_bytes());
@@ -154,6 +159,7 @@ impl<'a> SpanRef<'a> {
         let [at, duration, span, parent, bytes_in, bytes_out] =
             std::array::from_fn(|at| u64::from_le_bytes(numbers[at]));
         let [source, destination, peer, method, path, policy] = std::array::from_fn(|_| read_text(&mut rest));
+
         let mut failed_attempts = Vec::new();
         while let Some(node) = read_text(&mut rest) {
             let ([error, ended @ ..], after) = rest.split_first_chunk::<9>()?;
@@ -161,6 +167,7 @@ impl<'a> SpanRef<'a> {
             failed_attempts.push(AttemptRef { node, error, ended: u64::from_le_bytes(*ended) });
             rest = after;
         }
+
         let has = |flag: u8| fixed[73] & flag != 0;
         Some(Self {
             at,
@@ -196,12 +203,12 @@ impl<'a> SpanRef<'a> {
         self.at.saturating_add(self.duration)
     }
 
-    /// Whether it needed more than one attempt.
+    /// Whether the request needed more than one attempt.
     pub const fn is_retried(&self) -> bool {
         self.attempts > 1 || (!self.failed_attempts.is_empty() && self.error.is_none())
     }
 
-    /// The JSON form; `node` has recorded it.
+    /// The JSON form. `node`: the node that recorded the span.
     pub fn to_span(&self, node: &str) -> Span {
         let seconds = |micros: u64| Duration::from_micros(micros).as_secs_f64();
         let id = |id: u64| (id != 0).then(|| format!("{id:016x}"));
@@ -210,6 +217,7 @@ impl<'a> SpanRef<'a> {
             error: attempt.error.to_string(),
             ended: seconds(attempt.ended),
         };
+
         Span {
             time: Timestamp::from_microsecond(self.at.cast_signed()).unwrap_or_default(),
             node: node.to_owned(),
@@ -238,14 +246,19 @@ impl<'a> SpanRef<'a> {
     }
 
     const fn verdict(&self) -> SpanVerdict {
-        match self.error {
-            Some(ErrorCode::Denied | ErrorCode::Refused) => SpanVerdict::Denied,
-            _ if self.is_stream => SpanVerdict::Ok,
-            _ if self.is_abandoned => SpanVerdict::Cancelled,
-            _ if self.is_failed => SpanVerdict::Failed,
-            Some(ErrorCode::Cancelled) => SpanVerdict::Cancelled,
-            _ => SpanVerdict::Ok,
+        if matches!(self.error, Some(ErrorCode::Denied | ErrorCode::Refused)) {
+            return SpanVerdict::Denied;
         }
+        if self.is_stream {
+            return SpanVerdict::Ok;
+        }
+        if self.is_abandoned {
+            return SpanVerdict::Cancelled;
+        }
+        if self.is_failed {
+            return SpanVerdict::Failed;
+        }
+        if matches!(self.error, Some(ErrorCode::Cancelled)) { SpanVerdict::Cancelled } else { SpanVerdict::Ok }
     }
 }
 
@@ -254,12 +267,16 @@ const fn error_byte(code: ErrorCode) -> u8 {
     code.number() as u8
 }
 
-/// Cuts between characters.
+/// Appends a text after its length. A long text is cut at a character boundary.
 #[inline]
 fn write_text(out: &mut Vec<u8>, text: &[u8]) {
     let is_boundary = |at: &usize| text[*at] & 0xc0 != 0x80;
-    let cut = || (MAX_TEXT_BYTES - 3..=MAX_TEXT_BYTES).rev().find(is_boundary).unwrap_or(MAX_TEXT_BYTES);
-    let length = if text.len() <= MAX_TEXT_BYTES { text.len() } else { cut() };
+    let length = if text.len() <= MAX_TEXT_BYTES {
+        text.len()
+    } else {
+        (MAX_TEXT_BYTES - 3..=MAX_TEXT_BYTES).rev().find(is_boundary).unwrap_or(MAX_TEXT_BYTES)
+    };
+
     #[allow(clippy::cast_possible_truncation, reason = "at most 255")]
     out.push(length as u8);
     out.extend_from_slice(&text[..length]);
@@ -287,7 +304,7 @@ fn service(path: &[u8]) -> String {
 pub struct Span {
     /// Start time.
     pub time: Timestamp,
-    /// The node that recorded it.
+    /// The node that recorded the span.
     pub node: String,
     /// `outbound`: sent for a program of that node; `inbound`: received for one.
     pub direction: SpanDirection,
@@ -307,7 +324,7 @@ pub struct Span {
     pub verdict: SpanVerdict,
     /// Error code of the mesh.
     pub reason: Option<String>,
-    /// The rule that denied it, or that would if it were enforced.
+    /// The rule that denied the request, or that would if it were enforced.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
     /// HTTP status.
@@ -315,7 +332,7 @@ pub struct Span {
     /// gRPC status.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grpc_status: Option<u16>,
-    /// Time until its end, in seconds.
+    /// Time until the end of the request, in seconds.
     pub latency: f64,
     /// Slower than nearly all requests of its pair of services.
     pub slow: bool,
@@ -372,12 +389,12 @@ states! {
 }
 
 impl Span {
-    /// Whether a node received it for a local program.
+    /// Whether a node received the request for a local program.
     pub fn is_inbound(&self) -> bool {
         self.direction == SpanDirection::Inbound
     }
 
-    /// Whether it failed or was denied.
+    /// Whether the request failed or was denied.
     pub fn is_failed(&self) -> bool {
         let has_timed_out = self.verdict == SpanVerdict::Cancelled && self.slow && !self.is_inbound();
         has_timed_out || matches!(self.verdict, SpanVerdict::Failed | SpanVerdict::Denied)
@@ -402,7 +419,7 @@ impl Span {
     }
 }
 
-/// Which requests are wanted beside those of other filters.
+/// Selects requests by their result, in addition to other filters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SpanKind {
@@ -478,14 +495,16 @@ impl SpanFilter {
         if self.trace.is_some_and(|trace| trace != SpanRef::trace_of(record)) {
             return None;
         }
+
         let span = SpanRef::decode(record)?;
-        let is = |service: &Option<ServiceName>, path: &[u8]| {
-            service.as_ref().is_none_or(|one| one.path().as_bytes() == path)
+        let matches_service = |service: &Option<ServiceName>, path: &[u8]| {
+            service.as_ref().is_none_or(|name| name.path().as_bytes() == path)
         };
+
         let is_selected = span.end() >= self.since
             && (!self.traced || span.trace != 0)
-            && is(&self.service, span.destination)
-            && is(&self.from, span.source)
+            && matches_service(&self.service, span.destination)
+            && matches_service(&self.from, span.source)
             && self.method.as_ref().is_none_or(|method| method.as_bytes().eq_ignore_ascii_case(span.method))
             && self.path.as_ref().is_none_or(|pattern| matches_pattern(pattern, &String::from_utf8_lossy(span.path)))
             && self.status.is_none_or(|StatusPattern { low, high }| (low..=high).contains(&span.status))
@@ -570,8 +589,9 @@ mod tests {
     #[test]
     fn each_condition_of_a_filter_must_hold() {
         let record = encoded(&span(b"/items/7/price"));
-        let (name, text, none) =
-            (|name: &str| name.parse().ok(), |text: &str| Some(text.to_owned()), SpanFilter::default);
+        let name = |name: &str| name.parse().ok();
+        let text = |text: &str| Some(text.to_owned());
+        let none = SpanFilter::default;
         for (filter, is_selected) in [
             (SpanFilter { service: name("orders.shop"), from: name("web"), method: text("get"), ..none() }, true),
             (SpanFilter { service: name("orders"), ..none() }, false),

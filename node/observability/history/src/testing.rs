@@ -35,7 +35,7 @@ pub(crate) const fn sample(id: &RouteId, counts: Counts) -> Sample<'_> {
     Sample { id, protocol, counts, overdue: Vec::new(), left_early: 0, open: 0, waiting: 0 }
 }
 
-/// The first node asks.
+/// A simulated mesh. The first node sends the queries.
 pub struct Simulation {
     /// Unix seconds.
     pub now: u64,
@@ -76,6 +76,7 @@ impl Simulation {
                 endpoints.insert(EndpointId::of_node(node), Endpoint::Ready);
             }
         }
+
         Self {
             now: START,
             catalog,
@@ -205,6 +206,7 @@ impl Simulation {
                     ..Instance::default()
                 }));
             }
+
             if self.refusing.contains(node) {
                 report = Report::refusal("no");
             }

@@ -34,7 +34,7 @@ pub struct NodeTimeline {
     pub own_last: u64,
     /// The calls that programs of the node sent, by called service and second.
     pub services: BTreeMap<String, BTreeMap<u64, Counts>>,
-    /// Oldest first. They include the changes of members.
+    /// Oldest first, including membership changes.
     pub events: Vec<EventReport>,
     /// The calls that still wait for their response.
     #[serde(default)]
@@ -44,29 +44,36 @@ pub struct NodeTimeline {
 impl TimelineReport {
     /// Merges the responses of the members.
     pub fn new(responses: Vec<Response>, mut missing: Vec<Missing>) -> Self {
-        let (mut nodes, mut points) = (BTreeMap::new(), 0);
+        let mut nodes = BTreeMap::new();
+        let mut points = 0;
+
         for Response { node, report, .. } in responses {
-            let Some(TimelineRange { first, last, own_last }) = report.timeline.filter(|_| points < MAX_POINTS) else {
-                let reason = match report.timeline {
-                    Some(_) => "the report is full".to_owned(),
-                    None if report.refusal.is_empty() => "its version has no timeline".to_owned(),
-                    None => report.refusal,
-                };
+            let Some(TimelineRange { first, last, own_last }) = report.timeline else {
+                let reason =
+                    if report.refusal.is_empty() { "its version has no timeline".to_owned() } else { report.refusal };
                 missing.push(Missing { node, reason: reason.into() });
                 continue;
             };
+            if points >= MAX_POINTS {
+                missing.push(Missing { node, reason: "the report is full".to_owned().into() });
+                continue;
+            }
+
             let events = report.events.iter().map(EventReport::from).collect();
             let hanging = report.hanging.into_iter().take(MAX_HANGING_GROUPS).collect();
             let mut timeline = NodeTimeline { first, last, own_last, events, hanging, services: BTreeMap::new() };
+
             let mut left = MAX_NODE_POINTS;
             for series in report.series {
                 let seconds: BTreeMap<_, _> =
                     decode_periods(&series.points, 0).zip(0..left).map(|(point, _)| point).collect();
-                (points, left) = (points + seconds.len(), left - seconds.len() as u64);
+                points += seconds.len();
+                left -= seconds.len() as u64;
                 timeline.services.insert(series.id.pair.destination, seconds);
             }
             nodes.insert(node, timeline);
         }
+
         Self { nodes, missing }
     }
 }

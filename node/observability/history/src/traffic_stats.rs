@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Counts;
 
-/// Figures of a period. A request counts once, with the result that its client got.
+/// Statistics of a period. A request counts once, with the result that its client got.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct TrafficStats {
     /// Finished HTTP requests.
@@ -25,7 +25,7 @@ pub struct TrafficStats {
     /// Requests that the client gave up while it waited for the response.
     #[serde(default)]
     pub abandoned: u64,
-    /// Those of `abandoned` whose clients did not just leave early.
+    /// The part of `abandoned` whose clients did not just leave early.
     #[serde(default)]
     pub timed_out: u64,
     /// Calls that a quota refused.

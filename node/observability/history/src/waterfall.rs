@@ -50,7 +50,7 @@ pub struct TraceSummary {
 /// One bar of the waterfall.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct TraceRow {
-    /// Number of calls above it.
+    /// Number of calls above this one.
     pub depth: usize,
     /// `hop`: a call as its client's node saw it. `program`: the time in the called program. `attempt`: a failed attempt.
     pub kind: &'static str,
@@ -90,18 +90,23 @@ impl TraceSummary {
                 *known = span;
             }
         }
+
         let mut list: Vec<Self> = outermost.into_values().map(Self::of).collect();
         list.sort_by_key(|summary| std::cmp::Reverse(summary.time));
         list
     }
 
     fn of(span: &Span) -> Self {
-        let kind = match span {
-            span if span.is_failed() => "failed",
-            span if span.has_unsuccessful_attempt() => "retried",
-            span if span.slow => "slow",
-            _ => "ok",
+        let kind = if span.is_failed() {
+            "failed"
+        } else if span.has_unsuccessful_attempt() {
+            "retried"
+        } else if span.slow {
+            "slow"
+        } else {
+            "ok"
         };
+
         Self {
             id: span.trace_id.clone().unwrap_or_default(),
             time: span.time,
@@ -120,6 +125,7 @@ impl Trace {
     pub fn new(mut spans: Vec<Span>) -> Option<Self> {
         spans.sort_by_key(|span| span.time);
         spans.truncate(MAX_SPANS);
+
         let parents = parents(&spans);
         let mut children = vec![Vec::new(); spans.len()];
         for (index, parent) in parents.iter().enumerate() {
@@ -127,14 +133,17 @@ impl Trace {
                 children[*parent].push(index);
             }
         }
+
         let order = depth_first(&parents, &children);
         let corrections = correct_clocks(&mut spans, &order, &parents);
         let origin = spans.iter().map(|span| span.time).min()?;
+
         let mut rows = Vec::new();
         for (index, depth) in order.iter().copied() {
             let served: Vec<&Span> = children[index].iter().map(|child| &spans[*child]).collect();
             add_rows(&mut rows, &spans[index], &served, depth, seconds(origin, spans[index].time));
         }
+
         let duration = rows.iter().map(|row| row.start + row.duration).fold(0.0, f64::max);
         Some(Self { summary: TraceSummary::of(&spans[order.first()?.0]), duration, rows, corrections })
     }
@@ -168,15 +177,17 @@ fn parents(spans: &[Span]) -> Vec<Option<usize>> {
         let candidates = spans.iter().enumerate().filter(|(_, span)| is_serving(span));
         candidates.max_by_key(|(_, span)| fit(span)).map(|(index, _)| index)
     };
+
     spans
         .iter()
         .map(|span| span.parent_id.as_deref().and_then(|id| by_id.get(id).copied()).or_else(|| serving(span)))
         .collect()
 }
 
-/// Each span once with its depth, also if ids form a cycle.
+/// The index and depth of each span, in depth-first order. Each span occurs once, even if ids form a cycle.
 fn depth_first(parents: &[Option<usize>], children: &[Vec<usize>]) -> Vec<(usize, usize)> {
-    let (mut order, mut seen) = (Vec::new(), BTreeSet::new());
+    let mut order = Vec::new();
+    let mut seen = BTreeSet::new();
     let roots = (0..parents.len()).filter(|index| parents[*index].is_none());
     for root in roots.chain(0..parents.len()) {
         let mut stack = vec![(root, 0)];
@@ -208,10 +219,12 @@ fn correct_clocks(spans: &mut [Span], order: &[(usize, usize)], parents: &[Optio
         });
         shifts.entry(span.node.clone()).or_insert(shift.unwrap_or(0.0));
     }
+
     for span in spans {
         let shift = SignedDuration::try_from_secs_f64(shifts[&span.node]).unwrap_or_default();
         span.time = span.time.checked_add(shift).unwrap_or(span.time);
     }
+
     let moved = shifts.into_iter().filter(|(_, seconds)| *seconds != 0.0);
     moved.map(|(node, seconds)| ClockCorrection { node, seconds }).collect()
 }
@@ -220,10 +233,13 @@ fn correct_clocks(spans: &mut [Span], order: &[(usize, usize)], parents: &[Optio
 fn add_rows(rows: &mut Vec<TraceRow>, span: &Span, served: &[&Span], depth: usize, start: f64) {
     let (kind, name) =
         if span.is_inbound() { ("program", format!("on host {}", span.node)) } else { ("hop", span.request()) };
-    let (service, node, result) = (span.destination.clone(), span.node.clone(), span.result());
+    let service = span.destination.clone();
+    let node = span.node.clone();
+    let result = span.result();
     let row =
         TraceRow { depth, kind, service, node, name, start, duration: span.latency, result, failed: span.is_failed() };
     rows.push(row.clone());
+
     let mut began = 0.0;
     for (attempt, number) in span.failed_attempts.iter().zip(1..) {
         if !served.iter().any(|other| other.node == attempt.node && other.reason.as_ref() == Some(&attempt.error)) {
@@ -296,8 +312,11 @@ mod tests {
         for offset in [0, 5_000, -3_600_000] {
             let trace = Trace::new(chain(offset)).unwrap();
             assert_eq!(bars(&trace), ["0 0 100", "1 10 80", "2 20 40", "3 30 20"], "{offset}");
-            let moved: Vec<_> =
-                trace.corrections.iter().map(|one| format!("{} {:.0}", one.node, one.seconds * 1e3)).collect();
+            let moved: Vec<_> = trace
+                .corrections
+                .iter()
+                .map(|correction| format!("{} {:.0}", correction.node, correction.seconds * 1e3))
+                .collect();
             assert_eq!(moved, Vec::from_iter((offset != 0).then(|| format!("b {}", -offset))));
         }
     }
@@ -342,6 +361,6 @@ mod tests {
     #[test]
     fn list_has_the_outermost_call_of_each_trace() {
         let list = TraceSummary::list(&chain(0));
-        assert_eq!(list.iter().map(|one| (&*one.source, &*one.service)).collect::<Vec<_>>(), [("web", "orders")]);
+        assert_eq!(list.iter().map(|trace| (&*trace.source, &*trace.service)).collect::<Vec<_>>(), [("web", "orders")]);
     }
 }

@@ -8,14 +8,14 @@ use crate::message::OTHER;
 
 /// Number of rare paths from which the segment in which they differ counts as a variable.
 const MIN_SIBLINGS: usize = 30;
-/// A row is rare if it has at most one of this many requests.
+/// A row is rare if it has at most one in this many requests.
 const RARE_ONE_OF: u64 = 20;
 /// An unsuccessful request weighs this much more, so that a rare path that fails keeps its row.
 const UNSUCCESSFUL_WEIGHT: u64 = 100;
 /// Only this many segments of a path may become a variable.
 const MAX_SEGMENTS: usize = 8;
 
-/// How much a row with these counts is worth keeping.
+/// The priority of a row when the table is folded: heavier rows are kept.
 pub(super) fn weight(counts: &Counts) -> u64 {
     counts.unsuccessful().saturating_mul(UNSUCCESSFUL_WEIGHT).saturating_add(counts.requests)
 }

@@ -26,7 +26,7 @@ labels! {
         Status = "status",
         /// The instance that was called.
         Instance = "instance",
-        /// Its label `version`.
+        /// The `version` label of that instance.
         Version = "version",
         /// Method and path.
         Path = "path",
@@ -34,7 +34,7 @@ labels! {
 }
 
 impl Dimension {
-    /// Those that every member may read.
+    /// The dimensions that every member may read.
     pub const PUBLIC: [Self; 3] = [Self::Status, Self::Instance, Self::Version];
 }
 
@@ -72,7 +72,7 @@ impl Breakdowns {
         self.add_to(id, name, counts);
     }
 
-    /// The same for a path that a local instance of this version has received.
+    /// Like [`Self::add`], for a path that a local instance of this version has received.
     pub fn add_received(&mut self, service: &str, version: Option<&str>, path: &str, counts: &Counts) {
         let version = version.map(str::to_owned);
         self.add_to(
@@ -221,7 +221,7 @@ struct Row {
     minute: Counts,
     /// Last second with requests.
     last: u64,
-    /// See [`folding::weight`]. It is halved each minute.
+    /// See [`folding::weight`]. Halved each minute.
     weight: u64,
 }
 

@@ -29,7 +29,7 @@ impl Diagnosis<'_> {
             Symptom::Failures => Some(self.cause_of_failures(health, since)),
             Symptom::NoEndpoint => health.worst_port.faults.first().map(|fault| self.cause_of_fault(health, fault)),
             Symptom::Timeouts | Symptom::Silence => Some(self.cause_of_timeouts(health, since)),
-            Symptom::Slowness => self.cause_of_waiting(health, since).or_else(|| self.place_of_slowness(health, since)),
+            Symptom::Slowness => self.cause_of_waiting(health, since).or_else(|| self.locate_slowness(health, since)),
             Symptom::SlowTcp => self.cause_of_slow_tcp(health, since),
         };
         let mut cause = known.unwrap_or_else(|| Finding::in_traces(Cause::Unknown, since, UNKNOWN_CAUSE, health.name));
@@ -171,7 +171,7 @@ impl Diagnosis<'_> {
         })
     }
 
-    /// Why callers wait: the causes with the most direct evidence come first.
+    /// Finds the reason why callers wait. The causes with the most direct evidence are tried first.
     fn cause_of_waiting(&self, health: &ServiceHealth<'_>, since: u64) -> Option<Finding> {
         let explain = |fault: Option<&Finding>| Some(self.cause_of_fault(health, fault?));
 
@@ -186,7 +186,7 @@ impl Diagnosis<'_> {
     }
 
     /// Compares the times of the callers with those of the called nodes.
-    fn place_of_slowness(&self, health: &ServiceHealth<'_>, since: u64) -> Option<Finding> {
+    fn locate_slowness(&self, health: &ServiceHealth<'_>, since: u64) -> Option<Finding> {
         let slow = self.slow_programs(health);
         if !slow.is_empty() {
             return Some(self.with_doubt(health, self.slow_program(health, &hosts(slow.iter()), since)));
@@ -261,7 +261,7 @@ impl Diagnosis<'_> {
         finding
     }
 
-    /// The endpoints that have lately received any of the requests that `count` counts.
+    /// The endpoints for which `count` of the recent traffic is above zero.
     fn endpoints_with<'h>(&self, health: &ServiceHealth<'h>, count: impl Fn(&Counts) -> u64) -> Vec<&'h EndpointId> {
         let has_any = |id: &&EndpointId| {
             self.mesh.program(health.name, id).is_some_and(|program| count(&program.traffic.recent) > 0)
@@ -269,7 +269,7 @@ impl Diagnosis<'_> {
         health.service.endpoints.keys().filter(has_any).collect()
     }
 
-    /// Whether an endpoint has served so many requests without any that `count` counts, that it is not by chance.
+    /// Whether `count` is zero for an endpoint that has served too many requests for that to be chance.
     fn has_unaffected_endpoint(&self, health: &ServiceHealth<'_>, count: fn(&Counts) -> u64) -> bool {
         let programs = health.service.endpoints.keys().filter_map(|id| self.mesh.program(health.name, id));
         let counts = programs.filter(|program| program.hangs_since.is_none()).map(|program| &program.traffic.recent);

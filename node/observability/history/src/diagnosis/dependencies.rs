@@ -29,7 +29,7 @@ const MAX_LAG: u64 = 3;
 /// The trouble of a service in the last ten seconds.
 pub(super) struct Harm {
     since: u64,
-    /// When the first request began that has had any symptom.
+    /// Start of the first request that had any symptom.
     first_request: u64,
     /// Last second with failures; 0 if they are not the trouble.
     last_failure: u64,
@@ -37,7 +37,7 @@ pub(super) struct Harm {
     requests: u64,
     /// Nearly all requests fail.
     is_total: bool,
-    /// The time that they have waited beyond the usual; `None` if they fail at once.
+    /// The total time that the requests have waited beyond the usual; `None` if they fail at once.
     delay: Option<Duration>,
 }
 
@@ -94,7 +94,11 @@ impl Harm {
         // A caller that still serves, and makes so many requests, does not back off. One connection may stand for any number of them.
         let keeps_calling = !self.is_total && traffic.recent.requests > 0 && self.is_matched_by(count);
         let is_countable = self.last_failure != 0 && (keeps_calling || !self.is_outage(count, since, traffic));
-        count.saturating_mul(100).checked_div(self.requests).filter(|_| is_countable).map(|part| part.min(100))
+        if !is_countable {
+            return None;
+        }
+
+        count.saturating_mul(100).checked_div(self.requests).map(|part| part.min(100))
     }
 
     fn is_explained_by_tcp(&self, tcp: &TcpDelay) -> bool {
@@ -121,7 +125,7 @@ impl Harm {
     }
 }
 
-/// What is wrong with the calls to a service.
+/// A problem with the calls to a service.
 struct Trouble {
     symptom: Option<Symptom>,
     since: u64,

@@ -25,12 +25,8 @@ impl Diagnosis<'_> {
             incidents.sort_by_key(|run| Reverse(run.calls));
 
             for run in incidents.into_iter().take(MAX_INCIDENTS) {
-                let end = Finding::in_traces(
-                    Cause::Ended,
-                    run.last,
-                    format!("this ended {} ago", duration(now - run.last)),
-                    name,
-                );
+                let text = format!("this ended {} ago", duration(now - run.last));
+                let end = Finding::in_traces(Cause::Ended, run.last, text, name);
                 problems.push(MeshProblem {
                     severity: Severity::Ok,
                     kind: end.kind,

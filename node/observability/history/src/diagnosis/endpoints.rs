@@ -1,4 +1,4 @@
-//! The faults of endpoints, and what they leave of each port of a service.
+//! The faults of endpoints, and the endpoints that remain on each port of a service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -28,7 +28,7 @@ pub(super) struct ServiceHealth<'m> {
     pub(super) name: &'m str,
     pub(super) service: &'m Service,
     pub(super) traffic: &'m Traffic,
-    /// Of all ports.
+    /// The faults of all ports.
     pub(super) faults: Vec<Finding>,
     pub(super) worst_port: PortHealth<'m>,
 }
@@ -38,7 +38,7 @@ impl<'m> ServiceHealth<'m> {
         self.faults.iter().find(|fault| fault.kind == kind)
     }
 
-    /// Since when a port has had no endpoint left.
+    /// The time since which a port has had no endpoint left.
     pub(super) fn out_since(&self) -> Option<u64> {
         self.worst_port.is_out().then(|| self.worst_port.faults[0].at)
     }
@@ -48,14 +48,14 @@ impl<'m> ServiceHealth<'m> {
     }
 }
 
-/// The endpoints of one port of a service. Those of another port cannot take their calls.
+/// The endpoints of one port of a service. Endpoints of another port cannot take their calls.
 #[derive(Default)]
 pub(super) struct PortHealth<'s> {
     /// Empty for the default port.
     name: &'s str,
     endpoints: usize,
     lost: usize,
-    /// When each standby became one.
+    /// The time at which each standby became a standby.
     standbys: Vec<u64>,
     /// The best explanation comes first. Not empty if the port [is out](Self::is_out).
     pub(super) faults: Vec<Finding>,
@@ -138,6 +138,7 @@ impl<'m> Diagnosis<'m> {
         if let Some(outage) = self.outages.get(node) {
             return Some(outage.clone());
         }
+
         let program = self.mesh.program(service, id);
         let in_program = |kind, at, text: &str| {
             let evidence = Evidence::Logs { service: service.to_owned(), node: Some(node.to_owned()) };
@@ -173,15 +174,20 @@ impl<'m> Diagnosis<'m> {
             let since = self.last_event(EventKind::Unhealthy, service, &instance);
             return Some(in_program(Cause::HealthCheck, since.unwrap_or(self.start_of_history()), "is not ready"));
         }
+
         if state == Endpoint::Unhealthy && !self.has_recovered(service, id) {
             let since = self.last_event(EventKind::Unhealthy, service, id);
             let at = since.unwrap_or(self.start_of_history());
-            return match program.map_or("", |program| &program.instance.check_failure) {
-                "" => Some(in_program(Cause::ProgramStopped, at, "accepts no connections")),
-                _ if !program?.instance.is_strict && self.is_replica(service, id, since) => None,
-                reason => Some(in_program(Cause::HealthCheck, at, &format!("fails its health check ({reason})"))),
-            };
+            let reason = program.map_or("", |program| &program.instance.check_failure);
+            if reason.is_empty() {
+                return Some(in_program(Cause::ProgramStopped, at, "accepts no connections"));
+            }
+            if !program?.instance.is_strict && self.is_replica(service, id, since) {
+                return None;
+            }
+            return Some(in_program(Cause::HealthCheck, at, &format!("fails its health check ({reason})")));
         }
+
         if let Some(fault) = self.unreachable(service, node) {
             return Some(fault);
         }
@@ -208,16 +214,15 @@ impl<'m> Diagnosis<'m> {
             (Some(run), None) if is_failing(traffic) => {
                 Some(in_program(Cause::ProgramErrors, run.first, "responds with errors"))
             }
-            _ => slow_since(traffic)
-                .map(|since| in_program(Cause::ProgramSlow, since, "responds slowly"))
-                .or_else(ejected)
-                .or_else(|| {
-                    Some(in_program(
-                        Cause::ProgramErrors,
-                        self.avoided_since(service, traffic)?,
-                        "has failed its last requests",
-                    ))
-                }),
+            _ => {
+                if let Some(since) = slow_since(traffic) {
+                    return Some(in_program(Cause::ProgramSlow, since, "responds slowly"));
+                }
+                ejected().or_else(|| {
+                    let since = self.avoided_since(service, traffic)?;
+                    Some(in_program(Cause::ProgramErrors, since, "has failed its last requests"))
+                })
+            }
         }
     }
 
@@ -250,32 +255,36 @@ impl<'m> Diagnosis<'m> {
 
     /// Ordinary health checks may select a leader. A replica fails them from its start on, or since another endpoint passes them.
     fn is_replica(&self, service: &str, id: &EndpointId, unhealthy_since: Option<u64>) -> bool {
-        let is_then = |at: Option<u64>| {
+        let coincides = |at: Option<u64>| {
             unhealthy_since.is_none_or(|since| at.is_some_and(|at| at.abs_diff(since) <= FAILOVER_SECONDS))
         };
         let endpoints = self.mesh.catalog.services.get(service).into_iter().flat_map(|service| &service.endpoints);
         endpoints.filter(|(other, state)| other.port == id.port && **state == Endpoint::Ready).any(|(leader, _)| {
-            is_then(self.starts.get(id.node.as_str()).copied())
-                || is_then(self.last_event(EventKind::Healthy, service, leader))
+            coincides(self.starts.get(id.node.as_str()).copied())
+                || coincides(self.last_event(EventKind::Healthy, service, leader))
         })
     }
 
     /// Callers cannot connect to a node that gossip has not declared down.
     fn unreachable(&self, service: &str, node: &str) -> Option<Finding> {
         use ErrorCode::{ConnectFailed, ConnectTimeout, ConnectionLost, ConnectionSilent};
-        let is_link = |failed: &FailedAttempts| {
+        let is_connection_error = |failed: &FailedAttempts| {
             let code = ErrorCode::from_number(failed.error.into());
             matches!(code, Some(ConnectFailed | ConnectTimeout | ConnectionLost | ConnectionSilent))
         };
-        let failed: Vec<_> = self.attempts.get(&(service, node))?.iter().filter(|(_, one)| is_link(one)).collect();
-        let at = failed.iter().map(|(_, one)| one.run.first).min()?.min(self.mesh.now);
+        let failed: Vec<_> =
+            self.attempts.get(&(service, node))?.iter().filter(|(_, attempts)| is_connection_error(attempts)).collect();
+        let at = failed.iter().map(|(_, attempts)| attempts.run.first).min()?.min(self.mesh.now);
+
         let evidence = Evidence::Member(node.to_owned());
         if !self.mesh.nodes.contains_key(node) && !self.mesh.refusing.contains(node) {
             let down = Finding::new(Cause::HostDown, at, format!("host {node} does not respond"), evidence);
             return Some(self.or_injected(down, failed[0].0, node));
         }
+
         let callers = hosts(failed.iter().map(|(caller, _)| *caller));
         let text = format!("{callers} cannot reach host {node} (network partition)");
+
         // Failures up to the start of its agent were those of a crash or restart.
         let started = self.starts.get(node).copied().unwrap_or(0);
         let lasts = failed.iter().any(|(_, FailedAttempts { run, .. })| {
@@ -306,7 +315,8 @@ impl<'m> Diagnosis<'m> {
 
     /// Such as `its program on host b`. The hosts of an egress or an import only pass calls on. `hosts` may be empty.
     pub(super) fn server(&self, service: &str, hosts: &str) -> String {
-        let mut endpoints = self.mesh.catalog.services.get(service).into_iter().flat_map(|one| one.endpoints.keys());
+        let mut endpoints =
+            self.mesh.catalog.services.get(service).into_iter().flat_map(|offered| offered.endpoints.keys());
         let program = endpoints.find_map(|id| self.mesh.program(service, id));
 
         let (server, preposition) = match program.filter(|program| program.instance.is_external) {

@@ -40,9 +40,12 @@ impl Diagnosis<'_> {
 }
 
 fn hits(fault: &InjectedFault, pair: &Pair) -> bool {
-    let is_caller =
-        || pair.source.parse().is_ok_and(|source| fault.callers.iter().any(|caller| caller.matches(&source)));
-    fault.services.contains(&pair.destination) && (fault.callers.is_empty() || is_caller())
+    if !fault.services.contains(&pair.destination) {
+        return false;
+    }
+
+    fault.callers.is_empty()
+        || pair.source.parse().is_ok_and(|source| fault.callers.iter().any(|caller| caller.matches(&source)))
 }
 
 fn separates(fault: &InjectedFault, from: &str, to: &str) -> bool {

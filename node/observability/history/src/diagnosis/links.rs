@@ -5,7 +5,7 @@ use super::problem::{Cause, Evidence, Finding, MeshProblem};
 use crate::{EndpointId, Event, EventKind, LinkReport, LinkState};
 
 impl Diagnosis<'_> {
-    /// Why an endpoint is unhealthy; `None` unless it is an import.
+    /// The reason why an endpoint is unhealthy; `None` unless the endpoint is an import.
     pub(super) fn of_import(&self, service: &str, id: &EndpointId) -> Option<Finding> {
         let LinkReport { name, state, gateways, .. } = self.mesh.catalog.link_of(service)?;
         let gateway = gateways.iter().find(|gateway| gateway.node == id.node)?;
@@ -19,7 +19,7 @@ impl Diagnosis<'_> {
         Some(Finding::new(kind, self.mesh.now.saturating_sub(seconds), text, Evidence::Service(service.to_owned())))
     }
 
-    /// Links that are down, and have no import to be named with.
+    /// Links that are down and have no import whose problem would name them.
     pub(super) fn of_links(&self) -> impl Iterator<Item = MeshProblem> {
         let catalog = &self.mesh.catalog;
         let has_import = |link: &LinkReport| {

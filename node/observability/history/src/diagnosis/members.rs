@@ -11,7 +11,7 @@ use crate::text::{duration, hosts};
 const OUTAGE_SECONDS: u64 = 15;
 
 impl<'m> Diagnosis<'m> {
-    /// Why each member that is down does not respond.
+    /// Finds the cause of the outage of each member that is down.
     pub(super) fn find_outages(&self) -> BTreeMap<&'m str, Finding> {
         let mesh = self.mesh;
         let down: Vec<_> = mesh.catalog.members.iter().filter(|(_, member)| member.is_down()).collect();
@@ -22,16 +22,18 @@ impl<'m> Diagnosis<'m> {
         down.iter().map(explain).collect()
     }
 
-    /// Hosts that are down and have no endpoint to be named with, and certificates.
+    /// Hosts that are down and have no endpoint whose problem would name them, and expiring certificates.
     pub(super) fn of_members(&self) -> Vec<MeshProblem> {
         let problem = |node: &str, effect: &str, fault: Finding| {
             MeshProblem::without_service(format!("host {node}"), effect, fault)
         };
+
         let mut unnamed = self.outages.clone();
         for id in self.mesh.catalog.services.values().flat_map(|service| service.endpoints.keys()) {
             unnamed.remove(&*id.node);
         }
         let down = unnamed.into_iter().map(|(node, fault)| problem(node, "is down", fault));
+
         let ending = self.mesh.nodes.iter().filter(|(_, state)| !state.certificate_problem.is_empty());
         let ending = ending.map(|(node, state)| {
             let end = self.mesh.catalog.members.get(node).map_or(0, |member| member.certificate);
@@ -46,32 +48,32 @@ impl<'m> Diagnosis<'m> {
                 Finding::new(kind, at, state.certificate_problem.clone(), Evidence::Member(node.to_owned())),
             )
         });
+
         down.chain(ending).collect()
     }
 }
 
-/// Why a member is down. Seen from outside, one host that is cut off looks like one that crashed.
+/// Explains why a member is down. Seen from outside, one host that is cut off looks like one that crashed.
 fn outage(mesh: &Mesh, node: &str, member: &Member, down: &[(&String, &Member)]) -> Finding {
     let this = &*mesh.catalog.node;
     let members = &mesh.catalog.members;
+
     let has_expired =
-        |one: &Member| one.certificate > 0 && one.certificate <= mesh.now.min(member.since + OUTAGE_SECONDS);
+        |holder: &Member| holder.certificate > 0 && holder.certificate <= mesh.now.min(member.since + OUTAGE_SECONDS);
     let expired = [this, node].into_iter().find(|name| members.get(*name).is_some_and(has_expired));
+
     let together: Vec<_> =
         down.iter().filter(|(_, other)| other.since.abs_diff(member.since) <= OUTAGE_SECONDS).collect();
-    let is_alone =
-        || members.iter().all(|(name, other)| name == this || other.is_down() || other.state == MemberState::Left);
-    let is_zone = || {
-        let mut zone = members.values().filter(|other| other.zone == member.zone && other.state != MemberState::Left);
-        !member.zone.is_empty()
-            && zone.all(Member::is_down)
-            && together.iter().all(|(_, other)| other.zone == member.zone)
-    };
+
     let (kind, text) = match expired {
         Some(name) => (Cause::CertificateExpired, format!("the certificate of host {name} has expired")),
         None if together.len() < 2 => (Cause::HostDown, format!("host {node} does not respond")),
-        None if is_alone() => (Cause::Partition, format!("host {this} reaches no other member (network partition)")),
-        None if is_zone() => {
+        None if is_isolated(&mesh.catalog) => {
+            (Cause::Partition, format!("host {this} reaches no other member (network partition)"))
+        }
+        None if is_zone_down(&mesh.catalog, &member.zone)
+            && together.iter().all(|(_, other)| other.zone == member.zone) =>
+        {
             (Cause::Partition, format!("zone {} does not respond (network partition or outage)", member.zone))
         }
         None => {
@@ -80,4 +82,19 @@ fn outage(mesh: &Mesh, node: &str, member: &Member, down: &[(&String, &Member)])
         }
     };
     Finding::new(kind, member.since, text, Evidence::Member(expired.unwrap_or(node).to_owned()))
+}
+
+/// Whether all other members are down or have left.
+fn is_isolated(catalog: &crate::Catalog) -> bool {
+    catalog
+        .members
+        .iter()
+        .all(|(name, member)| *name == catalog.node || member.is_down() || member.state == MemberState::Left)
+}
+
+/// Whether all members of a named zone are down or have left.
+fn is_zone_down(catalog: &crate::Catalog, zone: &str) -> bool {
+    let mut members =
+        catalog.members.values().filter(|member| member.zone == zone && member.state != MemberState::Left);
+    !zone.is_empty() && members.all(Member::is_down)
 }

@@ -14,11 +14,11 @@ pub(super) const SLOW_REQUESTS_PER_LOSS: u64 = 4;
 /// Something that needs attention. Its headline is "{subject} {effect} since {since}: {cause}".
 #[derive(Debug, Clone, PartialEq)]
 pub struct MeshProblem {
-    /// How bad it is.
+    /// Severity for the callers.
     pub severity: Severity,
     /// Kind of the cause.
     pub kind: Cause,
-    /// The service that it concerns.
+    /// The affected service.
     pub service: Option<String>,
     /// Such as `orders`, or `host c`.
     pub subject: String,
@@ -32,9 +32,9 @@ pub struct MeshProblem {
     pub steps: Vec<Step>,
     /// Where to look for details.
     pub evidence: Evidence,
-    /// The recent calls that it has made fail, time out or be refused, and a part of those that it has slowed down.
+    /// Recent calls that failed, timed out or were refused because of the problem, plus a fraction of the slowed calls.
     pub(super) harm: u64,
-    /// Callers do not notice it.
+    /// Callers do not notice the problem.
     pub(super) is_masked: bool,
     /// The called service whose problem causes this one.
     pub(super) dependency: Option<Dependency>,
@@ -54,7 +54,7 @@ pub enum Severity {
     Failing,
 }
 
-/// Kinds of causes. Those that explain more come first.
+/// Kinds of causes, ordered by how much they explain, most first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Cause {
@@ -88,7 +88,7 @@ pub enum Cause {
     Mesh,
     /// Nothing that the agents know explains it.
     Unknown,
-    /// A service that it calls has a problem.
+    /// A called service has a problem.
     Dependency,
     /// A certificate ends soon.
     CertificateEnds,
@@ -175,7 +175,7 @@ pub struct Finding {
     pub text: String,
     pub(super) evidence: Evidence,
     pub(super) dependency: Option<Dependency>,
-    /// For a fault of a program: its endpoint, and what it does.
+    /// For a fault of a program: the endpoint, and a description of the program's behavior.
     pub(super) program: Option<(EndpointId, String)>,
 }
 
@@ -194,7 +194,7 @@ impl Finding {
     }
 }
 
-/// What the callers of a service notice.
+/// The effect that the callers of a service notice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Symptom {
     Failures,
@@ -211,9 +211,9 @@ pub(super) enum Symptom {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Dependency {
     pub(super) service: String,
-    /// `None` if it has no problem of its own: the calls are refused, or never reach the mesh.
+    /// `None` if the service has no problem of its own: the calls are refused, or never reach the mesh.
     pub(super) symptom: Option<Symptom>,
     pub(super) since: u64,
-    /// The part of the caller's failures that it explains at most, in percent; `None` if they cannot be counted.
+    /// The largest share of the caller's failures that the service explains, in percent; `None` if they cannot be counted.
     pub(super) explains: Option<u64>,
 }

@@ -1,4 +1,4 @@
-//! Calls that a policy or a quota refuses. They are a problem of the caller.
+//! Calls that a policy or a quota refuses. A refusal counts as a problem of the caller.
 
 use starling_proto::ErrorCode;
 
@@ -22,18 +22,12 @@ impl Diagnosis<'_> {
 fn by_policy(catalog: &Catalog, pair: &Pair, call: &Call) -> Option<MeshProblem> {
     let run = active(call.traffic.refused)?;
     let recent = &call.traffic.recent;
+    if recent.refused() == 0 {
+        return None;
+    }
 
     let Pair { source, destination } = pair;
-    let cause = match &*call.refused_by {
-        _ if recent.error(ErrorCode::Refused) > recent.error(ErrorCode::Denied) => {
-            "the certificate of its host does not name it".to_owned()
-        }
-        "" if let Some(link) = catalog.link_of(destination).or_else(|| catalog.link_of(source)) => {
-            format!("the link {} or an authorization policy refuses it", link.name)
-        }
-        "" => "an authorization policy refuses it".to_owned(),
-        policy => format!("refused by {policy}"),
-    };
+    let cause = refusal_cause(catalog, pair, call);
     let subject = caller(source, call);
     let effect = format!("cannot call {destination}");
     let step = |text: String, evidence: Evidence| Step { at: run.first, text, evidence };
@@ -41,7 +35,8 @@ fn by_policy(catalog: &Catalog, pair: &Pair, call: &Call) -> Option<MeshProblem>
         step(cause.clone(), Evidence::Policy),
         step(format!("{} calls of {subject} are refused", run.calls), Evidence::Service(destination.clone())),
     ];
-    (recent.refused() > 0).then(|| MeshProblem {
+
+    Some(MeshProblem {
         severity: Severity::Refused,
         kind: Cause::Policy,
         service: Some(destination.clone()),
@@ -57,10 +52,28 @@ fn by_policy(catalog: &Catalog, pair: &Pair, call: &Call) -> Option<MeshProblem>
     })
 }
 
+fn refusal_cause(catalog: &Catalog, pair: &Pair, call: &Call) -> String {
+    let recent = &call.traffic.recent;
+    if recent.error(ErrorCode::Refused) > recent.error(ErrorCode::Denied) {
+        return "the certificate of its host does not name it".to_owned();
+    }
+    if !call.refused_by.is_empty() {
+        return format!("refused by {}", call.refused_by);
+    }
+
+    match catalog.link_of(&pair.destination).or_else(|| catalog.link_of(&pair.source)) {
+        Some(link) => format!("the link {} or an authorization policy refuses it", link.name),
+        None => "an authorization policy refuses it".to_owned(),
+    }
+}
+
 fn by_quota(pair: &Pair, call: &Call) -> Option<MeshProblem> {
     let run = active(call.traffic.over_quota)?;
     let recent = &call.traffic.recent;
-    let refused = Some(recent.over_quota()).filter(|refused| *refused > 0)?;
+    let refused = recent.over_quota();
+    if refused == 0 {
+        return None;
+    }
 
     let Pair { source, destination } = pair;
     let share = percent(recent.share(refused));

@@ -24,13 +24,14 @@ pub(super) fn is_failing(traffic: &Traffic) -> bool {
     recent.share(recent.failures()) >= DEGRADED_SHARE && (window.failures() >= 2 || window.failures() >= window.calls())
 }
 
-/// Since when at least a fifth of the requests have been slow.
+/// The start of the period in which at least a fifth of the requests have been slow.
 pub(super) fn slow_since(traffic: &Traffic) -> Option<u64> {
     let Counts { slow, requests, .. } = traffic.recent;
-    active(traffic.slow).filter(|_| slow >= 3 && slow.saturating_mul(5) >= requests).map(|run| run.first)
+    let run = active(traffic.slow)?;
+    (slow >= 3 && slow.saturating_mul(5) >= requests).then_some(run.first)
 }
 
-/// Since when clients have kept giving up. A client that stops cancels all its long polls at once, which does not count.
+/// The start of the period in which clients keep timing out. A client that stops cancels all its long polls at once, which does not count.
 pub(super) fn timeouts_since(traffic: &Traffic) -> Option<u64> {
     let Counts { timed_out, requests, .. } = traffic.recent;
     let is_common = timed_out > 0 && timed_out.saturating_mul(TIMEOUTS_ONE_OF) >= requests;
@@ -43,9 +44,10 @@ pub(super) fn main_error(counts: &Counts) -> Option<ErrorCode> {
     (count >= counts.program_failures()).then_some(code)
 }
 
-/// Since when calls have failed.
+/// The start of the period in which calls fail.
 pub(super) fn failing_since(traffic: &Traffic) -> Option<u64> {
-    active(traffic.failing).filter(|_| is_failing(traffic)).map(|run| run.first)
+    let run = active(traffic.failing)?;
+    is_failing(traffic).then_some(run.first)
 }
 
 /// The time that the clients of a TCP server have lost lately.
@@ -72,9 +74,9 @@ pub(super) fn tcp_delay(traffic: &Traffic, since: u64, now: u64) -> Option<TcpDe
         TcpDelay { since: now.saturating_sub(*wait), total, severe: total }
     });
 
-    overdue.filter(|delay| delay.since + ONSET_SECONDS >= since).chain(slow).reduce(|a, b| TcpDelay {
-        since: a.since.min(b.since),
-        total: a.total.saturating_add(b.total),
-        severe: a.severe.saturating_add(b.severe),
+    overdue.filter(|delay| delay.since + ONSET_SECONDS >= since).chain(slow).reduce(|sum, delay| TcpDelay {
+        since: sum.since.min(delay.since),
+        total: sum.total.saturating_add(delay.total),
+        severe: sum.severe.saturating_add(delay.severe),
     })
 }

@@ -10,7 +10,7 @@ use crate::mesh::{Endpoint, RouteBackend, Traffic};
 use crate::node_history::MIN_SLOWDOWN;
 use crate::windows::MINUTE;
 
-/// Wider than that of a release: nobody has asked for this comparison.
+/// Wider than the tolerance of a release, because no user has requested this comparison.
 const TOLERANCE: Tolerance = Tolerance { share: 0.05, slowdown: 2.0, delay: MIN_SLOWDOWN };
 /// More versions than this are not compared.
 const MAX_VERSIONS: usize = 16;
@@ -32,7 +32,7 @@ struct Candidate<'m> {
 }
 
 impl<'m> Diagnosis<'m> {
-    /// By the service that each offers.
+    /// The worse version of each service that has one, by service name.
     pub(super) fn worse_versions(&self) -> BTreeMap<&'m str, WorseVersion> {
         let catalog = &self.mesh.catalog;
         let of_backend = |backend: &'m RouteBackend| {
@@ -91,10 +91,12 @@ impl<'m> Diagnosis<'m> {
         let recent = regressions(|traffic| &traffic.recent);
         let of_window = if self.mesh.seconds <= MINUTE { regressions(|traffic| &traffic.window) } else { Vec::new() };
         let goes_on = |criterion| recent.iter().any(|regression| regression.criterion == criterion);
-        let worst = recent.iter().chain(&of_window).find(|one| one.is_certain && goes_on(one.criterion))?;
+        let worst = recent
+            .iter()
+            .chain(&of_window)
+            .find(|regression| regression.is_certain && goes_on(regression.criterion))?;
 
         let Traffic { recent: counts, failing, slow, .. } = &suspect.traffic;
-        let slow_requests = || counts.latencies().slower_than(MIN_SLOWDOWN);
         let (effect, kind, run, harm) = match worst.criterion {
             Criterion::Failures => ("has a failing version", Cause::ProgramErrors, *failing, counts.failed),
             Criterion::Timeouts => ("has a slow version", Cause::ProgramSlow, *slow, counts.cancelled),
@@ -102,7 +104,8 @@ impl<'m> Diagnosis<'m> {
                 ("has a version that rejects requests", Cause::ProgramErrors, None, counts.client_errors)
             }
             Criterion::Latency(_) | Criterion::Unanswered => {
-                ("has a slow version", Cause::ProgramSlow, *slow, slow_requests() / SLOW_REQUESTS_PER_LOSS)
+                let slow_requests = counts.latencies().slower_than(MIN_SLOWDOWN);
+                ("has a slow version", Cause::ProgramSlow, *slow, slow_requests / SLOW_REQUESTS_PER_LOSS)
             }
         };
 

@@ -1,4 +1,4 @@
-//! What the node that asks knows without a query: members, services, routes and injected faults.
+//! The state that the querying node knows without a query: members, services, routes and injected faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,25 +36,25 @@ impl Catalog {
     }
 }
 
-/// Where a rule of a route sends the requests for a service.
+/// The backends to which a rule of a route sends the requests for a service.
 #[derive(Debug, Clone, Default)]
 pub struct RouteRule {
     /// Kind, namespace and name of the route.
     pub route: String,
     /// The called service.
     pub parent: String,
-    /// Those with a weight.
+    /// The backends that have a weight.
     pub backends: Vec<RouteBackend>,
 }
 
 /// A backend of a [`RouteRule`].
 #[derive(Debug, Clone, Default)]
 pub struct RouteBackend {
-    /// Its name in the route.
+    /// The backend's name in the route.
     pub name: String,
-    /// The service that its instances offer; `None` if it has none.
+    /// The service that the backend's instances offer; `None` if it has no instances.
     pub service: Option<String>,
-    /// Their label `version`, if it selects them.
+    /// The `version` label of the instances, if the backend selects them by version.
     pub version: Option<String>,
 }
 
@@ -65,13 +65,13 @@ pub struct InjectedFault {
     pub name: String,
     /// Such as `delay 500ms`.
     pub effect: String,
-    /// The services whose requests it may hit.
+    /// The services whose requests the fault may hit.
     pub services: BTreeSet<String>,
-    /// Their callers; empty for all.
+    /// The callers whose requests the fault may hit; empty for all.
     pub callers: Vec<ServicePattern>,
-    /// It delays or holds requests.
+    /// The fault delays or holds requests.
     pub delays: bool,
-    /// It aborts or resets requests.
+    /// The fault aborts or resets requests.
     pub aborts: bool,
     /// For a fault of links: the side of each host.
     pub sides: BTreeMap<String, usize>,
@@ -107,7 +107,7 @@ pub struct Member {
     pub zone: String,
     /// State in the view of this node.
     pub state: MemberState,
-    /// When this node saw it enter that state, in Unix seconds.
+    /// The time at which this node saw the member enter that state, in Unix seconds.
     pub since: u64,
     /// IP address.
     pub address: String,

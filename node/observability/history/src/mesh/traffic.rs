@@ -28,7 +28,7 @@ pub struct Traffic {
     pub(crate) slow: Option<Run>,
     pub(crate) over_quota: Option<Run>,
     pub(crate) timeouts: Option<Run>,
-    /// Those of several routes may overlap.
+    /// The incidents of several routes may overlap.
     pub(crate) incidents: Vec<Run>,
     pub(crate) tcp: Option<TcpReport>,
     pub(crate) last_response: u64,
@@ -95,10 +95,14 @@ impl Traffic {
     pub(super) fn complete(&mut self, received: &Self, has_no_caller: bool) {
         add_unreported(&mut self.recent, &received.recent);
         add_unreported(&mut self.window, &received.window);
-        (self.open, self.last) = (self.open.max(received.open), self.last.max(received.last));
+        self.open = self.open.max(received.open);
+        self.last = self.last.max(received.last);
+
         if has_no_caller {
-            let Self { failing, refused, slow, usual_p95, .. } = *received;
-            (self.failing, self.refused, self.slow, self.usual_p95) = (failing, refused, slow, usual_p95);
+            self.failing = received.failing;
+            self.refused = received.refused;
+            self.slow = received.slow;
+            self.usual_p95 = received.usual_p95;
             self.over_quota = received.over_quota;
             self.incidents.clone_from(&received.incidents);
         }
@@ -120,12 +124,14 @@ impl Traffic {
 
     /// Severity of the failures, timeouts and refusals in the window.
     pub fn severity(&self) -> Severity {
-        match self.window.share(self.window.losses()) {
-            FAILING_SHARE.. => Severity::Failing,
-            _ if self.window.refused() > 0 || self.window.over_quota() > 0 => Severity::Refused,
-            DEGRADED_SHARE.. => Severity::Degraded,
-            _ => Severity::Ok,
+        let lost_share = self.window.share(self.window.losses());
+        if lost_share >= FAILING_SHARE {
+            return Severity::Failing;
         }
+        if self.window.refused() > 0 || self.window.over_quota() > 0 {
+            return Severity::Refused;
+        }
+        if lost_share >= DEGRADED_SHARE { Severity::Degraded } else { Severity::Ok }
     }
 
     /// Rates and percentiles for a window of `seconds`.
@@ -137,16 +143,19 @@ impl Traffic {
 /// Completes the calls of a pair if some callers may be missing. Callers know the result after retries, so their figures
 /// count. The called nodes only add the first attempts that no caller has reported.
 pub fn add_unreported(sent: &mut Counts, received: &Counts) {
-    let first = |attempts: u64| attempts.saturating_sub(received.retries);
-    let requests = first(received.requests);
-    let connections = first(received.connections);
+    let without_retries = |attempts: u64| attempts.saturating_sub(received.retries);
+    let requests = without_retries(received.requests);
+    let connections = without_retries(received.connections);
+
     if sent.is_empty() {
-        let failed = first(received.failed);
-        let failed_connections = first(received.failed_connections);
+        let failed = without_retries(received.failed);
+        let failed_connections = without_retries(received.failed_connections);
         *sent = Counts { requests, failed, connections, failed_connections, ..received.clone() };
         return;
     }
-    (sent.requests, sent.connections) = (requests.max(sent.requests), connections.max(sent.connections));
+
+    sent.requests = requests.max(sent.requests);
+    sent.connections = connections.max(sent.connections);
 
     // A refused call is not retried, so the called nodes know its result.
     let unreported = |code: ErrorCode| (code.number().into(), received.error(code).saturating_sub(sent.error(code)));

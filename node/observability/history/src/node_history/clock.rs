@@ -1,4 +1,4 @@
-//! Moves the times of a report to the clock of the node that asks.
+//! Converts the times of a report to the clock of the querying node.
 
 use crate::message::{Event, Query, Run};
 use crate::windows::HOUR;
@@ -6,7 +6,7 @@ use crate::windows::HOUR;
 /// Clocks that differ by at most this count as equal, in seconds: a query takes time, and the last tick is a second old.
 const MAX_CLOCK_TOLERANCE: u64 = 3;
 
-/// One moment on the clock of this node, and on that of the node that asks.
+/// One moment on the clock of this node, and on the clock of the querying node.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Clock {
     pub(super) own: u64,

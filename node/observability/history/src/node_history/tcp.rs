@@ -23,7 +23,7 @@ const NEARLY_OVERDUE: Duration = Duration::from_millis(900);
 pub(super) struct TcpHistory {
     usual: Usual,
     slow: Run,
-    /// Of the last sample.
+    /// The waits of the overdue responses in the last sample, in seconds.
     overdue: Vec<u64>,
     second: u64,
     /// The latest seconds with overdue responses, except those that are older than a minute.
@@ -54,7 +54,7 @@ impl TcpHistory {
         if end + MAX_OVERDUE_GAP < now { 0 } else { now - start }
     }
 
-    /// `None` if they are few.
+    /// The number of slow responses; `None` if they are too few to count.
     fn slow_responses(&self, times: Times<'_>) -> Option<u64> {
         let limit = self.usual.slow_after(MIN_SLOWDOWN)?.max(self.usual.quantile(0.99)?);
         let slow = times.slower_than(limit);
