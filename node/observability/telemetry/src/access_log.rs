@@ -56,7 +56,7 @@ struct Shared {
     written: AtomicU64,
     dropped_full: AtomicU64,
     dropped_write: AtomicU64,
-    /// Why lines cannot be written now.
+    /// The current write error.
     failure: Mutex<Option<String>>,
 }
 
@@ -82,11 +82,11 @@ impl AccessLog {
 
     fn try_start(writer: Writer) -> io::Result<Self> {
         let shared = Arc::new(Shared::default());
-        let theirs = shared.clone();
+        let writer_shared = shared.clone();
         let thread = std::thread::Builder::new()
             .name("access-log".to_owned())
             .stack_size(256 * 1024)
-            .spawn(move || writer.run(&theirs))?;
+            .spawn(move || writer.run(&writer_shared))?;
         Ok(Self { writer: thread.thread().clone(), thread: Some(thread), shared })
     }
 
@@ -95,6 +95,7 @@ impl AccessLog {
         if !self.shared.line_buffers.write(record) {
             self.shared.dropped_full.fetch_add(1, Relaxed);
         }
+
         // Wakes the writer after idle time. If that is missed, it checks by itself within a second.
         if self.shared.idle.load(Relaxed) && self.shared.idle.swap(false, Relaxed) {
             self.writer.unpark();
@@ -107,7 +108,7 @@ impl AccessLog {
         self.writer.unpark();
     }
 
-    /// Why lines cannot be written now, and how many were lost; `None` without errors.
+    /// The current write error, with the number of lost lines; `None` without errors.
     pub(super) fn failure(&self) -> Option<String> {
         let failure = self.shared.failure.lock().clone()?;
         Some(format!("{failure}; {} lines are lost", self.counts().dropped_write))
@@ -130,6 +131,7 @@ impl Drop for AccessLog {
     fn drop(&mut self) {
         self.shared.stop.store(true, Release);
         self.writer.unpark();
+
         let Some(thread) = self.thread.take() else { return };
         let started = Instant::now();
         while !thread.is_finished() && started.elapsed() < MAX_FINAL_WRITE {
@@ -232,16 +234,19 @@ impl Writer {
         let mut last_line = Instant::now();
         loop {
             // Read before the buffers, so that earlier lines are written before stopping or reopening.
-            let (stop, reopen) = (shared.stop.load(Acquire), shared.reopen.swap(false, Acquire));
+            let stop = shared.stop.load(Acquire);
+            let reopen = shared.reopen.swap(false, Acquire);
             if self.drain(shared) {
                 last_line = Instant::now();
             }
+
             if reopen {
                 self.reopen();
             }
             if stop {
                 return;
             }
+
             if last_line.elapsed() < IDLE_AFTER {
                 park_timeout(FLUSH_INTERVAL);
             } else {
@@ -268,6 +273,7 @@ impl Writer {
         if *lines == 0 {
             return;
         }
+
         let is_torn = self.is_torn;
         let (written, result) = match &mut self.sink {
             Sink::Stdout => write(&mut io::stdout().lock(), text, is_torn),
@@ -275,11 +281,13 @@ impl Writer {
             #[cfg(test)]
             Sink::Test(test) => write(test, text, is_torn),
         };
-        let whole =
+
+        let complete_lines =
             if result.is_ok() { *lines } else { text[..written].split(|byte| *byte == b'\n').count() as u64 - 1 };
-        shared.written.fetch_add(whole, Relaxed);
-        shared.dropped_write.fetch_add(*lines - whole, Relaxed);
+        shared.written.fetch_add(complete_lines, Relaxed);
+        shared.dropped_write.fetch_add(*lines - complete_lines, Relaxed);
         self.is_torn = if written == 0 { is_torn } else { text[written - 1] != b'\n' };
+
         text.clear();
         *lines = 0;
         self.log_result(shared, result);
@@ -456,8 +464,8 @@ mod tests {
             fit += 1;
         }
         fit -= 1;
-        let one = MAX_BUFFERED / fit;
-        assert!((100..1_000).contains(&one), "lines of {one} bytes");
+        let line_bytes = MAX_BUFFERED / fit;
+        assert!((100..1_000).contains(&line_bytes), "lines of {line_bytes} bytes");
         assert_eq!(log.counts(), AccessLogCounts { written: 0, dropped_full: 1, dropped_write: 0 });
         assert_eq!(log.failure(), None);
         go.send(Err(io::Error::other("disk full"))).unwrap();

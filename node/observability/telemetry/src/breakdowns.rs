@@ -81,7 +81,7 @@ impl BreakdownRecorder {
 
         // A sum keeps its edge, its endpoint and its version alive, so their addresses are unique. A request has only one of the last two.
         let called = record.called.as_ref().map(|endpoint| Arc::as_ptr(endpoint).addr());
-        let kind = (
+        let request_kind = (
             Arc::as_ptr(edge),
             called.or_else(|| record.version.as_ref().map(|version| version.as_ptr().addr())),
             record.status,
@@ -89,7 +89,7 @@ impl BreakdownRecorder {
             record.error,
         );
         let mut hasher = self.hasher.build_hasher();
-        (kind, method).hash(&mut hasher);
+        (request_kind, method).hash(&mut hasher);
         let with_path = path_group::hash(hasher, record.path());
 
         let sums = &mut self.buffers[BUFFER_INDEX.with(|index| *index)].lock().0;
@@ -100,16 +100,18 @@ impl BreakdownRecorder {
             let max_sums = if result.is_success() { self.max_sums / 4 * 3 } else { self.max_sums };
             let has_room = self.sums.load(Relaxed) < max_sums;
 
-            let sum = sums.entry(if has_room { with_path } else { self.hasher.hash_one(kind) }).or_insert_with(|| {
-                self.sums.fetch_add(1, Relaxed);
-                let path = if has_room {
-                    format!("{} {}", METHODS[method], path_group::name(record.path()))
-                } else {
-                    OTHER.to_owned()
-                };
-                let names = RequestNames { status: status_name(record), path, version: record.version.clone() };
-                Sum::new(edge, record.called.as_ref(), Some(names))
-            });
+            let sum = sums.entry(if has_room { with_path } else { self.hasher.hash_one(request_kind) }).or_insert_with(
+                || {
+                    self.sums.fetch_add(1, Relaxed);
+                    let path = if has_room {
+                        format!("{} {}", METHODS[method], path_group::name(record.path()))
+                    } else {
+                        OTHER.to_owned()
+                    };
+                    let names = RequestNames { status: status_name(record), path, version: record.version.clone() };
+                    Sum::new(edge, record.called.as_ref(), Some(names))
+                },
+            );
             count(&mut sum.counts, record, result);
         }
 

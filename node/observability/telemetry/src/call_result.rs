@@ -7,7 +7,7 @@ use starling_proto::{ErrorCode, Protocol, labels};
 use crate::{Delivery, RequestRecord};
 
 labels! {
-    /// What became of a request or connection.
+    /// The result of a request or connection.
     pub enum CallResult {
         /// The program responded, with any status below 500.
         Served = "served",
@@ -17,7 +17,7 @@ labels! {
         Failed = "failed",
         /// The client gave up waiting. On the called node, this includes hedges that lost.
         Abandoned = "abandoned",
-        /// A policy or a quota refused it.
+        /// A policy or a quota refused the call.
         Refused = "refused",
     }
 }

@@ -53,12 +53,12 @@ struct ActiveRequests {
     inherited_context: InheritedContext,
 }
 
-/// What a request inherits.
+/// The values that a request inherits from its parent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InheritedContext {
-    /// When the client stops waiting; `None` if that is unknown or the response has begun.
+    /// The time at which the client stops waiting; `None` if that is unknown or the response has begun.
     pub deadline: Option<InheritedDeadline>,
-    /// Its importance under load.
+    /// Priority for load shedding.
     pub priority: Priority,
     /// Number of hops from the first client.
     pub depth: u32,
@@ -66,11 +66,11 @@ pub struct InheritedContext {
     pub versions: Option<Arc<[u8]>>,
 }
 
-/// The deadline of a parent request. It is lifted when the parent is answered in time, so that background calls continue.
+/// The deadline of a parent request. It is lifted when the parent gets its response in time, so that background calls continue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InheritedDeadline {
     until: Instant,
-    /// The parent has inherited it too, so its calling node may have lifted it. Otherwise that node cancels the parent.
+    /// The parent has inherited the deadline too, so its calling node may have lifted it. Otherwise that node cancels the parent.
     is_provisional: bool,
     end: Arc<SetOnce<ParentEnd>>,
 }
@@ -78,7 +78,7 @@ pub struct InheritedDeadline {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ParentEnd {
     Answered(Instant),
-    /// It was cancelled, or has failed without a response.
+    /// The parent was cancelled, or has failed without a response.
     Unanswered,
 }
 
@@ -98,13 +98,13 @@ impl InheritedDeadline {
         if self.is_provisional && !self.end.initialized() { None } else { self.announced() }
     }
 
-    /// Whether the parent is answered or given up.
+    /// Whether the parent has got its response or was given up.
     #[must_use]
     pub fn has_parent_ended(&self) -> bool {
         self.end.initialized()
     }
 
-    /// Waits for that.
+    /// Waits until [`Self::has_parent_ended`] is true.
     pub async fn parent_ended(&self) {
         self.end.wait().await;
     }
@@ -153,8 +153,8 @@ impl ContextPropagation {
         Some(ServedRequest { context_propagation: Arc::clone(self), key })
     }
 
-    /// Returns what a request of this trace inherits that `service` sends; `None` if the service is not processing a
-    /// request of the trace.
+    /// The context for a request of this trace that `service` sends; `None` if the service is not processing a request of
+    /// the trace.
     pub fn inherited(&self, trace: TraceId, service: &ServiceName) -> Option<InheritedContext> {
         self.partition(trace)
             .get(&Key { trace, service: service.clone() })
@@ -170,10 +170,10 @@ impl ContextPropagation {
 }
 
 impl ActiveRequests {
-    fn notify_children(&self, how: ParentEnd) {
+    fn notify_children(&self, parent_end: ParentEnd) {
         if let Some(end) = &self.end {
             // An error means that there was a response before.
-            let _ = end.set(how);
+            let _ = end.set(parent_end);
         }
     }
 }
@@ -199,7 +199,7 @@ impl InheritedContext {
     /// With two requests of one trace it is unknown which one a third belongs to: the more lenient values apply, and
     /// the versions of the first.
     fn join(&mut self, other: Self) {
-        self.deadline = self.deadline.take().zip(other.deadline).map(|(one, other)| one.join(&other));
+        self.deadline = self.deadline.take().zip(other.deadline).map(|(own, other)| own.join(&other));
         self.priority = self.priority.max(other.priority);
         self.depth = self.depth.max(other.depth);
         self.versions = self.versions.take().or(other.versions);
@@ -306,7 +306,8 @@ mod tests {
 
     #[test]
     fn request_inherits_context_until_its_parent_ends() {
-        let (context_propagation, now) = (Arc::<ContextPropagation>::default(), Instant::now());
+        let context_propagation = Arc::<ContextPropagation>::default();
+        let now = Instant::now();
         let served = context_propagation.serve(&orders(), &head(1, 500, Priority::Low, 2), None, now).unwrap();
         let inherited_context = InheritedContext {
             deadline: Some(running_until(now + Duration::from_millis(500))),
@@ -331,7 +332,8 @@ mod tests {
 
     #[test]
     fn most_lenient_context_of_a_trace_applies() {
-        let (context_propagation, now) = (Arc::<ContextPropagation>::default(), Instant::now());
+        let context_propagation = Arc::<ContextPropagation>::default();
+        let now = Instant::now();
         let first = context_propagation.serve(&orders(), &head(1, 500, Priority::Low, 0), None, now).unwrap();
         let second = context_propagation.serve(&orders(), &head(1, 900, Priority::High, 4), None, now).unwrap();
         let inherited_context = InheritedContext {

@@ -67,7 +67,7 @@ impl ErrorCounts {
 }
 
 labels! {
-    /// What decided about a request.
+    /// The source of an authorization decision.
     pub enum DecidedBy {
         /// A Deny rule.
         Deny = "deny",
@@ -120,13 +120,13 @@ labels! {
 }
 
 labels! {
-    /// Why a datagram of a local program was dropped.
+    /// The reason why a datagram of a local program was dropped.
     pub enum DroppedDatagram {
         /// The queue of its flow is full.
         QueueFull = "queue-full",
         /// The number of flows reached `limits.flows`.
         TooManyFlows = "too-many-flows",
-        /// Its service is unreachable.
+        /// The destination service is unreachable.
         NoService = "no-service",
     }
 }

@@ -61,7 +61,9 @@ impl RequestKind {
 
         let mut labels = vec![("method", self.method.to_owned())];
         labels.extend(numbers.map(|(name, number)| (name, number.to_string())));
-        labels.extend(self.error.map(|error| error.to_string()).or(server_error).map(|error| ("error", error)));
+        if let Some(error) = self.error.map(|error| error.to_string()).or(server_error) {
+            labels.push(("error", error));
+        }
         labels
     }
 }
@@ -74,13 +76,13 @@ impl Durations {
     pub(crate) fn record(&self, record: &RequestRecord) {
         let Some((kind, latency)) = RequestKind::of(record).zip(record.latency()) else { return };
 
-        let mut all = self.0.lock();
-        let index = all.iter().position(|(known, _)| *known == kind).unwrap_or(all.len()).min(MAX_KINDS);
-        if index == all.len() {
-            all.push((if index < MAX_KINDS { kind } else { RequestKind::OVERFLOW }, Buckets::default()));
+        let mut histograms = self.0.lock();
+        let index = histograms.iter().position(|(known, _)| *known == kind).unwrap_or(histograms.len()).min(MAX_KINDS);
+        if index == histograms.len() {
+            histograms.push((if index < MAX_KINDS { kind } else { RequestKind::OVERFLOW }, Buckets::default()));
         }
 
-        let (_, buckets) = &mut all[index];
+        let (_, buckets) = &mut histograms[index];
         buckets.counts[Buckets::index(latency)] += 1;
         buckets.sum += latency;
     }

@@ -30,7 +30,7 @@ const FAILED_CLASS: usize = 5;
 /// A request is slow if it takes longer than 99 % of those of its edge usually do, within these bounds.
 const MIN_SLOW: Duration = Duration::from_millis(25);
 const MAX_SLOW: Duration = Duration::from_secs(1);
-/// The same while the usual latency is unknown.
+/// The threshold for slow requests while the usual latency is unknown.
 const DEFAULT_SLOW: Duration = Duration::from_millis(250);
 /// Maximum number of failed, slow or retried requests of an edge whose traces are kept, per second.
 const MAX_KEPT_TRACES: u64 = 10;
@@ -79,7 +79,7 @@ pub struct Edge {
     pub(crate) key: EdgeKey,
     /// The key with names as text.
     pub(crate) id: RouteId,
-    /// Protocol of the last call, as its place in [`Protocol::ALL`].
+    /// Protocol of the last call, as its index in [`Protocol::ALL`].
     protocol: AtomicU8,
     /// By method, status class, and whether it used a connection between nodes (0: this node responded itself).
     requests: [[[AtomicU64; 2]; STATUS_CLASSES.len()]; METHODS.len()],
@@ -148,7 +148,7 @@ pub(crate) enum LiveBytes {
     Upload(Arc<dyn BytesRead>),
 }
 
-/// The counters of all that is open, and the sums of what was.
+/// The counters of all open connections and calls, and the sums of the closed ones.
 #[derive(Debug, Default)]
 struct OpenBytes {
     open: HashMap<usize, LiveBytes, RandomState>,
@@ -159,7 +159,7 @@ struct OpenBytes {
 struct Bytes {
     /// From and to local programs, over TCP connections.
     tcp: (u64, u64),
-    /// The same for tunnels.
+    /// From and to local programs, over tunnels.
     tunnels: (u64, u64),
     uploads: u64,
 }
@@ -169,9 +169,14 @@ impl Bytes {
         let (sum, counts) = match live {
             LiveBytes::Connection(counts) => (&mut self.tcp, counts),
             LiveBytes::Tunnel(counts) => (&mut self.tunnels, counts),
-            LiveBytes::Upload(body) => return self.uploads += body.bytes_read(),
+            LiveBytes::Upload(body) => {
+                self.uploads += body.bytes_read();
+                return;
+            }
         };
-        *sum = (sum.0 + counts.sent.load(Relaxed), sum.1 + counts.received.load(Relaxed));
+
+        sum.0 += counts.sent.load(Relaxed);
+        sum.1 += counts.received.load(Relaxed);
     }
 }
 
@@ -312,8 +317,12 @@ impl Edge {
     pub(crate) fn on_start(&self, protocol: Protocol) {
         match protocol {
             Protocol::Http | Protocol::Http2 | Protocol::Grpc => {}
-            Protocol::Tcp | Protocol::Detect => _ = self.connections.fetch_add(1, Relaxed),
-            Protocol::Udp => _ = self.flows.fetch_add(1, Relaxed),
+            Protocol::Tcp | Protocol::Detect => {
+                self.connections.fetch_add(1, Relaxed);
+            }
+            Protocol::Udp => {
+                self.flows.fetch_add(1, Relaxed);
+            }
         }
         self.open_gauge(protocol).fetch_add(1, Relaxed);
         self.set_protocol(protocol);
@@ -350,7 +359,9 @@ impl Edge {
 
     pub(crate) fn unfollow(&self, key: usize) {
         let OpenBytes { open, closed } = &mut *self.open_bytes.lock();
-        open.remove(&key).iter().for_each(|live| closed.add(live));
+        if let Some(live) = open.remove(&key) {
+            closed.add(&live);
+        }
     }
 
     fn bytes(&self) -> Bytes {
@@ -358,6 +369,7 @@ impl Edge {
         if open.len() < open.capacity() / 8 {
             open.shrink_to_fit();
         }
+
         let mut sum = *closed;
         for live in open.values() {
             sum.add(live);
@@ -413,7 +425,9 @@ impl Edge {
 
     /// The traffic since the last sample; `None` if there was none and nothing is open.
     pub(crate) fn sample(&self, second: u64) -> Option<Sample<'_>> {
-        let (bytes, open) = (self.bytes(), self.open_connections() + self.open_requests.load(Relaxed));
+        let bytes = self.bytes();
+        let open = self.open_connections() + self.open_requests.load(Relaxed);
+
         let Bytes { tcp, tunnels, uploads } = bytes;
         let counters = [&self.unopened, &self.failed_connections]
             .into_iter()
@@ -421,11 +435,13 @@ impl Edge {
             .map(|count| count.load(Relaxed));
         let parts = [self.latency.sum_nanos(), self.connections(), tcp.0, tcp.1, tunnels.0, tunnels.1, uploads];
         let checksum = parts.into_iter().chain(counters).fold(1, u64::wrapping_add);
+
         let waiting = self.waiting.sample(Instant::now());
         let mut sampled = self.sampled.lock();
         if checksum == sampled.checksum && open == 0 {
             return None;
         }
+
         self.kept_traces.store(0, Relaxed);
         if second / 60 != sampled.second / 60 {
             self.longest_served.begin_minute();
@@ -464,7 +480,7 @@ impl Edge {
         (total, unsampled)
     }
 
-    /// Whether it has had no traffic for an hour, and may make room for another edge.
+    /// Whether the edge has had no traffic for an hour, and may make room for another edge.
     pub(crate) fn is_idle(&self, second: u64) -> bool {
         let sampled = self.sampled.lock();
         sampled.checksum != 0 && sampled.second + HOUR <= second
@@ -472,9 +488,11 @@ impl Edge {
 
     fn counts(&self, Bytes { tcp, tunnels, uploads }: Bytes) -> Counts {
         let (requests, failed) = self.totals();
-        let (read, written) = (tcp.0 + tunnels.0, tcp.1 + tunnels.1);
+        let read = tcp.0 + tunnels.0;
+        let written = tcp.1 + tunnels.1;
         let (from_client, to_client) = if self.id.inbound { (written, read) } else { (read, written) };
         let cancelled = self.results(CallResult::Abandoned);
+
         Counts {
             requests,
             failed,
@@ -540,7 +558,7 @@ impl Edge {
         counts.filter(|counter| counter.count > 0)
     }
 
-    /// (all requests, requests with status 5xx)
+    /// The number of all requests, and of those with status 5xx.
     pub fn totals(&self) -> (u64, u64) {
         self.requests().fold((0, 0), |(all, failed), counter| {
             let is_failed = counter.status_class == STATUS_CLASSES[FAILED_CLASS];

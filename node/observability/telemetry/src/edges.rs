@@ -18,7 +18,7 @@ const MAX_UNKNOWN_EDGES: usize = 50;
 /// lookups need no lock and no copy.
 #[derive(Debug, Default)]
 pub struct Edges {
-    /// Sorted as in [`place`].
+    /// Sorted as in [`position`].
     known: ArcSwap<Vec<Arc<Edge>>>,
     /// Edges that were created for a service that no node offered. Locked while `known` is replaced.
     unknown: Mutex<Vec<Weak<Edge>>>,
@@ -45,7 +45,7 @@ impl Edges {
         is_offered: bool,
     ) -> Arc<Edge> {
         let known = self.known.load();
-        match place(&known, direction, src, Some(dst)) {
+        match position(&known, direction, src, Some(dst)) {
             Ok(at) => known[at].clone(),
             Err(_) => self.add(EdgeKey { direction, src: src.cloned(), dst: Some(dst.clone()) }, is_offered),
         }
@@ -67,6 +67,7 @@ impl Edges {
         let mut unknown = self.unknown.lock();
         let known = self.known.load();
         unknown.retain(|edge| edge.strong_count() > 0);
+
         let is_unknown = |edge: &Arc<Edge>| unknown.iter().any(|other| other.as_ptr() == Arc::as_ptr(edge));
         let is_removed = |edge: &Arc<Edge>| {
             (known.len() >= MAX_EDGES || (unknown.len() >= MAX_UNKNOWN_EDGES && is_unknown(edge))) && is_idle(edge)
@@ -80,11 +81,13 @@ impl Edges {
     fn add(&self, mut key: EdgeKey, is_offered: bool) -> Arc<Edge> {
         let mut unknown = self.unknown.lock();
         let known = self.known.load();
-        let mut found = place(&known, key.direction, key.src.as_ref(), key.dst.as_ref());
+
+        let mut found = position(&known, key.direction, key.src.as_ref(), key.dst.as_ref());
         if found.is_err() && (known.len() >= MAX_EDGES || (!is_offered && unknown.len() >= MAX_UNKNOWN_EDGES)) {
             key = EdgeKey { direction: key.direction, src: None, dst: None };
-            found = place(&known, key.direction, None, None);
+            found = position(&known, key.direction, None, None);
         }
+
         match found {
             Ok(at) => known[at].clone(),
             Err(at) => {
@@ -102,7 +105,7 @@ impl Edges {
 }
 
 /// Position of an edge in the list, or where to insert it.
-fn place(
+fn position(
     known: &[Arc<Edge>],
     direction: Direction,
     src: Option<&ServiceName>,

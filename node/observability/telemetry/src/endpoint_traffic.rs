@@ -25,7 +25,7 @@ impl EndpointTraffic {
         self.history.lock().tick(second, self.counters.sample(second));
     }
 
-    /// Its part of the response to a query.
+    /// The endpoint's part of the response to a query.
     pub fn report(&self, query: &Query) -> RouteReport {
         self.history.lock().report(query)
     }

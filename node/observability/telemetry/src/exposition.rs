@@ -62,7 +62,7 @@ impl Exposition {
         self.handle.run_upkeep();
     }
 
-    /// Passes all series to `sink`. What `publish` records is not kept, so its series end with their subjects.
+    /// Passes all series to `sink`. Metrics that `publish` records are not kept, so their series end with their subjects.
     pub(crate) fn collect(&self, sink: &mut dyn SeriesSink, edges: &[Arc<Edge>], publish: impl FnOnce()) {
         let current = PrometheusBuilder::new().build_recorder();
         metrics::with_local_recorder(&current, publish);
@@ -217,14 +217,14 @@ fn process_series<'a>(started: SystemTime) -> impl Iterator<Item = Recorded<'a>>
         let micros = usage.user_time().num_microseconds() + usage.system_time().num_microseconds();
         micros as f64 / 1e6
     });
-    let open = fs::read_dir("/proc/self/fd").ok().map(|all| all.count() as f64);
-    let most = getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft as f64);
+    let open_fds = fs::read_dir("/proc/self/fd").ok().map(|all| all.count() as f64);
+    let max_fds = getrlimit(Resource::RLIMIT_NOFILE).ok().map(|(soft, _)| soft as f64);
     let started = started.duration_since(UNIX_EPOCH).ok().map(|since| since.as_secs_f64());
 
     let all = [
         ("process_cpu_seconds_total", Counter, "User and system CPU time in seconds.", cpu),
-        ("process_open_fds", Gauge, "Open file descriptors.", open),
-        ("process_max_fds", Gauge, "Maximum number of open file descriptors.", most),
+        ("process_open_fds", Gauge, "Open file descriptors.", open_fds),
+        ("process_max_fds", Gauge, "Maximum number of open file descriptors.", max_fds),
         ("process_resident_memory_bytes", Gauge, "Resident memory size in bytes.", bytes(&status, "VmRSS:")),
         ("process_virtual_memory_bytes", Gauge, "Virtual memory size in bytes.", bytes(&status, "VmSize:")),
         ("process_start_time_seconds", Gauge, "Start time of the process since the Unix epoch in seconds.", started),
@@ -264,7 +264,8 @@ mod tests {
 
     #[test]
     fn requests_have_all_labels() {
-        let (metrics, edge) = (Exposition::try_new().unwrap(), edge("web", "orders.shop"));
+        let metrics = Exposition::try_new().unwrap();
+        let edge = edge("web", "orders.shop");
         (0..3).for_each(|_| edge.on_request(&Method::GET, 200, true, Duration::from_millis(2)));
         edge.on_request(&Method::POST, 503, false, Duration::from_millis(700));
         edge.on_retries(2);
@@ -318,7 +319,8 @@ mod tests {
 
     #[test]
     fn counter_is_the_same_on_every_scrape() {
-        let (metrics, edge) = (Exposition::try_new().unwrap(), edge("web", "orders"));
+        let metrics = Exposition::try_new().unwrap();
+        let edge = edge("web", "orders");
         for n in 1..4 {
             edge.on_request(&Method::GET, 200, true, Duration::from_millis(2));
             metrics.upkeep();
@@ -354,7 +356,8 @@ starling_audited_total{src="web",dst="orders",result="would-deny"} 1
 
     #[test]
     fn open_connections_and_their_bytes_are_counted() {
-        let (metrics, edge) = (Exposition::try_new().unwrap(), edge("web", "db"));
+        let metrics = Exposition::try_new().unwrap();
+        let edge = edge("web", "db");
         let counts = [(); 2].map(|()| Arc::<crate::ByteCounts>::default());
         for (key, counts) in counts.iter().enumerate() {
             edge.on_start(starling_proto::Protocol::Tcp);

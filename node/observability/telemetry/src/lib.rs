@@ -118,7 +118,7 @@ pub struct Telemetry {
 /// Publishes metrics with the macros of `metrics` on each scrape.
 type Observer = Box<dyn Fn() + Send>;
 
-/// Why telemetry can't start.
+/// An error that keeps telemetry from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// The access log can't be opened.
@@ -175,8 +175,8 @@ impl Telemetry {
 
     /// Exports the data of the node `node` over OTLP. The caller must run the exporter.
     pub fn export(&mut self, otlp: &config::Otlp, node: &str) -> Result<Exporter, TelemetryError> {
-        let exporter;
-        (self.otlp, exporter) = otlp::open(otlp, node)?;
+        let (queues, exporter) = otlp::open(otlp, node)?;
+        self.otlp = queues;
         Ok(exporter)
     }
 
@@ -197,7 +197,7 @@ impl Telemetry {
         self.on_unopened(record, Details::default());
     }
 
-    /// The same for one that `policies` denied. Every member may read their names.
+    /// Like [`Self::on_request`], for a call that `policies` denied. Every member may read their names.
     pub fn on_denied(&self, record: &RequestRecord, policies: &str) {
         policies.clone_into(&mut self.edges.of_record(record).denied_by.lock());
         self.on_request(record);
@@ -223,11 +223,12 @@ impl Telemetry {
     }
 
     fn on_attempt_failed(&self, service: &ServiceName, node: &SpiffeId, error: ErrorCode) {
-        // The other node counts those itself, and they come in thousands.
+        // The other node counts these errors itself, and they come in thousands.
         if !matches!(error, ErrorCode::Overloaded | ErrorCode::Denied | ErrorCode::Quota) {
             let mut failed = self.failed_attempts.lock();
             let (last, count) = failed.entry((service.clone(), node.clone())).or_insert((error, 0));
-            (*last, *count) = (error, *count + 1);
+            *last = error;
+            *count += 1;
         }
     }
 
@@ -249,14 +250,17 @@ impl Telemetry {
         }
         edge.on_retries(record.attempts.saturating_sub(1).into());
         self.requests.write(edge, record, result, details);
+
         if record.direction == Direction::Inbound {
             self.recent_calls.record(record, Arc::as_ptr(edge).addr());
         }
+
         if let Some(spans) = &self.otlp.spans
             && record.trace.is_some_and(|hop| hop.context.is_sampled())
         {
             spans.send(record.clone());
         }
+
         if let Some(log) = &*self.access_log.load() {
             log.write(record);
         }
@@ -284,20 +288,20 @@ impl Telemetry {
         self.recent_calls.all(now)
     }
 
-    /// Since when [`Self::recent_calls`] has all calls, in Unix seconds.
+    /// The time since which [`Self::recent_calls`] has all calls, in Unix seconds.
     #[must_use]
     pub fn recent_calls_since(&self) -> u64 {
         self.recent_calls.since()
     }
 
     /// Records rejected input of a local client.
-    pub fn on_rejected(&self, why: Rejected) {
-        self.rejected[why as usize].fetch_add(1, Relaxed);
+    pub fn on_rejected(&self, reason: Rejected) {
+        self.rejected[reason as usize].fetch_add(1, Relaxed);
     }
 
     /// Records dropped datagrams.
-    pub fn on_dropped(&self, why: DroppedDatagram, count: u64) {
-        self.dropped[why as usize].fetch_add(count, Relaxed);
+    pub fn on_dropped(&self, reason: DroppedDatagram, count: u64) {
+        self.dropped[reason as usize].fetch_add(count, Relaxed);
     }
 
     /// Records a hedged request whose response arrived first.
@@ -349,12 +353,15 @@ impl Telemetry {
 
     /// Completes a second of the history. `second`: Unix time on a clock that does not jump.
     pub fn tick(&self, second: u64) {
-        let (edges, failed) = (self.edges.all(), std::mem::take(&mut *self.failed_attempts.lock()));
+        let edges = self.edges.all();
+        let failed = std::mem::take(&mut *self.failed_attempts.lock());
+
         let mut history = self.history.lock();
         history.tick(second, edges.iter().filter_map(|edge| edge.sample(second)));
         for ((service, node), (error, count)) in failed {
             history.add_failed_attempts(&service.to_string(), node.node(), error, count);
         }
+
         if self.second.swap(second, Relaxed) / USUAL_INTERVAL != second / USUAL_INTERVAL {
             for edge in &edges {
                 edge.set_usual_p99(history.usual_p99(&edge.id));
@@ -379,7 +386,7 @@ impl Telemetry {
         self.breakdowns.tables()
     }
 
-    /// Responds to a query of the history. `is_own`: it comes from this node.
+    /// Responds to a query of the history. `is_own`: the query comes from this node.
     pub fn report(&self, query: &Query, is_own: bool) -> Report {
         let mut report = self.history.lock().report(query, is_own);
         for edge in &self.edges.all() {
@@ -394,7 +401,9 @@ impl Telemetry {
     /// Frames that are not on disk yet. `is_last`: the node stops.
     pub fn take_unsaved(&self, is_last: bool) -> Vec<Frame> {
         let mut frames = self.history.lock().take_unsaved(is_last);
-        frames.extend(is_last.then(|| self.recent_calls.save(self.second.load(Relaxed))));
+        if is_last {
+            frames.push(self.recent_calls.save(self.second.load(Relaxed)));
+        }
         frames
     }
 
@@ -412,7 +421,8 @@ impl Telemetry {
     /// Statistics of each edge, sorted by destination, then source.
     #[must_use]
     pub fn stats(&self) -> Vec<EdgeStats> {
-        let (history, uptime) = (self.history.lock(), self.second.load(Relaxed).saturating_sub(self.started));
+        let history = self.history.lock();
+        let uptime = self.second.load(Relaxed).saturating_sub(self.started);
         self.edges.all().iter().map(|edge| EdgeStats::new(edge, &history, uptime)).collect()
     }
 
@@ -443,7 +453,7 @@ impl Telemetry {
         self.exposition.collect(sink, &self.edges.all(), publish);
     }
 
-    /// Why the access log cannot be written now, and how many lines were lost; `None` without errors.
+    /// The current write error of the access log, with the number of lost lines; `None` without errors.
     #[must_use]
     pub fn access_log_failure(&self) -> Option<String> {
         self.access_log.load_full()?.failure()
@@ -470,29 +480,33 @@ impl Telemetry {
 
     fn publish(&self) {
         gauge!("starling_build_info", "version" => self.version).set(1.0);
+
         // Alerts use these, and `rate` needs a sample before the first event.
         for (code, count) in
             [(ErrorCode::Refused, 0), (ErrorCode::HopProtocol, 0)].into_iter().chain(self.refused.met())
         {
             counter!("starling_refused_total", "reason" => code.as_str()).absolute(count);
         }
-        for (why, count) in occurred(Rejected::ALL, &self.rejected) {
-            counter!("starling_bad_requests_total", "reason" => why.as_str()).absolute(count);
+        for (reason, count) in occurred(Rejected::ALL, &self.rejected) {
+            counter!("starling_bad_requests_total", "reason" => reason.as_str()).absolute(count);
         }
         counter!("starling_hedges_total").absolute(self.hedges.load(Relaxed));
+
         for (by, result, count) in self.authorization.met() {
             counter!("starling_authorization_total", "action" => by.as_str(), "result" => result.as_str())
                 .absolute(count);
         }
         counter!("starling_hedges_turned_away_total").absolute(self.hedges_turned_away.load(Relaxed));
         counter!("starling_tcp_handovers_total").absolute(self.handed_over.load(Relaxed));
+
         gauge!("starling_udp_flows").set(self.edges.all().iter().map(|edge| edge.open_flows()).sum::<u64>() as f64);
         for (by, count) in occurred(DatagramTransport::ALL, &self.datagrams) {
             counter!("starling_udp_sent_total", "by" => by.as_str()).absolute(count);
         }
-        for (why, count) in DroppedDatagram::ALL.iter().zip(&self.dropped) {
-            counter!("starling_udp_dropped_total", "reason" => why.as_str()).absolute(count.load(Relaxed));
+        for (reason, count) in DroppedDatagram::ALL.iter().zip(&self.dropped) {
+            counter!("starling_udp_dropped_total", "reason" => reason.as_str()).absolute(count.load(Relaxed));
         }
+
         if let Some(log) = &*self.access_log.load() {
             let AccessLogCounts { written, dropped_full, dropped_write } = log.counts();
             counter!("starling_access_log_lines_total").absolute(written);
@@ -574,7 +588,8 @@ mod tests {
         for (protocol, is_switched) in
             [(Protocol::Tcp, false), (Protocol::Udp, true), (Protocol::Http, true), (Protocol::Grpc, false)]
         {
-            let (telemetry, counts) = (Arc::new(telemetry(None)), Arc::<ByteCounts>::default());
+            let telemetry = Arc::new(telemetry(None));
+            let counts = Arc::<ByteCounts>::default();
             let method = protocol.is_http().then_some(http::Method::POST);
             let record = RequestRecord { direction: Direction::Inbound, protocol, method, bytes_out: 0, ..record() };
             let mut observer = RequestObserver::new(&telemetry, record, Instant::now());

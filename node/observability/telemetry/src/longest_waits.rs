@@ -30,9 +30,9 @@ pub(crate) struct LongestWaits {
 #[derive(Debug)]
 struct SlowPath {
     hash: u64,
-    /// Of this minute and of the last one.
+    /// The longest request of this minute, and of the previous minute.
     longest: [Duration; 2],
-    /// Both are halved each minute.
+    /// Number and total time of the served requests. Both are halved each minute.
     served: u32,
     total: Duration,
 }

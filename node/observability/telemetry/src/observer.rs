@@ -21,7 +21,7 @@ use crate::{
 
 /// A request or connection that is not over yet. Dropped before [`Self::on_done`] or [`Self::fail`], an HTTP request counts as cancelled.
 ///
-/// It is moved often, and therefore boxed.
+/// The state is boxed, because the observer is moved often.
 pub struct RequestObserver(Box<Running>);
 
 #[allow(clippy::struct_excessive_bools, reason = "independent facts of one request")]
@@ -34,9 +34,9 @@ struct Running {
     switched: bool,
     discarded: bool,
     request_body: Option<Arc<dyn BytesRead>>,
-    /// The edge in which it counts as open. An outbound request has none until its service is known to exist.
+    /// The edge in which the request counts as open. An outbound request has none until its service is known to exist.
     edge: Option<Arc<Edge>>,
-    /// The local endpoint for which it also counts.
+    /// The local endpoint for which the request also counts.
     endpoint: Option<Arc<EndpointTraffic>>,
     /// The request counts as waiting for its response.
     is_waiting: bool,
@@ -46,7 +46,7 @@ struct Running {
     failed_attempts: Vec<FailedAttempt>,
     /// See [`Details::replaced`].
     replaced: Vec<Arc<Endpoint>>,
-    /// The time from the start after which each of them was replaced.
+    /// For each endpoint of `replaced`: the time from the start until it was replaced.
     replaced_after: Vec<Duration>,
     record: RequestRecord,
 }
@@ -98,7 +98,7 @@ impl RequestObserver {
         hop
     }
 
-    /// The same for a request that another node sent, from the context that came with it.
+    /// Like [`Self::trace_from_headers`], for a request that another node sent, from the context that came with it.
     pub fn trace_from_node(&mut self, trace: &[u8], rng: &mut impl Rng) -> Hop {
         let hop = Hop::below(TraceContext::from_bytes(trace), self.0.telemetry.sampler(), rng);
         self.0.record.trace = Some(hop);
@@ -302,7 +302,8 @@ impl Running {
     }
 
     fn stop_waiting(&mut self) {
-        if let (true, Some(edge)) = (std::mem::take(&mut self.is_waiting), &self.edge) {
+        let was_waiting = std::mem::take(&mut self.is_waiting);
+        if was_waiting && let Some(edge) = &self.edge {
             edge.waiting.remove(self.started);
             if let Some(endpoint) = &self.endpoint {
                 endpoint.counters.waiting.remove(self.started);
@@ -313,7 +314,8 @@ impl Running {
     /// Lets the edge read the byte counters of all that may stay open for long. That takes a lock, which plain HTTP
     /// requests are spared.
     fn follow(&mut self) {
-        let (counts, protocol) = (self.counts.as_ref(), self.record.protocol);
+        let counts = self.counts.as_ref();
+        let protocol = self.record.protocol;
         let live = match protocol {
             Protocol::Tcp | Protocol::Detect => counts.cloned().map(LiveBytes::Connection),
             _ if self.switched || protocol == Protocol::Udp => counts.cloned().map(LiveBytes::Tunnel),
@@ -343,13 +345,19 @@ impl Running {
             let received = counts.received.load(Ordering::Relaxed);
             match (record.protocol, record.direction) {
                 (Protocol::Http | Protocol::Http2 | Protocol::Grpc, _) if !self.switched => record.bytes_in = received,
-                (_, Direction::Outbound) => (record.bytes_in, record.bytes_out) = (sent, received),
-                (_, Direction::Inbound) => (record.bytes_in, record.bytes_out) = (received, sent),
+                (_, Direction::Outbound) => {
+                    record.bytes_in = sent;
+                    record.bytes_out = received;
+                }
+                (_, Direction::Inbound) => {
+                    record.bytes_in = received;
+                    record.bytes_out = sent;
+                }
             }
         }
 
-        let cut = record.protocol.is_http() && self.ended.is_none() && record.error.is_none();
-        if cut {
+        let is_cut = record.protocol.is_http() && self.ended.is_none() && record.error.is_none();
+        if is_cut {
             record.error = Some(ErrorCode::Cancelled);
             if record.status == 0 {
                 record.status = ErrorCode::Cancelled.status();
@@ -394,7 +402,7 @@ impl Running {
         }
     }
 
-    /// Unique while it lives, since it is boxed.
+    /// The address, which is unique during the request because the value is boxed.
     fn key(&self) -> usize {
         std::ptr::from_ref(self).addr()
     }

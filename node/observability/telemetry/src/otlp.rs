@@ -89,10 +89,13 @@ impl LogQueue {
     pub(crate) fn send(&self, mut line: Line) {
         line.text.truncate(cut(&line.text, MAX_LINE_BYTES).len());
         line.text.shrink_to_fit();
+
         let size = u32::try_from(line.text.len() + LINE_BYTES).unwrap_or(u32::MAX);
         match Arc::clone(&self.bytes).try_acquire_many_owned(size) {
             Ok(permit) => self.queue.send((line, permit)),
-            Err(_) => _ = self.queue.counts.dropped_full.fetch_add(1, Relaxed),
+            Err(_) => {
+                self.queue.counts.dropped_full.fetch_add(1, Relaxed);
+            }
         }
     }
 }
@@ -123,7 +126,7 @@ impl Queues {
     }
 }
 
-/// Sends all signals. One whose collector fails does not delay the others.
+/// Sends all signals. A signal whose collector fails does not delay the others.
 #[derive(Debug)]
 #[must_use = "data is exported while it runs"]
 pub struct Exporter {
@@ -135,8 +138,10 @@ pub struct Exporter {
 }
 
 pub(crate) fn open(otlp: &Otlp, node: &str) -> Result<(Queues, Exporter), EdgeError> {
-    let (resource, mut queues) = (Resource::new(node, &otlp.attributes), Queues::default());
+    let resource = Resource::new(node, &otlp.attributes);
+    let mut queues = Queues::default();
     let mut exporter = Exporter { resource, spans: None, logs: None, metrics: None, started: SystemTime::now() };
+
     for collector in &otlp.collectors {
         match collector.signal {
             Signal::Traces => {
@@ -161,10 +166,12 @@ pub(crate) fn open(otlp: &Otlp, node: &str) -> Result<(Queues, Exporter), EdgeEr
 impl Exporter {
     /// Runs until `stop`, and then sends what is left. `collect` adds all metrics.
     pub async fn run(self, collect: impl Fn(&mut MetricPoints<'_>), stop: &CancellationToken) {
-        let (resource, started) = (&self.resource, nanos(self.started));
+        let resource = &self.resource;
+        let started = nanos(self.started);
         let spans = drain(self.spans, stop, |batch: &[RequestRecord]| encode::spans(resource, batch));
         let logs =
             drain(self.logs, stop, |batch: &[QueuedLine]| encode::logs(resource, batch.iter().map(|(line, _)| line)));
+
         let metrics = async move {
             let Some((mut output, interval)) = self.metrics else { return };
             let mut is_last = false;
@@ -179,6 +186,7 @@ impl Exporter {
                 }
             }
         };
+
         let export = Box::pin(async { _ = tokio::join!(spans, logs, metrics) });
         let timeout = async {
             stop.cancelled().await;
@@ -227,6 +235,7 @@ async fn drain<T>(
 async fn next_batch<T>(queue: &mut mpsc::Receiver<T>, stop: &CancellationToken) -> Option<Vec<T>> {
     let mut batch = Vec::new();
     receive(queue, &mut batch, stop).await;
+
     let until = Instant::now() + BATCH_DELAY;
     while batch.len() < MAX_BATCH && matches!(timeout_at(until, receive(queue, &mut batch, stop)).await, Ok(1..)) {}
     (!batch.is_empty()).then_some(batch)
@@ -283,7 +292,8 @@ mod tests {
     fn long_lines_are_cut_and_the_queue_is_limited_in_bytes() {
         let (queue, mut receiver) = queue(MAX_QUEUED_LOG_BYTES / LINE_BYTES);
         let lines = LogQueue { queue, bytes: Arc::new(Semaphore::new(MAX_QUEUED_LOG_BYTES)) };
-        let (service, level) = ("orders".to_owned(), starling_logs::Level::Info);
+        let service = "orders".to_owned();
+        let level = starling_logs::Level::Info;
         let line = Line { at: 0, service, level, text: "€".repeat(MAX_LINE_BYTES), trace: None, span: None };
         (0..100).for_each(|_| lines.send(line.clone()));
         assert_eq!((receiver.len(), lines.queue.counts.dropped_full.load(Relaxed)), (47, 53));
@@ -380,7 +390,8 @@ mod tests {
 
     #[tokio::test]
     async fn stop_sends_the_queued_spans() {
-        let ((uri, _received), stop) = (collector(&[StatusCode::OK]).await, CancellationToken::new());
+        let (uri, _received) = collector(&[StatusCode::OK]).await;
+        let stop = CancellationToken::new();
         let (sender, exporter) = exporter_until(&uri, stop.clone());
         (0..=MAX_BATCH).for_each(|_| sender.send(sampled()));
         stop.cancel();
@@ -390,9 +401,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn collector_that_hangs_delays_a_stop_by_a_second() {
-        let (silent, stop) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), CancellationToken::new());
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stop = CancellationToken::new();
         let uri = format!("http://{}", silent.local_addr().unwrap()).parse().unwrap();
-        let ((sender, exporter), began) = (exporter_until(&uri, stop.clone()), Instant::now());
+        let (sender, exporter) = exporter_until(&uri, stop.clone());
+        let began = Instant::now();
         sender.send(sampled());
         stop.cancel();
         exporter.await;
@@ -445,7 +458,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn batch_is_limited_by_time_and_size() {
         let (sender, mut queue) = mpsc::channel(MAX_QUEUED_SPANS);
-        let (began, stop) = (Instant::now(), CancellationToken::new());
+        let began = Instant::now();
+        let stop = CancellationToken::new();
         for _ in 0..=MAX_BATCH {
             sender.send(sampled()).await.unwrap();
         }

@@ -5,7 +5,7 @@ use std::hash::Hasher;
 /// Longer names are cut.
 const MAX_NAME_BYTES: usize = 160;
 
-/// The same for all paths of a group.
+/// A hash that is equal for all paths of a group.
 #[inline]
 pub(crate) fn hash(mut hasher: impl Hasher, path: &[u8]) -> u64 {
     for segment in segments(path) {

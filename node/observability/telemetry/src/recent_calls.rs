@@ -1,4 +1,4 @@
-//! Which calls the services of this node have got in the last hour, for `starling plan`.
+//! The calls that the services of this node have received in the last hour, for `starling plan`.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -16,7 +16,7 @@ use crate::{RequestRecord, path_group};
 
 /// Maximum number of combinations of caller, called service, port and method.
 const MAX_GROUPS: usize = 1_000;
-/// Maximum number of paths in each.
+/// Maximum number of paths in each group.
 const MAX_PATHS: usize = 100;
 /// Maximum length of a stored path, in bytes. Longer ones are not stored.
 const MAX_PATH_BYTES: usize = 512;
@@ -90,15 +90,15 @@ pub struct RecentCall {
     pub src: Option<ServiceName>,
     /// Called service.
     pub dst: ServiceName,
-    /// Its port; 0 if unknown.
+    /// Port of the called service; 0 if unknown.
     pub port: u16,
     /// The client named one instance.
     pub is_pinned: bool,
     /// Method; `None` for TCP and UDP.
     pub method: Option<Method>,
-    /// Path of one of them, without query.
+    /// Path of one of the calls, without query.
     pub path: String,
-    /// Minute of the last one.
+    /// Minute of the last call.
     pub last: SystemTime,
 }
 
@@ -143,6 +143,7 @@ impl RecentCalls {
         if frame.has_more_paths {
             self.missed.store(frame.second / 60, Relaxed);
         }
+
         for RecentPath { pair, method, path, last, port, is_pinned } in &frame.paths {
             let Ok(dst) = ServiceName::from_path(&pair.destination) else { continue };
             let group = Group {
@@ -163,6 +164,7 @@ impl RecentCalls {
         hasher.write_u16(record.port);
         hasher.write_u8(record.is_pinned.into());
         hasher.write(record.method.as_ref().map_or("", Method::as_str).as_bytes());
+
         let mut whole = hasher.clone();
         whole.write(&record.target);
         self.once(whole.finish(), || self.record_path(record, hasher));
@@ -176,7 +178,8 @@ impl RecentCalls {
 
     #[inline(never)]
     fn record_path(&self, record: &RequestRecord, mut hasher: impl Hasher) {
-        let (path, minute) = (record.path(), minute(record.at));
+        let path = record.path();
+        let minute = minute(record.at);
         hasher.write_u64(minute);
         self.once(path_group::hash(hasher, path), || self.store(Group::of(record), path, minute));
     }
@@ -213,11 +216,13 @@ impl RecentCalls {
     #[cold]
     fn store(&self, group: Group, path: &[u8], minute: u64) {
         let Ok(text) = std::str::from_utf8(path) else { return };
+
         let mut groups = self.groups.lock();
         if groups.len() >= MAX_GROUPS && !groups.contains_key(&group) && !self.remove_old(&mut groups, minute) {
             self.missed.store(minute, Relaxed);
             return;
         }
+
         let paths = groups.entry(group).or_default();
         let key = path_group::hash(self.hasher.build_hasher(), path);
         if let Some(known) = paths.get_mut(&key) {
@@ -229,7 +234,7 @@ impl RecentCalls {
         }
     }
 
-    /// Makes room for a group; at most once a minute. Returns whether there is some.
+    /// Removes expired groups, at most once a minute. Returns whether there is room for another group.
     fn remove_old(&self, groups: &mut Groups, minute: u64) -> bool {
         if self.cleared.swap(minute, Relaxed) == minute {
             return false;
@@ -252,7 +257,7 @@ impl RecentCalls {
     }
 }
 
-/// Makes room for a path. Returns whether there is some.
+/// Removes expired paths. Returns whether there is room for another path.
 fn remove_old_paths(paths: &mut HashMap<u64, Path>, minute: u64) -> bool {
     paths.retain(|_, path| path.minute + MINUTES >= minute);
     paths.len() < MAX_PATHS
@@ -271,7 +276,8 @@ mod tests {
     use crate::Direction;
 
     fn request(src: &str, path: &str, minute: u64) -> RequestRecord {
-        let (src, dst) = (src.parse().ok(), "orders".parse().unwrap());
+        let src = src.parse().ok();
+        let dst = "orders".parse().unwrap();
         RequestRecord {
             at: UNIX_EPOCH + Duration::from_mins(minute),
             method: Some(Method::GET),

@@ -14,7 +14,7 @@ use super::trace::Hop;
 pub(crate) const METHODS: [&str; 10] =
     ["GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH", "other"];
 
-/// The place of a method in [`METHODS`].
+/// The index of a method in [`METHODS`].
 pub(crate) fn method_class(method: &Method) -> usize {
     match *method {
         Method::GET => 0,
@@ -51,14 +51,14 @@ impl Direction {
     }
 }
 
-/// How a response reached its client.
+/// The manner in which a response reached its client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
     /// As one piece, or not at all.
     Ordinary,
-    /// It began after this time, and went on for as long as either side liked.
+    /// The response began after this time, and went on for as long as either side liked.
     Stream(Duration),
-    /// The server was asked to hold it back until it has news.
+    /// The client asked the server to delay the response until it has news.
     LongPoll,
     /// The client gave up waiting for the rest.
     Stalled,
@@ -85,13 +85,13 @@ pub struct RequestRecord {
     pub port: u16,
     /// The client named one instance. Only the serving node records that.
     pub is_pinned: bool,
-    /// Node that served it; `None` if it reached none.
+    /// Node that served the request; `None` if it reached none.
     pub endpoint: Option<SpiffeId>,
     /// The endpoint that this node has called.
     pub called: Option<Arc<Endpoint>>,
-    /// The label `version` of the local instance that has received it.
+    /// The `version` label of the local instance that has received the request.
     pub version: Option<Arc<str>>,
-    /// Peer that sent it to this node.
+    /// Peer that sent the request to this node.
     pub peer: Peer,
     /// Method; `None` for TCP.
     pub method: Option<Method>,
@@ -103,9 +103,9 @@ pub struct RequestRecord {
     pub grpc_status: Option<u16>,
     /// Error of the mesh.
     pub error: Option<ErrorCode>,
-    /// The rule that denied it, or that would deny or allow it if it were enforced. Printable ASCII.
+    /// The rule that denied the request, or that would deny or allow it if it were enforced. Printable ASCII.
     pub policy: Option<Arc<str>>,
-    /// The route and the backend that it was sent to.
+    /// The route and the backend that the request was sent to.
     pub backend: Option<Arc<BackendCounts>>,
     /// Bytes of request bodies, or received over TCP.
     pub bytes_in: u64,
@@ -183,7 +183,8 @@ pub(crate) mod testing {
 
     /// A GET of `web` to `orders.shop` with status 200.
     pub(crate) fn record() -> RequestRecord {
-        let (src, dst) = ("web".parse().ok(), "orders.shop".parse().unwrap());
+        let src = "web".parse().ok();
+        let dst = "orders.shop".parse().unwrap();
         RequestRecord {
             at: SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000),
             duration: Duration::from_nanos(1_234_400),

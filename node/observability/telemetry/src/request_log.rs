@@ -61,7 +61,7 @@ pub(crate) struct FailedAttempt {
 #[repr(align(128))]
 struct Buffer {
     records: Vec<u8>,
-    /// Includes those that did not fit.
+    /// Number of requests, including those that did not fit.
     count: u64,
     dropped: u64,
     kept_traces: Vec<u128>,
@@ -101,7 +101,7 @@ struct Chunk {
 pub struct KeptTraces {
     /// The records.
     pub records: Vec<u8>,
-    /// Their number.
+    /// Number of the records.
     pub count: u64,
 }
 
@@ -110,7 +110,7 @@ pub struct KeptTraces {
 pub struct RecentRequests {
     /// Blocks of records, oldest first.
     pub blocks: Vec<Arc<[u8]>>,
-    /// Continues after these.
+    /// The cursor for the requests after these.
     pub cursor: u64,
     /// Requests since the given cursor that are no longer in the ring.
     pub missed: u64,
@@ -135,7 +135,8 @@ impl RequestLog {
     }
 
     pub(crate) fn write(&self, edge: &Edge, record: &RequestRecord, result: CallResult, details: Details<'_>) {
-        let (duration, hop) = (micros(record.duration), record.trace.as_ref());
+        let duration = micros(record.duration);
+        let hop = record.trace.as_ref();
         let id = |id: SpanId| u64::from_be_bytes(id.to_bytes());
         let peer = match &record.peer {
             Peer::Node(caller) => Some(caller),
@@ -146,6 +147,7 @@ impl RequestLog {
             error: *error,
             ended: micros(*ended),
         });
+
         let is_slow = record.latency().is_some_and(|latency| edge.is_slow(micros(latency)));
         let is_failed = match result {
             CallResult::Failed | CallResult::Refused => true,
@@ -181,14 +183,17 @@ impl RequestLog {
             policy: record.policy.as_deref().unwrap_or_default().as_bytes(),
             failed_attempts: if details.failed_attempts.is_empty() { Vec::new() } else { attempts.collect() },
         };
+
         let buffer = &mut *self.buffers[BUFFER_INDEX.with(|index| *index)].lock();
         buffer.count += 1;
         if buffer.records.len() >= MAX_BUFFER_BYTES {
             buffer.dropped += 1;
             return;
         }
+
         let start = buffer.records.len();
         span.encode(&mut buffer.records);
+
         if span.is_failed || span.is_slow || span.is_retried() {
             if buffer.kept_traces.len() >= MAX_KEPT_TRACES || !edge.may_keep_trace() {
                 self.not_kept.fetch_add(1, Relaxed);
@@ -210,6 +215,7 @@ impl RequestLog {
         ring.second = second;
         self.collect(&mut ring);
         ring.search(|ring, chunk| chunk.second + TRACE_SECONDS <= ring.second, &self.not_kept);
+
         ring.wanted.retain(|_, notable| *notable + 2 * TRACE_SECONDS > second);
         while ring.chunks.front().is_some_and(|chunk| chunk.second + starling_history::HOUR <= second) {
             ring.evict();
@@ -220,11 +226,12 @@ impl RequestLog {
     pub fn recent(&self, after: Option<u64>) -> RecentRequests {
         let mut ring = self.ring.lock();
         self.collect(&mut ring);
+
         let since = after.filter(|after| (ring.first..=ring.next).contains(after)).unwrap_or(ring.first);
         let chunks = || ring.chunks.iter().filter(|chunk| chunk.end > since);
         let missed = (ring.next - since).saturating_sub(chunks().map(|chunk| chunk.count).sum());
         let blocks = chunks().map(|chunk| Arc::clone(&chunk.records)).collect();
-        RecentRequests { blocks, cursor: ring.next, missed: after.map_or(0, |_| missed) }
+        RecentRequests { blocks, cursor: ring.next, missed: if after.is_some() { missed } else { 0 } }
     }
 
     /// The kept traces that are not on disk yet.
@@ -232,7 +239,7 @@ impl RequestLog {
         self.ring.lock().kept.clone()
     }
 
-    /// Removes and returns them. `is_last`: the node stops, so no request waits for its trace.
+    /// Removes and returns the kept traces. `is_last`: the node stops, so no request waits for its trace.
     pub fn take_kept(&self, is_last: bool) -> KeptTraces {
         let mut ring = self.ring.lock();
         if is_last {
@@ -255,13 +262,16 @@ impl RequestLog {
                 locked.records.shrink_to_fit();
                 continue;
             }
+
             let empty = Buffer { records: std::mem::take(&mut ring.spare), ..Buffer::default() };
             let Buffer { mut records, count, dropped, kept_traces, kept_records } =
                 std::mem::replace(&mut *locked, empty);
             drop(locked);
+
             let second = ring.second;
             ring.wanted.extend(kept_traces.into_iter().filter(|trace| *trace != 0).map(|trace| (trace, second)));
             SpanRef::records(&kept_records).for_each(|record| ring.kept.push(record, &self.not_kept));
+
             ring.next += count;
             ring.bytes += records.len() + CHUNK_BYTES;
             ring.unsearched += 1;
@@ -271,11 +281,13 @@ impl RequestLog {
                 second,
                 records: records[..].into(),
             });
+
             let used = records.len();
             records.clear();
             records.shrink_to(2 * used);
             ring.spare = records;
         }
+
         while ring.bytes > ring.max_bytes {
             ring.search(|ring, _| ring.unsearched == ring.chunks.len(), &self.not_kept);
             ring.evict();
@@ -352,7 +364,8 @@ mod tests {
 
     #[test]
     fn failed_request_is_kept_with_the_earlier_calls_of_its_trace() {
-        let (log, edge) = (RequestLog::new(100, 1 << 20), edge());
+        let log = RequestLog::new(100, 1 << 20);
+        let edge = edge();
         write(&log, &edge, 1, "/child?token=secret", false);
         write(&log, &edge, 2, "/unrelated", false);
         log.tick(101);
@@ -364,7 +377,9 @@ mod tests {
 
     #[test]
     fn flood_of_failures_leaves_room_for_other_edges_and_is_counted() {
-        let (log, flooded, other) = (RequestLog::new(100, 1 << 20), edge(), edge());
+        let log = RequestLog::new(100, 1 << 20);
+        let flooded = edge();
+        let other = edge();
         (0..1_000).for_each(|trace| write(&log, &flooded, trace, "/flood", true));
         write(&log, &other, 5_000, "/rare", true);
         let kept = paths(&log.take_kept(true).records);
@@ -373,7 +388,8 @@ mod tests {
 
     #[test]
     fn reader_that_stops_costs_nothing_and_learns_what_it_missed() {
-        let (log, edge) = (RequestLog::new(100, 10_000), edge());
+        let log = RequestLog::new(100, 10_000);
+        let edge = edge();
         let cursor = log.recent(None).cursor;
         for second in 0..100 {
             (0..10).for_each(|n| write(&log, &edge, second * 10 + n, "/", second == 0 && n == 0));

@@ -24,14 +24,14 @@ const STREAM_TYPES: [&str; 5] = [
     "application/grpc-web",
 ];
 
-/// What the head of a response says about its body.
+/// The kind of a body, according to the head of the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BodyKind {
-    /// It has this length, in bytes.
+    /// The body has this length, in bytes.
     Sized(u64),
-    /// Its length is unknown.
+    /// The length is unknown.
     Unsized,
-    /// Its media type is that of a stream.
+    /// The media type is that of a stream.
     Stream,
 }
 
@@ -96,18 +96,9 @@ impl ResponseProgress {
         let transfer = ended.duration_since(self.began);
         let stream = || Delivery::Stream(self.began.duration_since(started));
 
-        let is_stream = || {
-            let silence = ended.duration_since(self.last_burst);
-            if protocol == Protocol::Grpc {
-                // A unary call has one message, which its trailers follow at once.
-                return self.bursts > 1 || (self.bursts == 1 && (is_cut || silence >= BURST_INTERVAL));
-            }
-            self.bursts >= STREAM_BURSTS && !(is_cut && silence > self.longest_pause * STALL_FACTOR)
-        };
-
         match self.kind {
             BodyKind::Stream => stream(),
-            BodyKind::Unsized if is_stream() => stream(),
+            BodyKind::Unsized if self.has_streamed(protocol, ended, is_cut) => stream(),
             BodyKind::Unsized | BodyKind::Sized(1..) if is_cut && transfer >= MIN_STALL => {
                 if self.is_awaited {
                     Delivery::Stalled
@@ -118,6 +109,17 @@ impl ResponseProgress {
             BodyKind::Sized(0) if transfer >= MAX_TRANSFER_TIME => stream(),
             _ => Delivery::Ordinary,
         }
+    }
+
+    /// Whether the bursts of a body of unknown length show that it is a stream.
+    #[inline]
+    fn has_streamed(&self, protocol: Protocol, ended: Instant, is_cut: bool) -> bool {
+        let silence = ended.duration_since(self.last_burst);
+        if protocol == Protocol::Grpc {
+            // A unary call has one message, which its trailers follow at once.
+            return self.bursts > 1 || (self.bursts == 1 && (is_cut || silence >= BURST_INTERVAL));
+        }
+        self.bursts >= STREAM_BURSTS && !(is_cut && silence > self.longest_pause * STALL_FACTOR)
     }
 }
 

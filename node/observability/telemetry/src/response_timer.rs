@@ -31,7 +31,7 @@ struct Timing {
 enum Wait {
     /// One message has no response yet.
     Single(Instant),
-    /// Several have none. The time is that of the second, because the first may need none.
+    /// Several messages have no response. The time is that of the second, because the first may need none.
     Several(Instant),
 }
 
@@ -44,8 +44,12 @@ impl ResponseTimer {
     pub fn on_client_data(&self, bytes: usize, now: Instant) {
         let Some(timing) = &mut *self.0.lock() else { return };
 
+        if bytes >= UPLOAD_BYTES {
+            timing.wait = Some(Wait::Single(now));
+            return;
+        }
+
         timing.wait = Some(match timing.wait {
-            _ if bytes >= UPLOAD_BYTES => Wait::Single(now),
             Some(Wait::Single(since)) if now > since + MESSAGE_INTERVAL => Wait::Several(now),
             wait => wait.unwrap_or(Wait::Single(now)),
         });
@@ -68,7 +72,7 @@ impl ResponseTimer {
         }
     }
 
-    /// For how long the client has waited, if the response is overdue.
+    /// The time for which the client has waited, if the response is overdue.
     pub(crate) fn overdue(&self, now: Instant) -> Option<Duration> {
         self.wait(now).filter(|wait| *wait >= OVERDUE_AFTER)
     }

@@ -31,7 +31,7 @@ pub struct EdgeStats {
     pub rps: f64,
     /// Median latency of the last sixty full seconds, in seconds; `None` without requests.
     pub p50: Option<f64>,
-    /// The same for the 99th percentile.
+    /// 99th percentile of the latency in the same period.
     pub p99: Option<f64>,
     /// The last five minutes, up to now.
     pub recent: Counts,
@@ -101,7 +101,8 @@ mod tests {
 
     #[test]
     fn rate_and_latencies_have_their_windows() {
-        let (mut history, edge) = (History::new(0, 1 << 20), edge());
+        let mut history = History::new(0, 1 << 20);
+        let edge = edge();
         serve(&edge, 90, 200, 1);
         serve(&edge, 10, 503, 100);
         stats_at(&mut history, &edge, 1);
@@ -128,7 +129,8 @@ mod tests {
 
     #[test]
     fn recent_minutes_exclude_older_requests() {
-        let (mut history, edge) = (History::new(0, 1 << 20), edge());
+        let mut history = History::new(0, 1 << 20);
+        let edge = edge();
         serve(&edge, 10, 503, 1);
         assert_eq!(EdgeStats::new(&edge, &history, 0).recent.requests, 10, "nothing waits for a tick");
         let mut recent = |second: u64| {

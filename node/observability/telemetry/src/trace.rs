@@ -77,7 +77,7 @@ pub struct Hop {
     pub parent: Option<SpanId>,
 }
 
-/// Why a `traceparent` header is invalid.
+/// The reason why a `traceparent` header is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TraceParentError {
     /// Not `version-trace_id-parent_id-flags` in lower-case hexadecimal digits.
@@ -94,7 +94,7 @@ pub enum TraceParentError {
 /// Sampling of traces that start here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Sampler {
-    /// Of the 2^56 values of the random part of a trace id.
+    /// The number of sampled values among the 2^56 values of the random part of a trace id.
     threshold: u64,
 }
 
@@ -126,21 +126,22 @@ impl TraceContext {
     /// # Errors
     /// If it is invalid; a new trace is started then.
     pub fn parse(text: &[u8]) -> Result<Self, TraceParentError> {
-        let (Some(fields), rest) = (text.first_chunk::<{ Self::LEN }>(), text.get(Self::LEN..).unwrap_or_default())
-        else {
-            return Err(TraceParentError::Shape);
-        };
+        let fields = text.first_chunk::<{ Self::LEN }>().ok_or(TraceParentError::Shape)?;
+        let rest = &text[Self::LEN..];
         if [fields[2], fields[35], fields[52]] != [b'-'; 3] {
             return Err(TraceParentError::Shape);
         }
+
         let version = hex(&fields[..2]).ok_or(TraceParentError::Shape)?;
         if version == 0xff {
             return Err(TraceParentError::Version);
         }
-        let may_end_so = rest.first().is_none_or(|byte| version > 0 && *byte == b'-');
-        if !may_end_so {
+
+        let has_valid_end = rest.first().is_none_or(|byte| version > 0 && *byte == b'-');
+        if !has_valid_end {
             return Err(TraceParentError::Shape);
         }
+
         let (high, low) = hex(&fields[3..19]).zip(hex(&fields[19..35])).ok_or(TraceParentError::Shape)?;
         let trace_id = u128::from(high) << 64 | u128::from(low);
         let span_id = hex(&fields[36..52]).ok_or(TraceParentError::Shape)?;
@@ -148,12 +149,17 @@ impl TraceContext {
         if trace_id == 0 || span_id == 0 {
             return Err(TraceParentError::Zero);
         }
+
         Ok(Self { trace_id: TraceId(trace_id), span_id: SpanId(span_id), sampled: flags & 1 == 1, is_private: false })
     }
 
     /// Parses a private `traceparent` that a program has copied from the request that it serves.
     fn parse_private(text: &[u8]) -> Option<Self> {
-        let mut public: [u8; Self::LEN] = text.try_into().ok().filter(|_| text.starts_with(PRIVATE_VERSION))?;
+        if !text.starts_with(PRIVATE_VERSION) {
+            return None;
+        }
+
+        let mut public: [u8; Self::LEN] = text.try_into().ok()?;
         public[..2].copy_from_slice(b"00");
 
         let context = Self::parse(&public).ok()?;
@@ -207,7 +213,8 @@ impl TraceContext {
     /// Starts a new trace.
     #[must_use]
     pub fn start(sampler: Sampler, rng: &mut impl Rng) -> Self {
-        let (high, low) = (u128::from(rng.next_u64()), u128::from(rng.next_u64()));
+        let high = u128::from(rng.next_u64());
+        let low = u128::from(rng.next_u64());
         let trace_id = TraceId((high << 64 | low).max(1));
         Self { trace_id, span_id: SpanId::random(rng), sampled: sampler.takes(trace_id), is_private: true }
     }
@@ -237,7 +244,7 @@ impl TraceContext {
         self.span_id
     }
 
-    /// Is it sampled?
+    /// Whether the trace is sampled.
     #[must_use]
     pub const fn is_sampled(self) -> bool {
         self.sampled
@@ -298,7 +305,7 @@ impl Hop {
         Self::below(incoming.and_then(|text| TraceContext::parse(text).ok()), sampler, rng)
     }
 
-    /// The same for a parsed context.
+    /// Like [`Self::of_request`], for a parsed context.
     #[must_use]
     pub fn below(parent: Option<TraceContext>, sampler: Sampler, rng: &mut impl Rng) -> Self {
         match parent {
@@ -307,12 +314,14 @@ impl Hop {
         }
     }
 
-    /// The same for a request's headers. A valid `traceparent` has precedence over B3, and B3 over a private one.
+    /// Like [`Self::of_request`], for a request's headers. A valid `traceparent` has precedence over B3, and B3 over a private one.
     pub fn of_headers(headers: &HeaderList, sampler: Sampler, rng: &mut impl Rng) -> Self {
         let mut values = headers.get_all(Known::Traceparent);
         // Several headers contradict each other, so none is used.
-        let incoming = values.next().filter(|_| values.next().is_none());
-        let incoming = incoming.unwrap_or_default();
+        let incoming = match (values.next(), values.next()) {
+            (Some(value), None) => value,
+            _ => &[],
+        };
         if let Ok(parent) = TraceContext::parse(incoming) {
             return Self::below(Some(parent), sampler, rng);
         }
@@ -416,10 +425,13 @@ impl B3 {
     fn parse(headers: &HeaderList) -> Self {
         let get = |name: Known| headers.get(name);
         let mut single = get(Known::B3).unwrap_or_default().split(|byte| *byte == b'-');
-        let (first, span, state) = (single.next(), single.next(), single.next());
+        let first = single.next();
+        let span = single.next();
+        let state = single.next();
         if let Some(ids) = ids(first, span) {
             return Self { ids: Some(ids), sampled: decision(state) };
         }
+
         let debug = get(Known::B3Flags).filter(|flags| *flags == b"1");
         let sampled = decision(first).or(decision(debug)).or(decision(get(Known::B3Sampled)));
         Self { ids: ids(get(Known::B3TraceId), get(Known::B3SpanId)), sampled }
@@ -437,7 +449,11 @@ fn ids(trace: Option<&[u8]>, span: Option<&[u8]>) -> Option<(u128, u64)> {
 
 /// 128 bits, or 64 that are padded with zeros.
 fn trace_id(text: &[u8]) -> Option<u128> {
-    let (high, low) = matches!(text.len(), 16 | 32).then(|| text.split_at(text.len() - 16))?;
+    if !matches!(text.len(), 16 | 32) {
+        return None;
+    }
+
+    let (high, low) = text.split_at(text.len() - 16);
     Some(u128::from(hex(high)?) << 64 | u128::from(hex(low)?)).filter(|id| *id != 0)
 }
 

@@ -23,12 +23,14 @@ const RATE: u64 = 5_000;
 #[test]
 #[ignore = "a measurement of 18 million requests: tests/bench/README.md has its command"]
 fn hour_of_1500_services_at_5000_requests_a_second_stays_within_the_budget() {
-    let (settings, directory) = (starling_config::Telemetry::default(), tempfile::tempdir().unwrap());
+    let settings = starling_config::Telemetry::default();
+    let directory = tempfile::tempdir().unwrap();
     let services: Vec<ServiceName> =
         (0..SERVICES).map(|n| format!("service-{n}.team-{}", n % 50).parse().unwrap()).collect();
     let [counts, traces] = [("counts", 1), ("traces", 2)]
         .map(|(name, eighths)| Store::open(&directory.path().join(name), settings.disk / 8 * eighths));
-    let (telemetry, mut rng) = (Telemetry::try_new(None, &settings, START).unwrap(), SmallRng::seed_from_u64(1));
+    let telemetry = Telemetry::try_new(None, &settings, START).unwrap();
+    let mut rng = SmallRng::seed_from_u64(1);
     let mut record = RequestRecord {
         method: Some(http::Method::GET),
         target: "/v1/items/1234567".into(),
@@ -48,14 +50,16 @@ fn hour_of_1500_services_at_5000_requests_a_second_stays_within_the_budget() {
         }
         telemetry.tick(second);
         if second.is_multiple_of(10) {
-            let (times, kept) = (second * 1_000..=second * 1_000, telemetry.requests().take_kept(false));
+            let times = second * 1_000..=second * 1_000;
+            let kept = telemetry.requests().take_kept(false);
             traces.append(times.clone(), kept.count, &kept.records);
             for frame in telemetry.take_unsaved(false) {
                 counts.append(times.clone(), 1, &frame.encode_length_delimited_to_vec());
             }
         }
     }
-    let (memory, stores) = (resident_bytes() - before, [counts.status(), traces.status()]);
+    let memory = resident_bytes() - before;
+    let stores = [counts.status(), traces.status()];
     let report = telemetry.report(&Query { now: START + HOUR, window: HOUR, ..Query::default() }, true);
     let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
     println!(

@@ -18,6 +18,7 @@ pub(super) fn write(buffer: &mut Vec<u8>, clock: &mut Clock, record: &RequestRec
     line.0.extend_from_slice(b"{\"time\":\"");
     clock.write(line.0, record.at);
     line.plain("\",\"direction\":\"", record.direction.as_str());
+
     match &record.src {
         Some(src) => line.service("\",\"src\":\"", src),
         None => line.plain("\",\"src\":\"", UNKNOWN),
@@ -26,12 +27,14 @@ pub(super) fn write(buffer: &mut Vec<u8>, clock: &mut Clock, record: &RequestRec
     if let Some(node) = record.endpoint.as_ref().map(SpiffeId::node) {
         line.plain("\",\"endpoint\":\"", node);
     }
+
     line.plain("\",\"protocol\":\"", Protocol::as_str(record.protocol));
     if let Some(method) = &record.method {
         line.plain("\",\"method\":\"", method.as_str());
     }
     line.plain("\"", "");
     line.path(record.path());
+
     if record.status != 0 {
         line.number(",\"status\":", record.status.into());
     }
@@ -42,6 +45,7 @@ pub(super) fn write(buffer: &mut Vec<u8>, clock: &mut Clock, record: &RequestRec
         line.plain(",\"error\":\"", error);
         line.plain("\"", "");
     }
+
     if let Some(policy) = &record.policy {
         line.plain(",\"policy\":\"", policy);
         line.plain("\"", "");
@@ -53,10 +57,12 @@ pub(super) fn write(buffer: &mut Vec<u8>, clock: &mut Clock, record: &RequestRec
         }
         line.plain("\"", "");
     }
+
     line.number(",\"bytes_in\":", record.bytes_in);
     line.number(",\"bytes_out\":", record.bytes_out);
     line.duration_ms(record.duration);
     line.number(",\"attempts\":", record.attempts.into());
+
     if let Some(hop) = record.trace {
         line.plain(",\"trace_id\":\"", "");
         line.0.extend_from_slice(&hop.context.trace_id().text());
@@ -264,7 +270,8 @@ mod tests {
 
     #[test]
     fn clock_follows_the_seconds() {
-        let (mut clock, mut buffer) = (Clock::default(), Vec::new());
+        let mut clock = Clock::default();
+        let mut buffer = Vec::new();
         for millis in [0, 999, 1_000, 61_001, 1_000] {
             clock.write(&mut buffer, SystemTime::UNIX_EPOCH + Duration::from_millis(millis));
             buffer.push(b' ');

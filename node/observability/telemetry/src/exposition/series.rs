@@ -17,7 +17,7 @@ pub(crate) enum Kind {
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Family<'a> {
-    /// That of a counter ends with `_total`.
+    /// The name of a counter ends with `_total`.
     pub(crate) name: &'a str,
     pub(crate) kind: Kind,
     pub(crate) help: Option<&'a str>,
@@ -28,7 +28,7 @@ pub(crate) type Labels<'a> = [(&'a str, &'a str)];
 
 /// Takes series in any order.
 pub(crate) trait SeriesSink {
-    /// Whether it takes one histogram for each kind of request, and counts each as one series.
+    /// Whether the sink takes one histogram for each kind of request, and counts each as one series.
     fn has_detailed_histograms(&self) -> bool;
 
     fn number(&mut self, family: Family<'_>, labels: &Labels<'_>, value: f64);
@@ -85,10 +85,12 @@ fn read_labels(mut text: &str) -> Vec<(&str, &str)> {
     while let Some((name, rest)) = text.split_once("=\"") {
         let mut is_escaped = false;
         let is_end = |c| {
-            !std::mem::replace(&mut is_escaped, false) && {
-                is_escaped = c == '\\';
-                c == '"'
+            if is_escaped {
+                is_escaped = false;
+                return false;
             }
+            is_escaped = c == '\\';
+            c == '"'
         };
         let Some((value, rest)) = rest.split_once(is_end) else { break };
 

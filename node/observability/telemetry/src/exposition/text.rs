@@ -38,7 +38,7 @@ impl Text {
     fn header(&self, Family { name, kind, help }: Family<'_>) -> String {
         // In OpenMetrics only the samples of a counter have the suffix.
         let omits_suffix = self.format == MetricsFormat::OpenMetrics && kind == Kind::Counter;
-        let name = name.strip_suffix("_total").filter(|_| omits_suffix).unwrap_or(name);
+        let name = if omits_suffix { name.strip_suffix("_total").unwrap_or(name) } else { name };
         let kind = match kind {
             Kind::Counter => "counter",
             Kind::Gauge => "gauge",
@@ -83,7 +83,7 @@ impl SeriesSink for Text {
         let mut total = 0;
         for (bucket, count) in buckets.counts.iter().enumerate() {
             let bound = bounds.get(bucket).map_or_else(|| "+Inf".to_owned(), f64::to_string);
-            let exemplar = exemplars.get(&bucket).filter(|_| self.format == MetricsFormat::OpenMetrics);
+            let exemplar = if self.format == MetricsFormat::OpenMetrics { exemplars.get(&bucket) } else { None };
             let exemplar = exemplar.map(exemplar_text).unwrap_or_default();
 
             total += count;

@@ -44,7 +44,7 @@ pub(super) struct Client {
     is_rejecting: bool,
 }
 
-/// Why a batch was not accepted.
+/// The reason why a batch was not accepted.
 #[derive(Debug, thiserror::Error)]
 enum PostError {
     #[error("can't connect: {0}")]
@@ -92,34 +92,41 @@ impl Client {
     /// Sends one batch, with retries while `may_retry`. Returns the number of records that the collector has rejected
     /// ("Partial Success"); `None` if the batch was given up.
     pub(super) async fn deliver(&mut self, body: &Bytes, may_retry: impl Fn() -> bool) -> Option<u64> {
-        let (began, mut pause, limit) = (Instant::now(), MIN_RETRY_DELAY, self.collector.timeout);
+        let began = Instant::now();
+        let mut retry_delay = MIN_RETRY_DELAY;
+        let limit = self.collector.timeout;
+
         loop {
             let error = match timeout(limit, self.post(body.clone())).await.unwrap_or(Err(PostError::Timeout(limit))) {
                 Ok(partial) => {
                     self.log_failure(None);
                     let rejected = u64::try_from(partial.rejected_spans).unwrap_or(0);
-                    if !std::mem::replace(&mut self.is_rejecting, rejected > 0) && rejected > 0 {
+                    let was_rejecting = std::mem::replace(&mut self.is_rejecting, rejected > 0);
+                    if rejected > 0 && !was_rejecting {
                         tracing::warn!(collector = %self.collector.url, rejected, reason = ?partial.error_message, "the collector rejects records");
                     }
                     return Some(rejected);
                 }
                 Err(error) => error,
             };
+
             self.log_failure(Some(&error));
             let left = RETRY_TIMEOUT.saturating_sub(began.elapsed());
             if !error.is_retryable() || left.is_zero() || !may_retry() {
                 return None;
             }
-            let jittered = pause.mul_f64(rand::random_range(0.5..1.0));
+
+            let jittered = retry_delay.mul_f64(rand::random_range(0.5..1.0));
             tokio::time::sleep(error.retry_after().unwrap_or(jittered).min(left)).await;
-            pause = (pause * 2).min(MAX_RETRY_DELAY);
+            retry_delay = (retry_delay * 2).min(MAX_RETRY_DELAY);
         }
     }
 
     /// Logs once when the collector fails, and once when it is back.
     fn log_failure(&mut self, error: Option<&PostError>) {
         let was_away = std::mem::replace(&mut self.is_away, error.is_some());
-        let (collector, signal) = (&self.collector.url, self.collector.signal.as_str());
+        let collector = &self.collector.url;
+        let signal = self.collector.signal.as_str();
         match error {
             Some(error) if !was_away => tracing::warn!(%collector, %error, "the collector does not take {signal}"),
             None if was_away => tracing::info!(%collector, "the collector takes {signal} again"),
@@ -131,20 +138,24 @@ impl Client {
         let url = &self.collector.url;
         let port = url.port_u16().unwrap_or(if self.tls.is_some() { 443 } else { 80 });
         let stream = dial::connect_local_by_name(host(url), port).await?;
+
         let response = match &self.tls {
             Some(tls) => self.exchange(tls.connect(stream).await?, body).await?,
             None => self.exchange(stream, body).await?,
         };
+
         // The responses of all signals have the same fields.
         Ok(ExportTraceServiceResponse::decode(response).unwrap_or_default().partial_success.unwrap_or_default())
     }
 
     async fn exchange(&self, stream: impl AsyncRead + AsyncWrite + Unpin, body: Bytes) -> Result<Bytes, PostError> {
         let mut request = Request::new(());
-        (*request.method_mut(), *request.uri_mut()) = (Method::POST, self.collector.url.clone());
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = self.collector.url.clone();
         let agent = HeaderValue::from_static(concat!("starling/", env!("CARGO_PKG_VERSION")));
         request.headers_mut().insert(USER_AGENT, agent);
         request.headers_mut().extend(self.collector.headers.iter().cloned());
+
         match self.collector.protocol {
             OtlpProtocol::Http => post_http(stream, request, body).await,
             OtlpProtocol::Grpc => call_grpc(stream, request, body).await,
@@ -163,12 +174,14 @@ async fn post_http(
 ) -> Result<Bytes, PostError> {
     let url = std::mem::take(request.uri_mut());
     *request.uri_mut() = url.path().parse().unwrap_or_default();
+
     let headers = request.headers_mut();
     if let Some(authority) = url.authority().and_then(|authority| HeaderValue::from_str(authority.as_str()).ok()) {
         headers.entry(HOST).or_insert(authority);
     }
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
     headers.insert(CONNECTION, HeaderValue::from_static("close"));
+
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
     let response = async {
         let (head, body) = sender.send_request(request.map(|()| Full::new(body))).await?.into_parts();
@@ -185,20 +198,24 @@ async fn call_grpc(
 ) -> Result<Bytes, PostError> {
     request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
+
     let mut message = BytesMut::with_capacity(GRPC_PREFIX + body.len());
     message.put_uint(body.len() as u64, GRPC_PREFIX);
     message.put(body);
+
     let (sender, connection) = h2::client::handshake(stream).await?;
     let response = async {
         let mut sender = sender.ready().await?;
         let (response, mut upload) = sender.send_request(request, false)?;
         upload.send_data(message.freeze(), true)?;
+
         let (head, mut body) = response.await?.into_parts();
         check_status(&head)?;
         // An error may come in the headers, and the stream may be reset after them.
         if head.headers.contains_key(GRPC_STATUS) {
             return check_grpc_status(&head.headers).map(|()| Bytes::new());
         }
+
         let mut message = BytesMut::new();
         while let Some(data) = body.data().await.transpose()? {
             body.flow_control().release_capacity(data.len())?;

@@ -65,8 +65,10 @@ pub(super) fn cut(text: &str, max_bytes: usize) -> &str {
 
 /// An id of `N` bytes in hexadecimal digits; empty if it is invalid.
 pub(super) fn id<const N: usize>(digits: &str) -> Vec<u8> {
-    let id = u128::from_str_radix(digits, 16).ok().filter(|_| digits.len() == 2 * N);
-    id.map(|id| id.to_be_bytes()[16 - N..].to_vec()).unwrap_or_default()
+    if digits.len() != 2 * N {
+        return Vec::new();
+    }
+    u128::from_str_radix(digits, 16).map(|id| id.to_be_bytes()[16 - N..].to_vec()).unwrap_or_default()
 }
 
 pub(super) fn text(key: &str, value: &str) -> KeyValue {
@@ -108,6 +110,7 @@ fn to_span(record: &RequestRecord, hop: Hop) -> Span {
         message: record.error.map(ErrorCode::as_str).unwrap_or_default().to_owned(),
         code: status::StatusCode::Error.into(),
     });
+
     Span {
         trace_id: hop.context.trace_id().to_bytes().to_vec(),
         span_id: hop.context.span_id().to_bytes().to_vec(),
@@ -174,10 +177,12 @@ fn attributes(record: &RequestRecord) -> Vec<KeyValue> {
 
 /// Each service is a resource of its own.
 pub(super) fn logs<'a>(resource: &Resource, lines: impl Iterator<Item = &'a Line>) -> Bytes {
-    let (mut services, now) = (BTreeMap::<&str, Vec<LogRecord>>::new(), nanos(SystemTime::now()));
+    let mut services = BTreeMap::<&str, Vec<LogRecord>>::new();
+    let now = nanos(SystemTime::now());
     for line in lines {
         services.entry(&line.service).or_default().push(to_record(line, now));
     }
+
     let resource_logs = services.into_iter().map(|(service, log_records)| ResourceLogs {
         resource: Some(resource.of_service(service)),
         scope_logs: vec![ScopeLogs { scope: Some(scope()), log_records, schema_url: String::new() }],

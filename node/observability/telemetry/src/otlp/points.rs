@@ -133,10 +133,12 @@ impl SeriesSink for MetricPoints<'_> {
     }
 }
 
-/// Those of the semantic conventions, where they have the metric.
+/// The name and unit of a metric, from the semantic conventions if they define it.
 fn name_and_unit(Family { name, kind, .. }: Family<'_>, labels: &Labels<'_>) -> (String, &'static str) {
     let is_inbound = labels.contains(&("direction", "inbound"));
-    let (name, unit) = match name.strip_suffix("_total").filter(|_| kind == Kind::Counter).unwrap_or(name) {
+    let name = if kind == Kind::Counter { name.strip_suffix("_total").unwrap_or(name) } else { name };
+
+    let (name, unit) = match name {
         "starling_request_duration_seconds" if is_inbound => ("http.server.request.duration", "s"),
         "starling_request_duration_seconds" => ("http.client.request.duration", "s"),
         "process_cpu_seconds" => ("process.cpu.time", "s"),
@@ -152,7 +154,7 @@ fn name_and_unit(Family { name, kind, .. }: Family<'_>, labels: &Labels<'_>) -> 
     (name.to_owned(), unit)
 }
 
-/// The names are those of spans.
+/// Converts labels to attributes, with the same names as in spans.
 fn attributes(labels: &Labels<'_>) -> Vec<KeyValue> {
     let attribute = |&(name, value): &(&str, &str)| match name {
         "src" => text("starling.source", value),
