@@ -21,7 +21,7 @@ pub(crate) struct Axis {
 #[derive(Debug)]
 pub struct Charts {
     pub(crate) by_pair: BTreeMap<Pair, Chart>,
-    /// Members that gave no series.
+    /// Members that sent no series.
     pub(crate) missing: Vec<Missing>,
     axis: Axis,
     /// [`Mesh::reporters`] at the time of the query.
@@ -36,10 +36,13 @@ impl Charts {
             if pair.destination == ALL {
                 nodes.extend(mesh.calls.values().flat_map(|call| &call.callers).map(String::as_str));
             }
-            let is_asked = |other: &Pair| pair.source == ALL || pair.source == other.source;
-            for (_, call) in mesh.calls_to(&pair.destination).filter(|(other, _)| is_asked(other)) {
-                let servers = call.servers.iter().filter(|_| mesh.is_partial);
-                nodes.extend(call.callers.iter().chain(servers).map(String::as_str));
+
+            let is_requested = |other: &Pair| pair.source == ALL || pair.source == other.source;
+            for (_, call) in mesh.calls_to(&pair.destination).filter(|(other, _)| is_requested(other)) {
+                nodes.extend(call.callers.iter().map(String::as_str));
+                if mesh.is_partial {
+                    nodes.extend(call.servers.iter().map(String::as_str));
+                }
             }
         }
         nodes
@@ -53,6 +56,7 @@ impl Charts {
         for series in all.filter(|series| mesh.is_partial || !series.id.inbound) {
             by_pair.entry(&series.id.pair).and_modify(|of_pair| of_pair.push(series));
         }
+
         // All pairs are summed in the same memory, one after the other.
         let mut sums = [(); 2].map(|()| (0..query.points).map(|_| Counts::default()).collect::<Vec<_>>());
         let chart = |(pair, all): (&Pair, Vec<&Series>)| {
@@ -60,6 +64,7 @@ impl Charts {
             for series in all {
                 counts::add_to_periods(&mut sums[usize::from(series.id.inbound)], &series.points);
             }
+
             let [points, received] = &mut sums;
             points.iter_mut().for_each(Counts::count_cancelled_as_abandoned);
             for (sent, received) in points.iter_mut().zip(&*received).filter(|(_, received)| !received.is_empty()) {
@@ -67,6 +72,7 @@ impl Charts {
             }
             (pair.clone(), Chart::new(points, query.step))
         };
+
         let axis = Axis { start: query.start, step: query.step, points: query.points };
         Self { by_pair: by_pair.into_iter().map(chart).collect(), missing, axis, reporters: mesh.reporters }
     }
@@ -76,16 +82,20 @@ impl Charts {
     pub fn split(&self, mesh: &Mesh, query: &SeriesQuery) -> Option<[SeriesQuery; 2]> {
         let Axis { start, step, points } = self.axis;
         let shift = query.start.checked_sub(start).filter(|shift| shift.is_multiple_of(step))? / step;
+
         // The last point may have been incomplete, and the percentiles of a point need those before it.
         let latest = shift + MOMENT.div_ceil(step);
         let is_complete = self.missing.is_empty() && self.reporters == mesh.reporters;
-        (is_complete && (query.step, query.points) == (step, points) && latest < points).then(|| {
-            let (known, new) = query.pairs.iter().cloned().partition(|pair| self.by_pair.contains_key(pair));
-            [
-                SeriesQuery { pairs: new, ..*query },
-                SeriesQuery { start: query.start + (points - latest) * step, points: latest, pairs: known, step },
-            ]
-        })
+        let can_keep_points = is_complete && query.step == step && query.points == points && latest < points;
+        if !can_keep_points {
+            return None;
+        }
+
+        let (known, new) = query.pairs.iter().cloned().partition(|pair| self.by_pair.contains_key(pair));
+        Some([
+            SeriesQuery { pairs: new, ..*query },
+            SeriesQuery { start: query.start + (points - latest) * step, points: latest, pairs: known, step },
+        ])
     }
 
     /// Joins the results of the queries of [`Self::split`] with the points that are kept.
@@ -123,7 +133,7 @@ pub(crate) struct Chart {
 impl Chart {
     #[allow(clippy::cast_possible_truncation, reason = "charts need few digits")]
     fn new(points: &[Counts], step: u64) -> Self {
-        let rates = |count: fn(&Counts) -> u64| points.iter().map(|one| count(one) as f32 / step as f32).collect();
+        let rates = |count: fn(&Counts) -> u64| points.iter().map(|point| count(point) as f32 / step as f32).collect();
         let mut chart = Self {
             rate: rates(Counts::calls),
             failed: rates(Counts::failures),
@@ -137,10 +147,13 @@ impl Chart {
             p95: Vec::with_capacity(points.len()),
             p99: Vec::with_capacity(points.len()),
         };
+
         let mut moment = Counts::default();
         for index in 0..points.len() {
             moment.clear();
-            points[..=index].iter().rev().take(MOMENT.div_ceil(step) as usize).for_each(|one| moment.add_latency(one));
+            for point in points[..=index].iter().rev().take(MOMENT.div_ceil(step) as usize) {
+                moment.add_latency(point);
+            }
             for (q, values) in [(0.5, &mut chart.p50), (0.95, &mut chart.p95), (0.99, &mut chart.p99)] {
                 values.push(moment.shown_quantile(q).unwrap_or_default().as_secs_f32());
             }
@@ -148,7 +161,7 @@ impl Chart {
         chart
     }
 
-    /// Moves on by `shift` points. These and the one before them are the last points of `latest`.
+    /// Advances by `shift` points. The new points, and the one before them, are taken from the end of `latest`.
     fn advance(&mut self, shift: usize, mut latest: Self) {
         for (values, latest) in self.columns().into_iter().zip(latest.columns()) {
             values.drain(..shift);

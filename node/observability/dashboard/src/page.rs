@@ -105,6 +105,7 @@ impl<'m> Selection<'m> {
             max_endpoints: MAX_LISTED_ENDPOINTS,
             links: if query.view == View::Map { &mesh.catalog.links } else { &[] },
         };
+
         let calls = mesh.calls.iter().filter(|(_, call)| call.traffic.last + range >= mesh.now());
         let text = query.q.trim().to_lowercase();
         match query.view {
@@ -154,6 +155,7 @@ impl<'m> Selection<'m> {
             mesh.missing.iter().chain(charts.iter().flat_map(|charts| &charts.missing)).cloned().collect();
         missing.sort_by(|a, b| a.node.cmp(&b.node));
         missing.dedup_by(|a, b| a.node == b.node);
+
         let series =
             |pair: Pair| charts.iter().find_map(|charts| charts.by_pair.get(&pair)).cloned().unwrap_or_default();
         let diagnosis = LazyCell::new(|| Diagnosis::new(mesh));
@@ -165,6 +167,7 @@ impl<'m> Selection<'m> {
         let calls = self.calls.iter().map(call).collect();
         let services = self.services.iter().map(|name| self.service(&diagnosis, name, series(Pair::new(ALL, name))));
         let services = services.collect();
+
         let is_marked = |kind: &str| kind != EventKind::Breaker.as_str();
         let events = mesh.events.iter().rev().filter(|event| is_marked(&event.kind)).take(MAX_EVENTS);
         Page {
@@ -205,38 +208,53 @@ impl<'m> Selection<'m> {
         let mesh = self.mesh;
         let services = &mesh.catalog.services;
 
-        let headlines = mesh.problems().iter().filter(|one| text == "failing" && one.headline().is_some());
-        let failing: HashSet<&str> = headlines.map(|one| &*one.subject).collect();
-        let is_hit = |name: &str| match (text.strip_prefix("host:"), text.strip_prefix('.')) {
-            _ if text == "failing" => failing.contains(name),
-            (Some(node), _) => {
-                services.get(name).is_some_and(|service| service.endpoints.keys().any(|id| id.node == node))
+        let headlines = mesh.problems().iter().filter(|problem| text == "failing" && problem.headline().is_some());
+        let failing: HashSet<&str> = headlines.map(|problem| &*problem.subject).collect();
+        let is_hit = |name: &str| {
+            if text == "failing" {
+                return failing.contains(name);
             }
-            (_, Some(wanted)) => namespace(name) == wanted,
-            _ => name.contains(text),
+            if let Some(node) = text.strip_prefix("host:") {
+                return services.get(name).is_some_and(|service| service.endpoints.keys().any(|id| id.node == node));
+            }
+            match text.strip_prefix('.') {
+                Some(wanted) => namespace(name) == wanted,
+                None => name.contains(text),
+            }
         };
+
         let mut names: HashSet<&str> = services.keys().map(|name| &**name).filter(|name| is_hit(name)).collect();
         let mut calls = Vec::new();
         for (pair, call) in all {
-            let caller = is_hit(&pair.source);
-            let called = is_hit(&pair.destination);
-            names.extend(caller.then_some(&*pair.source));
-            names.extend(called.then_some(&*pair.destination));
-            let is_shown = match text {
-                "failing" => called || call.traffic.severity() > Severity::Ok,
-                _ if text.starts_with('.') => caller && called,
-                _ => caller || called,
+            let is_source_hit = is_hit(&pair.source);
+            let is_destination_hit = is_hit(&pair.destination);
+            if is_source_hit {
+                names.insert(&pair.source);
+            }
+            if is_destination_hit {
+                names.insert(&pair.destination);
+            }
+
+            let is_shown = if text == "failing" {
+                is_destination_hit || call.traffic.severity() > Severity::Ok
+            } else if text.starts_with('.') {
+                is_source_hit && is_destination_hit
+            } else {
+                is_source_hit || is_destination_hit
             };
             if is_shown {
                 calls.push((pair, call));
             }
         }
+
         let ends: HashSet<&str> = calls.iter().flat_map(|(pair, _)| [&*pair.source, &*pair.destination]).collect();
         names.extend(&ends);
+
         // Services without traffic give way to those with some.
         if names.len() > MAX_DRAWN && (1..=MAX_DRAWN).contains(&ends.len()) {
             names = ends;
         }
+
         let is_drawn = names.len() <= MAX_DRAWN;
         self.calls = most_urgent(calls, if is_drawn { MAX_DRAWN_CALLS } else { MAX_CALL_ROWS }).collect();
         let offered = services.keys().map(|name| &**name).filter(|name| names.contains(name));
@@ -253,20 +271,24 @@ impl<'m> Selection<'m> {
         for name in names {
             let (services, failing) = counts.entry(namespace(name)).or_default();
             *services += 1;
-            *failing += usize::from(self.mesh.traffic.get(name).is_some_and(|one| one.severity() > Severity::Ok));
+            *failing +=
+                usize::from(self.mesh.traffic.get(name).is_some_and(|traffic| traffic.severity() > Severity::Ok));
         }
+
         let listed = |(name, (services, failing)): (&str, _)| Namespace { name: name.to_owned(), services, failing };
         let mut namespaces: Vec<_> = counts.into_iter().map(listed).collect();
-        namespaces.sort_by_key(|one| Reverse((one.failing, one.services)));
+        namespaces.sort_by_key(|namespace| Reverse((namespace.failing, namespace.services)));
         namespaces.truncate(MAX_NAMESPACES);
         namespaces
     }
 
     /// Services with a problem come first, in the order of the problems.
     fn set_services(&mut self, mut names: Vec<&'m str>, limit: usize) {
-        let problems = self.mesh.problems().iter().enumerate().rev().filter(|(_, one)| one.severity > Severity::Ok);
+        let problems =
+            self.mesh.problems().iter().enumerate().rev().filter(|(_, problem)| problem.severity > Severity::Ok);
         let ranks: BTreeMap<&str, usize> =
-            problems.filter_map(|(rank, one)| Some((one.service.as_deref()?, rank))).collect();
+            problems.filter_map(|(rank, problem)| Some((problem.service.as_deref()?, rank))).collect();
+
         let key = |name: &&str| {
             (ranks.get(name).copied().unwrap_or(usize::MAX), Reverse(self.mesh.traffic.get(*name).map(urgency)))
         };
@@ -281,18 +303,21 @@ impl<'m> Selection<'m> {
         let is_hit = |name: &str, member: &Member| {
             let is_property = [member.zone.as_str(), member.version.as_str(), member.state.as_str()]
                 .iter()
-                .any(|one| one.to_lowercase() == text);
+                .any(|property| property.to_lowercase() == text);
             if members.contains_key(text) { name == text } else { name.contains(text) || is_property }
         };
+
         let mut found: Vec<_> = members.iter().filter(|(name, member)| is_hit(name, member)).collect();
         self.matches = found.len();
         for (_, member) in &found {
             *self.zones.entry(member.zone.clone()).or_default() += 1;
         }
+
         let is_fine = |name: &str, member: &Member| {
             member.state == MemberState::Left || self.member_reason(name, member).is_empty()
         };
         found.sort_by_key(|(name, member)| (&member.zone, is_fine(name, member)));
+
         let mut shown: BTreeMap<&str, usize> = BTreeMap::new();
         found.retain(|(name, member)| {
             let count = shown.entry(&member.zone).or_default();
@@ -302,23 +327,30 @@ impl<'m> Selection<'m> {
         self.members = found.into_iter().map(|(name, _)| &**name).collect();
     }
 
-    /// Why a member needs attention; empty if it does not.
+    /// The reason why a member needs attention; empty if it does not.
     fn member_reason(&self, name: &str, member: &Member) -> String {
-        let missing = self.mesh.missing.binary_search_by(|missing| (*missing.node).cmp(name));
-        match (missing, self.mesh.nodes.get(name)) {
-            _ if member.certificate > 0 && member.certificate <= self.mesh.now() => {
-                "its certificate has expired".to_owned()
-            }
-            _ if member.is_down() => "it responds to no probe".to_owned(),
-            _ if member.flapping => "it fails and returns again and again".to_owned(),
-            (Ok(at), _) => self.mesh.missing[at].reason.to_string(),
-            (_, state) => state.map(|state| state.certificate_problem.clone()).unwrap_or_default(),
+        if member.certificate > 0 && member.certificate <= self.mesh.now() {
+            return "its certificate has expired".to_owned();
         }
+        if member.is_down() {
+            return "it responds to no probe".to_owned();
+        }
+        if member.flapping {
+            return "it fails and returns again and again".to_owned();
+        }
+        if let Ok(at) = self.mesh.missing.binary_search_by(|missing| (*missing.node).cmp(name)) {
+            return self.mesh.missing[at].reason.to_string();
+        }
+        self.mesh.nodes.get(name).map(|state| state.certificate_problem.clone()).unwrap_or_default()
     }
 
     fn members(&self) -> Vec<PageMember> {
+        if self.members.is_empty() {
+            return Vec::new();
+        }
+
         let mut offered: BTreeMap<&str, Vec<String>> = self.members.iter().map(|name| (*name, Vec::new())).collect();
-        for (name, service) in self.mesh.catalog.services.iter().filter(|_| !self.members.is_empty()) {
+        for (name, service) in &self.mesh.catalog.services {
             for id in service.endpoints.keys() {
                 if let Some(services) = offered.get_mut(&*id.node)
                     && services.len() < MAX_SERVICES_PER_MEMBER
@@ -328,6 +360,7 @@ impl<'m> Selection<'m> {
                 }
             }
         }
+
         let member = |name: &&'m str| {
             let member = self.mesh.catalog.members[*name].clone();
             PageMember {
@@ -436,7 +469,7 @@ pub struct Page {
     links: Vec<LinkReport>,
     /// The rules of the routes of the service in [`View::Service`].
     pub rules: Vec<RuleView>,
-    /// The limits of its quotas.
+    /// The limits of that service's quotas.
     pub limits: Vec<LimitView>,
 }
 
@@ -454,7 +487,7 @@ struct Summary {
     version: &'static str,
     captured: Option<bool>,
     now: u64,
-    /// Length of the period of all figures.
+    /// Length of the period of all statistics.
     seconds: u64,
     members: usize,
     missing: Vec<Missing>,
@@ -504,13 +537,13 @@ struct PageService {
 #[derive(Debug, Serialize)]
 struct PageEndpoint {
     node: String,
-    /// Empty if it is named after its node.
+    /// Empty if the instance is named after its node.
     instance: String,
     /// Empty for the default port.
     port: String,
     /// Node, instance and port, as `reason` names them.
     name: String,
-    /// Empty if it has no such label.
+    /// Empty if the instance has no `version` label.
     version: String,
     address: String,
     state: EndpointHealth,
@@ -537,9 +570,9 @@ struct PageMember {
     #[serde(flatten)]
     member: Member,
     reason: String,
-    /// Time until its response to the query.
+    /// Time until the member's response to the query.
     response: Option<f64>,
-    /// Some of its services.
+    /// At most [`MAX_SERVICES_PER_MEMBER`] of the member's services.
     services: Vec<String>,
 }
 

@@ -46,8 +46,10 @@ pub struct BackendView {
 /// Adds the counters of all nodes to these rules.
 pub fn add_counts(rules: &mut [RuleView], responses: &[Response]) {
     let backends = rules.iter_mut().flat_map(|rule| &mut rule.backends);
-    let mut by_id: BTreeMap<String, &mut BackendView> = backends.map(|one| (one.id.clone(), one)).collect();
-    for count in responses.iter().flat_map(|one| &one.report.route_counts).flat_map(|counts| &counts.backends) {
+    let mut by_id: BTreeMap<String, &mut BackendView> = backends.map(|backend| (backend.id.clone(), backend)).collect();
+
+    for count in responses.iter().flat_map(|response| &response.report.route_counts).flat_map(|counts| &counts.backends)
+    {
         if let Some(view) = by_id.get_mut(&count.id) {
             view.requests = view.requests.saturating_add(count.requests);
             view.failed = view.failed.saturating_add(count.failed);
