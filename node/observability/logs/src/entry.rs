@@ -51,7 +51,7 @@ pub(crate) fn without_colors(line: &[u8]) -> Cow<'_, [u8]> {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Relation {
     Continues,
-    /// It is part of an exception's message if the stack trace goes on after it.
+    /// The line is part of an exception's message if the stack trace continues after it.
     Undecided,
     Unrelated,
 }
@@ -75,9 +75,9 @@ pub(crate) struct Entry {
     pub(crate) at: u64,
     pub(crate) priority: u8,
     pub(crate) text: Vec<u8>,
-    /// Whether it has the level `error`; `None` until that is needed.
+    /// Whether the entry has the level `error`; `None` until that is needed.
     is_error: Option<bool>,
-    /// It has stack frames, so another exception starts another entry. Python announces a chained one.
+    /// The entry has stack frames, so another exception starts another entry. Python announces a chained exception.
     has_frames: bool,
     part: Part,
     /// Times and texts of the lines with [`Relation::Undecided`].

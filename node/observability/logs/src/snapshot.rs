@@ -37,7 +37,10 @@ impl Snapshot<'_> {
             rank(Position::new(summary.first, first_number)..=Position::new(summary.last, last_number))
         };
 
-        let mut scan = Scan::new(self.store, move |summary| rank(summary).filter(|_| self.was_stored(summary)));
+        let mut scan = Scan::new(self.store, move |summary| {
+            let rank = rank(summary)?;
+            self.was_stored(summary).then_some(rank)
+        });
         for block in &self.open_blocks {
             if let Some(rank) = rank(&block.summary) {
                 scan.include(rank, &block.data);
