@@ -54,16 +54,17 @@ impl<In: DeserializeOwned + Send + 'static, Out: Serialize> Channel<In, Out> {
 
     /// Never waits. A message that cannot be queued ends the connection, and the next connection starts with the whole state.
     pub fn send(&self, message: &Out, fds: &[BorrowedFd<'_>]) {
-        let queue = || {
-            let mut line = serde_json::to_vec(&(fds.len(), message)).ok()?;
-            line.push(b'\n');
-
-            let fds = fds.iter().map(BorrowedFd::try_clone_to_owned).collect::<Result<_, _>>().ok()?;
-            self.outgoing.try_send((line, fds)).ok()
-        };
-        if queue().is_none() {
+        if self.try_queue(message, fds).is_none() {
             self.task.abort();
         }
+    }
+
+    fn try_queue(&self, message: &Out, fds: &[BorrowedFd<'_>]) -> Option<()> {
+        let mut line = serde_json::to_vec(&(fds.len(), message)).ok()?;
+        line.push(b'\n');
+
+        let fds = fds.iter().map(BorrowedFd::try_clone_to_owned).collect::<Result<_, _>>().ok()?;
+        self.outgoing.try_send((line, fds)).ok()
     }
 }
 
@@ -111,6 +112,7 @@ async fn write_messages(stream: &UnixStream, mut queued: mpsc::Receiver<WithFds<
         while !rest.is_empty() {
             let length = stream.async_io(Interest::WRITABLE, || fd_passing::send(stream, rest, &fds)).await?;
             rest = &rest[length..];
+            // The descriptors travel only with the first part of a message.
             fds.clear();
         }
     }

@@ -35,32 +35,34 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1_500);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(15);
 /// Maximum number of `nft` processes at a time.
 const MAX_CONCURRENT_NFT: usize = 4;
-/// Maximum number of exits that wait for an agent: the latest.
+/// Maximum number of container exits kept for an agent. The oldest are dropped.
 const MAX_EXITS: usize = 100;
 
 struct Connector {
+    /// Number of distinct engine sockets.
     engine_count: usize,
+    /// The latest snapshot of each engine, by socket path.
     engines: BTreeMap<PathBuf, EngineSnapshot>,
     agent: Option<Channel<Request, Report>>,
-    /// The last inventory that the agent has got.
+    /// The last inventory sent to the connected agent.
     reported: Option<Inventory>,
-    /// Those that no agent has got yet.
+    /// Container exits not yet sent to an agent.
     exits: Vec<Exit>,
-    /// The last request of an agent.
+    /// The captures that an agent requested last. They stay in effect when the agent disconnects.
     wanted: BTreeMap<ContainerKey, WantedCapture>,
-    /// Whether the connected agent has sent it.
-    is_current: bool,
-    /// When the agent counts as absent; `None` while it is connected.
+    /// Whether `wanted` comes from the agent that is connected now.
+    is_wanted_current: bool,
+    /// End of the grace period, after which the agent counts as absent; `None` while an agent is connected.
     absent_at: Option<Instant>,
     shut_ports: SavedShutPorts,
     known_file: StateFile<KnownContainers>,
     damaged_files: DamagedFiles,
-    /// The containers of an earlier connector. Their rules are better than the saved ones.
+    /// Containers that the previous connector knew. Their installed rules are more exact than rules from `shut_ports`.
     inherited: BTreeSet<ContainerKey>,
     slots: BTreeMap<ContainerKey, Slot>,
     logs: LogCopies,
     bridge_rules: BridgeRules,
-    /// The result of their last installation.
+    /// The result of the last installation of `bridge_rules`.
     bridge_table: Result<Option<Fingerprint>, String>,
     held_lookups: watch::Sender<HeldLookups>,
 }
@@ -68,13 +70,16 @@ struct Connector {
 /// The state of one container.
 #[derive(Default)]
 struct Slot {
+    /// Sockets that the previous connector bound, and that the agent has passed back.
     reused_sockets: Option<PodSockets>,
     capture: Option<Capture>,
+    /// Whether the connected agent has received [`Report::Captured`] for this container.
     is_announced: bool,
+    /// The error of the last update.
     failure: Option<String>,
 }
 
-/// Serves the agent that runs as `user`, until `stop`. All rules stay then, so that policies keep their effect.
+/// Serves the agent that runs as `user`, until `stop`. The rules stay installed, so that policies remain in effect.
 pub async fn run(sockets: Vec<EngineSocket>, user: &User, stop: impl Future) -> anyhow::Result<()> {
     let mut stop = pin!(stop);
     let (listener, _lock) = listen(user).context(DIRECTORY)?;
@@ -88,7 +93,7 @@ pub async fn run(sockets: Vec<EngineSocket>, user: &User, stop: impl Future) -> 
         reported: None,
         exits: Vec::new(),
         wanted: BTreeMap::new(),
-        is_current: false,
+        is_wanted_current: false,
         absent_at: Some(Instant::now() + AGENT_GRACE),
         shut_ports: SavedShutPorts::open(Path::new(shut_ports::DIRECTORY), &damaged_files),
         known_file,
@@ -125,7 +130,7 @@ pub async fn run(sockets: Vec<EngineSocket>, user: &User, stop: impl Future) -> 
             _ = sweeps.tick() => connector.logs.sweep(connector.slots.keys()),
             Some(()) = OptionFuture::from(grace_end.map(tokio::time::sleep_until)) => {}
             _ = &mut stop => {
-                // Nobody else would end the grace period.
+                // End a running grace period now: no process is left to end it later.
                 connector.absent_at = connector.absent_at.map(|_| Instant::now());
                 is_running = false;
             }
@@ -146,7 +151,9 @@ pub async fn run(sockets: Vec<EngineSocket>, user: &User, stop: impl Future) -> 
     Ok(())
 }
 
-/// Has its own task, so that it does not wait for the rules of containers.
+/// Installs the held DNS lookups after each change, and renews them before they expire.
+///
+/// Runs in its own task, so that it does not wait for the rules of containers.
 async fn keep_holding(mut lookups: watch::Receiver<HeldLookups>) {
     loop {
         let is_empty = *lookups.borrow() == HeldLookups::default();
@@ -162,7 +169,7 @@ async fn keep_holding(mut lookups: watch::Receiver<HeldLookups>) {
     }
 }
 
-/// Also returns a lock, which keeps a second connector out.
+/// Binds the socket for the agent. Also returns a lock on the directory, which keeps a second connector out.
 fn listen(user: &User) -> anyhow::Result<(UnixListener, File)> {
     let share = |path: &Path, mode| {
         chown(path, None, Some(user.gid.as_raw()))?;
@@ -211,6 +218,7 @@ impl Connector {
         }
     }
 
+    /// `None` means that the agent has disconnected.
     fn on_request(&mut self, request: Option<(Request, Vec<OwnedFd>)>) {
         match request {
             Some((Request::Reuse(key), fds)) => {
@@ -221,13 +229,16 @@ impl Connector {
             }
             Some((Request::Capture(wanted), _)) => {
                 self.wanted = wanted;
-                self.is_current = true;
+                self.is_wanted_current = true;
             }
-            Some((Request::Hold(lookups), _)) => drop(self.held_lookups.send_replace(lookups)),
+            Some((Request::Hold(lookups), _)) => {
+                self.held_lookups.send_replace(lookups);
+            }
             None => {
+                // Release all held lookups.
                 self.held_lookups.send_if_modified(|held| std::mem::take(held) != HeldLookups::default());
                 self.agent = None;
-                self.is_current = false;
+                self.is_wanted_current = false;
                 self.absent_at = Some(Instant::now() + AGENT_GRACE);
             }
         }
@@ -239,7 +250,8 @@ impl Connector {
             return;
         }
 
-        let running = self.wanted.iter().filter_map(|(key, one)| Some((inventory.containers.get(key)?, &one.rules)));
+        let running =
+            self.wanted.iter().filter_map(|(key, wanted)| Some((inventory.containers.get(key)?, &wanted.rules)));
         self.shut_ports.update(running).await;
     }
 
@@ -247,12 +259,19 @@ impl Connector {
     fn captures(&self, inventory: &Inventory, is_absent: bool) -> BTreeMap<ContainerKey, WantedCapture> {
         let mut captures = self.wanted.clone();
 
-        // Also one that the agent refuses: a wrong label must not open a port.
-        // Without the saved ports, the rules of an earlier connector are the only exact ones.
-        let may_inherit = self.shut_ports.is_lost() || (!self.is_current && !is_absent);
-        let has_rules = |key| self.wanted.contains_key(key) || (may_inherit && self.inherited.contains(key));
-        let others = inventory.containers.iter().filter(|(key, _)| !has_rules(*key));
-        captures.extend(others.filter_map(|(key, one)| Some((key.clone(), self.shut_ports.capture(one)?))));
+        // Leave the previous connector's rules in place while an agent may still send its request. Also leave them
+        // if the saved ports are lost, because they are then the only exact rules.
+        let awaits_request = !self.is_wanted_current && !is_absent;
+        let may_inherit = self.shut_ports.is_lost() || awaits_request;
+
+        // All other containers get their saved shut ports. This includes a container that the agent refuses: a wrong
+        // label must not open a port.
+        for (key, container) in &inventory.containers {
+            let has_rules = self.wanted.contains_key(key) || (may_inherit && self.inherited.contains(key));
+            if !has_rules && let Some(capture) = self.shut_ports.capture(container) {
+                captures.insert(key.clone(), capture);
+            }
+        }
 
         if is_absent {
             fallback::without_agent(&mut captures, inventory);
@@ -263,8 +282,12 @@ impl Connector {
     fn inventory(&self) -> Inventory {
         let mut inventory = Inventory { damaged_files: self.damaged_files.list(), ..Inventory::default() };
         for (socket, snapshot) in &self.engines {
-            inventory.engines.extend(snapshot.state.clone().map(|state| (socket.clone(), state)));
-            inventory.containers.extend(snapshot.containers.values().map(|one| (one.key(), one.clone())));
+            if let Some(state) = &snapshot.state {
+                inventory.engines.insert(socket.clone(), state.clone());
+            }
+            inventory
+                .containers
+                .extend(snapshot.containers.values().map(|container| (container.key(), container.clone())));
             inventory.projects.extend(snapshot.projects.clone());
             inventory.addresses.extend(snapshot.addresses.clone());
             inventory.labelled.extend(snapshot.labelled.clone());
@@ -274,15 +297,19 @@ impl Connector {
         }
 
         for (key, slot) in &self.slots {
-            let of_bridge = self.bridge_table.as_ref().err().filter(|_| slot.capture.is_some());
-            inventory
-                .failures
-                .extend(slot.failure.as_ref().or(of_bridge).map(|failure| (key.clone(), failure.clone())));
+            if let Some(failure) = &slot.failure {
+                inventory.failures.insert(key.clone(), failure.clone());
+            } else if slot.capture.is_some()
+                && let Err(failure) = &self.bridge_table
+            {
+                // Missing bridge rules affect every captured container.
+                inventory.failures.insert(key.clone(), failure.clone());
+            }
         }
         inventory
     }
 
-    /// Sends the agent what it does not know yet.
+    /// Sends the agent new captures, container exits, and the inventory if it has changed.
     fn report(&mut self) {
         let Some(agent) = &self.agent else { return };
 
@@ -307,11 +334,33 @@ impl Connector {
     /// Captures and releases containers as the agent wants. A step that fails is repeated by the next call.
     async fn apply(&mut self) {
         let inventory = self.inventory();
+
+        // Keep reused sockets while an engine does not respond: their container may still be running.
         let may_return = |slot: &Slot| slot.reused_sockets.is_some() && !inventory.is_complete();
         self.slots.retain(|key, slot| inventory.containers.contains_key(key) || may_return(slot));
 
         let is_absent = self.absent_at.is_some_and(|at| at <= Instant::now());
         let wanted = self.captures(&inventory, is_absent);
+        self.add_slots_and_copy_logs(&wanted);
+
+        let is_requested = self.is_wanted_current;
+        let updates = self.slots.iter_mut().filter_map(|(key, slot)| {
+            let container = inventory.containers.get(key)?;
+            Some(slot.update(container, wanted.get(key), is_requested))
+        });
+        stream::iter(updates).for_each_concurrent(MAX_CONCURRENT_NFT, |update| update).await;
+
+        for capture in self.slots.values_mut().filter_map(|slot| slot.capture.as_mut()) {
+            capture.set_paused(is_absent);
+        }
+
+        self.update_bridge_rules(&inventory, &wanted).await;
+        if self.is_wanted_current {
+            self.save_shut_ports(&inventory).await;
+        }
+    }
+
+    fn add_slots_and_copy_logs(&mut self, wanted: &BTreeMap<ContainerKey, WantedCapture>) {
         for snapshot in self.engines.values() {
             for container in snapshot.containers.values().filter(|container| wanted.contains_key(&container.key())) {
                 self.slots.entry(container.key()).or_default();
@@ -320,28 +369,23 @@ impl Connector {
                 }
             }
         }
+    }
 
-        let is_current = self.is_current;
-        let steps = self
-            .slots
-            .iter_mut()
-            .filter_map(|(key, slot)| Some(slot.update(inventory.containers.get(key)?, wanted.get(key), is_current)));
-        stream::iter(steps).for_each_concurrent(MAX_CONCURRENT_NFT, |step| step).await;
-        self.slots.values_mut().filter_map(|slot| slot.capture.as_mut()).for_each(|one| one.set_paused(is_absent));
-
-        let networks = wanted.keys().filter_map(|key| inventory.containers.get(key)).flat_map(|one| &one.networks);
+    /// Keeps the addresses of the `wanted` containers in the bridge rules.
+    async fn update_bridge_rules(&mut self, inventory: &Inventory, wanted: &BTreeMap<ContainerKey, WantedCapture>) {
+        let networks =
+            wanted.keys().filter_map(|key| inventory.containers.get(key)).flat_map(|container| &container.networks);
         let addresses = networks.map(|network| network.address.addr()).collect();
-        // An earlier connector may have protected containers that no engine or agent has named yet.
-        if self.bridge_rules.containers != addresses && inventory.is_complete() && is_current {
+
+        // Until all engines and the agent have reported, addresses are only added: the previous connector may have
+        // protected containers that are still unknown.
+        let may_remove = inventory.is_complete() && self.is_wanted_current;
+        if may_remove && self.bridge_rules.containers != addresses {
             self.bridge_rules.containers = addresses;
             self.install_bridge_rules().await;
         } else if !addresses.is_subset(&self.bridge_rules.containers) {
             self.bridge_rules.containers.extend(addresses);
             self.install_bridge_rules().await;
-        }
-
-        if is_current {
-            self.save_shut_ports(&inventory).await;
         }
     }
 
@@ -353,7 +397,7 @@ impl Connector {
         self.bridge_table = result.map_err(|error| format!("other users of the host can imitate the agent: {error}"));
     }
 
-    /// A firewall reload may have removed them.
+    /// Reinstalls the bridge rules if their installation failed, or if a firewall reload has removed them.
     async fn restore_bridge_rules(&mut self) {
         let is_intact = match self.bridge_table {
             Ok(Some(installed)) => installed.is_current().unwrap_or(false),
@@ -378,14 +422,19 @@ impl Connector {
             }
         }
 
-        if let Some(agent) = self.agent.as_ref().filter(|_| !readings.is_empty()) {
+        if let Some(agent) = &self.agent
+            && !readings.is_empty()
+        {
             agent.send(&Report::Direct(readings), &[]);
         }
     }
 }
 
 impl Slot {
-    /// `is_requested`: failures count. Before its request, an agent may still have the sockets of an earlier connector.
+    /// Installs or removes the rules of the container, and records a failure.
+    ///
+    /// `is_requested`: the connected agent has sent its request. Failures before that are ignored, because the agent
+    /// may still hold the sockets of the previous connector.
     async fn update(&mut self, container: &Container, wanted: Option<&WantedCapture>, is_requested: bool) {
         // The rules of a container that has ended stay: Podman may start it again in the same network namespace.
         if !container.is_running() {
@@ -393,9 +442,14 @@ impl Slot {
             return;
         }
 
-        let failure =
-            self.try_update(container, wanted).await.err().filter(|_| is_requested).map(|error| format!("{error:#}"));
-        if let Some(cause) = failure.as_ref().filter(|_| failure != self.failure) {
+        let failure = match self.try_update(container, wanted).await {
+            Err(error) if is_requested => Some(format!("{error:#}")),
+            _ => None,
+        };
+
+        if failure != self.failure
+            && let Some(cause) = &failure
+        {
             tracing::warn!(container = container.name, cause, "a container is not captured");
         }
         self.failure = failure;
@@ -411,13 +465,13 @@ impl Slot {
 
         let capture = match &mut self.capture {
             Some(capture) => capture,
-            none => none.insert(Capture::open(container, &mut self.reused_sockets).await?),
+            unopened => unopened.insert(Capture::open(container, &mut self.reused_sockets).await?),
         };
         capture.install(wanted).await
     }
 }
 
-/// Removes the rules of the host and of all labelled containers, and returns the names of these.
+/// Removes the rules of the host and of all labelled containers, and returns the container names.
 pub async fn release(sockets: &[EngineSocket]) -> anyhow::Result<Vec<String>> {
     let lock = File::open(DIRECTORY).ok();
     if let Some(lock) = &lock {

@@ -16,7 +16,7 @@ pub const LABEL_PREFIX: &str = "starling.";
 const COMPOSE_LABEL_PREFIX: &str = "com.docker.compose.";
 /// Characters of an id that tell containers apart, as in `docker ps`.
 const SHORT_ID: usize = 12;
-/// As Docker numbers it.
+/// The number that Docker uses for this signal.
 const SIGRTMIN: i32 = 34;
 
 /// The names that the engine's DNS server knows in each network, in lower case. Stopped containers keep theirs.
@@ -44,13 +44,13 @@ impl fmt::Display for ContainerKey {
 pub struct Container {
     /// The engine's id.
     pub id: String,
-    /// Its name, such as `shop-orders-1`.
+    /// Container name, such as `shop-orders-1`.
     pub name: String,
-    /// Its main process.
+    /// Pid of the main process.
     pub pid: i32,
-    /// Tells that process from a later one with its pid: its start, in clock ticks since the boot.
+    /// Start of the main process, in clock ticks since boot. Distinguishes it from a later process with the same pid.
     pub start_ticks: Option<u64>,
-    /// When that process started.
+    /// When the main process started.
     pub started: Timestamp,
     /// When the container was created. A connector up to 0.3.0 leaves it out.
     #[serde(default)]
@@ -61,7 +61,7 @@ pub struct Container {
     pub exposed_ports: Vec<String>,
     /// Whether it takes requests.
     pub lifecycle: Lifecycle,
-    /// It is not ready only because its health check has no result yet.
+    /// The container is not ready only because its health check has no result yet.
     #[serde(default)]
     pub is_unchecked: bool,
     /// `HostConfig.NetworkMode`, such as `bridge`, `host` or `container:ID`.
@@ -78,12 +78,12 @@ pub struct Container {
 /// The state of a container whose process runs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lifecycle {
-    /// It passes its health check, or has none.
+    /// The container passes its health check, or has none.
     #[default]
     Ready,
-    /// It does not pass its health check, or is paused.
+    /// The container does not pass its health check, or is paused.
     NotReady,
-    /// It has got its stop signal.
+    /// The container has received its stop signal.
     Stopping,
 }
 
@@ -94,7 +94,7 @@ pub struct Exit {
     pub container: Container,
     /// The exit code.
     pub code: i32,
-    /// It had got its stop signal.
+    /// The container had received its stop signal.
     pub was_stopped: bool,
     /// The kernel has killed one of its processes for lack of memory.
     pub is_out_of_memory: bool,
@@ -109,10 +109,10 @@ pub struct Network {
     pub address: Ipv4Net,
     /// Missing in some internal networks.
     pub gateway: Option<Ipv4Addr>,
-    /// It has no route to other networks.
+    /// The network has no route to other networks.
     #[serde(default)]
     pub is_internal: bool,
-    /// Its containers may not call each other (`enable_icc=false`).
+    /// Containers in the network may not call each other (`enable_icc=false`).
     #[serde(default)]
     pub is_isolated: bool,
 }
@@ -128,7 +128,7 @@ impl Network {
 }
 
 impl Container {
-    /// One of which a listing or an event tells only this much. It may not run.
+    /// A container known only from a listing or an event. It may not be running.
     pub(crate) fn named(id: &str, name: &str, mut labels: BTreeMap<String, String>) -> Self {
         labels.retain(|key, _| is_own_label(key) || key.starts_with(COMPOSE_LABEL_PREFIX));
         Self { id: id.to_owned(), name: name.trim_start_matches('/').to_owned(), labels, ..Self::default() }
@@ -140,7 +140,7 @@ impl Container {
         ContainerKey(format!("{id}-{}", self.pid))
     }
 
-    /// Its project and service in Compose.
+    /// The Compose project and service.
     pub fn compose_service(&self) -> Option<(&str, &str)> {
         compose_label(&self.labels, "project").zip(compose_label(&self.labels, "service"))
     }
@@ -177,7 +177,7 @@ pub(crate) fn compose_label<'l>(labels: &'l BTreeMap<String, String>, key: &str)
 
 /// The name of its Compose service, unless it is a one-off container, which does not get that name.
 pub(crate) fn service_alias(labels: &BTreeMap<String, String>) -> Option<&str> {
-    compose_label(labels, "service").filter(|_| !is_one_off(labels))
+    if is_one_off(labels) { None } else { compose_label(labels, "service") }
 }
 
 fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
@@ -291,7 +291,11 @@ impl Inspection {
         let names = |attachment: &Attachment| {
             own.clone().chain(attachment.aliases.iter().map(String::as_str)).map(str::to_ascii_lowercase).collect()
         };
-        self.network_settings.networks.iter().map(|(network, one)| (network.clone(), names(one))).collect()
+        self.network_settings
+            .networks
+            .iter()
+            .map(|(network, attachment)| (network.clone(), names(attachment)))
+            .collect()
     }
 
     /// `None` if it does not run, or has no label of Starling. Its networks count as internal until they are inspected.
@@ -332,8 +336,8 @@ impl Inspection {
             stop_signal: signal_number(config.stop_signal.as_str().unwrap_or_default()),
             volumes: mounts
                 .into_iter()
-                .filter(|one| one.is_writable && !one.source.is_empty() && !is_single_file(&one.source))
-                .map(|one| one.source)
+                .filter(|mount| mount.is_writable && !mount.source.is_empty() && !is_single_file(&mount.source))
+                .map(|mount| mount.source)
                 .collect(),
             ..Container::named(&id, &name, config.labels)
         })

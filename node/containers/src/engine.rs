@@ -110,8 +110,10 @@ struct Actor {
 impl Event {
     /// The actor of Docker's network events is the network.
     pub(crate) fn container_id(&self) -> &str {
-        let of_network = self.actor.attributes.get("container").filter(|_| self.action.ends_with("connect"));
-        of_network.unwrap_or(&self.actor.id)
+        match self.actor.attributes.get("container") {
+            Some(id) if self.action.ends_with("connect") => id,
+            _ => &self.actor.id,
+        }
     }
 
     /// Events of a container carry its labels.
@@ -132,7 +134,10 @@ impl Event {
 
     /// The signal that Docker has sent. Podman names none.
     pub(crate) fn signal(&self) -> Option<i32> {
-        self.actor.attributes.get("signal").filter(|_| self.action == "kill")?.parse().ok()
+        if self.action != "kill" {
+            return None;
+        }
+        self.actor.attributes.get("signal")?.parse().ok()
     }
 }
 

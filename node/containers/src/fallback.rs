@@ -11,7 +11,8 @@ use crate::protocol::{Inventory, WantedCapture};
 pub(crate) const AGENT_GRACE: Duration = Duration::from_secs(5);
 
 pub(crate) fn without_agent(wanted: &mut BTreeMap<ContainerKey, WantedCapture>, inventory: &Inventory) {
-    let networks = |key: &ContainerKey| inventory.containers.get(key).into_iter().flat_map(|one| &one.networks);
+    let networks =
+        |key: &ContainerKey| inventory.containers.get(key).into_iter().flat_map(|container| &container.networks);
 
     let mut shut = BTreeSet::new();
     for (key, capture) in &*wanted {

@@ -11,7 +11,7 @@ use crate::watcher::EngineSnapshot;
 const FILE: &str = "containers.json";
 const OPTIONS: Options = Options::new(Durability::Unsynced, "containers are unknown until their engine responds");
 
-/// By the engine's socket, and by id.
+/// Containers by engine socket, and then by id.
 pub(crate) type KnownContainers = BTreeMap<PathBuf, BTreeMap<String, Container>>;
 
 pub(crate) fn open(directory: &Path, damaged: &DamagedFiles) -> (StateFile<KnownContainers>, KnownContainers) {

@@ -11,7 +11,7 @@ use crate::engine::Summary;
 /// How long a new container counts as starting. Compose lets it wait for the health of its dependencies.
 const MAX_WAIT_SECONDS: i64 = 600;
 
-/// By name.
+/// Compose projects by name.
 pub type Projects = BTreeMap<String, Project>;
 
 /// A Compose project.
@@ -21,29 +21,31 @@ pub struct Project {
     pub names: BTreeSet<String>,
     /// Set while a labelled container of it starts: the names whose lookups the host must not hold back.
     pub starting: Option<BTreeSet<String>>,
-    /// Its labelled containers, whether they run or not. Only their ids, names and labels are known.
+    /// The project's labelled containers, whether they run or not. Only their ids, names and labels are known.
     #[serde(default)]
     pub containers: Vec<Container>,
 }
 
-/// `is_starting` gets an id. Only with Podman do the lookups of siblings pass the host's rules.
+/// Groups containers into projects. `is_starting` takes a container id.
+///
+/// Lookups of sibling containers pass through the host's rules only with Podman.
 pub(crate) fn find(all: &[Summary], is_podman: bool, is_starting: impl Fn(&str) -> bool) -> Projects {
-    let project_of = |one: &Summary| compose_label(&one.labels, "project").map(str::to_owned);
+    let project_of = |container: &Summary| compose_label(&container.labels, "project").map(str::to_owned);
 
-    let labelled = all.iter().filter(|one| one.is_labelled());
+    let labelled = all.iter().filter(|container| container.is_labelled());
     let mut projects: Projects =
         labelled.clone().filter_map(project_of).map(|name| (name, Project::default())).collect();
-    for one in all {
-        if let Some(project) = project_of(one).and_then(|name| projects.get_mut(&name)) {
-            project.names.extend(names(one));
-            if one.is_labelled() {
-                let name = one.names.first().map_or("", String::as_str);
-                project.containers.push(Container::named(&one.id, name, one.labels.clone()));
+    for container in all {
+        if let Some(project) = project_of(container).and_then(|name| projects.get_mut(&name)) {
+            project.names.extend(names(container));
+            if container.is_labelled() {
+                let name = container.names.first().map_or("", String::as_str);
+                project.containers.push(Container::named(&container.id, name, container.labels.clone()));
             }
         }
     }
 
-    let starting = labelled.filter(|one| waits_for_start(one) || is_starting(&one.id));
+    let starting = labelled.filter(|container| waits_for_start(container) || is_starting(&container.id));
     for name in starting.filter_map(project_of).collect::<BTreeSet<_>>() {
         let project = projects.entry(name).or_default();
         project.starting = Some(if is_podman { all.iter().flat_map(names).collect() } else { project.names.clone() });

@@ -56,13 +56,13 @@ pub enum Request {
 /// The rules for one container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WantedCapture {
-    /// Its names, virtual IPs and shut ports.
+    /// The container's names, virtual IPs and shut ports.
     pub rules: PodRules,
     /// The addresses of other containers that it calls through the mesh.
     pub redirects: Redirects,
 }
 
-/// All that the connector knows.
+/// The connector's view of the engines and their containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Inventory {
     /// The engines in use, by their sockets.
@@ -98,7 +98,7 @@ impl Inventory {
 /// The connection to an engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EngineState {
-    /// Its events arrive.
+    /// The engine's events are arriving.
     Connected,
     /// The last error.
     Failed(String),

@@ -26,7 +26,7 @@ pub(crate) struct SavedShutPorts {
     ports: Option<ShutPorts>,
 }
 
-/// By [`role`].
+/// The shut ports of each [`role`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct ShutPorts(BTreeMap<String, Entry>);
 
@@ -37,11 +37,11 @@ struct Entry {
     suffix: String,
 }
 
-/// What a container shares with its replacements and its replicas.
+/// The name that a container shares with its replacements and its replicas.
 fn role(container: &Container) -> String {
-    match container.compose_service().filter(|_| !container.is_one_off()) {
-        Some((project, service)) => format!("{project}/{service}"),
-        None => container.name.clone(),
+    match container.compose_service() {
+        Some((project, service)) if !container.is_one_off() => format!("{project}/{service}"),
+        _ => container.name.clone(),
     }
 }
 

@@ -64,23 +64,23 @@ impl EngineSocket {
     }
 }
 
-/// What is known of one engine.
+/// The last known state of one engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct EngineSnapshot {
     /// `None` if this host does not use the engine.
     pub(crate) state: Option<EngineState>,
     /// The client of the last connection.
     pub(crate) engine: Option<Engine>,
-    /// By id. While the engine does not respond, they stay as long as their processes.
+    /// Containers by id. While the engine does not respond, a container stays as long as its process runs.
     pub(crate) containers: BTreeMap<String, Container>,
-    /// The names in their networks.
+    /// The DNS names in the networks of `containers`.
     pub(crate) names: NetworkNames,
     pub(crate) projects: Projects,
     /// See [`Inventory::addresses`](crate::Inventory::addresses).
     pub(crate) addresses: BTreeMap<Ipv4Addr, String>,
     /// See [`Inventory::labelled`](crate::Inventory::labelled).
     pub(crate) labelled: BTreeSet<String>,
-    /// Those since the previous snapshot.
+    /// Container exits since the previous snapshot.
     pub(crate) exits: Vec<Exit>,
 }
 
@@ -89,7 +89,7 @@ pub(crate) struct Watcher {
     snapshot: EngineSnapshot,
     /// The state of each container in the last listing.
     listed: BTreeMap<String, String>,
-    /// When containers have got their stop signal, by id and process. The inspection does not show that.
+    /// When each container received its stop signal, by id and pid. An inspection does not show the signal.
     stopping: BTreeMap<(String, i32), Instant>,
     /// The containers in which the kernel has killed a process for lack of memory since their start, by id.
     out_of_memory: BTreeSet<String>,
@@ -211,7 +211,7 @@ impl Watcher {
     }
 
     async fn on_event(&mut self, engine: &Engine, event: &Event) -> anyhow::Result<()> {
-        // Each health check causes several of them.
+        // Each health check causes several exec events.
         if event.action.starts_with("exec") {
             return Ok(());
         }
@@ -277,24 +277,28 @@ impl Watcher {
         self.networks().any(|network| !self.snapshot.names.contains_key(network))
     }
 
-    /// Returns all containers.
+    /// Updates the projects, addresses and labelled ids of the snapshot. Returns all containers of the engine.
     async fn update_projects(&mut self, engine: &Engine) -> anyhow::Result<Vec<Summary>> {
         self.starting.retain(|_, end| *end > Instant::now());
 
         let all = engine.list_all().await?;
         self.snapshot.projects = projects::find(&all, engine.is_podman, |id| self.starting.contains_key(id));
 
-        let addresses = all.iter().flat_map(|one| one.network_settings.addresses().map(|ip| (ip, one.id.clone())));
+        let addresses = all
+            .iter()
+            .flat_map(|container| container.network_settings.addresses().map(|ip| (ip, container.id.clone())));
         self.snapshot.addresses = addresses.collect();
-        self.snapshot.labelled = all.iter().filter(|one| one.is_labelled()).map(|one| one.id.clone()).collect();
+        self.snapshot.labelled =
+            all.iter().filter(|container| container.is_labelled()).map(|container| container.id.clone()).collect();
         Ok(all)
     }
 
     async fn update_names(&mut self, engine: &Engine) -> anyhow::Result<()> {
         let mut names: NetworkNames = self.networks().map(|network| (network.clone(), BTreeSet::new())).collect();
-        let is_attached = |one: &Summary| one.network_settings.networks.keys().any(|name| names.contains_key(name));
+        let is_attached =
+            |container: &Summary| container.network_settings.networks.keys().any(|name| names.contains_key(name));
         let all = self.update_projects(engine).await?;
-        let ids: BTreeSet<_> = all.into_iter().filter(is_attached).map(|one| one.id).collect();
+        let ids: BTreeSet<_> = all.into_iter().filter(is_attached).map(|container| container.id).collect();
 
         self.neighbours.retain(|id, _| ids.contains(id));
         for id in ids {
@@ -325,7 +329,7 @@ impl Watcher {
         }
         self.snapshot.containers.insert(id.to_owned(), container);
 
-        // The agent must not see its service before its names, or these would lead to the mesh for a moment.
+        // The agent must not see the container's service before its names, or they would briefly lead to the mesh.
         add_names(&mut self.snapshot.names, &names);
         self.neighbours.insert(id.to_owned(), names);
         Ok(())

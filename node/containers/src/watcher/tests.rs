@@ -50,7 +50,7 @@ impl Docker {
 
         let listed = Arc::clone(&inspection);
         let list = async move || {
-            let summary = |one: &Value| json!({ "Id": ID, "State": "running", "Status": one["ListedStatus"].as_str().unwrap_or("Up"), "Labels": one["Config"]["Labels"], "NetworkSettings": one["NetworkSettings"] });
+            let summary = |details: &Value| json!({ "Id": ID, "State": "running", "Status": details["ListedStatus"].as_str().unwrap_or("Up"), "Labels": details["Config"]["Labels"], "NetworkSettings": details["NetworkSettings"] });
             Json(
                 listed
                     .lock()
