@@ -28,7 +28,7 @@ const MAX_ORDERS: usize = 4;
 /// The server that uses the certificates.
 #[async_trait]
 pub trait Ingress: Send + Sync {
-    /// Answers a challenge on all hosts that the authority may ask. Returns why some of them will not.
+    /// Publishes a challenge on all hosts that the authority may contact. Returns the reason for each host that failed.
     async fn publish(&self, challenge: AcmeChallenge) -> Vec<String>;
 
     /// Uses a new certificate.
@@ -39,9 +39,9 @@ pub trait Ingress: Send + Sync {
 pub struct Authority {
     pub(crate) settings: Acme,
     pub(crate) store: Store,
-    /// As JSON. Locked while the account is created, so that all names share one.
+    /// The account credentials as JSON. Locked while the account is created, so that all names share one.
     credentials: tokio::sync::Mutex<Option<String>>,
-    turns: Semaphore,
+    order_permits: Semaphore,
 }
 
 /// Stored before the certificate is requested. Authorities issue only a few for a name, so a crash must not lose one.
@@ -62,18 +62,18 @@ impl Authority {
             store: Store::new(directory, &settings.directory),
             settings,
             credentials: None.into(),
-            turns: Semaphore::new(MAX_ORDERS),
+            order_permits: Semaphore::new(MAX_ORDERS),
         }
     }
 
-    /// The time in which the authority wants a certificate renewed, and when to ask again (RFC 9773).
+    /// The renewal window that the authority suggests, and the interval until the next query (RFC 9773).
     pub(crate) async fn renewal_window(
         &self,
         certificate: &ServerCertificate,
     ) -> anyhow::Result<(Range<SystemTime>, Duration)> {
         let identifier = CertificateIdentifier::try_from(certificate.leaf()).map_err(anyhow::Error::msg)?;
 
-        let _turn = self.turns.acquire().await?;
+        let _permit = self.order_permits.acquire().await?;
         let account = self.account(&Https::new(self.settings.directory_ca.clone())).await?;
         let (info, interval) = account.renewal_info(&identifier).await?;
         Ok((info.suggested_window.start.into()..info.suggested_window.end.into(), interval))
@@ -87,7 +87,7 @@ impl Authority {
         https: &Https,
         ingress: &dyn Ingress,
     ) -> anyhow::Result<String> {
-        let turn = self.turns.acquire().await?;
+        let permit = self.order_permits.acquire().await?;
         let account = self.account(https).await?;
         if let Some(issued) = self.resume(&account, host, https).await? {
             return Ok(issued);
@@ -95,11 +95,14 @@ impl Authority {
 
         let ordered = new_order(&account, host, replaced, https).await;
         // A name whose validation takes minutes must not hold up the others.
-        drop(turn);
+        drop(permit);
+
+        // Forget an account that the authority rejects, so that the next attempt creates a new one.
         if matches!(&ordered, Err(error) if is_problem(error, &["accountDoesNotExist", "unauthorized"])) {
             self.store.remove(ACCOUNT_FILE).await;
             *self.credentials.lock().await = None;
         }
+
         let mut order = ordered?;
         validate(&mut order, host, ingress).await?;
 

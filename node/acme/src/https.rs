@@ -26,11 +26,11 @@ const MAX_RETRY_AFTER: Duration = Duration::from_hours(7 * 24);
 
 #[derive(Clone)]
 pub(crate) struct Https {
-    /// `None`: those of the system.
+    /// File with the trusted root certificates; `None` for the system roots.
     roots: Option<PathBuf>,
-    /// The errors of `instant_acme` lack this header.
+    /// `Retry-After` of the last response. The errors of `instant_acme` lack this header.
     retry_after: Arc<Mutex<Option<Duration>>>,
-    /// They lack the status too, unless the body repeats it.
+    /// The errors of `instant_acme` also lack the status, unless the body repeats it.
     was_unavailable: Arc<AtomicBool>,
 }
 

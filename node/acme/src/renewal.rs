@@ -35,7 +35,7 @@ pub struct Renewal {
 /// The state of a [`Renewal`].
 #[derive(Debug, Clone, Default)]
 pub struct Status {
-    /// The last one, which may have expired.
+    /// The latest certificate, which may have expired.
     pub certificate: Option<ServerCertificate>,
     /// Why the last order has failed.
     pub failure: Option<String>,
@@ -96,7 +96,7 @@ impl Renewal {
         }
     }
 
-    /// When the authority wants the certificate renewed, such as before it revokes that, and the time until the next question.
+    /// The renewal time that the authority suggests, such as before a revocation, and the interval until the next query.
     async fn advice(&self) -> (Option<SystemTime>, Duration) {
         let Some(certificate) = self.status().certificate else { return (None, ADVICE_RETRY_INTERVAL) };
 
@@ -133,7 +133,9 @@ impl Renewal {
         let Some(text) = unstored.clone() else { return };
 
         let failure = self.authority.store.write(&self.file(), text).await.err();
-        unstored.take_if(|_| failure.is_none());
+        if failure.is_none() {
+            *unstored = None;
+        }
         self.status.lock().store_failure = failure.map(|error| format!("{error:#}"));
     }
 
