@@ -34,7 +34,7 @@ impl FanOut {
         Self { deadline, permits: Arc::new(Semaphore::new(concurrency)), late: Arc::default() }
     }
 
-    /// Returns the responses, and the members without one. An error of `ask` is the reason for that.
+    /// Returns the responses, and the members that did not respond. An error from `ask` becomes the member's reason.
     pub async fn run<T, F>(&self, nodes: Vec<String>, ask: impl Fn(&str) -> F) -> (Vec<Timed<T>>, Vec<Missing>)
     where
         T: Send + 'static,
@@ -42,20 +42,27 @@ impl FanOut {
     {
         let mut deadline = Instant::now() + self.deadline * size_factor(nodes.len());
         let (sender, mut results) = mpsc::unbounded_channel();
-        let was_late = self.late.lock().clone();
+        // Members without a result yet, and whether each was punctual last time.
         let mut pending: BTreeMap<String, bool> = BTreeMap::new();
+
+        let was_late = self.late.lock().clone();
         let (late, punctual): (Vec<_>, Vec<_>) = nodes.into_iter().partition(|node| was_late.contains_key(node));
         let mut awaited = punctual.len();
         for node in punctual.into_iter().chain(late) {
             let is_running = self.late.lock().get_mut(&node).map(|is_running| std::mem::replace(is_running, true));
-            pending.insert(node.clone(), !was_late.contains_key(&node));
-            if is_running != Some(true) || pending[&node] {
+            let was_punctual = !was_late.contains_key(&node);
+            pending.insert(node.clone(), was_punctual);
+
+            // A late member gets no second request while its previous one is running.
+            if was_punctual || is_running != Some(true) {
                 // The request continues after the result is returned, so that a slow member becomes punctual again.
                 tokio::spawn(self.request(node.clone(), ask(&node), deadline, sender.clone()));
             }
         }
         drop(sender);
-        let (mut responses, mut missing) = (Vec::new(), Vec::new());
+
+        let mut responses = Vec::new();
+        let mut missing = Vec::new();
         while let Ok(Some((node, result, elapsed))) = timeout_at(deadline, results.recv()).await {
             if pending.remove(&node) == Some(true) {
                 awaited -= 1;
@@ -68,6 +75,7 @@ impl FanOut {
                 Err(reason) => missing.push(Missing { node, reason: reason.into() }),
             }
         }
+
         for (node, _) in pending.iter().filter(|(_, was_punctual)| **was_punctual) {
             self.late.lock().entry(node.clone()).or_insert(false);
         }
@@ -87,7 +95,8 @@ impl FanOut {
         deadline: Instant,
         results: mpsc::UnboundedSender<Timed<Result<T, String>>>,
     ) -> impl Future<Output = ()> + use<T, F> {
-        let (permits, late) = (Arc::clone(&self.permits), Arc::clone(&self.late));
+        let permits = Arc::clone(&self.permits);
+        let late = Arc::clone(&self.late);
         async move {
             let mut started = Instant::now();
             let asking = async {
@@ -97,10 +106,12 @@ impl FanOut {
             };
             let result = timeout_at(deadline, asking).await.ok();
             let elapsed = started.elapsed();
+
             match &result {
                 Some(result) if result.is_ok() || elapsed < QUICK_FAILURE => late.lock().remove(&node),
                 _ => late.lock().insert(node.clone(), false),
             };
+
             if let Some(result) = result {
                 // The caller may have returned already.
                 let _ = results.send((node, result, elapsed));
@@ -117,7 +128,8 @@ mod tests {
 
     /// Node `n` responds after `delay(n)` milliseconds. Returns the time, and the numbers of responses and missing nodes.
     async fn ask(fan_out: &FanOut, nodes: u64, delay: impl Fn(u64) -> u64) -> (Duration, usize, usize) {
-        let (start, nodes) = (Instant::now(), (0..nodes).map(|n| n.to_string()).collect());
+        let start = Instant::now();
+        let nodes = (0..nodes).map(|n| n.to_string()).collect();
         let respond = |node: &str| {
             let delay = Duration::from_millis(delay(node.parse().unwrap()));
             async move {
@@ -142,7 +154,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn members_that_hang_delay_one_result_and_cost_no_response() {
-        let (fan_out, delay) = (FanOut::new(DEADLINE, 64), |node| if node < 20 { 1_000_000 } else { 20 });
+        let fan_out = FanOut::new(DEADLINE, 64);
+        let delay = |node| if node < 20 { 1_000_000 } else { 20 };
         assert_eq!(ask(&fan_out, 500, delay).await, (DEADLINE, 480, 20));
         for _ in 0..10 {
             let (elapsed, responses, missing) = ask(&fan_out, 500, delay).await;

@@ -142,18 +142,18 @@ pub struct MemberReport {
     pub since: Timestamp,
     /// Software version.
     pub version: String,
-    /// Its version cannot read a quota with `overrides`, `burst` or `headers`.
+    /// The member's version cannot read a quota with `overrides`, `burst` or `headers`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_quota_plans: bool,
-    /// Its last reported load.
+    /// The member's last reported load.
     #[serde(default)]
     pub load: LoadReport,
-    /// It is up but flapping, and only used if no other endpoint can serve.
+    /// The member is up but flapping, and only used if no other endpoint can serve.
     #[serde(default)]
     pub flaky: bool,
     /// Whether it is the reporting node.
     pub this: bool,
-    /// Its certificate.
+    /// The member's certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub certificate: Option<CertificateReport>,
 }
@@ -285,7 +285,7 @@ pub struct ErrorResponse {
 pub struct WhyReport {
     /// The service.
     pub service: ServiceName,
-    /// Its route settings.
+    /// The service's route settings.
     pub settings: Vec<SettingReport>,
     /// Requests of this node in the last ten seconds, without retries.
     pub requests: u64,
@@ -293,14 +293,14 @@ pub struct WhyReport {
     pub retries_left: u64,
     /// Panic mode: too many endpoints are excluded, so all are used.
     pub panics: bool,
-    /// Its endpoints.
+    /// The service's endpoints.
     pub endpoints: Vec<EndpointReport>,
 }
 
 /// One setting of a route.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SettingReport {
-    /// Its key, such as `timeout`.
+    /// Configuration key, such as `timeout`.
     pub setting: String,
     /// The value, in the syntax of the configuration.
     pub value: String,

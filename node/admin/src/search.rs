@@ -40,7 +40,7 @@ const DEADLINE: Duration = Duration::from_secs(4);
 const MAX_CONCURRENT: usize = 48;
 /// Time for which the list of members is reused.
 const MEMBERS_TTL: Duration = Duration::from_secs(5);
-/// The times of a node are moved if its clock differs by more than this, beside the time of the request.
+/// A node's timestamps are corrected if its clock offset exceeds this plus the duration of the request.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The query string of `GET /v1/requests`. All conditions must hold.
@@ -187,7 +187,7 @@ pub struct Found<T> {
 }
 
 impl<T> Found<T> {
-    /// All items that there are.
+    /// A result that contains all matching items.
     pub fn complete(items: Vec<T>) -> Self {
         Self {
             now: Timestamp::now(),
@@ -208,7 +208,7 @@ pub struct MeshFound<T> {
     pub items: Vec<T>,
     /// Nodes that were searched.
     pub nodes: BTreeSet<String>,
-    /// Members that were not.
+    /// Members that could not be searched.
     pub missing: Vec<Missing>,
     /// Number of members that were not asked, for lack of a key.
     pub need_key: usize,
@@ -234,7 +234,7 @@ impl<T> MeshFound<T> {
     }
 }
 
-/// Where a reader that follows stands on each node.
+/// The position of a following reader on each node.
 #[derive(Debug, Default)]
 pub struct Cursors(BTreeMap<String, String>);
 
@@ -248,7 +248,7 @@ pub struct MeshSearch {
 
 #[derive(Debug, Default)]
 struct MemberNames {
-    /// The agent that has listed them. A tunnel may lead to another one later.
+    /// The agent that listed the members. A tunnel may lead to another one later.
     location: String,
     this: String,
     up: Vec<String>,
@@ -266,7 +266,7 @@ struct NodeItems<T> {
 }
 
 impl MeshSearch {
-    /// `client`: of the local agent. `key`: of an auditor or the owner.
+    /// `client` connects to the local agent. `key` is the key of an auditor or the owner.
     pub fn new(client: Client, key: Option<SharedSigner>) -> Self {
         Self { client, key, fan_out: FanOut::new(DEADLINE, MAX_CONCURRENT), members: Mutex::default() }
     }
@@ -301,7 +301,7 @@ impl MeshSearch {
         Ok(found)
     }
 
-    /// The same for log lines. After the first call with `cursors`, the limit applies to each node.
+    /// Finds log lines, on all nodes or `only` one. After the first call with `cursors`, the limit applies to each node.
     pub async fn logs(
         &self,
         query: &LogsQuery,
@@ -362,6 +362,7 @@ impl MeshSearch {
         let is_meant = |node: &&String| is_asked(node);
         let (asked, locked): (Vec<_>, Vec<_>) =
             members.up.iter().filter(is_meant).cloned().partition(|node| self.key.is_some() || *node == members.this);
+
         let ask = |node: &str| {
             let client = match &self.key {
                 Some(key) if node != members.this => self.client.clone().at(node, Arc::clone(key)),
@@ -374,9 +375,12 @@ impl MeshSearch {
                 Ok((found, Timestamp::now()))
             }
         };
+
         let (responses, mut missing) = self.fan_out.run(asked, ask).await;
-        let down = members.down.iter().filter(is_meant).filter(|_| self.key.is_some());
-        missing.extend(down.map(|node| Missing { node: node.clone(), reason: MissingReason::Down }));
+        if self.key.is_some() {
+            let down = members.down.iter().filter(is_meant);
+            missing.extend(down.map(|node| Missing { node: node.clone(), reason: MissingReason::Down }));
+        }
         missing.sort();
 
         let mut all = MeshFound::new(missing, locked.len());
@@ -409,6 +413,7 @@ impl MeshSearch {
         {
             return Ok(Arc::clone(members));
         }
+
         let mut names = MemberNames::default();
         for member in self.client.members().await? {
             if member.this {
@@ -422,6 +427,7 @@ impl MeshSearch {
         }
         names.down.retain(|node| !names.up.contains(node));
         names.location = self.client.location();
+
         let names = Arc::new(names);
         *self.members.lock() = Some((Instant::now(), Arc::clone(&names)));
         Ok(names)

@@ -56,7 +56,7 @@ struct Node {
     history: History,
     /// The last second in the history.
     second: u64,
-    /// With the index of the called service.
+    /// Each route with the index of the called service.
     routes: Vec<(RouteId, usize)>,
     instances: Vec<Instance>,
     /// Start of the fault, in Unix seconds.
@@ -88,14 +88,17 @@ impl Node {
         if service == DATABASE {
             return Counts { connections: STEP, ..bytes };
         }
+
         let (code, errors) = match service {
             FAILING if second >= self.fault => (self.failure.0, calls * self.failure.1 / 100),
             REFUSED => (ErrorCode::Denied, calls),
             _ => (ErrorCode::Overloaded, 0),
         };
+
         let median = (3 + seed * 7 % 20) * if errors > 0 { 2 } else { 1 };
         let bucket = |millis: u64| EDGES.partition_point(|edge| *edge < millis * 1_000_000) as u64;
-        let (slow, slowest) = (calls / 10, calls.div_ceil(50));
+        let slow = calls / 10;
+        let slowest = calls.div_ceil(50);
         let latency = [(median, calls - slow - slowest), (median * 2, slow), (median * 4, slowest)];
         Counts {
             requests: calls,
@@ -127,7 +130,7 @@ impl Node {
     }
 }
 
-/// The node `n0` asks.
+/// The mesh as node `n0` queries it.
 struct SimulatedMesh {
     catalog: Catalog,
     /// Nodes that are up and do not hang.
@@ -139,11 +142,14 @@ struct SimulatedMesh {
 
 impl SimulatedMesh {
     fn new(options: Options, runtime: Handle) -> Self {
-        let (now, node_name) = (unix_seconds(), |index: usize| format!("n{index}"));
-        let (start, fault) = (now - TRAFFIC_AGE, (now - FAULT_AGE) / STEP * STEP);
+        let now = unix_seconds();
+        let node_name = |index: usize| format!("n{index}");
+        let start = now - TRAFFIC_AGE;
+        let fault = (now - FAULT_AGE) / STEP * STEP;
         let hosts = |service: usize| [service % options.nodes, (service + 1) % options.nodes];
         let crashed = (options.has_traffic && options.nodes > FAILING).then_some(FAILING);
         let failure = if crashed.is_some() { (ErrorCode::Overloaded, 8) } else { (ErrorCode::UpstreamConnect, 100) };
+
         let mut catalog = Catalog { mesh: "corp.example".to_owned(), node: node_name(0), ..Catalog::default() };
         catalog.is_captured = Some(options.has_traffic);
         let mut nodes = Vec::new();
@@ -164,6 +170,7 @@ impl SimulatedMesh {
             let history = History::new(start, 32 << 20);
             nodes.push(Node { history, second: start, routes: Vec::new(), instances: Vec::new(), fault, failure });
         }
+
         for service in 0..options.services {
             let name = service_name(service);
             let entry = catalog.services.entry(name.clone()).or_default();
@@ -180,17 +187,22 @@ impl SimulatedMesh {
                 if !nodes[server].instances.contains(&instance) {
                     nodes[server].instances.push(instance);
                 }
-                for (node, inbound) in [(client, false), (server, true)].into_iter().filter(|_| options.has_traffic) {
-                    nodes[node].routes.push((RouteId { pair: pair.clone(), inbound }, service));
+                if options.has_traffic {
+                    for (node, inbound) in [(client, false), (server, true)] {
+                        nodes[node].routes.push((RouteId { pair: pair.clone(), inbound }, service));
+                    }
                 }
             }
         }
+
         if let Some(index) = crashed {
             let lost: Vec<_> = nodes[index].instances.iter().map(|instance| &*instance.service).collect();
-            let (node, lost) = (node_name(index), lost.join(" "));
+            let node = node_name(index);
+            let lost = lost.join(" ");
             let event = Event::new(fault * 1_000, EventKind::MemberDown, &node, &lost, format!("host {node} is down"));
             nodes[0].history.add_event(event);
         }
+
         let responds = |index: usize| crashed != Some(index) && (index % 20 != 19 || index / 20 >= options.hanging);
         let nodes = nodes.into_iter().enumerate().filter(|(index, _)| responds(*index)).map(|(index, mut node)| {
             node.advance(now);
@@ -221,19 +233,21 @@ impl Members for SimulatedMesh {
             ("v2", "backend", 0.05, 0, 200, 50),
             ("next", "mirror", 0.1, 1, 1_000, 0),
         ];
-        let (route, conditions) = ("HTTPRoute shop/orders".to_owned(), "header x-test = <b>".to_owned());
+        let route = "HTTPRoute shop/orders".to_owned();
+        let conditions = "header x-test = <b>".to_owned();
         let rule = RuleView { route, conditions, filters: Vec::new(), backends: backends.map(backend).into() };
         if service == service_name(FAILING) { vec![rule] } else { Vec::new() }
     }
 
     /// The failing service has a quota.
     fn quota_nodes(&self, service: &str) -> Vec<String> {
-        (service == service_name(FAILING)).then(|| self.catalog.node.clone()).into_iter().collect()
+        if service == service_name(FAILING) { vec![self.catalog.node.clone()] } else { Vec::new() }
     }
 
     async fn query(&self, node: &str, query: Bytes) -> Result<Bytes, String> {
         let Some(member) = self.nodes.get(node).cloned() else { return std::future::pending().await };
-        let (is_own, latency) = (node == self.catalog.node, self.latency);
+        let is_own = node == self.catalog.node;
+        let latency = self.latency;
         if latency.is_zero() {
             // Real members work in parallel. Here their time must not count against the deadline of the query.
             tokio::time::pause();
@@ -259,7 +273,9 @@ fn quota_usage() -> QuotaUsage {
         used,
     };
     let counters = [(3, "jobs.batch", 20.0, 31.0, 81_204), (4, "web.shop", 2.5, 0.0, 1_000)].map(counter).into();
-    let (quota, name, per) = ("shop/orders".to_owned(), "<b>daily".to_owned(), "day".to_owned());
+    let quota = "shop/orders".to_owned();
+    let name = "<b>daily".to_owned();
+    let per = "day".to_owned();
     let limit = LimitUsage {
         quota,
         name,
@@ -279,7 +295,8 @@ fn unix_seconds() -> u64 {
 
 fn service_name(index: usize) -> String {
     let [names, namespaces] = [NAMES, NAMESPACES].map(|text| text.split(' ').collect::<Vec<_>>());
-    let (name, namespace) = (names[index % names.len()], index / names.len());
+    let name = names[index % names.len()];
+    let namespace = index / names.len();
     match (namespaces[namespace % namespaces.len()], namespace / namespaces.len()) {
         (namespace, 0) => format!("{name}.{namespace}"),
         (namespace, round) => format!("{name}.{namespace}{round}"),
@@ -318,7 +335,9 @@ async fn measure_stat(options: Options, members: &Handle) {
             tokio::time::sleep(Duration::from_secs(2)).await;
             let began = Instant::now();
             let stats = view.mesh(LIVE_SECONDS).await.stats();
-            let (elapsed, calls, missing) = (began.elapsed().as_millis(), stats.calls.len(), stats.missing.len());
+            let elapsed = began.elapsed().as_millis();
+            let calls = stats.calls.len();
+            let missing = stats.missing.len();
             let nodes = options.nodes;
             println!(
                 "stat of {nodes} nodes, {hanging} hang, {query} query: {elapsed} ms, {calls} calls, {missing} missing"
@@ -341,9 +360,11 @@ async fn measure_dashboards(options: Options, members: &Handle) {
         (View::Members, ""),
         (View::Policy, ""),
     ];
-    let (began, cpu_before) = (Instant::now(), thread_cpu_seconds());
+    let began = Instant::now();
+    let cpu_before = thread_cpu_seconds();
     let polls = dashboards.map(|(kind, q)| {
-        let (view, query) = (Arc::clone(&view), PageQuery { view: kind, q: q.to_owned(), range: 600 });
+        let view = Arc::clone(&view);
+        let query = PageQuery { view: kind, q: q.to_owned(), range: 600 };
         tokio::spawn(async move {
             while began.elapsed() < Duration::from_mins(1) {
                 view.page(query.clone()).await;
@@ -366,7 +387,8 @@ fn thread_cpu_seconds() -> f64 {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut options = Options { nodes: 500, services: 1_500, has_traffic: true, latency: Duration::ZERO, hanging: 0 };
-    let (mut arguments, mut measures) = (std::env::args().skip(1), false);
+    let mut arguments = std::env::args().skip(1);
+    let mut measures = false;
     while let Some(argument) = arguments.next() {
         let mut count = || arguments.next().unwrap_or_default().parse::<std::num::NonZeroUsize>().map(usize::from);
         match &*argument {
@@ -377,9 +399,11 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             _ => return Err("usage: simulated_mesh [--nodes N] [--services N] [--no-traffic] [--measure]".into()),
         }
     }
+
     let runtime = Builder::new_current_thread().enable_time().build()?;
     let members = runtime.handle().clone();
     std::thread::spawn(move || runtime.block_on(std::future::pending::<()>()));
+
     if measures {
         let options = Options { latency: Duration::from_millis(20), ..options };
         // First, or the CPU time would include freeing an earlier mesh.

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 const DEADLINE: Duration = Duration::from_millis(1_800);
 /// Maximum number of members that are asked at a time.
 const MAX_CONCURRENT: usize = 64;
-/// Time for which a result serves all who ask.
+/// Time for which all clients share one result.
 const RESULT_TTL: Duration = Duration::from_secs(2);
 /// In a large mesh, dashboards share a result for this long for each member, so that their cost does not grow with it.
 const PAGE_TTL_PER_MEMBER: Duration = Duration::from_millis(20);
@@ -34,7 +34,7 @@ const SHOWN_CHARTS_TTL: Duration = Duration::from_secs(30);
 const ROUTE_COUNTS_TTL: Duration = Duration::ZERO;
 /// Maximum number of results of each kind that are kept.
 const MAX_RESULTS: usize = 32;
-/// Period of the figures of the dashboard, and the default of the commands, in seconds.
+/// Period of the dashboard's statistics, and the default of the commands, in seconds.
 pub const LIVE_SECONDS: u64 = 30;
 
 /// The members of a mesh, as one of them reaches them.
@@ -58,7 +58,7 @@ pub trait Members: Send + Sync {
 
 type Responses = (Vec<Response>, Vec<Missing>);
 
-/// The history of the whole mesh. Nothing is asked while nobody looks.
+/// The history of the whole mesh. Members are queried only on demand.
 pub struct MeshView {
     members: Arc<dyn Members>,
     fan_out: FanOut,
@@ -66,12 +66,13 @@ pub struct MeshView {
     charts: Cache<Vec<u8>, Arc<Charts>>,
     shown_charts: Cache<PageQuery, [Arc<Charts>; 2]>,
     route_counts: Cache<String, Arc<Responses>>,
-    /// By service and period.
+    /// Breakdown responses by service and period.
     breakdowns: Cache<(String, u64), Arc<Responses>>,
     usages: Cache<QuotaQuery, UsageReport>,
-    /// With the time of the mesh that each shows.
+    /// Dashboard pages, by query and by the time of the mesh data that they show.
     pages: Cache<(PageQuery, u64), Bytes>,
     page_ttl: Mutex<Duration>,
+    /// Serializes the queries that any local program can vary freely, so that they cannot crowd out the live one.
     other_periods: tokio::sync::Mutex<()>,
 }
 
@@ -110,15 +111,18 @@ impl MeshView {
         let mesh = self.meshes.get(LIVE_SECONDS, ttl, self.ask_all(LIVE_SECONDS)).await;
         let build = async {
             let selection = Selection::new(&mesh, &query);
-            let (queries, shown) = (selection.series_queries(), self.shown_charts.last(&query));
+            let queries = selection.series_queries();
+            let shown = self.shown_charts.last(&query);
             let [total, rows] =
                 [0, 1].map(|at| self.charts(&mesh, &queries[at], shown.as_ref().map(|shown| &*shown[at])));
             let service = if query.view == View::Service { query.q.clone() } else { String::new() };
             let usage = self.usage(QuotaQuery { service, keys: Vec::new() });
             let (total, rows, rules, usage) = tokio::join!(total, rows, self.rules(&query), usage);
+
             let mut page = selection.page([&total, &rows]);
             self.shown_charts.insert(query.clone(), [total, rows]);
-            (page.rules, page.limits) = (rules, usage.limits);
+            page.rules = rules;
+            page.limits = usage.limits;
             serde_json::to_vec(&page).expect("keys are strings").into()
         };
         self.pages.get((query.clone(), mesh.now()), ttl, Box::pin(build)).await
@@ -144,7 +148,7 @@ impl MeshView {
         let mut catalog = self.members.catalog();
         catalog.services.retain(|name, _| name == service);
         let nodes: BTreeSet<_> =
-            catalog.services.values().flat_map(|one| one.endpoints.keys()).map(|id| &id.node).collect();
+            catalog.services.values().flat_map(|entry| entry.endpoints.keys()).map(|id| &id.node).collect();
         let mut asked = catalog.clone();
         asked.members.retain(|name, _| nodes.contains(name));
 
@@ -211,7 +215,9 @@ impl MeshView {
         let calls = self.mesh(HOUR).await.stats().calls;
         let _turn = self.other_periods.lock().await;
         let callers = calls.iter().filter(|call| call.destination == service).map(|call| &*call.source);
-        let (mut report, catalog) = (CallersReport::new(callers, self.members.now()), self.members.catalog());
+        let mut report = CallersReport::new(callers, self.members.now());
+        let catalog = self.members.catalog();
+
         for query in report.queries(service) {
             let start = query.start;
             let (responses, missing) =
@@ -258,12 +264,13 @@ impl MeshView {
     }
 
     async fn ask_members(&self, catalog: &Catalog, query: Query) -> Responses {
-        let of_state = |is_wanted: fn(&MemberState) -> bool| {
+        let members_in = |is_wanted: fn(&MemberState) -> bool| {
             catalog.members.iter().filter(move |(_, member)| is_wanted(&member.state)).map(|(name, _)| name.clone())
         };
-        let (responses, mut missing) = self.ask(of_state(MemberState::is_up).collect(), query).await;
+
+        let (responses, mut missing) = self.ask(members_in(MemberState::is_up).collect(), query).await;
         missing.extend(
-            of_state(|state| *state == MemberState::Down).map(|node| Missing { node, reason: MissingReason::Down }),
+            members_in(|state| *state == MemberState::Down).map(|node| Missing { node, reason: MissingReason::Down }),
         );
         (responses, missing)
     }
@@ -287,7 +294,9 @@ impl MeshView {
     async fn ask(&self, nodes: Vec<String>, query: Query) -> Responses {
         let query = Bytes::from(Query { now: self.members.now(), ..query }.encode_to_vec());
         let ask = |node: &str| {
-            let (members, node, query) = (Arc::clone(&self.members), node.to_owned(), query.clone());
+            let members = Arc::clone(&self.members);
+            let node = node.to_owned();
+            let query = query.clone();
             async move {
                 let report = Report::parse(members.query(&node, query).await?);
                 Ok(report.unwrap_or_else(|| Report::refusal("its report is malformed")))
@@ -316,6 +325,7 @@ impl<K: Ord, V: Clone> Cache<K, V> {
         if slots.len() >= MAX_RESULTS && !slots.contains_key(&key) {
             slots.pop_last();
         }
+
         let slot = slots.entry(key).or_default();
         if slot.get().is_some_and(|(at, _)| at.elapsed() >= ttl) {
             *slot = Slot::default();

@@ -11,7 +11,7 @@ use starling_proto::{CHECK_FAILS_LABEL, Endpoint, MeshName, NodeId, Protocol, ST
 /// The port of `admin.listen` unless it is configured.
 const DEFAULT_ADMIN_PORT: u16 = 4191;
 
-/// The members and instances of the mesh. Those that are down are included: a target that vanishes raises no alert.
+/// The members and instances of the mesh. Down members are included: a target that vanishes raises no alert.
 #[derive(Debug, Default)]
 pub struct Inventory {
     /// DNS suffix of the mesh.
@@ -37,7 +37,7 @@ pub struct InventoryNode {
     pub zone: String,
     /// Software version; empty if unknown.
     pub version: String,
-    /// Whether it is this node.
+    /// Whether the member is this node.
     pub is_local: bool,
 }
 

@@ -65,12 +65,14 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
         .route("/v1/prometheus/nodes", get(node_targets))
         .route("/v1/prometheus/instances", get(instance_targets))
         .route("/v1/check", get(check));
+
     let view = {
         let source = Arc::clone(&source);
         move || source.mesh_view()
     };
     // An administrator at another node asks the mesh from there.
     let api = if access == Access::Remote { api } else { api.merge(mesh_routes(view)).merge(dashboard_files()) };
+
     // Not for local programs: policies would show them which requests are allowed.
     let for_administrators = || {
         let tokens = get(|State(node): State<Node>| async move { Json(node.tokens().await) });
@@ -90,6 +92,7 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
             .route(TRIALS_PATH, get(trials))
             .route(CERTIFICATES_PATH, certificates)
     };
+
     let api = match access {
         Access::UnixSocket => api
             .merge(for_administrators())
@@ -106,12 +109,14 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
         Access::Remote => api.merge(for_administrators()),
         Access::Loopback | Access::Public => api,
     };
+
     let api = api.layer(middleware::from_fn_with_state(Arc::clone(&source), require_live));
     let api = match access {
         Access::UnixSocket | Access::Remote => api,
         Access::Loopback => api.layer(middleware::from_fn(require_local_host)),
         Access::Public => api.layer(middleware::from_fn(deny_public)),
     };
+
     monitoring.merge(api).fallback(not_found).method_not_allowed_fallback(not_allowed).with_state(source)
 }
 
@@ -159,7 +164,7 @@ struct SinceQuery {
     since: Option<u64>,
 }
 
-/// The routes below `/v1/mesh`: what every member may know of the whole mesh.
+/// The routes below `/v1/mesh`: data about the whole mesh that every member may read.
 pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) -> Router<S> {
     type View = State<Arc<dyn Fn() -> Arc<MeshView> + Send + Sync>>;
     let page = |State(view): View, Query(query): Query<PageQuery>| async move {
@@ -177,7 +182,8 @@ pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) 
     };
     let timeline = |State(view): View, Query(SinceQuery { since }), Query(all): Query<Vec<(String, String)>>| async move {
         let values = |key: &str| all.iter().filter(|(name, _)| name == key).map(|(_, value)| value.clone()).collect();
-        let (services, nodes): (Vec<_>, Vec<_>) = (values("service"), values("node"));
+        let services: Vec<_> = values("service");
+        let nodes: Vec<_> = values("node");
         Json(view().timeline(TimelineQuery { since: since.unwrap_or(LIVE_SECONDS), services }, &nodes).await)
     };
     let attempts = |State(view): View, Path(service): Path<String>, Query(SinceQuery { since })| async move {
@@ -194,13 +200,20 @@ pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) 
         Json(view().breakdown(&service.to_string(), by, since.unwrap_or(LIVE_SECONDS)).await).into_response()
     };
 
-    let routes = Router::new().route("/v1/mesh", get(page)).route("/v1/mesh/stat", get(stats));
-    let routes = routes.route("/v1/mesh/timeline", get(timeline)).route(BREAKDOWN_PATH, get(breakdown));
     let callers = |State(view): View, Path(service): Path<String>| async move { Json(view().callers(&service).await) };
-    let routes = routes.route("/v1/mesh/callers/{service}", get(callers));
-    let routes = routes.route("/v1/mesh/attempts/{service}", get(attempts));
-    let routes = routes.route("/v1/mesh/links", get(|State(view): View| async move { Json(view().links("").await) }));
-    routes.route("/v1/mesh/events", get(events)).route("/v1/mesh/faults", get(faults)).with_state(Arc::new(view))
+    let links = |State(view): View| async move { Json(view().links("").await) };
+
+    Router::new()
+        .route("/v1/mesh", get(page))
+        .route("/v1/mesh/stat", get(stats))
+        .route("/v1/mesh/timeline", get(timeline))
+        .route(BREAKDOWN_PATH, get(breakdown))
+        .route("/v1/mesh/callers/{service}", get(callers))
+        .route("/v1/mesh/attempts/{service}", get(attempts))
+        .route("/v1/mesh/links", get(links))
+        .route("/v1/mesh/events", get(events))
+        .route("/v1/mesh/faults", get(faults))
+        .with_state(Arc::new(view))
 }
 
 /// While gossip is blocked, the view of the mesh is outdated, and nothing can be changed.
@@ -223,6 +236,7 @@ async fn metrics(State(node): State<Node>, headers: HeaderMap) -> impl IntoRespo
             ranges.map(|range| range.split(';').find_map(|part| part.trim().strip_prefix("q=")?.parse().ok()));
         weights.map(|weight| weight.unwrap_or(1.0)).fold(0.0, f32::max)
     };
+
     let is_open_metrics = weight("application/openmetrics-text") > weight("text/plain");
     let kind = if is_open_metrics {
         "application/openmetrics-text; version=1.0.0; charset=utf-8"
@@ -498,6 +512,7 @@ async fn read_remote(State(node): State<Node>, Path(member): Path<String>, body:
         Ok(request) => request,
         Err(error) => return error_response(StatusCode::BAD_REQUEST, error.to_string(), ""),
     };
+
     match node.read_remote(&member, request).await {
         Ok(RemoteResponse::Nonce(nonce)) => Json(nonce).into_response(),
         Ok(RemoteResponse::Body(status, body)) => {

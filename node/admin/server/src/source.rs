@@ -81,7 +81,7 @@ pub trait Source: Send + Sync {
     async fn prepare_enroller(&self) -> Result<EnrollerReport, String> {
         Err("this node cannot become an enroller".to_owned())
     }
-    /// What the host leaves open.
+    /// The gaps in the mesh's protection on this host.
     fn exposure(&self) -> ExposureReport {
         ExposureReport::default()
     }

@@ -1,4 +1,4 @@
-//! What a host leaves open, for `starling check --production`.
+//! The gaps in a host's protection, for `starling check --production`.
 
 use serde::{Deserialize, Serialize};
 use starling_proto::ServiceName;
@@ -10,7 +10,7 @@ pub struct ExposureReport {
     pub ca_directory: Option<String>,
     /// Ports of local services that other hosts can reach directly.
     pub open_ports: Vec<OpenPortReport>,
-    /// The certificate that it uses names all services. Gossip may know a newer one.
+    /// The certificate that the host uses names all services. Gossip may know a newer one.
     pub may_run_any_service: bool,
 }
 

@@ -33,12 +33,12 @@ pub struct IdentityReport {
     /// Fingerprint of the mesh; missing without a `Mesh` document.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mesh: Option<String>,
-    /// The same, under the name that released versions have.
+    /// The same value as `mesh`, under the field name of released versions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fingerprint: Option<String>,
 }
 
-/// What the owner needs to make a running node an enroller. Contains no secrets.
+/// The data that the owner needs to make a running node an enroller. Contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EnrollerReport {
     /// Gossip key of the node.
@@ -252,7 +252,7 @@ pub struct HolderReport {
     pub name: String,
     /// Id of the member.
     pub id: NodeId,
-    /// Its revision; missing if it has not reported one yet.
+    /// The member's revision; missing if it has not reported one yet.
     pub revision: Option<u64>,
     /// Whether it has the same statement as the reporting node.
     pub current: bool,

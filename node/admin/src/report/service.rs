@@ -13,7 +13,7 @@ use super::state::EndpointState;
 pub struct ServiceReport {
     /// Name of the service.
     pub name: ServiceName,
-    /// Its virtual IP on this host, once assigned.
+    /// The service's virtual IP on this host, once assigned.
     pub vip: Option<IpAddr>,
     /// The port callers use.
     pub port: u16,
@@ -65,11 +65,11 @@ pub struct SiblingReport {
 /// A pod that the mesh serves at every TCP port of its address.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PodReport {
-    /// Its name as an instance.
+    /// Instance name of the pod.
     pub instance: InstanceName,
     /// The node that serves it.
     pub node: String,
-    /// Its address.
+    /// IP address of the pod.
     pub ip: IpAddr,
     /// The services whose policies protect its undeclared ports.
     pub services: Vec<ServiceName>,
@@ -78,7 +78,7 @@ pub struct PodReport {
 /// One port of one instance, without its state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InstancePortReport {
-    /// Its service.
+    /// Service of the instance.
     pub service: ServiceName,
     /// Name of the instance.
     pub instance: InstanceName,
@@ -135,7 +135,7 @@ pub struct EndpointReport {
     pub why: String,
     /// Recent latency in seconds, once there was a request.
     pub latency: Option<f64>,
-    /// Its last load report.
+    /// The endpoint's last load report.
     #[serde(default)]
     pub told: Option<ReportedLoad>,
     /// Number of other nodes whose circuit breaker for it opened recently.
@@ -167,7 +167,7 @@ pub struct EndpointReport {
     /// Whether its node enforces the health check.
     #[serde(default)]
     pub strict: bool,
-    /// Its program responds, but does not pass a strict health check. `state` is then `unhealthy`.
+    /// The program responds, but does not pass a strict health check. `state` is then `unhealthy`.
     #[serde(default)]
     pub standby: bool,
     /// The other endpoints of the instance, if this is its default port.
@@ -181,7 +181,7 @@ impl EndpointReport {
         std::iter::once(self).chain(&self.further_ports)
     }
 
-    /// Its state in tables and messages.
+    /// The state as shown in tables and messages.
     pub fn state_text(&self) -> &str {
         if self.is_held() {
             "held"

@@ -8,13 +8,13 @@ states! {
     pub enum EndpointState {
         /// Can receive requests.
         Ready = "ready",
-        /// Its container has not opened a port yet.
+        /// The endpoint's container has not opened a port yet.
         Starting = "starting",
         /// Fails its health check, or accepts no connections.
         Unhealthy = "unhealthy",
         /// Finishes its requests, and takes no new ones.
         Draining = "draining",
-        /// Its circuit breaker is open.
+        /// The endpoint's circuit breaker is open.
         Ejected = "ejected",
         /// The connection to its node is unresponsive.
         Silent = "silent",
