@@ -65,13 +65,19 @@ impl AdminApi {
         reloader: &Arc<Reloader>,
         mesh_view: &Arc<MeshView>,
     ) -> Self {
-        let (state, identity, reloader) = (Arc::clone(state), Arc::clone(identity), Arc::clone(reloader));
-        let (mesh_view, searches) = (Arc::clone(mesh_view), Arc::new(Semaphore::new(MAX_SEARCHES)));
+        let state = Arc::clone(state);
+        let identity = Arc::clone(identity);
+        let reloader = Arc::clone(reloader);
+        let mesh_view = Arc::clone(mesh_view);
+        let searches = Arc::new(Semaphore::new(MAX_SEARCHES));
         Self { state, identity, checker, reloader, mesh_view, searches, main_thread: Handle::current() }
     }
 
     async fn search<T: Send + 'static>(&self, search: impl FnOnce(&State) -> T + Send + 'static) -> T {
-        let (state, permit) = (Arc::clone(&self.state), Arc::clone(&self.searches).acquire_owned().await);
+        let state = Arc::clone(&self.state);
+        let permit = Arc::clone(&self.searches).acquire_owned().await;
+
+        // The permit moves to the blocking thread, so it is held until the search ends even if the client leaves.
         let found = tokio::task::spawn_blocking(move || (search(&state), permit).0).await;
         match found {
             Ok(found) => found,
@@ -160,7 +166,8 @@ impl AdminApi {
 #[async_trait]
 impl Source for AdminApi {
     fn status(&self) -> StatusReport {
-        let (view, config) = (self.state.membership.view().load_full(), self.state.config.load());
+        let view = self.state.membership.view().load_full();
+        let config = self.state.config.load();
         let clusters = self.state.discovery.clusters.load();
         let this = view.members.get(&view.this);
         StatusReport {
@@ -268,7 +275,7 @@ impl Source for AdminApi {
             src: stats.src,
             dst: stats.dst,
             requests: stats.requests,
-            success: stats.success.filter(|_| stats.requests > 0),
+            success: if stats.requests > 0 { stats.success } else { None },
             rps: stats.rps,
             p50: stats.p50,
             p99: stats.p99,
@@ -278,7 +285,7 @@ impl Source for AdminApi {
             recent: RecentReport {
                 seconds: RECENT_SECONDS,
                 requests: stats.recent.requests,
-                success: stats.recent.success().filter(|_| stats.recent.requests > 0),
+                success: if stats.recent.requests > 0 { stats.recent.success() } else { None },
                 retries: stats.recent.retries,
                 connections: stats.recent.connections,
             },
@@ -299,6 +306,7 @@ impl Source for AdminApi {
             pinned: call.is_pinned,
             last: at(call.last),
         };
+
         let began = SystemTime::UNIX_EPOCH + Duration::from_secs(self.state.proxy.telemetry.recent_calls_since());
         let mut calls: Vec<CallReport> = calls.into_iter().map(report).collect();
         calls.sort();
@@ -333,9 +341,10 @@ impl Source for AdminApi {
     async fn read_remote(&self, member: &str, request: RemoteRequest) -> Result<RemoteResponse, RemoteError> {
         let view = self.state.membership.view().load_full();
         let is_named = |name: &str, id: String| name == member || id == member;
-        let found = view.members.values().filter(|one| one.state.is_up());
-        let found = found.into_iter().find(|one| one.id != view.this && is_named(&one.name, one.id.to_string()));
+        let found = view.members.values().filter(|peer| peer.state.is_up());
+        let found = found.into_iter().find(|peer| peer.id != view.this && is_named(&peer.name, peer.id.to_string()));
         let Some(found) = found else { return Err(RemoteError::Unknown(member.to_owned())) };
+
         let refused = |reason: String| RemoteError::Refused { node: found.name.clone(), reason };
         let bytes =
             |text: &str| BASE64_STANDARD.decode(text).map(Bytes::from).map_err(|error| refused(error.to_string()));
@@ -345,11 +354,13 @@ impl Source for AdminApi {
             key: bytes(&request.key)?,
             signature: bytes(&request.signature)?,
         };
+
         let response =
             self.state.membership.read_remote(found.address.quic(), read).await.map_err(|error| match error {
                 RemoteReadError::Refused(reason) => refused(reason),
                 RemoteReadError::Unreachable(reason) => RemoteError::Unreachable { node: found.name.clone(), reason },
             })?;
+
         if response.nonce.is_empty() {
             return Ok(RemoteResponse::Body(u16::try_from(response.status).unwrap_or(502), response.body));
         }
@@ -440,6 +451,7 @@ impl Source for AdminApi {
         if let Some((line, error)) = errors.into_iter().next() {
             return Err(RefusedDocument { document: format!("line {line}"), reason: error.to_string() });
         }
+
         let signed = parsed.iter().map(|document| document.signed().clone()).collect();
         let mut applied = self.state.applied_documents.clone();
         applied.mark_unchanged();
@@ -448,6 +460,7 @@ impl Source for AdminApi {
             // An error means that the node is stopping.
             let _ = applied.changed().await;
         }
+
         match merged.refused.into_iter().next() {
             None => Ok(reports::documents(&self.state, part)),
             Some((name, error)) => {
@@ -465,7 +478,7 @@ impl Source for AdminApi {
         let up = named().find(|known| known.state.is_up());
         let mut gone = named().filter(|known| !known.state.is_up());
         let node = match (gone.next(), gone.count(), up) {
-            (Some(one), 0, _) => one.id,
+            (Some(former), 0, _) => former.id,
             (Some(_), others, _) => {
                 return Err(ForceLeaveError::Ambiguous { name: member.to_owned(), count: others + 1 });
             }
@@ -474,6 +487,7 @@ impl Source for AdminApi {
             }
             (None, _, None) => return self.forget_missing_member(member).await,
         };
+
         let reason = format!("force-leave on {}", self.state.config.load().node.name);
         self.state.membership.force_leave(node, prune, &reason).await.map_err(|_| ForceLeaveError::Stopped)?;
 
@@ -544,6 +558,7 @@ impl AdminThread {
             }
             let _ = background.await;
         };
+
         let thread = std::thread::Builder::new().name("admin".to_owned()).spawn(move || {
             runtime.block_on(serve);
             // A disk that hangs must not hold up the stop.

@@ -59,6 +59,7 @@ impl BoundSockets {
         let vip_range = config.dns.vip_range;
         let admin = starling_admin_server::Server::bind(&config.admin)
             .map_err(|error| problem(&loaded.key(error.key()), error.to_string(), error.hint()))?;
+
         let sockets = quic.into_sockets().into_iter();
         let shards = sockets
             .map(|quic| ShardSockets { quic, link: link.next(), listeners: Vec::new(), udp: Vec::new() })
@@ -75,6 +76,7 @@ impl BoundSockets {
             listeners: Vec::new(),
             inherited_fds: FdStore::take_over(),
         };
+
         bound.bind_listeners(loaded)?;
         if let Some(Listen { address, .. }) = config.quota.listen {
             let service = RateLimitService::bind(address).map_err(|error| {
@@ -87,6 +89,7 @@ impl BoundSockets {
             bound.rate_limit_service = Some(service);
             bound.reports.push(ListenerReport { name: "quota.listen".to_owned(), address, state: BOUND.to_owned() });
         }
+
         // Sockets of other network namespaces are not stored: their addresses are ambiguous.
         let all = bound.shards.iter().flat_map(|shard| &shard.listeners);
         let own = all.filter(|(_, listener)| listener.load().netns.is_none());
@@ -141,13 +144,15 @@ impl BoundSockets {
             };
             self.listeners.push((spec, listener, stop));
         }
+
         if let Some(listen) = config.capture.listen {
             let live = LiveListener::new(ListenerConfig::new(ListenerKind::Captured), CancellationToken::new());
             self.listen("capture.listen", listen, &loaded.key("capture.listen"), &live)?;
             self.bind_capture_ports(listen.address);
         }
+
         for (index, namespace) in config.capture.namespaces.iter().enumerate() {
-            // The configuration has warned of it.
+            // Loading the configuration has already warned about a missing namespace.
             if namespace.is_gone() {
                 continue;
             }
@@ -169,6 +174,7 @@ impl BoundSockets {
         } else {
             self.try_bind_capture(SocketAddr::new(Ipv4Addr::LOCALHOST.into(), reserved))
         };
+
         let ports = [(configured.port(), is_configured), (reserved, self.captures_reserved)];
         for port in ports.into_iter().filter_map(|(port, is_bound)| is_bound.then_some(port)).collect::<BTreeSet<_>>() {
             self.captures_ipv6 = self.try_bind_capture(SocketAddr::new(Ipv6Addr::LOCALHOST.into(), port));
@@ -220,9 +226,11 @@ impl BoundSockets {
             let probe = if is_own { Probe::Skipped } else { probe_at_startup(address) };
             return bind_tcp(address, self.shard_count(), probe);
         }
+
         for socket in &sockets {
             loopback::serve_this_host(socket, address.ip());
         }
+
         sockets.truncate(self.shard_count());
         while sockets.len() < self.shard_count() {
             let Ok(another) = bind_shared(address) else {
@@ -272,6 +280,7 @@ impl BoundSockets {
                 "it must be a network namespace, such as `ip netns add NAME` makes, and the agent needs CAP_SYS_ADMIN";
             problem(key, cause, hint)
         })?;
+
         let listener = ListenerConfig {
             kind: ListenerKind::Captured,
             source: Some(namespace.source.clone()),
@@ -279,12 +288,14 @@ impl BoundSockets {
         };
         let listener = LiveListener::new(listener, CancellationToken::new());
         let name = listener_name(namespace);
-        let (shards, dns) = (self.shard_count(), config.dns.listen.map(|dns| dns.address));
+        let shards = self.shard_count();
+        let dns = config.dns.listen.map(|dns| dns.address);
         let bound = netns.run(move || NamespaceSockets::bind(capture.address, dns, shards));
         let bound = bound.and_then(|bound| bound).map_err(|error| {
             let cause = format!("cannot listen on {} within '{}': {error}", capture.address, namespace.path.display());
             problem(key, cause, "is its loopback up? `ip -n NAME link set lo up`")
         })?;
+
         let NamespaceSockets { captured, dns, captures_ipv6, is_reserved } = bound;
         for (address, sockets) in captured {
             self.add(&name, address, sockets, &listener);
@@ -351,28 +362,36 @@ impl NamespaceSockets {
             captures_ipv6: false,
             is_reserved: true,
         };
+
         let reserved = capture::reserved_port(capture.port(), capture::CAPTURE_PORT);
         if let Some(address) = with_port(capture, reserved) {
             let sockets = bind_tcp(address, shards, Probe::Required);
             bound.is_reserved = sockets.is_ok();
-            bound.captured.extend(sockets.ok().map(|sockets| (address, sockets)));
+            if let Ok(sockets) = sockets {
+                bound.captured.push((address, sockets));
+            }
         }
+
         let reserved_dns = |dns: SocketAddr| with_port(dns, capture::reserved_port(dns.port(), capture::DNS_PORT));
         if let Some(address) = dns.and_then(reserved_dns) {
             let sockets = bind_dns(address);
             bound.is_reserved &= sockets.is_ok();
             bound.dns.extend(sockets);
         }
+
         // A namespace without IPv6 needs no IPv6 socket.
         for port in bound.captured.iter().map(|(address, _)| address.port()).collect::<Vec<_>>() {
             let address = SocketAddr::new(Ipv6Addr::LOCALHOST.into(), port);
             let sockets = bind_tcp(address, shards, Probe::Required);
             bound.captures_ipv6 = sockets.is_ok();
-            bound.captured.extend(sockets.ok().map(|sockets| (address, sockets)));
+            if let Ok(sockets) = sockets {
+                bound.captured.push((address, sockets));
+            }
         }
         Ok(bound)
     }
 }
+
 /// A captured network namespace, with the sockets of its DNS server.
 pub(crate) struct CapturedNamespace {
     pub(crate) netns: Arc<Netns>,

@@ -36,7 +36,7 @@ pub(crate) struct ClusterKeys {
 }
 
 struct Download {
-    /// The configuration that it belongs to.
+    /// The configuration that was in effect for this download.
     config: Arc<Pods>,
     attempted: Instant,
     /// The last good result.
@@ -54,6 +54,7 @@ impl ClusterKeys {
         let url = config.url.as_ref()?;
         let mut last = self.download.lock().await;
         last.take_if(|last| !Arc::ptr_eq(&last.config, config));
+
         let is_due = |last: &Download| {
             last.attempted.elapsed() >= if is_outdated || last.key_set.is_none() { MIN_INTERVAL } else { MAX_AGE }
         };
@@ -123,11 +124,13 @@ async fn download(
         Some(roots) => EdgeClient::with_roots(host, roots, EdgeProtocol::Http1)?,
         None => EdgeClient::load(host, None, EdgeProtocol::Http1)?,
     };
+
     let mut request = Request::get(url.path_and_query().map_or("/", |path| path.as_str()));
     if let Some(file) = token_file {
         request = request.header(AUTHORIZATION, format!("Bearer {}", ca::read(file)?.trim()));
     }
     let request = request.header(HOST, authority.as_str()).body(Empty::<Bytes>::new())?;
+
     let stream = tls.connect(dial::connect_local_by_name(host, url.port_u16().unwrap_or(443)).await?).await?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let exchange = async move {

@@ -64,7 +64,7 @@ pub(crate) struct Containers {
     /// The workloads whose instances the node offers.
     offered: BTreeSet<ContainerKey>,
     starting: Starting,
-    /// Those that the connector has reported since the last update.
+    /// Container exits that the connector has reported since the last update.
     new_exits: Vec<Exit>,
     exits: Exits,
     releases: Releases,
@@ -72,13 +72,13 @@ pub(crate) struct Containers {
     unwatched: Vec<Workload>,
     /// Why a container is not in the mesh.
     problems: BTreeMap<ContainerKey, String>,
-    /// By namespace.
+    /// The Compose names of each project, by namespace.
     projects: BTreeMap<String, ComposeNames>,
     /// The last lookups that this connector was asked to hold.
     held: HeldLookups,
-    /// The last request that this connector has got.
+    /// The last request sent to the connected connector.
     requested: Option<BTreeMap<ContainerKey, WantedCapture>>,
-    /// By file, each with the last time that its container ran.
+    /// Container logs by file, each with the last time that its container ran.
     logs: BTreeMap<PathBuf, (ServiceLog, Instant)>,
     direct_callers: DirectCallers,
     since: Timestamp,
@@ -90,7 +90,7 @@ struct Captured {
     /// A pidfd, which becomes readable when the process ends. The engine may give its address to the next container at once.
     process: pipe::Receiver,
     sockets: PodSockets,
-    /// With the value of [`Workload::is_confined`] that applies to its calls.
+    /// Set while the container's calls are served, with the value of [`Workload::is_confined`] that applies to them.
     serving: Option<(DropGuard, bool)>,
     names: Arc<LocalNames>,
 }
@@ -133,7 +133,9 @@ impl Containers {
 
         containers.reconnect().await;
         let first_inventory = async {
-            while let Some(connector) = containers.connector.as_mut().filter(|_| !containers.is_current) {
+            while !containers.is_current
+                && let Some(connector) = &mut containers.connector
+            {
                 let report = connector.recv().await;
                 containers.on_report(report);
             }
@@ -206,7 +208,9 @@ impl Containers {
         match report {
             Some((Report::Captured(key), _)) if self.captured.contains_key(&key) => {}
             Some((Report::Captured(key), fds)) => match Captured::new(fds) {
-                Ok(captured) => drop(self.captured.insert(key, captured)),
+                Ok(captured) => {
+                    self.captured.insert(key, captured);
+                }
                 Err(error) => tracing::warn!(%key, %error, "the sockets of a container cannot be used"),
             },
             Some((Report::Inventory(inventory), _)) => self.on_inventory(inventory),
@@ -225,6 +229,7 @@ impl Containers {
         let before = std::mem::replace(&mut self.inventory, inventory);
         self.is_current = true;
 
+        // An engine that does not respond may still run these containers, so keep their previous state.
         if !self.inventory.is_complete() {
             for (key, container) in before.containers.into_iter().filter(|(key, _)| self.captured.contains_key(key)) {
                 self.inventory.containers.entry(key).or_insert(container);
@@ -290,7 +295,9 @@ impl Containers {
                     self.problems.insert(key.clone(), cause);
                 }
                 Ok(None) => {}
-                Err(cause) => drop(self.problems.insert(key.clone(), cause)),
+                Err(cause) => {
+                    self.problems.insert(key.clone(), cause);
+                }
             }
         }
 
@@ -327,7 +334,7 @@ impl Containers {
     }
 
     async fn update(&mut self, node: &Workloads) {
-        // First, because a container may be about to start.
+        // Update the projects first, because a container may be about to start.
         self.update_projects(node);
 
         let identity = node.state.proxy.identity.load_full();
@@ -336,12 +343,12 @@ impl Containers {
         self.update_instances(node.registry(), &before).await;
         self.record_exits(node);
 
-        // Before any rule leads to these addresses.
+        // The proxy must know the addresses before any rule leads to them.
         before.retain(|key, _| was_offered.contains(key) && !self.workloads.contains_key(key));
         self.update_addresses(node, before.into_values().collect());
         self.serve(node).await;
 
-        // Before the connector creates the files, so that they are read from their beginning.
+        // Follow the log files before the connector creates them, so that they are read from their beginning.
         node.state.recorder.set_container_logs(self.update_logs()).await;
         self.request_captures(node);
         self.report(node);
@@ -381,7 +388,9 @@ impl Containers {
 
         let mut held = HeldLookups::default();
         self.projects.values().for_each(|project| project.hold(&mut held, &node.state.proxy.suffix));
-        if let Some(connector) = self.connector.as_ref().filter(|_| held != self.held) {
+        if let Some(connector) = &self.connector
+            && held != self.held
+        {
             connector.send(&Request::Hold(held.clone()), &[]);
             self.held = held;
         }
@@ -391,7 +400,7 @@ impl Containers {
         self.offered.iter().filter_map(|key| self.workloads.get(key))
     }
 
-    /// Those whose addresses lead into the mesh.
+    /// The workloads whose addresses lead into the mesh.
     fn reachable_workloads(&self) -> impl Iterator<Item = &Workload> {
         self.releases.departed().chain(self.offered_workloads())
     }
@@ -399,13 +408,20 @@ impl Containers {
     async fn serve(&mut self, node: &Workloads) {
         for (key, captured) in &mut self.captured {
             let workload = self.workloads.get(key);
-            captured.serving.take_if(|(_, is_confined)| workload.is_none_or(|one| one.is_confined != *is_confined));
-            let Some(workload) = workload.filter(|_| captured.serving.is_none()) else { continue };
+            captured
+                .serving
+                .take_if(|(_, is_confined)| workload.is_none_or(|workload| workload.is_confined != *is_confined));
+            if captured.serving.is_some() {
+                continue;
+            }
+            let Some(workload) = workload else { continue };
 
             let aliases = compose_names::lookup(workload.project.clone(), Arc::clone(&captured.names));
             match node.serve_container(&captured.sockets, &workload.service, workload.is_confined, aliases).await {
                 Ok(serving) => captured.serving = Some((serving, workload.is_confined)),
-                Err(error) => drop(self.problems.insert(key.clone(), format!("its calls are not served: {error}"))),
+                Err(error) => {
+                    self.problems.insert(key.clone(), format!("its calls are not served: {error}"));
+                }
             }
         }
     }
@@ -423,10 +439,11 @@ impl Containers {
     }
 
     fn request_captures(&mut self, node: &Workloads) {
+        let Some(connector) = &self.connector else { return };
         // Without policies, the new rules would open the ports that an earlier agent has shut.
-        let Some(connector) = self.connector.as_ref().filter(|_| self.is_current && !node.lacks_policies()) else {
+        if !self.is_current || node.lacks_policies() {
             return;
-        };
+        }
 
         let reachable: Vec<_> = self.reachable_workloads().collect();
         let is_protected = |guard: &PortGuard| node.is_protected(&guard.service, guard.further_port);
@@ -465,38 +482,43 @@ impl Containers {
             let has_address = |workload: &Workload| address.is_some_and(|address| workload.has_address(address));
             let sibling = self.workloads.iter().find(|(_, workload)| has_address(workload));
 
-            let hint = match sibling {
-                _ if target.protocol != IpProtocol::Tcp => "containers send only TCP through the mesh",
-                _ if address.is_some_and(|address| address.is_ipv6()) => {
-                    "containers send only IPv4 through the mesh: call the mesh name, or use a network without IPv6"
-                }
-                _ if caller.is_masqueraded => {
-                    "a program of the host, or a published port: call the mesh name, or use an ingress"
-                }
-                Some(_) => "the caller is in the mesh: restart it if its connection is older than its capture",
-                None => {
-                    "label the calling container with starling.enable, or use an ingress instead of a published port"
-                }
+            let hint = if target.protocol != IpProtocol::Tcp {
+                "containers send only TCP through the mesh"
+            } else if address.is_some_and(|address| address.is_ipv6()) {
+                "containers send only IPv4 through the mesh: call the mesh name, or use a network without IPv6"
+            } else if caller.is_masqueraded {
+                "a program of the host, or a published port: call the mesh name, or use an ingress"
+            } else if sibling.is_some() {
+                "the caller is in the mesh: restart it if its connection is older than its capture"
+            } else {
+                "label the calling container with starling.enable, or use an ingress instead of a published port"
             };
-            let name = sibling.and_then(|(key, _)| self.inventory.containers.get(key)).map(|one| one.name.clone());
+
+            let name =
+                sibling.and_then(|(key, _)| self.inventory.containers.get(key)).map(|container| container.name.clone());
             (name, hint.to_owned())
         });
     }
 
     fn report(&mut self, node: &Workloads) {
         let name = |key| Some(self.inventory.containers.get(key)?.name.as_str());
-        let opened = self.offered.iter().filter(|key| self.workloads.get(key).is_some_and(|one| one.is_opened_by_port));
+        let opened = self
+            .offered
+            .iter()
+            .filter(|key| self.workloads.get(key).is_some_and(|workload| workload.is_opened_by_port));
         let opened: Vec<_> = opened.filter_map(name).map(str::to_owned).collect();
         let problems = self.problems.iter().chain(&self.inventory.failures);
 
-        let without_ports = self.workloads.iter().filter_map(|(key, one)| Some((name(key)?, one.without_ports?)));
+        let without_ports =
+            self.workloads.iter().filter_map(|(key, workload)| Some((name(key)?, workload.without_ports?)));
 
         let is_silent = |key: &&ContainerKey| self.starting.time_of(key) >= Some(check::SLOW_START);
         let services = node.state.discovery.services();
         let crashes = self.exits.crashes(Instant::now()).filter(|(service, exit)| {
             let has_ready_instance =
                 services.get(service).is_some_and(|all| all.iter().any(starling_proto::Endpoint::is_healthy));
-            let only_calls = self.workloads.values().any(|one| one.service == *service && one.instance.is_none());
+            let only_calls =
+                self.workloads.values().any(|workload| workload.service == *service && workload.instance.is_none());
             !has_ready_instance && !only_calls && self.inventory.labelled.contains(&exit.container.id)
         });
 

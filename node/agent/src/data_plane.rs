@@ -53,6 +53,7 @@ impl Shards {
         let mut started = Self::default();
         let directory = follow_directory(membership.subscribe());
         let max_connections = fd_limit::connections_per_shard(config.node.shards.get());
+
         for (index, sockets) in bound.take_shards().into_iter().enumerate() {
             let (vip_sender, vips) = mpsc::channel(fd_limit::max_waiting(config.node.shards.get()));
             started.vip_senders.push(vip_sender);
@@ -60,6 +61,7 @@ impl Shards {
             started.udp_senders.push(udp_sender);
             let (listener, new_listeners) = mpsc::channel(MAX_QUEUED_LISTENERS);
             started.listener_senders.push(listener);
+
             let (thread, shard) = shard::start(ShardConfig {
                 index,
                 count: config.node.shards.get(),
@@ -82,6 +84,7 @@ impl Shards {
                 events: events(membership, enrollment),
                 stop: stop.clone(),
             })?;
+
             started.threads.push(thread);
             started.pools.push(shard.pool);
             gateway.add_shard(index, &shard.runtime, shard.exporter, sockets.link);
@@ -92,7 +95,9 @@ impl Shards {
 
 /// Callbacks from the shards to the membership.
 fn events(membership: &Membership, enrollment: &Arc<EnrollmentServer>) -> MembershipEvents {
-    let (control, connections, enrollment) = (membership.clone(), membership.clone(), Arc::clone(enrollment));
+    let control = membership.clone();
+    let connections = membership.clone();
+    let enrollment = Arc::clone(enrollment);
     MembershipEvents {
         on_connection: Box::new(move |incoming| match incoming {
             Incoming::Control(connection) | Incoming::Data(connection) => control.serve_control(connection),

@@ -85,6 +85,7 @@ impl DnsServers {
         if programs == Programs::Pods {
             vips.set_complete(false);
         }
+
         let Some(Listen { address, explicit }) = loaded.config.dns.listen else {
             return Ok(Self { is_off: true, ..dns });
         };
@@ -95,6 +96,7 @@ impl DnsServers {
         if address.port() == DNS_PORT {
             vips.assume_uses(SystemTime::now());
         }
+
         for namespace in &mut bound.namespaces {
             let namespace_vips = NamespaceVips::new(&namespace.netns, &namespace.source);
             for (tcp, udp) in std::mem::take(&mut namespace.dns) {
@@ -106,6 +108,7 @@ impl DnsServers {
             }
             dns.namespaces.push(namespace_vips);
         }
+
         if let Some(path) = &loaded.config.dns.resolv_conf {
             write_resolv_conf(path, address.ip()).map_err(|error| {
                 let cause = format!("{} cannot be written: {error}", path.display());
@@ -113,6 +116,7 @@ impl DnsServers {
             })?;
             dns.is_only_server = true;
         }
+
         let report = |state: String| ListenerReport { name: "dns.listen".to_owned(), address, state };
         let mut ports = BTreeSet::new();
         match dns.bind_server(bound, address, &zone) {
@@ -130,14 +134,18 @@ impl DnsServers {
                 bound.reports.push(report(error.to_string()));
             }
         }
+
         if address.is_ipv4() {
             // Like connections, queries are redirected to a port that no unprivileged program can bind.
             let reserved = capture::reserved_port(address.port(), capture::DNS_PORT);
             if !ports.contains(&reserved) {
                 let server = dns.bind_server(bound, (Ipv4Addr::LOCALHOST, reserved).into(), &zone);
-                ports.extend(server.is_ok().then_some(reserved));
-                dns.servers.extend(server);
+                if let Ok(server) = server {
+                    ports.insert(reserved);
+                    dns.servers.push(server);
+                }
             }
+
             // Queries for an IPv6 server are redirected to `::1`, if the host has IPv6.
             for port in &ports {
                 let ipv6 = dns.bind_server(bound, (Ipv6Addr::LOCALHOST, *port).into(), &zone);
@@ -146,6 +154,7 @@ impl DnsServers {
             }
             register_ports(bound, &loaded.config, ports.contains(&reserved), ports.contains(&address.port()));
         }
+
         dns.is_bound = !ports.is_empty();
         Ok(dns)
     }
@@ -163,6 +172,7 @@ impl DnsServers {
                     DnsServer::bind(address, zone, upstreams)
                 }
             }?;
+
         let (tcp, udp) = server.sockets();
         FdStore::keep(iter::once((address, tcp)));
         FdStore::keep(iter::once((address, udp)));
@@ -177,7 +187,8 @@ impl DnsServers {
         udp: Vec<mpsc::Sender<UdpSocketConfig>>,
         stop: &CancellationToken,
     ) -> DnsHandles {
-        let (proxy, status) = (&state.proxy, &state.capture);
+        let proxy = &state.proxy;
+        let status = &state.capture;
         status.set_install_command(self.install);
         let guard = Arc::new(RebindingGuard::new(&self.private_domains, leads_into_mesh(state)));
         let syn_filters = SynFilters::start(&state.discovery, state.membership.id(), stop);
@@ -199,6 +210,7 @@ impl DnsServers {
             let vips = Vips::new(proxy, status, &self.on_demand, tcp, udp, self.is_off, self.inherited);
             tokio::spawn(vips.serve(self.requests));
         }
+
         tokio::spawn(mark_complete(Arc::clone(state)));
         if self.is_only_server {
             status.skip_lookups();
@@ -207,8 +219,9 @@ impl DnsServers {
         if self.is_bound {
             tokio::spawn(Arc::clone(status).intercept_dns(self.intercepts, self.has_ipv6));
         }
-        let of_pods = Arc::<DnsCounts>::default();
-        let counts: Vec<_> = self.servers.iter().map(DnsServer::counts).chain([Arc::clone(&of_pods)]).collect();
+
+        let pod_counts = Arc::<DnsCounts>::default();
+        let counts: Vec<_> = self.servers.iter().map(DnsServer::counts).chain([Arc::clone(&pod_counts)]).collect();
         // A weak reference avoids a cycle: the state owns the telemetry.
         let state = Arc::downgrade(state);
         proxy.telemetry.with(traffic_capture::describe_capture_metrics);
@@ -223,7 +236,7 @@ impl DnsServers {
         for server in self.servers {
             tokio::spawn(server.with_guard(Arc::clone(&guard)).with_aliases(Arc::clone(&aliases)).run(stop.clone()));
         }
-        DnsHandles { pod_counts: of_pods, aliases, on_demand: self.on_demand, syn_filters }
+        DnsHandles { pod_counts, aliases, on_demand: self.on_demand, syn_filters }
     }
 }
 
@@ -265,7 +278,8 @@ async fn mark_complete(state: Arc<State>) {
 
 /// Tests whether a local address leads into the mesh: a virtual IP, or the address of a `[[listener]]`.
 fn leads_into_mesh(state: &Arc<State>) -> LeadsIntoMesh {
-    let (range, state) = (state.discovery.vips.range(), Arc::downgrade(state));
+    let range = state.discovery.vips.range();
+    let state = Arc::downgrade(state);
     Box::new(move |address| {
         let is_listener = |listener: &Listener| {
             let ip = listener.address.ip();
@@ -288,6 +302,7 @@ fn register_ports(bound: &BoundSockets, config: &Config, has_reserved_dns: bool,
         let range = bound.vip_range;
         registrars.push(namespace.netns.run(move || Registrar::open(range)).and_then(|registrar| registrar));
     }
+
     let registrars: Vec<_> = registrars.into_iter().flatten().collect();
     if !registrars.is_empty() {
         tokio::spawn(traffic_capture::keep_configured_ports(registrars, listen.port()));

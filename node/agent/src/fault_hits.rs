@@ -67,7 +67,7 @@ impl FaultHits {
     }
 }
 
-/// The end tells a fault from an earlier one with the same name.
+/// The end time distinguishes a fault from an earlier one with the same name.
 fn id(fault: &Fault) -> Option<String> {
     Some(format!("{} {}", Fault::label(&fault.name), fault.until?))
 }

@@ -63,7 +63,9 @@ async fn run_monitors(
 
     loop {
         // The health of an import comes from its link.
-        for endpoint in proxy.inbound.services.all().into_iter().filter(|one| one.application.import().is_none()) {
+        for endpoint in
+            proxy.inbound.services.all().into_iter().filter(|endpoint| endpoint.application.import().is_none())
+        {
             let Some(check) = endpoint.status.start_check() else { continue };
 
             if registry.reports_closed_port(&endpoint) {

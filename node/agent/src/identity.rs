@@ -92,20 +92,24 @@ impl IdentityManager {
             self.retry_write().await;
             drop(change);
 
-            let (wall, now) = (SystemTime::now(), Instant::now());
+            let wall = SystemTime::now();
+            let now = Instant::now();
             let is_steady = clock.is_steady(wall, now);
             let identity = self.state.proxy.identity.load_full();
             let is_valid = self.state.proxy.identity.check_certificate(&identity).is_ok();
             if !is_valid {
                 fallback = self.use_previous_identity().await.or(fallback);
             }
+
             let is_current = is_valid && fallback != Some(identity.fingerprint());
-            let left = identity.not_after().duration_since(wall).ok().filter(|_| is_current).unwrap_or_default();
+            let left =
+                if is_current { identity.not_after().duration_since(wall).unwrap_or_default() } else { Duration::ZERO };
             let needs_renewal =
                 !is_current || (self.is_renewal_due(&identity, wall) && (is_steady || left < CLOCK_SETTLE_TIME));
             if !needs_renewal || !self.has_enroller() || !backoff.is_due(left, now) {
                 continue;
             }
+
             match self.renew_certificate().await {
                 Ok(()) => backoff = RenewalBackoff::default(),
                 Err(error) => {
@@ -153,7 +157,8 @@ impl IdentityManager {
     }
 
     async fn try_renewal(&self) -> Result<(), EnrollError> {
-        let (identity, dir) = (self.state.proxy.identity.load_full(), self.identity_dir());
+        let identity = self.state.proxy.identity.load_full();
+        let dir = self.identity_dir();
         let is_valid = self.state.proxy.identity.check_certificate(&identity).is_ok();
         let request = || RenewRequest {
             certificate: Bytes::copy_from_slice(identity.certificate()),
@@ -166,6 +171,7 @@ impl IdentityManager {
             let config = self.state.config.load();
             EnrollClient::new(config.mesh.bind, config.mesh.carriers)?
         };
+
         let (files, enroller) = match client.renew(request()).await {
             Ok(enrolled) => {
                 tracing::info!(issuer = %enrolled.peer.issuer, "an enroller renewed the certificate");
@@ -199,23 +205,25 @@ impl IdentityManager {
 
     /// Nodes that may know an enroller, best first. Includes down members, because of network partitions.
     fn known_nodes(&self, is_valid: bool) -> Vec<Seed> {
-        let (view, store, config) = (
-            self.state.membership.view().load_full(),
-            self.state.membership.documents().load(),
-            self.state.config.load(),
-        );
+        let view = self.state.membership.view().load_full();
+        let store = self.state.membership.documents().load();
+        let config = self.state.config.load();
+
         let mut rng = rand::rng();
         let mut sample = |is_up: bool| {
             let members =
                 view.members.values().filter(|member| member.id != view.this && member.state.is_up() == is_up);
             members.map(|member| member.address.quic()).sample(&mut rng, MAX_SEEDS)
         };
-        let (up, down) = (sample(true), sample(false));
+        let up = sample(true);
+        let down = sample(false);
+
         let enrollers = store.mesh().into_iter().flat_map(|mesh| mesh.spec.enrollers());
         let enrollers = enrollers.filter_map(|(_, enroller)| view.members.get(&enroller.gossip_key.id()));
         // An enroller renews its own certificate, as long as that is valid.
         let enrollers = enrollers.filter(|member| is_valid || member.id != view.this);
         let enrollers = enrollers.map(|member| member.address.quic());
+
         let stored = known_addresses(&config.node.data_dir).into_iter().sample(&mut rand::rng(), MAX_SEEDS);
         let known = up.into_iter().chain(enrollers).map(Seed::Addr).chain(config.mesh.seeds.iter().cloned());
         known.chain(down.into_iter().chain(stored).map(Seed::Addr)).collect()
@@ -238,6 +246,7 @@ impl IdentityManager {
         if self.files.lock().is_unchanged(&found) {
             return;
         }
+
         let Ok(loaded) = tokio::task::spawn_blocking(move || Identity::load(&dir)).await else { return };
         let used = match loaded {
             Ok(identity) => {
@@ -246,6 +255,7 @@ impl IdentityManager {
             }
             Err(error) => Err(error.to_string()),
         };
+
         let mut known = self.files.lock();
         match used {
             Ok(certificate) => known.on_used(found, certificate),
@@ -288,6 +298,7 @@ impl IdentityManager {
         if current.credential() == identity.credential() && current.roots().eq(identity.roots()) {
             return Ok(Vec::new());
         }
+
         let credential = identity.credential();
         self.state.proxy.identity.replace(identity).map_err(|error| ReloadError::Refused(error.to_string()))?;
         self.files.lock().previous = Some(current);
@@ -310,6 +321,7 @@ impl IdentityManager {
         let dir = self.identity_dir();
         let writing = tokio::task::spawn_blocking(move || (files.write(&dir), FileStamps::of(&dir), files));
         let Ok((written, found, files)) = writing.await else { return };
+
         let certificate = self.state.proxy.identity.load().fingerprint();
         let mut known = self.files.lock();
         match written {
@@ -335,7 +347,8 @@ impl IdentityManager {
 pub(crate) fn renewal_time(identity: &Identity, mesh: Option<&MeshSpec>) -> Option<SystemTime> {
     let mesh = mesh.filter(|mesh| mesh.enrollers().next().is_some())?;
     let issuer = mesh.authorities.iter().find(|authority| *authority.name == *identity.issuer());
-    let (not_before, not_after) = (identity.not_before(), identity.not_after());
+    let not_before = identity.not_before();
+    let not_after = identity.not_after();
     let lifetime = not_after.duration_since(not_before).unwrap_or_default();
     match issuer {
         Some(issuer) if issuer.removed.is_some() => Some(not_before),
@@ -371,7 +384,9 @@ impl RenewalBackoff {
     fn on_failed(&mut self, error: &EnrollError, jitter: f64, now: Instant) -> bool {
         let delay = self.failed.map_or(FIRST_RETRY_DELAY, |(_, delay)| (delay * 2).min(MAX_RETRY_DELAY));
         self.failed = Some((now, delay.mul_f64(1.0 - jitter / 4.0)));
-        let (kind, before) = (discriminant(error), self.logged);
+
+        let kind = discriminant(error);
+        let before = self.logged;
         let is_new = before.is_none_or(|(last, at)| last != kind || now.saturating_duration_since(at) >= LOG_INTERVAL);
         if is_new {
             self.logged = Some((kind, now));
@@ -414,12 +429,12 @@ struct FileStamps([Option<(u64, u64, i64, i64)>; 5]);
 
 impl FileStamps {
     fn of(dir: &Path) -> Self {
-        let of = |file: &str| {
+        let stamp = |file: &str| {
             let found = fs::metadata(dir.join(file)).ok()?;
             Some((found.ino(), found.len(), found.ctime(), found.ctime_nsec()))
         };
         let files = [name::NODE_CERTIFICATE, name::NODE_KEY, name::CA_CERTIFICATE, name::GOSSIP_KEY, name::GROUP_KEYS];
-        Self(files.map(of))
+        Self(files.map(stamp))
     }
 }
 
@@ -476,9 +491,12 @@ impl IdentityDirState {
     /// Records that the files were loaded. They hold the identity in use, or a superseded one.
     fn on_used(&mut self, found: FileStamps, certificate: Hash) {
         if !self.is_superseded(certificate) {
-            (self.certificate, self.unwritten, self.problem) = (certificate, None, None);
+            self.certificate = certificate;
+            self.unwritten = None;
+            self.problem = None;
         }
-        (self.stamp, self.unusable) = (found, None);
+        self.stamp = found;
+        self.unusable = None;
     }
 
     /// Records that the files are unusable. Returns true if they are unchanged since the last check, and so probably
@@ -486,7 +504,9 @@ impl IdentityDirState {
     fn on_unusable(&mut self, found: FileStamps, problem: &str) -> bool {
         let is_complete = self.unusable.as_ref() == Some(&found);
         if is_complete {
-            (self.stamp, self.unusable, self.problem) = (found, None, Some(problem.to_owned()));
+            self.stamp = found;
+            self.unusable = None;
+            self.problem = Some(problem.to_owned());
         } else {
             self.unusable = Some(found);
         }
@@ -495,16 +515,21 @@ impl IdentityDirState {
 
     /// Records that the certificate in use is on disk.
     fn on_written(&mut self, found: FileStamps, certificate: Hash) {
-        (self.unwritten, self.certificate, self.problem) = (None, certificate, None);
-        (self.stamp, self.unusable) = (found, None);
+        self.unwritten = None;
+        self.certificate = certificate;
+        self.problem = None;
+        self.stamp = found;
+        self.unusable = None;
     }
 
     /// Records a failed write. Returns true if the error is new.
     fn on_unwritten(&mut self, found: FileStamps, files: IdentityFiles, problem: String, now: Instant) -> bool {
         let is_new = self.problem.as_ref() != Some(&problem);
-        (self.unwritten, self.problem) = (Some((files, now)), Some(problem));
+        self.unwritten = Some((files, now));
+        self.problem = Some(problem);
         // A part may have been written.
-        (self.stamp, self.unusable) = (found, None);
+        self.stamp = found;
+        self.unusable = None;
         is_new
     }
 
@@ -516,8 +541,10 @@ impl IdentityDirState {
 
     /// Renewed files that override those on disk.
     fn unwritten(&self, found: &FileStamps) -> IdentityFiles {
-        let unwritten = self.unwritten.as_ref().filter(|_| self.is_unchanged(found));
-        unwritten.map(|(files, _)| files.clone()).unwrap_or_default()
+        match &self.unwritten {
+            Some((files, _)) if self.is_unchanged(found) => files.clone(),
+            _ => IdentityFiles::default(),
+        }
     }
 }
 
@@ -529,7 +556,8 @@ mod tests {
 
     #[test]
     fn retries_continue_and_get_more_frequent_near_expiry() {
-        let (mut backoff, start) = (RenewalBackoff::default(), Instant::now());
+        let mut backoff = RenewalBackoff::default();
+        let start = Instant::now();
         let error = EnrollError::Unreachable(String::new());
         let mut at = start;
         let mut delays = Vec::new();
@@ -552,7 +580,8 @@ mod tests {
 
     #[test]
     fn failure_is_logged_again_after_a_while_or_for_another_reason() {
-        let (mut backoff, start) = (RenewalBackoff::default(), Instant::now());
+        let mut backoff = RenewalBackoff::default();
+        let start = Instant::now();
         let mut logs = |error: EnrollError, minute: u32| backoff.on_failed(&error, 0.5, start + MINUTE * minute);
         assert!(logs(EnrollError::NoEnroller, 0));
         assert!(!logs(EnrollError::NoEnroller, 9));
@@ -571,7 +600,8 @@ mod tests {
 
     #[test]
     fn clock_that_jumps_is_steady_again_after_an_hour() {
-        let (wall, start) = (SystemTime::now(), Instant::now());
+        let wall = SystemTime::now();
+        let start = Instant::now();
         let mut clock = SteadyClock::new(wall, start);
         let mut check =
             |minute: u32, ahead: Duration| clock.is_steady(wall + MINUTE * minute + ahead, start + MINUTE * minute);
@@ -613,7 +643,8 @@ mod tests {
 
     #[test]
     fn unwritten_certificate_overrides_the_older_one_on_disk() {
-        let (dir, now) = (tempfile::tempdir().unwrap(), Instant::now());
+        let dir = tempfile::tempdir().unwrap();
+        let now = Instant::now();
         let mut known = known(dir.path());
         let files = IdentityFiles::of_certificate(b"renewed", &starling_identity::SigningKey::generate());
         let found = FileStamps::of(dir.path());

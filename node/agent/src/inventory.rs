@@ -19,7 +19,7 @@ const RECORDS_TIMEOUT: Duration = Duration::from_mins(1);
 pub(crate) async fn read(state: &State) -> Result<Inventory, String> {
     state.is_ready()?;
 
-    // In this order, so that a member that returns after a restart, or goes down meanwhile, is in one of the lists.
+    // Read in this order, so that a member that returns after a restart, or goes down meanwhile, is in one of the lists.
     let membership = &state.membership;
     let missing = membership.missing_members().await.map_err(|error| error.to_string())?;
     let services = state.discovery.services();

@@ -174,7 +174,7 @@ impl Node {
         // Join last, so that peers never see a failed start.
         let membership = Box::pin(Membership::start(membership_config(&config, &identity, &tls))).await;
         let membership = membership.map_err(|error| membership_error(loaded, error))?;
-        // After the membership has locked the data directory.
+        // Open the recorder only after the membership has locked the data directory.
         let recorder = Recorder::open(&config, &telemetry, history_clock).await;
 
         let (drain, watch) = drain::channel();
@@ -202,13 +202,14 @@ impl Node {
         let local_programs = local_programs::LocalPrograms::new(&proxy, &recorder);
         local_programs.update(&config, &registrations.services(&config)).await;
         if let Some(containers) = &mut containers {
-            // Before the first request of a peer, which may still know them from the last run.
+            // Offer the containers before the first request of a peer, which may still know them from the last run.
             containers.offer(&registry, &config, &identity.load_full()).await;
         }
 
         let sites = Sites::open(&config, &proxy, &damaged_files).await;
         let policies = updates::start_policies(&proxy, &membership).await;
-        let (stop, stop_shards) = (CancellationToken::new(), CancellationToken::new());
+        let stop = CancellationToken::new();
+        let stop_shards = CancellationToken::new();
         let clock = Arc::<ClockOffset>::default();
         let (enrollment, cluster_keys) = enrollment_server(&config, &identity, &membership, &clock);
         let gateway = Gateway::new(&config, &proxy, membership.documents());
@@ -298,7 +299,8 @@ impl Node {
         let admin = AdminThread::start(bound.admin, Arc::clone(&admin_api), exporter, background, stop.clone());
         let admin = admin.map_err(|error| StartError::System(format!("the admin thread: {error}")))?;
 
-        let (address, shards) = (OwnAddress::new(loaded), shards.threads);
+        let address = OwnAddress::new(loaded);
+        let shards = shards.threads;
         Ok(Self {
             state,
             workloads,
@@ -372,7 +374,8 @@ impl Node {
     ///
     /// Calls `set_paused` before the node stops accepting connections, and when it accepts them again.
     pub async fn stop(self, successor: Successor, set_paused: impl AsyncFn(bool)) -> Stopped {
-        let (State { membership, proxy, capture, .. }, drain) = (&*self.state, self.drain);
+        let State { membership, proxy, capture, .. } = &*self.state;
+        let drain = self.drain;
         let timeout = proxy.settings.load().defaults.drain_timeout;
         let deadline = tokio::time::Instant::now() + timeout;
         self.state.is_replaced.store(successor == Successor::Waiting, Ordering::Relaxed);
@@ -391,9 +394,11 @@ impl Node {
         if successor == Successor::Unknown && !is_only_instance(proxy, membership) {
             let _ = membership.leave(STOP_REASON).await;
         }
+
         // End the redirects before the listeners close, so that new connections reach their original destination.
         self.redirects.end();
         capture.end();
+
         // Only systemd extends its stop timeout on request.
         let overtime = if successor == Successor::Restart { timeout.min(OVERTIME) } else { Duration::ZERO };
         let cut = drain.finish(is_settled, overtime, set_paused).await;
@@ -403,16 +408,18 @@ impl Node {
         proxy.telemetry.on_stop();
         self.state.gateway.close().await;
         self.stop_shards.cancel();
+
         let shards = self.shards;
         let joining = tokio::task::spawn_blocking(move || shards.into_iter().for_each(|shard| drop(shard.join())));
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, joining).await;
+
         self.stop.cancel();
         self.admin.stop().await;
         Stopped { parked, drained: if cut == Cut::Nothing { Ok(()) } else { Err(Unfinished { cut, timeout }) } }
     }
 }
 
-/// What remains of a node.
+/// The result of stopping a node.
 #[derive(Debug)]
 pub struct Stopped {
     /// The connections for the next process. Dropping them resets them.
@@ -424,13 +431,13 @@ pub struct Stopped {
 /// The process that runs a node after it has stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Successor {
-    /// There may be none.
+    /// There may be no successor.
     Unknown,
-    /// One will start soon. The node does not leave the mesh, so calls to its instances wait.
+    /// A successor will start soon. The node does not leave the mesh, so calls to its instances wait.
     Expected,
-    /// The service manager will start one, and pass it the open TCP connections.
+    /// The service manager will start a successor, and pass it the open TCP connections.
     Restart,
-    /// One has started, and waits for them. `/ready` passes during the drain.
+    /// A successor has started, and waits for the open TCP connections. `/ready` passes during the drain.
     Waiting,
 }
 
@@ -438,7 +445,7 @@ pub enum Successor {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("requests that were still open after {timeout:?} were cut (defaults.drain_timeout)")]
 pub struct Unfinished {
-    /// Their kind.
+    /// The kind of the aborted requests.
     pub cut: Cut,
     timeout: Duration,
 }
@@ -497,7 +504,8 @@ fn membership_config(config: &Config, identity: &IdentityStore, tls: &Tls) -> Me
 /// forget the service, and fail requests that the next process could serve a moment later. Without a next process,
 /// peers find the node down and treat it as left.
 fn is_only_instance(proxy: &ProxyState, membership: &Membership) -> bool {
-    let (clusters, this) = (proxy.discovery.clusters.load(), membership.id());
+    let clusters = proxy.discovery.clusters.load();
+    let this = membership.id();
     proxy.inbound.services.all().iter().any(|instance| {
         let entries = clusters.cluster(&instance.service).map_or(&[][..], |cluster| cluster.entries());
         !entries

@@ -61,7 +61,7 @@ pub(crate) async fn follow_link_faults(
             let is_deleted = |fault: &Fault| table.faults().all(|(known, _)| known.name != fault.name);
             let reopened: BTreeSet<_> =
                 applied.iter().filter(|(fault, ..)| is_deleted(fault)).map(|(_, to, _)| *to).collect();
-            let others = view.members.values().filter(|one| reopened.contains(&one.address.ip.to_canonical()));
+            let others = view.members.values().filter(|member| reopened.contains(&member.address.ip.to_canonical()));
             for member in others.sample(&mut rand::rng(), MAX_NOTIFIED_MEMBERS) {
                 membership.end_partition_at(member.address.quic());
             }

@@ -116,6 +116,7 @@ pub(crate) fn configured(loaded: &Loaded) -> Result<Vec<ListenerSpec>, ConfigErr
             origin: Origin::Listener(listener.clone()),
         });
     }
+
     for (index, ingress) in ingresses(loaded)?.into_iter().enumerate() {
         let configured = &config.ingresses[index];
         let spec = |ingress: Ingress, address, key: &str| ListenerSpec {
@@ -135,18 +136,20 @@ pub(crate) fn configured(loaded: &Loaded) -> Result<Vec<ListenerSpec>, ConfigErr
             all.push(spec(ingress_of(configured, None, target), address, "acme"));
         }
     }
+
     let proxies = [
         ("proxy.http", config.proxy.http, ListenerKind::Route(ListenerRoute::Proxy)),
         ("proxy.socks5", config.proxy.socks5, ListenerKind::Socks5),
     ];
     for (name, listen, kind) in proxies {
-        all.extend(listen.map(|listen| ListenerSpec {
+        let Some(listen) = listen else { continue };
+        all.push(ListenerSpec {
             name: name.to_owned(),
             listen,
             key: loaded.key(name),
             traffic: Traffic::Connections(ListenerConfig::new(kind)),
             origin: Origin::Proxy,
-        }));
+        });
     }
     Ok(all)
 }
@@ -172,16 +175,20 @@ impl Listeners {
         let mut changes = ListenerChanges { listeners: BTreeMap::new(), failed: Vec::new() };
         let stay: BTreeSet<Address> = specs.iter().map(ListenerSpec::address).collect();
         let closing: Vec<Address> = self.open.keys().filter(|key| !stay.contains(key)).copied().collect();
+
         for spec in specs {
             let key = spec.address();
             match self.sockets(&spec, &closing) {
-                Ok(sockets) => drop(changes.listeners.insert(key, (spec, sockets))),
+                Ok(sockets) => {
+                    changes.listeners.insert(key, (spec, sockets));
+                }
                 Err(error) if spec.listen.explicit => {
                     let cause = format!("cannot listen on {}: {error}", spec.listen.address);
                     return Err(problem(&spec.key, cause, listen_hint(spec.listen.address, &error)));
                 }
                 Err(error) => {
-                    let (name, address) = (spec.name, spec.listen.address);
+                    let name = spec.name;
+                    let address = spec.listen.address;
                     changes.failed.push(ListenerReport { name, address, state: error.to_string() });
                 }
             }
@@ -191,8 +198,10 @@ impl Listeners {
 
     /// `closing`: open listeners that the new configuration removes.
     fn sockets(&self, spec: &ListenerSpec, closing: &[Address]) -> io::Result<NewSockets> {
-        let (address, shards) = (spec.listen.address, self.tcp.len());
-        let (key, open) = (spec.address(), self.open.get(&spec.address()));
+        let address = spec.listen.address;
+        let shards = self.tcp.len();
+        let key = spec.address();
+        let open = self.open.get(&spec.address());
         let is_own =
             open.is_some() || closing.iter().any(|(transport, old)| *transport == key.0 && overlaps(*old, address));
         let probe = if is_own { Probe::Skipped } else { Probe::Required };
@@ -219,9 +228,11 @@ impl Listeners {
                 changed.push(open.close(key.1, reports));
             }
         }
+
         for (key, (spec, sockets)) in changes.listeners {
             changed.extend(self.open(key, spec, sockets, reports).await);
         }
+
         for failed in changes.failed {
             let is_known = |report: &ListenerReport| report.name == failed.name && report.address == failed.address;
             if !reports.iter().any(is_known) {
@@ -239,7 +250,8 @@ impl Listeners {
         sockets: NewSockets,
         reports: &mut Vec<ListenerReport>,
     ) -> Option<ChangeReport> {
-        let (name, address) = (spec.name.clone(), key.1);
+        let name = spec.name.clone();
+        let address = key.1;
         let before = self.open.get(&key);
         let action = match (before, &spec.traffic) {
             (None, _) => "added",
@@ -251,12 +263,14 @@ impl Listeners {
             (Some(open), Traffic::Datagrams { .. }) if open.origin == spec.origin => return None,
             (Some(_), _) => "changed",
         };
+
         // Also remove the report of an earlier failure.
         let former = before.map_or(&name, |open| &open.name);
         reports.retain(|report| (report.name != *former && report.name != name) || report.address != address);
         reports.push(ListenerReport { name: name.clone(), address, state: BOUND.to_owned() });
+
         let stop = CancellationToken::new();
-        let opened = match (&spec.traffic, sockets) {
+        let (key, opened) = match (&spec.traffic, sockets) {
             (Traffic::Connections(listener), NewSockets::Tcp(sockets)) => {
                 FdStore::keep(sockets.iter().map(|socket| (address, socket)));
                 let live = LiveListener::new(listener.clone(), stop.clone());
@@ -279,13 +293,16 @@ impl Listeners {
                 }
                 let sockets = if let NewSockets::Udp(sockets) = sockets { sockets } else { Vec::new() };
                 for (shard, socket) in self.udp.iter().zip(sockets) {
-                    let (destination, source, stop) = (destination.clone(), source.clone(), stop.clone());
+                    let destination = destination.clone();
+                    let source = source.clone();
+                    let stop = stop.clone();
                     let _ = shard.send(UdpSocketConfig { socket, dialed: None, destination, source, stop }).await;
                 }
                 spec.opened(None, stop)
             }
         };
-        self.open.insert(opened.0, opened.1);
+
+        self.open.insert(key, opened);
         Some(ChangeReport::new(action, format!("{name} at {address}")))
     }
 }
@@ -367,8 +384,8 @@ pub(crate) fn ingresses(loaded: &Loaded) -> Result<Vec<Ingress>, ConfigError> {
             None if configured.serves_claims() => (IngressTarget::Sites(configured.routes.clone()), EdgeProtocol::Http),
             None => (IngressTarget::Routes(configured.routes.clone()), EdgeProtocol::Http),
         };
-        let load = || EdgeServer::load(&configured.tls, protocol);
-        let tls = if configured.has_tls() { load().map(Some) } else { Ok(None) };
+
+        let tls = if configured.has_tls() { EdgeServer::load(&configured.tls, protocol).map(Some) } else { Ok(None) };
         let tls = tls.map_err(|error| {
             let hint = "write files in PEM: the chain with the leaf first, and its key";
             tls_problem(&loaded.key(&format!("ingress[{index}].address")), ("address", "tls"), &error, hint)
@@ -397,8 +414,12 @@ pub(crate) fn egresses(loaded: &Loaded) -> Result<Vec<(Egress, Option<EdgeClient
             Protocol::Http2 | Protocol::Grpc => EdgeProtocol::Http2,
             Protocol::Tcp | Protocol::Udp | Protocol::Detect => EdgeProtocol::Opaque,
         };
-        let load = || EdgeClient::load(&egress.address.host, egress.ca.as_deref(), protocol);
-        let tls = if egress.tls { load().map(Some) } else { Ok(None) };
+
+        let tls = if egress.tls {
+            EdgeClient::load(&egress.address.host, egress.ca.as_deref(), protocol).map(Some)
+        } else {
+            Ok(None)
+        };
         let tls = tls.map_err(|error| {
             let hint = "write a file in PEM with the roots that its certificate leads to";
             tls_problem(&loaded.key(&format!("egress[{index}].name")), ("name", "ca"), &error, hint)
@@ -414,8 +435,10 @@ pub(crate) fn check_tls_files(loaded: &Loaded) -> Result<(), ConfigError> {
     egresses(loaded).map(drop)
 }
 
-fn tls_problem(key: &Key, (at, of): (&str, &str), error: &EdgeError, hint: &str) -> ConfigError {
-    let path = key.path.strip_suffix(at).map_or_else(|| key.path.clone(), |section| format!("{section}{of}"));
+/// Reports the error at `tls_key`, which is in the same table as `key`. `located_key` is the last part of `key`.
+fn tls_problem(key: &Key, (located_key, tls_key): (&str, &str), error: &EdgeError, hint: &str) -> ConfigError {
+    let path =
+        key.path.strip_suffix(located_key).map_or_else(|| key.path.clone(), |section| format!("{section}{tls_key}"));
     Key { path, ..key.clone() }.problem(error.to_string(), read_error_hint(error).unwrap_or(hint)).into()
 }
 
@@ -439,7 +462,8 @@ mod tests {
         assert_eq!(hint(Some(ErrorKind::PermissionDenied)), Some("let the user that runs the agent read it"));
         assert_eq!(hint(None), None);
         let dir = tempfile::tempdir().unwrap();
-        let (missing, text) = (dir.path().join("missing.pem"), dir.path().join("text.pem"));
+        let missing = dir.path().join("missing.pem");
+        let text = dir.path().join("text.pem");
         std::fs::write(&text, "no certificate").unwrap();
         let load = |path: &std::path::Path| {
             EdgeClient::load("shop.example", Some(path), EdgeProtocol::Http1).map(drop).unwrap_err()

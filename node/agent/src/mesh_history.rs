@@ -1,4 +1,4 @@
-//! This node's part in queries of the whole mesh: its own report, and what it knows of members and services.
+//! This node's part in queries of the whole mesh: its own report, and its view of members and services.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -48,9 +48,11 @@ impl MeshHistory {
 
     /// Responds to other members while the node runs.
     pub(crate) fn reader(self: &Arc<Self>) -> HistoryReader {
-        let (this, permits) = (Arc::downgrade(self), Arc::new(Semaphore::new(MAX_QUERIES)));
+        let this = Arc::downgrade(self);
+        let permits = Arc::new(Semaphore::new(MAX_QUERIES));
         Arc::new(move |query| {
-            let (this, permit) = (this.upgrade(), Arc::clone(&permits).try_acquire_owned());
+            let this = this.upgrade();
+            let permit = Arc::clone(&permits).try_acquire_owned();
             Box::pin(async move {
                 let _permit = permit.map_err(|_| "it serves too many queries")?;
                 this.ok_or("it stops")?.respond(query, false).await
@@ -65,10 +67,11 @@ impl MeshHistory {
     }
 
     fn report(&self, query: &Query, is_own: bool) -> Report {
-        let (config, proxy) = (self.state.config.load(), &self.state.proxy);
+        let config = self.state.config.load();
+        let proxy = &self.state.proxy;
         let is_shared = is_own || config.telemetry.share;
         if let Some(service) = &query.routes_of {
-            // Faults are always reported: whoever stops one must see that it has ended.
+            // Faults are always reported: a user who stops a fault must see that it has ended.
             let mut counts = routes::counts(&proxy.discovery.routes.load(), if is_shared { service } else { "" });
             counts.clock_ahead = self.now().saturating_sub(query.now);
             return Report { route_counts: Some(counts), ..Report::default() };
@@ -114,7 +117,7 @@ impl MeshHistory {
         Report { instances: instances.collect(), certificate_problem: self.certificate_problem(), ..report }
     }
 
-    /// Only those of services that this node calls now: without requests, a breaker never closes.
+    /// The ejected endpoints, only of services that this node calls now: without requests, a breaker never closes.
     fn ejections(&self, routes: &[RouteReport]) -> Vec<Ejection> {
         let active = routes.iter().filter(|route| !route.id.inbound && route.recent.calls() > 0);
         let mut called: Vec<_> = active.map(|route| &route.id.pair.destination).collect();
@@ -160,6 +163,7 @@ fn mark_edges(route: &mut RouteReport, config: &Config, sites: &PublicSites, def
             config.egresses.iter().any(|egress| !egress.tls && egress.name.to_string() == pair.destination);
         return;
     }
+
     for ingress in &config.ingresses {
         let mut services = ingress.service.iter().chain(ingress.routes.iter().map(|route| &route.service));
         let source = ingress.source.as_ref().map_or_else(|| UNKNOWN.to_owned(), ToString::to_string);
@@ -205,7 +209,9 @@ impl Members for MeshHistory {
     }
 
     fn catalog(&self) -> Catalog {
-        let (view, proxy, now) = (self.state.membership.view().load_full(), &self.state.proxy, self.now());
+        let view = self.state.membership.view().load_full();
+        let proxy = &self.state.proxy;
+        let now = self.now();
         let members = view.by_name().into_values().map(|member| {
             let own = (member.id == view.this).then(|| self.state.own_certificate());
             let report = Member {
@@ -223,6 +229,7 @@ impl Members for MeshHistory {
             };
             (member.name.clone(), report)
         });
+
         let services =
             view.services.iter().filter_map(|(name, instances)| Some((name.to_string(), service(instances)?)));
         Catalog {
@@ -242,13 +249,16 @@ impl Members for MeshHistory {
     }
 
     fn quota_nodes(&self, service: &str) -> Vec<String> {
-        let (view, quotas) = (self.state.membership.view().load(), self.state.proxy.inbound.services.quotas());
+        let view = self.state.membership.view().load();
+        let quotas = self.state.proxy.inbound.services.quotas();
         let Some(service) = service.parse().ok().filter(|service| quotas.limited(service).is_some()) else {
             return Vec::new();
         };
         let may_run = |certificate: &Certificate| certificate.services.matches(&service);
-        let others =
-            view.members.values().filter(|one| one.state.is_up() && one.certificate.as_ref().is_some_and(may_run));
+        let others = view
+            .members
+            .values()
+            .filter(|member| member.state.is_up() && member.certificate.as_ref().is_some_and(may_run));
         view.members.get(&view.this).into_iter().chain(others).map(|member| member.name.clone()).collect()
     }
 

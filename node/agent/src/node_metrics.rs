@@ -95,6 +95,7 @@ pub(crate) fn publish_gossip(status: &Status) {
     for (rule, value) in &status.violations {
         counter!("starling_gossip_offences_total", "offence" => *rule).absolute(*value);
     }
+
     let Sizes { members, flapping, notices, updates, discovered, credential_lookups, records, record_bytes } =
         status.sizes;
     let queues = [
@@ -107,6 +108,7 @@ pub(crate) fn publish_gossip(status: &Status) {
     for (queue, length) in queues {
         gauge!("starling_gossip_queue_length", "queue" => queue).set(length as f64);
     }
+
     gauge!("starling_gossip_members_listed").set(members as f64);
     gauge!("starling_gossip_members_flaky").set(flapping as f64);
     gauge!("starling_gossip_catalog_records").set(records as f64);
@@ -175,6 +177,7 @@ pub(crate) fn publish_services(proxy: &ProxyState) {
             gauge!("starling_breaker_state", "dst" => dst.clone(), "state" => state).set(f64::from(endpoints));
         }
         gauge!("starling_retry_budget_remaining", "dst" => dst.clone()).set(cluster.budget().remaining(now) as f64);
+
         // A worker may expose a port that it never opens.
         let started = cluster.entries().iter().filter(|entry| !entry.endpoint().is_starting()).count();
         gauge!("starling_endpoints", "dst" => dst.clone()).set(started as f64);
@@ -183,6 +186,7 @@ pub(crate) fn publish_services(proxy: &ProxyState) {
         gauge!("starling_standby_endpoints", "dst" => dst.clone()).set(standbys as f64);
         gauge!("starling_throttled_share", "dst" => dst).set(cluster.throttled_fraction(now));
     }
+
     // One series for all local endpoints of a service.
     let mut totals: BTreeMap<&ServiceName, (u64, u64)> = BTreeMap::new();
     let local_services = proxy.inbound.services.all();

@@ -75,19 +75,26 @@ pub fn check_addresses(loaded: &Loaded, own_ports: &BTreeSet<u16>) -> Result<(),
             tcp.push((loaded.key(key), address));
         }
     }
-    let explicit =
-        |key: &str, listen: Option<Listen>| listen.filter(|it| it.explicit).map(|it| (loaded.key(key), it.address));
+
+    let explicit = |key: &str, listen: Option<Listen>| {
+        listen.filter(|listen| listen.explicit).map(|listen| (loaded.key(key), listen.address))
+    };
     tcp.extend(explicit("admin.listen", config.admin.listen));
     tcp.extend(explicit("quota.listen", config.quota.listen));
     for (key, listen) in [("capture.listen", config.capture.listen), ("dns.listen", config.dns.listen)] {
         let bound = explicit(key, listen).filter(|(_, address)| may_have_address(address.ip()));
-        udp.extend(bound.clone().filter(|_| key == "dns.listen"));
+        if key == "dns.listen" {
+            udp.extend(bound.clone());
+        }
         tcp.extend(bound);
     }
+
     for spec in listeners::configured(loaded)?.into_iter().filter(|spec| spec.listen.explicit) {
+        // A listener may start without its address, such as that of a container bridge.
+        if !may_have_address(spec.listen.address.ip()) {
+            continue;
+        }
         match spec.traffic {
-            // It may start without its address, such as that of a container bridge.
-            _ if !may_have_address(spec.listen.address.ip()) => {}
             Traffic::Connections(_) => tcp.push((spec.key, spec.listen.address)),
             Traffic::Datagrams { .. } => udp.push((spec.key, spec.listen.address)),
         }

@@ -71,13 +71,19 @@ pub(crate) async fn exchange(
     serves_gateways: bool,
 ) {
     let quotas = Arc::clone(proxy.inbound.services.quotas());
-    let (mut exchange, mut sending) = (Exchange::new(Arc::clone(&quotas)), JoinSet::new());
-    let (mut views, mut inbox) = (membership.subscribe(), membership.quota_reports());
-    let (mut next_tick, mut has_changed, mut has_quotas) = (Instant::now(), true, true);
+    let mut exchange = Exchange::new(Arc::clone(&quotas));
+    let mut sending = JoinSet::new();
+    let mut views = membership.subscribe();
+    let mut inbox = membership.quota_reports();
+    let mut next_tick = Instant::now();
+    let mut has_changed = true;
+    let mut has_quotas = true;
+
     loop {
         tokio::select! {
             () = tokio::time::sleep_until(next_tick.into()), if has_quotas => {
-                let (now, view) = (Instant::now(), Arc::clone(&views.borrow()));
+                let now = Instant::now();
+                let view = Arc::clone(&views.borrow());
                 if std::mem::take(&mut has_changed) {
                     let services: Vec<_> = quotas.all().into_iter().map(|(service, _)| service).collect();
                     has_quotas = !services.is_empty();
@@ -86,7 +92,8 @@ pub(crate) async fn exchange(
                     exchange.set_members(members);
                 }
                 for (node, message) in exchange.tick(now, wall()) {
-                    let (membership, at) = (membership.clone(), view.members.get(&node).map(|one| one.address.quic()));
+                    let membership = membership.clone();
+                    let at = view.members.get(&node).map(|member| member.address.quic());
                     let send = async move { membership.send_quota_reports(at?, message).await.then(|| now.elapsed()) };
                     sending.spawn(async move { (node, send.await) });
                 }
@@ -101,13 +108,16 @@ pub(crate) async fn exchange(
                 next_tick = next_tick.min(quotas.next_step(Instant::now()));
             }
             Ok(()) = views.changed(), if has_quotas && !has_changed => {
-                (has_changed, next_tick) = (true, next_tick.min(quotas.next_step(Instant::now())));
+                has_changed = true;
+                next_tick = next_tick.min(quotas.next_step(Instant::now()));
             }
             changed = documents.changed() => {
                 if changed.is_err() {
                     return;
                 }
-                (has_changed, has_quotas, next_tick) = (true, true, next_tick.min(quotas.next_step(Instant::now())));
+                has_changed = true;
+                has_quotas = true;
+                next_tick = next_tick.min(quotas.next_step(Instant::now()));
             }
         }
     }
@@ -115,19 +125,21 @@ pub(crate) async fn exchange(
 
 fn members(proxy: &ProxyState, view: &View, limited: &[ServiceName]) -> BTreeMap<NodeId, Member> {
     let present = view.members.values().filter(|member| member.state != State::Left);
-    let member = |member: &starling_gossip::Member| Member {
+    let quota_member = |member: &starling_gossip::Member| Member {
         is_up: member.state.is_up(),
         generation: member.generation,
         may_run: member.certificate.as_ref().map(|certificate| certificate.services.clone()).unwrap_or_default(),
         offers: BTreeSet::new(),
     };
-    let mut members: BTreeMap<_, _> = present.map(|one| (one.id, member(one))).collect();
+    let mut members: BTreeMap<_, _> = present.map(|member| (member.id, quota_member(member))).collect();
     // The view has the certificates of the others only.
     members.entry(view.this).and_modify(|this| this.may_run = proxy.identity.load().services().clone());
 
     for (service, endpoints) in limited.iter().filter_map(|service| view.services.get_key_value(service)) {
         for endpoint in endpoints.iter() {
-            members.entry(endpoint.key.node).and_modify(|member| _ = member.offers.insert(service.clone()));
+            if let Some(member) = members.get_mut(&endpoint.key.node) {
+                member.offers.insert(service.clone());
+            }
         }
     }
     members
@@ -213,6 +225,7 @@ impl Saver {
         if self.written == Some(hash) {
             return;
         }
+
         let written = atomic_file::replace(&self.path, &[clock, counts].concat(), atomic_file::PUBLIC);
         if let (Err(error), Some(_)) = (&written, self.written) {
             tracing::warn!(file = %self.path.display(), %error, "cannot save the counts of quotas");
@@ -224,9 +237,11 @@ impl Saver {
         let mut before = std::mem::take(&mut self.logged);
         for metrics in self.quotas.metrics() {
             let refusals = metrics.results.iter().filter(|(result, _)| *result != QuotaResult::Allowed);
-            let (limit, all, mut last) =
-                (&metrics.limit, refusals.map(|(_, count)| count).sum::<u64>(), before.remove(&metrics.limit.id));
+            let limit = &metrics.limit;
+            let all = refusals.map(|(_, count)| count).sum::<u64>();
+            let mut last = before.remove(&metrics.limit.id);
             let requests = all.saturating_sub(last.map_or(0, |(_, count)| count));
+
             if requests > 0 && last.is_none_or(|(at, _)| at.elapsed() >= LOG_INTERVAL) {
                 let text = if limit.is_audited {
                     "an audited quota would refuse requests"
@@ -236,7 +251,9 @@ impl Saver {
                 tracing::info!(quota = limit.quota, limit = limit.name, requests, "{text}");
                 last = Some((Instant::now(), all));
             }
-            self.logged.extend(last.map(|last| (limit.id, last)));
+            if let Some(last) = last {
+                self.logged.insert(limit.id, last);
+            }
         }
     }
 }
@@ -265,8 +282,11 @@ pub(crate) fn publish_metrics(quotas: &Quotas) {
 pub(crate) fn check(quotas: &Quotas) -> Vec<CheckReport> {
     let unreadable = quotas.unreadable().into_iter().map(|(name, problem)| format!("{name} ({problem})")).collect();
     let all = quotas.metrics();
-    let limits = |is_it: fn(&&LimitMetrics) -> bool| -> Vec<_> {
-        all.iter().filter(is_it).map(|metrics| format!("{} ({})", metrics.limit.quota, metrics.limit.name)).collect()
+    let limits = |is_affected: fn(&&LimitMetrics) -> bool| -> Vec<_> {
+        all.iter()
+            .filter(is_affected)
+            .map(|metrics| format!("{} ({})", metrics.limit.quota, metrics.limit.name))
+            .collect()
     };
     let findings = [
         ("this version cannot read", unreadable, "upgrade this host, or apply a corrected document"),

@@ -36,7 +36,7 @@ const MAX_HEADER_BYTES: u32 = 16 << 10;
 const MAX_DESCRIPTORS: usize = 64;
 /// Timeout of the HTTP/2 handshake, and of the body of a request.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// A connection without a call for this long is closed, so that its place becomes free.
+/// A connection without a call for this long is closed, so that its slot becomes free.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(15);
 
 const INVALID_ARGUMENT: u16 = 3;
@@ -158,9 +158,11 @@ async fn serve_connection(stream: TcpStream, shared: Arc<Shared>) -> Option<()> 
     let mut server = h2::server::Builder::new();
     let handshake = server.max_concurrent_streams(MAX_STREAMS).max_header_list_size(MAX_HEADER_BYTES).handshake(stream);
     let mut connection = timeout(READ_TIMEOUT, handshake).await.ok()?.ok()?;
+
     loop {
         let (request, respond) = timeout(IDLE_TIMEOUT, connection.accept()).await.ok()??.ok()?;
-        let (shared, permit) = (Arc::clone(&shared), Arc::clone(&shared.calls).try_acquire_owned());
+        let shared = Arc::clone(&shared);
+        let permit = Arc::clone(&shared.calls).try_acquire_owned();
         tokio::spawn(async move {
             let result = match permit {
                 Ok(_permit) => call(&shared, request).await,
@@ -194,6 +196,8 @@ async fn read<M: Message + Default>(mut body: RecvStream) -> Result<M, CallError
             return Err((RESOURCE_EXHAUSTED, format!("the request exceeds {MAX_MESSAGE_BYTES} bytes")));
         }
     }
+
+    // A gRPC message starts with a compression flag and a four-byte length.
     match bytes.split_first_chunk::<5>() {
         Some(([0, length @ ..], message)) if u32::try_from(message.len()) == Ok(u32::from_be_bytes(*length)) => {
             M::decode(message).map_err(|_| malformed())
@@ -204,9 +208,11 @@ async fn read<M: Message + Default>(mut body: RecvStream) -> Result<M, CallError
 }
 
 fn write(mut respond: SendResponse<Bytes>, result: Result<Vec<u8>, CallError>) -> Result<(), h2::Error> {
-    let (mut head, mut status) = (Response::new(()), HeaderMap::new());
+    let mut head = Response::new(());
+    let mut status = HeaderMap::new();
     head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
     status.insert("grpc-status", result.as_ref().map_or_else(|(code, _)| *code, |_| 0).into());
+
     match result {
         Ok(message) => {
             let length = u32::try_from(message.len()).unwrap_or_default().to_be_bytes();
@@ -233,11 +239,14 @@ impl Shared {
         if request.descriptors.len() > MAX_DESCRIPTORS {
             return Err((RESOURCE_EXHAUSTED, format!("a request may have {MAX_DESCRIPTORS} descriptors")));
         }
-        let descriptors: Vec<_> = request.descriptors.iter().map(|one| one.resolve(request.hits_addend)).collect();
+
+        let descriptors: Vec<_> =
+            request.descriptors.iter().map(|descriptor| descriptor.resolve(request.hits_addend)).collect();
         let statuses = match self.quotas.limited(&service) {
             Some(quota) => quota.check_descriptors(&descriptors, Instant::now()),
             None => vec![None; descriptors.len()],
         };
+
         let retry_after = statuses.iter().flatten().filter_map(|status| status.retry_after).max();
         let headers = retry_after.iter().flat_map(|seconds| {
             let headers = [("retry-after", seconds.to_string()), ("starling-error", ErrorCode::Quota.to_string())];

@@ -165,7 +165,7 @@ impl Registry {
         let is_healthy = self.health(service, endpoint) == PortHealth::Healthy;
         let _ = self.membership.set_health(service, endpoint, is_healthy).await;
 
-        // That notice is faster than a record, but says less, and peers drop it if they have no record yet.
+        // The health notice is faster than a record, but carries less, and peers drop it if they have no record yet.
         self.register(entry).await;
     }
 
@@ -225,8 +225,10 @@ impl Registry {
         match endpoint.protocol {
             Protocol::Udp => false,
             Protocol::Tcp => endpoint.application.is_local(),
-            _ if endpoint.labels.contains_key(CONTAINER_LABEL) => true,
-            _ => endpoint.application.is_local() && has_port && self.node.name.ends_with(POD_SUFFIX),
+            _ => {
+                let is_container = endpoint.labels.contains_key(CONTAINER_LABEL);
+                is_container || (endpoint.application.is_local() && has_port && self.node.name.ends_with(POD_SUFFIX))
+            }
         }
     }
 

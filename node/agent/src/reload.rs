@@ -120,14 +120,17 @@ impl Reloader {
         if self.state.proxy.drain.is_started() {
             return Err(ReloadError::Stopped);
         }
+
         let source = self.source.get().map(Arc::clone).ok_or(ReloadError::NoFile)?;
         let identity_change = self.identity.begin_change().await;
         let reading = {
-            let (source, unwritten) = (Arc::clone(&source), self.identity.unwritten_files());
+            let source = Arc::clone(&source);
+            let unwritten = self.identity.unwritten_files();
             tokio::task::spawn_blocking(move || ReloadInput::read(&source, &unwritten)).await
         };
         let read = reading.map_err(refused)?.map_err(refused)?;
         let ReloadInput { mut loaded, identity, egresses, specs } = read;
+
         let current = self.state.config.load_full();
         if let Some(file) = loaded.emptied_file(&current) {
             let reason = format!("{}: is empty, which would remove all services: was the disk full?", file.display());
@@ -151,6 +154,7 @@ impl Reloader {
         let config = Arc::new(loaded.config);
         let mut changes = self.identity.replace_identity(identity).await?;
         drop(identity_change);
+
         self.apply_settings(&current, &config, &*source.set_log_level);
         self.state.programs.update(&config, &registrations.services(&config)).await;
         if config.log.access != current.log.access {
@@ -159,14 +163,17 @@ impl Reloader {
         if config.mesh.seeds != current.mesh.seeds {
             self.state.membership.replace_seeds(config.mesh.seeds.clone()).await.map_err(stopped)?;
         }
+
         changes.extend(applied.into_iter().map(|key| ChangeReport::new("changed", key)));
         changes.extend(self.apply_routes(&current, &config));
         let offered = registrations.apply_configuration(&config, instances).await;
         changes.extend(offered.changes);
         changes.extend(other_service_changes(&current.services, &config.services, &offered.services));
+
         let mut reports = self.state.listener_reports();
         changes.extend(open.apply(listening, &mut reports).await);
         self.state.set_listeners(reports, open.certificates());
+
         self.state.config.store(Arc::clone(&config));
         self.state.reloads.send_replace(());
         if !changes.is_empty() {
@@ -194,11 +201,13 @@ impl Reloader {
         if config.routes == current.routes {
             return Vec::new();
         }
+
         let services = self.state.discovery.services();
         self.state
             .discovery
             .clusters
             .rcu(|clusters| clusters.reroute(config.routes.clone(), &services, Instant::now()));
+
         let all: BTreeSet<_> = current.routes.keys().chain(config.routes.keys()).collect();
         let compared =
             all.into_iter().map(|service| (service, current.routes.get(service), config.routes.get(service)));
@@ -277,7 +286,11 @@ fn other_service_changes(before: &[Service], after: &[Service], reported: &BTree
 /// Opens the access log if its setting has changed.
 fn open_access_log(current: &Config, loaded: &Loaded) -> Result<Option<AccessLog>, ConfigError> {
     let access = &loaded.config.log.access;
-    let opened = access.as_ref().filter(|_| *access != current.log.access).map(AccessLog::try_open).transpose();
+    if *access == current.log.access {
+        return Ok(None);
+    }
+
+    let opened = access.as_ref().map(AccessLog::try_open).transpose();
     opened.map_err(|error| {
         let what = format!("the access log: {error}");
         listeners::problem(&loaded.key("log.access"), what, "choose a path that the agent may write to")
@@ -309,7 +322,8 @@ impl ReloadInput {
         let (mut loaded, identity) = (source.read)(unwritten)?;
         loaded.warnings.extend(certificates::certificate_warnings(&loaded, Some(&identity)));
         loaded.log_warnings();
-        let (egresses, specs) = (listeners::egresses(&loaded)?, listeners::configured(&loaded)?);
+        let egresses = listeners::egresses(&loaded)?;
+        let specs = listeners::configured(&loaded)?;
         Ok(Self { loaded, identity, egresses, specs })
     }
 }

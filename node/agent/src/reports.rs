@@ -49,6 +49,7 @@ pub(crate) fn route_settings(cluster: &Cluster, defaults: &Defaults) -> Vec<Sett
         let from = if value.is_some() { origin(has) } else { "defaults" };
         setting(name, value.or(default).map_or_else(|| "unset".to_owned(), duration), from)
     };
+
     let RoutePolicy { retry, retry_percent, hedge, balance, breaker, slow_start, priority, .. } = policy;
     let mut settings = vec![
         time("timeout", policy.timeout, Some(defaults.timeout), |route| route.timeout.is_some()),
@@ -63,14 +64,19 @@ pub(crate) fn route_settings(cluster: &Cluster, defaults: &Defaults) -> Vec<Sett
         setting("slow_start", duration(*slow_start), origin(|route| route.slow_start.is_some())),
         setting("priority", priority.as_str().to_owned(), origin(|route| route.priority.is_some())),
     ];
-    settings.extend(cluster.split_by().map(|keys| setting("split_by", keys.to_string(), "service")));
+    if let Some(keys) = cluster.split_by() {
+        settings.push(setting("split_by", keys.to_string(), "service"));
+    }
     settings
 }
 
 /// Formats a duration in the syntax of the configuration.
 fn duration(time: Duration) -> String {
+    if time == RouteSettings::NO_TIMEOUT {
+        return "off".to_owned();
+    }
+
     match time.as_millis() {
-        _ if time == RouteSettings::NO_TIMEOUT => "off".to_owned(),
         0 => "off".to_owned(),
         millis if millis.is_multiple_of(1_000) => format!("{}s", millis / 1_000),
         millis => format!("{millis}ms"),
@@ -99,7 +105,8 @@ pub(crate) fn timestamp_of(time: SystemTime) -> Timestamp {
 
 pub(crate) fn identity(state: &State, manager: &IdentityManager) -> IdentityReport {
     let (problem, failure) = manager.problems();
-    let (identity, store) = (state.proxy.identity.load_full(), state.membership.documents().load());
+    let identity = state.proxy.identity.load_full();
+    let store = state.membership.documents().load();
     let mesh = store.mesh().map(|mesh| &mesh.spec);
     let is_own = |key: NodeId| key == identity.node_id();
     let fingerprint = store.fingerprint().map(|fingerprint| fingerprint.to_string());
@@ -136,29 +143,30 @@ const CERTIFICATE_REPORT_SIZE: usize = 220;
 /// A response to another node may have 8 MiB.
 const MAX_CERTIFICATES_RESPONSE: usize = 7 << 20;
 
-/// The certificates that this node has seen. If they are too many, those that end last.
+/// The certificates that this node has seen. If there are too many, only those that expire last.
 pub(crate) fn seen_certificates(state: &State) -> Vec<SeenCertificateReport> {
-    let report = |one: SeenCertificate| SeenCertificateReport {
-        name: one.name,
-        id: one.node,
-        issuer: one.issuer,
-        not_after: timestamp(one.not_after),
-        sha256: Hash(one.fingerprint).to_string(),
-        seen: timestamp(one.seen),
+    let report = |certificate: SeenCertificate| SeenCertificateReport {
+        name: certificate.name,
+        id: certificate.node,
+        issuer: certificate.issuer,
+        not_after: timestamp(certificate.not_after),
+        sha256: Hash(certificate.fingerprint).to_string(),
+        seen: timestamp(certificate.seen),
     };
     let mut all = state.certificate_history.all();
-    all.sort_unstable_by_key(|one| Reverse(one.not_after));
+    all.sort_unstable_by_key(|certificate| Reverse(certificate.not_after));
 
     let mut size = 0;
-    let fits = |one: &SeenCertificate| {
-        size += CERTIFICATE_REPORT_SIZE + one.name.len() + one.issuer.len();
+    let fits = |certificate: &SeenCertificate| {
+        size += CERTIFICATE_REPORT_SIZE + certificate.name.len() + certificate.issuer.len();
         size <= MAX_CERTIFICATES_RESPONSE
     };
     all.into_iter().take_while(fits).map(report).collect()
 }
 
 pub(crate) fn documents(state: &State, part: DocumentsPart) -> DocumentsReport {
-    let (store, view) = (state.membership.documents().load(), state.membership.view().load_full());
+    let store = state.membership.documents().load();
+    let view = state.membership.view().load_full();
     // Revoked members get no documents.
     let revoked = store.revocations();
     let names = |filter: &dyn Fn(&Member) -> bool| {
@@ -170,32 +178,33 @@ pub(crate) fn documents(state: &State, part: DocumentsPart) -> DocumentsReport {
         names.sort();
         names
     };
-    let signed = || store.documents().map(|one| BASE64_STANDARD.encode(one.signed().encode_to_vec())).collect();
+    let signed =
+        || store.documents().map(|document| BASE64_STANDARD.encode(document.signed().encode_to_vec())).collect();
     DocumentsReport {
         mesh: store.domain().to_string(),
         documents: if part == DocumentsPart::All { in_effect(&store) } else { Vec::new() },
         signed: if matches!(part, DocumentsPart::All | DocumentsPart::Signed) { signed() } else { Vec::new() },
-        behind: names(&|one| one.may_lack_documents(store.hash())),
-        unsupported: names(&|one| one.state.is_up() && one.documents == Some(0)),
-        unreachable: names(&|one| one.state == GossipState::Down),
+        behind: names(&|member| member.may_lack_documents(store.hash())),
+        unsupported: names(&|member| member.state.is_up() && member.documents == Some(0)),
+        unreachable: names(&|member| member.state == GossipState::Down),
         trials: trials(state, &store),
     }
 }
 
 pub(crate) fn tokens(uses: Vec<v1::TokenUse>) -> Vec<TokenReport> {
-    let report = |one: v1::TokenUse| {
+    let report = |token_use: v1::TokenUse| {
         Some(TokenReport {
-            token: NodeId::try_from(&one.token[..]).ok()?,
-            node: one.name,
-            id: NodeId::from_public_key(&one.gossip_key),
-            expires: timestamp(one.expires),
-            signer: one.signer[..].try_into().map_or_else(|_| String::new(), |key| PublicKey(key).to_string()),
+            token: NodeId::try_from(&token_use.token[..]).ok()?,
+            node: token_use.name,
+            id: NodeId::from_public_key(&token_use.gossip_key),
+            expires: timestamp(token_use.expires),
+            signer: token_use.signer[..].try_into().map_or_else(|_| String::new(), |key| PublicKey(key).to_string()),
         })
     };
     let mut reports: Vec<_> = uses.into_iter().filter_map(report).collect();
     // Several enrollers may have extended a pod's token: keep the latest expiry.
     reports.sort_by(|a, b| (&a.node, a.id, a.token, b.expires).cmp(&(&b.node, b.id, b.token, a.expires)));
-    reports.dedup_by_key(|one| (one.id, one.token));
+    reports.dedup_by_key(|report| (report.id, report.token));
     reports
 }
 
@@ -214,6 +223,7 @@ fn in_effect(store: &Store) -> Vec<DocumentReport> {
             spec,
         })
     };
+
     let mesh = store.mesh().and_then(|mesh| {
         let spec = serde_json::to_value(&mesh.spec).ok()?;
         report(&mesh.document, store.mesh_conflicts(), spec)
@@ -227,23 +237,23 @@ fn in_effect(store: &Store) -> Vec<DocumentReport> {
 
 /// The last trial of each document.
 fn trials(state: &State, store: &Store) -> Vec<TrialReport> {
-    let (trials, identity) = (state.membership.documents().trials(), state.proxy.identity.load());
-    let report = |one: TrialDocument| {
-        let running = trials.is_running(one.id);
-        let here = running && one.is_for(identity.spiffe().node());
-        let requests = |id: Hash| trials.requests(id).load(Ordering::Relaxed);
+    let trials = state.membership.documents().trials();
+    let identity = state.proxy.identity.load();
+    let report = |change: TrialDocument| {
+        let running = trials.is_running(change.id);
+        let here = running && change.is_for(identity.spiffe().node());
         TrialReport {
-            id: one.id.to_string(),
-            kind: one.tried.kind,
-            namespace: one.tried.namespace,
-            name: one.tried.name,
+            id: change.id.to_string(),
+            kind: change.tried.kind,
+            namespace: change.tried.namespace,
+            name: change.tried.name,
             running,
             here,
-            until: Timestamp::from_millisecond(one.trial.until.cast_signed()).unwrap_or(Timestamp::MAX),
-            hosts: one.trial.hosts,
-            signer: one.document.signer().to_string(),
-            requests: if here { requests(one.id) } else { 0 },
-            spec: one.trial.content,
+            until: Timestamp::from_millisecond(change.trial.until.cast_signed()).unwrap_or(Timestamp::MAX),
+            hosts: change.trial.hosts,
+            signer: change.document.signer().to_string(),
+            requests: if here { trials.requests(change.id).load(Ordering::Relaxed) } else { 0 },
+            spec: change.trial.content,
         }
     };
     store.trials().map(report).collect()
@@ -257,6 +267,7 @@ pub(crate) fn keyring(keys: &KeyReport, view: &View, domain: &str) -> KeyringRep
         names.sort();
         names
     };
+
     let accepted = keys.keys.iter().map(|key| KeyReportLine {
         epoch: key.epoch,
         state: if key.epoch == keys.in_use { KeyState::InUse } else { KeyState::Accepted },
@@ -271,6 +282,7 @@ pub(crate) fn keyring(keys: &KeyReport, view: &View, domain: &str) -> KeyringRep
         digest: String::new(),
         missing: Vec::new(),
     });
+
     let this = HolderReport { name: name(&view.this), id: view.this, revision: Some(keys.revision), current: true };
     let others = keys.peers.iter().map(|(id, peer)| HolderReport {
         name: name(id),
@@ -280,6 +292,7 @@ pub(crate) fn keyring(keys: &KeyReport, view: &View, domain: &str) -> KeyringRep
     });
     let mut members: Vec<HolderReport> = others.chain([this]).collect();
     members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+
     let statement = keys.signed.as_ref().and_then(|signed| KeyringStatement::decode(signed.statement.clone()).ok());
     let issued_at = statement.and_then(|statement| i64::try_from(statement.issued_at).ok());
     KeyringReport {

@@ -33,6 +33,7 @@ pub(crate) fn read(discovery: &Discovery, trials: &Trials, in_effect: &Store) ->
     for (name, problem) in table.unreadable().filter(|(name, _)| before.unreadable().all(|(known, _)| known != *name)) {
         tracing::warn!(document = %name, %problem, "this version cannot read a document, and ignores it");
     }
+
     for (fault, _) in table.faults().filter(|(_, is_running)| *is_running) {
         if before.fault(&fault.name.namespace, &fault.name.name).is_none() {
             tracing::warn!(document = %fault.name, effect = %fault, "a fault begins on this node");
@@ -70,6 +71,7 @@ pub(crate) fn publish_metrics(table: &RouteTable) {
             *sums.entry((is_mirror, &route.name.namespace, &route.name.name, backend, result)).or_default() += count;
         }
     }
+
     for ((is_mirror, namespace, name, backend, result), count) in sums {
         let labels = [
             ("route", format!("{namespace}/{name}")),
@@ -79,6 +81,7 @@ pub(crate) fn publish_metrics(table: &RouteTable) {
         let metric = if is_mirror { "starling_mirrored_total" } else { "starling_route_requests_total" };
         counter!(metric, &labels).absolute(count);
     }
+
     for (fault, _) in table.faults() {
         counter!("starling_fault_hits_total", "fault" => Fault::label(&fault.name)).absolute(fault.hits());
     }
@@ -90,6 +93,7 @@ pub(crate) fn check(table: &RouteTable, local: &BTreeMap<ServiceName, RouteSetti
     let unreadable: Vec<_> = table.unreadable().map(|(name, problem)| format!("{name} ({problem})")).collect();
     let running: Vec<_> =
         table.running_faults().map(|fault| format!("{} ({fault})", Fault::label(&fault.name))).collect();
+
     let mut hidden = Vec::new();
     for (parent, routes) in table.services() {
         for (route, _, rule) in routes.rules() {
@@ -108,6 +112,7 @@ pub(crate) fn check(table: &RouteTable, local: &BTreeMap<ServiceName, RouteSetti
     }
     hidden.sort();
     hidden.dedup();
+
     let findings = [
         (
             "routes",
@@ -136,8 +141,9 @@ pub(crate) fn check_backends(discovery: &Discovery) -> Option<CheckReport> {
     let is_stranded = |rule: &RouteRule| rule.backends.iter().all(|backend| backend.service.is_none());
 
     let rules = weighted_rules(discovery).into_iter().filter(|rule| is_stranded(rule) && is_offered(rule));
-    let mut found: Vec<_> =
-        rules.map(|rule| format!("{} ({})", rule.route, joined(rule.backends.iter().map(|one| &one.name)))).collect();
+    let mut found: Vec<_> = rules
+        .map(|rule| format!("{} ({})", rule.route, joined(rule.backends.iter().map(|backend| &backend.name))))
+        .collect();
     found.dedup();
 
     let hint = "start that version, or give another one the weight with `starling split`";
@@ -156,10 +162,14 @@ pub(crate) fn check_waiting_versions(discovery: &Discovery) -> Option<CheckRepor
         let cluster = clusters.cluster(parent);
         let rules = || routes.rules().map(|(_, _, rule)| rule);
         let is_named = |label: &&str| {
-            rules().flat_map(Rule::destinations).any(|one| one.version_label(parent) == Some(&*version_name(label)))
+            rules()
+                .flat_map(Rule::destinations)
+                .any(|backend| backend.version_label(parent) == Some(&*version_name(label)))
         };
         let is_served = |rule: &&Rule| {
-            rule.backends.iter().any(|one| rule.share(one) > 0.0 && one.cluster(cluster, &clusters, now).is_some())
+            rule.backends
+                .iter()
+                .any(|backend| rule.share(backend) > 0.0 && backend.cluster(cluster, &clusters, now).is_some())
         };
 
         for others in rules().filter(is_served).filter_map(|rule| rule.fallback_cluster(cluster, now)) {
@@ -185,20 +195,22 @@ pub(crate) fn weighted_rules(discovery: &Discovery) -> Vec<RouteRule> {
         let describe_as = |backend: &Backend, cluster: Option<&Arc<Cluster>>| {
             let endpoint = cluster.and_then(|cluster| Some(cluster.entries().first()?.endpoint()));
             let is_version = cluster.is_some_and(|cluster| cluster.version().is_some());
+            let version = match endpoint {
+                Some(endpoint) if is_version => endpoint.labels.get(VERSION_LABEL),
+                _ => None,
+            };
             RouteBackend {
                 name: backend.to_string(),
                 service: endpoint.map(|endpoint| endpoint.key.service.to_string()),
-                version: endpoint
-                    .filter(|_| is_version)
-                    .and_then(|one| one.labels.get(VERSION_LABEL))
-                    .map(str::to_owned),
+                version: version.map(str::to_owned),
             }
         };
         let describe =
             |backend: &Backend| describe_as(backend, backend.cluster(clusters.cluster(parent), &clusters, now));
 
         for (route, _, rule) in routes.rules() {
-            let mut backends: Vec<_> = rule.backends.iter().filter(|one| rule.share(one) > 0.0).map(describe).collect();
+            let mut backends: Vec<_> =
+                rule.backends.iter().filter(|backend| rule.share(backend) > 0.0).map(describe).collect();
             if backends.is_empty() {
                 continue;
             }
@@ -220,13 +232,15 @@ pub(crate) fn weighted_rules(discovery: &Discovery) -> Vec<RouteRule> {
 fn destinations<'r>(
     (route, index, rule): (&'r Route, usize, &'r Rule),
 ) -> impl Iterator<Item = (String, &'r Backend, &'static str, f64)> {
-    let backends = rule.backends.iter().enumerate().map(|(at, one)| {
-        let role = match one.is_standby {
-            true => "standby",
-            false if rule.other_versions == Some(at) => "fallback",
-            false => "backend",
+    let backends = rule.backends.iter().enumerate().map(|(at, backend)| {
+        let role = if backend.is_standby {
+            "standby"
+        } else if rule.other_versions == Some(at) {
+            "fallback"
+        } else {
+            "backend"
         };
-        (one, role, rule.share(one))
+        (backend, role, rule.share(backend))
     });
     let mirrors = rule.all_filters().filter_map(|filter| match filter {
         Filter::Mirror(mirror) => Some((&mirror.backend, "mirror", mirror.share())),
@@ -234,7 +248,7 @@ fn destinations<'r>(
     });
     backends
         .chain(mirrors)
-        .map(move |(one, role, share)| (format!("{} {index} {}", route.name, one.key), one, role, share))
+        .map(move |(backend, role, share)| (format!("{} {index} {}", route.name, backend.key), backend, role, share))
 }
 
 fn rules<'t>(table: &'t RouteTable, service: &str) -> impl Iterator<Item = (&'t Route, usize, &'t Rule)> + use<'t> {
@@ -285,7 +299,7 @@ pub(crate) fn injected_faults(table: &RouteTable, view: &View) -> Vec<InjectedFa
     table.running_faults().map(|fault| injected(fault)).collect()
 }
 
-/// The services for which requests count that a fault has hit: those that it names, and those of the rules that it acts on.
+/// The services whose requests a fault can hit: the services that it names, and those of the rules that it acts on.
 fn affected_services(table: &RouteTable, fault: &Fault) -> BTreeSet<String> {
     let mut services: Vec<_> = fault.services.iter().collect();
 
@@ -305,7 +319,9 @@ fn affected_services(table: &RouteTable, fault: &Fault) -> BTreeSet<String> {
 
 /// The rules of a service for the dashboard, without counters.
 pub(crate) fn views(discovery: &Discovery, service: &str) -> Vec<RuleView> {
-    let (table, clusters, now) = (discovery.routes.load(), discovery.clusters.load(), Instant::now());
+    let table = discovery.routes.load();
+    let clusters = discovery.clusters.load();
+    let now = Instant::now();
     let Ok(parent) = service.parse() else { return Vec::new() };
     let backend = |rule: &Rule, (id, backend, role, share): (String, &Backend, _, _)| {
         let is_fallback = rule.other_versions.is_some_and(|at| std::ptr::eq(&raw const rule.backends[at], backend));
@@ -320,11 +336,17 @@ pub(crate) fn views(discovery: &Discovery, service: &str) -> Vec<RuleView> {
         let usable = cluster.map_or(0, |cluster| cluster.usable_endpoints());
         Some(BackendView { id, name: backend.to_string(), role, share, endpoints, usable, ..BackendView::default() })
     };
+
     let view = |(route, index, rule): (&Route, usize, &Rule)| RuleView {
         route: route.name.to_string(),
         conditions: rule.conditions(),
-        filters: rule.filters.iter().filter(|one| !matches!(one, Filter::Mirror(_))).map(ToString::to_string).collect(),
-        backends: destinations((route, index, rule)).filter_map(|one| backend(rule, one)).collect(),
+        filters: rule
+            .filters
+            .iter()
+            .filter(|filter| !matches!(filter, Filter::Mirror(_)))
+            .map(ToString::to_string)
+            .collect(),
+        backends: destinations((route, index, rule)).filter_map(|destination| backend(rule, destination)).collect(),
     };
     rules(&table, service).map(view).collect()
 }

@@ -208,7 +208,7 @@ pub(crate) fn endpoint(state: &State, explanation: Explanation) -> EndpointRepor
     }
 }
 
-/// Adds what load balancing does not know to its `reason`.
+/// Adds causes that the load balancer does not know to its `reason`.
 fn explain_unhealthy(endpoint: &Endpoint, reason: String) -> String {
     if endpoint.labels.contains_key(CONTAINER_LABEL) {
         format!("{reason}; the HEALTHCHECK of a container counts too")

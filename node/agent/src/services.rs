@@ -58,7 +58,9 @@ pub(crate) async fn follow_services(
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
             Ok(()) = documents.changed() => discovery.on_new_routes(),
-            _ = sweeps.tick() => drop(discovery.clusters.rcu(|clusters| clusters.swept())),
+            _ = sweeps.tick() => {
+                discovery.clusters.rcu(|clusters| clusters.swept());
+            }
             () = recheck => {}
             () = tokio::time::sleep_until(seed_deadline.into()), if awaits_seed => {}
         }

@@ -41,10 +41,10 @@ pub(crate) struct Sites {
     files: Option<EdgeServer>,
     owners: Owners,
     owners_file: StateFile<Owners>,
-    /// By host name.
+    /// Certificate renewals by host name.
     renewals: BTreeMap<String, RunningRenewal>,
     claim_reports: Vec<CheckReport>,
-    /// The refused claims that are events already.
+    /// Refused claims already recorded as events.
     recorded: BTreeSet<(ServiceName, String)>,
     /// A name has a second claimant, whose turn may come without a change of the catalog.
     is_contested: bool,
@@ -88,7 +88,9 @@ impl Sites {
     /// Runs until it is dropped.
     pub(crate) async fn run(mut self, state: Arc<State>) {
         let weak = Arc::downgrade(&state);
-        state.membership.receive_challenges(Box::new(move |sender, one| challenges::receive(&weak, sender, one)));
+        state
+            .membership
+            .receive_challenges(Box::new(move |sender, challenge| challenges::receive(&weak, sender, challenge)));
         let mut reloads = state.reloads.subscribe();
         reloads.mark_changed();
         let mut services = state.discovery.subscribe();
@@ -123,7 +125,8 @@ impl Sites {
     }
 
     async fn configure(&mut self, config: &Config) {
-        let Some((ingress, acme)) = config.public_ingress().and_then(|one| Some((one, one.acme.as_ref()?))) else {
+        let Some((ingress, acme)) = config.public_ingress().and_then(|ingress| Some((ingress, ingress.acme.as_ref()?)))
+        else {
             self.authority = None;
             return;
         };
@@ -161,8 +164,9 @@ impl Sites {
 
             // A name that has never had a certificate may be a typo, so it ends with its claim.
             let mut established = self.owners.clone();
-            established
-                .retain(|host, _| self.renewals.get(host).is_none_or(|one| one.renewal.status().certificate.is_some()));
+            established.retain(|host, _| {
+                self.renewals.get(host).is_none_or(|running| running.renewal.status().certificate.is_some())
+            });
 
             let claims = Claims { ingress, services, admits_clients, is_restarting, today: today() };
             let Assignment { owners, sites, reports, refused } = claims.assign(&established);
@@ -214,7 +218,7 @@ impl Sites {
         }
     }
 
-    /// Only an ingress knows its `hosts`. Events tell the people at the service's own host.
+    /// Records refused claims as events. Only the ingress knows its `hosts`, and events are visible on the service's host.
     fn record_refusals(&mut self, state: &State, refused: BTreeSet<(ServiceName, String)>) {
         let node = &state.config.load().node.name;
         for (service, host) in refused.difference(&self.recorded) {

@@ -80,7 +80,9 @@ fn record_arrival(data_dir: &Path, store: &Store) {
     let fingerprint = store.first_fingerprint().map(|hash| hash.to_string()).unwrap_or_default();
 
     match atomic_file::replace(&data_dir.join(RECEIVED_FILE), fingerprint.as_bytes(), atomic_file::PUBLIC) {
-        Ok(()) => drop(fs::remove_file(data_dir.join(AWAITING_FILE))),
+        Ok(()) => {
+            let _ = fs::remove_file(data_dir.join(AWAITING_FILE));
+        }
         Err(error) => tracing::warn!(%error, "the arrival of the policies cannot be recorded in node.data_dir"),
     }
 }

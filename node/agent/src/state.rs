@@ -187,9 +187,10 @@ impl State {
                     view = newer;
                 }
             }
+
             self.ready.send_if_modified(|ready| {
-                let now = self.check_ready().is_ok();
-                std::mem::replace(ready, now) != now
+                let is_ready = self.check_ready().is_ok();
+                std::mem::replace(ready, is_ready) != is_ready
             });
         }
     }
@@ -240,11 +241,11 @@ impl State {
         Certificate { issuer: identity.issuer(), not_after, fingerprint: identity.fingerprint().0, services }
     }
 
-    /// Whether a conflict about this document matters. That of an ended trial does not.
+    /// Whether a conflict about this document matters. A conflict about an ended trial does not.
     pub(crate) fn is_relevant(&self, store: &Store, name: &DocumentName) -> bool {
         let running = |document| {
             let trial = TrialDocument::read(document);
-            trial.is_some_and(|one| self.membership.documents().trials().is_running(one.id))
+            trial.is_some_and(|trial| self.membership.documents().trials().is_running(trial.id))
         };
         name.kind != TRIAL_KIND || store.effective(name).is_some_and(|found| running(found.document))
     }
@@ -266,6 +267,7 @@ impl State {
                 other.address.quic()
             ));
         }
+
         if !self.is_alone() {
             return Ok(());
         }
@@ -432,7 +434,8 @@ pub(crate) struct OwnAddress {
 
 impl OwnAddress {
     pub(crate) fn new(loaded: &Loaded) -> Self {
-        let (mesh, from_host) = (&loaded.config.mesh, !loaded.is_set("mesh.advertise"));
+        let mesh = &loaded.config.mesh;
+        let from_host = !loaded.is_set("mesh.advertise");
         Self { ip: if from_host { mesh.advertise } else { mesh.bind }, seeds: mesh.seeds.clone(), from_host }
     }
 
@@ -447,9 +450,11 @@ impl OwnAddress {
                 if reported {
                     tracing::info!(address = %self.ip, "this host has its address again");
                 }
-                (gone, reported) = (None, false);
+                gone = None;
+                reported = false;
                 continue;
             }
+
             let now = tokio::time::Instant::now();
             if now.saturating_duration_since(*gone.get_or_insert(now)) < ADDRESS_GRACE_PERIOD {
                 continue;
@@ -457,6 +462,7 @@ impl OwnAddress {
             if !std::mem::replace(&mut reported, true) {
                 tracing::error!(address = %self.ip, "this host no longer has the address of this node: other nodes cannot reach it");
             }
+
             let other = Host::detect().address_for(&self.seeds).filter(|other| self.from_host && *other != self.ip);
             if let Some(other) = other {
                 return other;
@@ -471,7 +477,8 @@ mod tests {
 
     #[test]
     fn fault_is_reported_for_ten_minutes() {
-        let (mut history, start) = (FaultHistory::default(), Instant::now());
+        let mut history = FaultHistory::default();
+        let start = Instant::now();
         let lost = |count| Faults { commands_dropped: count, ..Faults::default() };
         let count = |minute: u64| if minute < 5 { 0 } else { 7 };
         for minute in 0..40 {
@@ -485,7 +492,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn present_or_configured_address_is_not_replaced() {
-        let (gone, here) = (IpAddr::from([192, 0, 2, 1]), IpAddr::from([127, 0, 0, 1]));
+        let gone = IpAddr::from([192, 0, 2, 1]);
+        let here = IpAddr::from([127, 0, 0, 1]);
         let hour = Duration::from_hours(1);
         let changed =
             |ip, from_host| tokio::time::timeout(hour, OwnAddress { ip, seeds: Vec::new(), from_host }.changed());

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// Its first tick is immediate. Unlike tokio's default, it does not catch up after a pause, which may have lasted days.
+/// An interval whose first tick is immediate.
+///
+/// Unlike tokio's default, it does not catch up after a pause, which may have lasted days.
 pub(crate) fn every(period: Duration) -> Interval {
     let mut interval = tokio::time::interval(period);
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);

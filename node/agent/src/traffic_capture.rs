@@ -68,7 +68,8 @@ struct Observations {
 impl CaptureStatus {
     pub(crate) fn new(range: VirtualIpRange, suffix: &str, has_dns: bool) -> Arc<Self> {
         let suffix = suffix.to_owned();
-        let (state, install) = (Mutex::default(), OnceLock::new());
+        let state = Mutex::default();
+        let install = OnceLock::new();
         Arc::new(Self {
             range,
             suffix,
@@ -123,10 +124,12 @@ impl CaptureStatus {
             state.missed = if is_complete { 0 } else { state.missed.saturating_add(1) };
             (state.redirected.replace(redirected), state.missed)
         };
+
         // Back off exponentially: there may be no service that restores the rules.
         if missed.is_power_of_two() && !self.stop.is_cancelled() && capture::is_installed() {
             request_rules();
         }
+
         match (before, redirected) {
             (Some(true), false) if !self.stop.is_cancelled() => tracing::warn!(
                 "the redirect of service names and addresses is gone, possibly after a reload of nftables: run `{}`",
@@ -146,18 +149,22 @@ impl CaptureStatus {
     pub(crate) async fn intercept_dns(self: Arc<Self>, intercepts: Arc<AtomicBool>, has_ipv6: bool) {
         let Ok(registrar) = Registrar::open(self.range) else { return };
         let mut ticks = crate::ticks::every(REGISTER_INTERVAL);
-        let (mut registrations, mut arrives) = (0_u32, false);
+        let mut registrations = 0_u32;
+        let mut arrives = false;
         while let Some(_tick) = self.stop.run_until_cancelled(ticks.tick()).await {
             if !registrar.takes_nameservers() {
-                (registrations, arrives) = (0, false);
+                registrations = 0;
+                arrives = false;
                 intercepts.store(false, Ordering::Relaxed);
                 continue;
             }
+
             // Rules that were installed for another port would drop the queries.
             if registrations.is_multiple_of(REGISTRATIONS_PER_PROBE) {
                 let lookup = capture::answers_for_services(self.range.dns_address(), &self.suffix);
                 arrives = lookup.await.unwrap_or(false);
             }
+
             registrations = if arrives { registrations.wrapping_add(1) } else { 0 };
             intercepts.store(arrives, Ordering::Relaxed);
             if arrives {
@@ -223,6 +230,7 @@ impl CaptureStatus {
         };
         let hint = format!("{remedy} lets the program and the service share the port");
         reports.extend(port_conflicts.into_iter().map(|found| CheckReport::warning("ports", found, &hint)));
+
         for ListenerReport { name, address, .. } in listeners.iter().filter(|listener| listener.state == BOUND) {
             if !address.ip().is_loopback() && !capture::is_own_address(address.ip()) {
                 let found = format!("{name} listens at {address}, but this host does not have that address");
@@ -233,6 +241,7 @@ impl CaptureStatus {
                 ));
             }
         }
+
         for listener in listeners.iter().filter(|listener| listener.state != BOUND) {
             let address = listener.address;
             let owner = tokio::task::spawn_blocking(move || capture::find_port_owner(address)).await;
@@ -320,8 +329,10 @@ pub(crate) fn install_command(loaded: &Loaded) -> String {
     if let Some(file) = main.filter(|file| *file != Path::new(default::FILE)) {
         let _ = write!(command, " -c {}", file.display());
     }
+
     // Without the option, the command takes the owner of the key as the agent's user.
-    let (user, key) = (unistd::geteuid(), loaded.config.identity.dir.join("node.key"));
+    let user = unistd::geteuid();
+    let key = loaded.config.identity.dir.join("node.key");
     if !user.is_root() && !fs::metadata(key).is_ok_and(|key| key.uid() == user.as_raw()) {
         let _ = write!(command, " --agent-user {user}");
     }
@@ -370,6 +381,7 @@ impl Redirects {
             }
             Err(error) => tracing::debug!(%error, "this kernel has no nftables: only virtual IPs are captured"),
         };
+
         let listens = |Listen { address, .. }: Listen| address.is_ipv4() && bound.is_bound(address);
         if bound.captures_reserved || config.capture.listen.is_some_and(listens) {
             add(RedirectLease::open(), bound.captures_ipv6, bound.captures_reserved);
@@ -378,6 +390,7 @@ impl Redirects {
             let lease = namespace.netns.run(RedirectLease::open).and_then(|lease| lease);
             add(lease, namespace.captures_ipv6, namespace.is_reserved);
         }
+
         let logged = Mutex::new(vec![None; leases.len()]);
         Arc::new(Self { leases, logged, stop: CancellationToken::new() })
     }

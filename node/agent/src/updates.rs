@@ -134,6 +134,7 @@ pub(crate) async fn start_policies(proxy: &Arc<ProxyState>, membership: &Members
     membership.documents().trials().update(&store, &routes::fault_periods(&store)).await;
     let used = apply_policies(proxy, membership, &store);
     log_trial_changes(&[], &used);
+
     let (applied, in_effect) = watch::channel(store);
     tokio::spawn(follow_policies(Arc::clone(proxy), membership.clone(), documents, applied, used));
     in_effect
@@ -163,6 +164,7 @@ async fn follow_policies(
                 }
             }
         }
+
         let store = Arc::clone(&documents.borrow());
         let now = apply_policies(&proxy, &membership, &store);
         log_trial_changes(&used, &now);
@@ -182,21 +184,25 @@ fn log_trial_changes(before: &[DocumentName], now: &[DocumentName]) {
 
 /// Returns the documents that are on trial here.
 fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) -> Vec<DocumentName> {
-    let (trials, identity) = (membership.documents().trials(), proxy.identity.load());
-    let is_used = |one: &TrialDocument| trials.is_running(one.id) && one.is_for(identity.spiffe().node());
+    let trials = membership.documents().trials();
+    let identity = proxy.identity.load();
+    let is_used = |trial: &TrialDocument| trials.is_running(trial.id) && trial.is_for(identity.spiffe().node());
     let used: Vec<TrialDocument> = store.trials().filter(is_used).collect();
     let in_effect = store.with_trials(is_used);
+
     let table = routes::read(&proxy.discovery, trials, &in_effect);
     quotas::apply(proxy.inbound.services.quotas(), &in_effect, &table);
+
     let after = Policies::of_store(&in_effect);
     let before = if used.is_empty() { Policies::default() } else { Policies::of_store(store) };
-    let policy_trial = |one: &TrialDocument| {
-        let requests = trials.requests(one.id);
-        if one.tried.kind == MESH_KIND {
+    let policy_trial = |trial: &TrialDocument| {
+        let requests = trials.requests(trial.id);
+        if trial.tried.kind == MESH_KIND {
             return PolicyTrial { concerns: None, is_quota: false, requests };
         }
-        if one.tried.kind == QUOTA_KIND {
-            let versions = [store, &in_effect].into_iter().filter_map(|store| store.effective(&one.tried));
+
+        if trial.tried.kind == QUOTA_KIND {
+            let versions = [store, &in_effect].into_iter().filter_map(|store| store.effective(&trial.tried));
             let limited: Vec<_> =
                 versions.filter_map(|found| Some(Quota::of_document(found.document)?.ok()?.service)).collect();
             return PolicyTrial {
@@ -205,27 +211,29 @@ fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) ->
                 requests,
             };
         }
+
         let is_tried = |policy: &&AuthorizationPolicy| {
-            (&policy.namespace, &policy.name) == (&one.tried.namespace, &one.tried.name)
+            (&policy.namespace, &policy.name) == (&trial.tried.namespace, &trial.tried.name)
         };
         let versions = [&before, &after].into_iter().flat_map(|all| all.iter().filter(is_tried));
         // A set with only this policy shows which services it selects.
         let versions: Vec<_> = versions.map(|policy| Policies::default().with(policy.clone())).collect();
-        let concerns = move |service: &ServiceName| versions.iter().any(|one| one.for_service(service).is_some());
+        let concerns =
+            move |service: &ServiceName| versions.iter().any(|policies| policies.for_service(service).is_some());
         PolicyTrial { concerns: Some(Arc::new(concerns)), is_quota: false, requests }
     };
     let policy_trials = used
         .iter()
-        .filter(|one| [MESH_KIND, starling_policy::KIND, QUOTA_KIND].contains(&&*one.tried.kind))
+        .filter(|trial| [MESH_KIND, starling_policy::KIND, QUOTA_KIND].contains(&&*trial.tried.kind))
         .map(policy_trial)
         .collect();
 
-    // In this order, so that no request takes a new route without the policies of its parent.
+    // Set policies before routes, so that no request takes a new route without the policies of its parent.
     proxy.inbound.services.set_policies(after, policy_trials, &table);
     routes::apply(&proxy.discovery, table, trials, store, &used);
     traceparent::apply(proxy, store);
 
-    used.into_iter().map(|one| one.tried).collect()
+    used.into_iter().map(|trial| trial.tried).collect()
 }
 
 /// CPU time of all cores since boot, in ticks (proc(5), `/proc/stat`).
@@ -293,7 +301,8 @@ mod tests {
 
     #[test]
     fn trip_log_is_limited_per_endpoint_and_in_total() {
-        let (mut log, start) = (TripLog::default(), Instant::now());
+        let mut log = TripLog::default();
+        let start = Instant::now();
         let endpoint =
             |instance| EndpointKey { node: NodeId::from_bytes([1; 16]), service: "orders".parse().unwrap(), instance };
         assert_eq!(log.take(&endpoint(0), start), Some(0));
@@ -316,9 +325,11 @@ mod tests {
     #[test]
     fn sustained_load_is_published_and_a_spike_is_not() {
         let mut load = HostLoad::default();
-        let (mut busy, mut all) = (0, 0);
+        let mut busy = 0;
+        let mut all = 0;
         let mut feed = |load: &mut HostLoad, share: u64| {
-            (busy, all) = (busy + share, all + 1_000);
+            busy = busy + share;
+            all = all + 1_000;
             load.feed(Some(CpuTicks { busy, all }))
         };
         feed(&mut load, 0);

@@ -69,7 +69,7 @@ pub(crate) struct Vips {
 #[derive(Default)]
 struct Wanted {
     addresses: BTreeMap<SocketAddrV4, MeshName>,
-    /// Number of further ones that exceed the limit.
+    /// Number of further addresses that exceed the limit.
     excess: usize,
 }
 
@@ -225,7 +225,7 @@ impl Vips {
             if !offered.is_empty() {
                 *known = offered;
             } else if name.instance.is_some() {
-                // After a restart, only its peers show which ports it had.
+                // After a restart, only the other instances of the service show which ports this one had.
                 if known.is_empty() {
                     *known = ports::offered(&services, &name.service.clone().into());
                 }

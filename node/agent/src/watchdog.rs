@@ -53,7 +53,9 @@ impl Watchdog {
     /// # Errors
     /// If the thread cannot be started.
     pub fn start(gossip: Arc<Heartbeat>, thread: Arc<Heartbeat>) -> std::io::Result<Self> {
-        let (counts, stop, stopped) = (Mutex::default(), Mutex::new(false), Condvar::new());
+        let counts = Mutex::default();
+        let stop = Mutex::new(false);
+        let stopped = Condvar::new();
         let shared = Arc::new(Shared { gossip, thread, counts, stop, stopped });
         let watching = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name("watchdog".to_owned()).spawn(move || watching.run())?;
@@ -94,7 +96,8 @@ impl Drop for Watchdog {
 impl Shared {
     fn run(&self) {
         let mut detector = StallDetector::new(Instant::now());
-        let (mut logged, mut notified) = (None, None);
+        let mut logged = None;
+        let mut notified = None;
         let mut before = Duration::ZERO;
         while !self.wait() {
             let now = Instant::now();
@@ -108,12 +111,14 @@ impl Shared {
                 Event::Recovered => tracing::warn!(blocked_for = ?before, "the gossip loop is running again"),
                 Event::None => {}
             }
+
             if detector.is_stalled() {
                 self.counts.lock().stalled_ms += whole_millis(late.saturating_sub(before));
                 before = late;
                 self.on_stalled(late, &mut logged, now);
             } else {
-                (before, logged) = (Duration::ZERO, None);
+                before = Duration::ZERO;
+                logged = None;
                 notify_systemd(&mut notified, now);
             }
         }
@@ -204,6 +209,7 @@ impl StallDetector {
             self.grace_until = now + STALL_THRESHOLD;
             return Event::Paused(since);
         }
+
         match (self.stalled, late >= STALL_THRESHOLD) {
             (false, true) if now >= self.grace_until => {
                 self.stalled = true;

@@ -118,7 +118,7 @@ impl Workloads {
         Ok(guard)
     }
 
-    /// The same for a container, whose network namespace the agent may not enter. See [`ListenerKind::Container`].
+    /// Like [`Self::serve_pod`] for a container, whose network namespace the agent may not enter. See [`ListenerKind::Container`].
     pub(crate) async fn serve_container(
         &self,
         sockets: &PodSockets,

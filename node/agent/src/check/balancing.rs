@@ -10,7 +10,7 @@ use crate::name_list::list;
 use crate::service_reports;
 use crate::state::State;
 
-/// A warning for those that seem broken from here. Tiers, zones and routes leave others out on purpose.
+/// Warns only of instances that seem broken from this node. Tiers, zones and routes leave others out on purpose.
 pub(super) fn check(state: &State) -> Vec<CheckReport> {
     let now = Instant::now();
     let clusters = state.discovery.clusters.load_full();

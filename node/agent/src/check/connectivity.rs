@@ -23,6 +23,7 @@ pub(super) fn evaluate(connectivity: &ConnectivityReport, gossip_address: Socket
         reports.extend(["keys", "gossip", "clock"].map(|check| unknown(check, connectivity.up.max(up))));
         return reports;
     }
+
     reports.extend(keys(connectivity));
     // Peers gossip with the duplicate, so missing datagrams do not indicate a blocked port.
     if duplicate_key(connectivity).is_none() {
@@ -84,7 +85,8 @@ fn quic(connectivity: &ConnectivityReport, up: usize) -> Vec<CheckReport> {
         let hint = "check again, or use `starling check --wait`";
         return vec![CheckReport::failed("quic", found, hint)];
     }
-    let of_kind = |kind: ProbeErrorKind| {
+
+    let report_failures = |kind: ProbeErrorKind| {
         let unreachable = probed.iter().filter_map(|member| Some((member, member.response.as_ref().err()?)));
         let unreachable = unreachable.filter(|(_, unreachable)| unreachable.kind == kind);
         let names: Vec<String> = unreachable
@@ -99,6 +101,7 @@ fn quic(connectivity: &ConnectivityReport, up: usize) -> Vec<CheckReport> {
             CheckReport::failed("quic", found, probe_hint(kind))
         })
     };
+
     let kinds = [
         ProbeErrorKind::Expired,
         ProbeErrorKind::Untrusted,
@@ -108,7 +111,8 @@ fn quic(connectivity: &ConnectivityReport, up: usize) -> Vec<CheckReport> {
         ProbeErrorKind::NotAdmitted,
         ProbeErrorKind::Unreachable,
     ];
-    let mut reports: Vec<CheckReport> = kinds.into_iter().filter_map(of_kind).collect();
+    let mut reports: Vec<CheckReport> = kinds.into_iter().filter_map(report_failures).collect();
+
     if !restarting.is_empty() {
         let found = format!(
             "{} of {probed_count} members are restarting, or have just stopped: {}",
@@ -188,16 +192,18 @@ fn keys(connectivity: &ConnectivityReport) -> Vec<CheckReport> {
             reports.push(CheckReport::failed("keys", found, hint));
             continue;
         }
-        let (there, here) = missing_epochs(connectivity, response);
-        if let Some(epoch) = there {
+
+        let (member_lacks, this_node_lacks) = missing_epochs(connectivity, response);
+        if let Some(epoch) = member_lacks {
             let found = format!("{} lacks key epoch {epoch}, which this node encrypts with", member.name);
             reports.push(CheckReport::failed("keys", found, hint));
         }
-        if let Some(epoch) = here {
+        if let Some(epoch) = this_node_lacks {
             let found = format!("this node lacks key epoch {epoch}, which {} encrypts with", member.name);
             reports.push(CheckReport::failed("keys", found, hint));
         }
     }
+
     if reports.is_empty() {
         let epochs: Vec<String> = connectivity.keys.iter().map(|key| key.epoch.to_string()).collect();
         reports.push(CheckReport::ok("keys", format!("epochs {} match those of the others", epochs.join(", "))));
@@ -207,9 +213,11 @@ fn keys(connectivity: &ConnectivityReport) -> Vec<CheckReport> {
 
 /// Describes datagrams between this node and a member that are dropped because their source was changed.
 fn changed_source(member: &MemberProbe, response: &ProbeResponse, own: SocketAddr) -> Option<String> {
-    let (name, address) = (&member.name, member.address.gossip());
-    let inbound = member.wrong_source.filter(|_| !member.gossip_received);
-    let outbound = response.wrong_source.filter(|_| response.received_gossip == Some(false));
+    let name = &member.name;
+    let address = member.address.gossip();
+    let inbound = if member.gossip_received { None } else { member.wrong_source };
+    let outbound = if response.received_gossip == Some(false) { response.wrong_source } else { None };
+
     let inbound = inbound.map(|source| format!("{name} ({address}) arrives here from {source}"));
     let outbound = outbound.map(|source| format!("this node ({own}) arrives at {name} from {source}"));
     inbound.into_iter().chain(outbound).reduce(|inbound, outbound| format!("{inbound} and {outbound}"))
@@ -218,6 +226,7 @@ fn changed_source(member: &MemberProbe, response: &ProbeResponse, own: SocketAdd
 fn gossip(connectivity: &ConnectivityReport, own: SocketAddr) -> Vec<CheckReport> {
     let changed: Vec<String> =
         stable_responses(connectivity).filter_map(|(member, response)| changed_source(member, response, own)).collect();
+
     // A member without the key cannot decrypt datagrams, and older versions do not report what arrived.
     let observed: Vec<(&MemberProbe, bool)> = stable_responses(connectivity)
         .filter(|(_, response)| missing_epochs(connectivity, response) == (None, None))
@@ -225,17 +234,20 @@ fn gossip(connectivity: &ConnectivityReport, own: SocketAddr) -> Vec<CheckReport
         .filter(|(member, response)| changed_source(member, response, own).is_none())
         .filter_map(|(member, response)| Some((member, response.received_gossip?)))
         .collect();
+
     let name = |member: &MemberProbe| format!("{} ({})", member.name, member.address.gossip());
     let not_received: Vec<String> =
         observed.iter().filter(|(member, _)| !member.gossip_received).map(|(member, _)| name(member)).collect();
     let not_receiving: Vec<String> =
         observed.iter().filter(|(_, received_gossip)| !received_gossip).map(|(member, _)| name(member)).collect();
+
     let mut reports = Vec::new();
     if !changed.is_empty() {
         let found = format!("gossip is dropped because a NAT changes its source address or port: {}", list(&changed));
         let hint = "make the NAT keep the source port of UDP from mesh.gossip_port (static port, or 1:1 NAT), and set mesh.advertise to the address that other hosts see";
         reports.push(CheckReport::failed("gossip", found, hint));
     }
+
     if !not_received.is_empty() {
         let found = if not_received.len() == observed.len() && changed.is_empty() {
             format!(
@@ -251,6 +263,7 @@ fn gossip(connectivity: &ConnectivityReport, own: SocketAddr) -> Vec<CheckReport
         let hint = format!("allow UDP to {own} (mesh.gossip_port), on this host and in the network");
         reports.push(CheckReport::failed("gossip", found, hint));
     }
+
     if !not_receiving.is_empty() {
         let found = format!(
             "this node's gossip does not arrive at {} of {} members, though they respond over QUIC: {}",
@@ -261,6 +274,7 @@ fn gossip(connectivity: &ConnectivityReport, own: SocketAddr) -> Vec<CheckReport
         let hint = format!("allow UDP from {} to their mesh.gossip_port, on their hosts and in the network", own.ip());
         reports.push(CheckReport::failed("gossip", found, hint));
     }
+
     if reports.is_empty() {
         reports.push(CheckReport::ok(
             "gossip",
@@ -282,10 +296,12 @@ fn clock(connectivity: &ConnectivityReport) -> Vec<CheckReport> {
         WARNING_SKEW_MS.. => Some(CheckState::Warning),
         _ => None,
     };
+
     // If most members report the same skew, this node's clock is wrong.
     let all = clock_skews.iter().map(|(_, clock_skew)| clock_skew.ahead_ms);
-    let common = median_offset(all).filter(|_| clock_skews.len() > 1).unwrap_or(0);
+    let common = if clock_skews.len() > 1 { median_offset(all).unwrap_or(0) } else { 0 };
     let worst = clock_skews.iter().map(|(_, clock_skew)| clock_skew.max_error_ms).max().unwrap_or(0);
+
     let mut reports = Vec::new();
     let own = severity(common, worst);
     if let Some(state) = own {
@@ -293,6 +309,7 @@ fn clock(connectivity: &ConnectivityReport) -> Vec<CheckReport> {
             format!("this node's clock is {} those of most probed members", format_skew(common.saturating_neg()));
         reports.push(CheckReport::new("clock", state, found, hint));
     }
+
     let base = if own.is_some() { common } else { 0 };
     for (member, clock_skew) in &clock_skews {
         let ahead = clock_skew.ahead_ms.saturating_sub(base);
@@ -302,6 +319,7 @@ fn clock(connectivity: &ConnectivityReport) -> Vec<CheckReport> {
             reports.push(CheckReport::new("clock", state, found, hint));
         }
     }
+
     if reports.is_empty() {
         let largest = clock_skews.iter().map(|(_, clock_skew)| clock_skew.ahead_ms.saturating_abs()).max().unwrap_or(0);
         reports.push(CheckReport::ok(

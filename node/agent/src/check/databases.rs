@@ -16,7 +16,7 @@ pub(super) fn check(services: &Services) -> Vec<CheckReport> {
     let mut reports: Vec<_> = problems.flatten().take(MAX_LISTED).collect();
 
     let is_merged = |instances: &[Endpoint]| {
-        let mut serving = instances.iter().filter(|one| !one.is_held());
+        let mut serving = instances.iter().filter(|instance| !instance.is_held());
         serving.clone().any(is_pod) && !serving.all(is_pod)
     };
     let merged: Vec<_> = services.iter().filter(|(_, all)| is_merged(all)).map(|(name, _)| name.to_string()).collect();
@@ -32,11 +32,11 @@ fn is_pod(instance: &Endpoint) -> bool {
 }
 
 fn names<'e>(instances: impl Iterator<Item = &'e Endpoint>) -> String {
-    list(&instances.map(|one| EndpointId::from(one).to_string()).collect::<Vec<_>>())
+    list(&instances.map(|instance| EndpointId::from(instance).to_string()).collect::<Vec<_>>())
 }
 
 fn held(service: &ServiceName, instances: &[Endpoint]) -> Option<CheckReport> {
-    let held = instances.iter().filter(|one| one.is_held());
+    let held = instances.iter().filter(|instance| instance.is_held());
     let consent = if held.clone().next()?.labels.contains_key(CONTAINER_LABEL) {
         "label the container with starling.replicated=true".to_owned()
     } else {
@@ -50,18 +50,21 @@ fn held(service: &ServiceName, instances: &[Endpoint]) -> Option<CheckReport> {
         return Some(CheckReport::failed(CHECK, found, format!("start the established instance; {consent}")));
     }
 
-    let found = format!("{found}; the calls go to {}", names(instances.iter().filter(|one| !one.is_held())));
+    let found = format!("{found}; the calls go to {}", names(instances.iter().filter(|instance| !instance.is_held())));
     Some(CheckReport::warning(CHECK, found, format!("remove or rename the new instance; {consent}")))
 }
 
 /// The check `containers` reports containers with separate volumes.
 fn pooled(service: &ServiceName, instances: &[Endpoint]) -> Option<CheckReport> {
-    let undeclared = instances.iter().filter(|one| {
-        one.may_be_database() && !one.is_strict() && !one.is_draining() && !one.labels.contains_key(REPLICATED_LABEL)
+    let undeclared = instances.iter().filter(|instance| {
+        instance.may_be_database()
+            && !instance.is_strict()
+            && !instance.is_draining()
+            && !instance.labels.contains_key(REPLICATED_LABEL)
     });
 
-    let pod = undeclared.clone().find(|one| is_pod(one))?.data_set();
-    undeclared.clone().any(|one| !one.data_set().matches(&pod)).then(|| {
+    let pod = undeclared.clone().find(|instance| is_pod(instance))?.data_set();
+    undeclared.clone().any(|instance| !instance.data_set().matches(&pod)).then(|| {
         let found = format!(
             "{service}: calls are balanced among instances that may have different data: {}",
             names(undeclared)

@@ -41,7 +41,7 @@ pub(super) fn restored_rights(
     tls: &Tls,
 ) -> Option<CheckReport> {
     // An enroller remembers the join, even if no member has the newer certificate any more.
-    let uses: Vec<TokenUse> = uses.iter().filter(|one| one.regrant.is_some()).cloned().collect();
+    let uses: Vec<TokenUse> = uses.iter().filter(|token_use| token_use.regrant.is_some()).cloned().collect();
     let exceeds_its_join = |member: &Member| {
         let certificate = member.certificate.as_ref()?;
         let seen = history.seen(&certificate.fingerprint)?;
@@ -50,7 +50,7 @@ pub(super) fn restored_rights(
 
     let presents_an_earlier_one = |member: &Member| {
         let newest = member.certificate.as_ref()?;
-        let (presented, at) = tls.last_presented(&member.spiffe).filter(|(one, _)| one.key == Some(member.id))?;
+        let (presented, at) = tls.last_presented(&member.spiffe).filter(|(peer, _)| peer.key == Some(member.id))?;
         let replaced = history.seen(&newest.fingerprint)?;
 
         let is_kept = |service| newest.services.iter().any(|kept| kept.covers(service));

@@ -39,7 +39,7 @@ fn duplicate_names(services: &Services) -> Option<CheckReport> {
 
 fn partly_strict(services: &Services) -> Option<CheckReport> {
     let mut pools: BTreeMap<_, Vec<&Endpoint>> = BTreeMap::new();
-    for endpoint in instances(services).filter(|one| !one.is_held()).flat_map(Endpoint::all_ports) {
+    for endpoint in instances(services).filter(|instance| !instance.is_held()).flat_map(Endpoint::all_ports) {
         let further_port = (!endpoint.is_default_port()).then(|| endpoint.client_port());
         pools.entry((&endpoint.key.service, further_port)).or_default().push(endpoint);
     }
@@ -57,7 +57,7 @@ fn partly_strict(services: &Services) -> Option<CheckReport> {
     (!lenient.is_empty()).then(|| CheckReport::warning("instances", found, hint))
 }
 
-/// A warning only if the mesh uses what they lack, so that a plain upgrade raises no alert.
+/// Warns only if the mesh uses a feature that the older nodes lack, so that a plain upgrade raises no alert.
 fn older_nodes(services: &Services, older: &[String]) -> Option<CheckReport> {
     if older.is_empty() {
         return None;

@@ -7,12 +7,12 @@ use starling_proto::{NodeId, POD_SUFFIX};
 
 use crate::name_list::list;
 
-/// This happens if two enrollers admit both hosts during a partition, or if a host is set up again.
+/// Two hosts share a name and a token if two enrollers admit them during a partition, or if a host is set up again.
 pub(super) fn check(uses: &[TokenReport], is_up: impl Fn(NodeId) -> bool) -> Option<CheckReport> {
     let mut hosts: BTreeMap<_, Vec<String>> = BTreeMap::new();
     // A pod that has lost its key in a reboot joins again, and its token does not show that.
-    let is_replaced = |one: &&TokenReport| one.node.ends_with(POD_SUFFIX) && !is_up(one.id);
-    for TokenReport { token, node, id, .. } in uses.iter().filter(|one| !is_replaced(one)) {
+    let is_replaced = |token_use: &&TokenReport| token_use.node.ends_with(POD_SUFFIX) && !is_up(token_use.id);
+    for TokenReport { token, node, id, .. } in uses.iter().filter(|token_use| !is_replaced(token_use)) {
         let state = if is_up(*id) { "up" } else { "not up" };
         hosts.entry((node, token)).or_default().push(format!("{id} is {state}"));
     }

@@ -1,4 +1,4 @@
-//! What `starling check` says about containers.
+//! The results of `starling check` for containers.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -31,19 +31,19 @@ pub(super) struct Facts<'f> {
     pub(super) crashed: Vec<(&'f str, String)>,
     /// The containers whose internal networks only `starling.port` has opened.
     pub(super) opened: Vec<String>,
-    /// Those of the containers on this host.
+    /// The namespaces of the containers on this host.
     pub(super) namespaces: BTreeSet<&'f str>,
     pub(super) services: &'f Services,
     pub(super) range: VirtualIpRange,
 }
 
-/// Says nothing on a host without an engine.
+/// Returns no results on a host without an engine.
 pub(super) fn reports(facts: &Facts<'_>) -> Vec<CheckReport> {
     let Some(inventory) = facts.inventory else {
         let found = "the connector does not respond: new containers do not join, policies do not shut their ports, \
                      and no container is served after a restart of the agent";
         let missing = CheckReport::warning(CHECK, found, "systemctl start starling-containers");
-        return Path::new(DIRECTORY).exists().then_some(missing).into_iter().collect();
+        return if Path::new(DIRECTORY).exists() { vec![missing] } else { Vec::new() };
     };
 
     let mut reports = Vec::new();
@@ -106,9 +106,10 @@ pub(super) fn reports(facts: &Facts<'_>) -> Vec<CheckReport> {
 fn pooled_volumes(facts: &Facts<'_>) -> impl Iterator<Item = CheckReport> {
     let services = facts.services.iter().filter(|(service, _)| facts.namespaces.contains(service.namespace()));
     services.filter_map(|(service, instances)| {
-        let serving = instances.iter().filter(|one| !one.is_draining() && !one.is_held());
-        let with_volumes =
-            serving.filter_map(|one| Some((one.spiffe.node(), one.instance.as_str(), one.labels.get(VOLUMES_LABEL)?)));
+        let serving = instances.iter().filter(|instance| !instance.is_draining() && !instance.is_held());
+        let with_volumes = serving.filter_map(|instance| {
+            Some((instance.spiffe.node(), instance.instance.as_str(), instance.labels.get(VOLUMES_LABEL)?))
+        });
         Some(CheckReport::warning(CHECK, format!("{service}: {}", separate_data(with_volumes)?), SEPARATE_DATA_HINT))
     })
 }

@@ -11,7 +11,7 @@ use starling_proto::ServiceName;
 
 use super::labels::as_label;
 
-/// Each costs a rule in every container of the project.
+/// Each alias costs a rule in every container of the project.
 const MAX_ALIASES: usize = 512;
 
 /// The services of a project in the whole mesh.
@@ -28,24 +28,27 @@ impl ComposeNames {
         let Some(known) = networks.iter().map(|network| known.get(&network.name)).collect::<Option<Vec<_>>>() else {
             return BTreeSet::new();
         };
-        self.unless(|name| self.local.names.contains(name) || known.iter().any(|names| names.contains(name))).collect()
+        self.free_aliases(|name| self.local.names.contains(name) || known.iter().any(|names| names.contains(name)))
+            .collect()
     }
 
     /// Adds the names that a starting container may look up.
     pub(super) fn hold(&self, lookups: &mut HeldLookups, suffix: &str) {
         let Some(taken) = &self.local.starting else { return };
 
-        lookups.aliases.extend(self.unless(|name| taken.contains(name)));
+        lookups.aliases.extend(self.free_aliases(|name| taken.contains(name)));
         lookups.mesh_names.extend(self.services.iter().take(MAX_ALIASES).map(|service| format!("{service}.{suffix}.")));
     }
 
-    fn unless(&self, is_taken: impl Fn(&String) -> bool) -> impl Iterator<Item = String> {
-        let spellings = self.services.iter().flat_map(|one| [one.name().to_owned(), one.name().replace('-', "_")]);
+    /// The short names of the services that are not taken, each also spelled with underscores.
+    fn free_aliases(&self, is_taken: impl Fn(&String) -> bool) -> impl Iterator<Item = String> {
+        let spellings =
+            self.services.iter().flat_map(|service| [service.name().to_owned(), service.name().replace('-', "_")]);
         spellings.filter(move |name| !is_taken(name)).map(|name| format!("{name}.")).take(MAX_ALIASES)
     }
 }
 
-/// What the Compose names of this host lead to, for one container.
+/// The targets of this host's Compose names, for one container.
 pub(super) type LocalNames = ArcSwap<BTreeMap<String, AliasTarget>>;
 
 /// Answers the lookups that the rules of a container redirect.

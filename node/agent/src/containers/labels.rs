@@ -18,7 +18,7 @@ const KEYS: [&str; 11] = [
     "replicated",
 ];
 
-/// The place of a container in the mesh.
+/// The mesh settings of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Labels {
     /// The service that it offers, and whose identity its calls have.
@@ -33,11 +33,11 @@ pub(super) struct Labels {
     pub(super) limit: ConcurrencyLimit,
     pub(super) public: Option<PublicNames>,
     pub(super) reach: Reach,
-    /// It has only internal networks, and would be private without `starling.port`.
+    /// The container has only internal networks, and would be private without `starling.port`.
     pub(super) is_opened_by_port: bool,
-    /// Its volumes have the same data as those of the other instances.
+    /// The container's volumes have the same data as those of the other instances.
     pub(super) is_replicated: bool,
-    /// Why it only calls, although no label says so.
+    /// Why the container is only a client, although no label says so.
     pub(super) without_ports: Option<&'static str>,
 }
 
@@ -45,9 +45,9 @@ pub(super) struct Labels {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reach {
     Mesh,
-    /// It serves only its own namespace.
+    /// The container serves only its own namespace.
     Private,
-    /// It also calls only that.
+    /// The container serves and calls only its own namespace.
     Confined,
 }
 
@@ -161,14 +161,17 @@ fn service(container: &Container) -> Result<ServiceName, String> {
 /// The service and the version that a container stands for, even if it does not run. `None` for a one-off container.
 pub(super) fn identity(container: &Container) -> Option<(ServiceName, Option<&str>)> {
     let is_enabled = label(container, "enable").is_some_and(|value| value.eq_ignore_ascii_case("true"));
-    let service = service(container).ok().filter(|_| is_enabled && !container.is_one_off())?;
-    Some((service, label(container, "version")))
+    if !is_enabled || container.is_one_off() {
+        return None;
+    }
+
+    Some((service(container).ok()?, label(container, "version")))
 }
 
 /// Makes the port of a public site the default one. `is_ordered`: a label has listed the ports.
 fn put_site_first(ports: &mut [PortMapping], is_ordered: bool) -> Result<(), &'static str> {
-    if !is_ordered && ports.iter().filter(|one| one.protocol.may_be_http()).count() > 1 {
-        let web = ports.iter().position(|one| one.port == 80);
+    if !is_ordered && ports.iter().filter(|mapping| mapping.protocol.may_be_http()).count() > 1 {
+        let web = ports.iter().position(|mapping| mapping.port == 80);
         let web = web.ok_or("several ports are exposed; name them with starling.port, HTTP first")?;
         ports[..=web].rotate_right(1);
     }
@@ -237,7 +240,7 @@ mod tests {
         }
     }
 
-    /// It exposes three ports.
+    /// A container that exposes three usable ports.
     fn container(labels: &[(&str, &str)], networks: &[Network]) -> Container {
         let labels = [("starling.enable", "true")].iter().chain(labels);
         Container {

@@ -49,7 +49,7 @@ impl Starting {
         self.0.get(key).map(Instant::elapsed)
     }
 
-    /// Waits until one of them listens. Cancel-safe.
+    /// Waits until a starting container listens. Cancel-safe.
     pub(super) async fn next_listener(&mut self, workloads: &BTreeMap<ContainerKey, Workload>) -> ContainerKey {
         let mut waits = FuturesUnordered::new();
         for (key, since) in &self.0 {
@@ -69,7 +69,7 @@ impl Starting {
     }
 }
 
-/// True without TCP ports.
+/// Whether any target accepts a connection. Also true if there are no targets.
 async fn listens(targets: &[SocketAddr]) -> bool {
     let mut connects: FuturesUnordered<_> = targets.iter().map(|target| dial::connect_from(None, *target)).collect();
     let any_accepts = async {
@@ -100,7 +100,7 @@ impl Exits {
         true
     }
 
-    /// The recent exits that nobody has asked for, each with its service.
+    /// Recent exits with an error code and without a stop signal, each with its service.
     pub(super) fn crashes(&self, now: Instant) -> impl Iterator<Item = (ServiceName, &Exit)> {
         let recent = self.0.values().filter(move |(_, at)| now - *at < EXIT_TTL).map(|(exit, _)| exit);
         let crashes = recent.filter(|exit| exit.code != 0 && !exit.was_stopped);

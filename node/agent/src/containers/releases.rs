@@ -12,7 +12,7 @@ use starling_proxy::{Discovery, Sibling};
 use super::labels::{self, as_label};
 use super::workload::Workload;
 
-/// What the splits of the mesh mean for the containers of this host.
+/// The effect of the mesh's traffic splits on the containers of this host.
 #[derive(Default)]
 pub(super) struct Releases {
     departed: Vec<Departed>,
@@ -51,13 +51,17 @@ impl Releases {
 
         let names = |(project_name, project): (&String, &Project)| {
             let superseded = project.containers.iter().filter(|container| is_superseded(container, discovery));
-            let unsucceeded = self.departed.iter().filter(|one| !one.is_succeeded).map(|one| &one.workload.container);
             let unsucceeded =
-                unsucceeded.filter(|one| one.compose_service().is_some_and(|(own, _)| own == project_name));
+                self.departed.iter().filter(|ended| !ended.is_succeeded).map(|ended| &ended.workload.container);
+            let unsucceeded =
+                unsucceeded.filter(|container| container.compose_service().is_some_and(|(own, _)| own == project_name));
 
             let name = |container: &Container| {
                 let (service, _) = labels::identity(container)?;
-                let name = compose_name(container).filter(|_| !is_second_name(container, &service, project))?;
+                let name = compose_name(container)?;
+                if is_second_name(container, &service, project) {
+                    return None;
+                }
 
                 // At a mesh name, TCP would reach another instance too.
                 let mut ports = services.get(&service)?.iter().flat_map(Endpoint::all_ports);
@@ -84,7 +88,11 @@ impl Releases {
             let project = container.compose_service().and_then(|(project, _)| inventory.projects.get(project))?;
 
             let mut own_names = vec![container.name.clone(), container.key().short_id().to_owned()];
-            own_names.extend(compose_name(container).filter(|_| is_second_name(container, &workload.service, project)));
+            if let Some(name) = compose_name(container)
+                && is_second_name(container, &workload.service, project)
+            {
+                own_names.push(name);
+            }
 
             let version = labels::identity(container)?.1.map(str::to_owned);
             Some((workload.name(), Arc::new(Sibling { version, own_names, is_gone })))
@@ -93,16 +101,18 @@ impl Releases {
         // An old address leads to the successor if that has the same instance name.
         let offered: Vec<_> = offered.collect();
         let is_taken_over =
-            |one: &&Departed| one.is_succeeded && offered.iter().any(|other| other.name() == one.workload.name());
-        let departed = self.departed.iter().filter(|one| !is_taken_over(one));
-        let departed = departed.filter_map(|one| sibling(&one.workload, true));
+            |ended: &&Departed| ended.is_succeeded && offered.iter().any(|other| other.name() == ended.workload.name());
+        let departed = self.departed.iter().filter(|ended| !is_taken_over(ended));
+        let departed = departed.filter_map(|ended| sibling(&ended.workload, true));
 
         let running = offered.iter().filter(|workload| is_superseded(&workload.container, discovery));
         departed.chain(running.filter_map(|workload| sibling(workload, false))).collect()
     }
 
-    /// What the Compose names of its project lead to for `caller`, and which of them the agent must answer. It does so before their
-    /// containers stop, because the engine forgets a name sooner than the rules could change. `running` says which ones listen.
+    /// The targets of the Compose names in the project of `caller`, and the names that the agent must resolve.
+    ///
+    /// The agent resolves a name before its containers stop, because the engine forgets the name sooner than the rules
+    /// could change. `running` yields each running container, and whether it listens.
     pub(super) fn names_for<'w>(
         &self,
         caller: &Workload,
@@ -169,12 +179,16 @@ fn has_same_name(ended: &Container, other: &Container) -> bool {
 }
 
 fn compose_name(container: &Container) -> Option<String> {
-    let (_, name) = container.compose_service().filter(|_| !container.is_one_off())?;
+    if container.is_one_off() {
+        return None;
+    }
+
+    let (_, name) = container.compose_service()?;
     Some(name.to_ascii_lowercase())
 }
 
-/// Whether it runs beside the Compose service that its service is named after, as `api-next` does beside `api`. A test that calls
-/// such a name expects that version.
+/// Whether the container runs beside the Compose service that its mesh service is named after, as `api-next` does
+/// beside `api`. A test that calls such a name expects that version.
 fn is_second_name(container: &Container, service: &ServiceName, project: &Project) -> bool {
     let is_service_name = |name: &String| as_label(name) == service.name();
     !compose_name(container).is_some_and(|name| is_service_name(&name)) && project.names.iter().any(is_service_name)

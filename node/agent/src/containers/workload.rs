@@ -22,7 +22,7 @@ use crate::registry::{Instance, InstancePort};
 #[derive(Debug, Clone)]
 pub(super) struct Workload {
     pub(super) service: ServiceName,
-    /// `None` if it only calls.
+    /// `None` if the container is only a client.
     pub(super) instance: Option<Instance>,
     /// The namespace of its Compose project.
     pub(super) project: Option<String>,
@@ -40,16 +40,17 @@ impl Workload {
     pub(super) fn of(container: &Container, config: &Config, before: Option<&Self>) -> Result<Option<Self>, String> {
         let Some(labels) = Labels::of(container)? else { return Ok(None) };
 
-        match &*container.network_mode {
-            "host" => return Err("it uses the network of the host; offer it with `starling register`".to_owned()),
-            mode if mode.starts_with("container:") || mode.starts_with("ns:") => {
-                return Err(
-                    "it shares a network namespace, so its calls cannot be told apart; label the owner of that"
-                        .to_owned(),
-                );
-            }
-            _ if container.networks.is_empty() => return Err("it has no IPv4 address in a bridge network".to_owned()),
-            _ => {}
+        let mode = &container.network_mode;
+        if mode == "host" {
+            return Err("it uses the network of the host; offer it with `starling register`".to_owned());
+        }
+        if mode.starts_with("container:") || mode.starts_with("ns:") {
+            return Err(
+                "it shares a network namespace, so its calls cannot be told apart; label the owner of that".to_owned()
+            );
+        }
+        if container.networks.is_empty() {
+            return Err("it has no IPv4 address in a bridge network".to_owned());
         }
 
         let in_use = before.and_then(|before| before.instance.as_ref()?.default_port.address());
@@ -66,7 +67,7 @@ impl Workload {
         }))
     }
 
-    /// The name of its instance; that of its service if it only calls.
+    /// The instance name, or the service name if the container is only a client.
     pub(super) fn name(&self) -> MeshName {
         MeshName {
             service: self.service.clone(),
@@ -80,7 +81,7 @@ impl Workload {
         ports.filter(|port| port.protocol != Protocol::Udp).filter_map(InstancePort::address).collect()
     }
 
-    /// Its networks in which `caller` may reach it.
+    /// The networks in which `caller` may reach this container.
     pub(super) fn networks_shared_with(&self, caller: &Self) -> impl Iterator<Item = &Network> {
         self.container.networks.iter().filter(|network| caller.is_on(network) && !network.is_isolated)
     }
@@ -99,7 +100,7 @@ impl Workload {
         mappings.map(guard).collect()
     }
 
-    /// Where calls to its own addresses lead: to this very instance, as they would without the mesh.
+    /// The upstreams for the container's own addresses. Calls to them reach this instance, as they would without the mesh.
     pub(super) fn own_addresses(&self) -> impl Iterator<Item = (SocketAddrV4, ClusterPort)> {
         let name = self.name();
         self.container.networks.iter().flat_map(|network| self.tcp_ports(network)).map(move |(address, port)| {
@@ -108,7 +109,7 @@ impl Workload {
         })
     }
 
-    /// Its addresses that no policy protects.
+    /// The container's addresses that no policy protects.
     pub(super) fn open_addresses(
         &self,
         is_protected: impl Fn(&PortGuard) -> bool,

@@ -77,7 +77,7 @@ impl Monitor {
     fn count_refusals(&mut self, now: Instant) {
         let mut refused = self.status.upgrade().map_or(0, |status| status.refused_connections());
         if self.check.is_strict() {
-            // They only bring the next check forward: only the check may end the sessions of a primary.
+            // Refusals only bring the next check forward: only the check may end the sessions of a primary.
             refused = refused.min(1);
         }
 

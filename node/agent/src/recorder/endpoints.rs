@@ -69,8 +69,10 @@ impl Recorder {
     }
 
     fn record_restarts(&self, endpoints: &[Arc<LocalEndpoint>], second: u64) {
-        let programs = endpoints.iter().filter(|one| one.application.is_local() && one.protocol != Protocol::Udp);
-        let programs: Vec<_> = programs.filter_map(|one| Some((self.key(one), one.application.address()?))).collect();
+        let programs =
+            endpoints.iter().filter(|endpoint| endpoint.application.is_local() && endpoint.protocol != Protocol::Udp);
+        let programs: Vec<_> =
+            programs.filter_map(|endpoint| Some((self.key(endpoint), endpoint.application.address()?))).collect();
         let listeners = if programs.is_empty() { Vec::new() } else { receivers(Transport::Tcp) };
 
         let due = self.restarts.lock().update(programs, &listeners, second);

@@ -20,7 +20,7 @@ pub(super) struct MeshWatcher {
     view: Arc<View>,
     documents_hash: u64,
     documents: BTreeMap<DocumentName, Hash>,
-    /// Those in effect here, with their trials.
+    /// The routes in effect on this node, including those on trial.
     routes: Vec<Arc<Route>>,
     faults: Vec<Arc<Fault>>,
 }
@@ -42,11 +42,13 @@ impl MeshWatcher {
         let store = membership.documents().load();
         self.record_members(membership, recorder);
 
-        match self.changed_documents(&store) {
-            texts if texts.len() > MAX_DOCUMENT_EVENTS => {
-                recorder.add_event(EventKind::Policy, "", "", format!("{} documents change", texts.len()));
+        let changes = self.changed_documents(&store);
+        if changes.len() > MAX_DOCUMENT_EVENTS {
+            recorder.add_event(EventKind::Policy, "", "", format!("{} documents change", changes.len()));
+        } else {
+            for text in changes {
+                recorder.add_event(EventKind::Policy, "", "", text);
             }
-            texts => texts.into_iter().for_each(|text| recorder.add_event(EventKind::Policy, "", "", text)),
         }
 
         self.record_weights(table, membership, recorder);
@@ -55,17 +57,19 @@ impl MeshWatcher {
 
     fn record_members(&mut self, membership: &Membership, recorder: &Recorder) {
         let before = std::mem::replace(&mut self.view, membership.view().load_full());
-        for member in self.view.members.values().filter(|_| before.version != self.view.version) {
-            let (name, Some(was)) = (&member.name, before.members.get(&member.id).map(|one| one.state)) else {
-                continue;
-            };
+        if before.version == self.view.version {
+            return;
+        }
+
+        for member in self.view.members.values() {
+            let Some(was) = before.members.get(&member.id).map(|previous| previous.state) else { continue };
             let (kind, text) = match member.state {
                 GossipState::Down if was.is_up() => (EventKind::MemberDown, "stops responding"),
                 GossipState::Left if was != GossipState::Left => (EventKind::MemberLeft, "leaves the mesh"),
                 state if state.is_up() && !was.is_up() => (EventKind::MemberUp, "is back"),
                 _ => continue,
             };
-            recorder.add_member_event(kind, member, &before, format!("host {name} {text}"));
+            recorder.add_member_event(kind, member, &before, format!("host {} {text}", member.name));
         }
     }
 
@@ -150,7 +154,7 @@ fn weights(route: &Route) -> Option<String> {
     (!rules.is_empty()).then(|| rules.join("; "))
 }
 
-/// Who or what has put the present version of a route into effect.
+/// The signer or the trial that put the current version of a route into effect.
 fn origin(route: &DocumentName, membership: &Membership) -> String {
     let store = membership.documents().load();
     let signer = |document: &Document| store.signer_name(document.signer());
@@ -162,7 +166,8 @@ fn origin(route: &DocumentName, membership: &Membership) -> String {
         }
         Some(trial) if trial.is_open(&store) => format!("the trial by {} has expired", signer(&trial.document)),
         trial => {
-            let latest = trial.iter().map(|trial| &trial.document).chain(permanent).max_by_key(|one| one.signed_at());
+            let latest =
+                trial.iter().map(|trial| &trial.document).chain(permanent).max_by_key(|document| document.signed_at());
             latest
                 .map_or_else(|| "its signer was removed".to_owned(), |document| format!("set by {}", signer(document)))
         }

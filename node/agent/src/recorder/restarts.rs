@@ -19,8 +19,9 @@ struct Program {
     /// The inodes of its last listeners.
     sockets: BTreeSet<u64>,
     restarts: u64,
-    /// Those that events have named.
+    /// Number of restarts already reported in events.
     reported: u64,
+    /// Earliest time of the next event, in Unix seconds.
     next_event: u64,
 }
 

@@ -20,13 +20,13 @@ const MAX_SERVICE_BYTES: usize = MAX_NODE - 512;
 /// An instance that the node does not offer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Refusal {
-    /// Its source.
+    /// Source of the instance.
     pub source: InstanceSource,
-    /// Its position in the list of that source.
+    /// Position of the instance in the list of its source.
     pub index: usize,
-    /// Its service.
+    /// Service of the instance.
     pub service: ServiceName,
-    /// Its name.
+    /// Name of the instance.
     pub instance: InstanceName,
     /// The reason.
     pub cause: RefusalCause,
@@ -111,13 +111,14 @@ impl Admitted {
             candidates.extend(instances.iter().enumerate().map(|(index, instance)| (*source, index, instance)));
         }
 
-        // A newcomer never takes the place or the number of a known instance.
+        // A newcomer never takes the slot or the number of a known instance.
         candidates.sort_by_cached_key(|(_, _, instance)| match self.entries.get(&instance.mesh_name()) {
             Some(entry) if entry.instance == **instance => 0,
             Some(_) => 1,
             None if instance.number.is_some() || saved.contains_key(&instance.mesh_name()) => 2,
             None => 3,
         });
+        // Aliases and instances without ports go last, so a full node refuses them first.
         candidates.sort_by_key(|(_, _, instance)| instance.is_alias || !instance.has_ports());
 
         for (source, index, instance) in candidates {
@@ -238,12 +239,12 @@ mod tests {
 
     #[test]
     fn instance_keeps_its_number_while_others_come_and_go() {
-        let one = update(&Admitted::default(), Configuration, vec![web("b")]);
-        let two = update(&one, Configuration, vec![web("a"), web("b")]);
-        assert_eq!(numbers(&two), [("a", 1), ("b", 0)]);
+        let first = update(&Admitted::default(), Configuration, vec![web("b")]);
+        let second = update(&first, Configuration, vec![web("a"), web("b")]);
+        assert_eq!(numbers(&second), [("a", 1), ("b", 0)]);
 
-        assert_eq!(numbers(&update(&two, Configuration, vec![web("a")])), [("a", 1)]);
-        assert_eq!(numbers(&update(&one, Configuration, vec![web("renamed")])), [("renamed", 0)]);
+        assert_eq!(numbers(&update(&second, Configuration, vec![web("a")])), [("a", 1)]);
+        assert_eq!(numbers(&update(&first, Configuration, vec![web("renamed")])), [("renamed", 0)]);
     }
 
     #[test]

@@ -12,14 +12,14 @@ const MAX_ABSENT_HOURS: u32 = 7 * 24;
 /// The data that gets the calls of each service now.
 pub(super) type Serving = BTreeMap<ServiceName, BTreeMap<DataSet, Server>>;
 
-/// One of the instances with some data.
+/// An instance that serves a data set.
 #[derive(Clone)]
 pub(super) struct Server {
     pub(super) node: String,
     pub(super) is_replicated: bool,
 }
 
-/// What this node knows about the databases of the mesh. Other versions may read it, so fields are only ever added.
+/// This node's record of the databases in the mesh. Other versions may read it, so fields are only ever added.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Established(BTreeMap<ServiceName, Service>);
@@ -65,7 +65,7 @@ impl Established {
         self.0.contains_key(name)
     }
 
-    /// What another node needs to [`Self::adopt`] the service.
+    /// The data that another node needs to [`Self::adopt`] the service.
     pub(super) fn export(&self, name: &ServiceName) -> Vec<u8> {
         serde_json::to_vec(&self.0.get(name).map(|service| &service.established)).unwrap_or_default()
     }
@@ -100,8 +100,8 @@ impl Established {
             return false;
         }
 
-        let is_rival = |(data, one): (&DataSet, &Sighting)| {
-            let is_deregistered = data.is_of_hosts() && one.presence != Presence::Serving && is_up(&one.node);
+        let is_rival = |(data, sighting): (&DataSet, &Sighting)| {
+            let is_deregistered = data.is_of_hosts() && sighting.presence != Presence::Serving && is_up(&sighting.node);
             !is_deregistered
         };
         if has_catalog && service.established.iter().any(is_rival) && service.held.insert(data.clone()) {
@@ -114,7 +114,7 @@ impl Established {
     /// service is serving.
     pub(super) fn forget_removed(&mut self, is_offered: impl Fn(&ServiceName, &DataSet) -> bool) {
         for (name, service) in &mut self.0 {
-            if service.established.values().any(|one| one.presence == Presence::Serving) {
+            if service.established.values().any(|sighting| sighting.presence == Presence::Serving) {
                 service.held.retain(|data| is_offered(name, data));
             }
         }
@@ -123,9 +123,9 @@ impl Established {
     /// Call it once an hour.
     pub(super) fn age(&mut self) {
         for service in self.0.values_mut() {
-            service.established.retain(|_, one| {
-                one.absent_hours += u32::from(one.presence != Presence::Serving);
-                one.absent_hours < MAX_ABSENT_HOURS
+            service.established.retain(|_, sighting| {
+                sighting.absent_hours += u32::from(sighting.presence != Presence::Serving);
+                sighting.absent_hours < MAX_ABSENT_HOURS
             });
         }
         self.0.retain(|_, service| !service.established.is_empty());
@@ -138,15 +138,15 @@ impl Service {
     }
 
     fn observe(&mut self, serving: BTreeMap<DataSet, Server>, is_up: &dyn Fn(&str) -> bool) {
-        for one in self.established.values_mut().filter(|one| one.presence == Presence::Serving) {
-            one.presence = Presence::Gone;
+        for sighting in self.established.values_mut().filter(|sighting| sighting.presence == Presence::Serving) {
+            sighting.presence = Presence::Gone;
         }
 
         // Data that was withdrawn and then replaced on purpose counts as new if it returns.
         if !serving.is_empty() && !serving.keys().any(|data| self.has(data)) {
             let is_intended = serving.iter().any(|(data, server)| data.is_of_hosts() || server.is_replicated);
-            self.established.retain(|data, one| {
-                let is_withdrawn = one.presence == Presence::Gone && is_up(&one.node);
+            self.established.retain(|data, sighting| {
+                let is_withdrawn = sighting.presence == Presence::Gone && is_up(&sighting.node);
                 !(is_withdrawn && (is_intended || data.is_of_hosts()))
             });
         }

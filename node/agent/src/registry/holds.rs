@@ -29,7 +29,7 @@ const MAX_ASKED: usize = 3;
 
 pub(crate) struct Holds {
     file: StateFile<Decisions>,
-    /// Other members read it, too.
+    /// The decisions of this node. Other members query them too.
     stored: Arc<Mutex<Decisions>>,
     /// The services that other members were asked about.
     asked: BTreeSet<ServiceName>,
@@ -98,11 +98,12 @@ impl Holds {
         let view = registry.membership.view().load_full();
         let is_up = |name: &str| view.members.values().any(|member| member.name == name && member.state.is_up());
 
-        let all = self.instances.iter_mut().flat_map(|(source, all)| all.iter_mut().map(|one| (*source, one)));
-        let databases = all.filter_map(|(source, one)| Some((source, one.data_set(node)?, one)));
+        let all =
+            self.instances.iter_mut().flat_map(|(source, all)| all.iter_mut().map(|instance| (*source, instance)));
+        let databases = all.filter_map(|(source, instance)| Some((source, instance.data_set(node)?, instance)));
         let services = &mut self.stored.lock().services;
-        let (new, known): (Vec<_>, Vec<_>) =
-            databases.partition(|(_, data, one)| one.may_be_held() && !services.contains(&one.service, data));
+        let (new, known): (Vec<_>, Vec<_>) = databases
+            .partition(|(_, data, instance)| instance.may_be_held() && !services.contains(&instance.service, data));
 
         // The catalog lags behind this node's own instances.
         let mut serving = serving_elsewhere(&discovery.services(), view.this);
@@ -114,11 +115,15 @@ impl Holds {
         let mut changed = BTreeSet::new();
         for (source, data, instance) in known {
             add(&mut serving, data, instance);
-            changed.extend(set_label(instance, false).then_some(source));
+            if set_label(instance, false) {
+                changed.insert(source);
+            }
         }
         services.observe(serving.clone(), &is_up);
         if has_catalog {
-            services.forget_removed(|name, held| new.iter().any(|(_, data, one)| one.service == *name && data == held));
+            services.forget_removed(|name, held| {
+                new.iter().any(|(_, data, instance)| instance.service == *name && data == held)
+            });
         }
 
         for (source, data, instance) in new {
@@ -129,19 +134,22 @@ impl Holds {
                 add(&mut serving, data, instance);
                 services.observe(serving.clone(), &is_up);
             }
-            changed.extend(set_label(instance, is_held).then_some(source));
+            if set_label(instance, is_held) {
+                changed.insert(source);
+            }
         }
         changed
     }
 
     /// The services of held instances about which this node knows too little, and has not asked.
     fn unknown_services(&self) -> BTreeSet<ServiceName> {
-        let held = self.instances.values().flatten().filter(|one| one.is_held()).map(|one| &one.service);
+        let held =
+            self.instances.values().flatten().filter(|instance| instance.is_held()).map(|instance| &instance.service);
         let is_known = |name| self.stored.lock().services.knows(name) && !self.is_incomplete;
         held.filter(|name| !self.asked.contains(name) && !is_known(name)).cloned().collect()
     }
 
-    /// Comes before the instances are offered, so that no crash loses a decision that has had an effect.
+    /// Call it before the instances are offered, so that no crash loses a decision that has had an effect.
     async fn save(&mut self) {
         // After a restart, a file without the responses of other members would pass for complete.
         if self.is_incomplete && !self.unknown_services().is_empty() {
@@ -157,10 +165,14 @@ impl Holds {
 fn serving_elsewhere(services: &Services, this: NodeId) -> Serving {
     let mut serving = Serving::new();
     let endpoints = services.values().flat_map(|endpoints| endpoints.iter());
-    for one in endpoints.filter(|one| one.key.node != this && one.may_be_database() && !one.is_held()) {
-        let server =
-            || Server { node: one.spiffe.node().to_owned(), is_replicated: one.labels.contains_key(REPLICATED_LABEL) };
-        serving.entry(one.key.service.clone()).or_default().entry(one.data_set()).or_insert_with(server);
+    for endpoint in
+        endpoints.filter(|endpoint| endpoint.key.node != this && endpoint.may_be_database() && !endpoint.is_held())
+    {
+        let server = || Server {
+            node: endpoint.spiffe.node().to_owned(),
+            is_replicated: endpoint.labels.contains_key(REPLICATED_LABEL),
+        };
+        serving.entry(endpoint.key.service.clone()).or_default().entry(endpoint.data_set()).or_insert_with(server);
     }
     serving
 }
@@ -217,7 +229,7 @@ pub(crate) async fn follow(registry: Registry) {
 /// Asks other members which databases are established. A new node, such as the sidecar of a replaced pod, cannot see a
 /// stopped database in the catalog.
 ///
-/// It asks the enrollers, because they are trusted and long-lived. Other members are asked only if no enroller is up.
+/// The enrollers are asked, because they are trusted and long-lived. Other members are asked only if no enroller is up.
 async fn ask_members(registry: &Registry, stored: &Mutex<Decisions>) {
     let Registry { membership, saved, .. } = registry;
     let unknown = saved.lock().await.holds.unknown_services();

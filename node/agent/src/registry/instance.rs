@@ -18,31 +18,37 @@ use starling_proxy::links::Import;
 /// One running program under one service name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Instance {
-    /// The service.
+    /// The service that the instance belongs to.
     pub service: ServiceName,
-    /// Unique within the service.
+    /// Instance name, unique within the service.
     pub name: InstanceName,
-    /// Its number within the service on this node; `None`: the registry chooses one.
+    /// Instance number, unique within the service on this node. With `None`, the registry chooses one.
     pub number: Option<u32>,
-    /// A second name for one port of another instance. On a full node, it gives its place to any other instance.
+    /// The instance is only a second name for one port of another instance. A full node refuses aliases first. On a full node, it gives its place to any other instance.
     pub is_alias: bool,
-    /// It is no longer offered, but its policies still protect its ports, as those of a sibling do.
+    /// The instance is no longer offered, but the policies of its service still protect its ports.
+    ///
+    /// The effect is that of a sibling, which is another service that leads to the same socket.
     pub only_protects: bool,
     /// Labels for endpoint selection.
     pub labels: BTreeMap<String, String>,
-    /// Whether it takes requests, apart from its health checks.
+    /// The readiness that the source reports. Health checks are evaluated separately.
     pub readiness: Readiness,
-    /// Capacity relative to other instances; 0: the default.
+    /// Capacity relative to other instances; 0 selects the default weight.
     pub weight: u32,
     /// Failover priority: lower tiers are used first.
     pub tier: u8,
-    /// The port for calls that name no other.
+    /// The port for calls that do not specify one.
     pub default_port: InstancePort,
-    /// The ports that calls must name.
+    /// Additional ports, which a call must specify.
     pub further_ports: Vec<InstancePort>,
-    /// Set in one instance of a pod that is served at all its ports. If the pod declares none, the default port is 0.
+    /// The pod, if the mesh serves all its ports. Only one of the pod's instances has this field set.
+    ///
+    /// If the pod declares no port, the number of `default_port` is 0.
     pub pod: Option<PodInfo>,
-    /// The instance is never held. Either it has no storage, or it is older than the rule that holds new databases.
+    /// The instance always shares the calls of its service, and is never held back as a new database (decision 97).
+    ///
+    /// Either it has no storage, or it is older than that rule.
     pub is_pooled: bool,
     /// The address of a sidecar's pod, at which its program may listen instead of loopback.
     pub fallback_address: Option<IpAddr>,
@@ -51,15 +57,15 @@ pub struct Instance {
 /// A port of an [`Instance`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstancePort {
-    /// May be empty.
+    /// Port name; may be empty.
     pub name: String,
     /// The number that clients use.
     pub number: u16,
     /// Protocol of the program.
     pub protocol: Protocol,
-    /// Where the agent connects to.
+    /// The upstream that the agent connects to.
     pub target: Target,
-    /// Active health check; `None`: the health follows from the requests.
+    /// Active health check. With `None`, health is derived from the results of requests.
     pub health: Option<Health>,
     /// Limit of concurrent requests.
     pub limit: ConcurrencyLimit,
@@ -72,7 +78,7 @@ pub struct InstancePort {
 pub enum Target {
     /// A program on or near this host.
     Program {
-        /// Where it listens.
+        /// The listen address of the program.
         address: SocketAddr,
         /// The address to connect from; `None` leaves the choice to the kernel.
         source: Option<SourceAddress>,
@@ -92,7 +98,7 @@ pub struct ExternalHost {
     tls: Option<EdgeClient>,
 }
 
-/// The content of the roots does not count: they are renewed in place, which keeps connections open.
+/// Ignores the content of the TLS root certificates: they are replaced in place, which keeps connections open.
 impl PartialEq for ExternalHost {
     fn eq(&self, other: &Self) -> bool {
         self.address == other.address && self.ca == other.ca && self.tls.is_some() == other.tls.is_some()
@@ -174,44 +180,54 @@ impl Instance {
         self.name == InstanceName::default_for(node, self.labels.get(POD_LABEL).map(String::as_str))
     }
 
-    /// Its ports with their endpoint numbers, if the instance has this number.
-    pub(crate) fn ports(&self, number: u32) -> impl Iterator<Item = (u32, &InstancePort)> {
-        let further = self.further_ports.iter().map(move |port| (port.key().endpoint_number(number), port));
-        further.chain(self.has_ports().then_some((number, &self.default_port)))
+    /// Each port with its endpoint number, which is derived from `instance_number`. The default port comes last.
+    ///
+    /// Callers that need only the ports pass 0.
+    pub(crate) fn ports(&self, instance_number: u32) -> impl Iterator<Item = (u32, &InstancePort)> {
+        let further = self.further_ports.iter().map(move |port| (port.key().endpoint_number(instance_number), port));
+        let default = self.has_ports().then_some((instance_number, &self.default_port));
+        further.chain(default)
     }
 
-    /// `None` unless it may be a database.
+    /// Identifies the data that the instance serves; `None` unless its ports suggest a database.
     pub(super) fn data_set(&self, node: &str) -> Option<DataSet> {
         let ports = self.ports(0).map(|(_, port)| port.number);
-        let is_database = may_be_database(self.default_port.protocol, ports) && !self.only_protects;
-        is_database.then(|| DataSet::of(node, |key| self.labels.get(key).map(String::as_str)))
+        if self.only_protects || !may_be_database(self.default_port.protocol, ports) {
+            return None;
+        }
+
+        Some(DataSet::of(node, |key| self.labels.get(key).map(String::as_str)))
     }
 
-    /// Whether it has storage of its own, and nothing says that the other instances have the same data.
+    /// Whether the instance can be held back as a new database: it has its own storage, and nothing exempts it.
     pub(super) fn may_be_held(&self) -> bool {
-        let has_label = |key| self.labels.contains_key(key);
-        let is_strict = self.ports(0).any(|(_, port)| port.health.as_ref().is_some_and(|check| check.strict));
-        (has_label(VOLUMES_LABEL) || has_label(DATA_LABEL))
-            && !(has_label(REPLICATED_LABEL) || is_strict || self.is_pooled)
+        let has_own_storage = self.labels.contains_key(VOLUMES_LABEL) || self.labels.contains_key(DATA_LABEL);
+
+        let is_replicated = self.labels.contains_key(REPLICATED_LABEL);
+        let has_strict_check = self.ports(0).any(|(_, port)| port.health.as_ref().is_some_and(|check| check.strict));
+        let is_exempt = is_replicated || has_strict_check || self.is_pooled;
+
+        has_own_storage && !is_exempt
     }
 
+    /// Whether the instance is a new database that serves only calls to its own name or address.
     pub(super) fn is_held(&self) -> bool {
         self.labels.contains_key(HELD_LABEL)
     }
 
-    /// False if it only announces a pod.
+    /// False if the instance only announces a pod that declares no port.
     pub(super) const fn has_ports(&self) -> bool {
         self.pod.is_none() || self.default_port.number != 0
     }
 
-    /// A new endpoint for the undeclared ports of its pod.
-    pub(super) fn pod_endpoint(&self, number: u32) -> Option<LocalEndpoint> {
+    /// Creates the endpoint for the undeclared ports of the pod; `None` if the instance announces no pod.
+    pub(super) fn pod_endpoint(&self, instance_number: u32) -> Option<LocalEndpoint> {
         let services = self.pod.as_ref()?.services.iter().cloned().collect();
         let ip = self.default_port.address()?.ip();
-        Some(LocalEndpoint::of_pod(self.service.clone(), self.name.clone(), number, ip, services))
+        Some(LocalEndpoint::of_pod(self.service.clone(), self.name.clone(), instance_number, ip, services))
     }
 
-    /// Whether a port that both have needs no new endpoint.
+    /// Whether labels, readiness, weight and tier are equal. An unchanged port can then keep its endpoint.
     pub(super) fn differs_only_in_ports(&self, other: &Self) -> bool {
         self.labels == other.labels
             && self.readiness == other.readiness
@@ -219,10 +235,11 @@ impl Instance {
             && self.tier == other.tier
     }
 
-    /// A new endpoint for one of [`Self::ports`].
-    pub(crate) fn endpoint(&self, number: u32, port: &InstancePort) -> LocalEndpoint {
+    /// Creates the proxy's endpoint for one of [`Self::ports`].
+    pub(crate) fn endpoint(&self, endpoint_number: u32, port: &InstancePort) -> LocalEndpoint {
         let application = match &port.target {
             Target::Program { address, source } => {
+                // The pod's address stands in only for a loopback address of the same IP family.
                 let fallback =
                     self.fallback_address.filter(|ip| address.ip().is_loopback() && ip.is_ipv4() == address.is_ipv4());
                 Application::local(*address).with_source(*source).with_fallback(fallback)
@@ -235,14 +252,16 @@ impl Instance {
 
         let mut endpoint = LocalEndpoint::new(self.service.clone(), application, port.protocol, port.number);
         endpoint.instance = self.name.clone();
-        endpoint.number = number;
+        endpoint.number = endpoint_number;
         endpoint.port_name = port.name.as_str().into();
         endpoint.readiness = self.readiness;
+
         endpoint.labels.clone_from(&self.labels);
         endpoint.version = self.labels.get(VERSION_LABEL).map(|version| version.as_str().into());
         endpoint.traceparent = self.labels.get(TRACEPARENT_LABEL).and_then(|mode| mode.parse().ok());
         endpoint.is_private = self.labels.contains_key(PRIVATE_LABEL);
         endpoint.is_held = self.is_held();
+
         endpoint.health.clone_from(&port.health);
         endpoint.with_limit(port.limit)
     }
@@ -269,7 +288,7 @@ impl InstancePort {
         Self { name, number: port, protocol, target, health, limit, route }
     }
 
-    /// Where its program listens; `None` for an external host or an import.
+    /// The listen address of the program; `None` for an external host or an import.
     #[must_use]
     pub const fn address(&self) -> Option<SocketAddr> {
         match self.target {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::instance::Instance;
 
-/// Where instances come from.
+/// The origin of a group of instances.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum InstanceSource {
     /// `[[service]]` and `[[egress]]`.

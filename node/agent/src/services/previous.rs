@@ -33,6 +33,7 @@ impl PreviousServices {
         if self.services.is_empty() {
             return Arc::clone(&view.services);
         }
+
         for (node, member) in &view.members {
             if *node != view.this {
                 let seen = self.seen.entry(*node).or_insert(now);
@@ -47,16 +48,16 @@ impl PreviousServices {
         }
         self.has_loaded |= !self.seen.is_empty() && !view.is_loading;
 
-        let current = |endpoint: &Endpoint| {
+        let is_in_view = |endpoint: &Endpoint| {
             let known = view.services.get(&endpoint.key.service);
-            known.is_some_and(|known| known.binary_search_by(|one| one.key.cmp(&endpoint.key)).is_ok())
+            known.is_some_and(|known| known.binary_search_by(|other| other.key.cmp(&endpoint.key)).is_ok())
         };
         let has_mesh = self.seen.values().min().is_some_and(|first| now >= *first + STORED_MEMBER_TTL);
         let is_missing = |endpoint: &&Endpoint| {
             let seen = self.seen.get(&endpoint.key.node);
-            !has_mesh && !current(endpoint) && seen.is_none_or(|seen| now < *seen + STORED_ENDPOINT_TTL)
+            !has_mesh && !is_in_view(endpoint) && seen.is_none_or(|seen| now < *seen + STORED_ENDPOINT_TTL)
         };
-        let missing = |(name, endpoints): (&ServiceName, &Arc<[Endpoint]>)| {
+        let missing_endpoints = |(name, endpoints): (&ServiceName, &Arc<[Endpoint]>)| {
             let missing: Arc<[Endpoint]> = if endpoints.iter().all(|endpoint| is_missing(&endpoint)) {
                 Arc::clone(endpoints)
             } else {
@@ -64,19 +65,23 @@ impl PreviousServices {
             };
             (!missing.is_empty()).then(|| (name.clone(), missing))
         };
-        let missing: Services = self.services.iter().filter_map(missing).collect();
+        let missing: Services = self.services.iter().filter_map(missing_endpoints).collect();
+
+        // Reuse the last result if neither of its inputs has changed.
         if let Some((result, from)) = &self.last
             && missing == *self.services
             && Arc::ptr_eq(from, &view.services)
         {
             return Arc::clone(result);
         }
+
         let mut services = Services::clone(&view.services);
         for (name, endpoints) in &missing {
             let all = services.get(name).map(|known| known.iter().chain(endpoints.iter()).cloned().collect());
             services.insert(name.clone(), all.unwrap_or_else(|| Arc::clone(endpoints)));
         }
         let services = if missing.is_empty() { Arc::clone(&view.services) } else { Arc::new(services) };
+
         self.services = Arc::new(missing);
         self.last = (!self.is_empty()).then(|| (Arc::clone(&services), Arc::clone(&view.services)));
         services

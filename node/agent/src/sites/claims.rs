@@ -11,20 +11,20 @@ use starling_proxy::Site;
 use super::CHECK;
 use crate::name_list::list;
 
-/// Each costs certificates of the domain's weekly quota.
+/// Each site costs certificates of the domain's weekly quota.
 const MAX_SITES: usize = 100;
 /// Days for which a service without instances keeps its names.
 const RETENTION_DAYS: u64 = 30;
 
-/// By host name.
+/// The owner of each host name.
 pub(super) type Owners = BTreeMap<String, Owner>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Owner {
     pub(super) service: ServiceName,
-    /// The last day on which it claimed the name, since 1970.
+    /// The last day on which the service claimed the name, in days since 1970.
     claimed_on: u64,
-    /// The owner from which it has taken the name. That may only have been down, so it gets the name back if it returns.
+    /// The previous owner of the name. That service may only have been down, so it gets the name back if it returns.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     predecessor: Option<Box<Self>>,
 }
@@ -43,7 +43,7 @@ pub(super) struct Claims<'c> {
 #[derive(Default)]
 pub(super) struct Assignment {
     pub(super) owners: Owners,
-    /// By host name.
+    /// The served sites, by host name.
     pub(super) sites: BTreeMap<String, Site>,
     /// The claims that have no effect.
     pub(super) reports: Vec<CheckReport>,
@@ -99,7 +99,9 @@ impl Claims<'_> {
     fn weakness(&self, host: &str, service: &ServiceName) -> Option<CheckReport> {
         let mut serving = self.services.get(service)?.iter().filter(|instance| !instance.is_draining());
 
-        if serving.clone().any(|one| one.labels.contains_key(PRIVATE_LABEL)) && !(self.admits_clients)(service) {
+        if serving.clone().any(|instance| instance.labels.contains_key(PRIVATE_LABEL))
+            && !(self.admits_clients)(service)
+        {
             let found = format!("{service} is private, so the clients of {host} get 403");
             return Some(CheckReport::warning(
                 CHECK,
@@ -108,7 +110,7 @@ impl Claims<'_> {
             ));
         }
 
-        let without = serving.find(|one| claimed_by(one).all(|name| name != host))?;
+        let without = serving.find(|instance| claimed_by(instance).all(|name| name != host))?;
         let found = format!(
             "{} of {service} does not claim {host}: the site ends if only such instances run",
             without.instance
@@ -140,16 +142,20 @@ impl Claims<'_> {
 
     /// `claimants`: the services that claim the name now, and may.
     fn next_owner(&self, host: &str, owner: &Owner, claimants: &[&ServiceName]) -> Option<Owner> {
-        let predecessor = owner.predecessor.as_deref().filter(|one| self.today < one.claimed_on + RETENTION_DAYS);
-        if let Some(returned) = predecessor.filter(|one| claimants.contains(&&one.service)) {
+        let predecessor =
+            owner.predecessor.as_deref().filter(|previous| self.today < previous.claimed_on + RETENTION_DAYS);
+        if let Some(returned) = predecessor.filter(|previous| claimants.contains(&&previous.service)) {
             return Some(self.new_owner(&returned.service, None));
         }
         if claimants.contains(&&owner.service) {
             return Some(self.new_owner(&owner.service, predecessor));
         }
 
+        if !self.may_return(host, owner) {
+            return None;
+        }
+
         match claimants {
-            _ if !self.may_return(host, owner) => None,
             [only] if !(self.is_restarting)(&owner.service) => {
                 Some(self.new_owner(only, Some(&Owner { predecessor: None, ..owner.clone() })))
             }

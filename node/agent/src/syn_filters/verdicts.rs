@@ -9,7 +9,7 @@ use starling_host::capture::SynVerdict;
 use starling_proto::{Endpoint, MeshName, NodeId, Protocol};
 use starling_proxy::Discovery;
 
-/// Each costs one datagram a second in every network namespace.
+/// Each verdict costs one datagram a second in every network namespace.
 const MAX_VERDICTS: usize = 256;
 
 pub(super) type Verdicts = BTreeMap<SocketAddrV4, SynVerdict>;
@@ -18,7 +18,7 @@ pub(super) type Verdicts = BTreeMap<SocketAddrV4, SynVerdict>;
 pub(super) struct CalledInstances {
     discovery: Arc<Discovery>,
     this_node: NodeId,
-    /// Their opaque TCP ports when they were last in the catalog.
+    /// The opaque TCP ports that each instance had when it was last in the catalog.
     ports: BTreeMap<MeshName, BTreeSet<u16>>,
 }
 
@@ -46,41 +46,45 @@ impl CalledInstances {
         for (name, vip) in &addresses {
             if let Some(endpoints) = listed.get(&(&name.service, name.instance.as_ref())) {
                 self.ports.insert(name.clone(), endpoints.iter().map(|endpoint| endpoint.port).collect());
-                closed
-                    .extend(self.of_listed(endpoints).map(|(port, verdict)| (SocketAddrV4::new(*vip, port), verdict)));
-            } else if let Some(verdict) = self.of_missing(name) {
+                closed.extend(
+                    self.listed_verdicts(endpoints).map(|(port, verdict)| (SocketAddrV4::new(*vip, port), verdict)),
+                );
+            } else if let Some(verdict) = self.missing_verdict(name) {
                 // After a restart of this node, only a peer shows which ports the instance had.
-                let of_peer = instances_of(&name.service).take(1).flat_map(opaque_ports).map(|endpoint| endpoint.port);
-                let ports = self.ports.get(name).cloned().unwrap_or_else(|| of_peer.collect());
+                let peer_ports =
+                    instances_of(&name.service).take(1).flat_map(opaque_ports).map(|endpoint| endpoint.port);
+                let ports = self.ports.get(name).cloned().unwrap_or_else(|| peer_ports.collect());
                 missing.extend(ports.into_iter().map(|port| (SocketAddrV4::new(*vip, port), verdict)));
             }
         }
 
-        let of_pods = self.discovery.closed_pod_ports().into_iter().map(|(port, node)| (port, self.of_closed(node)));
+        let pod_verdicts =
+            self.discovery.closed_pod_ports().into_iter().map(|(port, node)| (port, self.closed_verdict(node)));
         let containers = self.discovery.cluster_ips.instances();
-        let of_containers = containers.iter().filter_map(|&(address, ref name, port)| {
-            let instance = instances_of(&name.service).find(|one| Some(&one.instance) == name.instance.as_ref())?;
+        let container_verdicts = containers.iter().filter_map(|&(address, ref name, port)| {
+            let instance =
+                instances_of(&name.service).find(|instance| Some(&instance.instance) == name.instance.as_ref())?;
             let is_closed = instance.all_ports().any(|endpoint| endpoint.port == port && endpoint.closed);
             // The requests to a superseded container need not reach it.
             (is_closed && self.discovery.siblings.get(name).is_none())
-                .then(|| (address, self.of_closed(instance.key.node)))
+                .then(|| (address, self.closed_verdict(instance.key.node)))
         });
-        closed.into_iter().chain(missing).chain(of_pods).chain(of_containers).take(MAX_VERDICTS).collect()
+        closed.into_iter().chain(missing).chain(pod_verdicts).chain(container_verdicts).take(MAX_VERDICTS).collect()
     }
 
-    fn of_listed(&self, endpoints: &[&Endpoint]) -> impl Iterator<Item = (u16, SynVerdict)> {
+    fn listed_verdicts(&self, endpoints: &[&Endpoint]) -> impl Iterator<Item = (u16, SynVerdict)> {
         let is_closed = move |port| endpoints.iter().all(|endpoint| endpoint.port != port || endpoint.closed);
 
         let closed = endpoints.iter().filter(move |endpoint| is_closed(endpoint.port));
-        closed.map(|endpoint| (endpoint.port, self.of_closed(endpoint.key.node)))
+        closed.map(|endpoint| (endpoint.port, self.closed_verdict(endpoint.key.node)))
     }
 
     /// A cluster member calls its own name as soon as it listens, before any probe has noticed that.
-    fn of_closed(&self, node: NodeId) -> SynVerdict {
+    fn closed_verdict(&self, node: NodeId) -> SynVerdict {
         if node == self.this_node { SynVerdict::RefuseRepeated } else { SynVerdict::Refuse }
     }
 
-    fn of_missing(&self, name: &MeshName) -> Option<SynVerdict> {
+    fn missing_verdict(&self, name: &MeshName) -> Option<SynVerdict> {
         if self.discovery.is_down(name) {
             Some(SynVerdict::Drop)
         } else if self.discovery.may_appear(name) {

@@ -13,7 +13,7 @@ use starling_proxy::shard::UdpSocketConfig;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// Each needs one file descriptor, and a second one while it is registered.
+/// Each socket needs one file descriptor, and a second one while it is registered.
 pub(super) const MAX_UDP_VIPS: usize = 512;
 
 /// The sockets of UDP services.
@@ -76,21 +76,26 @@ impl UdpVips {
             wanted.get(address) == Some(&open.name) && open.registered.is_some() == has_rules
         });
         self.failed.retain(|address| wanted.contains_key(address));
+
         let missing: Vec<_> = wanted.iter().filter(|(address, _)| !self.open.contains_key(address)).collect();
         if missing.is_empty() {
             return;
         }
+
         let in_use = if has_rules { BTreeSet::new() } else { sock_diag::ports_in_use(sock_diag::Transport::Udp) };
         for (&address, name) in missing.into_iter().take(MAX_UDP_VIPS.saturating_sub(self.open.len())) {
             let is_reserved = self.reserved.contains(&address.port()) && !in_use.contains(&address.port());
-            let bound = match has_rules {
-                true => match &self.namespace {
+            let bound = if has_rules {
+                match &self.namespace {
                     Some((netns, _)) => netns.run(move || register(address)).flatten(),
                     None => register(address),
-                },
-                false if is_reserved => Err(io::ErrorKind::AddrInUse.into()),
-                false => bind_direct(address).map(|socket| (socket, None)),
+                }
+            } else if is_reserved {
+                Err(io::ErrorKind::AddrInUse.into())
+            } else {
+                bind_direct(address).map(|socket| (socket, None))
             };
+
             match bound {
                 Ok((socket, registered)) => self.serve(address, name, socket, registered),
                 Err(error) if self.failed.insert(address) => {

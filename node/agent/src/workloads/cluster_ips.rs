@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::Workloads;
 
-/// The facts of the mesh that decide where a cluster IP leads.
+/// The mesh state that determines where a cluster IP leads.
 #[derive(Debug, Default)]
 pub struct MeshSnapshot {
     /// The catalog.
@@ -27,7 +27,7 @@ pub struct MeshSnapshot {
 }
 
 impl Workloads {
-    /// The current facts.
+    /// The current mesh state.
     pub fn mesh_snapshot(&self) -> MeshSnapshot {
         let discovery = &self.state.discovery;
         let view = self.state.membership.view().load_full();

@@ -19,7 +19,7 @@ pub struct DirectTarget {
     pub service: ServiceName,
     /// The port of the program.
     pub port: u16,
-    /// Its protocol.
+    /// The protocol of the port.
     pub protocol: IpProtocol,
     pub(super) guards: Vec<PortGuard>,
 }
