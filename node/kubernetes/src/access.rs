@@ -55,7 +55,7 @@ impl AccessOptions {
         self.log_in(self.load_context()?).await?.trust().await
     }
 
-    /// Reads what a preview of labelling this namespace needs; `None` if there is no such namespace.
+    /// Reads the objects for a preview of labelling this namespace; `None` if there is no such namespace.
     pub async fn cluster_state(&self, namespace: &str) -> Result<Option<ClusterState>, TunnelError> {
         self.log_in(self.load_context()?).await?.cluster_state(namespace).await
     }

@@ -34,7 +34,7 @@ pub struct MeshFacts<'m> {
 pub struct Preview {
     /// The ports of the namespace's Services, and those of other namespaces that its pods will call through the mesh.
     pub calls: Vec<PortPreview>,
-    /// What to look at first.
+    /// The findings that need attention first.
     pub attention: Vec<Attention>,
 }
 
@@ -43,17 +43,17 @@ pub struct Preview {
 pub struct PortPreview {
     /// The Service.
     pub service: ServiceName,
-    /// Its port.
+    /// The Service's port.
     pub port: u16,
     /// How the mesh reads the port.
     pub protocol: Protocol,
-    /// The way of the calls.
+    /// The path that the calls take.
     pub path: CallPath,
-    /// Why they take it; may be empty.
+    /// The reason for that path; may be empty.
     pub reason: String,
 }
 
-/// The way of a call.
+/// The path that a call takes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum CallPath {
@@ -77,7 +77,7 @@ impl CallPath {
 }
 
 impl ClusterState {
-    /// What happens once the namespace has the label.
+    /// Predicts the effect of labelling the namespace.
     pub fn preview(&self, mesh: MeshFacts<'_>) -> Preview {
         let plan = self.plan();
 

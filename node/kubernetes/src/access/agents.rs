@@ -41,11 +41,15 @@ impl AgentPod {
     fn read(pod: &Value) -> Self {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let metadata = &pod["metadata"];
-        let (kind, container) = match metadata["labels"]["app.kubernetes.io/component"].as_str() {
-            _ if metadata["labels"][SIDECAR] == "link" => (AgentKind::LinkGateway, "link"),
-            _ if metadata["labels"][SIDECAR].is_string() => (AgentKind::Sidecar, "starling"),
-            Some("node") => (AgentKind::NodeAgent, "agent"),
-            _ => (AgentKind::Enroller, "enroller"),
+        let sidecar_label = &metadata["labels"][SIDECAR];
+        let (kind, container) = if *sidecar_label == "link" {
+            (AgentKind::LinkGateway, "link")
+        } else if sidecar_label.is_string() {
+            (AgentKind::Sidecar, "starling")
+        } else if metadata["labels"]["app.kubernetes.io/component"] == "node" {
+            (AgentKind::NodeAgent, "agent")
+        } else {
+            (AgentKind::Enroller, "enroller")
         };
 
         let is_sidecar = kind == AgentKind::Sidecar;
@@ -90,7 +94,7 @@ fn entry<'v>(list: &'v Value, key: &str, value: &str) -> &'v Value {
     list.as_array().and_then(|list| list.iter().find(|entry| entry[key] == value)).unwrap_or(&Value::Null)
 }
 
-/// At least one agent, the best first. `name`: of a node or a pod.
+/// Returns at least one agent, the best first. `name` is the name of a node or a pod.
 pub(super) async fn find(server: &ApiServer, name: Option<&str>) -> Result<Vec<AgentPod>, TunnelError> {
     for labels in [CHART_AGENTS, SIDECAR] {
         let pods = server.pods(Some(&server.namespace), &ListParams::default().labels(labels)).await?;

@@ -14,7 +14,7 @@ use super::api_server::ApiServer;
 
 /// Maximum length of the relay's error message, in bytes.
 const MAX_STDERR: u64 = 1024;
-/// The message of a relay that has ended is already here. One that still runs has none.
+/// A relay that has ended has already written its error message. A running relay writes none.
 const STDERR_TIMEOUT: Duration = Duration::from_millis(100);
 
 pub(super) struct PodSession {
@@ -22,7 +22,7 @@ pub(super) struct PodSession {
     relay: RelayClient,
     timeout: Duration,
     is_lost: AtomicBool,
-    /// Dropping it ends the relay.
+    /// Dropping the process ends the relay.
     process: AttachedProcess,
 }
 
@@ -47,7 +47,7 @@ impl PodSession {
         &self.agent
     }
 
-    /// Why the relay has ended, if it has.
+    /// The error with which the relay has ended, if it has.
     async fn exit_error(&mut self) -> Option<TunnelError> {
         let mut stderr = self.process.stderr()?.take(MAX_STDERR);
         let mut text = String::new();
@@ -62,7 +62,7 @@ impl PodSession {
         }
 
         if text.is_empty() {
-            // The runtime could not start it.
+            // The runtime could not start the relay.
             text = self.process.take_status()?.await?.message?;
         }
         Some(unreachable(&self.agent, text.trim_end()))

@@ -158,7 +158,10 @@ impl<'m> Review<'m> {
     /// Explains a backend without instances; `None` if the reference is wrong. In Gateway API, a Service without pods is valid.
     fn remark_on(&self, backend: &Backend, problem: &starling_proto::Finding) -> Option<String> {
         let name = &backend.service;
-        let kind = self.services.0.get(name).filter(|_| !self.instances.is_offered(name))?;
+        if self.instances.is_offered(name) {
+            return None;
+        }
+        let kind = self.services.0.get(name)?;
 
         Some(match kind {
             ServiceKind::Pods => problem.message.clone(),

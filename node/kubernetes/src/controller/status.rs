@@ -46,11 +46,11 @@ impl Finding {
 
     fn condition(&self, kind: &str, resource: &Resource, previous: &Value) -> Value {
         let status = match self.reason {
-            _ if kind == "Stalled" => "True",
             Reason::Accepted | Reason::ResolvedRefs => "True",
             Reason::Pending => "Unknown",
             _ => "False",
         };
+        let status = if kind == "Stalled" { "True" } else { status };
 
         let unchanged = list(&previous["conditions"]).iter().find(|old| old["type"] == kind && old["status"] == status);
         let since = match unchanged {

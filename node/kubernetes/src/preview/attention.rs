@@ -1,4 +1,4 @@
-//! What the label may break or open in a namespace.
+//! Finds the traffic that the label may break or open in a namespace.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ const OPEN_PORTS_HINT: &str = "add the port to the pods' annotation starling.mes
 /// One finding.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub struct Attention {
-    /// What will happen.
+    /// The predicted effect.
     pub found: String,
     /// The remedy; may be empty.
     pub hint: String,
