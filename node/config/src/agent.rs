@@ -245,7 +245,7 @@ keys! {
 }
 
 impl Namespace {
-    /// Whether it does not exist, as after its container has stopped. The node then runs without it.
+    /// Whether the namespace does not exist, as after its container has stopped. The node then runs without it.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         self.path.try_exists().is_ok_and(|exists| !exists)
@@ -390,9 +390,9 @@ pub struct Listen {
 /// Handling of a connection to a destination outside the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnknownDestination {
-    /// Forward it.
+    /// Forward the connection.
     Pass,
-    /// Reset it.
+    /// Reset the connection.
     Refuse,
 }
 
@@ -474,8 +474,11 @@ fn read_advertise(raw: &Raw) -> Read<IpAddr> {
 fn read_renew_grace(raw: &Raw) -> Read<Duration> {
     const MAX: Duration = Duration::from_hours(365 * 24);
     let text = text(raw)?;
+    if text == "off" {
+        return Ok(Duration::ZERO);
+    }
+
     match duration::parse(text) {
-        _ if text == "off" => Ok(Duration::ZERO),
         Some(duration) if duration <= MAX => Ok(duration),
         _ => {
             Err(invalid(format!("'{text}' is not a valid grace period"), "write \"30d\", at most \"365d\", or \"off\""))
@@ -487,8 +490,11 @@ fn read_outage_grace(raw: &Raw) -> Read<Duration> {
     const MAX: Duration = Duration::from_mins(10);
 
     let text = text(raw)?;
+    if text == "off" {
+        return Ok(Duration::ZERO);
+    }
+
     match duration::parse(text) {
-        _ if text == "off" => Ok(Duration::ZERO),
         Some(duration) if duration <= MAX => Ok(duration),
         _ => {
             Err(invalid(format!("'{text}' is not a valid grace period"), "write \"30s\", at most \"10m\", or \"off\""))
@@ -529,45 +535,52 @@ fn seed(text: &str) -> Read<Seed> {
     if let Some(rest) = text.strip_prefix("dns://") {
         return Err(invalid(format!("'{text}' is not a seed"), format!("did you mean \"dns:{rest}\"?")));
     }
+
     if let Some(name) = text.strip_prefix("dns:") {
         let (host, port) = name
             .rsplit_once(':')
             .ok_or_else(|| invalid(format!("'{text}' has no port"), format!("did you mean \"{text}:{QUIC_PORT}\"?")))?;
-        let good = !host.is_empty() && host.len() <= 253 && !host.contains([':', '/', ' ']);
+        let is_valid_host = !host.is_empty() && host.len() <= 253 && !host.contains([':', '/', ' ']);
         return match port.parse::<u16>() {
-            Ok(port) if port != 0 && good => Ok(Seed::Dns { name: host.to_owned(), port }),
+            Ok(port) if port != 0 && is_valid_host => Ok(Seed::Dns { name: host.to_owned(), port }),
             _ => Err(invalid(format!("'{text}' is not a seed"), HINT)),
         };
     }
+
     match SocketAddr::from_str(text) {
         Ok(address) if address.port() == 0 || address.ip().is_unspecified() || address.ip().is_multicast() => {
             Err(invalid(format!("'{text}' is not a reachable address"), HINT))
         }
         Ok(address) => Ok(Seed::Addr(address)),
-        Err(_) => {
-            let quic = QUIC_PORT;
-            let bare = text.trim_matches(['[', ']']);
-            let is_name = |host: &str| !host.is_empty() && !host.contains([':', '/', ' ', '?']);
-            let hint = match text.rsplit_once(':') {
-                _ if text.contains([',', ' ']) => "quote each seed separately: [\"…\", \"…\"]".to_owned(),
-                _ if Ipv4Addr::from_str(bare).is_ok() => format!("did you mean \"{bare}:{quic}\"?"),
-                _ if text.contains("://") || text.contains("::") => {
-                    match suggest::address(text, Ipv4Addr::UNSPECIFIED) {
-                        Some(meant) => did_you_mean(&meant),
-                        None if Ipv6Addr::from_str(bare).is_ok() => {
-                            format!("did you mean \"[{bare}]:{quic}\"?")
-                        }
-                        None => HINT.to_owned(),
-                    }
-                }
-                Some((host, port)) if port.parse::<u16>().is_ok() && is_name(host) => {
-                    format!("a DNS name needs the prefix 'dns:'; did you mean \"dns:{text}\"?")
-                }
-                None if is_name(text) => format!("did you mean \"dns:{text}:{quic}\"?"),
-                _ => HINT.to_owned(),
-            };
-            Err(invalid(format!("'{text}' is not a seed"), hint))
+        Err(_) => Err(invalid(format!("'{text}' is not a seed"), seed_hint(text).unwrap_or_else(|| HINT.to_owned()))),
+    }
+}
+
+/// A specific hint for a seed that is neither an address nor `dns:NAME:PORT`, if the mistake is a known one.
+fn seed_hint(text: &str) -> Option<String> {
+    if text.contains([',', ' ']) {
+        return Some("quote each seed separately: [\"…\", \"…\"]".to_owned());
+    }
+
+    let bare = text.trim_matches(['[', ']']);
+    if Ipv4Addr::from_str(bare).is_ok() {
+        return Some(format!("did you mean \"{bare}:{QUIC_PORT}\"?"));
+    }
+    if text.contains("://") || text.contains("::") {
+        return match suggest::address(text, Ipv4Addr::UNSPECIFIED) {
+            Some(meant) => Some(did_you_mean(&meant)),
+            None if Ipv6Addr::from_str(bare).is_ok() => Some(format!("did you mean \"[{bare}]:{QUIC_PORT}\"?")),
+            None => None,
+        };
+    }
+
+    let is_name = |host: &str| !host.is_empty() && !host.contains([':', '/', ' ', '?']);
+    match text.rsplit_once(':') {
+        Some((host, port)) if port.parse::<u16>().is_ok() && is_name(host) => {
+            Some(format!("a DNS name needs the prefix 'dns:'; did you mean \"dns:{text}\"?"))
         }
+        None if is_name(text) => Some(format!("did you mean \"dns:{text}:{QUIC_PORT}\"?")),
+        _ => None,
     }
 }
 
@@ -632,6 +645,7 @@ fn read_level(raw: &Raw) -> Read<LevelFilter> {
     if let Some(Ok(level)) = LEVELS.contains(&text).then(|| text.parse()) {
         return Ok(level);
     }
+
     let meant = match text.to_ascii_lowercase().as_str() {
         "err" | "fatal" | "critical" | "crit" => "error",
         "warning" => "warn",
@@ -653,6 +667,7 @@ fn read_access_log(raw: &Raw) -> Read<Option<AccessLog>> {
         let meant = if is_off(raw) { OFF } else { "stdout" };
         return Err(invalid("expected text, found true or false", did_you_mean(&meant)));
     }
+
     let text = text(raw)?;
     let lower = text.trim().to_ascii_lowercase();
     let meant = match (text, lower.as_str()) {
@@ -685,8 +700,8 @@ fn read_socket_path(raw: &Raw) -> Read<PathBuf> {
     let path = read::path(raw)?;
     match path.as_os_str().len() {
         0..=107 => Ok(path),
-        long => {
-            let cause = format!("'{}' has {long} bytes; the limit for a socket path is 107", path.display());
+        length => {
+            let cause = format!("'{}' has {length} bytes; the limit for a socket path is 107", path.display());
             Err(invalid(cause, "choose a shorter path"))
         }
     }

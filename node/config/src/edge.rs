@@ -217,9 +217,11 @@ fn host_port(raw: &Raw) -> Read<HostPort> {
         };
         invalid(format!("'{text}' is not a host with a port"), hint)
     };
+
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Ok(HostPort { host: address.ip().to_string(), port: address.port() });
     }
+
     let (host, port) = text.rsplit_once(':').ok_or_else(error)?;
     let is_label = |label: &str| {
         !label.is_empty() && label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))

@@ -59,7 +59,7 @@ pub(crate) const PROTOCOLS: &[(&str, OtlpProtocol)] =
 /// The receiver of one signal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Collector {
-    /// The signal that it receives.
+    /// The signal that this collector receives.
     pub signal: Signal,
     /// URL of the requests: `http` or `https`, a host, no user.
     pub url: Uri,
@@ -76,7 +76,7 @@ pub struct Collector {
 /// The export in effect.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Otlp {
-    /// At most one for each signal.
+    /// At most one collector for each signal.
     pub collectors: Vec<Collector>,
     /// Attributes of the resource. A later one overrides an earlier one.
     pub attributes: Vec<(String, String)>,
@@ -92,17 +92,22 @@ impl Otlp {
         let signals = keys.otlp_signals.as_deref();
         let mut otlp = Self { interval: keys.otlp_interval, ..Self::default() };
         for signal in Signal::ALL.into_iter().filter(|signal| signals.is_none_or(|signals| signals.contains(signal))) {
-            otlp.collectors.extend(match &keys.otlp {
-                Some(url) => (signals.is_some() || signal == Signal::Traces).then(|| of_keys(keys, url, signal)),
+            let collector = match &keys.otlp {
+                // Without `otlp_signals`, the keys export only traces.
+                Some(_) if signals.is_none() && signal != Signal::Traces => None,
+                Some(url) => Some(of_keys(keys, url, signal)),
                 None => variables.collector(signal).ok().flatten(),
-            });
+            };
+            otlp.collectors.extend(collector);
         }
+
         if otlp.collectors.is_empty() {
             return otlp;
         }
         if let (None, Ok(Some(interval))) = (&keys.otlp, variables.read("OTEL_METRIC_EXPORT_INTERVAL", milliseconds)) {
             otlp.interval = interval;
         }
+
         let attributes = variables.read("OTEL_RESOURCE_ATTRIBUTES", |raw| encoded_pairs(raw, attribute));
         otlp.attributes = attributes.ok().flatten().unwrap_or_default();
         otlp.attributes.extend_from_slice(&keys.otlp_attributes);
@@ -117,7 +122,9 @@ fn of_keys(keys: &crate::Telemetry, base: &Uri, signal: Signal) -> Collector {
     let path = base.path().trim_end_matches('/');
     let path = format!("{}/v1/{}", path.strip_suffix("/v1/traces").unwrap_or(path), signal.as_str());
     let url = request_url(base, port, if protocol == OtlpProtocol::Grpc { signal.grpc_path() } else { &path });
-    let (headers, ca) = (keys.otlp_headers.clone(), keys.otlp_ca.clone());
+
+    let headers = keys.otlp_headers.clone();
+    let ca = keys.otlp_ca.clone();
     Collector { signal, url, protocol, headers, timeout: keys.otlp_timeout, ca }
 }
 
@@ -144,11 +151,13 @@ impl Variables<'_> {
         if is_disabled || !exporters.split(',').any(|exporter| exporter.trim() == "otlp") {
             return Ok(None);
         }
+
         let [endpoint, protocol, headers, timeout, ca] = ["ENDPOINT", "PROTOCOL", "HEADERS", "TIMEOUT", "CERTIFICATE"]
             .map(|option| {
                 let own = format!("OTEL_EXPORTER_OTLP_{upper}_{option}");
                 if self.value(&own).is_some() { own } else { format!("OTEL_EXPORTER_OTLP_{option}") }
             });
+
         let Some(base) = self.read(&endpoint, url)? else { return Ok(None) };
         let protocol = self.read(&protocol, self::protocol)?.unwrap_or(OtlpProtocol::Http);
         let path = match protocol {
@@ -207,7 +216,8 @@ pub(crate) fn protocol(raw: &Raw) -> Read<OtlpProtocol> {
 }
 
 pub(crate) fn signal(text: &str) -> Read<Signal> {
-    let (names, hint) = (Signal::ALL.map(Signal::as_str), "write \"traces\", \"metrics\" or \"logs\"");
+    let names = Signal::ALL.map(Signal::as_str);
+    let hint = "write \"traces\", \"metrics\" or \"logs\"";
     let found = Signal::ALL.into_iter().find(|signal| signal.as_str() == text);
     found.ok_or_else(|| read::unknown_word("is not a signal", text, &names, hint))
 }

@@ -31,6 +31,7 @@ pub(crate) fn text(raw: &Raw) -> Read<&str> {
         Value::Text(text) => text,
         other => return Err(invalid(format!("expected text, found {}", other.kind()), "put it in quotes")),
     };
+
     if let Some(inner) = quoted(raw, text) {
         return Err(invalid(format!("'{text}' has quotes around it"), format!("did you mean {inner}?")));
     }
@@ -41,6 +42,7 @@ pub(crate) fn text(raw: &Raw) -> Read<&str> {
     {
         return Err(invalid(format!("'{text}': variables are not expanded here"), "write the value itself"));
     }
+
     let hidden = |c: &char| matches!(suggest::look_alike(*c), Some(("an invisible character", _)));
     if let Some(character) = text.chars().find(hidden) {
         let cause = format!("has an invisible character in it, U+{:04X}", u32::from(character));
@@ -82,7 +84,9 @@ pub(crate) fn integer(raw: &Raw, range: &RangeInclusive<usize>) -> Read<usize> {
         Value::Text(text) if raw.location.is_text() => text.trim().parse().ok(),
         _ => None,
     };
-    let (low, high) = (range.start(), range.end());
+
+    let low = range.start();
+    let high = range.end();
     let in_range = |number: i64| usize::try_from(number).ok().filter(|number| range.contains(number));
     match number.map(|number| (number, in_range(number))) {
         Some((_, Some(number))) => return Ok(number),
@@ -91,6 +95,7 @@ pub(crate) fn integer(raw: &Raw, range: &RangeInclusive<usize>) -> Read<usize> {
         }
         None => {}
     }
+
     let found = match &raw.value {
         Value::Text(text) => format!("'{text}' is not a whole number"),
         Value::Float(number) => format!("{number:?} is not a whole number"),
@@ -101,6 +106,7 @@ pub(crate) fn integer(raw: &Raw, range: &RangeInclusive<usize>) -> Read<usize> {
         Value::Float(number) => suggest::count(&format!("{number:?}")),
         _ => None,
     };
+
     if matches!(&raw.value, Value::Text(text) if is_default(text)) {
         return Err(invalid(found, "remove the key to get the default"));
     }
@@ -116,7 +122,7 @@ pub(crate) fn size(raw: &Raw, range: &RangeInclusive<u64>) -> Read<u64> {
     let hint = format!("write a size from {}MiB to {}GiB, such as \"64MiB\"", range.start() >> 20, range.end() >> 30);
     let bytes = match &raw.value {
         Value::Integer(bytes) => Some(*bytes),
-        Value::Text(text) => suggest::count(text).filter(|_| !text.contains(['%', ','])),
+        Value::Text(text) if !text.contains(['%', ',']) => suggest::count(text),
         _ => None,
     };
     let bytes = bytes.ok_or_else(|| invalid("is not a size", &hint))?;
@@ -246,11 +252,13 @@ pub(crate) fn address_or_off(raw: &Raw) -> Read<Option<SocketAddr>> {
 
 /// `"off"` or another value.
 pub(crate) fn or_off<T>(raw: &Raw, off: T, cause: &str, read: impl FnOnce(&Raw) -> Read<T>) -> Read<T> {
-    match &raw.value {
-        Value::Text(text) if text.trim() == OFF => Ok(off),
-        _ if is_off(raw) => Err(invalid(cause, "did you mean \"off\"?")),
-        _ => read(raw),
+    if matches!(&raw.value, Value::Text(text) if text.trim() == OFF) {
+        return Ok(off);
     }
+    if is_off(raw) {
+        return Err(invalid(cause, "did you mean \"off\"?"));
+    }
+    read(raw)
 }
 
 /// `off` in another form, such as `false` or `"none"`.
@@ -264,23 +272,27 @@ pub(crate) fn is_off(raw: &Raw) -> bool {
 
 pub(crate) fn ip(raw: &Raw) -> Read<IpAddr> {
     let text = text(raw)?.trim();
-    text.parse().map_err(|_| {
-        let word = [("*", "0.0.0.0"), ("any", "0.0.0.0"), ("all", "0.0.0.0"), ("localhost", "127.0.0.1")];
-        if let Some((_, meant)) = word.into_iter().find(|(word, _)| text.eq_ignore_ascii_case(word)) {
-            return invalid(format!("'{text}' is not an IP address"), did_you_mean(&meant));
-        }
-        let hint = match suggest::address(text, Ipv4Addr::UNSPECIFIED) {
-            _ if is_default(text) => "remove the key to get the default".to_owned(),
-            Some(address) if !text.bytes().all(|byte| byte.is_ascii_digit()) => {
-                format!("write the address alone, \"{}\"; ports are mesh.gossip_port and mesh.quic_port", address.ip())
-            }
-            _ => match text.trim_matches(['[', ']']).split('/').next().map(IpAddr::from_str) {
-                Some(Ok(ip)) => did_you_mean(&ip),
-                _ => "write an IP address, such as \"10.0.0.1\"; names are not looked up here".to_owned(),
-            },
-        };
-        invalid(format!("'{text}' is not an IP address"), hint)
-    })
+    text.parse().map_err(|_| invalid(format!("'{text}' is not an IP address"), ip_hint(text)))
+}
+
+fn ip_hint(text: &str) -> String {
+    let words = [("*", "0.0.0.0"), ("any", "0.0.0.0"), ("all", "0.0.0.0"), ("localhost", "127.0.0.1")];
+    if let Some((_, meant)) = words.into_iter().find(|(word, _)| text.eq_ignore_ascii_case(word)) {
+        return did_you_mean(&meant);
+    }
+    if is_default(text) {
+        return "remove the key to get the default".to_owned();
+    }
+    if let Some(address) = suggest::address(text, Ipv4Addr::UNSPECIFIED)
+        && !text.bytes().all(|byte| byte.is_ascii_digit())
+    {
+        return format!("write the address alone, \"{}\"; ports are mesh.gossip_port and mesh.quic_port", address.ip());
+    }
+
+    match text.trim_matches(['[', ']']).split('/').next().map(IpAddr::from_str) {
+        Some(Ok(ip)) => did_you_mean(&ip),
+        _ => "write an IP address, such as \"10.0.0.1\"; names are not looked up here".to_owned(),
+    }
 }
 
 /// A path. Relative paths in a file start at its directory.
@@ -318,11 +330,13 @@ fn duration_with_range_hint(raw: &Raw, range_hint: &str) -> Read<Duration> {
         Value::Float(number) => format!("{number}s"),
         _ => text(raw)?.trim().to_owned(),
     };
+
     match duration::parse(&number) {
         Some(duration) if in_range(&duration) => return Ok(duration),
         Some(_) => return Err(invalid(format!("'{number}' is out of range"), range_hint)),
         None => {}
     }
+
     let seconds = number.parse::<i64>().ok();
     if seconds.is_some_and(|seconds| !(1..=86_400_000).contains(&seconds)) {
         return Err(invalid(format!("{number} is not a duration"), DURATION_RANGE_HINT));
@@ -331,6 +345,7 @@ fn duration_with_range_hint(raw: &Raw, range_hint: &str) -> Read<Duration> {
     if meant.as_deref().and_then(duration::parse).is_some_and(|meant| !in_range(&meant)) {
         return Err(invalid(format!("'{number}' is out of range"), range_hint));
     }
+
     let hint = match (meant, seconds) {
         (Some(meant), Some(100..=86_400)) => format!("did you mean \"{meant}\" or \"{number}s\"?"),
         (Some(meant), _) => did_you_mean(&meant),

@@ -127,6 +127,7 @@ pub(crate) fn hint(word: &str, section: &str, rows: &[Row], all: &[Row]) -> Stri
             _ => format!("did you mean '{meant}'?"),
         };
     }
+
     let mut elsewhere = sections("", all);
     elsewhere.retain(|other| (is_root || !other.repeated) && names(other.rows).contains(&word));
     let within = elsewhere.iter().find(|other| other.name.starts_with(section));
@@ -187,14 +188,15 @@ impl<T: 'static> Type<T> {
         Field::new(self.name.clone(), "required", move |section, key| self.read(section, key, Some(hint)))
     }
 
-    /// `None` if it is not set. `default` describes that case in the reference.
+    /// `None` if the key is not set. `default` describes that case in the reference.
     pub(crate) fn optional(self, default: impl Display) -> Field<'static, Option<T>> {
         Field::new(self.name.clone(), default, move |section, key| Some(self.read(section, key, None)))
     }
 
     /// A constant default, written as in an environment variable.
     pub(crate) fn default(self, value: impl Display) -> Field<'static, T> {
-        let (value, quoted) = (value.to_string(), format!("`\"{value}\"`"));
+        let value = value.to_string();
+        let quoted = format!("`\"{value}\"`");
         let shown = if self.name.contains(&quoted) { quoted } else { format!("`{value}`") };
         Field::new(self.name.clone(), shown, move |section, key| {
             let location = Location { source: Source::Default, line: None };
@@ -214,7 +216,7 @@ impl<T: 'static> Type<T> {
         })
     }
 
-    /// Empty if it is not set.
+    /// Empty if the key is not set.
     pub(crate) fn or_empty(self) -> Field<'static, T>
     where
         T: Default,
@@ -257,7 +259,8 @@ impl<'a, T: 'a> Field<'a, T> {
 
     /// The field is a section with these keys.
     pub(crate) fn with_keys(mut self, keys: Vec<Row>, repeated: bool) -> Self {
-        (self.row.keys, self.row.repeated) = (keys, repeated);
+        self.row.keys = keys;
+        self.row.repeated = repeated;
         self
     }
 
@@ -386,7 +389,8 @@ pub(crate) trait Keys: Sized + 'static {
 
 impl<A: Keys, B: Keys> Keys for (A, B) {
     fn read(section: &mut Section<'_>) -> Option<Self> {
-        let (first, second) = (A::read(section), B::read(section));
+        let first = A::read(section);
+        let second = B::read(section);
         Some((first?, second?))
     }
 
@@ -434,20 +438,22 @@ impl<'a> Section<'a> {
         let Some(raw) = self.table.remove(name) else {
             // A misspelled key is reported as unknown, with this name in the hint.
             let is_misspelt = self.table.keys().any(|word| nearest(word, [name]).is_some());
-            if let Some(hint) = required.filter(|_| !is_misspelt) {
+            if !is_misspelt && let Some(hint) = required {
                 self.report(name, "is missing", hint);
             }
             return None;
         };
+
         let key = Key { path: join(&self.path, name), location: raw.location.clone() };
         {
             let mut found = self.diagnostics.found.borrow_mut();
             found.keys.insert(join(&self.id, name), key.clone());
             found.values.push(SetValue { key: key.clone(), value: show(&raw) });
         }
+
         let is_empty = matches!(&raw.value, Value::Text(text) if text.trim().is_empty());
         read(&raw, &|index, location, Finding { message, mut hint, .. }| {
-            if let Some(required) = required.filter(|_| is_empty) {
+            if is_empty && let Some(required) = required {
                 hint = format!("the key is required: {required}");
             }
             if location.is_text() {
@@ -490,7 +496,8 @@ impl<'a> Section<'a> {
     /// Takes all sections `[[name]]`, in the order of the files, without the invalid ones.
     pub(crate) fn tables<T: Keys>(&mut self, name: &str) -> Vec<T> {
         let Some(raw) = self.table.remove(name) else { return Vec::new() };
-        let (path, mut read) = (join(&self.path, name), Vec::new());
+        let path = join(&self.path, name);
+        let mut read = Vec::new();
         let schema = without_indices(&path);
         // Within a repeated section, a list of inline tables is usual.
         let is_inline = self.path.contains('[');
@@ -504,6 +511,7 @@ impl<'a> Section<'a> {
             let cause = format!("expected {expected}, found {}", found.kind());
             self.diagnostics.report(Key { path, location }.problem(cause, hint));
         };
+
         let Value::List(list) = raw.value else {
             invalid(path.clone(), raw.location, &format!("[[{schema}]]"), &raw.value);
             return read;
@@ -564,7 +572,9 @@ impl<'a> Section<'a> {
     /// Reads all keys, and reports the remaining ones as unknown.
     pub(crate) fn read<T: Keys>(mut self) -> Option<T> {
         let value = T::read(&mut self);
-        let (name, rows) = (without_indices(&self.path), T::rows());
+
+        let name = without_indices(&self.path);
+        let rows = T::rows();
         for (word, raw) in &self.table {
             let key = Key { path: join(&self.path, word), location: raw.location.clone() };
             let is_section = self.path.is_empty() && matches!(raw.value, Value::Table(_));
@@ -586,9 +596,12 @@ impl<'a> Section<'a> {
 
     /// Reports a key. A key that is not set gets the location of the section.
     pub(crate) fn report(&self, name: &str, cause: &str, hint: &str) {
-        let missing = || Key { path: join(&self.path, name), location: self.location.clone() };
         let id = join(&self.id, name);
-        let key = if self.diagnostics.is_set(&id) { self.diagnostics.key(&id) } else { missing() };
+        let key = if self.diagnostics.is_set(&id) {
+            self.diagnostics.key(&id)
+        } else {
+            Key { path: join(&self.path, name), location: self.location.clone() }
+        };
         self.diagnostics.report(key.problem(cause, hint));
     }
 }

@@ -82,7 +82,7 @@ keys! {
 }
 
 impl Service {
-    /// The name of its instance on the node with this name.
+    /// The name of the service's instance on the node with this name.
     #[must_use]
     pub fn instance_name(&self, node: &str) -> InstanceName {
         let pod = self.labels.get(POD_LABEL).map(String::as_str);

@@ -96,7 +96,7 @@ impl Sources {
         let main = self.main_file();
         let optional = self.file.is_none() && (self.env_sets_a_key() || !self.set.is_empty() || self.text.is_some());
 
-        // It is no part of `files`, whose first one is the main file.
+        // The copy of the range is left out of `files`, whose first entry is the main file.
         match read_file(&main.with_file_name(default::VIP_RANGE_COPY).into(), true) {
             Ok(table) => merged.table = table.unwrap_or_default(),
             Err(errors) => problems.extend(errors),
@@ -114,12 +114,14 @@ impl Sources {
                 Err(errors) => problems.extend(errors),
             }
         }
+
         match self.text.as_ref().map(|text| raw::parse(&Path::new("--config-text").into(), text)) {
             Some(Ok(table)) => raw::merge(&mut merged.table, table),
             Some(Err(errors)) => problems.extend(errors),
             None => {}
         }
         let all_files_read = problems.is_empty();
+
         for (name, value) in &self.env {
             match variable(name, value) {
                 Variable::Key(key) => raw::set(&mut merged.table, key, Source::Env(name.as_str().into()), value),
@@ -163,6 +165,7 @@ fn variable(name: &str, value: &str) -> Variable {
     if is_service_link(name, value) {
         return Variable::Other;
     }
+
     let key = Key { path: String::new(), location: Location { source: Source::Env(name.into()), line: None } };
     let lower = rest.to_ascii_lowercase();
     let (section, word) = lower.split_once('_').unwrap_or((&lower, ""));
@@ -170,9 +173,12 @@ fn variable(name: &str, value: &str) -> Variable {
     if is_command_line || !name.starts_with(PREFIX) {
         // Only variables in upper case are read.
         let is_meant = name != upper && (is_command_line || find_key(section, word).is_ok());
-        let warning = || key.problem("is not read", format!("did you mean {upper}?"));
-        return if is_meant { Variable::Ignored(warning()) } else { Variable::Other };
+        if !is_meant {
+            return Variable::Other;
+        }
+        return Variable::Ignored(key.problem("is not read", format!("did you mean {upper}?")));
     }
+
     if nearest(section, names(&SCHEMA)).is_none() {
         // Such as `STARLING_BIN`, which another program reads.
         return match probably_meant(&lower) {
@@ -267,6 +273,7 @@ fn fragments(main: &Path, problems: &mut Vec<ConfigProblem>, warnings: &mut Vec<
         }
     };
     paths.sort();
+
     let (read, others): (Vec<_>, Vec<_>) = paths.into_iter().partition(|path| is_fragment(path));
     warnings.extend(others.iter().filter(|path| !is_ignored_on_purpose(path)).map(|path| {
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
