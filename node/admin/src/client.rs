@@ -235,7 +235,7 @@ impl Client {
         self.request(Method::POST, "/v1/identity/enroller", Bytes::new()).await
     }
 
-    /// What the host leaves open. Older agents respond with [`ClientError::NotFound`].
+    /// The gaps in the mesh's protection on this host. Older agents respond with [`ClientError::NotFound`].
     pub async fn exposure(&self) -> Result<ExposureReport, ClientError> {
         self.get("/v1/exposure").await
     }
@@ -377,13 +377,17 @@ impl Client {
         if !is_plain(member) {
             return Err(unknown_member(member));
         }
-        let at = format!("/v1/remote/{member}");
+
+        let remote_path = format!("/v1/remote/{member}");
         let encode = |request: &RemoteRequest| serde_json::to_vec(request).map_err(|error| self.malformed(&error));
-        let first = RemoteRequest { path: target.to_owned(), ..RemoteRequest::default() };
-        let nonce: RemoteNonce = self.send(Method::POST, &at, encode(&first)?.into()).await?;
+
+        // An unsigned request returns the nonce that the signed request must contain.
+        let unsigned = RemoteRequest { path: target.to_owned(), ..RemoteRequest::default() };
+        let nonce: RemoteNonce = self.send(Method::POST, &remote_path, encode(&unsigned)?.into()).await?;
+
         let signed = RemoteRequest::sign(target, &nonce, &**signer);
         let signed = signed.ok_or_else(|| self.malformed(&"the nonce is invalid"))?;
-        self.send(Method::POST, &at, encode(&signed)?.into()).await
+        self.send(Method::POST, &remote_path, encode(&signed)?.into()).await
     }
 
     async fn request<T: DeserializeOwned>(&self, method: Method, target: &str, body: Bytes) -> Result<T, ClientError> {
@@ -398,7 +402,7 @@ impl Client {
         serde_json::from_slice(&response).map_err(|error| self.malformed(&error))
     }
 
-    /// The body of a successful response. It is apart from [`Self::send`], which is compiled for each type.
+    /// The body of a successful response. Separate from [`Self::send`], which is compiled once for each type.
     async fn fetch(&self, method: Method, target: &str, body: Bytes) -> Result<Bytes, ClientError> {
         let (status, body) = self.exchange(method, target, body).await?;
         if status == StatusCode::OK {
@@ -454,14 +458,19 @@ impl Client {
             .header(header::HOST, "localhost")
             .body(Full::new(body))
             .map_err(|error| self.malformed(&error))?;
+
         let result = async move {
             let response = sender.send_request(request).await.map_err(|error| self.unreachable(&error))?;
             let status = response.status();
             let body = Limited::new(response.into_body(), MAX_RESPONSE).collect().await;
-            let body = body.map_err(|error| match self.transport {
-                _ if error.is::<LengthLimitError>() => ClientError::TooLarge,
-                Transport::Tunnel(_) if error.is::<hyper::Error>() => self.unreachable(&error),
-                _ => self.malformed(&error),
+            let body = body.map_err(|error| {
+                if error.is::<LengthLimitError>() {
+                    ClientError::TooLarge
+                } else if matches!(self.transport, Transport::Tunnel(_)) && error.is::<hyper::Error>() {
+                    self.unreachable(&error)
+                } else {
+                    self.malformed(&error)
+                }
             })?;
             Ok((status, body.to_bytes()))
         };

@@ -44,7 +44,7 @@ pub(crate) struct Certificate {
     pub(crate) file: CertificateFile,
     /// When an enroller renews it.
     pub(crate) renews: Option<SystemTime>,
-    /// Why its files cannot be used or written.
+    /// Why the certificate's files cannot be used or written.
     pub(crate) problem: Option<String>,
     /// Why the last renewal failed.
     pub(crate) failure: Option<String>,
@@ -138,16 +138,18 @@ fn ingress_certificates(ingresses: &[EdgeServer]) -> Vec<Certificate> {
 /// Warnings for the certificates of a configuration that expire soon or are invalid.
 pub fn certificate_warnings(loaded: &Loaded, identity: Option<&Identity>) -> Vec<ConfigProblem> {
     let now = SystemTime::now();
-    let of_node = identity.map(|identity| {
+    let node_certificates = identity.map(|identity| {
         let renews = renewal_time(identity, identity.mesh().as_ref());
         (loaded.key("identity.dir"), collect(&loaded.config.identity.dir, identity, renews, &[]))
     });
+
     // Unreadable files are reported elsewhere, as errors.
     let ingresses = listeners::ingresses(loaded).unwrap_or_default();
     let per_ingress = ingresses.iter().enumerate().map(|(index, ingress)| {
         (loaded.key(&format!("ingress[{index}].address")), ingress_certificates(ingress.tls.as_slice()))
     });
-    let by_key = of_node.into_iter().chain(per_ingress);
+
+    let by_key = node_certificates.into_iter().chain(per_ingress);
     let findings = by_key.flat_map(|(key, certificates)| {
         let findings = certificates.into_iter().filter_map(move |certificate| certificate.finding(now));
         findings.map(move |Finding { message, hint, .. }| key.problem(message, hint)).collect::<Vec<_>>()
@@ -158,14 +160,18 @@ pub fn certificate_warnings(loaded: &Loaded, identity: Option<&Identity>) -> Vec
 /// The certificates of a running node, with the state of their renewal.
 pub(crate) fn in_use(state: &State, manager: &IdentityManager) -> Vec<Certificate> {
     let directory = state.config.load().identity.dir.clone();
-    let (identity, store) = (state.proxy.identity.load_full(), state.membership.documents().load());
+    let identity = state.proxy.identity.load_full();
+    let store = state.membership.documents().load();
     let (problem, failure) = manager.problems();
+
     // A renewal counts as late only after failed attempts: the host may have been off.
     let begin = failure.as_ref().map_or_else(SystemTime::now, |failure| failure.since);
     let renews = renewal_time(&identity, store.mesh().map(|mesh| &mesh.spec)).map(|due| due.max(begin));
+
     let mut all = collect(&directory, &identity, renews, &state.ingresses.load());
-    for node in all.iter_mut().filter(|one| one.kind == Kind::Node) {
-        (node.problem, node.failure) = (problem.clone(), failure.as_ref().map(|failure| failure.error.clone()));
+    for node in all.iter_mut().filter(|certificate| certificate.kind == Kind::Node) {
+        node.problem = problem.clone();
+        node.failure = failure.as_ref().map(|failure| failure.error.clone());
     }
     all
 }
@@ -198,6 +204,7 @@ pub(crate) async fn log_warnings(state: Arc<State>, manager: Arc<IdentityManager
             _ = ticks.tick() => {}
             Ok(()) = renewals.changed() => {}
         }
+
         let now = SystemTime::now();
         warned.retain(|(.., at)| now.duration_since(*at).is_ok_and(|ago| ago < WARN_INTERVAL));
         for certificate in in_use(&state, &manager) {

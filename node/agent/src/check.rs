@@ -74,7 +74,8 @@ impl Checker {
         reloader: &Arc<Reloader>,
         mesh_view: &Arc<MeshView>,
     ) -> Self {
-        let (state, identity) = (Arc::clone(state), Arc::clone(identity));
+        let state = Arc::clone(state);
+        let identity = Arc::clone(identity);
         Self {
             registry: registry.clone(),
             state,
@@ -106,21 +107,22 @@ impl Checker {
             Ok(connectivity) => connectivity,
             Err(error) => return vec![CheckReport::failed("loop", error.to_string(), "see the agent's log")],
         };
+
         let view = self.state.membership.view().load_full();
-        let of_state = |state| view.members.values().filter(move |member| member.state == state);
         let is_up = |name: &String| view.members.values().any(|member| member.name == *name && member.state.is_up());
         let up_by_tcp = node_metrics::tcp_only_nodes(&self.state.tls).into_iter().filter(is_up).collect();
         let classical = self.state.tls.peers_without_post_quantum();
         let classical = classical.iter().map(|peer| peer.node().to_owned()).filter(is_up).collect();
         let missing = self.state.membership.missing_members().await.unwrap_or_default();
         let join_attempts = self.join_attempts(&view, &missing);
-        let down = of_state(GossipState::Down).map(|member| (member.address.quic(), member.name.clone())).collect();
+        let down = view.members.values().filter(|member| member.state == GossipState::Down);
+        let down = down.map(|member| (member.address.quic(), member.name.clone())).collect();
 
         // The check of its link explains an import that is not ready.
         let is_explained = |service: &ServiceName| {
             links.iter().filter_map(|link| link.import(&service.to_string())).any(|import| import.problem.is_some())
         };
-        unavailable.retain(|one| !is_explained(&one.service));
+        unavailable.retain(|entry| !is_explained(&entry.service));
 
         let endpoints = self.state.proxy.inbound.services.all();
         let facts = Facts {
@@ -152,22 +154,27 @@ impl Checker {
             access_log: self.state.proxy.telemetry.access_log_failure(),
             connectivity,
         };
+
         let mut reports = rules::evaluate(&facts);
         reports.extend(invalid_files);
         reports.extend(captured);
         reports.extend(self.state.workload_status.load().checks.iter().cloned());
         reports.extend(self.state.site_reports.load().iter().cloned());
+
         let store = self.state.membership.documents().load();
         let uses = self.state.membership.known_token_uses().await;
         reports.extend(enrollment::enrollers(&store, &view));
         reports.extend(enrollment::restored_rights(&uses, &view, &self.state.certificate_history, &self.state.tls));
         let mut token_uses = reports::tokens(uses);
         // Duplicate uses of an expired token were already reported.
-        token_uses.retain(|one| one.expires > jiff::Timestamp::now());
-        let (policies, lost) = (self.state.proxy.inbound.services.policies(), self.state.membership.documents().lost());
+        token_uses.retain(|token_use| token_use.expires > jiff::Timestamp::now());
+        let policies = self.state.proxy.inbound.services.policies();
+        let lost = self.state.membership.documents().lost();
         let is_relevant = |name: &_| self.state.is_relevant(&store, name);
         reports.extend(rules::documents((&store, &lost), is_relevant, &policies));
-        reports.extend(tokens::check(&token_uses, |id| view.members.get(&id).is_some_and(|one| one.state.is_up())));
+        reports
+            .extend(tokens::check(&token_uses, |id| view.members.get(&id).is_some_and(|member| member.state.is_up())));
+
         reports.extend(crate::routes::check(&self.state.discovery.routes.load(), &self.state.config.load().routes));
         reports.extend(crate::routes::check_backends(&self.state.discovery));
         reports.extend(crate::routes::check_waiting_versions(&self.state.discovery));
@@ -292,6 +299,7 @@ impl Checker {
             let known = worst.entry(check).or_insert(*state);
             *known = (*known).max(*state);
         }
+
         let mut published = self.published.lock();
         // Some checks only report failures. Reset their gauge when they report nothing.
         let gone: Vec<String> = published.iter().filter(|check| !worst.contains_key(&***check)).cloned().collect();
@@ -353,7 +361,7 @@ impl Checker {
         let resolver = Arc::<Resolver>::default();
         let instances = self.state.proxy.inbound.services.all().into_iter();
         for instance in instances.filter(|instance| instance.readiness == Readiness::Ready) {
-            // Its health check knows already, and databases count connections without a login as errors.
+            // Skip a port whose health check has the result: databases count connections without a login as errors.
             let responds = instance.health_state() == HealthState::Healthy || instance.fails_but_responds();
             if (instance.health.is_some() && responds) || instance.application.import().is_some() {
                 continue;
@@ -417,6 +425,7 @@ impl Checker {
                 });
             }
         }
+
         for service in &self.state.proxy.settings.load().expected {
             let known = clusters.has_service(service)
                 || self.state.discovery.is_only_routed(service)
@@ -426,6 +435,7 @@ impl Checker {
                 unavailable.push(UnavailableService { service: service.clone(), reason });
             }
         }
+
         unavailable.sort_by(|a, b| a.service.cmp(&b.service));
         unavailable.dedup_by(|a, b| a.service == b.service);
         unavailable
@@ -436,11 +446,11 @@ impl Checker {
         // `None` if any endpoint is usable.
         let reasons: Option<Vec<String>> = endpoints
             .into_iter()
-            .map(|one| {
-                let failures = failures(&one);
-                let id = EndpointId::from(&*one.endpoint);
-                let is_spare = one.is_outside_subset;
-                let endpoint = service_reports::endpoint(&self.state, one);
+            .map(|explanation| {
+                let failures = failures(&explanation);
+                let id = EndpointId::from(&*explanation.endpoint);
+                let is_spare = explanation.is_outside_subset;
+                let endpoint = service_reports::endpoint(&self.state, explanation);
                 match failures {
                     Some(failures) => Some(format!("{id} {failures}")),
                     None => (!endpoint.chosen && !is_spare).then(|| format!("{id} is {}", endpoint.state_text())),

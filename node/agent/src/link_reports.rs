@@ -97,7 +97,7 @@ fn status(link: &ServedLink, has_port: bool, refusals: &[Refusal], caller: Optio
         main_error(&errors)
     };
 
-    let partner = terms.partner.as_ref().filter(|_| !live.is_empty());
+    let partner = if live.is_empty() { None } else { terms.partner.as_ref() };
     let down = || Some(LinkProblem::new("the link is down", ""));
     let import = |(foreign, local): (&ServiceName, &ServiceName)| {
         let refusal = refusals.iter().find(|refusal| refusal.service == *local);
@@ -148,9 +148,9 @@ fn outage(terms: &Terms, has_port: bool, errors: &BTreeMap<String, LinkError>) -
 
 /// Dialed addresses come first, because their errors are current. A refusal says more than a lost connection.
 fn main_error(errors: &BTreeMap<String, LinkError>) -> Option<LinkProblem> {
-    let is_of_network =
+    let is_network_error =
         |error: &LinkError| matches!(error, LinkError::Connect(_) | LinkError::Silent | LinkError::Closed);
-    let (peer, error) = errors.iter().min_by_key(|(peer, error)| (!is_address(peer), is_of_network(error)))?;
+    let (peer, error) = errors.iter().min_by_key(|(peer, error)| (!is_address(peer), is_network_error(error)))?;
 
     let hint = match error {
         LinkError::Unresolved => "correct spec.dial, or the DNS record",
@@ -160,7 +160,7 @@ fn main_error(errors: &BTreeMap<String, LinkError>) -> Option<LinkProblem> {
         LinkError::NoCounterpart => {
             "the other owner must apply a MeshLink that has this mesh's fingerprint and lists that gateway"
         }
-        _ if is_of_network(error) => {
+        _ if is_network_error(error) => {
             "is the other gateway running, and is the dialed mesh.link_port open for UDP or TCP?"
         }
         _ => "run `starling check` in the other mesh too",
@@ -200,10 +200,12 @@ fn import_problem(
 }
 
 fn export_problem(partner: &MeshLink, service: &ServiceName, offer: Option<&Offer>) -> Option<LinkProblem> {
+    if !partner.imports.contains_key(service) {
+        let hint = "correct the name, or ask the other owner to list it in spec.imports";
+        return Some(LinkProblem::new("not imported by the other mesh", hint));
+    }
+
     let (cause, hint) = match offer {
-        _ if !partner.imports.contains_key(service) => {
-            ("not imported by the other mesh", "correct the name, or ask the other owner to list it in spec.imports")
-        }
         Some(offer) if is_healthy(offer) => return None,
         Some(_) => ("no healthy instance", "`starling why SERVICE` shows details"),
         None => (

@@ -53,7 +53,7 @@ pub(crate) struct Recorder {
     log_sources: Mutex<LogSources>,
     /// Why the health check of a local endpoint fails.
     check_failures: Mutex<BTreeMap<(ServiceName, EndpointId), String>>,
-    /// Since when each import is unhealthy.
+    /// The time at which each unhealthy import became unhealthy.
     import_outages: Mutex<BTreeMap<(ServiceName, EndpointId), Instant>>,
     restarts: Mutex<Restarts<(ServiceName, EndpointId)>>,
 }
@@ -93,7 +93,8 @@ impl HistoryClock {
 impl Recorder {
     /// Opens the files below `node.data_dir`. Damaged ones are set aside.
     pub(crate) async fn open(config: &Config, telemetry: &Arc<Telemetry>, clock: HistoryClock) -> Arc<Self> {
-        let (config, telemetry) = (config.clone(), Arc::clone(telemetry));
+        let config = config.clone();
+        let telemetry = Arc::clone(telemetry);
         let open = move || {
             let directory = config.node.data_dir.join("history");
             let [history, traces, logs] = DISK_EIGHTHS.map(|eighths| config.telemetry.disk / 8 * eighths);
@@ -110,6 +111,7 @@ impl Recorder {
                 restarts: Mutex::default(),
             })
         };
+
         let recorder = spawn_blocking(open).await.expect("opening does not panic");
         let text = format!("agent {} starts on host {}", env!("CARGO_PKG_VERSION"), recorder.node);
         recorder.add_event(EventKind::Start, &recorder.node, "", text);
@@ -128,13 +130,16 @@ impl Recorder {
         let mut watcher = MeshWatcher::new(&membership, &proxy.discovery.routes.load());
         let mut endpoints = EndpointWatcher::default();
         let mut links = LinkWatcher::default();
+
         // The node already serves while the stored hour is read.
         let this = Arc::clone(&self);
         let _ = spawn_blocking(move || this.restore()).await;
+
         let mut saving: Option<JoinHandle<()>> = None;
         loop {
             let delay = Duration::from_millis(1_000 - (self.clock.now_ms() + TICK_OFFSET_MS) % 1_000);
             let is_last = stop.run_until_cancelled(tokio::time::sleep(delay)).await.is_none();
+
             let second = self.clock.now_ms() / 1_000;
             watcher.tick(&membership, &proxy.discovery.routes.load(), &self);
             self.telemetry.tick(second);
@@ -143,6 +148,7 @@ impl Recorder {
             self.update_import_outages(&local);
             links.tick(&proxy, &self.node, |kind, services, text| self.add_event(kind, &self.node, services, text));
             each_tick();
+
             let this = Arc::clone(&self);
             if is_last {
                 self.add_event(EventKind::Stop, &self.node, "", format!("agent stops on host {}", self.node));
@@ -155,6 +161,7 @@ impl Recorder {
                 let _ = tokio::time::timeout(DISK_TIMEOUT, saved).await;
                 return;
             }
+
             // A disk that hangs delays no tick.
             if second.is_multiple_of(SAVE_INTERVAL) && saving.as_ref().is_none_or(JoinHandle::is_finished) {
                 saving = Some(spawn_blocking(move || this.save(false)));
@@ -162,7 +169,7 @@ impl Recorder {
         }
     }
 
-    /// `node` and `services`: what the event is about.
+    /// `node` and `services` are the subjects of the event.
     pub(crate) fn add_event(&self, kind: EventKind, node: &str, services: &str, text: String) {
         self.telemetry.history().add_event(Event::new(self.clock.now_ms(), kind, node, services, text));
     }
@@ -231,30 +238,35 @@ impl Recorder {
         let logs = self.logs.status();
         let stores =
             [self.history.status(), self.traces.status(), logs.store].into_iter().filter_map(|store| store.problem);
-        let of_services = logs.problems.into_iter().map(|(service, problem)| {
-            let is_implied = |one: &Service| {
-                one.name.to_string() == service && one.log == one.cgroup.as_deref().and_then(Source::of_cgroup)
+        let log_reports = logs.problems.into_iter().map(|(service, problem)| {
+            let is_implied = |program: &Service| {
+                program.name.to_string() == service
+                    && program.log == program.cgroup.as_deref().and_then(Source::of_cgroup)
             };
             let state = if services.iter().any(is_implied) { CheckState::Ok } else { CheckState::Warning };
             CheckReport::new("logs", state, format!("{service}: {}", problem.message), problem.hint)
         });
-        of_services
+        log_reports
             .chain(stores.map(|problem| CheckReport::warning("history", problem.message, problem.hint)))
             .collect()
     }
 
     /// Call it within [`Telemetry::with`].
     pub(crate) fn publish_metrics(&self) {
-        let (logs, (ring_bytes, not_kept)) = (self.logs.status(), self.telemetry.requests().usage());
+        let logs = self.logs.status();
+        let (ring_bytes, not_kept) = self.telemetry.requests().usage();
         let (memory, (merged, events, unsaved)) = {
             let history = self.telemetry.history();
             (history.memory() + ring_bytes, history.losses())
         };
-        let [history, traces] = [self.history.status(), self.traces.status()];
+        let history = self.history.status();
+        let traces = self.traces.status();
+
         gauge!("starling_history_bytes", "place" => "memory")
             .set((memory + self.telemetry.breakdowns().memory()) as f64);
         gauge!("starling_history_bytes", "place" => "disk")
             .set((history.bytes + traces.bytes + logs.store.bytes) as f64);
+
         let lost = |store: &starling_store::StoreStatus| store.evicted_records + store.unwritten_records;
         for (kind, count) in [
             ("pairs", merged),
@@ -264,6 +276,7 @@ impl Recorder {
         ] {
             counter!("starling_history_dropped_total", "kind" => kind).absolute(count);
         }
+
         counter!("starling_log_lines_total").absolute(logs.lines);
         let stored = [("disk_budget", logs.store.evicted_records), ("write_failed", logs.store.unwritten_records)];
         for (reason, count) in logs.dropped.into_iter().chain(stored) {

@@ -38,7 +38,7 @@ pub(crate) fn requests(state: &State, query: RequestsQuery) -> Found<Span> {
 
 #[derive(Clone, Copy)]
 struct Bounds {
-    /// The cursor of a reader that follows.
+    /// The cursor of a following reader.
     after: Option<u64>,
     until: Position,
     limit: usize,
@@ -92,7 +92,7 @@ fn access_lines(state: &State, query: &LogsQuery, seconds: u64, bounds: Bounds) 
     find_spans(state, &filter, has_line, bounds, access_line)
 }
 
-/// A search for the lines of a program must not take a log that nobody reads for one without errors.
+/// Warns if no log of the program is read, so that an empty result is not mistaken for a log without errors.
 fn missing_source(state: &State, query: &LogsQuery) -> Option<ErrorResponse> {
     let service = query.service.as_ref()?;
     let wants_program = query.only == Some(LogKind::Program) || query.level.is_some();
@@ -181,7 +181,7 @@ fn evicted_lines(service: Option<&str>, until: u64) -> ErrorResponse {
     }
 }
 
-/// A trace id that is not one matches nothing.
+/// An invalid trace id matches nothing.
 fn filter(trace: Option<&str>, text: Option<&str>, seconds: u64) -> SpanFilter {
     SpanFilter {
         trace: trace.map(|trace| u128::from_str_radix(trace, 16).ok().filter(|id| *id != 0).unwrap_or(u128::MAX)),
@@ -218,7 +218,7 @@ fn find_spans<T>(
         }
     }
 
-    // A reader that follows gets the exact number of those that it missed.
+    // For a following reader all blocks are scanned, so that its count of missed requests is exact.
     let node = &state.config.load().node.name;
     while let Some(block) =
         scan.next_if(|&highest| follows || (newest.has_room_for(highest) && newest.has_time_for(highest)))

@@ -76,8 +76,12 @@ impl SshTarget {
     fn arguments(&self, timeout: Duration) -> Vec<String> {
         let mut arguments: Vec<String> = OPTIONS.map(str::to_owned).into();
         arguments.push(format!("-oConnectTimeout={}", timeout.as_secs().clamp(1, LOGIN_TIMEOUT.as_secs())));
-        arguments.extend(self.user.iter().map(|user| format!("-l{user}")));
-        arguments.extend(self.port.iter().map(|port| format!("-p{port}")));
+        if let Some(user) = &self.user {
+            arguments.push(format!("-l{user}"));
+        }
+        if let Some(port) = self.port {
+            arguments.push(format!("-p{port}"));
+        }
 
         // Released versions have the relay under this name.
         let relay = ["sh", "-c", WITH_SUDO, &self.socket, "starling", "k8s", "relay", "--admin", &self.socket];

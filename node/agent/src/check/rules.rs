@@ -102,6 +102,8 @@ pub(super) fn evaluate(facts: &Facts) -> Vec<CheckReport> {
     reports.extend(carrier(facts));
     reports.push(key_exchange(facts));
     reports.extend(connectivity::evaluate(&facts.connectivity, facts.gossip, facts.members.up));
+
+    // A failure of the `names` check hides its passing result.
     let names_fail = reports.iter().any(|report| report.check == "names" && report.state == CheckState::Failed);
     reports.retain(|report| !names_fail || report.check != "names" || report.state != CheckState::Ok);
     reports
@@ -176,7 +178,7 @@ fn queues(facts: &Facts) -> CheckReport {
 }
 
 fn diagnostics(facts: &Facts) -> Vec<CheckReport> {
-    let of_names = |kind| matches!(kind, DiagnosticKind::DuplicateName | DiagnosticKind::DuplicateKey);
+    let is_duplicate = |kind| matches!(kind, DiagnosticKind::DuplicateName | DiagnosticKind::DuplicateKey);
     let duplicate_key = connectivity::duplicate_key(&facts.connectivity);
     // The current probe replaces earlier diagnostics.
     let recent = facts
@@ -186,7 +188,7 @@ fn diagnostics(facts: &Facts) -> Vec<CheckReport> {
     let mut reports: Vec<CheckReport> = recent.map(diagnostic).collect();
     if let Some(found) = duplicate_key {
         reports.insert(0, CheckReport::failed("names", found, DUPLICATE_KEY_HINT));
-    } else if !facts.diagnostics.iter().any(|diagnostic| of_names(diagnostic.kind)) {
+    } else if !facts.diagnostics.iter().any(|diagnostic| is_duplicate(diagnostic.kind)) {
         reports.insert(0, CheckReport::ok("names", "no two nodes with one name or one key were seen"));
     }
     reports
@@ -326,7 +328,8 @@ fn seeds(join_attempts: &[JoinAttempt], alone: bool, own: SocketAddr) -> Vec<Che
         let found = "no seed responds and no other member is up";
         reports.push(CheckReport::failed("seeds", found, UNREACHABLE_SEED_HINT));
     }
-    if let Some(first) = reports.first_mut().filter(|_| alone) {
+
+    if alone && let Some(first) = reports.first_mut() {
         first.found.push_str("; this node is alone");
     }
     if reports.is_empty() {
@@ -353,11 +356,13 @@ fn seed_result(attempt: &JoinAttempt, alone: bool, own: SocketAddr) -> Option<Ch
         JoinOutcome::Unreachable(reason) => {
             // If others are up, this node needs the seed only after a network partition.
             let state = if alone { CheckState::Failed } else { CheckState::Warning };
-            let hint = match address {
-                Some(address) if address.is_ipv4() != own.is_ipv4() => OTHER_FAMILY_HINT,
+            let hint = if address.is_some_and(|address| address.is_ipv4() != own.is_ipv4()) {
+                OTHER_FAMILY_HINT
+            } else if own.is_ipv6() {
                 // A host with both families listens on one only, which is usually IPv4.
-                _ if own.is_ipv6() => IPV6_SEED_HINT,
-                _ => UNREACHABLE_SEED_HINT,
+                IPV6_SEED_HINT
+            } else {
+                UNREACHABLE_SEED_HINT
             };
             Some(CheckReport::new("seeds", state, format!("{seed} does not respond: {reason}"), hint))
         }
@@ -385,9 +390,9 @@ const fn refusal_hint(code: RefusalCode) -> &'static str {
 /// A node that responded with a certificate that this node refuses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct UntrustedNode {
-    /// Its name, if it is a member.
+    /// Node name, if the node is a member.
     member: Option<String>,
-    /// Its address, or else the seed.
+    /// The node's address, or else the seed.
     at: String,
     refused: RefusedCertificate,
 }
@@ -455,7 +460,7 @@ fn endpoints(unavailable: &[UnavailableService], known: usize) -> CheckReport {
     if unavailable.is_empty() {
         return CheckReport::ok("endpoints", format!("each of {known} services has a usable endpoint"));
     }
-    let names: Vec<String> = unavailable.iter().map(|one| format!("{} ({})", one.service, one.reason)).collect();
+    let names: Vec<String> = unavailable.iter().map(|entry| format!("{} ({})", entry.service, entry.reason)).collect();
     let found = format!("services without a usable endpoint: {}", list(&names));
     let hint = "`starling why SERVICE` shows details; start the program or the agent on the nodes that are named, or see the program's log";
     CheckReport::warning("endpoints", found, hint)
@@ -467,15 +472,18 @@ pub(super) fn documents(
     is_relevant: impl Fn(&DocumentName) -> bool,
     policies: &Policies,
 ) -> Vec<CheckReport> {
-    let lost = lost.iter().filter(|one| is_relevant(&one.name));
-    let lost: Vec<String> = lost.map(|one| format!("{} (revision {})", one.name, one.revision)).collect();
+    let lost = lost.iter().filter(|version| is_relevant(&version.name));
+    let lost: Vec<String> = lost.map(|version| format!("{} (revision {})", version.name, version.revision)).collect();
+
     let mesh = (store.mesh_conflicts() > 0).then(|| MeshDocument::name().to_string());
     let conflicts = store.conflicts().map(|found| found.document.name());
     let conflicts = conflicts.filter(|name| is_relevant(name)).map(ToString::to_string);
     let conflicts: Vec<String> = mesh.into_iter().chain(conflicts).collect();
+
     let unread =
         policies.unreadable().map(|(policy, problem)| format!("{}/{}: {problem}", policy.namespace, policy.name));
     let unread: Vec<String> = unread.collect();
+
     let line = |state, what: &str, names: &[String], hint: &str| {
         (!names.is_empty()).then(|| CheckReport::new("documents", state, format!("{what} {}", list(names)), hint))
     };
@@ -501,7 +509,8 @@ mod tests {
     use crate::certificates::Kind;
 
     fn certificate(left: Duration) -> Certificate {
-        let (not_before, not_after) = (SystemTime::UNIX_EPOCH, SystemTime::now() + left);
+        let not_before = SystemTime::UNIX_EPOCH;
+        let not_after = SystemTime::now() + left;
         Certificate::new(Kind::Node, CertificateFile { path: "node.crt".into(), not_before, not_after })
     }
 
