@@ -52,12 +52,13 @@ pub fn message<M: Message + Default>(what: &'static str, bytes: Bytes, limit: us
     if bytes.len() > limit {
         return Err(DecodeError::TooLarge { what, size: bytes.len(), limit });
     }
-    count(what, &bytes)?;
+
+    check_field_count(what, &bytes)?;
     M::decode(bytes).map_err(|error| DecodeError::Malformed { what, reason: error.to_string() })
 }
 
-/// A field takes at least two bytes, so short messages need no count.
-fn count(what: &'static str, bytes: &[u8]) -> Result<(), DecodeError> {
+/// Enforces the field limits. A field takes at least two bytes, so short messages need no count.
+fn check_field_count(what: &'static str, bytes: &[u8]) -> Result<(), DecodeError> {
     if has_more_fields(bytes, MAX_FIELDS) {
         return Err(DecodeError::TooMany { what, limit: MAX_FIELDS });
     }
@@ -94,7 +95,11 @@ fn fields(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
             // Fields of a group count as fields of the message.
             WireType::StartGroup | WireType::EndGroup => 0,
         };
-        (skip <= bytes.len()).then(|| bytes.advance(skip))?;
+
+        if skip > bytes.len() {
+            return None;
+        }
+        bytes.advance(skip);
         Some(&[][..])
     })
 }

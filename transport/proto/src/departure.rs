@@ -15,12 +15,13 @@ pub const SERVICE_TTL: Duration = Duration::from_hours(24);
 pub const POD_IP_TTL: Duration = Duration::from_secs(3);
 /// A withdrawn backend of a cluster IP counts as meshed for this long. Its node opens its ports meanwhile.
 pub const BACKEND_TTL: Duration = Duration::from_secs(5);
-/// Replaces both while the pod's node agent is away. Direct calls to the pod would be plaintext, or be rejected.
+/// Replaces [`POD_IP_TTL`] and [`BACKEND_TTL`] while the pod's node agent is away. Direct calls to the pod would be
+/// plaintext, or be rejected.
 const AGENT_AWAY_TTL: Duration = Duration::from_mins(5);
 
 /// After a restart, the stored endpoints of a member are used for this long after the member is seen again.
 pub const STORED_ENDPOINT_TTL: Duration = Duration::from_secs(2);
-/// Those of members that stay missing are used for this long after the first member is seen again.
+/// The stored endpoints of members that stay missing are used for this long after the first member is seen again.
 pub const STORED_MEMBER_TTL: Duration = Duration::from_secs(10);
 
 // Callers must switch to direct connections while the pod is still served.

@@ -66,7 +66,7 @@ impl FromStr for Protocol {
 }
 
 impl Protocol {
-    /// Is it HTTP of any version?
+    /// Whether this is HTTP of any version.
     #[must_use]
     pub const fn is_http(self) -> bool {
         matches!(self, Self::Http | Self::Http2 | Self::Grpc)
@@ -152,9 +152,9 @@ pub struct Endpoint {
     pub instance: InstanceName,
     /// Port that clients use.
     pub port: u16,
-    /// Name of the port. That of a default port may be empty.
+    /// Name of the port. It may be empty for a default port.
     pub port_name: Arc<str>,
-    /// Where its program listens, as its node sees it; `None` for an egress, and on released nodes.
+    /// The address at which its program listens, as its node sees it; `None` for an egress, and on released nodes.
     pub target: Option<SocketAddr>,
     /// Application protocol.
     pub protocol: Protocol,
@@ -164,7 +164,7 @@ pub struct Endpoint {
     pub labels: LabelSet,
     /// Health and drain; see [`Self::condition`].
     pub status: EndpointStatus,
-    /// Its node has found that the TCP port of its program refuses connections.
+    /// The endpoint's node has found that the TCP port of its program refuses connections.
     pub closed: bool,
     /// Fingerprint of its active health check; 0: none, or its node does not publish it.
     pub check: u32,
@@ -224,7 +224,7 @@ pub struct ServiceDirectory {
 }
 
 impl ServiceDirectory {
-    /// The nodes by the names in their certificates. Of several with one name: one that is up, else the one that started last.
+    /// The nodes by the names in their certificates. If several share a name, a node that is up wins, then the latest start.
     #[must_use]
     pub fn by_name(&self) -> BTreeMap<&SpiffeId, NodeId> {
         let rank = |node: &NodeStatus| (node.liveness.is_up(), node.generation);
@@ -239,7 +239,7 @@ impl ServiceDirectory {
     }
 }
 
-/// What the proxy needs to know of a node.
+/// The proxy's view of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeStatus {
     /// The name in its certificate.

@@ -1,6 +1,6 @@
 //! The headers of one HTTP message, as the lines of HTTP/1.1 and an index.
 //!
-//! A field is validated and classified once, when it is added. After that, a look for a [`Known`] name is a test of one bit, and
+//! A field is validated and classified once, when it is added. After that, a lookup of a [`Known`] name tests one bit, and
 //! forwarding a field is one copy.
 
 mod known;
@@ -14,7 +14,7 @@ pub const MAX_NAME_LENGTH: usize = u16::MAX as usize;
 
 const SEPARATOR: &[u8] = b": ";
 const CRLF: &[u8] = b"\r\n";
-/// Few messages need more.
+/// Initial capacity of a list. Few messages need more.
 const USUAL_BYTES: usize = 768;
 const USUAL_FIELDS: usize = 16;
 
@@ -110,25 +110,25 @@ impl Name for &str {
 }
 
 impl<'l> Field<'l> {
-    /// Its name.
+    /// The name in lower case.
     #[inline]
     pub fn name(self) -> &'l [u8] {
         &self.line[..self.name_length.into()]
     }
 
-    /// Its value.
+    /// The value, without whitespace around it.
     #[inline]
     pub fn value(self) -> &'l [u8] {
         &self.line[usize::from(self.name_length) + SEPARATOR.len()..self.line.len() - CRLF.len()]
     }
 
-    /// Its line in HTTP/1.1, with CR LF.
+    /// The whole line in HTTP/1.1, with CR LF.
     #[inline]
     pub const fn line(self) -> &'l [u8] {
         self.line
     }
 
-    /// Its name, if the mesh knows that.
+    /// The name, if it is a [`Known`] one.
     #[inline]
     pub const fn known(self) -> Option<Known> {
         self.known
@@ -146,7 +146,7 @@ impl<'l> Field<'l> {
         self.known.is_some_and(|known| names.contains(known))
     }
 
-    /// Its name as text.
+    /// The name as text.
     pub fn name_text(self) -> &'l str {
         str::from_utf8(self.name()).expect("a token is ASCII")
     }
@@ -245,18 +245,19 @@ impl HeaderList {
     /// Whether the first proxy says that its client uses TLS; `None` if none names a scheme. Traefik writes `wss` for an upgrade.
     #[must_use]
     pub fn reports_tls(&self) -> Option<bool> {
-        let of_forwarded = || {
-            let mut pairs = self.members(Known::Forwarded).next()?.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
-            let (_, scheme) = pairs
-                .find_map(|pair| pair.split_at_checked(6).filter(|(key, _)| key.eq_ignore_ascii_case(b"proto=")))?;
-            Some(scheme.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(scheme))
-        };
-
-        let scheme = self.members(Known::ForwardedProto).next().or_else(of_forwarded)?;
+        let scheme = self.members(Known::ForwardedProto).next().or_else(|| self.forwarded_scheme())?;
         Some(scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss"))
     }
 
-    /// Whether these members include `word`, ignoring case.
+    /// The `proto` parameter of the first member of `Forwarded`, without quotes (RFC 7239, section 5.4).
+    fn forwarded_scheme(&self) -> Option<&[u8]> {
+        let mut pairs = self.members(Known::Forwarded).next()?.split(|byte| *byte == b';').map(<[u8]>::trim_ascii);
+        let (_, scheme) =
+            pairs.find_map(|pair| pair.split_at_checked(6).filter(|(key, _)| key.eq_ignore_ascii_case(b"proto=")))?;
+        Some(scheme.strip_prefix(b"\"").and_then(|rest| rest.strip_suffix(b"\"")).unwrap_or(scheme))
+    }
+
+    /// Whether the [members](Self::members) of this name include `word`, ignoring case.
     #[inline]
     pub fn has_member(&self, name: impl Name, word: &str) -> bool {
         self.contains(name) && self.members(name).any(|member| member.eq_ignore_ascii_case(word.as_bytes()))
@@ -358,7 +359,7 @@ pub struct ConnectionOptions(Vec<Vec<u8>>);
 
 impl ConnectionOptions {
     fn of(headers: &HeaderList) -> Self {
-        // These name no header, or one that is hop-by-hop anyway.
+        // These options name no header, or one that is hop-by-hop anyway.
         const COMMON: [&str; 5] = ["keep-alive", "close", "upgrade", "te", "transfer-encoding"];
 
         let is_common = |option: &[u8]| COMMON.iter().any(|common| option.eq_ignore_ascii_case(common.as_bytes()));
@@ -368,7 +369,7 @@ impl ConnectionOptions {
         Self(names)
     }
 
-    /// Whether they name this field.
+    /// Whether `Connection` names this field.
     #[inline]
     pub fn contains(&self, field: Field<'_>) -> bool {
         !self.0.is_empty() && self.0.binary_search_by(|name| name[..].cmp(field.name())).is_ok()
@@ -472,7 +473,9 @@ mod tests {
                     _ => headers.remove(name.as_str()),
                 }
                 expected.retain(|(other, _)| *edit == 0 || *other != name);
-                expected.extend((*edit < 2).then_some((name, value)));
+                if *edit < 2 {
+                expected.push((name, value));
+                }
             }
 
             prop_assert_eq!(&headers, &expected.into_iter().collect());

@@ -17,7 +17,7 @@ use crate::mesh::v1;
 
 /// Field number of the table index in [`v1::Header`].
 const INDEX_TAG: u32 = 3;
-/// Its key as a varint. An index is below 64, so it takes one byte too.
+/// The key of that field as a varint. An index is below 64, so it takes one byte too.
 const INDEX_KEY: u8 = short_key(INDEX_TAG, WireType::Varint);
 /// Field numbers of the acknowledged table entries in [`v1::StreamHeader`] and [`v1::ResponseHead`].
 const REQUEST_ACK_TAG: u32 = 22;
@@ -122,11 +122,15 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for RequestHeade
         number(buffer, 4, self.destination_port.into());
         bytes(buffer, 5, self.method);
         bytes(buffer, 6, self.target);
-        let (source, destination) = (self.source.as_bytes(), self.destination.as_bytes());
-        let apart: [(&[u8], &[u8]); 3] =
+
+        // These three fields are sent as pseudo-headers, so that header compression covers them.
+        let source = self.source.as_bytes();
+        let destination = self.destination.as_bytes();
+        let pseudo_headers: [(&[u8], &[u8]); 3] =
             [(b":source", source), (b":destination", destination), (b":authority", self.authority)];
-        put_headers(buffer, 8, apart.into_iter().filter(|(_, value)| !value.is_empty()), compression);
+        put_headers(buffer, 8, pseudo_headers.into_iter().filter(|(_, value)| !value.is_empty()), compression);
         put_headers(buffer, 8, self.headers, compression);
+
         number(buffer, 9, self.deadline_ms.into());
         number(buffer, 10, self.attempt.into());
         number(buffer, 11, self.depth.into());
@@ -258,9 +262,9 @@ const fn short_key(tag: u32, kind: WireType) -> u8 {
 }
 
 fn put_acknowledged(buffer: &mut BytesMut, tag: u32, compression: &mut HeaderCompression) {
-    if let Some(places) = compression.decoder.take_acknowledged() {
+    if let Some(entries) = compression.decoder.take_acknowledged() {
         encode_key(tag, WireType::SixtyFourBit, buffer);
-        buffer.put_u64_le(places);
+        buffer.put_u64_le(entries);
     }
 }
 
@@ -407,7 +411,8 @@ mod tests {
         fn messages_round_trip_with_compression(
             requests in prop::collection::vec((request(), some_fields(), load(), 0_u8..4), 1..40),
         ) {
-            let (mut here, mut there) = (HeaderCompression::default(), HeaderCompression::default());
+            let mut here = HeaderCompression::default();
+            let mut there = HeaderCompression::default();
             let mut late = Vec::new();
             for (request, fields, load, fate) in requests {
                 let written = write_request(&request, &mut here);
@@ -465,7 +470,8 @@ mod tests {
         /// Both accept the same messages without table entries; nothing panics.
         #[test]
         fn decoder_agrees_with_prost_on_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
-            let (bytes, compression) = (Bytes::from(bytes), &mut HeaderCompression::default());
+            let bytes = Bytes::from(bytes);
+            let compression = &mut HeaderCompression::default();
             let read = v1::StreamHeader::read(bytes.clone(), MAX_HEAD, compression);
             if decode::message::<v1::StreamHeader>("StreamHeader", bytes.clone(), MAX_HEAD).is_err() {
                 prop_assert!(read.is_err() , "{:?}", read);
@@ -491,7 +497,8 @@ mod tests {
             trace: vec![7; 25].into(),
             ..Default::default()
         };
-        let (mut here, mut there) = (HeaderCompression::default(), HeaderCompression::default());
+        let mut here = HeaderCompression::default();
+        let mut there = HeaderCompression::default();
         let mut sizes = Vec::new();
         for _ in 0..12 {
             let written = write_request(&request, &mut here);

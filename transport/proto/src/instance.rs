@@ -110,16 +110,16 @@ text_type!(MeshName, ServiceNameError);
 /// The one instance that a call must reach.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstancePin {
-    /// Its name.
+    /// The name of the instance.
     pub instance: InstanceName,
-    /// Its node, if the client has called an address.
+    /// The node of the instance, if the client has called an address.
     pub node: Option<NodeId>,
 }
 
 /// A port that clients use. TCP and UDP have separate numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Port {
-    /// Its number.
+    /// The port number.
     pub number: u16,
     /// Whether it carries datagrams.
     pub is_udp: bool,

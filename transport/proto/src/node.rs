@@ -119,7 +119,7 @@ impl Generation {
     /// `now` is in Unix seconds. Saturates at `u32::MAX`.
     #[must_use]
     pub fn at_boot(now: u64, persisted: Option<Self>, remembered: Option<Self>) -> Self {
-        let next = |known: Option<Self>| known.map_or(0, |g| g.0.saturating_add(1));
+        let next = |known: Option<Self>| known.map_or(0, |generation| generation.0.saturating_add(1));
         let now = u32::try_from(now).unwrap_or(u32::MAX);
         Self(now.max(next(persisted)).max(next(remembered)))
     }
@@ -156,8 +156,8 @@ impl NodeAddress {
     }
 }
 
-/// Identity of a member in SWIM. Of two with one `node_id`, the higher (`generation`, `rejoin`) wins; on a tie the
-/// known one stays.
+/// Identity of a member in SWIM. If two identities share a `node_id`, the higher (`generation`, `rejoin`) wins; on a
+/// tie the known identity stays.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct MemberIdentity {
     /// Node.
@@ -230,10 +230,12 @@ impl TryFrom<&v1::NodeIdentity> for MemberIdentity {
             16 => IpAddr::from(<[u8; 16]>::try_from(&wire.ip[..]).map_err(|_| MemberIdentityError::Ip(16))?),
             other => return Err(MemberIdentityError::Ip(other)),
         };
+
         let broadcast = matches!(ip, IpAddr::V4(ip) if ip.is_broadcast());
         if ip.is_unspecified() || ip.is_multicast() || broadcast {
             return Err(MemberIdentityError::Unreachable(ip));
         }
+
         let port = |port: u32, name| match u16::try_from(port) {
             Ok(port) if port != 0 => Ok(port),
             _ => Err(MemberIdentityError::Range(name)),
@@ -270,11 +272,11 @@ impl FromStr for Seed {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || format!("'{text}' is not a seed");
+        let invalid = || format!("'{text}' is not a seed");
         if let Some((name, port)) = text.strip_prefix("dns:").and_then(|rest| rest.rsplit_once(':')) {
-            return Ok(Self::Dns { name: name.to_owned(), port: port.parse().map_err(|_| wrong())? });
+            return Ok(Self::Dns { name: name.to_owned(), port: port.parse().map_err(|_| invalid())? });
         }
-        text.parse().map(Self::Addr).map_err(|_| wrong())
+        text.parse().map(Self::Addr).map_err(|_| invalid())
     }
 }
 
@@ -299,7 +301,7 @@ pub enum TransportMode {
     Tcp,
 }
 
-/// End of the names of pods' nodes, such as `web-0.shop.pod`. Hosts that join with a token cannot have such a name.
+/// Suffix of the node names of pods, such as `web-0.shop.pod`. Hosts that join with a token cannot have such a name.
 pub const POD_SUFFIX: &str = ".pod";
 
 /// Trust domain of a mesh, such as `demo.example`.
@@ -341,7 +343,7 @@ impl FromStr for TrustDomain {
     type Err = SpiffeIdError;
 
     fn from_str(text: &str) -> Result<Self, SpiffeIdError> {
-        let allowed = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b".-_".contains(&b);
+        let allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || b".-_".contains(&byte);
         if (1..=255).contains(&text.len()) && text.bytes().all(allowed) {
             Ok(Self(text.into()))
         } else {
@@ -356,9 +358,9 @@ impl SpiffeId {
     /// # Errors
     /// If the name is empty, too long or has invalid characters.
     pub fn try_new(trust_domain: TrustDomain, node: &str) -> Result<Self, SpiffeIdError> {
-        let allowed = |b: u8| b.is_ascii_alphanumeric() || b".-_".contains(&b);
-        let good = (1..=63).contains(&node.len()) && node.bytes().all(allowed) && !node.starts_with(['.', '-']);
-        if good { Ok(Self { trust_domain, node: node.into() }) } else { Err(SpiffeIdError::Node(node.to_owned())) }
+        let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+        let is_valid = (1..=63).contains(&node.len()) && node.bytes().all(allowed) && !node.starts_with(['.', '-']);
+        if is_valid { Ok(Self { trust_domain, node: node.into() }) } else { Err(SpiffeIdError::Node(node.to_owned())) }
     }
 
     /// Trust domain.

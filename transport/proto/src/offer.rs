@@ -1,4 +1,4 @@
-//! What a link gateway tells the other mesh about an exported service. It has no labels, addresses or load.
+//! The description of an exported service that a link gateway sends to the other mesh. It has no labels, addresses or load.
 
 use std::collections::{BTreeMap, BTreeSet};
 

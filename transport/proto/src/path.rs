@@ -9,18 +9,20 @@ pub type ComparablePath<'p> = Option<Cow<'p, str>>;
 
 /// Prepares the path of a request for comparison. The request is forwarded as received.
 ///
-/// Ambiguous are `//`, `\`, `;`, dot segments, and encoded `/`, `\`, `%` and control characters. Of the others, those that
-/// may stand in a path (RFC 3986, section 3.3) are decoded, and the rest are encoded: most servers decode a path before
+/// `//`, `\`, `;`, dot segments, and encoded `/`, `\`, `%` and control characters are ambiguous. Other characters are
+/// decoded if a path may contain them (RFC 3986, section 3.3), and encoded if not. Most servers decode a path before
 /// they use it, so a rule for `/@admin` must also match `/%40admin`.
 #[must_use]
 pub fn comparable(target: &[u8]) -> ComparablePath<'_> {
     if let Some(path) = plain_path(target) {
         return std::str::from_utf8(path).ok().map(Cow::Borrowed);
     }
+
     let end = target.iter().position(|byte| matches!(byte, b'?' | b'#')).unwrap_or(target.len());
     let path = std::str::from_utf8(&target[..end]).ok()?;
     let path = if path.is_empty() { "/" } else { path };
     let path = if path.bytes().all(is_plain) { Cow::Borrowed(path) } else { Cow::Owned(normalize(path)?) };
+
     let is_ambiguous = path.contains("//") || path.split('/').any(|segment| matches!(segment, "." | ".."));
     if is_ambiguous { None } else { Some(path) }
 }
@@ -42,7 +44,8 @@ pub fn plain_path(target: &[u8]) -> Option<&[u8]> {
 
 /// The bytes that stand for themselves in a comparable path. `;` begins parameters, and `*` is special in patterns.
 const PLAIN: [bool; 256] = {
-    let (mut table, mut byte) = ([false; 256], 0_u8);
+    let mut table = [false; 256];
+    let mut byte = 0_u8;
     while byte.is_ascii() {
         table[byte as usize] = byte.is_ascii_alphanumeric()
             || matches!(byte, b'!' | b'$' | b'&'..=b')' | b'+'..=b'/' | b':' | b'=' | b'@' | b'_' | b'~');
@@ -72,6 +75,7 @@ fn normalize(path: &str) -> Option<String> {
             b';' => return None,
             byte => byte,
         };
+
         if byte == b'\\' || byte.is_ascii_control() {
             return None;
         }

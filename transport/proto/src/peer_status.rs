@@ -1,4 +1,4 @@
-//! What a worker thread knows about its connections to another node.
+//! The state of a worker thread's connections to another node.
 
 use std::time::Instant;
 
@@ -7,13 +7,13 @@ use std::time::Instant;
 pub struct PeerStatus {
     /// The state of the link.
     pub link: LinkState,
-    /// Since when no connection works.
+    /// The time since which no connection has worked.
     pub unusable_since: Option<Instant>,
-    /// It has connections, and nothing arrives on any of them.
+    /// The peer has connections, and nothing arrives on any of them.
     pub is_silent: bool,
     /// The last dial has failed, and the next one is not due yet or has not ended.
     pub is_backing_off: bool,
-    /// It has shut down or started in the last seconds. A peer that has just reached its connection limit looks the same.
+    /// The peer has shut down or started in the last seconds. A peer that has just reached its connection limit looks the same.
     pub is_restarting: bool,
 }
 
@@ -25,11 +25,11 @@ pub enum LinkState {
     Unknown,
     /// A connection works.
     Usable,
-    /// It needs its first connection, or one in place of another that has drained or closed.
+    /// The peer needs its first connection, or a replacement for one that has drained or closed.
     Dialing,
-    /// It responds, but accepts no connection.
+    /// The peer responds, but accepts no connection.
     Refused,
-    /// Nothing arrives from it.
+    /// Nothing arrives from the peer.
     CutOff,
 }
 

@@ -16,9 +16,9 @@ pub type PodsByNode = BTreeMap<NodeId, Vec<Arc<Pod>>>;
 /// A pod of the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pod {
-    /// Its address and services.
+    /// The pod's address and services.
     pub info: PodInfo,
-    /// Stands for all its undeclared ports.
+    /// The endpoint that stands for all undeclared ports of the pod.
     pub endpoint: Endpoint,
 }
 
@@ -50,12 +50,12 @@ pub struct PodInfo {
     pub ip: Ipv4Addr,
     /// The services whose policies protect its undeclared ports, sorted.
     pub services: Box<[ServiceName]>,
-    /// It is being deleted.
+    /// The pod is being deleted.
     pub is_terminating: bool,
 }
 
 impl PodInfo {
-    /// Reads it from a record of `service`.
+    /// Reads the pod from a catalog record of `service`.
     #[must_use]
     pub fn from_record(record: &v1::PodRecord, service: &ServiceName) -> Self {
         let others = record.services.iter().filter_map(|name| ServiceName::try_new(service.namespace(), name).ok());
@@ -68,7 +68,7 @@ impl PodInfo {
         }
     }
 
-    /// Its part of a record of `service`.
+    /// The pod's part of a catalog record of `service`.
     #[must_use]
     pub fn to_record(&self, service: &ServiceName) -> v1::PodRecord {
         let others = self.services.iter().filter(|other| *other != service).take(MAX_PUBLISHED_SERVICES);

@@ -19,7 +19,7 @@ pub enum PublicNameError {
     /// No certificate authority would issue a certificate for it by HTTP.
     #[error("'{0}' is not a public host name; write one such as shop.example.com, without scheme, port or *")]
     Invalid(String),
-    /// See the message.
+    /// The list exceeds its size limit.
     #[error("the names have more than {MAX_BYTES} bytes")]
     TooLong,
 }

@@ -162,12 +162,17 @@ impl Breaker {
         match (self, other) {
             (
                 Self::On { failures, success_percent, open, open_max },
-                Self::On { failures: failures2, success_percent: percent2, open: open2, open_max: max2 },
+                Self::On {
+                    failures: other_failures,
+                    success_percent: other_percent,
+                    open: other_open,
+                    open_max: other_max,
+                },
             ) => Self::On {
-                failures: failures.or(failures2),
-                success_percent: success_percent.or(percent2),
-                open: open.or(open2),
-                open_max: open_max.or(max2),
+                failures: failures.or(other_failures),
+                success_percent: success_percent.or(other_percent),
+                open: open.or(other_open),
+                open_max: open_max.or(other_max),
             },
             (this, _) => this,
         }
@@ -273,16 +278,16 @@ impl RetryOn {
     }
 }
 
-const fn bounded(field: &'static str, value: u32, least: u32, most: u32) -> Result<u32, RouteError> {
-    if value < least || value > most { Err(RouteError { field, value, min: least, max: most }) } else { Ok(value) }
+const fn bounded(field: &'static str, value: u32, min: u32, max: u32) -> Result<u32, RouteError> {
+    if value < min || value > max { Err(RouteError { field, value, min, max }) } else { Ok(value) }
 }
 
-fn number(field: &'static str, value: Option<u32>, least: u32, most: u32) -> Result<Option<u32>, RouteError> {
-    value.map(|value| bounded(field, value, least, most)).transpose()
+fn number(field: &'static str, value: Option<u32>, min: u32, max: u32) -> Result<Option<u32>, RouteError> {
+    value.map(|value| bounded(field, value, min, max)).transpose()
 }
 
-fn time(field: &'static str, value: Option<u32>, least: u32, most: u32) -> Result<Option<Duration>, RouteError> {
-    let millis = number(field, value, least, most)?;
+fn time(field: &'static str, value: Option<u32>, min: u32, max: u32) -> Result<Option<Duration>, RouteError> {
+    let millis = number(field, value, min, max)?;
     Ok(millis.map(|millis| Duration::from_millis(millis.into())))
 }
 
@@ -365,7 +370,7 @@ impl TryFrom<&v1::Route> for RouteSettings {
             slow_start: time("slow_start_ms", route.slow_start_ms, 0, HOUR)?,
             priority: route.priority.and_then(|number| {
                 let known = v1::Priority::try_from(number).ok()?;
-                #[allow(clippy::cast_sign_loss)] // what is known is not negative
+                #[allow(clippy::cast_sign_loss)] // Known priorities are not negative.
                 Some(Priority::from_number(known as i32 as u32))
             }),
         })
@@ -427,8 +432,8 @@ impl FromStr for SplitBy {
 
 impl fmt::Display for SplitBy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, key) in self.0.iter().enumerate() {
-            f.write_str(if at == 0 { "" } else { ", " })?;
+        for (index, key) in self.0.iter().enumerate() {
+            f.write_str(if index == 0 { "" } else { ", " })?;
             match key {
                 SplitKey::Header(name) => write!(f, "header:{name}")?,
                 SplitKey::Cookie(name) => write!(f, "cookie:{name}")?,

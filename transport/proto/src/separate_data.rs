@@ -62,7 +62,8 @@ impl DataSet {
     /// Whether both may be the same.
     #[must_use]
     pub fn matches(&self, other: &Self) -> bool {
-        let covers = |one: &Self, other: &Self| one.0 == DATA_OF_PODS && other.0.starts_with(DATA_OF_PODS);
+        let covers =
+            |general: &Self, specific: &Self| general.0 == DATA_OF_PODS && specific.0.starts_with(DATA_OF_PODS);
         self == other || covers(self, other) || covers(other, self)
     }
 }

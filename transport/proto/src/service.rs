@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::macros::text_type;
 
-/// End of the DNS names of services, unless `dns.suffix` is set: no public top-level domain. It is no part of a [`ServiceName`].
+/// Suffix of the DNS names of services, unless `dns.suffix` is set. It is not a public top-level domain, and not part of
+/// a [`ServiceName`].
 pub const DNS_SUFFIX: &str = "mesh";
 /// Namespace of services without an explicit one.
 pub(crate) const DEFAULT_NAMESPACE: &str = "default";
@@ -41,7 +42,7 @@ pub enum ServiceNameError {
 
 fn is_label(text: &str) -> bool {
     (1..=63).contains(&text.len())
-        && text.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
+        && text.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
         && !text.starts_with('-')
         && !text.ends_with('-')
 }
@@ -59,7 +60,8 @@ impl ServiceName {
     /// # Errors
     /// If either is no DNS label.
     pub fn try_new(namespace: &str, name: &str) -> Result<Self, ServiceNameError> {
-        let (namespace, name) = (label(namespace)?, label(name)?);
+        let namespace = label(namespace)?;
+        let name = label(name)?;
         let path = format!("{NS}{namespace}{SVC}{name}");
         // A label has at most 63 bytes.
         #[allow(clippy::cast_possible_truncation)]
@@ -165,7 +167,7 @@ impl ServicePattern {
     /// Does it match every service that `other` matches?
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
-        // A star of the other is matched by a star only.
+        // A `*` in `other` is matched only by a `*`.
         glob(self.namespace.as_bytes(), other.namespace.as_bytes()) && glob(self.name.as_bytes(), other.name.as_bytes())
     }
 
@@ -200,44 +202,50 @@ impl ServicePattern {
 
 /// Matches `*` against any bytes, in linear time apart from backtracking to the last star.
 pub fn glob(pattern: &[u8], text: &[u8]) -> bool {
-    let (mut p, mut t) = (0, 0);
+    let mut pattern_at = 0;
+    let mut text_at = 0;
+    // The position of the last `*`, and the end of the text that it matches so far.
     let mut star: Option<(usize, usize)> = None;
-    while t < text.len() {
-        if pattern.get(p) == Some(&b'*') {
-            star = Some((p, t));
-            p += 1;
-        } else if pattern.get(p) == Some(&text[t]) {
-            p += 1;
-            t += 1;
-        } else if let Some((star_p, star_t)) = star {
-            p = star_p + 1;
-            t = star_t + 1;
-            star = Some((star_p, t));
+
+    while text_at < text.len() {
+        if pattern.get(pattern_at) == Some(&b'*') {
+            star = Some((pattern_at, text_at));
+            pattern_at += 1;
+        } else if pattern.get(pattern_at) == Some(&text[text_at]) {
+            pattern_at += 1;
+            text_at += 1;
+        } else if let Some((star_at, matched_until)) = star {
+            // Backtrack: the `*` takes one more byte.
+            pattern_at = star_at + 1;
+            text_at = matched_until + 1;
+            star = Some((star_at, text_at));
         } else {
             return false;
         }
     }
-    pattern[p..].iter().all(|b| *b == b'*')
+
+    pattern[pattern_at..].iter().all(|byte| *byte == b'*')
 }
 
 /// Is there a text that both patterns match?
-fn overlap(one: &[u8], other: &[u8]) -> bool {
-    // For each pair of rests, from the shortest on: of the last rest of `one`, and of this one.
-    let mut after = vec![false; other.len() + 1];
-    for i in (0..=one.len()).rev() {
-        let mut row = vec![false; other.len() + 1];
-        for j in (0..=other.len()).rev() {
-            row[j] = match (one.get(i), other.get(j)) {
+fn overlap(left: &[u8], right: &[u8]) -> bool {
+    // Dynamic programming over suffixes, shortest first. `row[j]` is whether `left[i..]` and `right[j..]` overlap, and
+    // `next_row[j]` is the same for `left[i + 1..]`.
+    let mut next_row = vec![false; right.len() + 1];
+    for i in (0..=left.len()).rev() {
+        let mut row = vec![false; right.len() + 1];
+        for j in (0..=right.len()).rev() {
+            row[j] = match (left.get(i), right.get(j)) {
                 (None, None) => true,
-                (Some(b'*'), rest) => after[j] || (rest.is_some() && row[j + 1]),
-                (rest, Some(b'*')) => row[j + 1] || (rest.is_some() && after[j]),
-                (Some(a), Some(b)) => a == b && after[j + 1],
+                (Some(b'*'), rest) => next_row[j] || (rest.is_some() && row[j + 1]),
+                (rest, Some(b'*')) => row[j + 1] || (rest.is_some() && next_row[j]),
+                (Some(a), Some(b)) => a == b && next_row[j + 1],
                 _ => false,
             };
         }
-        after = row;
+        next_row = row;
     }
-    after[0]
+    next_row[0]
 }
 
 fn pattern_part(text: &str) -> Result<String, ServiceNameError> {
@@ -251,14 +259,12 @@ impl FromStr for ServicePattern {
     fn from_str(text: &str) -> Result<Self, ServiceNameError> {
         let (namespace, name) = match text.strip_prefix(NS) {
             Some(rest) => rest.split_once(SVC).ok_or_else(|| ServiceNameError::Path(text.to_owned()))?,
-            None => match text.split_once('/') {
-                Some(parts) => parts,
-                None => match text.split_once('.') {
-                    Some((name, namespace)) => (namespace, name),
-                    None => (DEFAULT_NAMESPACE, text),
-                },
-            },
+            None => text
+                .split_once('/')
+                .or_else(|| text.split_once('.').map(|(name, namespace)| (namespace, name)))
+                .unwrap_or((DEFAULT_NAMESPACE, text)),
         };
+
         if namespace.is_empty() || name.is_empty() {
             return Err(ServiceNameError::Shape(text.to_owned()));
         }
@@ -286,8 +292,9 @@ text_type!(ServicePattern, ServiceNameError);
 pub struct ServicePatterns {
     /// Patterns without a glob first, sorted.
     all: Arc<[ServicePattern]>,
+    /// Number of patterns without a glob.
     plain: usize,
-    /// What the issuer of the certificate may grant.
+    /// The services that the issuer of the certificate may grant.
     limit: Option<Arc<Self>>,
 }
 
@@ -376,27 +383,27 @@ mod tests {
     proptest! {
         #[test]
         fn patterns_overlap_if_a_service_matches_both(
-            one in "[ab*]{1,4}", other in "[ab*]{1,4}", name in "[ab]{1,6}",
+            left in "[ab*]{1,4}", right in "[ab*]{1,4}", name in "[ab]{1,6}",
         ) {
-            let [one, other] = [one, other].map(|name| format!("shop/{name}").parse::<ServicePattern>().unwrap());
+            let [left, right] = [left, right].map(|name| format!("shop/{name}").parse::<ServicePattern>().unwrap());
             let service = ServiceName::try_new("shop", &name).unwrap();
-            prop_assert_eq!(one.overlaps(&other), other.overlaps(&one));
-            if one.matches(&service) && other.matches(&service) {
-                prop_assert!(one.overlaps(&other));
+            prop_assert_eq!(left.overlaps(&right), right.overlaps(&left));
+            if left.matches(&service) && right.matches(&service) {
+                prop_assert!(left.overlaps(&right));
             }
-            if one.covers(&other) {
-                prop_assert!(one.overlaps(&other) && (!other.matches(&service) || one.matches(&service)));
+            if left.covers(&right) {
+                prop_assert!(left.overlaps(&right) && (!right.matches(&service) || left.matches(&service)));
             }
         }
     }
 
     #[test]
     fn patterns_without_a_common_service_do_not_overlap() {
-        for (one, other, expected) in
+        for (left, right, expected) in
             [("a*", "*b", true), ("a*", "b*", false), ("*a", "*b", false), ("a", "a", true), ("a*c", "ab", false)]
         {
             let parse = |name: &str| format!("shop/{name}").parse::<ServicePattern>().unwrap();
-            assert_eq!(parse(one).overlaps(&parse(other)), expected, "{one} {other}");
+            assert_eq!(parse(left).overlaps(&parse(right)), expected, "{left} {right}");
         }
     }
 

@@ -53,6 +53,7 @@ pub fn decode(bytes: Vec<u8>) -> Result<String, TextFileError> {
     if bytes.contains(&0) || matches!(bytes[..], [0x30, 0x80..=0x84, ..]) {
         return Err(TextFileError::Binary);
     }
+
     let mut text = String::from_utf8(bytes).map_err(|error| code_page(error.as_bytes(), &error.utf8_error()))?;
     if text.starts_with('\u{feff}') {
         text.drain(..'\u{feff}'.len_utf8());
@@ -71,15 +72,16 @@ fn code_page(bytes: &[u8], error: &std::str::Utf8Error) -> TextFileError {
         0x80..=0x9f => WINDOWS_1252[usize::from(byte - 0x80)],
         _ => char::from(byte),
     };
-    let ends = before.iter().enumerate().filter(|(at, byte)| match byte {
+
+    let line_ends = before.iter().enumerate().filter(|(index, byte)| match byte {
         b'\n' => true,
-        b'\r' => before.get(at + 1) != Some(&b'\n'),
+        b'\r' => before.get(index + 1) != Some(&b'\n'),
         _ => false,
     });
-    TextFileError::CodePage { line: u32::try_from(1 + ends.count()).unwrap_or(u32::MAX), byte, character }
+    TextFileError::CodePage { line: u32::try_from(1 + line_ends.count()).unwrap_or(u32::MAX), byte, character }
 }
 
-/// With a byte-order mark, or ASCII with every other byte zero.
+/// Detects a byte-order mark, or ASCII with every other byte zero.
 fn is_utf16(bytes: &[u8]) -> bool {
     let every_other_is_zero = |first: usize| {
         let mut pairs = bytes.chunks_exact(2).take(8).peekable();

@@ -3,7 +3,8 @@
 /// The name of a version in a route: lower case, with `-` for everything but letters and digits.
 #[must_use]
 pub fn version_name(label: &str) -> String {
-    label.chars().map(|one| if one.is_ascii_alphanumeric() { one.to_ascii_lowercase() } else { '-' }).collect()
+    let fold = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
+    label.chars().map(fold).collect()
 }
 
 /// The label that a name stands for: the equal one, or else the only one with that [name](version_name).

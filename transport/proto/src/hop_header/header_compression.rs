@@ -43,9 +43,10 @@ pub(super) enum HeaderEncoding {
 #[derive(Debug, Default)]
 pub(super) struct EncoderTable {
     hasher: RandomState,
-    lines: Vec<TableEntry>,
+    entries: Vec<TableEntry>,
     size: usize,
-    places: HashMap<u64, u8, RandomState>,
+    /// The table index of each entry, by the hash of its name and value.
+    indexes: HashMap<u64, u8, RandomState>,
     /// Hashes of recent headers without an index; empty at first.
     recent: Vec<u64>,
     /// Index of the oldest hash.
@@ -63,19 +64,20 @@ struct TableEntry {
 /// Table of received headers.
 #[derive(Debug, Default)]
 pub(super) struct DecoderTable {
-    lines: Vec<Option<Box<ReceivedHeader>>>,
+    entries: Vec<Option<Box<ReceivedHeader>>>,
     size: usize,
+    /// Entries that are defined, one bit each.
     known: u64,
     /// Number of messages that must still carry the acknowledgement.
     acks_left: u8,
 }
 
-/// An entry of that table. Its bytes are copies, so that it does not keep a whole packet in memory.
+/// An entry of the [`DecoderTable`]. Its bytes are copies, so that it does not keep a whole packet in memory.
 #[derive(Debug, Clone)]
 pub(super) struct ReceivedHeader {
     pub(super) name: Box<[u8]>,
     pub(super) value: Bytes,
-    /// Spares each use the validation. `None` for an invalid header or a pseudo-header.
+    /// The validated field, so that each use need not validate it again. `None` for an invalid header or a pseudo-header.
     pub(super) valid: Option<OwnedField>,
 }
 
@@ -85,35 +87,43 @@ impl EncoderTable {
         if len > MAX_ENTRY_SIZE {
             return HeaderEncoding::Literal;
         }
+
         let mut hasher = self.hasher.build_hasher();
         hasher.write(name);
         hasher.write(value);
         let hash = hasher.finish();
-        let place = match self.places.get(&hash).copied() {
-            Some(place) => place,
+
+        // A header gets an entry only when it repeats.
+        let index = match self.indexes.get(&hash).copied() {
+            Some(index) => index,
             None if self.was_seen(hash) && self.has_room(name, len) => self.define(hash, name, value),
             None => return HeaderEncoding::Literal,
         };
-        let line = &self.lines[usize::from(place)];
-        if *line.name != *name || *line.value != *value {
+
+        // Two headers may have the same hash.
+        let entry = &self.entries[usize::from(index)];
+        if *entry.name != *name || *entry.value != *value {
             return HeaderEncoding::Literal;
         }
-        if self.acknowledged >> place & 1 == 1 {
-            HeaderEncoding::Indexed(place)
+
+        if self.acknowledged >> index & 1 == 1 {
+            HeaderEncoding::Indexed(index)
         } else {
-            HeaderEncoding::LiteralWithIndex(place)
+            HeaderEncoding::LiteralWithIndex(index)
         }
     }
 
     /// The peer acknowledged these entries.
-    pub(super) fn on_acknowledged(&mut self, places: u64) {
-        self.acknowledged |= places;
+    pub(super) fn on_acknowledged(&mut self, entries: u64) {
+        self.acknowledged |= entries;
     }
 
+    /// Whether this hash is among the recent ones. If not, it is added.
     fn was_seen(&mut self, hash: u64) -> bool {
         if self.recent.contains(&hash) {
             return true;
         }
+
         if self.recent.len() < RECENT {
             self.recent.push(hash);
         } else {
@@ -124,34 +134,35 @@ impl EncoderTable {
     }
 
     fn has_room(&self, name: &[u8], len: usize) -> bool {
-        let fits = self.lines.len() < MAX_ENTRIES && self.size + len <= MAX_TABLE_SIZE;
-        fits && self.lines.iter().filter(|line| *line.name == *name).count() < MAX_ENTRIES_PER_NAME
+        let fits = self.entries.len() < MAX_ENTRIES && self.size + len <= MAX_TABLE_SIZE;
+        fits && self.entries.iter().filter(|entry| *entry.name == *name).count() < MAX_ENTRIES_PER_NAME
     }
 
     fn define(&mut self, hash: u64, name: &[u8], value: &[u8]) -> u8 {
-        let place = u8::try_from(self.lines.len()).expect("there are 64");
-        self.lines.push(TableEntry { name: name.into(), value: value.into() });
+        let index = u8::try_from(self.entries.len()).expect("there are 64");
+        self.entries.push(TableEntry { name: name.into(), value: value.into() });
         self.size += name.len() + value.len();
-        self.places.insert(hash, place);
-        place
+        self.indexes.insert(hash, index);
+        index
     }
 }
 
 impl DecoderTable {
-    pub(super) fn entry(&self, place: u64) -> Result<&ReceivedHeader, &'static str> {
-        let line = usize::try_from(place).ok().and_then(|place| self.lines.get(place)?.as_deref());
-        line.ok_or("a line is named that was never said")
+    pub(super) fn entry(&self, index: u64) -> Result<&ReceivedHeader, &'static str> {
+        let entry = usize::try_from(index).ok().and_then(|index| self.entries.get(index)?.as_deref());
+        entry.ok_or("a line is named that was never said")
     }
 
     /// Stores a header. The peer repeats it until it gets the acknowledgement.
-    pub(super) fn define(&mut self, place: u64, name: &[u8], value: &[u8]) -> Result<(), &'static str> {
-        let place =
-            usize::try_from(place).ok().filter(|place| *place < MAX_ENTRIES).ok_or("more lines than may be known")?;
+    pub(super) fn define(&mut self, index: u64, name: &[u8], value: &[u8]) -> Result<(), &'static str> {
+        let index =
+            usize::try_from(index).ok().filter(|index| *index < MAX_ENTRIES).ok_or("more lines than may be known")?;
         self.acks_left = ACK_REPEATS;
-        if self.lines.len() <= place {
-            self.lines.resize(place + 1, None);
+        if self.entries.len() <= index {
+            self.entries.resize(index + 1, None);
         }
-        if let Some(known) = &self.lines[place] {
+
+        if let Some(known) = &self.entries[index] {
             return if *known.name == *name && known.value == value {
                 Ok(())
             } else {
@@ -162,10 +173,11 @@ impl DecoderTable {
         if self.size > MAX_TABLE_SIZE {
             return Err("longer lines than may be known");
         }
+
         let valid = OwnedField::new(name, value);
-        self.lines[place] =
+        self.entries[index] =
             Some(Box::new(ReceivedHeader { name: name.into(), value: Bytes::copy_from_slice(value), valid }));
-        self.known |= 1 << place;
+        self.known |= 1 << index;
         Ok(())
     }
 
@@ -182,53 +194,55 @@ mod tests {
 
     #[test]
     fn repeated_header_is_indexed_after_its_acknowledgement() {
-        let mut said = EncoderTable::default();
-        assert_eq!(said.encode(b"accept", b"*/*"), HeaderEncoding::Literal);
+        let mut encoder = EncoderTable::default();
+        assert_eq!(encoder.encode(b"accept", b"*/*"), HeaderEncoding::Literal);
         for _ in 0..3 {
-            assert_eq!(said.encode(b"accept", b"*/*"), HeaderEncoding::LiteralWithIndex(0));
+            assert_eq!(encoder.encode(b"accept", b"*/*"), HeaderEncoding::LiteralWithIndex(0));
         }
-        said.on_acknowledged(1);
-        assert_eq!(said.encode(b"accept", b"*/*"), HeaderEncoding::Indexed(0));
-        assert_eq!(said.encode(b"accept*", b"/*"), HeaderEncoding::Literal, "the same bytes and not the same line");
+        encoder.on_acknowledged(1);
+        assert_eq!(encoder.encode(b"accept", b"*/*"), HeaderEncoding::Indexed(0));
+        assert_eq!(encoder.encode(b"accept*", b"/*"), HeaderEncoding::Literal, "the same bytes and not the same line");
     }
 
     #[test]
     fn changing_header_does_not_fill_the_table() {
-        let mut said = EncoderTable::default();
+        let mut encoder = EncoderTable::default();
         for second in 0..1_000 {
             for _ in 0..3 {
-                said.encode(b"date", format!("{second}").as_bytes());
+                encoder.encode(b"date", format!("{second}").as_bytes());
             }
         }
-        assert_eq!(said.lines.len(), MAX_ENTRIES_PER_NAME);
+        assert_eq!(encoder.entries.len(), MAX_ENTRIES_PER_NAME);
         assert_eq!(
-            [said.encode(b"server", b"x"), said.encode(b"server", b"x")],
+            [encoder.encode(b"server", b"x"), encoder.encode(b"server", b"x")],
             [HeaderEncoding::Literal, HeaderEncoding::LiteralWithIndex(8)]
         );
     }
 
     #[test]
     fn table_size_is_limited_on_both_sides() {
-        let (mut said, mut heard) = (EncoderTable::default(), DecoderTable::default());
+        let mut encoder = EncoderTable::default();
+        let mut decoder = DecoderTable::default();
         for n in 0..200 {
-            let (name, value) = (format!("x-{n}"), "v".repeat(n * 10));
+            let name = format!("x-{n}");
+            let value = "v".repeat(n * 10);
             for _ in 0..2 {
-                if let HeaderEncoding::LiteralWithIndex(place) = said.encode(name.as_bytes(), value.as_bytes()) {
-                    heard.define(place.into(), name.as_bytes(), value.as_bytes()).unwrap();
+                if let HeaderEncoding::LiteralWithIndex(place) = encoder.encode(name.as_bytes(), value.as_bytes()) {
+                    decoder.define(place.into(), name.as_bytes(), value.as_bytes()).unwrap();
                 }
             }
         }
-        assert!(said.size <= MAX_TABLE_SIZE && said.lines.len() <= MAX_ENTRIES && heard.size == said.size);
-        assert!(heard.define(64, b"a", b"b").is_err());
-        assert!(heard.define(0, b"x-0", b"other").is_err());
-        assert!(heard.entry(63).is_err() || said.lines.len() == MAX_ENTRIES);
+        assert!(encoder.size <= MAX_TABLE_SIZE && encoder.entries.len() <= MAX_ENTRIES && decoder.size == encoder.size);
+        assert!(decoder.define(64, b"a", b"b").is_err());
+        assert!(decoder.define(0, b"x-0", b"other").is_err());
+        assert!(decoder.entry(63).is_err() || encoder.entries.len() == MAX_ENTRIES);
     }
 
     #[test]
     fn acknowledgement_is_repeated_a_few_times() {
-        let mut heard = DecoderTable::default();
-        assert_eq!(heard.take_acknowledged(), None);
-        heard.define(1, b"a", b"b").unwrap();
-        assert_eq!(std::iter::from_fn(|| heard.take_acknowledged()).collect::<Vec<_>>(), [2; 8]);
+        let mut decoder = DecoderTable::default();
+        assert_eq!(decoder.take_acknowledged(), None);
+        decoder.define(1, b"a", b"b").unwrap();
+        assert_eq!(std::iter::from_fn(|| decoder.take_acknowledged()).collect::<Vec<_>>(), [2; 8]);
     }
 }
