@@ -16,7 +16,7 @@ pub struct Author<'a> {
     pub signer: &'a dyn Signer,
     /// The documents of the mesh.
     pub present: &'a Store,
-    /// Also has the documents that the mesh may have lost. New versions follow these.
+    /// Like `present`, plus the documents that the mesh may have lost. New versions follow these.
     pub store: &'a Store,
     /// The current time, in Unix milliseconds.
     pub now_ms: u64,
@@ -209,7 +209,8 @@ impl Author<'_> {
 
     /// Signs a permanent version. For the `Mesh` document, `content` is its `authorization`.
     pub fn sign_content(&self, name: &DocumentName, content: Option<Value>) -> Result<Document, Refusal> {
-        let Some(mesh) = self.store.mesh().filter(|_| name.kind == MESH_KIND) else {
+        let mesh = if name.kind == MESH_KIND { self.store.mesh() } else { None };
+        let Some(mesh) = mesh else {
             let body = content.map(|content| serde_json::to_vec(&content)).transpose().map_err(Refusal::failed)?;
             return self.sign(name.clone(), body);
         };

@@ -10,13 +10,14 @@ pub fn check_age(present: &Store, file: &[Document], new: &[Document], now: u64)
     let mut after = present.clone();
     after.merge(new.to_vec(), now);
 
-    let own: BTreeSet<Hash> = file.iter().map(Document::hash).collect();
-    for document in new.iter().filter(|one| one.name().kind != MESH_KIND) {
+    let in_file: BTreeSet<Hash> = file.iter().map(Document::hash).collect();
+    for document in new.iter().filter(|document| document.name().kind != MESH_KIND) {
         let name = document.name();
-        let Some(later) = after.effective(name).map(|found| found.document).filter(|one| !own.contains(&one.hash()))
-        else {
+        let in_effect = after.effective(name).map(|found| found.document);
+        let Some(later) = in_effect.filter(|version| !in_file.contains(&version.hash())) else {
             continue;
         };
+
         let message =
             format!("{name}: the mesh has a later version, revision {} of {}", later.revision(), later.signer());
         return Err(Refusal::new(RefusalKind::Failed, message, "nothing was applied; sign the document again"));

@@ -19,7 +19,7 @@ use crate::{Hash, PublicKey, Signer};
 pub const MAX_DOCUMENT: usize = 16 << 10;
 /// Maximum size of an encoded `Mesh` document, in bytes.
 pub const MAX_MESH_DOCUMENT: usize = 256 << 10;
-/// Maximum revision that counts as such.
+/// Highest revision that ranks by its number; see [`Document::order`].
 pub(crate) const MAX_REVISION: u64 = 1 << 53;
 /// Maximum length of kind, namespace and name, in bytes.
 const MAX_NAME: usize = 253;
@@ -37,16 +37,18 @@ pub struct Document {
 }
 
 impl Document {
-    /// Verifies a received document: size, mesh, names, body and signature. Not whether the signer has the right.
+    /// Verifies a received document: size, mesh, names, body and signature. The signer's rights are not checked here.
     pub fn verify(signed: v1::SignedDocument, mesh: &TrustDomain) -> Result<Self, DocumentError> {
         let content: v1::Document = decode::message("Document", signed.document.clone(), MAX_MESH_DOCUMENT)?;
         if content.kind != MESH_KIND && signed.document.len() > MAX_DOCUMENT {
-            let (size, limit) = (signed.document.len(), MAX_DOCUMENT);
+            let size = signed.document.len();
+            let limit = MAX_DOCUMENT;
             return Err(DecodeError::TooLarge { what: "Document", size, limit }.into());
         }
         if content.mesh != mesh.as_str() {
             return Err(DocumentError::WrongMesh(content.mesh.escape_default().to_string()));
         }
+
         let [signature] = &signed.signatures[..] else {
             return Err(DocumentError::Signatures(signed.signatures.len()));
         };
@@ -54,6 +56,7 @@ impl Document {
         if !signer.verify(&signed_bytes(&signed.document), &signature.signature) {
             return Err(DocumentError::Forged);
         }
+
         let name = DocumentName {
             kind: content.kind.clone(),
             namespace: content.namespace.clone(),
@@ -71,6 +74,7 @@ impl Document {
             (true, false) => return Err(DocumentError::Malformed("a deletion has no body")),
             (false, _) => check_json(&content.body).map_err(DocumentError::Body)?,
         }
+
         Ok(Self { hash: Hash::of(&signed.document), signed, content, name, signer })
     }
 
@@ -95,6 +99,7 @@ impl Document {
             fingerprint: fingerprint.map(|hash| Bytes::copy_from_slice(&hash.0)).unwrap_or_default(),
             source: source.unwrap_or_default(),
         };
+
         let document = Bytes::from(content.encode_to_vec());
         let signature = Bytes::copy_from_slice(&signer.sign(&signed_bytes(&document)));
         let key = Bytes::copy_from_slice(&signer.public_key().0);
@@ -102,13 +107,13 @@ impl Document {
         Self::verify(v1::SignedDocument { document, signatures }, mesh)
     }
 
-    /// What it is about.
+    /// Kind, namespace and name.
     #[must_use]
     pub const fn name(&self) -> &DocumentName {
         &self.name
     }
 
-    /// Who signed it.
+    /// The key that signed this version.
     #[must_use]
     pub const fn signer(&self) -> PublicKey {
         self.signer
@@ -126,7 +131,7 @@ impl Document {
         self.content.revision
     }
 
-    /// When it was signed, by the signer's clock: Unix seconds. For humans only.
+    /// The signing time by the signer's clock, in Unix seconds. For display only.
     #[must_use]
     pub const fn signed_at(&self) -> i64 {
         self.content.signed_at
@@ -161,12 +166,14 @@ impl Document {
         self.content.seen.iter().any(|seen| seen[..] == other.0)
     }
 
-    /// The content that this document has for another one, as a version of that one for reading alone. The signature stays
-    /// that of this document.
+    /// Builds a read-only version of the document `name` from content that this document carries for it. The signature
+    /// stays that of this document.
     pub(crate) fn as_version_of(&self, name: DocumentName, revision: u64, body: Option<Vec<u8>>) -> Self {
-        let (deleted, body) = (body.is_none(), Bytes::from(body.unwrap_or_default()));
-        let DocumentName { kind, namespace, name: own } = name.clone();
-        let content = v1::Document { kind, namespace, name: own, revision, deleted, body, ..self.content.clone() };
+        let deleted = body.is_none();
+        let body = Bytes::from(body.unwrap_or_default());
+        let DocumentName { kind, namespace, name: short_name } = name.clone();
+        let content =
+            v1::Document { kind, namespace, name: short_name, revision, deleted, body, ..self.content.clone() };
         Self { content, name, ..self.clone() }
     }
 
@@ -176,14 +183,14 @@ impl Document {
         &self.signed
     }
 
-    /// Order of versions that do not know each other: the highest is in effect. Revisions that nobody reaches by counting
-    /// are the lowest, so that one document cannot end the changes of its signer.
+    /// Order of concurrent versions: the highest is in effect. Revisions too high to be reached by counting rank lowest,
+    /// so that one document cannot block all later changes of its signer.
     pub(crate) const fn order(&self) -> (u64, Hash) {
         (if self.content.revision > MAX_REVISION { 0 } else { self.content.revision }, self.hash)
     }
 }
 
-/// What a document is about. Versions with the same name replace each other.
+/// The identity of a document. Versions with the same name replace each other.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DocumentName {
     /// Kind, such as `Revocation`.
@@ -231,7 +238,7 @@ impl fmt::Display for DocumentName {
 /// Content of a new version, to be signed.
 #[derive(Debug, Clone)]
 pub struct Draft {
-    /// What it is about.
+    /// Kind, namespace and name.
     pub name: DocumentName,
     /// Higher than that of all known versions.
     pub revision: u64,
@@ -318,7 +325,9 @@ pub fn mesh_of(text: &str) -> Option<TrustDomain> {
 /// Reads a file. Also returns the numbers of damaged lines with the errors.
 #[must_use]
 pub fn parse(text: &str, mesh: &TrustDomain) -> (Vec<Document>, Vec<(usize, DocumentError)>) {
-    let (mut documents, mut errors) = (Vec::new(), Vec::new());
+    let mut documents = Vec::new();
+    let mut errors = Vec::new();
+
     let lines = text.lines().map(str::trim).enumerate();
     for (index, line) in lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#')) {
         let bytes = BASE64_STANDARD.decode(line).map_err(|_| DocumentError::Malformed("no Base64"));

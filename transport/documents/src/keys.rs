@@ -41,7 +41,7 @@ impl PublicKey {
 }
 
 impl Hash {
-    /// Its first 8 bytes, which name it where a collision does no harm.
+    /// The first 8 bytes, which identify the hash where a collision does no harm.
     #[must_use]
     pub fn prefix(&self) -> [u8; 8] {
         let mut prefix = [0; 8];

@@ -6,7 +6,7 @@
 //! - [`MeshLink`]: one owner's half of a link to another mesh
 //! - [`Trial`]: body of a `Trial`: a change that takes itself back
 //! - [`Author`]: signs changes, and starts, confirms and undoes their trials
-//! - [`Removal`]: what ends with an administrator or an authority
+//! - [`Removal`]: the documents and certificates that end with an administrator or an authority
 //! - [`Store`]: the documents of a node, and which of them are in effect
 
 mod author;

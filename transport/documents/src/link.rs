@@ -127,7 +127,7 @@ impl MeshLink {
         })
     }
 
-    /// The links of a store, each with its document. Those with a namespace are ignored, because any editor can sign them.
+    /// The links of a store, each with its document. Links with a namespace are ignored, because any editor can sign them.
     pub fn all(store: &Store) -> impl Iterator<Item = (&Document, Result<Self, Finding>)> {
         let documents = store.effective_of(LINK_KIND).map(|found| found.document);
         documents.filter(|document| document.name().namespace.is_empty()).map(|document| {
@@ -222,23 +222,24 @@ fn read_gateway(key: &str, text: &str) -> Result<String, Finding> {
 }
 
 fn read_address(key: &str, text: &str) -> Result<Seed, Finding> {
-    let named = || {
-        let (name, port) = text.rsplit_once(':')?;
-        let name = name.strip_prefix("dns:").unwrap_or(name);
-        let port = port.parse().ok().filter(|port| *port != 0)?;
-        let is_numeric = name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-        (is_host_name(name) && !is_numeric).then(|| Seed::Dns { name: name.to_owned(), port })
-    };
-
     let address =
         text.parse().ok().filter(|address: &SocketAddr| address.port() != 0 && !address.ip().is_unspecified());
-    address.map(Seed::Addr).or_else(named).ok_or_else(|| {
+    address.map(Seed::Addr).or_else(|| dns_address(text)).ok_or_else(|| {
         Finding::error_at(
             key,
             format!("{} is not an address", shown(text)),
             "write HOST:PORT, with the gateway's mesh.link_port",
         )
     })
+}
+
+/// Parses `HOST:PORT` or `dns:HOST:PORT`.
+fn dns_address(text: &str) -> Option<Seed> {
+    let (name, port) = text.rsplit_once(':')?;
+    let name = name.strip_prefix("dns:").unwrap_or(name);
+    let port = port.parse().ok().filter(|port| *port != 0)?;
+    let is_numeric = name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    (is_host_name(name) && !is_numeric).then(|| Seed::Dns { name: name.to_owned(), port })
 }
 
 fn is_host_name(text: &str) -> bool {

@@ -34,15 +34,15 @@ pub const VERSION_PATHS_PATH: &str = "/v1/paths/versions";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct MeshSpec {
-    /// Rises with each recovery. A higher term counts over any revision of a lower one.
+    /// Increases with each recovery. A higher term outranks any revision of a lower term.
     pub term: u64,
     /// The only key that signs this document. Never changes within a term.
     pub owner: PublicKey,
     /// The key that begins the next term. Never changes within a term.
     pub recovery: PublicKey,
-    /// Who may issue certificates.
+    /// The authorities that may issue certificates.
     pub authorities: Vec<Authority>,
-    /// Who else may sign documents.
+    /// The keys besides the owner's that may sign documents.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub administrators: Vec<Administrator>,
     /// Defaults of authorization.
@@ -50,14 +50,14 @@ pub struct MeshSpec {
     pub authorization: Authorization,
     /// Policies also guard the other ways to a further port: its other names, and a pod's address. Otherwise they only audit those.
     ///
-    /// It is no part of [`Authorization`], whose unknown fields released versions drop when they sign.
+    /// The field is not part of [`Authorization`], whose unknown fields released versions drop when they sign.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub all_ports: bool,
     /// A [`TraceparentMode`](starling_proto::TraceparentMode), as text so that the modes of later versions are kept.
     /// `None`: the mesh is older than this setting, and its owner has not chosen.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub traceparent: Option<String>,
-    /// Changes of its parts, the latest last: of two versions signed at the same time, the one that has changed a part counts.
+    /// Changes of the document's parts, the latest last. Of two concurrent versions, the one that has changed a part wins.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub changes: Vec<Change>,
     /// Fields of later versions.
@@ -72,16 +72,16 @@ impl MeshSpec {
         if signer == self.owner {
             return true;
         }
-        document.kind != MESH_KIND
-            && self.administrators.iter().filter(|administrator| administrator.key == signer).any(|administrator| {
-                match administrator.role {
-                    Role::Editor => {
-                        !document.namespace.is_empty() && administrator.namespaces.contains(&document.namespace)
-                    }
-                    Role::Operator => document.kind == REVOCATION_KIND && document.namespace.is_empty(),
-                    Role::Auditor | Role::Unknown => false,
-                }
-            })
+        if document.kind == MESH_KIND {
+            return false;
+        }
+
+        let mut rights = self.administrators.iter().filter(|administrator| administrator.key == signer);
+        rights.any(|right| match right.role {
+            Role::Editor => !document.namespace.is_empty() && right.namespaces.contains(&document.namespace),
+            Role::Operator => document.kind == REVOCATION_KIND && document.namespace.is_empty(),
+            Role::Auditor | Role::Unknown => false,
+        })
     }
 
     /// May this key sign join tokens?
@@ -130,11 +130,16 @@ impl MeshSpec {
         if self.traceparent != before.traceparent {
             parts.push(TRACEPARENT.to_owned());
         }
-        parts.extend(self.authorities.iter().filter(|one| !before.authorities.contains(one)).map(Authority::part));
-        for (one, other) in [(&*self, before), (before, &*self)] {
-            let differing = one.administrators.iter().filter(|right| !other.has_right(right));
+
+        let changed_authorities = self.authorities.iter().filter(|authority| !before.authorities.contains(authority));
+        parts.extend(changed_authorities.map(Authority::part));
+
+        // Both added and removed rights are changes.
+        for (version, other) in [(&*self, before), (before, &*self)] {
+            let differing = version.administrators.iter().filter(|right| !other.has_right(right));
             parts.extend(differing.map(Administrator::part));
         }
+
         self.changes.extend(parts.into_iter().map(|part| Change { part, id }));
         let excess = self.changes.len().saturating_sub(MAX_CHANGES);
         self.changes.drain(..excess);
@@ -151,17 +156,18 @@ impl MeshSpec {
 
     /// Has this version taken a right away without the knowledge of `other`?
     fn has_removed(&self, right: &Administrator, other: &Self) -> bool {
-        let is_changed = || [right.part(), right.key.to_string()].iter().any(|part| self.has_changed(part, other));
-        !self.has_right(right) && is_changed()
+        !self.has_right(right) && [right.part(), right.key.to_string()].iter().any(|part| self.has_changed(part, other))
     }
 
-    /// Adds the changes of a version that was signed elsewhere at the same time. Where both have changed a part, refusals
-    /// count: removed rights and authorities, and the stricter default.
+    /// Adds the changes of a concurrent version. Where both have changed a part, the restrictive change wins: removed
+    /// rights and authorities, and the stricter default.
     pub(crate) fn combine(&mut self, other: &Self) {
         let own = self.clone();
+
         let added = other.administrators.iter().filter(|right| !own.has_right(right) && !own.has_removed(right, other));
         self.administrators.retain(|right| !other.has_removed(right, &own));
         self.administrators.extend(added.cloned());
+
         for theirs in &other.authorities {
             let part = theirs.part();
             let Some(known) = self.authorities.iter_mut().find(|known| known.certificate == theirs.certificate) else {
@@ -171,26 +177,33 @@ impl MeshSpec {
             match (own.has_changed(&part, other), other.has_changed(&part, &own)) {
                 (true, false) => {}
                 (false, true) => known.clone_from(theirs),
-                _ if known.removed.is_none() => known.removed.clone_from(&theirs.removed),
-                _ => {}
+                _ => {
+                    if known.removed.is_none() {
+                        known.removed.clone_from(&theirs.removed);
+                    }
+                }
             }
         }
+
         match (own.has_changed(DEFAULT, other), other.has_changed(DEFAULT, &own)) {
             (true, false) => {}
             (false, true) => self.authorization = other.authorization.clone(),
             _ => self.authorization.default = own.authorization.default.max(other.authorization.default),
         }
+
         match (own.has_changed(ALL_PORTS, other), other.has_changed(ALL_PORTS, &own)) {
             (true, false) => {}
             (false, true) => self.all_ports = other.all_ports,
             _ => self.all_ports |= other.all_ports,
         }
+
         match (own.has_changed(TRACEPARENT, other), other.has_changed(TRACEPARENT, &own)) {
             (true, false) => {}
             (false, true) => self.traceparent.clone_from(&other.traceparent),
             // All nodes must choose the same mode. `off` sorts first.
             _ => self.traceparent = own.traceparent.iter().chain(&other.traceparent).min().cloned(),
         }
+
         for (field, value) in &other.other {
             self.other.entry(field.clone()).or_insert_with(|| value.clone());
         }
@@ -209,7 +222,7 @@ impl MeshSpec {
 pub struct MeshDocument {
     /// The document.
     pub document: Document,
-    /// Its body.
+    /// The parsed body.
     pub spec: MeshSpec,
 }
 
@@ -227,13 +240,13 @@ impl MeshDocument {
         Ok(Self { document, spec })
     }
 
-    /// Its name, the same in each mesh.
+    /// The name of the document, which is the same in every mesh.
     #[must_use]
     pub fn name() -> DocumentName {
         DocumentName::cluster_wide(MESH_KIND, MESH_NAME)
     }
 
-    /// Is it the first one of its term? Its hash is the fingerprint of the mesh.
+    /// Whether this is the first version of its term. The hash of that version is the fingerprint of the mesh.
     #[must_use]
     pub const fn is_first(&self) -> bool {
         self.document.revision() == 1
@@ -248,13 +261,16 @@ impl MeshDocument {
         (self.document.signed_at(), self.document.hash())
     }
 
-    /// Was it signed with the changes of `other`? A version names those before it, the last ones at least.
+    /// Whether this version was signed with the changes of `other`. A version lists at least its most recent predecessors.
     pub(crate) fn follows(&self, other: &Self) -> bool {
-        let (own, theirs) = (&self.document, &other.document);
-        self.spec.term > other.spec.term
-            || (self.spec.term == other.spec.term
-                && (own.has_seen(theirs.hash())
-                    || theirs.revision().saturating_add(own.seen().count() as u64) < own.revision()))
+        let own = &self.document;
+        let theirs = &other.document;
+        if self.spec.term != other.spec.term {
+            return self.spec.term > other.spec.term;
+        }
+
+        let is_too_old_to_list = theirs.revision().saturating_add(own.seen().count() as u64) < own.revision();
+        own.has_seen(theirs.hash()) || is_too_old_to_list
     }
 }
 
@@ -264,7 +280,7 @@ impl MeshDocument {
 pub struct Authority {
     /// `root`, or the name of the enroller's node.
     pub name: String,
-    /// Its certificate (DER).
+    /// The authority's certificate (DER).
     #[serde(with = "base64_bytes")]
     pub certificate: Vec<u8>,
     /// Limits of an enroller; a root has none.
@@ -284,7 +300,7 @@ impl Authority {
     }
 }
 
-/// What is left of a removed authority.
+/// The record of a removed authority.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Removed {
@@ -294,7 +310,7 @@ pub struct Removed {
     pub valid: Vec<Hash>,
 }
 
-/// What an enroller may issue.
+/// Limits on the certificates that an enroller may issue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Enroller {
@@ -306,7 +322,7 @@ pub struct Enroller {
     pub max_lifetime_seconds: u64,
 }
 
-/// Someone who may sign documents or read remotely.
+/// A key that may sign documents or read remotely.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Administrator {
@@ -322,7 +338,7 @@ pub struct Administrator {
 }
 
 impl Administrator {
-    /// The part that this right is.
+    /// Identifies this right in a [`Change`].
     fn part(&self) -> String {
         format!("{} {:?} {}", self.key, self.role, self.namespaces.join(" "))
     }
@@ -363,20 +379,20 @@ pub enum Role {
 /// Defaults of authorization.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Authorization {
-    /// What happens to a request that no document decides.
+    /// The action for a request that no document decides.
     #[serde(default)]
     pub default: DefaultAction,
 }
 
-/// What happens to a request that no document decides, the strictest last.
+/// The action for a request that no document decides, the strictest last.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum DefaultAction {
-    /// It is served.
+    /// The request is served.
     #[default]
     Allow,
-    /// It is served, counted and logged.
+    /// The request is served, counted and logged.
     Audit,
-    /// It is refused. Also the meaning of values of later versions.
+    /// The request is refused. Values of later versions also mean this.
     #[serde(other)]
     Deny,
 }
@@ -391,7 +407,7 @@ pub fn read_message(nonce: &[u8], node: NodeId, path: &str) -> Vec<u8> {
 /// Time after a recovery in which a second one with the same recovery key counts, in seconds: both sides of a network
 /// partition may have begun a term. Later, a recovery key that was used once is worth nothing.
 const RECOVERY_CONFLICT: u64 = 30 * 86_400;
-/// Maximum number of versions that were signed without knowledge of each other. Of more, the highest count.
+/// Maximum number of concurrent versions. Beyond that, the highest are kept.
 const MAX_CONCURRENT: usize = 8;
 
 /// The `Mesh` document over time: the first version of each term, and those in effect.
@@ -405,7 +421,7 @@ pub(crate) struct MeshHistory {
     firsts: BTreeMap<u64, MeshDocument>,
     /// Versions of the latest term that no other one follows, the highest first. Usually one.
     latest: Vec<MeshDocument>,
-    /// The highest of them, with the changes of the others in its body.
+    /// The highest version in `latest`, with the changes of the others in its body.
     current: Option<MeshDocument>,
 }
 
@@ -450,14 +466,16 @@ impl MeshHistory {
         now: u64,
     ) -> (bool, Vec<(MeshDocument, DocumentError)>) {
         let (mut firsts, later): (Vec<_>, Vec<_>) = versions.into_iter().partition(MeshDocument::is_first);
-        let (mut changed, mut refused) = (false, Vec::new());
-        // One may be the proof of another.
+        let mut changed = false;
+        let mut refused = Vec::new();
+
+        // One first version may be the proof of another, so repeat until a pass accepts none.
         loop {
             let before = firsts.len();
             for first in std::mem::take(&mut firsts) {
                 match self.check_first(&first, now) {
                     Ok(true) => {
-                        // The versions of a replaced first one end with it.
+                        // If this replaces the first version of a term, the later versions of that term end too.
                         self.latest.retain(|version| version.spec.term != first.spec.term);
                         self.adopt(&first);
                         self.firsts.insert(first.spec.term, first);
@@ -471,16 +489,19 @@ impl MeshHistory {
                 break;
             }
         }
+
         for first in firsts {
             let error = self.check_first(&first, now).err().unwrap_or(DocumentError::History("it is superseded"));
             refused.push((first, error));
         }
+
         for version in later {
             match self.check_later(&version) {
                 Ok(()) => changed |= self.adopt(&version),
                 Err(error) => refused.push((version, error)),
             }
         }
+
         if changed {
             self.current = self.latest.split_first().map(|(highest, others)| {
                 let mut current = highest.clone();
@@ -493,11 +514,12 @@ impl MeshHistory {
         (changed, refused)
     }
 
-    /// Keeps a version unless a known one follows it, and drops those that it follows.
+    /// Keeps a version unless a known one follows it, and drops the versions that it follows. Returns whether it was kept.
     fn adopt(&mut self, version: &MeshDocument) -> bool {
         if self.latest.iter().any(|known| known.document.hash() == version.document.hash() || known.follows(version)) {
             return false;
         }
+
         self.latest.retain(|known| !version.follows(known));
         self.latest.push(version.clone());
         self.latest.sort_by_key(|known| std::cmp::Reverse(known.order()));
@@ -505,9 +527,10 @@ impl MeshHistory {
         self.latest.iter().any(|known| known.document.hash() == version.document.hash())
     }
 
-    /// `Ok(false)`: it is known already.
+    /// Checks the first version of a term. `Ok(false)`: it is known already, or loses to a concurrent recovery.
     fn check_first(&self, first: &MeshDocument, now: u64) -> Result<bool, DocumentError> {
-        let (spec, signer) = (&first.spec, first.document.signer());
+        let spec = &first.spec;
+        let signer = first.document.signer();
         if let Some(known) = self.firsts.get(&spec.term) {
             return if known.document.hash() == first.document.hash() {
                 Ok(false)
@@ -517,6 +540,7 @@ impl MeshHistory {
                 Err(DocumentError::History("the term began with another version"))
             };
         }
+
         let before = spec.term.checked_sub(1).and_then(|term| self.firsts.get(&term));
         let after = spec.term.checked_add(1).and_then(|term| self.firsts.get(&term));
         let is_proven = if self.firsts.is_empty() {
@@ -525,6 +549,7 @@ impl MeshHistory {
                 None => spec.term == 1 && signer == spec.owner && self.owners.contains(&signer),
             }
         } else {
+            // The previous term names the recovery key, and the next term names this version.
             before.is_some_and(|before| before.spec.recovery == signer)
                 || after.is_some_and(|after| after.document.has_seen(first.document.hash()))
         };
@@ -542,11 +567,13 @@ impl MeshHistory {
     }
 
     fn check_later(&self, version: &MeshDocument) -> Result<(), DocumentError> {
-        let (spec, signer) = (&version.spec, version.document.signer());
+        let spec = &version.spec;
+        let signer = version.document.signer();
         let first =
             self.firsts.get(&spec.term).ok_or(DocumentError::History("the first version of its term is missing"))?;
         if signer != first.spec.owner {
-            let (signer, document) = (signer.to_string(), version.document.name().to_string());
+            let signer = signer.to_string();
+            let document = version.document.name().to_string();
             return Err(DocumentError::NoRight { signer, document });
         }
         if (spec.owner, spec.recovery) != (first.spec.owner, first.spec.recovery) {
@@ -565,7 +592,7 @@ pub const REVOCATION_KIND: &str = "Revocation";
 pub struct Revocation {
     /// Name of the node; of a revoked join token, the name that it grants.
     pub node: String,
-    /// Why, for humans.
+    /// The reason, for display only.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
     /// Unix seconds. The key cannot renew any certificate by then, and the document may be dropped.
@@ -591,8 +618,7 @@ impl Revocation {
     pub fn read(document: &Document) -> Result<Option<Self>, DocumentError> {
         Self::key(document)?;
         let Some(body) = document.body() else { return Ok(None) };
-        let this: Self = serde_json::from_slice(body).map_err(|error| DocumentError::Body(error.to_string()))?;
-        Ok(Some(this))
+        serde_json::from_slice(body).map(Some).map_err(|error| DocumentError::Body(error.to_string()))
     }
 
     /// The id of the revoked key, which is the name of the document.

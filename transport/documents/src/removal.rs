@@ -1,15 +1,16 @@
-//! What the removal of an administrator or an authority ends, and whether its signer knew that.
+//! The documents and certificates that end with an administrator or an authority, and whether the removal's signer knew them.
 //!
 //! A removal lists what stays, from the signer's view of the mesh. The mesh may have changed before the removal arrives.
 
 use crate::{Authority, Change, Document, Hash, MeshSpec, PublicKey, Store};
 
-/// What the signer of a removal has accepted. It is kept among the changes of the `Mesh` document, which all versions pass on.
+/// A consequence that the signer of a removal has accepted. It is kept among the changes of the `Mesh` document, which
+/// all versions pass on.
 #[derive(Debug, Clone, Copy)]
 pub enum Intent<'a> {
-    /// Whatever this administrator's key has signed may end.
+    /// All documents that this administrator's key has signed may end.
     StolenKey(PublicKey),
-    /// Whatever this authority has issued may end.
+    /// All certificates that this authority has issued may end.
     StolenAuthority(&'a Authority),
     /// This version of a document may end.
     Ends(Hash),
@@ -50,7 +51,8 @@ pub struct Removal<'s> {
     pub unreplaced: Vec<&'s Document>,
     /// Authorities that are removed, in their new state.
     pub authorities: Vec<&'s Authority>,
-    /// It answers a theft. It must then apply whatever its signer did not see, or the thief could block it.
+    /// The removal responds to a key theft. It must then apply even to changes that its signer did not see, or the thief
+    /// could block it.
     pub is_urgent: bool,
     after: &'s MeshSpec,
 }
@@ -80,7 +82,11 @@ impl<'s> Removal<'s> {
         Some(Self {
             unreplaced: documents.iter().copied().filter(lacks_replacement).collect(),
             documents,
-            authorities: new.authorities.iter().filter(|one| one.removed.is_some() && was_active(one)).collect(),
+            authorities: new
+                .authorities
+                .iter()
+                .filter(|authority| authority.removed.is_some() && was_active(authority))
+                .collect(),
             is_urgent: new.term > old.term || new.changes.iter().any(reports_theft),
             after: new,
         })

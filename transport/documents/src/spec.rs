@@ -18,12 +18,15 @@ pub fn read_spec<'v, T: Deserialize<'v>>(spec: &'v Value) -> Result<T, Vec<Findi
         let path = error.path().to_string();
         let cause = error.inner().to_string();
         let key = if path == "." { "spec".to_owned() } else { format!("spec.{path}") };
+
         // The messages of serde have the unknown word and the expected ones in backticks.
         let words: Vec<&str> = cause.split('`').skip(1).step_by(2).collect();
         let problem = match words.split_first() {
             Some((word, known)) if cause.starts_with("unknown") => {
-                let hint = nearest(word, known.iter().copied())
-                    .map_or_else(|| format!("known here: {}", known.join(", ")), |one| format!("did you mean {one}?"));
+                let hint = nearest(word, known.iter().copied()).map_or_else(
+                    || format!("known here: {}", known.join(", ")),
+                    |similar| format!("did you mean {similar}?"),
+                );
                 let what = if cause.starts_with("unknown field") { "key" } else { "value" };
                 Finding::error_at(key, format!("unknown {what} {}", shown(word)), hint)
             }

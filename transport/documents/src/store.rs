@@ -16,13 +16,13 @@ use crate::{
     PublicKey, REVOCATION_KIND, Revocation, Revocations, Signer, TRIAL_KIND, TrialDocument,
 };
 
-/// Maximum number of names that a signer may use, and as many deleted ones. Of more, the first in byte order count.
+/// Maximum number of names that a signer may use, and as many deleted ones. Beyond that, the first in byte order are kept.
 pub const MAX_NAMES: usize = 1_000;
-/// The same for the owner.
+/// Like [`MAX_NAMES`], for the owner.
 pub const MAX_OWNER_NAMES: usize = 10_000;
 /// Maximum number of earlier versions that a `Mesh` document names.
 const MAX_SEEN: usize = 200;
-/// The same for other documents, beside the last version of each signer. Less if the body leaves little room.
+/// Like [`MAX_SEEN`], for other documents, besides the last version of each signer. Fewer if the body leaves little room.
 const MAX_OWN_SEEN: usize = 16;
 /// Size of a hash in an encoded document, in bytes.
 const SEEN_SIZE: usize = 34;
@@ -37,7 +37,7 @@ pub const MAX_EXCHANGE: usize = 4 << 20;
 
 /// The documents of a node.
 ///
-/// Of each name it keeps the highest version of every signer who has the right to sign it now. So the order of arrival
+/// For each name, the store keeps the highest version of every signer who may sign it now. So the order of arrival
 /// does not matter, and when a signer is removed, the last version of somebody else is in effect again. Before a signer is
 /// removed, [`Store::sign_again`] keeps what should stay.
 #[derive(Debug, Clone)]
@@ -88,12 +88,13 @@ impl Store {
     /// `owner`, the name of an administrator, or else the key itself.
     #[must_use]
     pub fn signer_name(&self, key: PublicKey) -> String {
-        let mesh = self.mesh().map(|mesh| &mesh.spec);
-        match mesh.and_then(|mesh| mesh.administrators.iter().find(|one| one.key == key)) {
-            _ if mesh.is_some_and(|mesh| mesh.owner == key) => "owner".to_owned(),
-            Some(administrator) => administrator.name.clone(),
-            None => key.to_string(),
+        let Some(mesh) = self.mesh() else { return key.to_string() };
+        if mesh.spec.owner == key {
+            return "owner".to_owned();
         }
+
+        let administrator = mesh.spec.administrators.iter().find(|administrator| administrator.key == key);
+        administrator.map_or_else(|| key.to_string(), |administrator| administrator.name.clone())
     }
 
     /// The namespaces whose calls this key may read. `None` for the owner and auditors, who read all.
@@ -108,7 +109,7 @@ impl Store {
         self.mesh.fingerprint()
     }
 
-    /// Fingerprint of the first known term: also a node that was away for long knows it.
+    /// Fingerprint of the first known term, which even a node that was away for long knows.
     #[must_use]
     pub fn first_fingerprint(&self) -> Option<Hash> {
         self.mesh.documents().next().map(|first| first.document.hash())
@@ -139,7 +140,9 @@ impl Store {
 
     /// Adds documents in one step, in any order. `now`: Unix seconds, for the expiry of revocations.
     pub fn merge(&mut self, documents: Vec<Document>, now: u64) -> Merged {
-        let (mut versions, mut others, mut merged) = (Vec::new(), Vec::new(), Merged::default());
+        let mut versions = Vec::new();
+        let mut others = Vec::new();
+        let mut merged = Merged::default();
         for document in documents {
             if document.name().kind != MESH_KIND {
                 others.push(document);
@@ -151,12 +154,15 @@ impl Store {
                 Err(error) => merged.refused.push((name, error)),
             }
         }
+
+        // The `Mesh` document goes first, because it decides who may sign the others.
         let (changed, refused) = self.mesh.merge(versions, now);
         merged.changed = changed;
         merged.refused.extend(refused.into_iter().map(|(version, error)| (version.document.name().clone(), error)));
         if changed {
             self.drop_without_right();
         }
+
         for document in others {
             let name = document.name().clone();
             match self.add(document, now, &mut merged.lost) {
@@ -164,6 +170,7 @@ impl Store {
                 Err(error) => merged.refused.push((name, error)),
             }
         }
+
         merged.changed |= self.expire(now);
         merged.dropped = self.enforce_limits();
         merged.changed |= !merged.dropped.is_empty();
@@ -177,7 +184,8 @@ impl Store {
     }
 
     fn add(&mut self, document: Document, now: u64, lost: &mut Vec<Document>) -> Result<bool, DocumentError> {
-        let (signer, name) = (document.signer(), document.name());
+        let signer = document.signer();
+        let name = document.name();
         if !self.mesh().is_some_and(|mesh| mesh.spec.may_sign(signer, name)) {
             return Err(DocumentError::NoRight { signer: signer.to_string(), document: name.to_string() });
         }
@@ -187,11 +195,15 @@ impl Store {
         if name.kind == REVOCATION_KIND && Revocation::read(&document)?.is_some_and(|read| read.expires <= now) {
             return Err(DocumentError::Expired);
         }
+
         let versions = self.others.entry(name.clone()).or_default();
         let is_newer = versions.get(&signer).is_none_or(|known| document.order() > known.order());
         if is_newer {
-            let others = versions.len();
-            lost.extend(versions.get(&signer).filter(|known| is_lost(known, &document, others)).cloned());
+            if let Some(known) = versions.get(&signer)
+                && is_lost(known, &document, versions.len())
+            {
+                lost.push(known.clone());
+            }
             versions.insert(signer, document);
         }
         Ok(is_newer)
@@ -223,7 +235,7 @@ impl Store {
         changed
     }
 
-    /// Live and deleted names are counted apart, so that a deletion always finds room. Returns what is beyond the limits.
+    /// Live and deleted names are counted separately, so that a deletion always has room. Returns the dropped names.
     fn enforce_limits(&mut self) -> Vec<DocumentName> {
         let owner = self.mesh().map(|mesh| mesh.spec.owner);
         let mut used: BTreeMap<(PublicKey, bool), usize> = BTreeMap::new();
@@ -319,18 +331,21 @@ impl Store {
     #[must_use]
     pub fn draft(&self, signer: PublicKey, name: DocumentName, body: Option<Vec<u8>>, signed_at: i64) -> Draft {
         let known = || self.others.get(&name).into_iter().flat_map(BTreeMap::values);
-        let own = known().find(|document| document.signer() == signer).map_or(0, |own| own.order().0);
+        let own = known().find(|document| document.signer() == signer);
+
+        let own_revision = own.map_or(0, |own| own.order().0);
         // A draft need not exceed revisions that were made up: it names the versions that it follows.
         let others = known().map(Document::revision).filter(|revision| *revision < MAX_REVISION / 2);
-        let revision = others.fold(own, u64::max) + 1;
+        let revision = others.fold(own_revision, u64::max) + 1;
+
         let mut seen: Vec<Hash> = known().map(Document::hash).collect();
-        // Also those before, so that nodes can tell a version that was replaced from one that was lost.
-        let own = known().find(|document| document.signer() == signer);
+        // List the signer's earlier versions too, so that nodes can tell a replaced version from a lost one.
         let before: Vec<Hash> = own.into_iter().flat_map(Document::seen).filter(|hash| !seen.contains(hash)).collect();
         let room = MAX_DOCUMENT.saturating_sub(body.as_ref().map_or(0, Vec::len)) / SEEN_SIZE;
         seen.extend(before.into_iter().take(MAX_OWN_SEEN.min(room / 4)));
 
-        let replaced = self.effective(&name).filter(|_| body.is_some() && name.kind != TRIAL_KIND);
+        let keeps_source = body.is_some() && name.kind != TRIAL_KIND;
+        let replaced = if keeps_source { self.effective(&name) } else { None };
         let source = replaced.and_then(|found| found.document.source()).map(str::to_owned);
         Draft { name, revision, seen, signed_at, body, fingerprint: self.first_fingerprint(), source }
     }
@@ -349,9 +364,11 @@ impl Store {
             fingerprint: None,
             source: None,
         };
+
         if self.mesh().is_none_or(|current| current.spec.term < spec.term) {
             return draft(1, self.mesh_documents().map(Document::hash).collect());
         }
+
         let mut seen: Vec<Hash> = self.mesh.latest().iter().map(|version| version.document.hash()).collect();
         for before in self.mesh.latest().iter().flat_map(|version| version.document.seen()) {
             if seen.len() < MAX_SEEN && !seen.contains(&before) {
@@ -377,12 +394,13 @@ impl Store {
             let is_needed = document.body().is_some() || others.any(|(_, other)| other.body().is_some());
             (ends && is_needed && keeps(document)).then_some((name, document))
         });
+
         let again = ending.map(|(name, document)| {
             let body = document.body().map(<[u8]>::to_vec);
             let mut draft = self.draft(signer.public_key(), name.clone(), body, document.signed_at());
             draft.source = document.source().map(str::to_owned);
 
-            // It follows the version that ends, and is no change: one that somebody signs at the same time outranks it.
+            // The draft follows the version that ends, but is not a change: a concurrent version must outrank it.
             let own = self.versions(name).find(|known| known.signer() == signer.public_key());
             draft.revision = draft.revision.min(document.revision()).max(own.map_or(0, |own| own.order().0) + 1);
             Document::sign(draft, &self.domain, signer)
@@ -390,12 +408,11 @@ impl Store {
         again.collect()
     }
 
-    /// The version that is in effect once those lose their rights who may not sign it `after` a change of the `Mesh`
-    /// document.
+    /// The version that would be in effect after a change of the `Mesh` document to `after`, which may remove signers.
     #[must_use]
     pub fn effective_after(&self, name: &DocumentName, after: &MeshSpec) -> Option<&Document> {
-        let left = self.versions(name).filter(|one| after.may_sign(one.signer(), name));
-        effective(left.collect::<Vec<_>>()).map(|found| found.document)
+        let remaining = self.versions(name).filter(|version| after.may_sign(version.signer(), name));
+        effective(remaining.collect::<Vec<_>>()).map(|found| found.document)
     }
 
     /// Names all documents of this store, and `received` ones that are not in it yet.
@@ -421,7 +438,7 @@ impl Store {
         page(self.documents(), |prefix| wanted.contains(prefix))
     }
 
-    /// What holds without a trial. Of the `Mesh` document, a trial changes [`Authorization`] alone.
+    /// The version in effect without a trial. In the `Mesh` document, a trial changes only [`Authorization`].
     #[must_use]
     pub fn ordinary(&self, name: &DocumentName) -> Ordinary {
         if name.kind == MESH_KIND {
@@ -443,7 +460,7 @@ impl Store {
         self.effective_of(TRIAL_KIND).filter_map(|found| TrialDocument::read(found.document))
     }
 
-    /// A copy without these documents, for reading alone.
+    /// A read-only copy without these documents.
     #[must_use]
     pub fn without(&self, names: &[DocumentName]) -> Cow<'_, Self> {
         let mut rest = Cow::Borrowed(self);
@@ -458,11 +475,11 @@ impl Store {
         self.others.values().filter_map(|versions| Some(effective(versions.values())?.document))
     }
 
-    /// The documents with the content of these trials, for reading alone: what is signed builds on the ordinary versions.
+    /// A read-only copy with the content of the selected trials. New versions must build on the ordinary versions instead.
     #[must_use]
-    pub fn with_trials(&self, is_meant: impl Fn(&TrialDocument) -> bool) -> Cow<'_, Self> {
+    pub fn with_trials(&self, is_selected: impl Fn(&TrialDocument) -> bool) -> Cow<'_, Self> {
         let mut all = Cow::Borrowed(self);
-        for TrialDocument { document, tried, trial, .. } in self.trials().filter(is_meant) {
+        for TrialDocument { document, tried, trial, .. } in self.trials().filter(is_selected) {
             let body = trial.content.and_then(|content| serde_json::to_vec(&content).ok());
             if tried.kind != MESH_KIND {
                 let version = document.as_version_of(tried.clone(), trial.covers.revision, body);
@@ -500,20 +517,20 @@ pub struct Effective<'s> {
     pub conflicts: Vec<&'s Document>,
 }
 
-/// Did a signer replace its own version without knowing it? `signers`: those of the document. A version names those before
-/// it, the last ones at least.
+/// Whether a signer replaced its own version without knowing it. `signers`: the number of the document's signers. A
+/// version lists at least its most recent predecessors.
 fn is_lost(known: &Document, newer: &Document, signers: usize) -> bool {
     let steps = newer.revision().saturating_sub(known.revision());
-    let is_named = steps <= 1 || steps.saturating_add(signers as u64) <= newer.seen().count() as u64;
-    is_named && !newer.has_seen(known.hash()) && newer.body() != known.body()
+    let would_be_listed = steps <= 1 || steps.saturating_add(signers as u64) <= newer.seen().count() as u64;
+    would_be_listed && !newer.has_seen(known.hash()) && newer.body() != known.body()
 }
 
-/// A version that follows another one outranks it. Of those that do not know each other, a deletion counts last, then the
-/// highest revision counts.
+/// A version that follows another one outranks it. Among concurrent versions, a deletion ranks lowest, and then the
+/// highest revision wins.
 fn effective<'d>(versions: impl IntoIterator<Item = &'d Document, IntoIter: Clone>) -> Option<Effective<'d>> {
     let all = versions.into_iter();
-    let is_followed = |one: &Document| all.clone().any(|other| other.has_seen(one.hash()));
-    let unfollowed = all.clone().filter(|one| !is_followed(one));
+    let is_followed = |version: &Document| all.clone().any(|other| other.has_seen(version.hash()));
+    let unfollowed = all.clone().filter(|version| !is_followed(version));
     let document = unfollowed.max_by_key(|document| (document.body().is_some(), document.order()))?;
     let unseen = |other: &&Document| other.hash() != document.hash() && !document.has_seen(other.hash());
     Some(Effective { document, conflicts: all.filter(unseen).collect() })
@@ -526,7 +543,7 @@ type Prefix = [u8; PREFIX];
 pub struct Page {
     /// The documents.
     pub documents: Vec<SignedDocument>,
-    /// There are more.
+    /// More documents remain for another message.
     pub more: bool,
 }
 
@@ -539,7 +556,8 @@ fn write_prefixes<'p>(prefixes: impl IntoIterator<Item = &'p Prefix>) -> Bytes {
 }
 
 fn page<'d>(documents: impl Iterator<Item = &'d Document>, is_chosen: impl Fn(&Prefix) -> bool) -> Page {
-    let (mut page, mut size) = (Page::default(), 0);
+    let mut page = Page::default();
+    let mut size = 0;
     for document in documents.filter(|document| is_chosen(&document.hash().prefix())) {
         size += document.signed().encoded_len();
         if page.documents.len() == MAX_PAGE_COUNT || (size > MAX_PAGE && !page.documents.is_empty()) {

@@ -24,12 +24,12 @@ const MAX_FORMER: usize = 1_000;
 pub struct Trial {
     /// Kind of the tried document. `Mesh`: the trial is about the default of authorization alone.
     pub kind: String,
-    /// Its name. The namespace is that of the `Trial`, so that whoever may sign the one may sign the other.
+    /// Name of the tried document. Its namespace is that of the `Trial`, so that the same keys may sign both.
     pub name: String,
     /// The tried body; missing if the trial deletes the document. After a confirmation: the body that it replaced.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub content: Option<Value>,
-    /// What holds without the trial.
+    /// The version in effect without the trial.
     pub covers: Covered,
     /// Names of the hosts that use it; all hosts if empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -38,7 +38,7 @@ pub struct Trial {
     pub until: u64,
     /// Maximum time on each host since it arrived there.
     pub seconds: u64,
-    /// How somebody ended it.
+    /// Set once an administrator has ended the trial.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub result: Option<TrialResult>,
 }
@@ -51,20 +51,20 @@ impl Trial {
     }
 }
 
-/// How somebody ended a trial.
+/// How an administrator ended a trial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum TrialResult {
     /// The tried content is an ordinary version now.
     Confirmed,
-    /// The version before holds again.
+    /// The previous version is in effect again.
     TakenBack,
 }
 
 /// An ordinary version of a document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Covered {
-    /// Its revision; 0: there was none.
+    /// The revision; 0 if the document did not exist.
     pub revision: u64,
     /// Hash of its body; missing if there was none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -110,16 +110,17 @@ impl TrialDocument {
         })
     }
 
-    /// Does it concern a host?
+    /// Whether the trial applies to this host.
     #[must_use]
     pub fn is_for(&self, host: &str) -> bool {
         self.trial.hosts.is_empty() || self.trial.hosts.iter().any(|name| name == host)
     }
 
-    /// Has nobody ended it, by a confirmation or another version of the document? Its time may be over.
+    /// Whether neither a confirmation nor another version of the document has ended the trial. It may still have expired.
     #[must_use]
     pub fn is_open(&self, store: &Store) -> bool {
-        let (now, before) = (store.ordinary(&self.tried), &self.trial.covers);
+        let now = store.ordinary(&self.tried);
+        let before = &self.trial.covers;
         // A lower revision is in effect where the covered one is missing: it has not arrived, or its signer was removed.
         self.trial.result.is_none() && (now.revision < before.revision || now.content() == before.content)
     }
@@ -128,9 +129,9 @@ impl TrialDocument {
 /// An ordinary version with its body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ordinary {
-    /// Its revision; 0: there is none.
+    /// The revision; 0 if the document does not exist.
     pub revision: u64,
-    /// Its body; `None` if there is none.
+    /// The body; `None` if the document does not exist or is deleted.
     pub body: Option<Vec<u8>>,
 }
 
@@ -150,13 +151,13 @@ impl Ordinary {
         self.body.as_deref().map(Hash::of)
     }
 
-    /// Its body as JSON.
+    /// The body as JSON.
     #[must_use]
     pub fn value(&self) -> Option<Value> {
         serde_json::from_slice(self.body.as_deref()?).ok()
     }
 
-    /// What a trial of another content covers.
+    /// This version, as a trial of other content refers to it.
     #[must_use]
     pub fn covered(&self) -> Covered {
         Covered { revision: self.revision, content: self.content() }
@@ -207,7 +208,7 @@ struct Arrival {
 }
 
 impl Arrival {
-    /// Time that is left.
+    /// The remaining time; `None` once the period is over.
     fn left(&self, now: &HostTime) -> Option<Duration> {
         let until = self.until.checked_sub(now.unix)?;
         let left = self.seconds.saturating_mul(1_000).checked_sub(now.since(&self.at)?)?;
@@ -219,10 +220,14 @@ impl Arrivals {
     /// Notes which trials of the store and which `others` arrived, and ends those that are gone or were ended. Returns the
     /// new ones.
     pub fn update(&mut self, store: &Store, others: &[Period], now: &HostTime) -> Vec<Hash> {
-        let period = |one: &TrialDocument| Period { id: one.id, until: one.trial.until, seconds: one.trial.seconds };
-        let all =
-            store.trials().map(|one| (period(&one), one.is_open(store))).chain(others.iter().map(|one| (*one, true)));
-        let trials: BTreeMap<Hash, (Period, bool)> = all.map(|one| (one.0.id, one)).collect();
+        let trials = store.trials().map(|document| {
+            let period = Period { id: document.id, until: document.trial.until, seconds: document.trial.seconds };
+            (period, document.is_open(store))
+        });
+        let all = trials.chain(others.iter().map(|period| (*period, true)));
+        let trials: BTreeMap<Hash, (Period, bool)> =
+            all.map(|(period, is_open)| (period.id, (period, is_open))).collect();
+
         let mut new = Vec::new();
         for (Period { id, until, seconds }, _) in trials.values() {
             self.0.entry(*id).or_insert_with(|| {
@@ -230,45 +235,59 @@ impl Arrivals {
                 Arrival { at: now.clone(), until: *until, seconds: *seconds, is_over: false }
             });
         }
+
         for (id, arrival) in &mut self.0 {
             arrival.is_over |= trials.get(id).is_none_or(|(_, is_open)| !is_open);
         }
-        let mut former: Vec<_> =
-            self.0.iter().filter(|(id, _)| !trials.contains_key(id)).map(|(id, one)| (one.until, *id)).collect();
+
+        // Of the periods whose documents are gone, remember only those that end last.
+        let mut former: Vec<_> = self
+            .0
+            .iter()
+            .filter(|(id, _)| !trials.contains_key(id))
+            .map(|(id, arrival)| (arrival.until, *id))
+            .collect();
         former.sort_unstable();
         for (_, id) in &former[..former.len().saturating_sub(MAX_FORMER)] {
             self.0.remove(id);
         }
+
         self.expire(now);
         new
     }
 
-    /// Ends what is over by now. Returns whether there was anything.
+    /// Marks the periods that have expired by `now` as over. Returns whether there were any.
     pub fn expire(&mut self, now: &HostTime) -> bool {
-        let mut over = self.0.values_mut().filter(|one| !one.is_over && one.left(now).is_none()).peekable();
-        let has_ended = over.peek().is_some();
-        over.for_each(|one| one.is_over = true);
+        let mut has_ended = false;
+        for arrival in self.0.values_mut() {
+            if !arrival.is_over && arrival.left(now).is_none() {
+                arrival.is_over = true;
+                has_ended = true;
+            }
+        }
         has_ended
     }
 
     /// Ends some trials.
     pub fn end(&mut self, trials: &[Hash]) {
-        self.0.iter_mut().filter(|(id, _)| trials.contains(id)).for_each(|(_, one)| one.is_over = true);
+        for (id, arrival) in &mut self.0 {
+            arrival.is_over |= trials.contains(id);
+        }
     }
 
     /// Does a trial run here, or on other hosts if it is not for this one?
     #[must_use]
     pub fn is_running(&self, trial: Hash) -> bool {
-        self.0.get(&trial).is_some_and(|one| !one.is_over)
+        self.0.get(&trial).is_some_and(|arrival| !arrival.is_over)
     }
 
-    /// Time until the next one ends; `None` if none runs.
+    /// Time until the next period ends; `None` if none is running.
     #[must_use]
     pub fn next_end(&self, now: &HostTime) -> Option<Duration> {
-        self.0.values().filter(|one| !one.is_over).map(|one| one.left(now).unwrap_or_default()).min()
+        self.0.values().filter(|arrival| !arrival.is_over).map(|arrival| arrival.left(now).unwrap_or_default()).min()
     }
 
-    /// One line for each.
+    /// Serializes the arrivals, one per line.
     #[must_use]
     pub fn to_text(&self) -> String {
         let mut text = String::new();
@@ -287,7 +306,8 @@ impl Arrivals {
                 return None;
             };
             let at = HostTime { unix: unix.parse().ok()?, uptime: uptime.parse().ok()?, boot: boot.to_owned() };
-            let (until, seconds) = (until.parse().ok()?, seconds.parse().ok()?);
+            let until = until.parse().ok()?;
+            let seconds = seconds.parse().ok()?;
             Some((id.parse().ok()?, Arrival { at, until, seconds, is_over: state != "running" }))
         };
         Self(text.lines().filter_map(read).collect())

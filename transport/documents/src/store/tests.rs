@@ -71,7 +71,8 @@ fn in_effect(store: &Store, document: &Document) -> Option<PublicKey> {
 #[test]
 fn document_of_a_removed_administrator_gives_way_to_the_last_one_of_another() {
     let first = mesh(&spec(1, OWNER, RECOVERY, &editors()), 1, OWNER);
-    let (alice, bob) = (rule("orders", 1, ALICE, &[]), rule("orders", 1 << 53, BOB, &[]));
+    let alice = rule("orders", 1, ALICE, &[]);
+    let bob = rule("orders", 1 << 53, BOB, &[]);
     let mut store = with(&[&first, &alice, &bob]);
     assert_eq!(in_effect(&store, &alice), Some(key(BOB)));
     let without_bob = mesh(&spec(1, OWNER, RECOVERY, &editors()[..1]), 2, OWNER);
@@ -89,7 +90,8 @@ fn document_of_a_removed_administrator_gives_way_to_the_last_one_of_another() {
 #[test]
 fn version_that_the_signer_did_not_know_is_a_conflict_until_one_has_seen_both() {
     let first = mesh(&spec(1, OWNER, RECOVERY, &editors()), 1, OWNER);
-    let (alice, bob) = (rule("orders", 1, ALICE, &[]), rule("orders", 2, BOB, &[]));
+    let alice = rule("orders", 1, ALICE, &[]);
+    let bob = rule("orders", 2, BOB, &[]);
     let mut store = with(&[&first, &alice, &bob]);
     let conflicts = |store: &Store| store.conflicts().flat_map(|found| found.conflicts).count();
     assert_eq!(conflicts(&store), 1);
@@ -301,8 +303,8 @@ fn deletion_leaves_a_version_that_its_signer_did_not_know() {
     let first = mesh(&spec(1, OWNER, RECOVERY, &editors()), 1, OWNER);
     let original = rule("orders", 1, OWNER, &[]);
     let store = with(&[&first, &original]);
-    let (deleted, changed) =
-        (next(&store, original.name(), None, ALICE), next(&store, original.name(), Some("{}"), BOB));
+    let deleted = next(&store, original.name(), None, ALICE);
+    let changed = next(&store, original.name(), Some("{}"), BOB);
     let mut store = with(&[&first, &original, &deleted, &changed]);
     assert_eq!(store.effective(original.name()).unwrap().conflicts.len(), 1);
     assert_eq!(in_effect(&store, &original), Some(key(BOB)));
@@ -314,7 +316,8 @@ fn deletion_leaves_a_version_that_its_signer_did_not_know() {
 #[test]
 fn document_of_another_mesh_with_the_same_name_is_refused() {
     let (here, there) = ([1, 2].map(|recovery| mesh(&spec(1, OWNER, recovery, &editors()), 1, OWNER))).into();
-    let (mut here, there) = (with(&[&here]), with(&[&there]));
+    let mut here = with(&[&here]);
+    let there = with(&[&there]);
     let name = rule("orders", 1, ALICE, &[]).name().clone();
     let merged = here.merge(vec![next(&there, &name, Some("{}"), ALICE)], 0);
     assert!(matches!(merged.refused[..], [(_, DocumentError::WrongMesh(_))]), "{merged:?}");
@@ -336,12 +339,13 @@ fn changes_of_the_mesh_document_on_both_sides_of_a_partition_all_count() {
     use DefaultAction::{Audit, Deny};
     let administrators = [(ALICE, Role::Editor, "shop"), (BOB, Role::Operator, "")];
     let first = mesh(&spec(1, OWNER, RECOVERY, &administrators), 1, OWNER);
-    let (mut left, mut right) = (with(&[&first]), with(&[&first]));
+    let mut left = with(&[&first]);
+    let mut right = with(&[&first]);
     let grant = |spec: &mut MeshSpec, seed| {
         spec.administrators.push(self::spec(1, OWNER, 2, &[(seed, Role::Editor, "bank")]).administrators.remove(0));
     };
     for change in [&(|spec: &mut MeshSpec| spec.authorization.default = Deny) as &dyn Fn(&mut MeshSpec), &|spec| {
-        spec.administrators.retain(|one| one.key != key(BOB));
+        spec.administrators.retain(|administrator| administrator.key != key(BOB));
     }] {
         left.merge(vec![next_mesh(&left, change)], 0);
     }
@@ -355,8 +359,8 @@ fn changes_of_the_mesh_document_on_both_sides_of_a_partition_all_count() {
     let check = |store: &Store| {
         let spec = &store.mesh().unwrap().spec;
         assert_eq!(spec.authorization.default, Deny);
-        let editors =
-            [ALICE, BOB, 10, 11, 12, 13].map(|seed| spec.administrators.iter().any(|one| one.key == key(seed)));
+        let editors = [ALICE, BOB, 10, 11, 12, 13]
+            .map(|seed| spec.administrators.iter().any(|administrator| administrator.key == key(seed)));
         assert_eq!(editors, [true, false, true, true, true, true]);
     };
     check(&joined);
@@ -368,12 +372,17 @@ fn changes_of_the_mesh_document_on_both_sides_of_a_partition_all_count() {
     assert_eq!((joined.mesh_conflicts(), joined.hash()), (0, settled));
 }
 
-/// What counts after both changes were signed on `first`, without knowledge of each other, with others after the first one.
-fn combined(first: &MeshSpec, one: impl FnOnce(&mut MeshSpec), other: impl FnOnce(&mut MeshSpec)) -> MeshSpec {
+/// The merged result of two concurrent changes of `first`. Further changes follow the left one.
+fn combined(
+    first: &MeshSpec,
+    left_change: impl FnOnce(&mut MeshSpec),
+    right_change: impl FnOnce(&mut MeshSpec),
+) -> MeshSpec {
     let first = mesh(first, 1, OWNER);
-    let (mut left, mut right) = (with(&[&first]), with(&[&first]));
-    left.merge(vec![next_mesh(&left, one)], 0);
-    right.merge(vec![next_mesh(&right, other)], 0);
+    let mut left = with(&[&first]);
+    let mut right = with(&[&first]);
+    left.merge(vec![next_mesh(&left, left_change)], 0);
+    right.merge(vec![next_mesh(&right, right_change)], 0);
     for seed in 10..13 {
         let grant = |spec: &mut MeshSpec| {
             spec.administrators.extend(self::spec(1, OWNER, 2, &[(seed, Role::Auditor, "")]).administrators);
@@ -391,18 +400,22 @@ fn removed_administrator_does_not_keep_a_right_that_was_given_elsewhere_at_the_s
     let grant = |spec: &mut MeshSpec| {
         spec.administrators.extend(self::spec(1, OWNER, 2, &[(ALICE, Role::Editor, "bank")]).administrators);
     };
-    let is_alice = |one: &Administrator| one.key == key(ALICE);
+    let is_alice = |administrator: &Administrator| administrator.key == key(ALICE);
     let remove = |spec: &mut MeshSpec| {
-        spec.administrators.retain(|one| !is_alice(one));
+        spec.administrators.retain(|administrator| !is_alice(administrator));
         spec.changes.push(Change::all_rights(key(ALICE), 7));
     };
     for spec in [combined(&first, grant, remove), combined(&first, remove, grant)] {
         assert!(!spec.administrators.iter().any(is_alice), "{spec:?}");
     }
-    let remove_namespace = |spec: &mut MeshSpec| spec.administrators.retain(|one| !is_alice(one));
+    let remove_namespace = |spec: &mut MeshSpec| spec.administrators.retain(|administrator| !is_alice(administrator));
     for spec in [combined(&first, grant, remove_namespace), combined(&first, remove_namespace, grant)] {
-        let left: Vec<_> =
-            spec.administrators.iter().filter(|one| is_alice(one)).map(|one| &one.namespaces[0]).collect();
+        let left: Vec<_> = spec
+            .administrators
+            .iter()
+            .filter(|administrator| is_alice(administrator))
+            .map(|administrator| &administrator.namespaces[0])
+            .collect();
         assert_eq!(left, ["bank"]);
     }
 }
@@ -462,9 +475,11 @@ fn of_two_recoveries_in_a_partition_the_later_one_counts_on_all_nodes() {
         let draft = Draft { signed_at, body, ..with(&[&first]).draft_mesh(&spec(2, owner, 9, &[]), 0) };
         Document::sign(draft, &domain(), &Key::new(RECOVERY)).unwrap()
     };
-    let (earlier, later) = (recover(ALICE, 100), recover(BOB, 200));
+    let earlier = recover(ALICE, 100);
+    let later = recover(BOB, 200);
     let changed = mesh_after(&[&earlier], &spec(2, ALICE, 9, &[]), 2, ALICE);
-    let (left, right) = (with(&[&first, &earlier, &changed]), with(&[&first, &later]));
+    let left = with(&[&first, &earlier, &changed]);
+    let right = with(&[&first, &later]);
     for store in [left.clone().merged_with(&right), right.clone().merged_with(&left)] {
         assert_eq!(store.mesh().unwrap().spec.owner, key(BOB));
         assert_eq!(store.hash(), right.hash());
@@ -482,9 +497,10 @@ fn version_that_is_signed_again_gives_way_to_a_change_at_the_same_time() {
     for name in ["a", "b", "c", "d", "e", "f"] {
         let before = with(&[&first, &rule(name, 1, BOB, &[])]);
         let name = rule(name, 1, BOB, &[]).name().clone();
-        let (mut left, mut right) = (before.clone(), before);
+        let mut left = before.clone();
+        let mut right = before;
         let mut after = left.mesh().unwrap().spec.clone();
-        after.administrators.retain(|one| one.key != key(BOB));
+        after.administrators.retain(|administrator| administrator.key != key(BOB));
         left.merge(left.sign_again(&after, &Key::new(OWNER), |_| true).unwrap(), 0);
         left.merge(vec![next_mesh(&left, |spec| *spec = after)], 0);
         let changed = next(&right, &name, Some("{}"), ALICE);
@@ -496,11 +512,12 @@ fn version_that_is_signed_again_gives_way_to_a_change_at_the_same_time() {
 #[test]
 fn documents_signed_again_outlive_their_signer() {
     let first = mesh(&spec(1, OWNER, RECOVERY, &editors()), 1, OWNER);
-    let (kept, legacy) = (rule("kept", 1, ALICE, &[]), rule("legacy", 1, OWNER, &[]));
+    let kept = rule("kept", 1, ALICE, &[]);
+    let legacy = rule("legacy", 1, OWNER, &[]);
     let mut store = with(&[&first, &kept, &legacy]);
     store.merge(vec![next(&store, legacy.name(), None, ALICE)], 0);
     let mut after = store.mesh().unwrap().spec.clone();
-    after.administrators.retain(|one| one.key != key(ALICE));
+    after.administrators.retain(|administrator| administrator.key != key(ALICE));
     assert_eq!(store.effective_after(legacy.name(), &after).unwrap().hash(), legacy.hash());
     let again = store.sign_again(&after, &Key::new(OWNER), |_| true).unwrap();
     assert_eq!(again.len(), 2);

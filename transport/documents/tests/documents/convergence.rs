@@ -82,7 +82,9 @@ struct Documents {
 }
 
 static DOCUMENTS: LazyLock<Documents> = LazyLock::new(|| {
-    let (alice, bob, flooder) = ((ALICE, "editor"), (BOB, "editor"), (FLOODER, "editor"));
+    let alice = (ALICE, "editor");
+    let bob = (BOB, "editor");
+    let flooder = (FLOODER, "editor");
     let operator = (OPERATOR, "operator");
     let first = mesh(1, 1, &[], &[], OWNER);
     let recovered = mesh(2, 1, &[bob, alice, flooder, operator], &[&first], RECOVERY);
@@ -125,7 +127,8 @@ fn exchange(nodes: &mut [Store], from: usize, to: usize) {
     if nodes[from].hash() == nodes[to].hash() {
         return;
     }
-    let (mut received, mut wanted) = (Vec::new(), Bytes::new());
+    let mut received = Vec::new();
+    let mut wanted = Bytes::new();
     loop {
         let response = nodes[to].respond(&nodes[from].held(&received));
         let known = received.len();
@@ -218,7 +221,7 @@ fn everything_at_once_leaves_only_what_counts() {
         assert!(node.revocations().has_key(key(9).id()));
         let of_flooder = node.documents().filter(|document| document.signer() == key(FLOODER));
         assert_eq!(of_flooder.count(), MAX_NAMES);
-        let later = node.versions(&named("Rule", "shop", "a")).find(|one| one.signer() == key(ALICE)).unwrap();
+        let later = node.versions(&named("Rule", "shop", "a")).find(|version| version.signer() == key(ALICE)).unwrap();
         assert!(later.signed().encode_to_vec().windows(2).any(|bytes| bytes == b"hi"), "fields of later versions stay");
     }
 }
@@ -229,7 +232,8 @@ fn documents_of_a_removed_administrator_count_nowhere_and_block_no_later_ones() 
     let with_bob = mesh(1, 2, &[(ALICE, "editor"), (BOB, "editor")], &[], OWNER);
     let without = mesh(1, 3, &[(ALICE, "editor")], &[], OWNER);
     // One node was away while Bob was removed, and got his last documents: backdated, and with the highest revision.
-    let (backdated, highest) = (rule("new", 1, BOB), rule("a", 1 << 53, BOB));
+    let backdated = rule("new", 1, BOB);
+    let highest = rule("a", 1 << 53, BOB);
     let mut nodes = [with(&[&first, &with_bob, &backdated, &highest]), with(&[&first, &without, &rule("a", 1, ALICE)])];
     assert_eq!(nodes[0].effective(highest.name()).unwrap().document.signer(), key(BOB));
     let later = nodes[1].draft(key(ALICE), highest.name().clone(), Some(b"{}".to_vec()), 0);

@@ -1,4 +1,4 @@
-//! What holds on a host while a change is on trial, and after it.
+//! The version in effect on a host while a change is on trial, and after it.
 
 use std::time::Duration;
 
@@ -143,7 +143,7 @@ fn host_that_gets_a_trial_late_ends_it_with_the_others_or_never_begins_it() {
 fn other_changes_leave_a_trial_alone_and_newer_versions_end_it() {
     type Change = fn(&mut Store);
     let remove = |store: &mut Store, signer: u8| {
-        change_mesh(store, |spec| spec.administrators.retain(|one| one.key != key(signer)));
+        change_mesh(store, |spec| spec.administrators.retain(|administrator| administrator.key != key(signer)));
     };
     let cases: [(&str, Change, Value, Value); 8] = [
         ("none", |_| {}, json!("trial"), json!(2)),
@@ -177,7 +177,8 @@ fn other_changes_leave_a_trial_alone_and_newer_versions_end_it() {
         ),
     ];
     for (case, change, during, after) in cases {
-        let (mut store, mut arrivals) = (mesh(), Arrivals::default());
+        let mut store = mesh();
+        let mut arrivals = Arrivals::default();
         try_change(&mut store, ALICE);
         arrivals.update(&store, &[], &at(START));
         change(&mut store);
@@ -195,24 +196,26 @@ fn other_changes_leave_a_trial_alone_and_newer_versions_end_it() {
 
 #[test]
 fn trial_that_gave_way_to_another_one_does_not_return() {
-    let (mut store, mut arrivals) = (mesh(), Arrivals::default());
+    let mut store = mesh();
+    let mut arrivals = Arrivals::default();
     try_change(&mut store, ALICE);
     arrivals.update(&store, &[], &at(START));
     let other = trial(&store, &policy(), Some(json!({ "by": "other" })), &[]);
     sign_trial(&mut store, &policy(), &other, BOB);
     arrivals.update(&store, &[], &at(START + 1));
-    change_mesh(&mut store, |spec| spec.administrators.retain(|one| one.key != key(BOB)));
+    change_mesh(&mut store, |spec| spec.administrators.retain(|administrator| administrator.key != key(BOB)));
     arrivals.update(&store, &[], &at(START + 2));
     assert_eq!(held(&store, &arrivals, "a"), Some(json!(1)), "the trial of Alice is over");
 }
 
 #[test]
 fn trial_that_the_owner_signs_again_for_a_removed_administrator_is_the_same_one() {
-    let (mut store, mut arrivals) = (mesh(), Arrivals::default());
+    let mut store = mesh();
+    let mut arrivals = Arrivals::default();
     try_change(&mut store, ALICE);
     arrivals.update(&store, &[], &at(START));
     let mut after = store.mesh().unwrap().spec.clone();
-    after.administrators.retain(|one| one.key != key(ALICE));
+    after.administrators.retain(|administrator| administrator.key != key(ALICE));
     let again = store.sign_again(&after, &Key::new(OWNER), |_| true).unwrap();
     store.merge(again, 0);
     change_mesh(&mut store, |spec| *spec = after);
@@ -223,7 +226,8 @@ fn trial_that_the_owner_signs_again_for_a_removed_administrator_is_the_same_one(
 
 #[test]
 fn only_the_named_hosts_use_a_trial_and_a_new_one_adds_hosts() {
-    let (mut store, mut arrivals) = (mesh(), Arrivals::default());
+    let mut store = mesh();
+    let mut arrivals = Arrivals::default();
     let hosts = |store: &Store, arrivals: &Arrivals| ["a", "b"].map(|host| held(store, arrivals, host).unwrap());
     let first = trial(&store, &policy(), Some(json!({ "by": "trial" })), &["a"]);
     sign_trial(&mut store, &policy(), &first, ALICE);
@@ -236,7 +240,9 @@ fn only_the_named_hosts_use_a_trial_and_a_new_one_adds_hosts() {
 
 #[test]
 fn default_of_authorization_can_be_tried_and_nothing_else_of_the_mesh_document() {
-    let (mut store, mut arrivals, name) = (mesh(), Arrivals::default(), MeshDocument::name());
+    let mut store = mesh();
+    let mut arrivals = Arrivals::default();
+    let name = MeshDocument::name();
     let mut body = trial(&store, &name, Some(json!({ "default": "Deny" })), &[]);
     sign_trial(&mut store, &name, &body, OWNER);
     change_mesh(&mut store, |spec| spec.administrators.truncate(1));
@@ -269,7 +275,8 @@ fn default_of_authorization_can_be_tried_and_nothing_else_of_the_mesh_document()
 
 #[test]
 fn trial_with_a_condition_of_a_later_version_has_no_effect() {
-    let (mut store, mut arrivals) = (mesh(), Arrivals::default());
+    let mut store = mesh();
+    let mut arrivals = Arrivals::default();
     let mut body = serde_json::to_value(trial(&store, &policy(), None, &[])).unwrap();
     body["zones"] = json!(["eu-1a"]);
     apply(&mut store, &TrialDocument::name(&policy()), Some(body), ALICE);
@@ -279,7 +286,8 @@ fn trial_with_a_condition_of_a_later_version_has_no_effect() {
 
 #[test]
 fn ends_that_nobody_can_reach_are_no_error_and_former_trials_are_limited() {
-    let (mut store, mut arrivals) = (mesh(), Arrivals::default());
+    let mut store = mesh();
+    let mut arrivals = Arrivals::default();
     let endless = Trial { until: u64::MAX, ..trial(&store, &policy(), None, &[]) };
     sign_trial(&mut store, &policy(), &endless, ALICE);
     arrivals.update(&store, &[], &at(START));
