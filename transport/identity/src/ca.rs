@@ -46,7 +46,7 @@ pub mod name {
     pub const GROUP_SIGNED: &str = "group.signed";
     /// Private key that signs key changes.
     pub const ADMIN_KEY: &str = "admin.key";
-    /// Its public key.
+    /// Public key of [`ADMIN_KEY`].
     pub const ADMIN_PUBLIC: &str = "admin.pub";
     /// Certificate of the node.
     pub const NODE_CERTIFICATE: &str = "node.crt";
@@ -64,7 +64,7 @@ pub mod name {
     pub const TOKEN_ID: &str = "token.id";
     /// Private key of an enroller's own authority.
     pub const ENROLLER_KEY: &str = "enroller.key";
-    /// Its certificate.
+    /// Certificate of [`ENROLLER_KEY`].
     pub const ENROLLER_CERTIFICATE: &str = "enroller.crt";
 }
 
@@ -115,6 +115,7 @@ pub fn init(dir: &Path, trust_domain: &TrustDomain) -> Result<(), CaError> {
     const DER_NULL: [u8; 2] = [5, 0];
 
     files::directory(dir)?;
+
     for file in [name::CA_KEY, name::CA_CERTIFICATE, name::GROUP_KEYS, name::ADMIN_KEY] {
         if dir.join(file).exists() {
             let hint = "one directory holds one authority: choose another, or remove it if no node uses it";
@@ -138,7 +139,8 @@ pub fn init(dir: &Path, trust_domain: &TrustDomain) -> Result<(), CaError> {
 
 /// A self-signed certificate of a TLS server outside the mesh, and its key, both as PEM.
 pub fn self_signed(host: &str, lifetime: Duration) -> Result<(String, String), CaError> {
-    let (key, mut params) = (KeyPair::generate()?, CertificateParams::new([host.to_owned()])?);
+    let key = KeyPair::generate()?;
+    let mut params = CertificateParams::new([host.to_owned()])?;
     params.distinguished_name = common_name(host);
     (params.not_before, params.not_after) = validity(SystemTime::now(), lifetime);
     Ok((params.self_signed(&key)?.pem(), key.serialize_pem()))

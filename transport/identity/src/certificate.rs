@@ -47,7 +47,7 @@ pub struct PeerIdentity {
 }
 
 impl PeerIdentity {
-    /// Someone without a certificate, who may enroll and nothing else.
+    /// The identity of a peer without a certificate, which may only enroll.
     pub fn anonymous(domain: &TrustDomain) -> Self {
         Self {
             spiffe: SpiffeId::try_new(domain.clone(), "anonymous").expect("a valid name"),
@@ -60,7 +60,7 @@ impl PeerIdentity {
         }
     }
 
-    /// May it offer this service, or send requests in its name?
+    /// Whether the peer may offer this service, or send requests in its name.
     pub fn may_run(&self, service: &ServiceName) -> bool {
         self.services.matches(service)
     }
@@ -75,8 +75,10 @@ pub fn read_leaf(der: &[u8], domain: &TrustDomain) -> Result<PeerIdentity, Refus
         let detail = format!("'{spiffe}' is not of the mesh '{domain}'");
         return Err(RefusedCertificate::new(Refusal::WrongTrustDomain, detail));
     }
+
     let (not_before, not_after) = validity_of(&certificate);
-    let (services, key) = (services(&certificate)?, gossip_key(&certificate)?);
+    let services = services(&certificate)?;
+    let key = gossip_key(&certificate)?;
     Ok(PeerIdentity { spiffe, services, not_before, not_after, key, issuer: "".into(), fingerprint: Hash::of(der) })
 }
 
@@ -84,9 +86,11 @@ pub fn read_leaf(der: &[u8], domain: &TrustDomain) -> Result<PeerIdentity, Refus
 pub fn public_key(der: &[u8]) -> Option<[u8; 32]> {
     let certificate = parse(der).ok()?;
     let info = certificate.public_key();
-    // RFC 8410.
-    (info.algorithm.algorithm.to_id_string() == "1.3.101.112")
-        .then(|| info.subject_public_key.data[..].try_into().ok())?
+    // The identifier of Ed25519 (RFC 8410).
+    if info.algorithm.algorithm.to_id_string() != "1.3.101.112" {
+        return None;
+    }
+    info.subject_public_key.data[..].try_into().ok()
 }
 
 /// Validity of a certificate (DER); `None` if it cannot be parsed.
@@ -245,9 +249,9 @@ fn is_oid(content: &[u8], oid: &[u64]) -> bool {
     // 2.25 is one byte, 2 * 40 + 25; the rest is base 128 (X.690, 8.19).
     let Some((first, rest)) = content.split_first() else { return false };
     let Some((last, high)) = rest.split_last() else { return false };
-    let whole = high.iter().all(|byte| byte & 0x80 != 0) && last & 0x80 == 0 && rest.len() <= 9;
+    let is_single_arc = high.iter().all(|byte| byte & 0x80 != 0) && last & 0x80 == 0 && rest.len() <= 9;
     let value = rest.iter().fold(0_u64, |value, byte| (value << 7) | u64::from(byte & 0x7f));
-    *first == 105 && whole && value == oid[2]
+    *first == 105 && is_single_arc && value == oid[2]
 }
 
 const SEQUENCE: u8 = 0x30;
@@ -287,6 +291,7 @@ fn read_strings(der: &[u8]) -> Option<Vec<&str>> {
     if !rest.is_empty() {
         return None;
     }
+
     let mut texts = Vec::new();
     while !body.is_empty() {
         let (text, rest) = read_der(body, UTF8_STRING)?;

@@ -106,6 +106,7 @@ pub fn issue(
     let issued_at = unix_time(issued).as_secs();
     let statement = statement(chain.first()?, &public, issued_at);
     let signer = certificate_key.choose_scheme(SCHEMES)?;
+
     let credential = v1::Credential {
         certificates: chain.iter().map(|der| Bytes::copy_from_slice(der)).collect(),
         gossip_key: Bytes::copy_from_slice(&public),
@@ -129,11 +130,13 @@ pub(crate) fn verify(trust: &Trust, credential: &[u8], now: SystemTime) -> Resul
     };
     let gossip_key: [u8; 32] =
         credential.gossip_key[..].try_into().map_err(|_| CredentialError::GossipKey(credential.gossip_key.len()))?;
+
     let now = unix_time(now);
     let ahead = credential.issued_at.saturating_sub(now.as_secs());
     if ahead > CLOCK_SKEW.as_secs() {
         return Err(CredentialError::Future(ahead));
     }
+
     let peer = trust.check(leaf, intermediates, now, Role::Client)?;
     let node_id = NodeId::from_public_key(&gossip_key);
     if peer.key.is_some_and(|key| key != node_id) {
@@ -142,11 +145,13 @@ pub(crate) fn verify(trust: &Trust, credential: &[u8], now: SystemTime) -> Resul
     if trust.is_key_revoked(node_id) {
         return Err(RefusedCertificate::revoked(&peer.spiffe).into());
     }
+
     let statement = statement(leaf, &gossip_key, credential.issued_at);
     UnparsedPublicKey::new(&ED25519, &gossip_key)
         .verify(&statement, &credential.by_gossip_key)
         .map_err(|_| CredentialError::GossipSignature)?;
     check_by_certificate(trust, leaf, &statement, &credential)?;
+
     Ok(VerifiedCredential {
         spiffe: peer.spiffe,
         services: peer.services,
@@ -171,8 +176,14 @@ fn check_by_certificate(
     if !SCHEMES.contains(&scheme) {
         return Err(unknown);
     }
+
     // TLS 1.3 has one algorithm for each scheme, which comes first (rustls does the same).
-    let algorithm = trust.algorithms().mapping.iter().find(|(known, _)| *known == scheme).and_then(|(_, a)| a.first());
+    let algorithm = trust
+        .algorithms()
+        .mapping
+        .iter()
+        .find(|(known, _)| *known == scheme)
+        .and_then(|(_, algorithms)| algorithms.first());
     let Some(algorithm) = algorithm else { return Err(unknown) };
     EndEntityCert::try_from(leaf)
         .and_then(|leaf| leaf.verify_signature(*algorithm, statement, &credential.by_certificate_key))

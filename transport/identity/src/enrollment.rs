@@ -21,7 +21,7 @@ pub const MAX_ENROLLMENT: usize = 64 << 10;
 /// Length of a challenge in bytes.
 pub const CHALLENGE: usize = 32;
 
-/// What a request is bound to: it is worth nothing for another enroller or on another connection.
+/// The context that a request is bound to. The request is invalid for another enroller or on another connection.
 ///
 /// The exporter of TLS would do the same, but rustls does not offer it for connections over TCP (docs/decisions/0005).
 #[derive(Debug, Clone, Copy)]
@@ -48,11 +48,11 @@ pub struct EnrollmentKeys {
 pub struct VerifiedEnrollment {
     /// Requested name of the node.
     pub name: String,
-    /// Its gossip key.
+    /// The node's gossip key.
     pub gossip_key: PublicKey,
     /// Key of the new certificate.
     pub certificate_key: PublicKey,
-    /// Why it may have one.
+    /// The node's proof that it may have a certificate.
     pub proof: Proof,
 }
 
@@ -61,7 +61,7 @@ pub struct VerifiedEnrollment {
 pub enum Proof {
     /// A join token. Its signer's rights are not checked yet.
     Grant(Grant),
-    /// The last certificate (DER), which is not verified yet. `by`: the key that signed the request for it.
+    /// The last certificate (DER), which is not verified yet.
     Certificate {
         /// The certificate.
         certificate: Bytes,
@@ -112,7 +112,9 @@ pub fn verify(enrollment: &v1::Enrollment, binding: &Binding) -> Result<Verified
         decode::message("EnrollmentContent", enrollment.content.clone(), MAX_ENROLLMENT)
             .map_err(|error| malformed(&error))?;
     let key = |bytes: &[u8]| bytes.try_into().map(PublicKey).map_err(|_| malformed(&"a key has not 32 bytes"));
-    let (gossip_key, certificate_key) = (key(&content.gossip_key)?, key(&content.certificate_key)?);
+    let gossip_key = key(&content.gossip_key)?;
+    let certificate_key = key(&content.certificate_key)?;
+
     let statement = statement(binding, &enrollment.content);
     if !gossip_key.verify(&statement, &enrollment.by_gossip_key) {
         return Err(EnrollmentError::Forged("gossip key"));
@@ -120,6 +122,7 @@ pub fn verify(enrollment: &v1::Enrollment, binding: &Binding) -> Result<Verified
     if !certificate_key.verify(&statement, &enrollment.by_certificate_key) {
         return Err(EnrollmentError::Forged("certificate's key"));
     }
+
     let proof = match content.proof {
         Some(v1::enrollment_content::Proof::Grant(grant)) => {
             let grant = Grant::verify(&grant)?;
@@ -144,15 +147,15 @@ pub fn verify(enrollment: &v1::Enrollment, binding: &Binding) -> Result<Verified
 pub struct NewIdentity<'a> {
     /// The certificate (DER).
     pub certificate: &'a [u8],
-    /// Its private key.
+    /// The certificate's private key.
     pub key: &'a SigningKey,
     /// Certificates of all authorities (DER), the issuer among them.
     pub authorities: Vec<&'a [u8]>,
     /// Group keys.
     pub group_keys: &'a [v1::GroupKey],
-    /// The signed statement about them (encoded), if there is one.
+    /// The encoded signed statement about the group keys, if there is one.
     pub group_statement: Option<Vec<u8>>,
-    /// The key that may change them on a new host. Others keep the keys that they know.
+    /// The key that may change the group keys on a new host. Other hosts keep the administrator keys that they know.
     pub owner: PublicKey,
     /// The `Mesh` document with its history.
     pub documents: Vec<&'a Document>,
@@ -200,12 +203,14 @@ impl NewIdentity<'_> {
         if let Some(statement) = &self.group_statement {
             files.push((name::GROUP_SIGNED, group_key::write_statement(statement).into(), Secret::No));
         }
+
         files.push((name::ADMIN_PUBLIC, pem::write_public_key(&self.owner.0).into(), Secret::No));
         let documents = starling_documents::to_text(self.documents.iter().copied());
         files.push((name::DOCUMENTS, documents.into(), Secret::No));
         if !self.seeds.is_empty() {
             files.push((name::SEEDS, (self.seeds.join("\n") + "\n").into(), Secret::No));
         }
+
         let IdentityFiles(certificate) = IdentityFiles::of_certificate(self.certificate, self.key);
         files.extend(certificate);
         IdentityFiles(files)
@@ -253,7 +258,7 @@ impl IdentityFiles {
         self.0.iter().find(|(name, ..)| *name == file).map(|(_, text, _)| text)
     }
 
-    /// Are there none?
+    /// Whether there are no files.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.0.is_empty()
@@ -276,10 +281,11 @@ impl IdentityFiles {
                 _ => write(&path, text, *secret)?,
             }
         }
+
         let (Some(key), Some(certificate)) = (self.get(name::NODE_KEY), self.get(name::NODE_CERTIFICATE)) else {
             return Ok(());
         };
-        // Until the certificate is in place, the file of the key has the old one, too.
+        // Until the new certificate is in place, the key file also holds the old key.
         let path = dir.join(name::NODE_KEY);
         let old = read(&path).map(Zeroizing::new).unwrap_or_default();
         write(&path, &Zeroizing::new(format!("{}{}", **key, *old)), Secret::Yes)?;
@@ -289,7 +295,11 @@ impl IdentityFiles {
 
     /// Is the gossip key on disk? A damaged one is replaced.
     fn has_gossip_key(&self, path: &Path) -> Result<bool, CaError> {
-        let Some(own) = self.get(name::GOSSIP_KEY).filter(|_| path.exists()) else { return Ok(false) };
+        let Some(own) = self.get(name::GOSSIP_KEY) else { return Ok(false) };
+        if !path.exists() {
+            return Ok(false);
+        }
+
         let found = match SigningKey::read(path) {
             Err(CaError::Unusable { .. }) => return Ok(false),
             found => found?.public_key(),
@@ -298,6 +308,7 @@ impl IdentityFiles {
         if own.is_none_or(|own| own.public_key() == found) {
             return Ok(true);
         }
+
         let reason = format!("it belongs to another node, with the id {}, so the files stay as they are", found.id());
         Err(CaError::Unusable { path: path.to_owned(), reason, hint: "restart the agent to run as that node" })
     }
@@ -354,9 +365,12 @@ mod tests {
             change(&mut request);
             verify(&request, &binding).unwrap_err()
         };
-        assert_eq!(without(&|one| one.by_gossip_key.clear()), EnrollmentError::Forged("gossip key"));
-        assert_eq!(without(&|one| one.by_certificate_key.clear()), EnrollmentError::Forged("certificate's key"));
-        assert!(matches!(without(&|one| one.content.clear()), EnrollmentError::Malformed(_)));
+        assert_eq!(without(&|enrollment| enrollment.by_gossip_key.clear()), EnrollmentError::Forged("gossip key"));
+        assert_eq!(
+            without(&|enrollment| enrollment.by_certificate_key.clear()),
+            EnrollmentError::Forged("certificate's key")
+        );
+        assert!(matches!(without(&|enrollment| enrollment.content.clear()), EnrollmentError::Malformed(_)));
     }
 
     #[test]

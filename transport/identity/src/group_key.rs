@@ -56,7 +56,7 @@ pub(crate) fn write_statement(signed: &[u8]) -> String {
     format!("# What an administrator last signed about the group keys. No secret.\n{}\n", hex::encode(signed))
 }
 
-/// Reads what [`write_statement`] wrote.
+/// Parses the output of [`write_statement`].
 pub(crate) fn parse_statement(text: &str) -> Option<Vec<u8>> {
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#'));
     let (line, None) = (lines.next()?, lines.next()) else { return None };
@@ -83,13 +83,14 @@ pub(crate) fn parse(text: &str) -> Result<Vec<GroupKey>, String> {
         }
         let (epoch, key) = line
             .split_once(' ')
-            .and_then(|(epoch, key)| Some((epoch.parse().ok()?, digits(key.trim())?)))
+            .and_then(|(epoch, key)| Some((epoch.parse().ok()?, parse_hex_key(key.trim())?)))
             .ok_or_else(|| format!("line {number} is not '<epoch> <64 hexadecimal digits>'"))?;
         if keys.iter().any(|(known, _)| *known == epoch) {
             return Err(format!("line {number} gives epoch {epoch} a second time"));
         }
         keys.push((epoch, key));
     }
+
     if keys.is_empty() || keys.len() > MAX_EPOCHS {
         return Err(format!("it holds {} keys, not 1 to {MAX_EPOCHS}", keys.len()));
     }
@@ -97,7 +98,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<GroupKey>, String> {
     Ok(keys)
 }
 
-fn digits(text: &str) -> Option<Zeroizing<[u8; 32]>> {
+fn parse_hex_key(text: &str) -> Option<Zeroizing<[u8; 32]>> {
     let mut key = Zeroizing::new([0; 32]);
     hex::decode_to_slice(text, &mut *key).ok()?;
     Some(key)
@@ -117,7 +118,8 @@ mod tests {
 
     #[test]
     fn newest_epoch_comes_first() {
-        let (a, b) = ("aa".repeat(32), "bb".repeat(32));
+        let a = "aa".repeat(32);
+        let b = "bb".repeat(32);
         let keys = parse(&format!("# two\n3 {a}\n\n7 {b}\n")).unwrap();
         assert_eq!(keys.iter().map(|(epoch, key)| (*epoch, key[0])).collect::<Vec<_>>(), [(7, 0xbb), (3, 0xaa)]);
     }
@@ -137,11 +139,15 @@ mod tests {
     #[test]
     fn administrators_are_parsed_and_other_keys_are_named() {
         let pem = |kind| rcgen::KeyPair::generate_for(kind).unwrap();
-        let (one, two) = (pem(&rcgen::PKCS_ED25519), pem(&rcgen::PKCS_ED25519));
+        let first = pem(&rcgen::PKCS_ED25519);
+        let second = pem(&rcgen::PKCS_ED25519);
         // Joined from two files, the first without a newline at its end.
-        let both = one.public_key_pem().trim_end().to_owned() + &two.public_key_pem();
+        let both = first.public_key_pem().trim_end().to_owned() + &second.public_key_pem();
         let read = parse_administrators(&both).unwrap();
-        assert_eq!(read.iter().map(|key| &key[..]).collect::<Vec<_>>(), [one.public_key_raw(), two.public_key_raw()]);
+        assert_eq!(
+            read.iter().map(|key| &key[..]).collect::<Vec<_>>(),
+            [first.public_key_raw(), second.public_key_raw()]
+        );
         let other = pem(&rcgen::PKCS_ECDSA_P256_SHA256).public_key_pem();
         assert!(parse_administrators(&other).unwrap_err().contains("none of Ed25519"));
         assert!(parse_administrators("nothing").unwrap_err().contains("PEM"));

@@ -51,11 +51,11 @@ pub struct Grant {
     pub services: Vec<ServicePattern>,
     /// Number of nodes that may join.
     pub uses: u32,
-    /// Unix seconds.
+    /// Expiry, in Unix seconds.
     pub expires: u64,
-    /// Unix seconds; 0 in tokens of older versions.
+    /// Creation time, in Unix seconds; 0 in tokens of older versions.
     pub created: u64,
-    /// Who signed it.
+    /// The key that signed the grant.
     pub signer: PublicKey,
 }
 
@@ -73,7 +73,7 @@ pub enum TokenError {
     NoMesh,
 }
 
-/// What a new token grants.
+/// The rights that a new token grants.
 #[derive(Debug, Clone)]
 pub struct TokenRequest {
     /// Name of the node; `*` stands for any part.
@@ -82,7 +82,7 @@ pub struct TokenRequest {
     pub services: Vec<ServicePattern>,
     /// Number of nodes that may join.
     pub uses: u32,
-    /// Unix seconds.
+    /// Expiry, in Unix seconds.
     pub expires: u64,
     /// Nodes to join through.
     pub seeds: Vec<String>,
@@ -97,6 +97,7 @@ impl JoinToken {
         let (Some(mesh), Some(fingerprint)) = (store.mesh(), store.fingerprint()) else {
             return Err(TokenError::NoMesh);
         };
+
         let seed = group_key::fresh();
         let TokenRequest { name, services, uses, expires, seeds } = request;
         let grant = v1::Grant {
@@ -118,6 +119,7 @@ impl JoinToken {
                 .map(|(_, enroller)| enroller.gossip_key.id().to_bytes())
                 .collect(),
         };
+
         let grant = Bytes::from(grant.encode_to_vec());
         let signed = v1::SignedGrant {
             key: Bytes::copy_from_slice(&administrator.public_key().0),
@@ -128,7 +130,7 @@ impl JoinToken {
         Ok(Self { token: v1::JoinToken { seed: Bytes::copy_from_slice(&*seed), grant: Some(signed) }, grant })
     }
 
-    /// What it grants.
+    /// The rights that the token grants.
     #[must_use]
     pub const fn grant(&self) -> &Grant {
         &self.grant
@@ -140,7 +142,7 @@ impl JoinToken {
         self.token.grant.clone().unwrap_or_default()
     }
 
-    /// Its private key.
+    /// The token's private key.
     #[must_use]
     pub fn key(&self) -> SigningKey {
         let mut seed = Zeroizing::new([0; 32]);
@@ -171,6 +173,7 @@ impl FromStr for JoinToken {
         if token.seed.len() != 32 {
             return Err(malformed(&"its key has not 32 bytes"));
         }
+
         let this = Self { token, grant };
         if this.key().public_key() == this.grant.key { Ok(this) } else { Err(malformed(&"its key is another")) }
     }
@@ -185,6 +188,7 @@ impl Grant {
         if !signer.verify(&[DOMAIN, &signed.grant].concat(), &signed.signature) {
             return Err(TokenError::Forged);
         }
+
         let grant: v1::Grant =
             decode::message("Grant", signed.grant.clone(), MAX_TOKEN).map_err(|error| malformed(&error))?;
         let services = grant.services.iter().map(|text| text.parse());

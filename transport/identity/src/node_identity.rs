@@ -25,7 +25,7 @@ use crate::pem::{self, PemError};
 use crate::trust::{Role, Trust, unix_time};
 
 const ISSUE_AGAIN: &str = "issue it again: `starling ca issue --force`";
-/// The same for a host that joined with a token: another key would make another node of it.
+/// The hint for a host that joined with a token. Another key would make it another node.
 const JOIN_AGAIN: &str = "replace it: `starling join --force` with a new token";
 
 /// A node's certificate, keys, and the roots of its mesh. Private keys are not accessible from outside, except the
@@ -35,6 +35,7 @@ pub struct Identity {
     /// Certificate and key for TLS.
     pub certified: Arc<CertifiedKey>,
     trust: Trust,
+    /// This node as its peers see it.
     this: PeerIdentity,
     root_not_after: SystemTime,
     roots: Vec<CertificateDer<'static>>,
@@ -61,30 +62,37 @@ impl Identity {
     /// As [`Self::load`], with `files` instead of those in the directory.
     pub fn load_with(dir: &Path, files: &IdentityFiles) -> Result<Self, IdentityError> {
         let loader = Loader { dir, files };
+
         let roots = loader.certificates(name::CA_CERTIFICATE)?;
         let trust = loader.trust(&roots)?;
         let chain = loader.certificates(name::NODE_CERTIFICATE)?;
         let certified = loader.certified(&chain)?;
+
         let now = SystemTime::now();
         let this = loader.check(&trust, &chain, now)?;
         let root_not_after = loader.root_end(&roots, &chain, now, this.not_after);
+
         let gossip = loader.gossip_key()?;
-        let bad_gossip = |reason: &str| loader.bad(name::GOSSIP_KEY, reason, loader.again());
+        let bad_gossip = |reason: &str| loader.bad(name::GOSSIP_KEY, reason, loader.reissue_hint());
         let seed = gossip.seed().map_err(|_| bad_gossip("no Ed25519 key"))?;
         let seed: Curve25519SeedBin<'_> = seed.as_be_bytes().map_err(|_| bad_gossip("no Ed25519 key"))?;
         let mut gossip_seed = Zeroizing::new([0; 32]);
         gossip_seed.copy_from_slice(seed.as_ref());
+
         let group_keys = group_key::parse(&loader.read(name::GROUP_KEYS)?)
             .map_err(|reason| loader.bad(name::GROUP_KEYS, &reason, "copy it from the authority's directory"))?;
         let administrators = loader.administrators()?;
         let group_statement = loader.group_statement()?;
-        let credential = credential::issue(&chain, &*certified.key, &gossip, this.not_before)
-            .ok_or_else(|| loader.bad(name::NODE_KEY, "a kind of key that TLS 1.3 cannot sign with", loader.again()))?;
+
+        let credential = credential::issue(&chain, &*certified.key, &gossip, this.not_before).ok_or_else(|| {
+            loader.bad(name::NODE_KEY, "a kind of key that TLS 1.3 cannot sign with", loader.reissue_hint())
+        })?;
         let node_id = NodeId::from_public_key(gossip.public_key().as_ref());
         if this.key.is_some_and(|key| key != node_id) {
             let hint = "restore it, or replace all files of the identity";
             return Err(loader.bad(name::GOSSIP_KEY, "node.crt is for another gossip key", hint));
         }
+
         let documents = loader.documents(trust.domain())?;
         Ok(Self {
             certified: Arc::new(certified),
@@ -150,7 +158,7 @@ impl Identity {
         Arc::clone(&self.this.issuer)
     }
 
-    /// Its certificate (DER).
+    /// The node's certificate (DER).
     pub fn certificate(&self) -> &[u8] {
         &self.certified.cert[0]
     }
@@ -227,7 +235,9 @@ impl Identity {
         let Some(mesh) = self.mesh() else { return false };
         let trust = Trust::from_mesh(self.trust_domain().clone(), &mesh, Revocations::default());
         let issued = trust.ok().and_then(|trust| self.check_with(&trust, self.this.not_before).ok());
-        let is_issuer = |this: &PeerIdentity, one: &Authority| one.enroller.is_some() && *one.name == *this.issuer;
+        let is_issuer = |this: &PeerIdentity, authority: &Authority| {
+            authority.enroller.is_some() && *authority.name == *this.issuer
+        };
         issued.is_some_and(|this| mesh.authorities.iter().any(|authority| is_issuer(&this, authority)))
     }
 
@@ -277,7 +287,7 @@ impl IdentityError {
         }
     }
 
-    /// Is it the certificate or its own key? An enroller can replace both.
+    /// Whether the error is about the certificate or its key. An enroller can replace both.
     #[must_use]
     pub fn is_of_certificate(&self) -> bool {
         let path = match self {
@@ -364,7 +374,7 @@ impl IdentityStore {
         self.store(Identity::clone(&self.load()));
     }
 
-    /// When [`Self::set_trust`] was called last: certificates were accepted by other rules before.
+    /// The time of the last [`Self::set_trust`]. Before it, certificates were accepted by other rules.
     pub fn trust_changed_at(&self) -> Option<Instant> {
         self.0.trust.lock().as_ref().map(|(_, at)| *at)
     }
@@ -396,7 +406,7 @@ pub enum IdentityMismatch {
 }
 
 impl IdentityMismatch {
-    /// What to do about it.
+    /// The remedy, for the user.
     #[must_use]
     pub const fn hint(&self) -> &'static str {
         match self {
@@ -408,7 +418,7 @@ impl IdentityMismatch {
 
 struct Loader<'a> {
     dir: &'a Path,
-    /// Count instead of those in the directory.
+    /// Files that replace those in the directory.
     files: &'a IdentityFiles,
 }
 
@@ -424,8 +434,8 @@ impl Loader<'_> {
         self.files.get(file).is_some() || self.dir.join(file).exists()
     }
 
-    /// How the host gets another certificate.
-    fn again(&self) -> &'static str {
+    /// The hint that says how this host gets another certificate.
+    fn reissue_hint(&self) -> &'static str {
         if self.exists(name::SEEDS) { JOIN_AGAIN } else { ISSUE_AGAIN }
     }
 
@@ -435,7 +445,7 @@ impl Loader<'_> {
 
     fn certificates(&self, file: &str) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
         let text = self.read(file)?;
-        pem::certificates(&text).map_err(|error| self.bad_pem(file, &error, self.again()))
+        pem::certificates(&text).map_err(|error| self.bad_pem(file, &error, self.reissue_hint()))
     }
 
     /// `hint`: used if the error itself has none.
@@ -460,10 +470,11 @@ impl Loader<'_> {
 
     fn certified(&self, chain: &[CertificateDer<'static>]) -> Result<CertifiedKey, IdentityError> {
         let text = self.read(name::NODE_KEY)?;
-        let bad = |reason: String| self.bad(name::NODE_KEY, &reason, self.again());
-        let key = pem::private_key(&text).map_err(|error| self.bad_pem(name::NODE_KEY, &error, self.again()))?;
+        let bad = |reason: String| self.bad(name::NODE_KEY, &reason, self.reissue_hint());
+        let key = pem::private_key(&text).map_err(|error| self.bad_pem(name::NODE_KEY, &error, self.reissue_hint()))?;
         let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key)
             .map_err(|error| bad(format!("a kind of key that cannot be used ({error})")))?;
+
         // A renewal that was interrupted leaves the old key behind the new one.
         let others = pem::private_keys(&text).skip(1);
         let others = others.filter_map(|key| rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).ok());
@@ -471,6 +482,7 @@ impl Loader<'_> {
             .chain(others)
             .find(|key| pem::leaf_index(chain, key) == Some(0))
             .unwrap_or(key);
+
         match pem::leaf_index(chain, &key) {
             Some(0) => Ok(CertifiedKey::new(chain.to_vec(), key)),
             Some(index) => {
@@ -495,10 +507,12 @@ impl Loader<'_> {
                     "check this host's clock, or join again: `starling join --force` with a new token"
                 }
                 Refusal::Expired => "check this host's clock, or renew: `starling ca issue --force`",
-                _ => self.again(),
+                _ => self.reissue_hint(),
             };
             self.bad(name::NODE_CERTIFICATE, &refused.detail, hint)
         };
+
+        // A node uses its certificate in both roles.
         trust.check(&chain[0], &chain[1..], unix_time(now), Role::Client).map_err(bad)?;
         trust.check(&chain[0], &chain[1..], unix_time(now), Role::Server).map_err(bad)
     }

@@ -149,7 +149,7 @@ const CERTIFICATE_LABELS: &[(&str, &str, &str)] = &[
     ("PUBLIC KEY", "it holds a public key, no certificate", ""),
 ];
 
-/// The same for a private key.
+/// Labels of sections that users mistake for a private key: label, meaning, hint.
 const KEY_LABELS: &[(&str, &str, &str)] = &[
     ("ENCRYPTED PRIVATE KEY", ENCRYPTED, DECRYPT),
     ("OPENSSH PRIVATE KEY", "its key is in OpenSSH's form", "`ssh-keygen -p -m PKCS8 -f FILE` converts a copy of it"),
@@ -157,6 +157,7 @@ const KEY_LABELS: &[(&str, &str, &str)] = &[
     ("PUBLIC KEY", "it holds the public half of a key only", ""),
 ];
 
+/// The error for a text that lacks the `wanted` section. It names the section that the text has instead.
 fn instead(text: &str, wanted: &str, labels: &[(&str, &str, &'static str)]) -> PemError {
     let begins = |label: &str| text.contains(&format!("{label}-----"));
     if let Some((_, reason, hint)) = labels.iter().find(|(label, ..)| begins(label)) {
@@ -199,8 +200,10 @@ mod tests {
 
     #[test]
     fn every_certificate_of_a_joined_or_copied_file_is_read() {
-        let (leaf, issuer) = (write_certificate(&[1; 100]), write_certificate(&[2; 100]));
-        let (both, der) = (format!("{leaf}{issuer}"), [vec![1; 100], vec![2; 100]]);
+        let leaf = write_certificate(&[1; 100]);
+        let issuer = write_certificate(&[2; 100]);
+        let both = format!("{leaf}{issuer}");
+        let der = [vec![1; 100], vec![2; 100]];
         for (how, text) in [
             ("without a newline between them", format!("{}{issuer}", leaf.trim_end())),
             ("with \\n as two characters", both.replace('\n', "\\n")),
@@ -225,7 +228,8 @@ mod tests {
 
     #[test]
     fn certificate_with_a_changed_marker_is_not_passed_over() {
-        let (leaf, issuer) = (write_certificate(&[1; 100]), write_certificate(&[2; 100]));
+        let leaf = write_certificate(&[1; 100]);
+        let issuer = write_certificate(&[2; 100]);
         for changed in [
             issuer.replacen('-', "", 1),
             issuer.replace("-----", "\u{2014}\u{2014}-"),

@@ -88,7 +88,8 @@ pub fn node_name(pod: &str, namespace: &str) -> String {
 #[must_use]
 pub fn read_node_name(token: &str, is_node_agent: bool) -> Option<String> {
     let Kubernetes { namespace, pod, node, .. } = read(token)?;
-    Some(node_name(&node.filter(|_| is_node_agent).or(pod)?.name, &namespace))
+    let named_after = if is_node_agent { node.or(pod) } else { pod };
+    Some(node_name(&named_after?.name, &namespace))
 }
 
 /// The service that the service account of this token stands for by default.
@@ -98,7 +99,7 @@ pub fn read_service(token: &str) -> Option<ServicePattern> {
     Some(ServicePattern::from(&ServiceName::try_new(&namespace, &account_label(&serviceaccount.name)).ok()?))
 }
 
-/// Claims of an own token, which is not verified.
+/// Reads the claims of this pod's own token, without verifying it.
 fn read(token: &str) -> Option<Kubernetes> {
     jsonwebtoken::dangerous::insecure_decode_claims::<Claims>(token).ok()?.kubernetes
 }
@@ -166,6 +167,7 @@ pub fn verify(token: &str, issuer: &str, audiences: &[String], key_set: &str) ->
         let (token, key) = sign_again(token, key_of(&key_set, Some(&id))?)?;
         return pod(&token, &key, Algorithm::HS256, issuer, audiences);
     }
+
     // An unknown algorithm, such as `none`, makes a malformed header.
     let header = decode_header(token).map_err(|_| PodTokenError::Malformed)?;
     if !ALGORITHMS.contains(&header.alg) {
@@ -190,6 +192,7 @@ fn pod(
     validation.set_audience(audiences);
     validation.set_issuer(&[issuer]);
     validation.set_required_spec_claims(&["exp", "iss", "aud"]);
+
     let claims = decode::<Claims>(token, key, &validation).map_err(|error| refusal(error.kind()))?.claims;
     let kubernetes = claims.kubernetes.ok_or(PodTokenError::NoPod)?;
     let pod = kubernetes.pod.filter(|pod| !pod.uid.is_empty()).ok_or(PodTokenError::NoPod)?;
@@ -229,22 +232,27 @@ fn sign_again(token: &str, key: &Jwk) -> Result<(String, DecodingKey), PodTokenE
     if point.curve != EllipticCurve::P521 {
         return Err(PodTokenError::Algorithm);
     }
+
     let bytes = |text: &str| BASE64_URL_SAFE_NO_PAD.decode(text);
     let coordinate = |text| bytes(text).map_err(|error| PodTokenError::KeySet(error.to_string()));
     // An uncompressed point (SEC 1, section 2.3.3).
     let public = [vec![4], coordinate(&point.x)?, coordinate(&point.y)?].concat();
+
     let (content, signature) = token.rsplit_once('.').ok_or(PodTokenError::Malformed)?;
     let signature = bytes(signature).map_err(|_| PodTokenError::Malformed)?;
     let verified = UnparsedPublicKey::new(&ECDSA_P521_SHA512_FIXED, public).verify(content.as_bytes(), &signature);
     verified.map_err(|_| PodTokenError::Forged)?;
+
     let claims = content.split_once('.').and_then(|(_, claims)| bytes(claims).ok());
     let claims = claims.and_then(|claims| serde_json::from_slice::<serde_json::Value>(&claims).ok());
-    let (claims, secret) = (claims.ok_or(PodTokenError::Malformed)?, group_key::fresh());
-    let again = || {
-        let signed = encode(&Header::new(Algorithm::HS256), &claims, &EncodingKey::from_secret(&*secret)?)?;
-        Ok::<_, jsonwebtoken::errors::Error>((signed, DecodingKey::from_secret(&*secret)?))
-    };
-    again().map_err(|_| PodTokenError::Malformed)
+    let claims = claims.ok_or(PodTokenError::Malformed)?;
+    sign_with_fresh_secret(&claims).map_err(|_| PodTokenError::Malformed)
+}
+
+fn sign_with_fresh_secret(claims: &serde_json::Value) -> Result<(String, DecodingKey), jsonwebtoken::errors::Error> {
+    let secret = group_key::fresh();
+    let signed = encode(&Header::new(Algorithm::HS256), claims, &EncodingKey::from_secret(&*secret)?)?;
+    Ok((signed, DecodingKey::from_secret(&*secret)?))
 }
 
 const fn refusal(kind: &ErrorKind) -> PodTokenError {
@@ -458,7 +466,8 @@ mod tests {
 
     #[test]
     fn signature_of_another_key_is_refused() {
-        let (cluster, other) = (Cluster::new(), Cluster::new());
+        let cluster = Cluster::new();
+        let other = Cluster::new();
         assert_eq!(cluster.verify(&other.es256(&claims())), Err(PodTokenError::Forged));
         assert_eq!(cluster.verify(&other.rs256(&claims())), Err(PodTokenError::Forged));
         let unknown = other.signed(&json!({ "alg": "ES256", "kid": "new" }), &claims());

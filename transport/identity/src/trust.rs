@@ -59,7 +59,8 @@ impl Trust {
         authorities: impl Iterator<Item = (&'a [u8], Issuer)>,
         revocations: Revocations,
     ) -> Result<Self, TrustError> {
-        let (mut anchors, mut issuers) = (Vec::new(), Vec::new());
+        let mut anchors = Vec::new();
+        let mut issuers = Vec::new();
         let mut traceparent = None;
         for (index, (certificate, issuer)) in authorities.enumerate() {
             let der = CertificateDer::from(certificate);
@@ -72,6 +73,7 @@ impl Trust {
         if anchors.is_empty() {
             return Err(TrustError::Empty);
         }
+
         let algorithms = rustls::crypto::aws_lc_rs::default_provider().signature_verification_algorithms;
         Ok(Self(Arc::new(Bundle {
             domain,
@@ -116,6 +118,7 @@ impl Trust {
         let path = certificate
             .verify_for_usage(algorithms, &self.0.anchors, intermediates, now, usage, None, None)
             .map_err(|error| refused(&error))?;
+
         let index = self.0.anchors.iter().position(|anchor| std::ptr::eq(anchor, path.anchor()));
         let issuer = &self.0.issuers[index.expect("the path ends at one of these anchors")];
         let is_direct = path.intermediate_certificates().next().is_none();
@@ -151,9 +154,10 @@ impl Trust {
 /// Do both accept the same certificates?
 impl PartialEq for Trust {
     fn eq(&self, other: &Self) -> bool {
-        let (one, two) = (&*self.0, &*other.0);
-        (&one.domain, &one.anchors, &one.issuers, &one.revocations)
-            == (&two.domain, &two.anchors, &two.issuers, &two.revocations)
+        let left = &*self.0;
+        let right = &*other.0;
+        (&left.domain, &left.anchors, &left.issuers, &left.revocations)
+            == (&right.domain, &right.anchors, &right.issuers, &right.revocations)
     }
 }
 
@@ -251,6 +255,7 @@ impl Issuer {
         if self.revoked_at.is_some_and(|revoked_at| peer.not_before + BACKDATE >= revoked_at) {
             return refuse(Refusal::UnknownIssuer, "it was issued after the revocation of the enroller");
         }
+
         if let Some(limits) = &self.enroller {
             let lifetime = peer.not_after.duration_since(peer.not_before).unwrap_or_default();
             if lifetime > limits.max_lifetime.saturating_add(BACKDATE) {
@@ -261,6 +266,7 @@ impl Issuer {
             }
             peer.services = peer.services.limited_to(&limits.services);
         }
+
         peer.issuer = Arc::clone(&self.name);
         Ok(peer)
     }
@@ -340,7 +346,8 @@ mod tests {
 
     #[test]
     fn trust_differs_only_if_other_certificates_are_accepted() {
-        let (mesh, revoked) = (Mesh::new(), NodeId::from_public_key(&[1; 32]));
+        let mesh = Mesh::new();
+        let revoked = NodeId::from_public_key(&[1; 32]);
         assert_eq!(mesh.trust(), mesh.trust());
         assert_ne!(mesh.trust(), mesh.trust_without(&[(revoked, "web")]));
         assert_ne!(mesh.trust(), Mesh::new().trust());
@@ -384,7 +391,8 @@ mod tests {
     fn removed_enroller_keeps_listed_certificates_only() {
         let mut mesh = Mesh::new();
         let issue = |services: &[&str]| mesh.enroller().issue(&request(services, WEEK)).unwrap();
-        let (listed, other) = (issue(&[]), issue(&["shop/web"]));
+        let listed = issue(&[]);
+        let other = issue(&["shop/web"]);
         let entry = mesh.spec.authorities.iter_mut().find(|authority| authority.name == "a").unwrap();
         entry.removed = Some(Removed { at: 0, valid: vec![Hash::of(&listed)] });
         assert!(check(&mesh.trust(), &listed).is_ok());
@@ -443,7 +451,8 @@ mod tests {
     #[test]
     fn first_mesh_document_names_the_roots_and_each_change_follows() {
         let mesh = Mesh::new();
-        let names = |spec: &MeshSpec| spec.authorities.iter().map(|one| one.name.clone()).collect::<Vec<_>>();
+        let names =
+            |spec: &MeshSpec| spec.authorities.iter().map(|authority| authority.name.clone()).collect::<Vec<_>>();
         assert_eq!(names(&mesh.spec), ["root", "a"]);
         let dir = mesh.dir.path().join("ca");
         let (name, change) = ca::rotate(&dir, Vec::new()).unwrap();

@@ -17,6 +17,7 @@ use crate::{SigningKey, pem};
 pub struct Administrator {
     dir: PathBuf,
     key: SigningKey,
+    /// Public keys of all administrators, including this one.
     all: Vec<[u8; 32]>,
     domain: TrustDomain,
     lock: File,
@@ -35,30 +36,37 @@ impl Administrator {
     /// # Errors
     /// If a file is missing or malformed, or another process works in it.
     pub fn open(dir: &Path) -> Result<Self, CaError> {
-        let at = |file| dir.join(file);
-        let bad = |file, reason: String| CaError::Unusable { path: at(file), reason, hint: HINT };
-        let key = at(name::ADMIN_KEY);
+        let path_of = |file| dir.join(file);
+        let unusable = |file, reason: String| CaError::Unusable { path: path_of(file), reason, hint: HINT };
+
+        let key = path_of(name::ADMIN_KEY);
         if !key.exists() {
-            return Err(bad(name::ADMIN_KEY, "no administrator's key is here".to_owned()));
+            return Err(unusable(name::ADMIN_KEY, "no administrator's key is here".to_owned()));
         }
+
         let lock = File::open(&key).map_err(|error| FileError::new("read", &key, error))?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(CaError::Busy(dir.to_owned())),
             Err(TryLockError::Error(error)) => return Err(FileError::new("lock", &key, error).into()),
         }
+
         let text = Zeroizing::new(files::read(&key)?);
-        let der = pem::private_key(&text).map_err(|error| bad(name::ADMIN_KEY, error.reason))?;
+        let der = pem::private_key(&text).map_err(|error| unusable(name::ADMIN_KEY, error.reason))?;
         let key = SigningKey::from_pkcs8(der.secret_der())
-            .map_err(|error| bad(name::ADMIN_KEY, format!("no Ed25519 key ({error})")))?;
-        let root = files::read(&at(name::CA_CERTIFICATE))?;
-        let root = pem::certificates(&root).map_err(|error| bad(name::CA_CERTIFICATE, error.reason))?;
-        let domain = read_root(&root[0]).map_err(|refused| bad(name::CA_CERTIFICATE, refused.detail))?;
-        let mut all = group_key::parse_administrators(&files::read(&at(name::ADMIN_PUBLIC))?)
-            .map_err(|reason| bad(name::ADMIN_PUBLIC, reason))?;
+            .map_err(|error| unusable(name::ADMIN_KEY, format!("no Ed25519 key ({error})")))?;
+
+        let root = files::read(&path_of(name::CA_CERTIFICATE))?;
+        let root = pem::certificates(&root).map_err(|error| unusable(name::CA_CERTIFICATE, error.reason))?;
+        let domain = read_root(&root[0]).map_err(|refused| unusable(name::CA_CERTIFICATE, refused.detail))?;
+
+        let mut all = group_key::parse_administrators(&files::read(&path_of(name::ADMIN_PUBLIC))?)
+            .map_err(|reason| unusable(name::ADMIN_PUBLIC, reason))?;
         if !all.contains(&key.public_key().0) {
             all.push(key.public_key().0);
         }
+
+        // Fail now if the group keys cannot be read.
         let this = Self { dir: dir.to_owned(), key, all, domain, lock };
         this.keys()?;
         Ok(this)
@@ -112,6 +120,7 @@ impl Administrator {
         if let Some((_, key)) = keys.iter().find(|(known, _)| *known == epoch) {
             return Ok(**key);
         }
+
         let key = group_key::fresh();
         keys.push((epoch, key.clone()));
         self.write_keys(keys)?;

@@ -33,23 +33,26 @@ pub struct Enroller {
 impl Enroller {
     /// Loads `enroller.key` and `enroller.crt`; `None` if this node is no enroller.
     pub fn load(dir: &Path) -> Result<Option<Self>, CaError> {
-        let (key_path, path) = (dir.join(name::ENROLLER_KEY), dir.join(name::ENROLLER_CERTIFICATE));
+        let key_path = dir.join(name::ENROLLER_KEY);
+        let certificate_path = dir.join(name::ENROLLER_CERTIFICATE);
         if !key_path.exists() {
             return Ok(None);
         }
+
         let hint = "make it again: `starling ca enroller`";
-        let bad = |path: &Path, reason: String| CaError::Unusable { path: path.to_owned(), reason, hint };
+        let unusable = |path: &Path, reason: String| CaError::Unusable { path: path.to_owned(), reason, hint };
         let text = Zeroizing::new(files::read(&key_path)?);
-        let key = pem::private_key(&text).map_err(|PemError { reason, .. }| bad(&key_path, reason))?;
-        let key = KeyPair::try_from(key.secret_der()).map_err(|error| bad(&key_path, error.to_string()))?;
-        let certificates =
-            pem::certificates(&files::read(&path)?).map_err(|PemError { reason, .. }| bad(&path, reason))?;
+        let key = pem::private_key(&text).map_err(|PemError { reason, .. }| unusable(&key_path, reason))?;
+        let key = KeyPair::try_from(key.secret_der()).map_err(|error| unusable(&key_path, error.to_string()))?;
+        let certificates = pem::certificates(&files::read(&certificate_path)?)
+            .map_err(|PemError { reason, .. }| unusable(&certificate_path, reason))?;
         let certificate = certificates[0].to_vec();
-        let issuer = Issuer::from_ca_cert_der(&certificates[0], key).map_err(|error| bad(&path, error.to_string()))?;
+        let issuer = Issuer::from_ca_cert_der(&certificates[0], key)
+            .map_err(|error| unusable(&certificate_path, error.to_string()))?;
         Ok(Some(Self { issuer, certificate }))
     }
 
-    /// Its own certificate (DER), as the `Mesh` document names it.
+    /// The enroller's own certificate (DER), as the `Mesh` document names it.
     #[must_use]
     pub fn certificate(&self) -> &[u8] {
         &self.certificate
@@ -94,7 +97,7 @@ pub struct CertificateRequest {
     pub spiffe: SpiffeId,
     /// Services that it may run.
     pub services: Vec<ServicePattern>,
-    /// Its gossip key.
+    /// The node's gossip key.
     pub gossip_key: PublicKey,
     /// Key of the certificate.
     pub key: PublicKey,
@@ -165,7 +168,7 @@ pub fn enroller(request: &EnrollerRequest, known: Vec<Document>) -> Result<(Issu
 pub struct Promotion {
     /// Name of the node.
     pub name: String,
-    /// Its gossip key.
+    /// The node's gossip key.
     pub gossip_key: PublicKey,
     /// The result of [`prepare_enroller`] on its host.
     pub certificate: Vec<u8>,
@@ -182,7 +185,7 @@ pub fn prepare_enroller(dir: &Path, node: &SpiffeId, mesh: Option<&MeshSpec>) ->
     let is_removed = |certificate: &[u8]| {
         mesh.iter()
             .flat_map(|mesh| &mesh.authorities)
-            .any(|one| one.certificate == certificate && one.removed.is_some())
+            .any(|authority| authority.certificate == certificate && authority.removed.is_some())
     };
     if let Some(own) = own_certificate(dir)?.filter(|own| !is_removed(own)) {
         return Ok(own);
@@ -209,7 +212,9 @@ pub fn promote(
     let (store, recovery_key) = open_store(administrator, known)?;
     rights.existing(&store, Some(certificate), &"the identity of this host")?;
     let mut authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
-    let is_other = |one: &&Authority| one.certificate == *certificate && (one.name != *name || one.removed.is_some());
+    let is_other = |authority: &&Authority| {
+        authority.certificate == *certificate && (authority.name != *name || authority.removed.is_some())
+    };
     if let Some(other) = authorities.find(is_other) {
         return Err(CaError::Mesh(format!(
             "this host has the key of the authority '{}'; delete {} and {} from its identity",
@@ -240,7 +245,7 @@ fn own_certificate(dir: &Path) -> Result<Option<Vec<u8>>, CaError> {
     Ok(text.and_then(|text| Some(pem::certificates(&text).ok()?.first()?.to_vec())))
 }
 
-/// What an enroller is to issue.
+/// The requested rights of an enroller.
 struct Rights<'r> {
     name: &'r str,
     services: &'r [ServicePattern],
@@ -261,16 +266,17 @@ impl Rights<'_> {
         Ok(())
     }
 
-    /// The authority of an existing enroller, if it may go on as it is. `own`: the certificate that was found in `place`.
+    /// The authority of an existing enroller, if it can be kept. `own`: the certificate that was found in `location`.
     fn existing<'s>(
         &self,
         store: &'s Store,
         own: Option<&[u8]>,
-        place: &dyn fmt::Display,
+        location: &dyn fmt::Display,
     ) -> Result<Option<&'s Authority>, CaError> {
         let name = self.name;
         let mut authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
-        let Some(authority) = authorities.find(|one| one.name == name && one.removed.is_none()) else {
+        let Some(authority) = authorities.find(|authority| authority.name == name && authority.removed.is_none())
+        else {
             return Ok(None);
         };
         let Some(entry) = &authority.enroller else {
@@ -278,15 +284,15 @@ impl Rights<'_> {
         };
         if own != Some(&authority.certificate) {
             return Err(CaError::Mesh(format!(
-                "'{name}' is an enroller already, and its key is not in {place}; use the identity directory of its host, or \
+                "'{name}' is an enroller already, and its key is not in {location}; use the identity directory of its host, or \
                  first remove it: `starling ca remove {name}` keeps the certificates that it has issued"
             )));
         }
 
         let is_lost = |service: &&ServicePattern| !self.services.contains(service);
         let lost: Vec<String> = entry.services.iter().filter(is_lost).map(ServicePattern::short).collect();
-        let everything = self.services.iter().any(ServicePattern::is_any);
-        if !lost.is_empty() && !everything && !self.force {
+        let grants_all = self.services.iter().any(ServicePattern::is_any);
+        if !lost.is_empty() && !grants_all && !self.force {
             return Err(CaError::Mesh(format!(
                 "'{name}' may also grant {0}, and hosts have certificates for them: add --service {0}, or --force to end that",
                 lost.join(" --service ")

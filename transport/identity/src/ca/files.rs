@@ -103,15 +103,17 @@ fn keep_access(file: &File, path: &Path, replaced: Option<&Metadata>) -> io::Res
     let dir = fs::metadata(atomic_file::directory_of(path))?;
     let wanted = replaced.unwrap_or(&dir);
     let differs = (wanted.uid(), wanted.gid()) != (ours.uid(), ours.gid());
+
     if ours.uid() == 0 && differs {
         fchown(file, Some(wanted.uid()), Some(wanted.gid()))?;
-    } else if let Some(replaced) = replaced.filter(|_| differs) {
+    } else if differs && let Some(replaced) = replaced {
         if replaced.uid() != ours.uid() && dir.uid() != ours.uid() {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
         // Works for the user's own groups; otherwise the file stays private to its owner.
         let _ = fchown(file, None, Some(replaced.gid()));
     }
+
     // After the change of owner, so that nobody else can read the file in between.
     replaced.map_or(Ok(()), |replaced| file.set_permissions(replaced.permissions()))
 }
@@ -124,7 +126,8 @@ pub fn check_permissions(dir: &Path) -> Vec<Finding> {
     for path in SECRETS.map(|file| dir.join(file)) {
         let Ok(metadata) = fs::metadata(&path) else { continue };
         // A directory of root says nothing about the agent's user: `install -D -o USER` creates one.
-        let (mode, uid) = (metadata.mode() & 0o7777, metadata.uid());
+        let mode = metadata.mode() & 0o7777;
+        let uid = metadata.uid();
         if mode & 0o006 != 0 {
             let what = format!("every user of this host may read this secret (mode {mode:04o})");
             let hint = format!("chmod 600 {}", path.display());

@@ -74,11 +74,13 @@ pub fn issue(request: &IssueRequest) -> Result<Issued, CaError> {
         let hint = "--force renews it and keeps its gossip key";
         return Err(CaError::Exists { path: out(name::NODE_CERTIFICATE), hint });
     }
+
     let replaced = replaced(request)?;
     let Replaced { services, .. } = &replaced;
     if services.len() > MAX_SERVICES {
         return Err(CaError::TooManyServices { limit: MAX_SERVICES, count: services.len() });
     }
+
     let root_path = request.dir.join(name::CA_CERTIFICATE);
     let unusable = |reason: String| CaError::Unusable { path: root_path.clone(), reason, hint: HINT };
     if !root_path.exists() {
@@ -88,20 +90,22 @@ pub fn issue(request: &IssueRequest) -> Result<Issued, CaError> {
     let (root, issuer) = authority(request, &root_pem)?;
     let domain = read_root(&root).map_err(|refused| unusable(refused.detail))?;
     let spiffe = SpiffeId::try_new(domain, &request.name)?;
-    let now = SystemTime::now();
-    let left = life_of_root(&root_path, &root, now)?;
 
-    let ttl = request.ttl.min(left);
+    let now = SystemTime::now();
+    let root_life = life_of_root(&root_path, &root, now)?;
+
+    let ttl = request.ttl.min(root_life);
     let sign = |key: &KeyPair, gossip: &KeyPair| {
         let params = leaf_params(&spiffe, services, gossip.public_key_raw(), now, ttl)?;
         Ok(params.signed_by(key, &issuer)?.pem())
     };
     let gossip = write_files(request, &root_pem, &replaced, sign)?;
+
     Ok(Issued {
         node_id: NodeId::from_public_key(gossip.public_key_raw()),
         spiffe,
         not_after: validity(now, ttl).1.into(),
-        ends_with_root: left + MIN_TTL < request.ttl,
+        ends_with_root: root_life + MIN_TTL < request.ttl,
         services: replaced.services,
         dropped: replaced.dropped,
         replaced_node: replaced.other_node,
@@ -132,6 +136,7 @@ fn write_files(
     let signed = request.dir.join(name::GROUP_SIGNED);
     let signed = signed.exists().then(|| files::read(&signed)).transpose()?;
     check_copied(request, &group_keys, &admin, signed.as_deref())?;
+
     let out = |file| request.out.join(file);
     files::directory(&request.out)?;
     files::write(&out(name::CA_CERTIFICATE), root, Secret::No)?;
@@ -140,10 +145,12 @@ fn write_files(
     if let Some(signed) = signed {
         files::write(&out(name::GROUP_SIGNED), &signed, Secret::No)?;
     }
+
     let documents = request.dir.join(name::DOCUMENTS);
     if documents.exists() {
         files::write(&out(name::DOCUMENTS), &files::read_documents(&documents)?, Secret::No)?;
     }
+
     let key = new_key()?;
     files::write(&out(name::NODE_KEY), &key.serialize_pem(), Secret::Yes)?;
     let gossip = gossip_key(&out(name::GOSSIP_KEY), replaced.other_node.is_some())?;
@@ -167,6 +174,7 @@ fn check_copied(request: &IssueRequest, keys: &str, admin: &str, signed: Option<
     Ok(())
 }
 
+/// Loads the first root of `ca.crt`, and an issuer that signs with `ca.key`.
 fn authority(
     request: &IssueRequest,
     root_pem: &str,
@@ -177,11 +185,13 @@ fn authority(
         reason: error.reason,
         hint: if error.hint.is_empty() { HINT } else { error.hint },
     };
+
     let mut roots = pem::certificates(root_pem).map_err(|error| bad_pem(name::CA_CERTIFICATE, error))?;
     let key_pem = Zeroizing::new(files::read(&request.dir.join(name::CA_KEY))?);
     let der = pem::private_key(&key_pem).map_err(|error| bad_pem(name::CA_KEY, error))?;
     let signing_key = any_supported_type(&der)
         .map_err(|error| unusable(name::CA_KEY, format!("a key that cannot be used ({error})")))?;
+
     match pem::leaf_index(&roots, &signing_key) {
         Some(0) => {}
         // Nodes refuse a certificate that names one root as its issuer and is signed by another.
@@ -190,6 +200,7 @@ fn authority(
             return Err(CaError::Unusable { path: request.dir.join(name::CA_KEY), reason, hint });
         }
     }
+
     let root = roots.swap_remove(0);
     let key = KeyPair::try_from(der.secret_der())
         .map_err(|error| unusable(name::CA_KEY, format!("a key that cannot be used ({error})")))?;
@@ -244,6 +255,7 @@ fn gossip_key(path: &Path, of_other_node: bool) -> Result<KeyPair, CaError> {
         files::write(path, &key.serialize_pem(), Secret::Yes)?;
         return Ok(key);
     }
+
     if path.exists() {
         let hint = "it is the node's identity: restore it, or move it away to make a new node of this one";
         let unusable = |reason: String| CaError::Unusable { path: path.to_owned(), reason, hint };
@@ -276,6 +288,7 @@ pub(super) fn replaced(request: &IssueRequest) -> Result<Replaced, CaError> {
         check_no_gossip_key(&request.out)?;
         return Ok(Replaced { services, ..Replaced::default() });
     }
+
     let (name, old_services) = match read_certificate(&old) {
         Ok(read) => read,
         Err(_) if !services.is_empty() => return Ok(Replaced { services, ..Replaced::default() }),
@@ -284,6 +297,7 @@ pub(super) fn replaced(request: &IssueRequest) -> Result<Replaced, CaError> {
             return Err(CaError::Unusable { path: old, reason, hint });
         }
     };
+
     if name != request.name {
         return Ok(Replaced { services, dropped: Vec::new(), other_node: Some(name) });
     }

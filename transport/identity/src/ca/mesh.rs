@@ -92,15 +92,15 @@ impl Signer for RecoveryKey {
 /// An authority to remove.
 #[derive(Debug, Clone, Default)]
 pub struct RemoveRequest {
-    /// Its name.
+    /// The name of the authority.
     pub name: String,
     /// Certificates that stay valid until they end.
     pub keep: Vec<Hash>,
     /// Certificates that earlier removals have kept, and that are dropped.
     pub forget: BTreeSet<Hash>,
-    /// Its key may be stolen, so the removal applies whatever it ends.
+    /// The authority's key may be stolen, so the removal applies regardless of the certificates that it ends.
     pub is_stolen: bool,
-    /// The mesh still trusts it, so an earlier removal in the directory is replaced.
+    /// The mesh still trusts the authority, so an earlier removal in the directory is replaced.
     pub is_active_in_mesh: bool,
 }
 
@@ -167,7 +167,8 @@ pub fn change_mesh(
     known: Vec<Document>,
     change: impl FnOnce(&mut MeshSpec) -> Result<(), CaError>,
 ) -> Result<MeshChange, CaError> {
-    let (domain, now) = (administrator.trust_domain(), unix_time(SystemTime::now()).as_secs());
+    let domain = administrator.trust_domain();
+    let now = unix_time(SystemTime::now()).as_secs();
     let mut store = merged(administrator, known)?;
     let (mut spec, recovery_key) = match store.mesh() {
         Some(mesh) => (mesh.spec.clone(), None),
@@ -180,9 +181,11 @@ pub fn change_mesh(
             spec.owner
         )));
     }
+
     let before = spec.clone();
     change(&mut spec)?;
     spec.record_changes(&before, change_id());
+
     let draft = store.draft_mesh(&spec, i64::try_from(now).unwrap_or(i64::MAX));
     let signed = Document::sign(draft, domain, administrator).map_err(|error| CaError::Mesh(error.to_string()))?;
     merge_all(&mut store, vec![signed], now)?;
@@ -250,6 +253,7 @@ pub fn rotate(dir: &Path, known: Vec<Document>) -> Result<(String, MeshChange), 
     let administrator = Administrator::open(dir)?;
     let key = new_key()?;
     let certificate = root_params(administrator.trust_domain(), "Starling mesh", 1)?.self_signed(&key)?;
+
     let mut name = String::new();
     let change = change_mesh(&administrator, known, |spec| {
         name = free_root_name(&spec.authorities);
@@ -257,7 +261,7 @@ pub fn rotate(dir: &Path, known: Vec<Document>) -> Result<(String, MeshChange), 
         Ok(())
     })?;
     let path = dir.join(name::CA_CERTIFICATE);
-    // The new one first: it signs.
+    // The new root goes first, because the first root signs.
     let roots = certificate.pem() + &files::read(&path)?;
     files::write(&path, &roots, Secret::No)?;
     files::write(&dir.join(name::CA_KEY), &key.serialize_pem(), Secret::Yes)?;
@@ -271,20 +275,23 @@ pub fn rotate(dir: &Path, known: Vec<Document>) -> Result<(String, MeshChange), 
 pub fn remove(dir: &Path, request: &RemoveRequest, known: Vec<Document>) -> Result<MeshChange, CaError> {
     let administrator = Administrator::open(dir)?;
     let now = unix_time(SystemTime::now()).as_secs();
+
     let mut removed = None;
     let change = change_mesh(&administrator, known, |spec| {
         let is_active_root = |authority: &Authority| {
             authority.enroller.is_none() && authority.removed.is_none() && authority.name != request.name
         };
         let has_root = spec.authorities.iter().any(is_active_root);
+
         spec.authorities.retain(|authority| {
             authority.removed.as_ref().is_none_or(|removed| removed.at + KEEP_REMOVED.as_secs() > now)
         });
-        // A removed one may have had the same name.
+
+        // A removed authority may have had the same name, so prefer an active one.
         let named = spec.authorities.iter().enumerate().filter(|(_, authority)| authority.name == request.name);
-        let meant = named.max_by_key(|(_, authority)| authority.removed.is_none());
-        let Some((index, authority)) = meant.filter(|(_, one)| one.removed.is_none() || request.is_active_in_mesh)
-        else {
+        let found = named.max_by_key(|(_, authority)| authority.removed.is_none());
+        let removable = found.filter(|(_, authority)| authority.removed.is_none() || request.is_active_in_mesh);
+        let Some((index, authority)) = removable else {
             return Err(CaError::Mesh(format!("no authority is called '{}'", request.name)));
         };
         if authority.enroller.is_none() && !has_root {
@@ -293,18 +300,23 @@ pub fn remove(dir: &Path, request: &RemoveRequest, known: Vec<Document>) -> Resu
 
         let theft = Intent::StolenAuthority(authority);
         let mut valid = request.keep.clone();
-        if let Some(earlier) = authority.removed.as_ref().filter(|_| theft.is_in(spec)) {
+        if let Some(earlier) = &authority.removed
+            && theft.is_in(spec)
+        {
             valid.retain(|certificate| earlier.valid.contains(certificate));
         }
         removed = Some(authority.certificate.clone());
 
-        spec.changes.extend(request.is_stolen.then(|| theft.to_change(change_id())));
+        if request.is_stolen {
+            spec.changes.push(theft.to_change(change_id()));
+        }
         for earlier in spec.authorities.iter_mut().filter_map(|authority| authority.removed.as_mut()) {
             earlier.valid.retain(|certificate| !request.forget.contains(certificate));
         }
         spec.authorities[index].removed = Some(Removed { at: now, valid });
         Ok(())
     })?;
+
     remove_root(dir, &removed.unwrap_or_default())?;
     Ok(change)
 }
@@ -346,19 +358,23 @@ pub fn recover(
     if current.recovery != recovery.public_key() {
         return Err(CaError::Mesh("this is not the recovery key of the mesh".to_owned()));
     }
+
     init(dir, domain)?;
     let next = RecoveryKey::generate();
     let owner_key = SigningKey::read(&dir.join(name::ADMIN_KEY))?;
     let owner = owner_key.public_key();
     let path = dir.join(name::CA_CERTIFICATE);
     let new_root = pem::certificates(&files::read(&path)?).map_err(|error| CaError::Mesh(error.reason))?.swap_remove(0);
+
     let mut spec = MeshSpec { term: current.term + 1, owner, recovery: next.public_key(), ..current.clone() };
     spec.authorities.push(root(free_root_name(&spec.authorities), &new_root));
+
     let failed = |error: DocumentError| CaError::Mesh(error.to_string());
     let first = Document::sign(store.draft_mesh(&spec, signed_at), domain, recovery).map_err(failed)?;
     let signed_again = store.sign_again(&spec, &owner_key, |_| true).map_err(failed)?;
     let all = std::iter::once(first).chain(signed_again.iter().cloned()).collect();
     merge_all(&mut store, all, now)?;
+
     keep_old_roots(dir, &current)?;
     let administrators = [owner, current.owner].map(|key| pem::write_public_key(&key.0)).concat();
     files::write(&dir.join(name::ADMIN_PUBLIC), &administrators, Secret::No)?;
@@ -371,8 +387,8 @@ pub fn recover(
 /// New identities trust the old roots, too: other nodes still have certificates of them.
 fn keep_old_roots(dir: &Path, old: &MeshSpec) -> Result<(), CaError> {
     let path = dir.join(name::CA_CERTIFICATE);
-    let roots = old.authorities.iter().filter(|one| one.enroller.is_none() && one.removed.is_none());
-    let old: String = roots.map(|one| pem::write_certificate(&one.certificate)).collect();
+    let roots = old.authorities.iter().filter(|authority| authority.enroller.is_none() && authority.removed.is_none());
+    let old: String = roots.map(|authority| pem::write_certificate(&authority.certificate)).collect();
     Ok(files::write(&path, &(files::read(&path)? + &old), Secret::No)?)
 }
 
