@@ -90,9 +90,12 @@ async fn main() {
     let [node, ingress] = [node, ingress].map(|address| address.parse::<SocketAddr>().expect("an address"));
     let count: usize = count.parse().expect("a number");
     let quic = hostile::client(None, ENROLL);
-    let (opening, opened) = (Arc::new(Semaphore::new(MAX_OPENING)), Arc::new(Semaphore::new(0)));
+    let opening = Arc::new(Semaphore::new(MAX_OPENING));
+    let opened = Arc::new(Semaphore::new(0));
     for (kind, is_at_ingress) in KINDS.into_iter().cycle().take(count) {
-        let (quic, opening, opened) = (quic.clone(), Arc::clone(&opening), Arc::clone(&opened));
+        let quic = quic.clone();
+        let opening = Arc::clone(&opening);
+        let opened = Arc::clone(&opened);
         tokio::spawn(async move {
             let address = if is_at_ingress { ingress } else { node };
             loop {

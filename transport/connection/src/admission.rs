@@ -1,5 +1,4 @@
-//! Places for the connections of a listener. No client can keep others out by holding connections on which it says
-//! nothing.
+//! Connection slots of a listener. No client can keep others out by holding connections on which it sends nothing.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -14,24 +13,24 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// A limited number of places for connections. `K` tells clients apart, such as by their address.
+/// A limited number of connection slots. `K` identifies clients, for example by their address.
 ///
-/// A connection is *silent* while its client is expected to send something. If no place is free, a new connection gets
-/// the place of a silent one: the oldest of the client that holds the most places.
+/// A connection is *silent* while its client is expected to send something. If no slot is free, a new connection takes
+/// the slot of a silent one: the oldest of the client that holds the most slots.
 pub struct Admission<K>(Arc<Shared<K>>);
 
 struct Shared<K> {
     max: usize,
     places: Mutex<Places<K>>,
     freed: Notify,
-    /// Connections that have lost their place.
+    /// Number of connections that have lost their slot.
     displaced: AtomicU64,
 }
 
 struct Places<K> {
     taken: usize,
     clients: BTreeMap<K, Client>,
-    /// The same clients with their number of places.
+    /// The same clients, ordered by their number of slots.
     by_size: BTreeSet<(usize, K)>,
 }
 
@@ -44,14 +43,14 @@ struct Client {
 
 struct Held {
     slot: Arc<Slot>,
-    /// When the connection was found to be silent, and has been so since.
+    /// The time since which the connection has been seen to be silent.
     silent_since: Option<Instant>,
 }
 
 #[derive(Default)]
 struct Slot {
     activity: AtomicU8,
-    /// The place was given to another connection.
+    /// The slot was given to another connection.
     is_displaced: AtomicBool,
     is_closed: AtomicBool,
     /// The task of the connection.
@@ -63,34 +62,34 @@ const SILENT: u8 = 1;
 /// Silent when the admission last looked.
 const SEEN_SILENT: u8 = 2;
 
-/// Minimum time of silence before a client loses a place to one that would then have as many: its first data may be on the
-/// way.
+/// Minimum silence before a client loses a slot to a client that would then have as many. Its first data may be in
+/// flight.
 const MIN_SILENCE: Duration = Duration::from_millis(50);
 /// Maximum number of clients, and of connections of each, that are examined for one new connection.
 const MAX_CLIENTS: usize = 4;
 const MAX_CONNECTIONS: usize = 64;
 
-/// The place of one connection, until dropped.
+/// The slot of one connection, until dropped.
 pub struct Place<K: Ord + Clone> {
     shared: Arc<Shared<K>>,
     client: K,
     activity: Activity,
 }
 
-/// Tells whether a connection waits for its client. Cheap to clone and to change. The default belongs to no place.
+/// Records whether a connection waits for its client. Cheap to clone and to change. The default belongs to no slot.
 #[derive(Clone, Default)]
 pub struct Activity(Arc<Slot>);
 
 impl<K: Ord + Clone> Admission<K> {
-    /// Places for `max` connections.
+    /// Slots for `max` connections.
     #[must_use]
     pub fn new(max: usize) -> Self {
         let places = Mutex::new(Places { taken: 0, clients: BTreeMap::new(), by_size: BTreeSet::new() });
         Self(Arc::new(Shared { max, places, freed: Notify::new(), displaced: AtomicU64::new(0) }))
     }
 
-    /// A place for a new connection, which is silent at first. `None` if all places are taken, and no connection may be
-    /// displaced: those of other clients with fewer places never are.
+    /// Takes a slot for a new connection, which is silent at first. `None` if all slots are taken and no connection may be
+    /// displaced. Connections of other clients with fewer slots are never displaced.
     #[must_use]
     pub fn try_enter(&self, client: K) -> Option<Place<K>> {
         let mut places = self.0.places.lock();
@@ -98,12 +97,13 @@ impl<K: Ord + Clone> Admission<K> {
             places.displace(&client)?;
             self.0.displaced.fetch_add(1, Ordering::Relaxed);
         }
+
         let slot = Arc::new(Slot { activity: AtomicU8::new(SILENT), ..Slot::default() });
         places.add(&client, Arc::clone(&slot));
         Some(Place { shared: Arc::clone(&self.0), client, activity: Activity(slot) })
     }
 
-    /// As [`Self::try_enter`], but waits for a place.
+    /// Like [`Self::try_enter`], but waits for a slot.
     pub async fn enter(&self, client: K) -> Place<K> {
         loop {
             let freed = self.0.freed.notified();
@@ -126,7 +126,7 @@ impl<K: Ord + Clone> Admission<K> {
         self.0.max
     }
 
-    /// Number of connections that have lost their place to another one.
+    /// Number of connections that have lost their slot to another one.
     #[must_use]
     pub fn displaced(&self) -> u64 {
         self.0.displaced.load(Ordering::Relaxed)
@@ -161,14 +161,15 @@ impl<K: Ord + Clone> Places<K> {
         }
     }
 
-    /// Takes the place of a silent connection for one of `newcomer`.
+    /// Frees the slot of a silent connection for `newcomer`. `None` if no connection may be displaced.
     fn displace(&mut self, newcomer: &K) -> Option<()> {
         let now = Instant::now();
         let own = self.clients.get(newcomer).map_or(0, |client| client.taken);
         let larger = self.by_size.iter().rev().take_while(|(taken, _)| *taken > own).take(MAX_CLIENTS);
         let candidates: Vec<(usize, K)> = larger.cloned().chain([(own, newcomer.clone())]).collect();
+
         for (taken, key) in candidates {
-            // A client that would still have as many places as the newcomer loses one, however briefly it has been silent.
+            // A client that would still have as many slots as the newcomer loses one, however briefly it has been silent.
             let min_silence = if taken > own + 1 { Duration::ZERO } else { MIN_SILENCE };
             if let Some(slot) = self.clients.get_mut(&key).and_then(|client| client.take_silent(min_silence, now)) {
                 self.remove(&key);
@@ -192,6 +193,7 @@ impl Client {
             if held.slot.is_closed.load(Ordering::Relaxed) {
                 continue;
             }
+
             held.silent_since = match held.slot.activity.load(Ordering::Relaxed) {
                 BUSY => None,
                 SEEN_SILENT => held.silent_since.or(Some(now)),
@@ -200,6 +202,7 @@ impl Client {
                     Some(now)
                 }
             };
+
             if held.silent_since.is_some_and(|since| now - since >= min_silence) {
                 return Some(held.slot);
             }
@@ -216,18 +219,21 @@ impl<K: Ord + Clone> Place<K> {
         &self.activity
     }
 
-    /// Serves the connection until it ends. `None` if its place was given to another one while it was silent.
+    /// Serves the connection until it ends. `None` if its slot was given to another connection while it was silent.
     pub async fn run<T>(&self, connection: impl Future<Output = T>) -> Option<T> {
-        let (mut connection, slot) = (pin!(connection), &*self.activity.0);
+        let mut connection = pin!(connection);
+        let slot = &*self.activity.0;
         let mut task: Option<Waker> = None;
         poll_fn(|cx| {
             if !task.as_ref().is_some_and(|known| known.will_wake(cx.waker())) {
                 task = Some(cx.waker().clone());
                 slot.task.lock().clone_from(&task);
             }
+
             if slot.is_displaced.load(Ordering::Acquire) {
                 return Poll::Ready(None);
             }
+
             // Something has happened since the admission looked.
             if slot.activity.load(Ordering::Relaxed) == SEEN_SILENT {
                 slot.activity.store(SILENT, Ordering::Relaxed);
@@ -254,8 +260,9 @@ impl<K: Ord + Clone> Drop for Place<K> {
     fn drop(&mut self) {
         let slot = &self.activity.0;
         slot.is_closed.store(true, Ordering::Relaxed);
+
         let mut places = self.shared.places.lock();
-        // Another connection has the place otherwise.
+        // The slot of a displaced connection already belongs to another one.
         if !slot.is_displaced.load(Ordering::Relaxed) {
             places.remove(&self.client);
             drop(places);
@@ -373,11 +380,14 @@ mod tests {
         /// Clients come, go and fall silent in any order.
         #[test]
         fn number_of_places_is_never_exceeded(steps in prop::collection::vec((0_u8..4, 0_u8..6), 1..200)) {
-            let (admission, mut places) = (Admission::new(5), Vec::new());
+            let admission = Admission::new(5);
+            let mut places = Vec::new();
             for (step, client) in steps {
                 match step {
                     0 | 1 => places.extend(admission.try_enter(client)),
-                    2 if !places.is_empty() => drop(places.remove(usize::from(client) % places.len())),
+                    2 if !places.is_empty() => {
+                    places.remove(usize::from(client) % places.len());
+                    }
                     _ => places.iter().skip(client.into()).for_each(|place: &Place<u8>| place.activity().busy()),
                 }
                 let open = places.iter().filter(|place| !place.activity.0.is_displaced.load(Ordering::Relaxed)).count();

@@ -1,7 +1,7 @@
 //! Estimates how much data of each tunnel waits in quinn for the network, so that the rest can stay in its program's socket.
 //! A pause must first deliver this backlog, and all other connections of a restarting node wait for that (decision 26).
 //!
-//! quinn tells only how many bytes the whole connection has sent. But it serves the streams in turn, so each gets an equal share.
+//! quinn reports only how many bytes the whole connection has sent. But it serves the streams in turn, so each gets an equal share.
 
 use std::task::{Poll, Waker};
 
@@ -17,7 +17,7 @@ const MIN_LARGE_WRITE: u64 = 4 << 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
-    /// The streams with unsent data of large writes. Empty unless a tunnel has had some since it was last empty.
+    /// The streams with unsent data of large writes. Tracking begins with a large write of a tunnel, and ends when this is empty.
     streams: Vec<StreamBacklog>,
     /// Unsent bytes of small writes.
     small: u64,
@@ -41,6 +41,7 @@ impl Backlog {
         self.streams.is_empty()
     }
 
+    /// Whether this write starts the tracking of unsent data.
     pub(crate) const fn starts_with(is_tunnel: bool, bytes: u64) -> bool {
         is_tunnel && bytes >= MIN_LARGE_WRITE
     }

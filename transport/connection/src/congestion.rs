@@ -41,12 +41,12 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct Congestion {
     is_probe_due: AtomicBool,
     is_long_path: AtomicBool,
-    /// Each has the window with the same index.
+    /// Each flow uses the window with the same index.
     flows: Mutex<Vec<Flow>>,
     /// The path is long, and its round trips show no queue.
     has_spare_bandwidth: AtomicBool,
     unsent: Mutex<Backlog>,
-    /// Spares connections without busy tunnels the lock.
+    /// Whether `unsent` is in use, so that connections without busy tunnels need not take its lock.
     tracks_unsent: AtomicBool,
 }
 
@@ -59,7 +59,7 @@ struct Flow {
 }
 
 impl Congestion {
-    /// That of the current path of a connection.
+    /// The congestion state of the current path of a connection.
     pub(crate) fn of(connection: &quinn::Connection) -> Arc<Self> {
         let controller = connection.congestion_state().into_any().downcast::<StreamCubic>();
         controller.map(|controller| controller.shared).unwrap_or_default()
@@ -139,9 +139,7 @@ impl Congestion {
 
         let mut flows = self.flows.lock();
         let own = flows.iter().position(|flow| flow.stream == stream && flow.backlog > 0);
-        let least_busy = || (0..flows.len()).min_by_key(|index| flows[*index].backlog);
-        let reusable = || least_busy().filter(|index| flows[*index].backlog == 0 || flows.len() == MAX_FLOWS);
-        let index = own.or_else(reusable).unwrap_or(flows.len());
+        let index = own.or_else(|| reusable_flow(&flows)).unwrap_or(flows.len());
         if index == flows.len() {
             flows.push(Flow { stream, backlog: 0 });
         }
@@ -149,6 +147,12 @@ impl Congestion {
         let backlog = flows[index].backlog + bytes + bytes / OVERHEAD_DIVISOR;
         flows[index] = Flow { stream, backlog: backlog.min(MAX_BACKLOG) };
     }
+}
+
+/// The index of a free flow or, at [`MAX_FLOWS`], of the least busy one.
+fn reusable_flow(flows: &[Flow]) -> Option<usize> {
+    let least_busy = (0..flows.len()).min_by_key(|index| flows[*index].backlog)?;
+    (flows[least_busy].backlog == 0 || flows.len() == MAX_FLOWS).then_some(least_busy)
 }
 
 pub(crate) struct StreamCubicFactory;
@@ -211,7 +215,7 @@ impl StreamCubic {
         Some(self.turn)
     }
 
-    /// Deducts acknowledged bytes from the flows. Returns the one whose turn it was, and its backlog before.
+    /// Deducts acknowledged bytes from the flows. Returns the index of the flow whose turn it was, and its previous backlog.
     fn deduct(&mut self, mut bytes: u64, now: Instant) -> Option<(usize, u64)> {
         let shared = Arc::clone(&self.shared);
         let mut flows = shared.flows.lock();
@@ -271,7 +275,8 @@ impl Controller for StreamCubic {
         let has_spare_bandwidth = is_long_path && rtt.get() <= self.unloaded_rtt + self.unloaded_rtt / 4;
         self.shared.has_spare_bandwidth.store(has_spare_bandwidth, Relaxed);
 
-        let Some((index, backlog)) = is_long_path.then(|| self.deduct(bytes, now)).flatten() else {
+        let acknowledged_flow = if is_long_path { self.deduct(bytes, now) } else { None };
+        let Some((index, backlog)) = acknowledged_flow else {
             return self.windows[0].on_ack(now, sent, bytes, app_limited, rtt);
         };
         let window = &mut self.windows[index];
@@ -293,10 +298,10 @@ impl Controller for StreamCubic {
 
     fn on_congestion_event(&mut self, now: Instant, sent: Instant, is_persistent: bool, lost_bytes: u64) {
         if is_persistent || !self.shared.is_long_path() {
-            return self
-                .windows
-                .iter_mut()
-                .for_each(|window| window.on_congestion_event(now, sent, is_persistent, lost_bytes));
+            for window in &mut self.windows {
+                window.on_congestion_event(now, sent, is_persistent, lost_bytes);
+            }
+            return;
         }
 
         // Each lost packet belongs to one flow. A window shrinks only once per round trip.

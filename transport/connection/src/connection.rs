@@ -53,7 +53,7 @@ impl Connection {
             RawConnection::Tcp(_) => None,
         };
 
-        let link = Arc::new(ConnectionInner {
+        let inner = Arc::new(ConnectionInner {
             raw,
             congestion,
             peer: Arc::new(peer),
@@ -72,15 +72,15 @@ impl Connection {
             draining: AtomicBool::new(false),
             stream_resets: AtomicUsize::new(0),
             datagrams: Arc::default(),
-            repeats: Arc::default(),
+            header_compression: Arc::default(),
             is_tcp_fallback: AtomicBool::new(false),
             is_classical: AtomicBool::new(false),
             opened_at: Instant::now(),
             counts: Arc::clone(&open.counts),
             link_faults: Arc::clone(&open.link_faults),
         });
-        open.add(&link.peer, Arc::downgrade(&link));
-        Self(link)
+        open.add(&inner.peer, Arc::downgrade(&inner));
+        Self(inner)
     }
 
     /// Keeps a stream that was opened but not used.
@@ -119,7 +119,7 @@ impl Connection {
         self.0.raw.protocol()
     }
 
-    /// Was it dialed over TCP only because UDP was blocked?
+    /// Whether it was dialed over TCP only because UDP was blocked.
     pub fn is_tcp_fallback(&self) -> bool {
         self.0.is_tcp_fallback.load(Ordering::Relaxed)
     }
@@ -191,7 +191,7 @@ impl Connection {
         if let SendStream::Quic(_, congestion) = &mut stream {
             congestion.clone_from(&self.0.congestion);
         }
-        SendHalf::new(stream, Arc::clone(&self.0.repeats))
+        SendHalf::new(stream, Arc::clone(&self.0.header_compression))
     }
 
     fn take_unused_stream(&self) -> Option<(SendStream, RecvStream)> {
@@ -231,7 +231,7 @@ impl Connection {
 
     /// Header compression state.
     pub(crate) fn repeats(&self) -> &Mutex<HeaderCompression> {
-        &self.0.repeats
+        &self.0.header_compression
     }
 
     /// Closes the connection and all its streams immediately.
@@ -251,13 +251,13 @@ impl Connection {
 
     /// Counts a request as outstanding until the value is dropped. Silence is detected only while there are any.
     pub fn begin_request(&self) -> OutstandingRequest {
-        let link = &self.0;
-        link.outstanding.fetch_add(1, Ordering::Relaxed);
-        if let Some(monitor) = link.monitor.get()
-            && !link.watched.load(Ordering::Relaxed)
-            && !link.watched.swap(true, Ordering::Relaxed)
+        let inner = &self.0;
+        inner.outstanding.fetch_add(1, Ordering::Relaxed);
+        if let Some(monitor) = inner.monitor.get()
+            && !inner.watched.load(Ordering::Relaxed)
+            && !inner.watched.swap(true, Ordering::Relaxed)
         {
-            monitor.add(Arc::downgrade(link));
+            monitor.add(Arc::downgrade(inner));
         }
         OutstandingRequest(self.clone())
     }
@@ -318,12 +318,12 @@ impl Connection {
         self.0.outage_changed.notified()
     }
 
-    /// Waits until the connection is [suspended](Self::is_suspended), or has been silent for `patience`.
-    pub async fn lost(&self, patience: Duration) {
+    /// Waits until the connection is [suspended](Self::is_suspended), or has been silent for `timeout`.
+    pub async fn lost(&self, timeout: Duration) {
         loop {
             self.silent().await;
             let changed = self.outage_changed();
-            let remaining = patience.saturating_sub(self.silent_for());
+            let remaining = timeout.saturating_sub(self.silent_for());
             if self.is_suspended() || remaining.is_zero() {
                 return;
             }
@@ -464,6 +464,7 @@ pub(crate) struct ConnectionInner {
     has_unused_stream: AtomicBool,
     /// Detects silence; unset on some accepted connections.
     monitor: OnceLock<Arc<SilenceMonitorHandle>>,
+    /// The monitor is watching this connection.
     watched: AtomicBool,
     outstanding: AtomicUsize,
     /// Streams whose receiving half exists.
@@ -480,7 +481,7 @@ pub(crate) struct ConnectionInner {
     /// Streams reset by the peer.
     stream_resets: AtomicUsize,
     datagrams: Arc<DatagramRouter>,
-    repeats: Arc<Mutex<HeaderCompression>>,
+    header_compression: Arc<Mutex<HeaderCompression>>,
     /// Dialed over TCP because UDP was blocked; QUIC is preferred.
     is_tcp_fallback: AtomicBool,
     /// Accepted with a key exchange that does not withstand quantum computers.
@@ -546,12 +547,13 @@ impl ConnectionInner {
 
 impl fmt::Debug for ConnectionInner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut link = f.debug_struct("Link");
-        link.field("peer", &self.peer.spiffe)
+        let mut fields = f.debug_struct("Link");
+        fields
+            .field("peer", &self.peer.spiffe)
             .field("alpn", &self.alpn)
             .field("carrier", &self.raw.protocol())
             .field("id", &self.raw.stable_id());
-        link.finish_non_exhaustive()
+        fields.finish_non_exhaustive()
     }
 }
 
@@ -581,18 +583,21 @@ impl OpenConnections {
         self.presented.lock().get(peer).cloned()
     }
 
-    fn add(&self, peer: &Arc<PeerIdentity>, link: Weak<ConnectionInner>) {
+    fn add(&self, peer: &Arc<PeerIdentity>, connection: Weak<ConnectionInner>) {
         self.presented.lock().insert(peer.spiffe.clone(), (Arc::clone(peer), SystemTime::now()));
 
         let mut by_peer = self.by_peer.lock();
-        let links = by_peer.entry(peer.spiffe.clone()).or_default();
-        links.retain(|link| link.strong_count() > 0);
-        links.push(link);
+        let connections = by_peer.entry(peer.spiffe.clone()).or_default();
+        connections.retain(|connection| connection.strong_count() > 0);
+        connections.push(connection);
     }
 
     /// Number of open connections of a peer.
     pub(crate) fn count(&self, peer: &SpiffeId) -> usize {
-        self.by_peer.lock().get(peer).map_or(0, |links| links.iter().filter(|link| link.strong_count() > 0).count())
+        self.by_peer
+            .lock()
+            .get(peer)
+            .map_or(0, |connections| connections.iter().filter(|connection| connection.strong_count() > 0).count())
     }
 
     /// The connections of a peer, dialed or accepted.
@@ -602,16 +607,21 @@ impl OpenConnections {
 
     pub(crate) fn peers_without_post_quantum(&self) -> BTreeSet<SpiffeId> {
         let by_peer = self.by_peer.lock();
-        let is_classical =
-            |link: &Weak<ConnectionInner>| link.upgrade().is_some_and(|link| link.is_classical.load(Ordering::Relaxed));
-        by_peer.iter().filter(|(_, links)| links.iter().any(is_classical)).map(|(peer, _)| peer.clone()).collect()
+        let is_classical = |connection: &Weak<ConnectionInner>| {
+            connection.upgrade().is_some_and(|connection| connection.is_classical.load(Ordering::Relaxed))
+        };
+        by_peer
+            .iter()
+            .filter(|(_, connections)| connections.iter().any(is_classical))
+            .map(|(peer, _)| peer.clone())
+            .collect()
     }
 
     pub(crate) fn forget_closed(&self, now: SystemTime) {
         let mut by_peer = self.by_peer.lock();
-        by_peer.retain(|_, links| {
-            links.retain(|link| link.strong_count() > 0);
-            !links.is_empty()
+        by_peer.retain(|_, connections| {
+            connections.retain(|connection| connection.strong_count() > 0);
+            !connections.is_empty()
         });
         self.presented.lock().retain(|peer, (_, at)| now < *at + PRESENTED_TTL || by_peer.contains_key(peer));
     }
@@ -620,28 +630,32 @@ impl OpenConnections {
     /// connections whose key `trust` has revoked. Forgets closed ones. Call it every few seconds.
     pub(crate) fn close_refused(&self, peers: &[(NodeId, SpiffeId)], trust: &Trust, trust_changed: Option<Instant>) {
         let now = SystemTime::now();
-        let is_old = |link: &ConnectionInner| {
-            link.peer.not_after <= now || trust_changed.is_some_and(|changed| link.opened_at < changed)
+        let is_old = |connection: &ConnectionInner| {
+            connection.peer.not_after <= now || trust_changed.is_some_and(|changed| connection.opened_at < changed)
         };
         self.forget_closed(now);
-        let (ended, revoked): (Vec<_>, Vec<_>) = {
+
+        let (of_peers, revoked): (Vec<_>, Vec<_>) = {
             let by_peer = self.by_peer.lock();
 
             let of_node = |(node, name): &(NodeId, SpiffeId)| {
                 let node = *node;
-                let links = by_peer.get(name).into_iter().flatten().filter_map(Weak::upgrade);
-                links.filter(move |link| link.peer.key.is_none_or(|key| key == node)).collect::<Vec<_>>()
+                let connections = by_peer.get(name).into_iter().flatten().filter_map(Weak::upgrade);
+                connections
+                    .filter(move |connection| connection.peer.key.is_none_or(|key| key == node))
+                    .collect::<Vec<_>>()
             };
-            let ended = peers.iter().flat_map(of_node);
+            let of_peers = peers.iter().flat_map(of_node);
             let all = by_peer.values().flatten().filter_map(Weak::upgrade);
-            (ended.collect(), all.filter(|link| trust.check_revoked(&link.peer).is_err()).collect())
+            (of_peers.collect(), all.filter(|connection| trust.check_revoked(&connection.peer).is_err()).collect())
         };
+
         // Outside the lock, since the last reference to a connection may be dropped here.
-        for link in revoked {
-            link.close(ErrorCode::Refused, "the peer's key is revoked");
+        for connection in revoked {
+            connection.close(ErrorCode::Refused, "the peer's key is revoked");
         }
-        for link in ended.iter().filter(|link| is_old(link)) {
-            link.close(ErrorCode::ConnectionLost, "the peer's certificate is not valid any more");
+        for connection in of_peers.iter().filter(|connection| is_old(connection)) {
+            connection.close(ErrorCode::ConnectionLost, "the peer's certificate is not valid any more");
         }
     }
 }

@@ -94,7 +94,7 @@ impl ConnectionPool {
         self.ready_connection(&target.spiffe, target.address, Instant::now())
     }
 
-    /// The same, for a caller that has read the clock.
+    /// Like [`Self::try_connection`], for a caller that has read the clock.
     pub fn ready_connection(
         &self,
         peer: &SpiffeId,
@@ -222,16 +222,17 @@ impl Shared {
         self.connect_timeout().saturating_mul(3)
     }
 
-    /// Dials a peer. One behind NAT is also asked to dial this node; the first connection counts.
+    /// Dials a peer. A peer behind NAT is also asked to dial this node; the first connection wins.
     async fn connect(&self, spiffe: &SpiffeId, address: SocketAddr) -> Result<Connection, ConnectError> {
         let timeout = self.connect_timeout();
         let direct = self.dialer.connect(address, Some(spiffe), Alpn::Data, timeout);
         let Some(reverse) = self.dialer.tls().reverse_dials().request(spiffe, address) else { return direct.await };
+
         let mut error = ConnectError::Timeout(timeout);
         tokio::select! {
-            Some(made) = async { direct.await.map_err(|failed| error = failed).ok() } => return Ok(made),
-            Ok(Ok(made)) = tokio::time::timeout(self.max_dial_time(), reverse) => {
-                return Ok(made.with_monitor(self.dialer.silence_monitor_handle()));
+            Some(connection) = async { direct.await.map_err(|failed| error = failed).ok() } => return Ok(connection),
+            Ok(Ok(connection)) = tokio::time::timeout(self.max_dial_time(), reverse) => {
+                return Ok(connection.with_monitor(self.dialer.silence_monitor_handle()));
             }
             else => {}
         }
@@ -280,11 +281,11 @@ impl Shared {
     }
 
     fn publish(&self) {
-        let linked: BTreeSet<SpiffeId> = self.state.lock().connected_peers().cloned().collect();
+        let connected: BTreeSet<SpiffeId> = self.state.lock().connected_peers().cloned().collect();
         self.connected_peers.send_if_modified(|known| {
-            let changed = **known != linked;
+            let changed = **known != connected;
             if changed {
-                *known = Arc::new(linked);
+                *known = Arc::new(connected);
             }
             changed
         });
@@ -302,10 +303,13 @@ impl Shared {
                 .into_iter()
                 .map(|other| (other.traffic().0, other))
                 .collect();
+
             self.probe(spiffe);
             tokio::time::sleep(SILENT_CLOSE_DELAY).await;
-            let is_heard = others.iter().any(|(before, other)| other.traffic().0 > *before && !other.is_silent());
-            if connection.is_silent() && (is_heard || self.down_peers.lock().contains(spiffe)) {
+
+            let responds_elsewhere =
+                others.iter().any(|(before, other)| other.traffic().0 > *before && !other.is_silent());
+            if connection.is_silent() && (responds_elsewhere || self.down_peers.lock().contains(spiffe)) {
                 return connection.suspend();
             }
         }
@@ -368,7 +372,7 @@ impl Driver {
                 self.tasks.spawn(async move {
                     let backoff = shared.dialer.tls().certificate_backoff();
                     if let Err(wait) = backoff.begin_dial(&spiffe, shared.connect_timeout(), Instant::now()) {
-                        return Event::Distrusted { spiffe, wait };
+                        return Event::CertificateBackoff { spiffe, wait };
                     }
                     let outcome = shared.connect(&spiffe, address).await;
                     Event::Dialed { number, spiffe, outcome }
@@ -377,12 +381,12 @@ impl Driver {
             Output::DialQuic { number, spiffe, address } => {
                 self.tasks.spawn(async move {
                     let timeout = shared.connect_timeout();
-                    let made = shared.dialer.connect_quic(address, Some(&spiffe), Alpn::Data, timeout).await.ok();
-                    Event::DialedQuic { number, spiffe, made }
+                    let connection = shared.dialer.connect_quic(address, Some(&spiffe), Alpn::Data, timeout).await.ok();
+                    Event::DialedQuic { number, spiffe, connection }
                 });
             }
             Output::Suspend { number, link } => {
-                self.closings.remove(&number).iter().for_each(AbortHandle::abort);
+                self.unwatch(number);
                 link.suspend();
 
                 if link.protocol() == TransportProtocol::Quic && link.silent_for() < MAX_FALLBACK_DELAY {
@@ -390,22 +394,23 @@ impl Driver {
                 }
             }
             // The connection closes when its last stream is dropped, so the task that waits for that must not hold it.
-            Output::Retire { number } => self.closings.remove(&number).iter().for_each(AbortHandle::abort),
+            Output::Retire { number } => self.unwatch(number),
         }
     }
 
     fn handle(&mut self, event: Event) {
         let Shared { state, dialer, .. } = &*self.shared;
-        let (now, jitter) = (Instant::now(), rand::rng().random());
+        let now = Instant::now();
+        let jitter = rand::rng().random();
         match event {
             Event::Dialed { number, spiffe, outcome: Ok(connection) } => {
                 dialer.tls().certificate_backoff().reset(&spiffe);
                 state.lock().handle_connected(&spiffe, number, connection.clone(), now);
                 self.watch(number, spiffe, connection);
             }
-            Event::DialedQuic { number, spiffe, made } => {
-                state.lock().handle_quic_dialed(&spiffe, number, made.clone(), jitter, now);
-                if let Some(connection) = made {
+            Event::DialedQuic { number, spiffe, connection } => {
+                state.lock().handle_quic_dialed(&spiffe, number, connection.clone(), jitter, now);
+                if let Some(connection) = connection {
                     self.watch(number, spiffe, connection);
                 }
             }
@@ -418,7 +423,7 @@ impl Driver {
                     None => state.lock().handle_failed(&spiffe, error, jitter, now),
                 }
             }
-            Event::Distrusted { spiffe, wait: DialBackoff { until, error } } => {
+            Event::CertificateBackoff { spiffe, wait: DialBackoff { until, error } } => {
                 state.lock().handle_certificate_backoff(&spiffe, error, until);
             }
             Event::Closed { number, spiffe, lost } => {
@@ -435,6 +440,12 @@ impl Driver {
         let closed = async move { Event::Closed { number, spiffe, lost: connection.closed().await } };
         self.closings.insert(number, self.tasks.spawn(closed));
     }
+
+    fn unwatch(&mut self, number: u64) {
+        if let Some(task) = self.closings.remove(&number) {
+            task.abort();
+        }
+    }
 }
 
 enum Event {
@@ -446,10 +457,10 @@ enum Event {
     DialedQuic {
         number: u64,
         spiffe: SpiffeId,
-        made: Option<Connection>,
+        connection: Option<Connection>,
     },
-    /// Another worker thread's dial failed or is in progress.
-    Distrusted {
+    /// The dial was skipped: after a certificate error, another worker thread's dial has failed or is in progress.
+    CertificateBackoff {
         spiffe: SpiffeId,
         wait: DialBackoff,
     },

@@ -69,13 +69,14 @@ impl DatagramSend {
     /// If it is too large for a packet, or the connection is closed.
     pub async fn send(&self, datagram: &[u8]) -> Result<(), DatagramError> {
         let len = self.index.len() + datagram.len();
-        if self.quic.max_datagram_size().is_none_or(|most| len > most) {
+        if self.quic.max_datagram_size().is_none_or(|max_size| len > max_size) {
             return Err(DatagramError::TooLarge);
         }
-        let mut whole = BytesMut::with_capacity(len);
-        whole.put_slice(&self.index);
-        whole.put_slice(datagram);
-        self.quic.send_datagram_wait(whole.freeze()).await.map_err(|error| match error {
+
+        let mut prefixed = BytesMut::with_capacity(len);
+        prefixed.put_slice(&self.index);
+        prefixed.put_slice(datagram);
+        self.quic.send_datagram_wait(prefixed.freeze()).await.map_err(|error| match error {
             SendDatagramError::ConnectionLost(_) => DatagramError::ConnectionLost,
             SendDatagramError::TooLarge | SendDatagramError::UnsupportedByPeer | SendDatagramError::Disabled => {
                 DatagramError::TooLarge
@@ -109,15 +110,16 @@ impl DatagramRouter {
     /// Registers a stream. The first one starts the reader task.
     pub(crate) fn register(self: &Arc<Self>, quic: &quinn::Connection, index: u64) -> (DatagramSend, DatagramRecv) {
         let (sender, queue) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
-        let missed = Arc::<AtomicU64>::default();
+        let dropped = Arc::<AtomicU64>::default();
         let mut table = self.0.lock();
-        table.streams.insert(index, Entry { queue: sender, dropped: Arc::clone(&missed) });
+        table.streams.insert(index, Entry { queue: sender, dropped: Arc::clone(&dropped) });
         if table.reader.is_none() {
             table.reader = Some(tokio::spawn(read(quic.clone(), Arc::clone(self))).abort_handle());
         }
         drop(table);
+
         let sender = DatagramSend { quic: quic.clone(), index: prefix(index) };
-        (sender, DatagramRecv { queue, dropped: missed, router: Arc::clone(self), index })
+        (sender, DatagramRecv { queue, dropped, router: Arc::clone(self), index })
     }
 
     fn unregister(&self, index: u64) {
@@ -155,15 +157,15 @@ async fn read(quic: quinn::Connection, router: Arc<DatagramRouter>) {
 /// Encodes an index below 2^62 (RFC 9000, section 16).
 fn prefix(index: u64) -> Bytes {
     // The first two bits encode the length: one, two, four or eight bytes.
-    let form = match index {
+    let length_bits = match index {
         0..0x40 => 0,
         0x40..0x4000 => 1,
         0x4000..0x4000_0000 => 2,
         _ => 3,
     };
     let bytes = index.to_be_bytes();
-    let mut prefix = BytesMut::from(&bytes[bytes.len() - (1 << form)..]);
-    prefix[0] |= form << 6;
+    let mut prefix = BytesMut::from(&bytes[bytes.len() - (1 << length_bits)..]);
+    prefix[0] |= length_bits << 6;
     prefix.freeze()
 }
 

@@ -52,8 +52,8 @@ impl<K: Ord + Clone> CertificateBackoff<K> {
     /// # Errors
     /// If the next dial is not due yet.
     pub fn begin_dial(&self, peer: &K, timeout: Duration, now: Instant) -> Result<(), DialBackoff> {
-        let mut refused = self.0.lock();
-        let Some(known) = refused.get_mut(peer) else { return Ok(()) };
+        let mut peers = self.0.lock();
+        let Some(known) = peers.get_mut(peer) else { return Ok(()) };
         if now < known.until {
             return Err(DialBackoff { until: known.until, error: known.error.clone() });
         }
@@ -66,14 +66,15 @@ impl<K: Ord + Clone> CertificateBackoff<K> {
         if !error.is_lasting() {
             return None;
         }
-        let mut all = self.0.lock();
-        all.retain(|_, refused| now < refused.until + RETENTION);
-        let refused = all.entry(peer.clone()).or_insert(Failures { error: error.clone(), count: 0, until: now });
-        let wait = MAX_BACKOFF.min(MIN_BACKOFF.mul_f64(BACKOFF_FACTOR.powi(refused.count.min(20))));
-        refused.count += 1;
-        refused.error = error.clone();
-        refused.until = now + wait.mul_f64(0.8 + jitter * 0.4);
-        Some(refused.until)
+        let mut peers = self.0.lock();
+        peers.retain(|_, failures| now < failures.until + RETENTION);
+        let failures = peers.entry(peer.clone()).or_insert(Failures { error: error.clone(), count: 0, until: now });
+
+        let wait = MAX_BACKOFF.min(MIN_BACKOFF.mul_f64(BACKOFF_FACTOR.powi(failures.count.min(20))));
+        failures.count += 1;
+        failures.error = error.clone();
+        failures.until = now + wait.mul_f64(0.8 + jitter * 0.4);
+        Some(failures.until)
     }
 
     /// Resets the backoff of a peer that has changed or was reached.
@@ -157,8 +158,9 @@ mod tests {
 
     #[test]
     fn backoff_grows_and_is_shared() {
-        let (distrust, peer, mut now) =
-            (CertificateBackoff::<SpiffeId>::default(), "spiffe://a/node/b".parse().unwrap(), Instant::now());
+        let distrust = CertificateBackoff::<SpiffeId>::default();
+        let peer = "spiffe://a/node/b".parse().unwrap();
+        let mut now = Instant::now();
         let expired = ConnectError::Untrusted(RefusedCertificate::new(Refusal::Expired, "it ended"));
         let timeout = Duration::from_secs(1);
         assert_eq!(distrust.on_dial_failed(&peer, &ConnectError::Timeout(timeout), 0.5, now), None);

@@ -27,7 +27,7 @@ use starling_proto::TransportMode;
 
 /// Time before TCP is tried in addition to QUIC: twice the handshake time between busy hosts on a near network.
 const QUIC_HEAD_START: Duration = Duration::from_millis(200);
-/// The same for a peer that UDP did not reach last time.
+/// The head start of QUIC for a peer that UDP did not reach last time.
 const SHORT_QUIC_HEAD_START: Duration = Duration::from_millis(20);
 /// Minimum time for a second QUIC handshake after TCP has won. It gets three times as long as TCP needed, and at most the
 /// head start.
@@ -174,12 +174,12 @@ impl Dialer {
         alpn: Alpn,
         timeout: Duration,
     ) -> Result<Connection, ConnectError> {
-        let made =
+        let dialed =
             self.over_quic(Target { address, expected: expected.into(), alpn, timeout, is_listening: None }).await;
-        if made.is_ok() {
+        if dialed.is_ok() {
             self.tls.udp_reachability().on_quic_connected(address);
         }
-        made
+        dialed
     }
 
     /// Dials over TCP only, for bulk transfers, which need less CPU time there.
@@ -206,31 +206,31 @@ impl Dialer {
         let paths = self.tls.udp_reachability();
         let was_tcp_only = paths.is_tcp_only(address);
         let head_start = if was_tcp_only { SHORT_QUIC_HEAD_START } else { QUIC_HEAD_START };
-        let on_quic = |made: Result<Connection, ConnectError>| made.inspect(|_| paths.on_quic_connected(address));
+        let on_quic = |dialed: Result<Connection, ConnectError>| dialed.inspect(|_| paths.on_quic_connected(address));
 
         let mut quic = pin!(self.over_quic(target));
         if head_start >= timeout {
             return on_quic(quic.await);
         }
         // A response over UDP, even a refusal, shows that UDP is not blocked.
-        if let Ok(made) = tokio::time::timeout(head_start, &mut quic).await {
-            return on_quic(made);
+        if let Ok(dialed) = tokio::time::timeout(head_start, &mut quic).await {
+            return on_quic(dialed);
         }
 
         let tcp_began = Instant::now();
         let mut tcp = self.over_tcp(Target { timeout: timeout.saturating_sub(head_start), ..target });
         let connection = tokio::select! {
             biased;
-            made = &mut quic => match made {
+            dialed = &mut quic => match dialed {
                 // A distant peer may be in the middle of the handshake over TCP.
                 Err(error @ ConnectError::Timeout(_)) => tcp.await.map_err(|over_tcp| more_informative(error, over_tcp))?,
-                made => return on_quic(made),
+                dialed => return on_quic(dialed),
             },
-            made = &mut tcp => match made {
+            dialed = &mut tcp => match dialed {
                 Ok(connection) => {
-                    let needed = tcp_began.elapsed();
-                    let left = timeout.saturating_sub(head_start + needed);
-                    if !was_tcp_only && let Some(late) = self.late_quic(target, quic, needed, left).await {
+                    let tcp_needed = tcp_began.elapsed();
+                    let left = timeout.saturating_sub(head_start + tcp_needed);
+                    if !was_tcp_only && let Some(late) = self.late_quic(target, quic, tcp_needed, left).await {
                         return on_quic(Ok(late));
                     }
                     connection
@@ -252,14 +252,14 @@ impl Dialer {
         tcp_needed: Duration,
         left: Duration,
     ) -> Option<Connection> {
-        let made = if tcp_needed > SLOW_HANDSHAKE {
+        let dialed = if tcp_needed > SLOW_HANDSHAKE {
             tokio::time::timeout(tcp_needed.min(left) / 2, first_attempt).await
         } else {
             let retry = (3 * tcp_needed).clamp(MIN_QUIC_RETRY, QUIC_HEAD_START).min(left);
             tokio::time::timeout(retry, Box::pin(self.over_quic(target))).await
         };
 
-        made.ok()?.ok()
+        dialed.ok()?.ok()
     }
 
     /// Boxed, so that TLS and the multiplexer are not compiled again into each calling crate.
@@ -297,19 +297,21 @@ impl Dialer {
             (Ok(_), None) => return Err(ConnectError::Handshake("the peer showed no certificate".to_owned())),
             (Err(error), found) => return Err(tcp_handshake_error(&error, found.is_some())),
         };
+
         let connection = TcpConnection::start(output, address, alpn, true, &self.limits, &self.tcp_connections, faults);
         connection.on_connected(began - dialed);
         connection.on_rtt(rtt);
+
         match round_trip(timeout, connection.ready()).await? {
             Ok(()) => Ok(self.connection(RawConnection::Tcp(connection), peer, alpn)),
             // In TLS 1.3 the peer verifies our certificate after our side of the handshake is complete.
-            Err(CloseReason::Protocol(words)) if words.starts_with(ALERT) && words.contains("Revoked") => {
+            Err(CloseReason::Protocol(message)) if message.starts_with(ALERT) && message.contains("Revoked") => {
                 Err(ConnectError::Revoked)
             }
-            Err(CloseReason::Protocol(words)) if words.starts_with(ALERT) => {
-                Err(ConnectError::CertificateRefused(words))
+            Err(CloseReason::Protocol(message)) if message.starts_with(ALERT) => {
+                Err(ConnectError::CertificateRefused(message))
             }
-            Err(CloseReason::Protocol(words)) => Err(ConnectError::Refused(words)),
+            Err(CloseReason::Protocol(message)) => Err(ConnectError::Refused(message)),
             Err(CloseReason::LocallyClosed) => Err(ConnectError::Closed),
             Err(CloseReason::PeerClosed { code: Some(ErrorCode::Overloaded), .. }) => Err(ConnectError::Busy),
             Err(lost) => Err(ConnectError::Refused(lost.to_string())),
@@ -322,12 +324,13 @@ impl Dialer {
 
     async fn over_quic(&self, target: Target<'_>) -> Result<Connection, ConnectError> {
         let Target { address, expected, alpn, timeout, .. } = target;
-        let verdict = PeerVerification::default();
-        let config = self.tls.client(alpn, expected, &verdict, &self.limits);
+        let verification = PeerVerification::default();
+        let config = self.tls.client(alpn, expected, &verification, &self.limits);
         let connecting = self
             .endpoint
             .connect_with(config, address, SERVER_NAME)
             .map_err(|error| ConnectError::at_start(error, address))?;
+
         let failed = |error| ConnectError::in_handshake(error, timeout);
         let handshake = async {
             let quic = round_trip(timeout, connecting).await?.map_err(failed)?;
@@ -336,7 +339,7 @@ impl Dialer {
             Ok((quic, (SendStream::Quic(send, None), RecvStream::Quic(recv, None))))
         };
 
-        match (handshake.await, verdict.take()) {
+        match (handshake.await, verification.take()) {
             (Ok((quic, spare)), Some(Ok(peer))) => Ok(self
                 .connection(RawConnection::Quic(quic), peer, alpn)
                 .dialed_from(self.local)

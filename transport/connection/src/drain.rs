@@ -60,7 +60,7 @@ pub struct DrainWatch {
     work: Arc<Work>,
 }
 
-/// What the end of a drain has cut off.
+/// The work that the end of a drain has cut off.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
     /// All work has finished.
@@ -79,14 +79,14 @@ struct Work {
     current: AtomicUsize,
     /// Counters for the work from before and after the last call of [`DrainSignal::settle`].
     under_way: [AtomicUsize; 2],
-    /// The part of that work that is a [`Streaming`] response.
+    /// Number of [`Streaming`] responses among the work in progress.
     streams: AtomicUsize,
     new: Mutex<NewWork>,
     /// A kept-alive HTTP/1.1 connection has carried a further request.
     reused: AtomicBool,
     /// The last moments of the last closing phase have begun.
     is_final: AtomicBool,
-    /// Work has been ended in those moments.
+    /// Work has been aborted since `is_final` was set.
     is_aborted: AtomicBool,
 }
 
@@ -130,6 +130,7 @@ impl DrainSignal {
         let must_close = || self.work.new.lock().must_close(self.time_left(), Instant::now());
 
         loop {
+            // New work goes to the other counter, so that the old one reaches zero.
             let old = self.work.current.fetch_xor(1, SeqCst) & 1;
             while self.work.under_way[old].load(SeqCst) > 0 {
                 if must_close() {
@@ -226,7 +227,8 @@ impl DrainSignal {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let is_done = self.work.remaining() == 0;
-            if began.elapsed() >= if is_done { CLOSING_MIN } else { CLOSING_MAX } {
+            let phase_length = if is_done { CLOSING_MIN } else { CLOSING_MAX };
+            if began.elapsed() >= phase_length {
                 return is_done;
             }
         }
@@ -242,12 +244,14 @@ impl DrainSignal {
         self.work.is_final.store(true, Relaxed);
         self.close().await;
 
-        match self.work.remaining() {
-            _ if self.work.is_aborted.load(Relaxed) => Cut::Requests,
-            0 => Cut::Nothing,
-            remaining if remaining <= self.work.streams.load(SeqCst) => Cut::Streams,
-            _ => Cut::Requests,
+        let remaining = self.work.remaining();
+        if self.work.is_aborted.load(Relaxed) {
+            return Cut::Requests;
         }
+        if remaining == 0 {
+            return Cut::Nothing;
+        }
+        if remaining <= self.work.streams.load(SeqCst) { Cut::Streams } else { Cut::Requests }
     }
 
     /// Ends the drain: waiting work is refused.
@@ -258,7 +262,7 @@ impl DrainSignal {
 
 impl DrainWatch {
     async fn reached(&mut self, phase: Phase) {
-        let _ = self.phase.wait_for(|now| *now >= phase).await;
+        let _ = self.phase.wait_for(|current| *current >= phase).await;
     }
 
     /// Waits until the drain starts, or the signal is dropped.
@@ -283,7 +287,7 @@ impl DrainWatch {
 
     /// Waits until new work may begin; returns false if it never will.
     pub async fn reopened(&mut self) -> bool {
-        let decided = self.phase.wait_for(|now| *now != Phase::Closing).await;
+        let decided = self.phase.wait_for(|current| *current != Phase::Closing).await;
         decided.is_ok_and(|phase| *phase < Phase::Closing)
     }
 

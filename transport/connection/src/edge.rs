@@ -124,6 +124,7 @@ impl EdgeServer {
         let load =
             |(chain, key): &(PathBuf, PathBuf)| ServerCertificate::new((chain, &read(chain)?), (key, &read(key)?));
         let certificates = Arc::new(ByName(ArcSwap::from_pointee(pairs.iter().map(load).collect::<Result<_, _>>()?)));
+
         let mut config = ServerConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| EdgeError::new(Path::new(""), error))?
@@ -135,20 +136,23 @@ impl EdgeServer {
 
     /// Takes over the certificates of a server that was loaded later; new handshakes use them. Returns true if they
     /// differ.
-    pub fn adopt(&self, read: &Self) -> bool {
-        let (current, read) = (&self.certificates.0, read.certificates.0.load_full());
-        let leaves =
-            |named: &[ServerCertificate]| named.iter().map(|named| named.certified.cert.clone()).collect::<Vec<_>>();
-        let differs = leaves(&current.load()) != leaves(&read);
+    pub fn adopt(&self, reloaded: &Self) -> bool {
+        let current = &self.certificates.0;
+        let reloaded = reloaded.certificates.0.load_full();
+        let chains = |certificates: &[ServerCertificate]| {
+            certificates.iter().map(|certificate| certificate.certified.cert.clone()).collect::<Vec<_>>()
+        };
+
+        let differs = chains(&current.load()) != chains(&reloaded);
         if differs {
-            current.store(read);
+            current.store(reloaded);
         }
         differs
     }
 
     /// Certificates in use, by file.
     pub fn certificates(&self) -> Vec<CertificateFile> {
-        self.certificates.0.load().iter().map(|named| named.file.clone()).collect()
+        self.certificates.0.load().iter().map(|certificate| certificate.file.clone()).collect()
     }
 
     /// Whether one of its certificates is for this server name.
@@ -213,7 +217,7 @@ impl EdgeClient {
         }
     }
 
-    /// The same with the roots as PEM text.
+    /// Like [`Self::load`], with the roots as PEM text.
     pub fn with_roots(host: &str, roots: &str, protocol: EdgeProtocol) -> Result<Self, EdgeError> {
         let name = Path::new("the roots");
         Self::new(host, of_pem(roots, name)?, name, protocol)
@@ -226,22 +230,24 @@ impl EdgeClient {
         let roots_hash = hash(&store);
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(store), Arc::clone(&provider));
         let verifier = verifier.build().map_err(|error| failed(&error))?;
+
         let mut config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| failed(&error))?
             .with_webpki_verifier(verifier)
             .with_no_client_auth();
         config.alpn_protocols = protocol.alpn();
+
         let trusting = Trusting { config: Arc::new(config), roots: roots_hash };
         Ok(Self { trusting: Arc::new(ArcSwap::from_pointee(trusting)), host })
     }
 
     /// Takes over the roots of a client for the same host that was loaded later. Returns true if they differ.
-    pub fn adopt(&self, read: &Self) -> bool {
-        let read = read.trusting.load_full();
-        let differs = self.trusting.load().roots != read.roots;
+    pub fn adopt(&self, reloaded: &Self) -> bool {
+        let reloaded = reloaded.trusting.load_full();
+        let differs = self.trusting.load().roots != reloaded.roots;
         if differs {
-            self.trusting.store(read);
+            self.trusting.store(reloaded);
         }
         differs
     }
@@ -310,7 +316,7 @@ impl ServerCertificate {
         &self.certified.cert[0]
     }
 
-    /// Its file and validity.
+    /// The certificate's file and validity.
     pub const fn file(&self) -> &CertificateFile {
         &self.file
     }
@@ -320,6 +326,7 @@ impl ServerCertificate {
         let der = pem::private_key(key_text).map_err(|error| EdgeError::of_pem(key, &error))?;
         let signing = provider().key_provider.load_private_key(der);
         let signing = signing.map_err(|error| EdgeError::new(key, format!("its key cannot be used: {error}")))?;
+
         match pem::leaf_index(&certificates, &signing) {
             Some(0) => {}
             Some(index) => {
@@ -329,6 +336,7 @@ impl ServerCertificate {
             }
             None => return Err(EdgeError::new(key, format!("its key does not belong to {}", chain.display()))),
         }
+
         let names = names(&certificates[0]).map_err(|what| EdgeError::new(chain, what))?;
         let unreadable = || EdgeError::new(chain, "its first certificate cannot be read");
         let (not_before, not_after) = validity(&certificates[0]).ok_or_else(unreadable)?;
@@ -364,8 +372,8 @@ struct ByName(ArcSwap<Vec<ServerCertificate>>);
 impl ResolvesServerCert for ByName {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let all = self.0.load();
-        let named = hello.server_name().and_then(|server| all.iter().find(|named| named.is_for(server)));
-        named.or(all.first()).map(|named| Arc::clone(&named.certified))
+        let matching = hello.server_name().and_then(|server| all.iter().find(|certificate| certificate.is_for(server)));
+        matching.or(all.first()).map(|certificate| Arc::clone(&certificate.certified))
     }
 }
 
@@ -441,7 +449,8 @@ mod tests {
         let key = KeyPair::generate().unwrap();
         let certificate = CertificateParams::new([name.to_owned()]).unwrap().self_signed(&key).unwrap();
         let file = name.replace('*', "any");
-        let (chain, at) = (dir.path().join(format!("{file}.pem")), dir.path().join(format!("{file}.key")));
+        let chain = dir.path().join(format!("{file}.pem"));
+        let at = dir.path().join(format!("{file}.key"));
         fs::write(&chain, certificate.pem()).unwrap();
         fs::write(&at, key.serialize_pem()).unwrap();
         (chain, at)
@@ -473,7 +482,8 @@ mod tests {
     #[tokio::test]
     async fn server_name_selects_the_certificate() {
         let dir = tempfile::tempdir().unwrap();
-        let (shop, api) = (files(&dir, "shop.example"), files(&dir, "*.api.example"));
+        let shop = files(&dir, "shop.example");
+        let api = files(&dir, "*.api.example");
         let server = EdgeServer::load(&[shop.clone(), api.clone()], EdgeProtocol::Http).unwrap();
         for (host, roots) in [("shop.example", &shop.0), ("v1.api.example", &api.0), ("V2.API.example", &api.0)] {
             let client = EdgeClient::load(host, Some(roots), EdgeProtocol::Http).unwrap();
@@ -512,7 +522,8 @@ mod tests {
     #[test]
     fn error_names_the_unusable_file() {
         let dir = tempfile::tempdir().unwrap();
-        let (shop, api) = (files(&dir, "shop.example"), files(&dir, "api.example"));
+        let shop = files(&dir, "shop.example");
+        let api = files(&dir, "api.example");
         let error = EdgeServer::load(&[(shop.0.clone(), api.1)], EdgeProtocol::Http).unwrap_err();
         assert!(error.to_string().contains("api.example.key"), "{error}");
         let missing = dir.path().join("nothing.pem");

@@ -100,16 +100,18 @@ impl ConnectError {
                 ) {
                     return Self::Busy;
                 }
-                let words = String::from_utf8_lossy(&close.reason).into_owned();
-                let words = if words.is_empty() { close.error_code.to_string() } else { words };
+
+                let message = String::from_utf8_lossy(&close.reason).into_owned();
+                let message = if message.is_empty() { close.error_code.to_string() } else { message };
+
                 // TLS alerts are 0x100 plus the alert (RFC 9001, section 4.8).
                 let alert = u64::from(close.error_code).checked_sub(0x100).and_then(|code| u8::try_from(code).ok());
                 if alert == Some(CERTIFICATE_REVOKED) {
                     Self::Revoked
                 } else if alert.is_some_and(is_of_certificate) {
-                    Self::CertificateRefused(words)
+                    Self::CertificateRefused(message)
                 } else {
-                    Self::Refused(words)
+                    Self::Refused(message)
                 }
             }
             ConnectionError::ApplicationClosed(close)
@@ -126,7 +128,7 @@ impl ConnectError {
     }
 }
 
-/// Is it an alert about a certificate (RFC 8446, section 6.2)? Includes `access_denied` and `certificate_required`.
+/// Whether this is an alert about a certificate (RFC 8446, section 6.2). Includes `access_denied` and `certificate_required`.
 pub(crate) const fn is_of_certificate(alert: u8) -> bool {
     matches!(alert, 42..=46 | 48 | 49 | 116)
 }

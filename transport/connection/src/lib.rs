@@ -7,7 +7,7 @@
 //! - [`Connection`]: an authenticated peer; [`SendHalf`] and [`RecvHalf`]: one request; [`DatagramSend`] and
 //!   [`DatagramRecv`]: its unreliable part
 //! - [`ConnectionPool`]: connections of one worker thread to its peers
-//! - [`Admission`]: places for connections, of which no client can keep others out
+//! - [`Admission`]: connection slots that no client can monopolize
 //! - [`drain`]: graceful shutdown
 //!
 //! Each worker thread has a runtime of its own. Everything except [`Tls`] and [`Port`] belongs to one thread.

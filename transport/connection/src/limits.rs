@@ -100,10 +100,10 @@ impl Limits {
         }
     }
 
-    /// The same for QUIC.
+    /// [`Self::remote_stream_counts`] as QUIC integers.
     pub(crate) fn remote_streams(&self, alpn: Alpn, accepted: bool) -> (VarInt, VarInt) {
-        let (both, one) = self.remote_stream_counts(alpn, accepted);
-        (both.into(), one.into())
+        let (bidi, uni) = self.remote_stream_counts(alpn, accepted);
+        (bidi.into(), uni.into())
     }
 
     fn shared(&self) -> TransportConfig {
@@ -124,11 +124,11 @@ impl Limits {
     /// For dialed connections.
     pub(crate) fn dialing(&self, alpn: Alpn) -> Arc<TransportConfig> {
         let mut config = self.shared();
-        let (both, one) = self.remote_streams(alpn, false);
+        let (bidi, uni) = self.remote_streams(alpn, false);
         config
             .stream_receive_window(self.quic_response_window.into())
-            .max_concurrent_bidi_streams(both)
-            .max_concurrent_uni_streams(one)
+            .max_concurrent_bidi_streams(bidi)
+            .max_concurrent_uni_streams(uni)
             .keep_alive_interval(Some(self.keep_alive));
         Arc::new(config)
     }

@@ -61,7 +61,7 @@ pub struct LinkFault {
     hits: Arc<AtomicU64>,
     /// Counts the calls of programs that use the link.
     calls: Arc<AtomicU64>,
-    /// When the data so far has left at the limited rate.
+    /// The time at which all data so far will have left at the limited rate.
     busy_until: Mutex<Instant>,
 }
 
@@ -86,7 +86,8 @@ impl LinkFault {
             LinkEffect::Loss(share) if rand::random_bool(share) => TCP_RETRANSMISSION,
             LinkEffect::Loss(_) | LinkEffect::NoTcpHandshake | LinkEffect::Latency(_) => return None,
             LinkEffect::Bandwidth(rate) => {
-                let (mut busy_until, now) = (self.busy_until.lock(), Instant::now());
+                let mut busy_until = self.busy_until.lock();
+                let now = Instant::now();
                 let ahead = busy_until.saturating_duration_since(now);
                 if ahead <= MAX_BURST {
                     *busy_until = now + ahead + Duration::from_secs_f64(bytes as f64 / rate.get() as f64);

@@ -39,7 +39,7 @@ pub struct Listener {
     limits: Limits,
     config: ServerConfig,
     handshakes: JoinSet<Option<Incoming>>,
-    /// Places for handshakes, by address of the client. Those for QUIC are apart, so that TCP clients cannot block both.
+    /// Handshake slots, by client address. QUIC has separate slots, so that TCP clients cannot block both protocols.
     quic_handshakes: Admission<IpAddr>,
     tcp_handshakes: Admission<IpAddr>,
     paused: bool,
@@ -58,7 +58,8 @@ impl Listener {
             Arc::new(socket),
             Arc::new(Runtime(Arc::clone(tls.link_faults()))),
         )?;
-        let (tls, limits) = (tls.clone(), limits.clone());
+        let tls = tls.clone();
+        let limits = limits.clone();
         Ok(Self {
             endpoint,
             tcp,
@@ -106,12 +107,12 @@ impl Listener {
                     }
                 }
                 incoming = self.endpoint.accept() => self.begin_quic(incoming?),
-                accepted = next(&mut self.tcp), if !self.paused => self.begin_tcp(accepted),
+                accepted = accept_tcp(&mut self.tcp), if !self.paused => self.begin_tcp(accepted),
             }
         }
     }
 
-    /// A place for a handshake. `None`: there are too many, or too many connections.
+    /// Takes a handshake slot. `None` if there are too many handshakes or connections.
     fn place(&self, handshakes: &Admission<IpAddr>, client: SocketAddr) -> Option<Place<IpAddr>> {
         let is_full = self.open_connections() >= self.limits.connections;
         let place = if is_full { None } else { handshakes.try_enter(client.ip().to_canonical()) };
@@ -121,7 +122,7 @@ impl Listener {
         place
     }
 
-    /// Closes a connection of a peer that has too many, so that others find a place.
+    /// Closes a connection of a peer that has too many, so that other peers can connect. Returns whether it did.
     fn is_over_limit(&self, connection: &Connection) -> bool {
         let is_over = self.tls.open_connections().count(&connection.peer().spiffe) > self.limits.connections_each;
         if is_over {
@@ -134,7 +135,9 @@ impl Listener {
     /// Connections over the limits are dropped without a response, before they cause any work.
     fn begin_tcp(&mut self, accepted: (TcpStream, SocketAddr)) {
         let Some(place) = self.place(&self.tcp_handshakes, accepted.1) else { return };
-        let (tls, limits, registry) = (self.tls.clone(), self.limits.clone(), self.tcp_connections.clone());
+        let tls = self.tls.clone();
+        let limits = self.limits.clone();
+        let registry = self.tcp_connections.clone();
         self.handshakes.spawn(async move {
             let admitting = place.run(admit_tcp(accepted, &tls, &limits, &registry));
             let admitted = tokio::time::timeout(HANDSHAKE_TIMEOUT, admitting).await;
@@ -149,20 +152,22 @@ impl Listener {
             let _ = incoming.retry();
             return;
         }
+
         let Some(place) = self.place(&self.quic_handshakes, incoming.remote_address()) else {
             return incoming.refuse();
         };
-        let verdict = PeerVerification::default();
+        let verification = PeerVerification::default();
         let mut config = self.config.clone();
-        config.crypto = self.tls.server(&verdict);
+        config.crypto = self.tls.server(&verification);
         match incoming.accept_with(Arc::new(config)) {
             Ok(connecting) => {
-                let (tls, limits) = (self.tls.clone(), self.limits.clone());
+                let tls = self.tls.clone();
+                let limits = self.limits.clone();
                 self.handshakes.spawn(async move {
                     let outcome = tokio::time::timeout(HANDSHAKE_TIMEOUT, place.run(connecting)).await;
                     let admitted = match outcome {
                         Ok(None) => Err(Refusal::TooMany),
-                        outcome => admit_quic(outcome.ok().flatten(), &verdict, &tls, &limits),
+                        outcome => admit_quic(outcome.ok().flatten(), &verification, &tls, &limits),
                     };
                     admitted.map_err(|refusal| tls.refusals().count(refusal)).ok()
                 });
@@ -264,7 +269,7 @@ impl TcpAcceptor {
 }
 
 /// The next TCP connection; never completes without a TCP listener.
-async fn next(tcp: &mut Option<TcpAcceptor>) -> (TcpStream, SocketAddr) {
+async fn accept_tcp(tcp: &mut Option<TcpAcceptor>) -> (TcpStream, SocketAddr) {
     match tcp {
         Some(tcp) => tcp.accept().await,
         None => std::future::pending().await,
@@ -274,11 +279,11 @@ async fn next(tcp: &mut Option<TcpAcceptor>) -> (TcpStream, SocketAddr) {
 /// Result of a QUIC handshake; `None`: timeout.
 fn admit_quic(
     outcome: Option<Result<quinn::Connection, ConnectionError>>,
-    verdict: &PeerVerification,
+    verification: &PeerVerification,
     tls: &Tls,
     limits: &Limits,
 ) -> Result<Incoming, Refusal> {
-    let found = verdict.take();
+    let found = verification.take();
     match (outcome, found) {
         (Some(Ok(quic)), found @ (Some(Ok(_)) | None)) => {
             let data = quic.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
@@ -287,11 +292,13 @@ fn admit_quic(
                 quic.close(VarInt::from_u32(ErrorCode::Refused.number()), NO_CERTIFICATE);
                 return Err(Refusal::NoCertificate);
             };
-            let (both, one) = limits.remote_streams(alpn, true);
-            quic.set_max_concurrent_uni_streams(one);
-            quic.set_max_concurrent_bi_streams(both);
+
+            let (bidi, uni) = limits.remote_streams(alpn, true);
+            quic.set_max_concurrent_uni_streams(uni);
+            quic.set_max_concurrent_bi_streams(bidi);
+
             let connection = Connection::new(RawConnection::Quic(quic), peer, alpn, tls.open_connections(), None);
-            Ok(Incoming::new(connection.with_key_exchange(verdict.is_post_quantum())))
+            Ok(Incoming::new(connection.with_key_exchange(verification.is_post_quantum())))
         }
         (_, Some(Err(refused))) => Err(refused.reason()),
         (None, _) => Err(Refusal::Timeout),
@@ -343,14 +350,17 @@ async fn admit_tcp(
         (_, Some(Err(refused))) => return Err(refused.reason()),
         (Err(error), _) => return Err(tcp_refusal(&error)),
     };
-    let took = began.elapsed();
+    let handshake_time = began.elapsed();
+
     let alpn = output.alpn.as_deref().and_then(Alpn::from_bytes).ok_or(Refusal::NoProtocol)?;
     let peer = tls.accepted_peer(peer, alpn).ok_or(Refusal::NoCertificate)?;
+
     // A peer dials across a partition only after the fault has ended there. This is how the deletion of the fault arrives.
     let is_exempt = alpn == Alpn::Control && tls.link_faults().is_partitioned(remote.ip());
     let faults = if is_exempt { Arc::default() } else { Arc::clone(tls.link_faults()) };
+
     let connection = TcpConnection::start(output, remote, alpn, false, limits, registry, faults);
-    connection.on_rtt(took);
+    connection.on_rtt(handshake_time);
     let connection = Connection::new(RawConnection::Tcp(connection), peer, alpn, tls.open_connections(), None);
     Ok(connection.with_key_exchange(verification.is_post_quantum()))
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 pub(crate) const LONG_PATH_RTT: Duration = Duration::from_millis(4);
 /// A path that was short is long while its round trips take this time. A busy host delays them by a few milliseconds.
 const REROUTED_RTT: Duration = Duration::from_millis(20);
-/// They must do so for this long.
+/// Time for which round trips must stay above [`REROUTED_RTT`].
 const MIN_REROUTED_TIME: Duration = Duration::from_secs(1);
 
 /// The shortest round trip tells the distance, but not that the route has changed since, as after the failover to a backup link.
@@ -22,7 +22,7 @@ impl PathLength {
         self.is_long
     }
 
-    /// `shortest` is that of the whole connection.
+    /// `shortest`: the minimum round-trip time of the whole connection.
     pub(crate) fn on_rtt(&mut self, shortest: Duration, recent: Duration, now: Instant) {
         self.slow_since = (recent >= REROUTED_RTT).then(|| self.slow_since.unwrap_or(now));
 

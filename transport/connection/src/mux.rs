@@ -214,12 +214,13 @@ impl Mux {
     /// Removes a finished stream that nobody holds, and lets the peer open another.
     fn remove_if_done(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
-        let gives_place = stream.is_over() && std::mem::take(&mut stream.holds_slot);
+        let frees_slot = stream.is_over() && std::mem::take(&mut stream.holds_slot);
         if stream.handles == 0 && (self.close_reason.is_some() || (stream.is_over() && !stream.is_scheduled)) {
             self.grown -= stream.recv.as_ref().map_or(0, |recv| recv.grown(self.bounds.stream_window));
             self.streams.remove(&id);
         }
-        if gives_place {
+
+        if frees_slot {
             let kind = id.direction() as usize;
             self.peer_may_open[kind] += 1;
             // Sent with the next output, or at once if the peer is close to its limit.
@@ -236,10 +237,12 @@ impl Mux {
         if let Some(lost) = &self.close_reason {
             return Err(lost.clone());
         }
+
         let kind = direction as usize;
         if self.opened[kind] >= self.may_open[kind] {
             return Ok(None);
         }
+
         let id = StreamId::new(self.is_dialer, direction, self.opened[kind]);
         self.opened[kind] += 1;
         let send = Some(MuxSender::new(self.initial_credit()));
@@ -283,14 +286,16 @@ impl Mux {
         if send.state != SenderState::Open {
             return Poll::Ready(Err(StreamError::Closed));
         }
-        let queue = self.bounds.queue.saturating_sub(self.queued);
+
+        let queue_room = self.bounds.queue.saturating_sub(self.queued);
         // A stream without queued data gets room for one frame, so that a busy stream cannot block it.
-        let queue = if send.is_queued() { queue } else { queue.max(MAX_PAYLOAD) };
-        let shared = usize::try_from(self.credit - self.written).unwrap_or(usize::MAX).min(queue);
-        let room = shared.min(send.room());
+        let queue_room = if send.is_queued() { queue_room } else { queue_room.max(MAX_PAYLOAD) };
+        let connection_room = usize::try_from(self.credit - self.written).unwrap_or(usize::MAX).min(queue_room);
+        let room = connection_room.min(send.room());
+
         if room == 0 {
             send.writer = Some(cx.waker().clone());
-            if shared == 0 && !std::mem::replace(&mut send.is_blocked, true) {
+            if connection_room == 0 && !std::mem::replace(&mut send.is_blocked, true) {
                 self.blocked.push(id);
             }
             if send.room() == 0 {
@@ -299,11 +304,12 @@ impl Mux {
             }
             return Poll::Pending;
         }
-        let (whole, taken) = send.take(chunks, room);
-        self.written += taken as u64;
-        self.queued += taken;
+
+        let (whole_chunks, bytes) = send.take(chunks, room);
+        self.written += bytes as u64;
+        self.queued += bytes;
         self.schedule(id);
-        Poll::Ready(Ok(whole))
+        Poll::Ready(Ok(whole_chunks))
     }
 
     /// Ends a stream after the written data.
@@ -318,8 +324,8 @@ impl Mux {
 
     pub(crate) fn reset(&mut self, id: StreamId, code: u32) {
         let send = self.streams.get_mut(&id).and_then(|stream| stream.send.as_mut());
-        let given_up = send.map_or(0, |send| send.reset(code));
-        self.give_up(given_up);
+        let dropped = send.map_or(0, |send| send.reset(code));
+        self.give_up(dropped);
         self.schedule(id);
     }
 
@@ -331,6 +337,7 @@ impl Mux {
         if let Some(number) = send.stopped {
             return Poll::Ready(Err(StreamError::Reset(code(number.into()))));
         }
+
         match (send.state, &self.close_reason) {
             (SenderState::Received | SenderState::Resetting(_) | SenderState::Reset, _) => Poll::Ready(Ok(())),
             (_, Some(lost)) => Poll::Ready(Err(lost.clone().into())),
@@ -349,11 +356,13 @@ impl Mux {
         if recv.is_stopped {
             return Poll::Ready(Err(StreamError::Closed));
         }
+
         if let Some(chunk) = recv.next() {
             self.release(chunk.len() as u64);
             self.schedule(id);
             return Poll::Ready(Ok(Some(chunk)));
         }
+
         let end = match (recv.state, &self.close_reason) {
             (ReceiverState::Ended, _) => Ok(None),
             (ReceiverState::Reset(number), _) => Err(StreamError::Reset(code(number.into()))),
@@ -410,7 +419,7 @@ impl Mux {
             let handled = match frame::parse(input) {
                 Ok(Some(frame)) => self.handle_frame(frame, now),
                 Ok(None) => return,
-                Err(broken) => Err(broken),
+                Err(violation) => Err(violation),
             };
             if let Err(ProtocolViolation(what)) = handled {
                 self.due.close = Some((ErrorCode::HopProtocol.number(), what.to_owned()));
@@ -424,6 +433,7 @@ impl Mux {
         if self.close_reason.is_some() {
             return;
         }
+
         self.close_reason = Some(lost);
         self.changes = Changes { may_open: true, accept_queue: true, is_lost: true };
         self.queued = 0;
@@ -439,6 +449,7 @@ impl Mux {
         if self.peer_settings.is_none() && !matches!(frame, Frame::Settings(_) | Frame::Close { .. }) {
             return Err(ProtocolViolation("settings do not come first"));
         }
+
         match frame {
             Frame::Settings(settings) => self.handle_settings(settings)?,
             Frame::Data { stream, bytes, fin } => self.handle_data(stream, bytes, fin)?,
@@ -451,28 +462,33 @@ impl Mux {
                 self.remove_if_done(stream);
             }
             Frame::Stop { stream, code } => {
-                let given_up = self.sending(stream)?.map_or(0, |send| send.handle_stop(code));
-                self.give_up(given_up);
+                let dropped = self.sending(stream)?.map_or(0, |send| send.handle_stop(code));
+                self.give_up(dropped);
                 self.schedule(stream);
             }
             Frame::Received { stream } => {
-                self.sending(stream)?.into_iter().for_each(MuxSender::handle_received);
+                if let Some(send) = self.sending(stream)? {
+                    send.handle_received();
+                }
                 self.remove_if_done(stream);
             }
             Frame::StreamCredit { stream, to } => {
-                self.sending(stream)?.into_iter().for_each(|send| send.raise_credit(to));
+                if let Some(send) = self.sending(stream)? {
+                    send.raise_credit(to);
+                }
             }
             Frame::Starved { stream } => {
-                let (most, room) = (self.bounds.stream_window_max, self.remaining_growth());
-                self.grown += self.receiving(stream)?.map_or(0, |recv| recv.handle_starved(most, room));
+                let max_window = self.bounds.stream_window_max;
+                let room = self.remaining_growth();
+                self.grown += self.receiving(stream)?.map_or(0, |recv| recv.handle_starved(max_window, room));
                 self.schedule(stream);
             }
             Frame::Credit { to } => {
                 self.credit = self.credit.max(to);
                 self.wake_blocked();
             }
-            Frame::Streams { both, one } => {
-                self.may_open = [self.may_open[0].max(both), self.may_open[1].max(one)];
+            Frame::Streams { both: bidi, one: uni } => {
+                self.may_open = [self.may_open[0].max(bidi), self.may_open[1].max(uni)];
                 self.changes.may_open = true;
             }
             // Only the last of several pings is answered.
@@ -492,8 +508,8 @@ impl Mux {
 
     /// On a short path the window is not the bottleneck.
     fn remaining_growth(&self) -> u64 {
-        let most = if self.rtt >= LONG_PATH_RTT { self.bounds.growth } else { 0 };
-        most.saturating_sub(self.grown)
+        let max_growth = if self.rtt >= LONG_PATH_RTT { self.bounds.growth } else { 0 };
+        max_growth.saturating_sub(self.grown)
     }
 
     fn handle_settings(&mut self, settings: Settings) -> Result<(), ProtocolViolation> {
@@ -511,6 +527,7 @@ impl Mux {
         if self.received > self.allowed {
             return Err(ProtocolViolation("the connection carries more than it may"));
         }
+
         let Some(recv) = self.receiving(id)? else { return Err(ProtocolViolation("a stream goes on after its end")) };
         let released = recv.handle_data(bytes, fin)?;
         self.release(released);
@@ -547,6 +564,7 @@ impl Mux {
         if id.index() >= self.peer_may_open[kind] {
             return Err(ProtocolViolation("more streams than there may be"));
         }
+
         while self.peer_opened[kind] <= id.index() {
             let id = StreamId::new(!self.is_dialer, id.direction(), self.peer_opened[kind]);
             self.peer_opened[kind] += 1;
@@ -578,6 +596,7 @@ impl Mux {
             }
             return;
         }
+
         if let Some(number) = self.due.pong.take() {
             frame::put_pong(out, number);
         }
@@ -590,9 +609,10 @@ impl Mux {
         }
         if std::mem::take(&mut self.due.streams) {
             self.advertised = self.peer_may_open;
-            let [both, one] = self.advertised;
-            frame::put_streams(out, both, one);
+            let [bidi, uni] = self.advertised;
+            frame::put_streams(out, bidi, uni);
         }
+
         while record.len() <= FULL
             && let Some(id) = self.ready.pop_front()
         {
@@ -600,7 +620,7 @@ impl Mux {
         }
     }
 
-    /// Control frames of a stream and one data frame; then it is the next stream's turn.
+    /// Appends the control frames of a stream and one data frame. Then it is the next stream's turn.
     fn put_stream(&mut self, id: StreamId, record: &mut RecordBuffer) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         stream.is_scheduled = false;
@@ -616,6 +636,7 @@ impl Mux {
                 frame::put_stream_credit(out, id, recv.take_credit());
             }
         }
+
         let mut sent = 0;
         if let Some(send) = &mut stream.send {
             let room = RECORD - record.len() - HEADER;
@@ -630,6 +651,7 @@ impl Mux {
                 frame::put_starved(record.end(), id);
             }
         }
+
         self.unqueue(sent);
         self.remove_if_done(id);
         self.schedule(id);
@@ -638,11 +660,11 @@ impl Mux {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FlowControlLimits {
-    /// The same as `stream_window`, until the reader has read half of it.
+    /// Unread bytes of one stream, until the reader has read half of this many.
     pub(crate) first_window: u32,
     /// Unread bytes of one stream.
     pub(crate) stream_window: u32,
-    /// The same for a stream on a long path whose reader keeps up.
+    /// Unread bytes of one stream on a long path, if its reader keeps up.
     pub(crate) stream_window_max: u32,
     /// Total growth of all stream windows, in bytes.
     pub(crate) growth: u64,
@@ -671,7 +693,7 @@ struct Stream {
     recv: Option<MuxReceiver>,
     /// Halves held by the application, or not accepted yet.
     handles: u8,
-    /// It is in [`Mux::ready`].
+    /// The stream is in [`Mux::ready`].
     is_scheduled: bool,
     /// Opened by the peer, and counted against its limit.
     holds_slot: bool,

@@ -53,7 +53,7 @@ impl Port {
     ///
     /// # Errors
     /// If any process, including this one, uses the port: only worker threads of one node may share it.
-    pub fn bind(address: SocketAddr, shards: usize, carriers: TransportMode) -> Result<Self, BindError> {
+    pub fn bind(address: SocketAddr, shards: usize, mode: TransportMode) -> Result<Self, BindError> {
         if !(1..=MAX_SHARDS).contains(&shards) {
             return Err(BindError::Shards(shards));
         }
@@ -61,13 +61,14 @@ impl Port {
             io::ErrorKind::AddrInUse => BindError::InUse(address),
             _ => BindError::Io { address, source },
         };
-        let (address, first) = bind_first(address, carriers)?;
+
+        let (address, first) = bind_first(address, mode)?;
         let mut sockets = vec![first];
         for shard in (0..=u8::MAX).take(shards).skip(1) {
-            let tcp =
-                (carriers != TransportMode::Quic).then(|| listening(address, true)).transpose().map_err(failed)?;
+            let tcp = (mode != TransportMode::Quic).then(|| listening(address, true)).transpose().map_err(failed)?;
             sockets.push(ShardSocket { socket: bound(address, true).map_err(failed)?, tcp, shard });
         }
+
         if shards > 1 {
             steer_by_connection_id(&sockets[0].socket);
         }
@@ -92,9 +93,9 @@ const MAX_PORT_ATTEMPTS: usize = 16;
 
 /// The sockets of the first worker thread. They are bound without `SO_REUSEPORT`, so that a second node of the same user is
 /// detected, and get it afterwards. A separate probe would stay open in a child process that starts meanwhile.
-fn bind_first(wanted: SocketAddr, carriers: TransportMode) -> Result<(SocketAddr, ShardSocket), BindError> {
+fn bind_first(wanted: SocketAddr, mode: TransportMode) -> Result<(SocketAddr, ShardSocket), BindError> {
     let tries = if wanted.port() == 0 { MAX_PORT_ATTEMPTS } else { 1 };
-    let mut taken = BindError::TcpInUse(wanted);
+    let mut in_use = BindError::TcpInUse(wanted);
     for _ in 0..tries {
         let failed = |source: io::Error| match source.kind() {
             io::ErrorKind::AddrInUse => BindError::InUse(wanted),
@@ -103,13 +104,13 @@ fn bind_first(wanted: SocketAddr, carriers: TransportMode) -> Result<(SocketAddr
         let socket = bound(wanted, false).map_err(failed)?;
         SockRef::from(&socket).set_reuse_port(true).map_err(failed)?;
         let address = socket.local_addr().map_err(failed)?;
-        match (carriers != TransportMode::Quic).then(|| listening(address, false)).transpose() {
+        match (mode != TransportMode::Quic).then(|| listening(address, false)).transpose() {
             Ok(tcp) => return Ok((address, ShardSocket { socket, tcp, shard: 0 })),
-            Err(source) if source.kind() == io::ErrorKind::AddrInUse => taken = BindError::TcpInUse(address),
+            Err(source) if source.kind() == io::ErrorKind::AddrInUse => in_use = BindError::TcpInUse(address),
             Err(source) => return Err(BindError::Io { address, source }),
         }
     }
-    Err(taken)
+    Err(in_use)
 }
 
 /// Listens on a port that other worker threads share. `is_bound`: one of them has it already.
@@ -198,7 +199,8 @@ mod tests {
     #[test]
     fn packet_reaches_the_worker_thread_of_its_connection_id() {
         let port = Port::bind(anywhere(), 3, TransportMode::Both).unwrap();
-        let (address, peer) = (port.local_addr(), UdpSocket::bind(anywhere()).unwrap());
+        let address = port.local_addr();
+        let peer = UdpSocket::bind(anywhere()).unwrap();
         for ShardSocket { socket, shard, .. } in &port.into_sockets() {
             peer.send_to(&[0x40, *shard], address).unwrap();
             socket.set_nonblocking(false).unwrap();

@@ -38,7 +38,8 @@ pub struct MuxOutcome {
 /// Handles bytes received after the handshake, with an application that accepts and reads all streams.
 #[must_use]
 pub fn handle_input(input: &[u8]) -> MuxOutcome {
-    let (mut mux, mut input) = (Mux::new(false, LIMITS), BytesMut::from(input));
+    let mut mux = Mux::new(false, LIMITS);
+    let mut input = BytesMut::from(input);
     mux.handle_input(&mut input, Instant::now());
     let mut streams = Vec::new();
     for direction in [Direction::Both, Direction::One] {
@@ -50,7 +51,8 @@ pub fn handle_input(input: &[u8]) -> MuxOutcome {
 }
 
 fn read(mux: &mut Mux, id: StreamId) -> (usize, String) {
-    let (mut bytes, cx) = (0, Context::from_waker(Waker::noop()));
+    let mut bytes = 0;
+    let cx = Context::from_waker(Waker::noop());
     loop {
         match mux.poll_read(&cx, id) {
             Poll::Ready(Ok(Some(piece))) => bytes += piece.len(),
@@ -64,7 +66,8 @@ fn read(mux: &mut Mux, id: StreamId) -> (usize, String) {
 /// Valid input: one stream of each kind with these bytes, the first one finished.
 #[must_use]
 pub fn valid_input(bytes: &Bytes) -> Vec<u8> {
-    let (mut dialer, mut listener) = (Mux::new(true, LIMITS), Mux::new(false, LIMITS));
+    let mut dialer = Mux::new(true, LIMITS);
+    let mut listener = Mux::new(false, LIMITS);
     // Each side needs the settings of the other first.
     dialer.handle_input(&mut output(&mut listener), Instant::now());
     for direction in [Direction::Both, Direction::One] {

@@ -61,15 +61,17 @@ impl RawConnection {
 
     pub(crate) async fn open_bi(&self) -> Result<(SendStream, RecvStream), CloseReason> {
         Ok(match self {
-            Self::Quic(quic) => both(quic.open_bi().await?),
-            Self::Tcp(tcp) => tcp.open_bi().await.map(|(s, r)| (SendStream::Tcp(s), RecvStream::Tcp(r)))?,
+            Self::Quic(quic) => quic_halves(quic.open_bi().await?),
+            Self::Tcp(tcp) => tcp.open_bi().await.map(|(send, recv)| (SendStream::Tcp(send), RecvStream::Tcp(recv)))?,
         })
     }
 
     pub(crate) async fn accept_bi(&self) -> Result<(SendStream, RecvStream), CloseReason> {
         Ok(match self {
-            Self::Quic(quic) => both(quic.accept_bi().await?),
-            Self::Tcp(tcp) => tcp.accept_bi().await.map(|(s, r)| (SendStream::Tcp(s), RecvStream::Tcp(r)))?,
+            Self::Quic(quic) => quic_halves(quic.accept_bi().await?),
+            Self::Tcp(tcp) => {
+                tcp.accept_bi().await.map(|(send, recv)| (SendStream::Tcp(send), RecvStream::Tcp(recv)))?
+            }
         })
     }
 
@@ -175,7 +177,7 @@ impl Observation {
     }
 }
 
-fn both((send, recv): (quinn::SendStream, quinn::RecvStream)) -> (SendStream, RecvStream) {
+fn quic_halves((send, recv): (quinn::SendStream, quinn::RecvStream)) -> (SendStream, RecvStream) {
     (SendStream::Quic(send, None), RecvStream::Quic(recv, None))
 }
 
@@ -232,12 +234,15 @@ impl SendStream {
 
     pub(crate) fn reset(&mut self, number: u32) {
         match self {
-            Self::Quic(stream, _) => drop(stream.reset(VarInt::from_u32(number))),
+            Self::Quic(stream, _) => {
+                let _ = stream.reset(VarInt::from_u32(number));
+            }
             Self::Tcp(stream) => stream.reset(number),
         }
     }
 
     pub(crate) fn stopped(&self) -> impl Future<Output = Result<(), StreamError>> + Send + use<> {
+        // `Result` only selects the protocol here: `Ok` is QUIC, and `Err` is TCP.
         let stopped = match self {
             Self::Quic(stream, _) => Ok(stream.stopped()),
             Self::Tcp(stream) => Err(stream.stopped()),
@@ -267,14 +272,15 @@ impl RecvStream {
     /// The next bytes; `None` at the end.
     pub(crate) fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, StreamError>> {
         match self {
-            Self::Quic(stream, broken) => {
-                if let Some(broken) = broken.take() {
-                    return Poll::Ready(Err(*broken));
+            Self::Quic(stream, pending_error) => {
+                if let Some(error) = pending_error.take() {
+                    return Poll::Ready(Err(*error));
                 }
+
                 // Dropping the future is safe: quinn keeps the waker with the stream.
                 let chunk = ready!(pin!(stream.read_chunk(usize::MAX, true)).poll(cx)).map_err(read_error)?;
                 Poll::Ready(match chunk.map(|chunk| chunk.bytes) {
-                    Some(first) if first.len() >= FULL_PACKET => Ok(Some(coalesce(stream, first, cx, broken))),
+                    Some(first) if first.len() >= FULL_PACKET => Ok(Some(coalesce(stream, first, cx, pending_error))),
                     chunk => Ok(chunk),
                 })
             }
@@ -284,7 +290,9 @@ impl RecvStream {
 
     pub(crate) fn stop(&mut self, number: u32) {
         match self {
-            Self::Quic(stream, _) => drop(stream.stop(VarInt::from_u32(number))),
+            Self::Quic(stream, _) => {
+                let _ = stream.stop(VarInt::from_u32(number));
+            }
             Self::Tcp(stream) => stream.stop(number),
         }
     }
@@ -296,17 +304,18 @@ fn coalesce(
     stream: &mut quinn::RecvStream,
     first: Bytes,
     cx: &mut Context<'_>,
-    broken: &mut Option<Box<StreamError>>,
+    pending_error: &mut Option<Box<StreamError>>,
 ) -> Bytes {
     let mut rest = [const { Bytes::new() }; MAX_COALESCED_CHUNKS];
     let count = match pin!(stream.read_chunks(&mut rest)).poll(cx) {
         Poll::Ready(Ok(Some(count))) if count > 0 => count,
         Poll::Ready(Err(error)) => {
-            *broken = Some(Box::new(read_error(error)));
+            *pending_error = Some(Box::new(read_error(error)));
             return first;
         }
         _ => return first,
     };
+
     let rest = &rest[..count];
     let mut gathered = BytesMut::with_capacity(first.len() + rest.iter().map(Bytes::len).sum::<usize>());
     gathered.extend_from_slice(&first);

@@ -52,15 +52,19 @@ impl ReverseDials {
     pub(crate) fn request(&self, spiffe: &SpiffeId, address: SocketAddr) -> Option<oneshot::Receiver<Connection>> {
         // Locked first, so that the connection cannot arrive before its receiver exists.
         let mut waiting = self.waiting.lock();
-        self.request.get()?(address).then(|| {
-            waiting.retain(|_, senders| {
-                senders.retain(|sender| !sender.is_closed());
-                !senders.is_empty()
-            });
-            let (sender, receiver) = oneshot::channel();
-            waiting.entry(spiffe.clone()).or_default().push_back(sender);
-            receiver
-        })
+        let request_dial = self.request.get()?;
+        if !request_dial(address) {
+            return None;
+        }
+
+        waiting.retain(|_, senders| {
+            senders.retain(|sender| !sender.is_closed());
+            !senders.is_empty()
+        });
+
+        let (sender, receiver) = oneshot::channel();
+        waiting.entry(spiffe.clone()).or_default().push_back(sender);
+        Some(receiver)
     }
 
     /// Passes an accepted connection to a pool that waits for it. Without one, the connection closes.

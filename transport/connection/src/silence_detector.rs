@@ -50,6 +50,7 @@ impl SilenceDetector {
         let is_busy = seen.packets >= self.packets + MIN_BUSY_PACKETS;
         self.packets = seen.packets;
         self.idle = if seen.outstanding { Duration::ZERO } else { self.idle + elapsed };
+
         if self.received != Some(seen.received) || is_busy {
             self.received = Some(seen.received);
             self.restart_timeout();
@@ -61,12 +62,13 @@ impl SilenceDetector {
         } else {
             self.restart_timeout();
         }
+
         self.since_probe += elapsed;
-        let step = self.decide(seen);
-        if matches!(step, SilenceAction::Probe | SilenceAction::FellSilent) {
+        let action = self.decide(seen);
+        if matches!(action, SilenceAction::Probe | SilenceAction::FellSilent) {
             self.since_probe = Duration::ZERO;
         }
-        step
+        action
     }
 
     const fn restart_timeout(&mut self) {
@@ -92,7 +94,7 @@ impl SilenceDetector {
     }
 }
 
-/// What the monitor must do.
+/// An action for the monitor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SilenceAction {
     Wait,
@@ -155,8 +157,8 @@ pub(crate) struct SilenceMonitorHandle {
 
 impl SilenceMonitorHandle {
     /// Monitors this connection until it has been idle for a while.
-    pub(crate) fn add(&self, link: Weak<ConnectionInner>) {
-        self.arrivals.lock().push(link);
+    pub(crate) fn add(&self, connection: Weak<ConnectionInner>) {
+        self.arrivals.lock().push(connection);
         self.wake.notify_one();
     }
 
@@ -165,14 +167,14 @@ impl SilenceMonitorHandle {
         self.changed.send_replace(());
     }
 
-    /// Reports each such change.
+    /// Reports each call of [`Self::on_changed`].
     pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
         self.changed.subscribe()
     }
 
     fn take_arrivals(&self, into: &mut Vec<(Weak<ConnectionInner>, SilenceDetector)>) {
         let mut arrivals = self.arrivals.lock();
-        into.extend(arrivals.drain(..).map(|link| (link, SilenceDetector::default())));
+        into.extend(arrivals.drain(..).map(|connection| (connection, SilenceDetector::default())));
     }
 }
 
@@ -184,30 +186,32 @@ async fn run(handle: Arc<SilenceMonitorHandle>) {
             handle.wake.notified().await;
             continue;
         }
+
         let before = Instant::now();
         tokio::time::sleep(CHECK_INTERVAL).await;
         let elapsed = before.elapsed();
-        watched.retain_mut(|(link, silence)| {
-            let Some(link) = link.upgrade() else { return false };
+
+        watched.retain_mut(|(connection, silence)| {
+            let Some(connection) = connection.upgrade() else { return false };
             if silence.silent {
-                link.expire_outage();
+                connection.expire_outage();
             }
 
-            let Some(seen) = link.observe() else { return false };
+            let Some(seen) = connection.observe() else { return false };
             match silence.handle(seen, elapsed) {
                 SilenceAction::Wait => true,
-                SilenceAction::Probe => link.probe(),
+                SilenceAction::Probe => connection.probe(),
                 SilenceAction::FellSilent => {
-                    link.set_silent(true);
+                    connection.set_silent(true);
                     handle.on_changed();
-                    link.probe()
+                    connection.probe()
                 }
                 SilenceAction::Healed => {
-                    link.set_silent(false);
+                    connection.set_silent(false);
                     handle.on_changed();
                     true
                 }
-                SilenceAction::Forget => link.keep_watching(),
+                SilenceAction::Forget => connection.keep_watching(),
             }
         });
     }
@@ -330,7 +334,9 @@ mod tests {
             looks in proptest::collection::vec((any::<bool>(), any::<bool>(), 1_u64..60), 1..200),
         ) {
             let mut silence = SilenceDetector::default();
-            let (mut received, mut silent_for, mut is_silent) = (0, Duration::ZERO, false);
+            let mut received = 0;
+            let mut silent_for = Duration::ZERO;
+            let mut is_silent = false;
             for (heard, outstanding, millis) in looks {
                 let elapsed = Duration::from_millis(millis);
                 received += u64::from(heard);

@@ -92,6 +92,7 @@ impl AsyncUdpSocket for Socket {
         if self.faults.intercepts(transmit.destination.ip(), transmit.contents.len(), || self.deferred(transmit)) {
             return Ok(());
         }
+
         let sent = self.udp.state.send(self.udp.io.get_ref().into(), transmit);
         if sent.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
             self.is_full.store(true, Relaxed);
@@ -110,10 +111,12 @@ impl AsyncUdpSocket for Socket {
             let Ok(received) = ready.try_io(|io| self.udp.state.recv(io.get_ref().into(), bufs, meta)) else {
                 continue;
             };
+
             // Fewer datagrams than buffers: the kernel has no more, and reports later ones.
             if received.as_ref().is_ok_and(|received| *received < bufs.len()) {
                 ready.clear_ready();
             }
+
             if let (Ok(received), Some(refusals)) = (&received, &self.refusals) {
                 count_unknown(bufs, &meta[..*received], refusals);
             }
@@ -201,7 +204,7 @@ enum WritableWait {
 
 impl WritableWait {
     fn begin(socket: &Socket) -> Self {
-        let readiness = socket.udp.io.get_ref().try_clone().and_then(|same| watch(same, Interest::WRITABLE));
+        let readiness = socket.udp.io.get_ref().try_clone().and_then(|duplicate| watch(duplicate, Interest::WRITABLE));
         readiness.map_or_else(|_| Self::timed(), Self::Readiness)
     }
 
@@ -227,11 +230,15 @@ fn count_unknown(bufs: &[IoSliceMut<'_>], filled: &[RecvMeta], refusals: &Refusa
         if meta.len == 0 {
             refusals.count(Refusal::UnknownPacket);
         }
-        datagrams.filter(|datagram| is_unknown(datagram)).for_each(|_| refusals.count(Refusal::UnknownPacket));
+        for datagram in datagrams {
+            if is_unknown(datagram) {
+                refusals.count(Refusal::UnknownPacket);
+            }
+        }
     }
 }
 
-/// Can this datagram not belong to any connection, open or new (RFC 9000, section 17)?
+/// Whether this datagram cannot belong to any connection, open or new (RFC 9000, section 17).
 fn is_unknown(datagram: &[u8]) -> bool {
     match datagram {
         [first, version @ ..] if first & 0x80 != 0 => {
@@ -258,8 +265,8 @@ mod tests {
         let mut bytes = vec![0; 4_096];
         let mut meta = [RecvMeta::default(); 2];
         let received = poll_fn(|cx| {
-            let (one, two) = bytes.split_at_mut(2_048);
-            socket.poll_recv(cx, &mut [IoSliceMut::new(one), IoSliceMut::new(two)], &mut meta)
+            let (first, second) = bytes.split_at_mut(2_048);
+            socket.poll_recv(cx, &mut [IoSliceMut::new(first), IoSliceMut::new(second)], &mut meta)
         });
         assert_eq!(received.await.unwrap(), 1);
         bytes.truncate(meta[0].len);

@@ -37,7 +37,7 @@ const MAX_COPIED: usize = 256;
 pub struct SendHalf {
     stream: SendStream,
     /// Header compression state of the connection.
-    repeats: Arc<Mutex<HeaderCompression>>,
+    header_compression: Arc<Mutex<HeaderCompression>>,
     closed: bool,
     /// Data beyond the reader's window.
     unsent: Vec<Bytes>,
@@ -46,15 +46,15 @@ pub struct SendHalf {
     /// Error that was not reported yet.
     error: Option<StreamError>,
     drop_code: ErrorCode,
-    /// It has carried raw bytes.
+    /// The stream has carried raw bytes.
     is_tunnel: bool,
 }
 
 impl SendHalf {
-    pub(crate) fn new(stream: SendStream, repeats: Arc<Mutex<HeaderCompression>>) -> Self {
+    pub(crate) fn new(stream: SendStream, header_compression: Arc<Mutex<HeaderCompression>>) -> Self {
         Self {
             stream,
-            repeats,
+            header_compression,
             closed: false,
             unsent: Vec::new(),
             finish_pending: false,
@@ -80,7 +80,7 @@ impl SendHalf {
         let mut first = data.split_to(data.len().min(MAX_PAYLOAD));
         let start = encoded(|buffer| {
             buffer.put_u32(0);
-            head.encode_to(buffer, &mut self.repeats.lock());
+            head.encode_to(buffer, &mut self.header_compression.lock());
             let len = u32::try_from(buffer.len() - LENGTH_PREFIX).expect("a head is far below 4 GiB");
             buffer[..LENGTH_PREFIX].copy_from_slice(&len.to_be_bytes());
             if !first.is_empty() {
@@ -113,6 +113,7 @@ impl SendHalf {
             self.error.get_or_insert(error.into());
             return Sent(self);
         }
+
         let frame = encoded(|buffer| {
             buffer.put_slice(&header(Kind::Trailers, len));
             trailers.encode(buffer).expect("a BytesMut grows");
@@ -137,7 +138,7 @@ impl SendHalf {
         self.stream.wait_for_room().await
     }
 
-    /// How many raw bytes to write after that. It is low if many tunnels share a slow link.
+    /// How many raw bytes to write after [`Self::wait_for_network`]. The limit is low if many tunnels share a slow link.
     pub fn write_limit(&self) -> usize {
         self.stream.write_limit()
     }
@@ -196,12 +197,16 @@ impl SendHalf {
         if self.error.is_some() {
             return;
         }
+
         // Without a waker: whoever awaits the result polls again.
-        let mut nobody = Context::from_waker(Waker::noop());
+        let mut cx = Context::from_waker(Waker::noop());
         while self.unsent.is_empty() && !chunks.is_empty() {
-            match self.stream.poll_write(&mut nobody, chunks, self.is_tunnel) {
+            match self.stream.poll_write(&mut cx, chunks, self.is_tunnel) {
                 Poll::Ready(Ok(written)) => chunks = &mut chunks[written..],
-                Poll::Ready(Err(error)) => return self.error = Some(error),
+                Poll::Ready(Err(error)) => {
+                    self.error = Some(error);
+                    return;
+                }
                 Poll::Pending => break,
             }
         }
@@ -211,7 +216,9 @@ impl SendHalf {
     fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StreamError>> {
         while self.error.is_none() && !self.unsent.is_empty() {
             match ready!(self.stream.poll_write(cx, &mut self.unsent, self.is_tunnel)) {
-                Ok(written) => drop(self.unsent.drain(..written)),
+                Ok(written) => {
+                    self.unsent.drain(..written);
+                }
                 Err(error) => self.error = Some(error),
             }
         }
@@ -298,8 +305,8 @@ impl RecvHalf {
     /// Like [`Self::recv_head`], as a poll function.
     pub fn poll_head<M: DecodeHeader>(&mut self, cx: &mut Context<'_>, limit: usize) -> Poll<Result<M, StreamError>> {
         let head = ready!(self.poll_encoded_head(cx, limit))?;
-        let repeats = &mut self.connection.repeats().lock();
-        Poll::Ready(Ok(M::read(head, limit, repeats).map_err(MalformedStream::from)?))
+        let compression = &mut self.connection.repeats().lock();
+        Poll::Ready(Ok(M::read(head, limit, compression).map_err(MalformedStream::from)?))
     }
 
     fn poll_encoded_head(&mut self, cx: &mut Context<'_>, limit: usize) -> Poll<Result<Bytes, StreamError>> {

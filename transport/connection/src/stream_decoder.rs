@@ -44,20 +44,20 @@ pub enum MalformedStream {
 #[derive(Debug)]
 enum State {
     /// At the start of a message or frame, with some of the four bytes of its prefix.
-    Start { bytes: [u8; HEADER_LEN], have: usize },
+    Start { bytes: [u8; HEADER_LEN], filled: usize },
     /// Within a header message.
-    Head { have: BytesMut, len: usize },
+    Head { filled: BytesMut, len: usize },
     /// Within the payload of a DATA frame.
     Data { left: usize },
     /// Within trailers.
-    Trailers { have: BytesMut, len: usize },
+    Trailers { filled: BytesMut, len: usize },
     /// Within an unknown frame.
     Skip { left: usize },
     /// After the trailers.
     Done,
 }
 
-const START: State = State::Start { bytes: [0; HEADER_LEN], have: 0 };
+const START: State = State::Start { bytes: [0; HEADER_LEN], filled: 0 };
 /// Maximum memory reserved for an announced length before the bytes arrive.
 const MAX_RESERVE: usize = 16 * 1024;
 
@@ -87,7 +87,7 @@ impl Decoder {
     #[inline]
     pub(crate) fn poll_head(&mut self, limit: usize) -> Result<Option<Bytes>, MalformedStream> {
         if let State::Start { .. } = self.state {
-            let Some(len) = self.take_four() else { return Ok(None) };
+            let Some(len) = self.take_prefix() else { return Ok(None) };
             let len = u32::from_be_bytes(len) as usize;
             if len > limit {
                 return Err(MalformedStream::TooLarge { what: "a head", size: len, limit });
@@ -95,13 +95,14 @@ impl Decoder {
             if self.chunk.len() >= len {
                 return Ok(Some(self.chunk.split_to(len)));
             }
-            self.state = State::Head { have: BytesMut::with_capacity(len.min(MAX_RESERVE)), len };
+            self.state = State::Head { filled: BytesMut::with_capacity(len.min(MAX_RESERVE)), len };
         }
-        let State::Head { have, len } = &mut self.state else { return Err(MalformedStream::AfterTrailers) };
-        if !gather(have, *len, &mut self.chunk) {
+
+        let State::Head { filled, len } = &mut self.state else { return Err(MalformedStream::AfterTrailers) };
+        if !gather(filled, *len, &mut self.chunk) {
             return Ok(None);
         }
-        let head = std::mem::take(have).freeze();
+        let head = std::mem::take(filled).freeze();
         self.state = START;
         Ok(Some(head))
     }
@@ -111,7 +112,7 @@ impl Decoder {
     pub(crate) fn poll_frame(&mut self) -> Result<Option<Frame>, MalformedStream> {
         loop {
             match &mut self.state {
-                State::Start { .. } => match self.take_four() {
+                State::Start { .. } => match self.take_prefix() {
                     Some(header) => self.state = State::after(header)?,
                     None => return Ok(None),
                 },
@@ -129,11 +130,11 @@ impl Decoder {
                     self.chunk.advance(skipped);
                     *left -= skipped;
                 }
-                State::Trailers { have, len } => {
-                    if !gather(have, *len, &mut self.chunk) {
+                State::Trailers { filled, len } => {
+                    if !gather(filled, *len, &mut self.chunk) {
                         return Ok(None);
                     }
-                    let bytes = std::mem::take(have).freeze();
+                    let bytes = std::mem::take(filled).freeze();
                     self.state = State::Done;
                     return Ok(Some(Frame::Trailers(decode::message("Trailers", bytes, MAX_TRAILERS)?)));
                 }
@@ -153,7 +154,7 @@ impl Decoder {
     /// The stream ended. An error if that is within a message or frame.
     pub(crate) fn handle_end(&self) -> Result<(), MalformedStream> {
         match &self.state {
-            State::Start { have: 0, .. } | State::Data { left: 0 } | State::Skip { left: 0 } | State::Done => Ok(()),
+            State::Start { filled: 0, .. } | State::Data { left: 0 } | State::Skip { left: 0 } | State::Done => Ok(()),
             State::Start { .. } => Err(MalformedStream::Truncated("a length")),
             State::Head { .. } => Err(MalformedStream::Truncated("a head")),
             State::Data { .. } => Err(MalformedStream::Truncated("a piece of the body")),
@@ -163,12 +164,12 @@ impl Decoder {
     }
 
     /// The four-byte prefix of a message or frame, once complete.
-    fn take_four(&mut self) -> Option<[u8; HEADER_LEN]> {
-        let State::Start { bytes, have } = &mut self.state else { return None };
-        let count = self.chunk.len().min(HEADER_LEN - *have);
-        self.chunk.copy_to_slice(&mut bytes[*have..*have + count]);
-        *have += count;
-        if *have < HEADER_LEN {
+    fn take_prefix(&mut self) -> Option<[u8; HEADER_LEN]> {
+        let State::Start { bytes, filled } = &mut self.state else { return None };
+        let count = self.chunk.len().min(HEADER_LEN - *filled);
+        self.chunk.copy_to_slice(&mut bytes[*filled..*filled + count]);
+        *filled += count;
+        if *filled < HEADER_LEN {
             return None;
         }
         let bytes = *bytes;
@@ -185,16 +186,16 @@ impl State {
             (Kind::Trailers, len) if len > MAX_TRAILERS => {
                 return Err(MalformedStream::TooLarge { what: "trailers", size: len, limit: MAX_TRAILERS });
             }
-            (Kind::Trailers, len) => Self::Trailers { have: BytesMut::with_capacity(len.min(MAX_RESERVE)), len },
+            (Kind::Trailers, len) => Self::Trailers { filled: BytesMut::with_capacity(len.min(MAX_RESERVE)), len },
         })
     }
 }
 
-/// Moves bytes of `chunk` to `have` until that holds `len`. Returns true once it does.
-fn gather(have: &mut BytesMut, len: usize, chunk: &mut Bytes) -> bool {
-    let count = chunk.len().min(len - have.len());
-    have.extend_from_slice(&chunk.split_to(count));
-    have.len() == len
+/// Moves bytes of `chunk` to `filled` until that holds `len`. Returns true once it does.
+fn gather(filled: &mut BytesMut, len: usize, chunk: &mut Bytes) -> bool {
+    let count = chunk.len().min(len - filled.len());
+    filled.extend_from_slice(&chunk.split_to(count));
+    filled.len() == len
 }
 
 #[cfg(test)]
@@ -247,7 +248,9 @@ mod tests {
         let mut rest = Bytes::copy_from_slice(wire);
         let mut cuts = cuts.iter().cycle();
         let mut decoder = Decoder::new();
-        let (mut head, mut body, mut trailers) = (None, Vec::new(), None);
+        let mut head = None;
+        let mut body = Vec::new();
+        let mut trailers = None;
         loop {
             while head.is_none() {
                 match decoder.poll_head(1000)? {

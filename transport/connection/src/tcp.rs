@@ -66,6 +66,7 @@ impl TcpConnection {
             one,
             queue: MAX_QUEUED.min(limits.send_window as usize),
         };
+
         let shared = Arc::new(SharedStreams {
             mux: Mutex::new(Mux::new(is_dialer, flow_limits)),
             may_open: Notify::new(),
@@ -76,6 +77,7 @@ impl TcpConnection {
             sent: AtomicU64::new(0),
             drained: AtomicU64::new(0),
         });
+
         let timeouts = IdleTimeouts { idle: limits.idle_timeout(), keep_alive: is_dialer.then_some(limits.keep_alive) };
         let entry = registry.enter(&shared);
         tokio::spawn(Driver::new(
@@ -97,11 +99,11 @@ impl TcpConnection {
 
     /// Waits for the settings of the peer, which show that it has accepted our certificate.
     pub(crate) async fn ready(&self) -> Result<(), CloseReason> {
-        let look = |mux: &mut Mux| match mux.close_reason() {
+        let check = |mux: &mut Mux| match mux.close_reason() {
             Some(lost) => Some(Err(lost.clone())),
             None => mux.is_ready().then_some(Ok(())),
         };
-        self.wait(&self.shared().may_open, look).await
+        self.wait(&self.shared().may_open, check).await
     }
 
     /// Opens a bidirectional stream. Waits at the peer's limit.
@@ -133,10 +135,11 @@ impl TcpConnection {
         self.wait(&self.shared().arrived, |mux| mux.accept(direction).transpose()).await
     }
 
-    async fn wait<T>(&self, news: &Notify, mut look: impl FnMut(&mut Mux) -> Option<T>) -> T {
+    /// Repeats `check` after each notification until it has a result.
+    async fn wait<T>(&self, changes: &Notify, mut check: impl FnMut(&mut Mux) -> Option<T>) -> T {
         loop {
-            let changed = news.notified();
-            if let Some(found) = self.with(&mut look) {
+            let changed = changes.notified();
+            if let Some(found) = self.with(&mut check) {
                 return found;
             }
             changed.await;
@@ -235,7 +238,8 @@ impl SendStream {
     }
 
     pub(crate) fn stopped(&self) -> impl Future<Output = Result<(), StreamError>> + Send + use<> {
-        let (connection, id) = (self.connection.clone(), self.id);
+        let connection = self.connection.clone();
+        let id = self.id;
         poll_fn(move |cx| connection.with(|mux| mux.poll_stopped(cx, id)))
     }
 }
@@ -285,17 +289,17 @@ struct SharedStreams {
 impl SharedStreams {
     /// Runs `act` on the streams, and wakes tasks that wait for resulting changes.
     fn with<T>(&self, act: impl FnOnce(&mut Mux) -> T) -> T {
-        let (outcome, news) = {
+        let (outcome, changes) = {
             let mut mux = self.mux.lock();
             (act(&mut mux), mux.take_news())
         };
-        if news.may_open {
+        if changes.may_open {
             self.may_open.notify_waiters();
         }
-        if news.accept_queue {
+        if changes.accept_queue {
             self.arrived.notify_waiters();
         }
-        if news.is_lost {
+        if changes.is_lost {
             self.lost.notify_waiters();
         }
         outcome
@@ -382,22 +386,22 @@ impl Driver {
     }
 
     fn poll_output(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut given = 0;
-        while given < MAX_BYTES_PER_POLL {
+        let mut sealed_bytes = 0;
+        while sealed_bytes < MAX_BYTES_PER_POLL {
             ready!(self.tls.poll_flush(cx))?;
-            let before = given;
+            let before = sealed_bytes;
             while self.tls.has_room() {
                 self.shared.with(|mux| mux.poll_output(&mut self.output));
                 if self.output.is_empty() {
                     break;
                 }
-                given += self.output.len();
+                sealed_bytes += self.output.len();
                 self.shared.sent.fetch_add(self.output.len() as u64, Relaxed);
                 let sealed = self.tls.seal(&self.output.slices());
                 self.output.clear();
                 sealed?;
             }
-            if given == before {
+            if sealed_bytes == before {
                 return Poll::Ready(Ok(()));
             }
         }
@@ -438,20 +442,26 @@ impl Driver {
     fn poll_running(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // Set first, so that later output is written below.
         self.shared.with(|mux| mux.set_driver(cx.waker()));
+
         let read = self.poll_input(cx);
         if self.poll_time(cx).is_ready() {
             self.lose(CloseReason::TimedOut);
         }
+
         let written = self.poll_output(cx);
         self.shared.drained.store(self.tls.drained(), Relaxed);
-        match written {
-            // Unread data takes precedence over a write error.
-            Poll::Ready(Err(error)) if read.is_pending() && !self.has_more => self.lose(close_reason(&error)),
-            _ => {}
+
+        // Unread data takes precedence over a write error.
+        if let Poll::Ready(Err(error)) = written
+            && read.is_pending()
+            && !self.has_more
+        {
+            self.lose(close_reason(&error));
         }
         if let Poll::Ready(lost) = read {
             self.lose(lost);
         }
+
         if self.shared.with(|mux| mux.close_reason().is_some()) { Poll::Ready(()) } else { Poll::Pending }
     }
 
@@ -476,6 +486,7 @@ impl Future for Driver {
             this.phase = Phase::Ending;
             this.timer.as_mut().reset((Instant::now() + CLOSE_TIMEOUT).into());
         }
+
         if this.phase == Phase::Ending
             && let Poll::Ready(ended) = this.poll_ending(cx)
         {
@@ -484,6 +495,7 @@ impl Future for Driver {
             }
             this.phase = Phase::Lingering;
         }
+
         if this.phase == Phase::Lingering && this.tls.poll_drain(cx).is_ready() {
             return Poll::Ready(());
         }

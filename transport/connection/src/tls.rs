@@ -173,24 +173,26 @@ impl Tls {
         config
     }
 
-    /// Settings for one accepted connection; `verdict` receives the result of the peer's verification.
-    pub(crate) fn server(&self, verdict: &PeerVerification) -> Arc<QuicServerConfig> {
-        self.try_server(verdict).expect("it worked in try_new")
+    /// Settings for one accepted connection; `verification` receives the result of the peer's verification.
+    pub(crate) fn server(&self, verification: &PeerVerification) -> Arc<QuicServerConfig> {
+        self.try_server(verification).expect("it worked in try_new")
     }
 
-    fn try_server(&self, verdict: &PeerVerification) -> Result<Arc<QuicServerConfig>, TlsError> {
-        QuicServerConfig::try_from(self.server_config(verdict)?).map(Arc::new).map_err(tls_error)
+    fn try_server(&self, verification: &PeerVerification) -> Result<Arc<QuicServerConfig>, TlsError> {
+        QuicServerConfig::try_from(self.server_config(verification)?).map(Arc::new).map_err(tls_error)
     }
 
     /// Settings for one accepted connection over TCP.
-    pub(crate) fn tcp_server(&self, verdict: &PeerVerification) -> Arc<rustls::ServerConfig> {
-        Arc::new(self.server_config(verdict).expect("it worked in try_new"))
+    pub(crate) fn tcp_server(&self, verification: &PeerVerification) -> Arc<rustls::ServerConfig> {
+        Arc::new(self.server_config(verification).expect("it worked in try_new"))
     }
 
     /// Common to both protocols.
-    fn server_config(&self, verdict: &PeerVerification) -> Result<rustls::ServerConfig, TlsError> {
-        let (shared, identity) = (&self.0, self.identity());
-        let verifier = Verifier::new(identity.trust(), Role::Client, Expected::Member, verdict.clone())
+    fn server_config(&self, verification: &PeerVerification) -> Result<rustls::ServerConfig, TlsError> {
+        let shared = &self.0;
+        let identity = self.identity();
+
+        let verifier = Verifier::new(identity.trust(), Role::Client, Expected::Member, verification.clone())
             .with_partners(self.partners());
         let mut config = rustls::ServerConfig::builder_with_provider(shared.provider.clone())
             .with_protocol_versions(&[&TLS13])
@@ -198,8 +200,9 @@ impl Tls {
             .with_client_cert_verifier(Arc::new(verifier))
             .with_cert_resolver(Arc::new(OwnCertificate {
                 certified: Arc::clone(&identity.certified),
-                verification: verdict.clone(),
+                verification: verification.clone(),
             }));
+
         let protocols = if shared.partners.is_some() { Alpn::OF_LINKS } else { Alpn::OF_MEMBERS };
         config.alpn_protocols = protocols.iter().copied().map(Alpn::bytes).collect();
         // No resumption, since a resumed session would not verify the peer again.
@@ -219,10 +222,10 @@ impl Tls {
         &self,
         alpn: Alpn,
         expected: Expected<'_>,
-        verdict: &PeerVerification,
+        verification: &PeerVerification,
         limits: &Limits,
     ) -> quinn::ClientConfig {
-        let crypto = self.try_client(alpn, expected, verdict).expect("it worked in try_new");
+        let crypto = self.try_client(alpn, expected, verification).expect("it worked in try_new");
         let crypto = FirstWindow { tls: crypto, window: limits.quic_response_window };
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));
         config.transport_config(limits.dialing(alpn)).token_store(Arc::new(NoneTokenStore));
@@ -233,9 +236,9 @@ impl Tls {
         &self,
         alpn: Alpn,
         expected: Expected<'_>,
-        verdict: &PeerVerification,
+        verification: &PeerVerification,
     ) -> Result<Arc<QuicClientConfig>, TlsError> {
-        QuicClientConfig::try_from(self.client_config(alpn, expected, verdict)?).map(Arc::new).map_err(tls_error)
+        QuicClientConfig::try_from(self.client_config(alpn, expected, verification)?).map(Arc::new).map_err(tls_error)
     }
 
     /// Settings for one dialed connection over TCP.
@@ -243,9 +246,9 @@ impl Tls {
         &self,
         alpn: Alpn,
         expected: Expected<'_>,
-        verdict: &PeerVerification,
+        verification: &PeerVerification,
     ) -> Arc<rustls::ClientConfig> {
-        Arc::new(self.client_config(alpn, expected, verdict).expect("it worked in try_new"))
+        Arc::new(self.client_config(alpn, expected, verification).expect("it worked in try_new"))
     }
 
     /// Common to both protocols.
@@ -253,16 +256,18 @@ impl Tls {
         &self,
         alpn: Alpn,
         expected: Expected<'_>,
-        verdict: &PeerVerification,
+        verification: &PeerVerification,
     ) -> Result<rustls::ClientConfig, TlsError> {
-        let (shared, identity) = (&self.0, self.identity());
-        let verifier =
-            Verifier::new(identity.trust(), Role::Server, expected, verdict.clone()).with_partners(self.partners());
+        let shared = &self.0;
+        let identity = self.identity();
+        let verifier = Verifier::new(identity.trust(), Role::Server, expected, verification.clone())
+            .with_partners(self.partners());
         let config = rustls::ClientConfig::builder_with_provider(shared.provider.clone())
             .with_protocol_versions(&[&TLS13])
             .map_err(tls_error)?
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
+
         let mut config = match alpn {
             Alpn::Enroll => config.with_no_client_auth(),
             Alpn::Data | Alpn::Control | Alpn::Reverse | Alpn::Link => {
@@ -357,15 +362,19 @@ impl ClientConfig for FirstWindow {
     }
 }
 
-/// The parameters have private fields, but can be written and read.
+/// Replaces [`WINDOW_OF_OWN_STREAMS`]. The fields of the parameters are private, so this edits their encoded form.
 fn with_window(parameters: &TransportParameters, window: u32) -> Option<TransportParameters> {
-    let (mut written, mut changed) = (Vec::new(), Vec::new());
+    let mut written = Vec::new();
+    let mut changed = Vec::new();
     parameters.write(&mut written);
+
     let mut rest = &written[..];
     while !rest.is_empty() {
-        let (id, len) = (VarInt::decode(&mut rest).ok()?, VarInt::decode(&mut rest).ok()?);
+        let id = VarInt::decode(&mut rest).ok()?;
+        let len = VarInt::decode(&mut rest).ok()?;
         let (value, others) = rest.split_at_checked(usize::try_from(len.into_inner()).ok()?)?;
         rest = others;
+
         id.encode(&mut changed);
         if id == WINDOW_OF_OWN_STREAMS {
             let mut value = Vec::new();
@@ -377,6 +386,7 @@ fn with_window(parameters: &TransportParameters, window: u32) -> Option<Transpor
             changed.extend_from_slice(value);
         }
     }
+
     TransportParameters::read(Side::Server, &mut &changed[..]).ok()
 }
 
@@ -492,7 +502,8 @@ mod tests {
     #[test]
     fn first_byte_names_the_worker_thread() {
         let mut ids = shard(7, 1, b"node");
-        let (first, second) = (ids.generate_cid(), ids.generate_cid());
+        let first = ids.generate_cid();
+        let second = ids.generate_cid();
         assert_ne!(first, second);
         assert_eq!((first[0], first.len()), (7, ids.cid_len()));
     }

@@ -25,16 +25,16 @@ pub(crate) struct Verifier {
     name: Option<SpiffeId>,
     key: Option<NodeId>,
     accepts_anyone: bool,
-    verdict: PeerVerification,
+    verification: PeerVerification,
 }
 
 impl Verifier {
-    pub(crate) fn new(trust: &Trust, role: Role, expected: Expected<'_>, verdict: PeerVerification) -> Self {
+    pub(crate) fn new(trust: &Trust, role: Role, expected: Expected<'_>, verification: PeerVerification) -> Self {
         let trust = if let Expected::Key(trust, _) = expected { trust } else { trust };
         let name = if let Expected::Node(name) = expected { Some(name.clone()) } else { None };
         let key = if let Expected::Key(_, key) = expected { Some(key) } else { None };
         let accepts_anyone = matches!(expected, Expected::Anyone);
-        Self { trust: trust.clone(), partners: None, role, name, key, accepts_anyone, verdict }
+        Self { trust: trust.clone(), partners: None, role, name, key, accepts_anyone, verification }
     }
 
     pub(crate) fn with_partners(self, partners: Option<Arc<[Trust]>>) -> Self {
@@ -69,6 +69,7 @@ impl Verifier {
         if self.accepts_anyone {
             return Ok(PeerIdentity::anonymous(self.trust.domain()));
         }
+
         let peer = self.check_chain(leaf, chain, now).map_err(RefusedPeer::Certificate)?;
         if let Some(expected) = self.name.as_ref().filter(|expected| **expected != peer.spiffe) {
             return Err(RefusedPeer::Name { expected: expected.clone(), found: peer.spiffe });
@@ -83,7 +84,7 @@ impl Verifier {
     fn check(&self, leaf: &CertificateDer<'_>, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
         let outcome = self.verify(leaf, chain, now);
         let result = outcome.as_ref().map(|_| ()).map_err(alert);
-        self.verdict.set(outcome);
+        self.verification.set(outcome);
         result
     }
 }
@@ -116,7 +117,7 @@ macro_rules! verify_signatures {
 }
 
 impl ClientCertVerifier for Verifier {
-    /// Enrollment needs none. The listener refuses all other connections without one after the handshake.
+    /// Enrollment needs no client certificate. The listener refuses all other connections without one after the handshake.
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -152,12 +153,12 @@ impl ServerCertVerifier for Verifier {
     verify_signatures!();
 }
 
-/// What a handshake shows of a peer.
+/// The findings of a handshake about the peer.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PeerVerification(Arc<Handshake>);
 
 impl PeerVerification {
-    /// Takes what was found.
+    /// Takes the result of the verification; `None` if no certificate was verified.
     pub(crate) fn take(&self) -> Option<Result<PeerIdentity, RefusedPeer>> {
         self.0.outcome.lock().take()
     }
@@ -199,7 +200,7 @@ impl RefusedPeer {
     }
 }
 
-/// Who a dialed peer must be.
+/// The identity that a dialed peer must have.
 #[derive(Debug, Clone, Copy)]
 pub enum Expected<'e> {
     /// Any member of the mesh.

@@ -30,7 +30,7 @@ struct Extra {
     state: State,
     /// Selected since the last check.
     was_used: bool,
-    /// The task that dials it, and removes it in the end.
+    /// The task that dials the connection, and removes this entry in the end.
     keeper: AbortHandle,
 }
 
@@ -42,7 +42,7 @@ enum State {
 }
 
 impl Extra {
-    /// Its connection, if that takes new streams.
+    /// The connection, if it takes new streams.
     fn usable(&self) -> Option<&Connection> {
         let State::Connected(connection) = &self.state else { return None };
         (!connection.is_silent() && !connection.is_draining() && connection.close_reason().is_none())
@@ -113,7 +113,7 @@ fn select(
     let mut peers = shared.extra.0.lock();
     let extras = peers.entry(target.clone()).or_default();
 
-    // The oldest of equal ones, so that those that are not needed expire.
+    // Among equal connections, prefer the oldest, so that unneeded ones expire.
     let usable = extras.iter().enumerate().filter_map(|(index, extra)| Some((extra.usable()?.streams(), index)));
     let best = if is_long_path { usable.min() } else { usable.min_by_key(|(_, index)| *index) };
     let best_streams = best.map_or(usize::MAX, |(streams, _)| streams);
@@ -133,10 +133,11 @@ fn select(
 
     // Over QUIC, a stream on a long path has a congestion window of its own.
     let is_better = if is_tcp { best_streams < primary.streams() } else { !is_long_path || best_streams == 0 };
-    Poll::Ready(best.filter(|_| is_better).and_then(|(_, index)| {
+    if is_better && let Some((_, index)) = best {
         extras[index].was_used = true;
-        extras[index].usable().cloned()
-    }))
+        return Poll::Ready(extras[index].usable().cloned());
+    }
+    Poll::Ready(None)
 }
 
 /// Dials a connection, and removes it once it is closed or unused.

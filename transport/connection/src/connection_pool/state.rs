@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use starling_proto::{IndexMap, LinkState, PeerStatus, SpiffeId};
 
-/// Backoff after the first failed dial; doubles with each failure,
+/// Backoff after the first failed dial. It doubles with each failure.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
-/// up to this maximum, so that a returning peer is used again within three seconds.
+/// Maximum backoff, so that a returning peer is used again within three seconds.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// A connection that ends sooner counts as a failed dial.
 const MIN_STABLE_TIME: Duration = Duration::from_secs(2);
@@ -18,14 +18,14 @@ const RESTART_PERIOD: Duration = Duration::from_secs(5);
 const MAX_SHUTDOWN_REFUSAL: Duration = Duration::from_secs(2);
 /// Idle timeout of connections to peers that are not kept warm.
 const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
-/// Delay before QUIC is tried again while TCP is the fallback; doubles with each failure,
+/// Delay before QUIC is tried again while TCP is the fallback. It doubles with each failure.
 const MIN_QUIC_RETRY: Duration = Duration::from_secs(5);
-/// up to this maximum.
+/// Maximum delay before QUIC is tried again.
 const MAX_QUIC_RETRY: Duration = Duration::from_mins(1);
 /// Time after which a silent connection is suspended if another protocol reaches the peer. Requests that may be repeated
 /// then move to the new connection within two seconds.
 pub(super) const SILENT_CLOSE_DELAY: Duration = Duration::from_millis(600);
-/// Minimum age of that other connection. An overloaded peer is slow on both.
+/// Minimum age of the connection over the other protocol. An overloaded peer is slow on both.
 const MIN_ALTERNATIVE_AGE: Duration = Duration::from_millis(200);
 
 /// State of the pool. `L` is a connection, `E` a dial error.
@@ -33,8 +33,11 @@ const MIN_ALTERNATIVE_AGE: Duration = Duration::from_millis(200);
 pub(crate) struct PoolState<L, E> {
     max_dials: usize,
     peers: IndexMap<SpiffeId, Peer<L, E>>,
+    /// Number of dials in progress.
     dialing: usize,
+    /// The number that identifies the next dial and its connection.
     next: u64,
+    /// Connections for the next [`Output::Retire`].
     retired: Vec<u64>,
 }
 
@@ -50,6 +53,7 @@ impl<L: PooledConnection, E: DialError> PoolState<L, E> {
         for peer in self.peers.values_mut() {
             peer.warm = false;
         }
+
         for (spiffe, address) in targets {
             let is_new = !before.contains(&spiffe);
             let peer = self.peers.entry(spiffe).or_insert_with(|| Peer::new(address, now));
@@ -71,6 +75,7 @@ impl<L: PooledConnection, E: DialError> PoolState<L, E> {
         };
         peer.set_address(address);
         peer.used = now;
+
         if let Some(link) = peer.usable() {
             return PoolLookup::Ready(link.clone());
         }
@@ -104,10 +109,18 @@ impl<L: PooledConnection, E: DialError> PoolState<L, E> {
         now: Instant,
     ) {
         self.dialing = self.dialing.saturating_sub(1);
-        let Some(peer) = self.peers.get_mut(spiffe) else { return self.retired.extend(link.map(|_| number)) };
-        let QuicUpgrade::Dialing { address } = peer.quic_upgrade else {
-            return self.retired.extend(link.map(|_| number));
+        let dialed = self.peers.get_mut(spiffe).and_then(|peer| match peer.quic_upgrade {
+            QuicUpgrade::Dialing { address } => Some((peer, address)),
+            QuicUpgrade::Idle | QuicUpgrade::Waiting { .. } => None,
+        });
+        let Some((peer, address)) = dialed else {
+            // The pool no longer waits for this dial.
+            if link.is_some() {
+                self.retired.push(number);
+            }
+            return;
         };
+
         match link {
             Some(link) => {
                 peer.quic_upgrade = QuicUpgrade::Idle;
@@ -180,8 +193,8 @@ impl<L: PooledConnection, E: DialError> PoolState<L, E> {
 
     pub(crate) fn handle_closed(&mut self, spiffe: &SpiffeId, number: u64, error: E, jitter: f64, now: Instant) {
         let Some(peer) = self.peers.get_mut(spiffe) else { return };
-        let Some(lasted) = peer.remove(number, now) else { return };
-        if !lasted && peer.usable().is_none() && matches!(peer.dial, Dial::Idle) {
+        let Some(was_stable) = peer.remove(number, now) else { return };
+        if !was_stable && peer.usable().is_none() && matches!(peer.dial, Dial::Idle) {
             peer.back_off(error, jitter, now);
         }
     }
@@ -200,6 +213,7 @@ impl<L: PooledConnection, E: DialError> PoolState<L, E> {
             peer.plan_quic_upgrade(now);
             peer.unusable_since = (!peer.is_usable()).then(|| peer.unusable_since.unwrap_or(now));
         }
+
         self.peers.retain(|_, peer| peer.warm || !peer.is_blank() || now < peer.used + IDLE_TIMEOUT);
         outputs.extend(self.retired.drain(..).map(|number| Output::Retire { number }));
 
@@ -270,7 +284,7 @@ impl<L: PooledConnection, E: DialError> PoolState<L, E> {
     }
 }
 
-/// What the pool needs to know of a connection.
+/// The pool's view of a connection.
 pub(crate) trait PooledConnection: Clone {
     /// Nothing arrives although requests are outstanding.
     fn is_silent(&self) -> bool;
@@ -280,7 +294,7 @@ pub(crate) trait PooledConnection: Clone {
     fn is_tcp_fallback(&self) -> bool;
 }
 
-/// What the pool needs to know of a failed dial.
+/// The pool's view of a failed dial.
 pub(crate) trait DialError: Clone {
     /// Nothing has arrived from the peer, not even a refusal.
     fn is_unanswered(&self) -> bool;
@@ -296,7 +310,7 @@ pub(crate) enum PoolLookup<L, E> {
     Failed(E),
 }
 
-/// What the driver must do.
+/// An action for the driver.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Output<L> {
     /// Dial, and report the result with this number.
@@ -321,7 +335,7 @@ struct Peer<L, E> {
     dial: Dial<E>,
     /// Kept until a dial succeeds.
     dial_error: Option<E>,
-    /// Since when no connection works.
+    /// The time since which no connection has worked.
     unusable_since: Option<Instant>,
     /// Replacement of a TCP fallback by QUIC.
     quic_upgrade: QuicUpgrade,
@@ -330,7 +344,7 @@ struct Peer<L, E> {
     restarting_until: Option<Instant>,
     /// Time of the first refusal since the peer last started or announced its stop.
     busy_since: Option<Instant>,
-    /// Its connection uses an old certificate of this node.
+    /// The connection uses an old certificate of this node.
     is_outdated: bool,
     /// The status that was last announced.
     announced: PeerStatus,
@@ -404,10 +418,10 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
 
     /// Schedules a dial over QUIC while a TCP fallback is in use.
     fn plan_quic_upgrade(&mut self, now: Instant) {
-        let stands_in = self.best().is_some_and(|held| held.link.is_tcp_fallback());
+        let uses_fallback = self.best().is_some_and(|held| held.link.is_tcp_fallback());
         self.quic_upgrade = match self.quic_upgrade {
-            QuicUpgrade::Idle if stands_in => QuicUpgrade::Waiting { until: now + MIN_QUIC_RETRY },
-            QuicUpgrade::Waiting { .. } if !stands_in => QuicUpgrade::Idle,
+            QuicUpgrade::Idle if uses_fallback => QuicUpgrade::Waiting { until: now + MIN_QUIC_RETRY },
+            QuicUpgrade::Waiting { .. } if !uses_fallback => QuicUpgrade::Idle,
             other => other,
         };
         if matches!(self.quic_upgrade, QuicUpgrade::Idle) {
@@ -425,10 +439,12 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
     /// Starts the dial over QUIC if due.
     fn begin_quic_dial(&mut self, now: Instant) -> Option<SocketAddr> {
         let QuicUpgrade::Waiting { until } = self.quic_upgrade else { return None };
-        (now >= until).then(|| {
-            self.quic_upgrade = QuicUpgrade::Dialing { address: self.address };
-            self.address
-        })
+        if now < until {
+            return None;
+        }
+
+        self.quic_upgrade = QuicUpgrade::Dialing { address: self.address };
+        Some(self.address)
     }
 
     /// The dial over QUIC failed.
@@ -452,11 +468,14 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
 
     /// Silent connections that another protocol can replace, with the time to close them.
     fn unreachable(&self) -> impl Iterator<Item = (usize, Instant)> {
-        let reached = self.best().map(|best| (best.link.is_tcp_fallback(), best.since + MIN_ALTERNATIVE_AGE));
+        let alternative = self.best().map(|best| (best.link.is_tcp_fallback(), best.since + MIN_ALTERNATIVE_AGE));
         self.connections.iter().enumerate().filter_map(move |(index, held)| {
-            let (by_stand_in, reached) = reached?;
-            let since = held.silent_since.filter(|_| held.link.is_tcp_fallback() != by_stand_in)?;
-            Some((index, reached.max(since + SILENT_CLOSE_DELAY)))
+            let (alternative_is_tcp, old_enough_at) = alternative?;
+            let silent_since = held.silent_since?;
+            if held.link.is_tcp_fallback() == alternative_is_tcp {
+                return None;
+            }
+            Some((index, old_enough_at.max(silent_since + SILENT_CLOSE_DELAY)))
         })
     }
 
@@ -476,7 +495,7 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
             Some(error) if error.is_unanswered() => LinkState::CutOff,
             Some(_) => LinkState::Refused,
             None if is_silent => LinkState::CutOff,
-            // Its connection has ended at once.
+            // The dial succeeded, but the connection ended at once.
             None if is_backing_off => LinkState::Refused,
             None => LinkState::Dialing,
         };
@@ -492,12 +511,12 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
     }
 
     fn needs_dial(&self, now: Instant) -> bool {
-        let may = match &self.dial {
+        let may_dial = match &self.dial {
             Dial::Idle => true,
             Dial::Waiting { until, .. } => now >= *until,
             Dial::Dialing { .. } => false,
         };
-        may && self.wants_connection()
+        may_dial && self.wants_connection()
     }
 
     fn wants_connection(&self) -> bool {
@@ -514,7 +533,8 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
     /// silent one stays, since it may recover with its requests.
     fn take_redundant(&mut self) -> Vec<u64> {
         let Some(best) = self.best() else { return Vec::new() };
-        let (keep, address) = (best.number, self.address);
+        let keep = best.number;
+        let address = self.address;
         self.take(|held| held.number != keep && (held.address != address || !held.link.is_silent()))
     }
 
@@ -522,20 +542,20 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
         self.take(|_| true)
     }
 
-    fn take(&mut self, out: impl Fn(&PeerConnection<L>) -> bool) -> Vec<u64> {
-        let taken = self.connections.iter().filter(|held| out(held)).map(|held| held.number).collect();
-        self.connections.retain(|held| !out(held));
+    fn take(&mut self, is_taken: impl Fn(&PeerConnection<L>) -> bool) -> Vec<u64> {
+        let taken = self.connections.iter().filter(|held| is_taken(held)).map(|held| held.number).collect();
+        self.connections.retain(|held| !is_taken(held));
         taken
     }
 
     /// Removes a closed connection; returns whether it had been stable.
     fn remove(&mut self, number: u64, now: Instant) -> Option<bool> {
         let index = self.connections.iter().position(|held| held.number == number)?;
-        let lasted = now >= self.connections.remove(index).since + MIN_STABLE_TIME;
-        if lasted && matches!(self.dial, Dial::Idle) {
+        let was_stable = now >= self.connections.remove(index).since + MIN_STABLE_TIME;
+        if was_stable && matches!(self.dial, Dial::Idle) {
             self.failures = 0;
         }
-        Some(lasted)
+        Some(was_stable)
     }
 
     fn back_off(&mut self, error: E, jitter: f64, now: Instant) {
@@ -546,6 +566,7 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
             self.dial = Dial::Idle;
             return;
         }
+
         let doubled = MIN_BACKOFF * 2_u32.saturating_pow(self.failures.min(16));
         self.failures += 1;
         self.wanted = false;
@@ -588,14 +609,14 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
             Dial::Waiting { until, .. } if may_dial && self.wants_connection() => Some(*until),
             _ => None,
         };
-        let restarted = self.restarting_until.filter(|_| self.announced.is_restarting);
-        let better = match self.quic_upgrade {
+        let restart_end = if self.announced.is_restarting { self.restarting_until } else { None };
+        let quic_retry = match self.quic_upgrade {
             QuicUpgrade::Waiting { until } if may_dial => Some(until),
             _ => None,
         };
-        let forget = (!self.warm && !self.is_dialing()).then(|| self.used + IDLE_TIMEOUT);
-        let given_up = self.unreachable().map(|(_, at)| at).min();
-        [retry, restarted, better, given_up, forget].into_iter().flatten().min()
+        let idle_expiry = (!self.warm && !self.is_dialing()).then(|| self.used + IDLE_TIMEOUT);
+        let suspension = self.unreachable().map(|(_, at)| at).min();
+        [retry, restart_end, quic_retry, suspension, idle_expiry].into_iter().flatten().min()
     }
 }
 

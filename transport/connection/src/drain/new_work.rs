@@ -79,7 +79,8 @@ impl NewWork {
         time_left <= self.needed
     }
 
-    /// Before the deadline, that takes two slow requests: one that has ended, and one that runs.
+    /// Whether the node must close for good. Before the deadline, that takes two slow requests: one that has ended, and one
+    /// that is running.
     pub(super) fn must_close(&self, time_left: Duration, now: Instant) -> bool {
         let is_slow = |id: &WorkId| (MIN_SLOW_WORK..=MAX_SHORT_WORK).contains(&(now - id.began));
         time_left.is_zero() || (self.is_too_late(time_left) && self.running.keys().any(is_slow))

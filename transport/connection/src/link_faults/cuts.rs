@@ -41,7 +41,7 @@ impl Cuts {
         self.is_active.store(true, Relaxed);
     }
 
-    /// Removes those that were not renewed.
+    /// Removes the cuts that were not renewed.
     pub fn expire(&self) {
         let mut by_peer = self.by_peer.write();
         by_peer.retain(|_, cut| cut.renewed.elapsed() < CUT_TTL);

@@ -138,14 +138,17 @@ mod kind {
 pub(super) fn parse(input: &mut BytesMut) -> Result<Option<Frame>, ProtocolViolation> {
     let Some(mut header) = input.get(..HEADER) else { return Ok(None) };
     let first = header.get_u32();
-    let (kind, len) = ((first >> 24) as u8, (first & 0x00ff_ffff) as usize);
+    let kind = (first >> 24) as u8;
+    let len = (first & 0x00ff_ffff) as usize;
     let stream = StreamId(header.get_u64());
+
     if len > MAX_PAYLOAD {
         return Err(ProtocolViolation("a frame is too long"));
     }
     if input.len() < HEADER + len {
         return Ok(None);
     }
+
     input.advance(HEADER);
     let mut payload = input.split_to(len);
     let short = |_| SHORT;
@@ -226,10 +229,10 @@ pub(super) fn put_credit(out: &mut BytesMut, to: u64) {
     out.put_u64(to);
 }
 
-pub(super) fn put_streams(out: &mut BytesMut, both: u64, one: u64) {
+pub(super) fn put_streams(out: &mut BytesMut, bidi: u64, uni: u64) {
     put(out, kind::STREAMS, NO_STREAM, 16);
-    out.put_u64(both);
-    out.put_u64(one);
+    out.put_u64(bidi);
+    out.put_u64(uni);
 }
 
 pub(super) fn put_ping(out: &mut BytesMut, number: u64) {

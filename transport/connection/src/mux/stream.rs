@@ -101,7 +101,8 @@ impl MuxSender {
 
     /// Takes at most `room` bytes off `chunks`. Returns the number of chunks taken completely, and of bytes.
     pub(super) fn take(&mut self, chunks: &mut [Bytes], room: usize) -> (usize, usize) {
-        let (mut whole, mut taken) = (0, 0);
+        let mut whole_chunks = 0;
+        let mut taken = 0;
         for chunk in chunks {
             let piece = chunk.split_to(chunk.len().min(room - taken));
             taken += piece.len();
@@ -111,11 +112,11 @@ impl MuxSender {
             if !chunk.is_empty() {
                 break;
             }
-            whole += 1;
+            whole_chunks += 1;
         }
         self.queued += taken;
         self.written += taken as u64;
-        (whole, taken)
+        (whole_chunks, taken)
     }
 
     /// Length of the next data frame, at most `room`, and whether it ends the stream. `None`: nothing to send.
@@ -163,9 +164,9 @@ impl MuxSender {
             return 0;
         }
         self.stopped = Some(code);
-        let given_up = self.reset(code);
+        let dropped = self.reset(code);
         self.wake();
-        given_up
+        dropped
     }
 
     pub(super) fn handle_received(&mut self) {
@@ -225,7 +226,7 @@ pub(super) struct MuxReceiver {
     received: u64,
     released: u64,
     allowed: u64,
-    /// Bytes after which the window counts: nobody may read the stream.
+    /// Bytes that must be read before the full window is granted, because the stream may have no reader.
     first: u64,
     window: u64,
     /// The reader stopped.
@@ -267,6 +268,7 @@ impl MuxReceiver {
         if self.received > self.allowed {
             return Err(ProtocolViolation("a stream carries more than it may"));
         }
+
         let len = bytes.len() as u64;
         if !self.is_stopped {
             self.hold(bytes);
@@ -288,6 +290,7 @@ impl MuxReceiver {
             let lags = self.received - self.released > LAG;
             return self.chunks.push_back(if lags { BytesMut::from(&bytes[..]) } else { bytes });
         }
+
         match self.chunks.back_mut() {
             Some(last) if last.len() + bytes.len() < SMALL => last.extend_from_slice(&bytes),
             _ => self.chunks.push_back(BytesMut::from(&bytes[..])),
@@ -303,24 +306,25 @@ impl MuxReceiver {
     /// Bytes were read or dropped.
     fn release(&mut self, bytes: u64) -> u64 {
         self.released += bytes;
-        let wanted = self.state == ReceiverState::Open && !self.is_stopped && self.released >= self.first;
-        if wanted && (self.released + self.window - self.allowed) * CREDIT_FRACTION >= self.window {
+        let wants_more = self.state == ReceiverState::Open && !self.is_stopped && self.released >= self.first;
+        if wants_more && (self.released + self.window - self.allowed) * CREDIT_FRACTION >= self.window {
             self.credit_due = true;
         }
         bytes
     }
 
     /// The peer has more data than credit. If the reader keeps up, the path is long and the window grows, to at most
-    /// `most` and by at most `room`. Returns the growth.
-    pub(super) fn handle_starved(&mut self, most: u32, room: u64) -> u64 {
+    /// `max_window` and by at most `room`. Returns the growth.
+    pub(super) fn handle_starved(&mut self, max_window: u32, room: u64) -> u64 {
         let keeps_up = self.released >= self.first && self.received - self.released <= self.window / 2;
         if self.state != ReceiverState::Open || self.is_stopped || !keeps_up {
             return 0;
         }
-        let more = self.window.min(u64::from(most) - self.window).min(room);
-        self.window += more;
-        self.credit_due |= more > 0;
-        more
+
+        let growth = self.window.min(u64::from(max_window) - self.window).min(room);
+        self.window += growth;
+        self.credit_due |= growth > 0;
+        growth
     }
 
     /// Growth beyond the initial window.

@@ -283,7 +283,8 @@ fn total_growth_of_windows_is_limited() {
 
 #[test]
 fn busy_stream_does_not_block_others() {
-    let (window, queue) = (1 << 20, 100_000);
+    let window = 1 << 20;
+    let queue = 100_000;
     let mut bench = Bench::with(FlowControlLimits {
         first_window: window,
         stream_window: window,
@@ -302,7 +303,8 @@ fn busy_stream_does_not_block_others() {
 
 #[test]
 fn close_wakes_the_driver() {
-    let (mut bench, woken) = (Bench::new(), Arc::new(Woken::default()));
+    let mut bench = Bench::new();
+    let woken = Arc::new(Woken::default());
     let id = bench.stream();
     bench.ends[0].set_driver(&woken.clone().into());
     assert!(bench.write(0, id, b"x").is_ready());
@@ -382,7 +384,8 @@ fn unidirectional_streams_work_in_both_directions() {
 #[test]
 fn streams_take_turns() {
     let mut bench = Bench::new();
-    let (bulk, small) = (bench.stream(), bench.stream());
+    let bulk = bench.stream();
+    let small = bench.stream();
     while bench.write(0, bulk, &[1; 100]).is_ready() {}
     assert_eq!(bench.write(0, small, b"small"), Poll::Ready(Ok(1)));
     bench.output(0);
@@ -576,10 +579,11 @@ enum Act {
 }
 
 fn act() -> impl Strategy<Value = Act> {
-    let (end, nth) = (0_usize..2, any::<usize>());
+    let end = 0_usize..2;
+    let nth = any::<usize>();
     prop_oneof![
-        2 => (end.clone(), any::<bool>()).prop_map(|(end, one)| Act::Open(end, one)),
-        2 => (end.clone(), any::<bool>()).prop_map(|(end, one)| Act::Accept(end, one)),
+        2 => (end.clone(), any::<bool>()).prop_map(|(end, is_uni)| Act::Open(end, is_uni)),
+        2 => (end.clone(), any::<bool>()).prop_map(|(end, is_uni)| Act::Accept(end, is_uni)),
         5 => (end.clone(), nth, 1_usize..1500).prop_map(|(end, nth, len)| Act::Write(end, nth, len)),
         1 => (end.clone(), nth).prop_map(|(end, nth)| Act::Finish(end, nth)),
         1 => (end.clone(), nth).prop_map(|(end, nth)| Act::Reset(end, nth)),
@@ -613,10 +617,10 @@ fn act_on(bench: &mut Bench, books: &mut Books, act: &Act) {
         let held = &books.held[end];
         nth.checked_rem(held.len()).map(|index| held[index])
     };
-    let direction = |one| if one { Direction::One } else { Direction::Both };
+    let direction = |is_uni| if is_uni { Direction::One } else { Direction::Both };
     match *act {
-        Act::Open(end, one) => books.held[end].extend(bench.ends[end].open(direction(one)).unwrap()),
-        Act::Accept(end, one) => books.held[end].extend(bench.ends[end].accept(direction(one)).unwrap()),
+        Act::Open(end, is_uni) => books.held[end].extend(bench.ends[end].open(direction(is_uni)).unwrap()),
+        Act::Accept(end, is_uni) => books.held[end].extend(bench.ends[end].accept(direction(is_uni)).unwrap()),
         Act::Write(end, index, len) => {
             let Some(id) = nth(books, end, index) else { return };
             let written = books.written.entry((end, id)).or_default();
@@ -649,7 +653,7 @@ fn act_on(bench: &mut Bench, books: &mut Books, act: &Act) {
             let len = len.min(bench.wires[end].len());
             let mut wire = bench.wires[end].split_to(len);
             bench.ends[1 - end].handle_input(&mut wire, bench.now);
-            // What is not a whole frame yet waits at the front.
+            // An incomplete frame waits at the front.
             wire.unsplit(std::mem::take(&mut bench.wires[end]));
             bench.wires[end] = wire;
         }
@@ -691,7 +695,7 @@ proptest! {
             for (end, held) in bench.ends.iter().zip(&books.held) {
                 prop_assert!(end.close_reason().is_none(), "{:?}", end.close_reason());
                 prop_assert!(end.queued <= BOUNDS.queue + BOUNDS.stream_window as usize * end.streams.len());
-                // What the application holds, and what it has yet to accept.
+                // The streams that the application holds, and those that it has yet to accept.
                 prop_assert!(end.streams.len() <= held.len() + 6);
             }
         }

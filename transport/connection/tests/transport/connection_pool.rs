@@ -28,7 +28,8 @@ async fn node(mesh: &Mesh, name: &str) -> (Relay, PoolTarget) {
 #[tokio::test]
 async fn warm_peers_are_connected_before_the_first_request() {
     let mesh = Mesh::new();
-    let ((_relay_1, first), (_relay_2, second)) = (node(&mesh, "web-1").await, node(&mesh, "web-2").await);
+    let (_relay_1, first) = node(&mesh, "web-1").await;
+    let (_relay_2, second) = node(&mesh, "web-2").await;
     let pool = pool(&mesh);
     let mut links = pool.connected_peers();
     pool.set_warm_peers(&[first.clone(), second.clone()]);
@@ -168,7 +169,8 @@ async fn shutdown_of_a_peer_is_noticed_without_gossip() {
     let mesh = Mesh::new();
     let mut listener = mesh.listener("web-1");
     let target = PoolTarget { spiffe: Mesh::spiffe("web-1"), address: listener.local_addr() };
-    let (connected, late) = (pool(&mesh), pool(&mesh));
+    let connected = pool(&mesh);
+    let late = pool(&mesh);
     let (near, _far) =
         soon("a connection", async { tokio::join!(connected.connection(&target), listener.accept()) }).await;
     assert!(near.is_ok() && !connected.status(&target.spiffe, Instant::now()).is_restarting);

@@ -63,7 +63,8 @@ fn modified_credential_is_refused() {
 
 #[test]
 fn credential_expires_with_its_certificate_and_is_valid_in_one_mesh() {
-    let (mesh, other) = (Mesh::new(), Mesh::new());
+    let mesh = Mesh::new();
+    let other = Mesh::new();
     let identity = mesh.identity("web-1", &[]);
     let refused = |trust: &starling_identity::Trust, now| match trust.verify_credential(&identity.credential(), now) {
         Err(CredentialError::Certificate(refused)) => refused.reason,

@@ -8,7 +8,8 @@ use starling_connection::edge::{EdgeProtocol, EdgeServer};
 
 /// A root, and the certificate of `shop.example` with its key.
 fn shop() -> (Certificate, Certificate, KeyPair) {
-    let (root_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let root_key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(["root.example".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let root = params.self_signed(&root_key).unwrap();
@@ -29,7 +30,9 @@ fn said(chain: &str, key: &str) -> Result<(), String> {
 #[test]
 fn error_names_why_a_certificate_cannot_be_used() {
     let (root, leaf, key) = shop();
-    let (leaf, root, key_pem) = (leaf.pem(), root.pem(), key.serialize_pem());
+    let leaf = leaf.pem();
+    let root = root.pem();
+    let key_pem = key.serialize_pem();
     assert_eq!(said(&format!("\u{feff}{leaf}{root}"), &format!("\u{feff}{key_pem}")), Ok(()));
     let nameless = CertificateParams::default().self_signed(&key).unwrap().pem();
     let encrypted = key_pem.replace("PRIVATE KEY", "ENCRYPTED PRIVATE KEY");

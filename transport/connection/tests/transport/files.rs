@@ -42,7 +42,8 @@ fn issued_identity_loads_and_its_secrets_are_private() {
 #[test]
 fn nodes_of_a_mesh_share_only_group_keys() {
     let mesh = Mesh::new();
-    let (first, second) = (mesh.identity("web-1", &[]), mesh.identity("web-2", &[]));
+    let first = mesh.identity("web-1", &[]);
+    let second = mesh.identity("web-2", &[]);
     assert_eq!(first.group_keys(), second.group_keys());
     assert_ne!(first.gossip_seed(), second.gossip_seed());
     assert_ne!(first.node_id(), second.node_id());
@@ -124,7 +125,8 @@ fn gossip_key_of_an_unknown_node_is_refused() {
 
 #[test]
 fn authority_with_the_key_of_another_root_is_refused() {
-    let (mesh, other) = (Mesh::new(), Mesh::new());
+    let mesh = Mesh::new();
+    let other = Mesh::new();
     let [own, foreign] = [&mesh, &other].map(|mesh| fs::read_to_string(mesh.authority().join("ca.crt")).unwrap());
     let request = mesh.request("a", &[]);
     for (roots, words) in [
@@ -277,7 +279,8 @@ fn private_keys_are_pkcs8_version_1() {
     let mesh = Mesh::new();
     let request = mesh.request("web-1", &[]);
     ca::issue(&request).unwrap();
-    let (authority, out) = (mesh.authority(), request.out);
+    let authority = mesh.authority();
+    let out = request.out;
     for path in [authority.join("ca.key"), authority.join("admin.key"), out.join("node.key"), out.join("gossip.key")] {
         let key = PrivatePkcs8KeyDer::from_pem_file(&path).unwrap();
         // RFC 8410, section 7: SEQUENCE, then the version; the seed's 32 bytes are the last.

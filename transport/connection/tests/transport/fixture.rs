@@ -54,7 +54,7 @@ impl Mesh {
         self.dir.path()
     }
 
-    /// What `starling ca issue` does for a node.
+    /// The request that `starling ca issue` makes for a node.
     pub(crate) fn request(&self, name: &str, services: &[&str]) -> ca::IssueRequest {
         ca::IssueRequest {
             dir: self.authority(),
@@ -138,7 +138,8 @@ pub(crate) struct Pair {
 impl Pair {
     pub(crate) async fn new(over: TransportMode) -> Self {
         let mesh = Mesh::new();
-        let (mut listener, dialer) = (mesh.listener("web-1"), mesh.dialer_over("web-2", over));
+        let mut listener = mesh.listener("web-1");
+        let dialer = mesh.dialer_over("web-2", over);
         let address = listener.local_addr();
         let (near, Incoming::Data(far)) = connect(&dialer, address, Alpn::Data, &mut listener).await else {
             panic!("no data connection")

@@ -48,7 +48,8 @@ async fn peer_may_offer_only_services_of_its_certificate(over: TransportMode) {
 
 async fn data_and_control_connections_are_separate(over: TransportMode) {
     let mesh = Mesh::new();
-    let (mut listener, dialer) = (mesh.listener("web-1"), mesh.dialer_over("web-2", over));
+    let mut listener = mesh.listener("web-1");
+    let dialer = mesh.dialer_over("web-2", over);
     let address = listener.local_addr();
     let (near, far) = connect(&dialer, address, Alpn::Control, &mut listener).await;
     let Incoming::Control(far) = far else { panic!("no control connection") };
@@ -118,7 +119,8 @@ async fn refused_by_dialer(mesh: &Mesh, reason: Refusal, certificate: impl Fn() 
 
 #[tokio::test]
 async fn certificate_of_another_authority_is_refused() {
-    let (mesh, other) = (Mesh::new(), Mesh::new());
+    let mesh = Mesh::new();
+    let other = Mesh::new();
     let certificate = || signed(&other.authority(), &params(NAME));
     refused_by_listener(&mesh, Refusal::UnknownIssuer, || Some(certificate()), b"starling/1").await;
     refused_by_dialer(&mesh, Refusal::UnknownIssuer, certificate).await;
@@ -193,7 +195,8 @@ async fn key_exchange_withstands_quantum_computers_except_with_older_peers(over:
 }
 
 async fn refused_node_gets_the_reason_when_it_connects(over: TransportMode) {
-    let (mesh, other) = (Mesh::new(), Mesh::new());
+    let mesh = Mesh::new();
+    let other = Mesh::new();
     // It trusts web-1, but web-1 does not trust it: its roots were replaced by web-1's.
     let request = other.request("stranger", &[]);
     ca::issue(&request).unwrap();

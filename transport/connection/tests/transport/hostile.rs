@@ -54,7 +54,7 @@ pub(crate) fn signed(dir: &Path, params: &CertificateParams) -> Certificate {
     Certificate { chain: vec![certificate.der().clone()], key }
 }
 
-/// The same as PEM: certificate and key.
+/// The certificate and key as PEM.
 pub(crate) fn pem(dir: &Path, params: &CertificateParams) -> (String, String) {
     let (certificate, key) = sign(dir, params);
     (certificate.pem(), key.serialize_pem())
@@ -107,7 +107,7 @@ fn client_config(certificate: Option<Certificate>, alpn: &[u8]) -> rustls::Clien
     config
 }
 
-/// The same over TCP. Its handshake completes before the server has verified its certificate.
+/// Dials over TCP. The client's handshake completes before the server has verified its certificate.
 pub(crate) async fn tcp_client(
     certificate: Option<Certificate>,
     alpn: &[u8],

@@ -106,7 +106,9 @@ impl Drop for Relay {
 
 async fn run(near: Arc<UdpSocket>, far: [UdpSocket; 2], server: SocketAddr, state: Arc<State>) {
     let mut client = None;
-    let (mut up, mut down, mut other) = ([0; 2048], [0; 2048], [0; 2048]);
+    let mut up = [0; 2048];
+    let mut down = [0; 2048];
+    let mut other = [0; 2048];
     loop {
         tokio::select! {
             Ok((len, from)) = near.recv_from(&mut up) => {
@@ -123,8 +125,14 @@ async fn run(near: Arc<UdpSocket>, far: [UdpSocket; 2], server: SocketAddr, stat
 }
 
 async fn deliver(near: &Arc<UdpSocket>, client: Option<SocketAddr>, bytes: &[u8], state: &State) {
-    let Some(client) = client.filter(|_| !state.mute.load(Ordering::Relaxed)) else { return };
-    let Some(&delay) = state.delay.get() else { return drop(near.send_to(bytes, client).await) };
+    let Some(client) = client else { return };
+    if state.mute.load(Ordering::Relaxed) {
+        return;
+    }
+    let Some(&delay) = state.delay.get() else {
+        let _ = near.send_to(bytes, client).await;
+        return;
+    };
 
     state.delayed.fetch_add(1, Ordering::Relaxed);
     let near = Arc::clone(near);

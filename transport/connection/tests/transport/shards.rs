@@ -93,7 +93,8 @@ fn connections_are_distributed_and_stay_on_their_thread() {
     let tls = mesh.tls("web-2");
     let dialing: Vec<_> = (0..SHARDS)
         .map(|_| {
-            let (tls, address) = (tls.clone(), node.address);
+            let tls = tls.clone();
+            let address = node.address;
             on_shard(move || async move { soon("all requests", dial_many(tls, address)).await })
         })
         .collect();

@@ -48,7 +48,7 @@ async fn slow_response_is_no_silence() {
 #[tokio::test]
 async fn idle_connection_is_not_probed() {
     let (relay, _dialer, connection) = behind_relay(&Mesh::new()).await;
-    // What is still in flight of the first request settles.
+    // Let the remaining packets of the first request settle.
     let mut sent = connection.traffic().1;
     loop {
         tokio::time::sleep(Duration::from_millis(300)).await;
@@ -67,7 +67,8 @@ async fn idle_connection_is_not_probed() {
 #[tokio::test]
 async fn peer_that_receives_nothing_is_silent() {
     let mesh = Mesh::new();
-    let (mut listener, dialer) = (mesh.listener("web-1"), mesh.dialer("web-2"));
+    let mut listener = mesh.listener("web-1");
+    let dialer = mesh.dialer("web-2");
     let relay = Relay::to(listener.local_addr()).await;
     let (near, far) = connect(&dialer, relay.address(), Alpn::Data, &mut listener).await;
     let Incoming::Data(far) = far else { panic!("no data connection") };

@@ -359,7 +359,8 @@ async fn writer_continues_after_a_stalled_path_recovers() {
         send.finish().unwrap();
     };
     let reading = async {
-        let (mut sent, mut looks) = (0, 0);
+        let mut sent = 0;
+        let mut looks = 0;
         until("it can write no more", || {
             let before = std::mem::replace(&mut sent, near.traffic().1);
             looks = if sent > 1 << 16 && sent == before { looks + 1 } else { 0 };

@@ -29,7 +29,8 @@ impl TcpRelay {
         let task = tokio::spawn(async move {
             while let Ok((near, _)) = listener.accept().await {
                 let far = TcpStream::connect(server).await.unwrap();
-                let ((near_in, near_out), (far_in, far_out)) = (near.into_split(), far.into_split());
+                let (near_in, near_out) = near.into_split();
+                let (far_in, far_out) = far.into_split();
                 tokio::spawn(carry(near_in, far_out, Duration::ZERO, is_cut.clone()));
                 tokio::spawn(carry(far_in, near_out, rtt, is_cut.clone()));
             }
