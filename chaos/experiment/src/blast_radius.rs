@@ -22,17 +22,19 @@ const EVENT_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub struct BlastRadius {
     /// Name and zone of each member that has not left.
     hosts: BTreeMap<String, String>,
+    /// Name of the host that runs the command.
     this: String,
     /// The endpoints of each service by port; `None` for the default ports.
     services: BTreeMap<ServiceName, BTreeMap<Option<Port>, Pool>>,
-    /// Hosts that a fault has separated from this one. That their endpoints vanish says nothing about them.
+    /// Hosts that a fault has separated from this one. Their endpoints vanish from its view even if they are healthy.
     hidden: BTreeSet<String>,
 }
 
 impl BlastRadius {
-    /// Reads members and endpoints. Those of members that went down in the last hour count as dead.
+    /// Reads members and endpoints. The endpoints of members that went down in the last hour count as dead.
     pub async fn read(client: &Client) -> Result<Self, ClientError> {
-        let (members, mut radius) = (client.members().await?, Self::default());
+        let members = client.members().await?;
+        let mut radius = Self::default();
         for member in members.iter().filter(|member| member.state != MemberState::Left) {
             radius.hosts.insert(member.name.clone(), member.zone.clone());
         }
@@ -56,9 +58,10 @@ impl BlastRadius {
         let this = (&*self.this, self.hosts.get(&self.this).map_or("", String::as_str));
         for links in running.iter().filter_map(|fault| fault.links.as_ref()) {
             let is_apart = |host| links.effect(this, host).or(links.effect(host, this)).is_some();
-            self.hidden
-                .extend(self.hosts.iter().filter(|(name, zone)| is_apart((name, zone))).map(|(name, _)| name.clone()));
+            let separated = self.hosts.iter().filter(|(name, zone)| is_apart((name, zone)));
+            self.hidden.extend(separated.map(|(name, _)| name.clone()));
         }
+
         for service in self.concerned(own) {
             self.read_service(client, service).await?;
         }
@@ -97,7 +100,7 @@ impl BlastRadius {
         })
     }
 
-    /// The services of which these faults take something. A delay or a latency takes nothing.
+    /// The services that lose endpoints or requests through these faults. A delay or a latency causes no loss.
     fn concerned(&self, faults: &[&Fault]) -> BTreeSet<ServiceName> {
         let cut = self.cut_off(faults);
         let of_links = self.services.iter().filter(|(_, ports)| ports.values().any(|pool| pool.has_any_host(&cut)));
@@ -112,7 +115,8 @@ impl BlastRadius {
         for links in faults.iter().filter_map(|fault| fault.links.as_ref()).filter(|links| links.failing_share() > 0.0)
         {
             let side = |index| self.hosts.iter().filter(move |(name, zone)| links.side_of((name, zone)) == Some(index));
-            for (name, _) in side(usize::from(side(1).count() < side(0).count())) {
+            let smaller_side = usize::from(side(1).count() < side(0).count());
+            for (name, _) in side(smaller_side) {
                 *cut.entry(name).or_insert(1.0) *= 1.0 - links.failing_share();
             }
         }
@@ -162,7 +166,8 @@ async fn outages(client: &Client, down: &[&MemberReport]) -> Result<BTreeMap<Str
     loop {
         let now = Timestamp::now();
         let events = client.mesh_events(HOUR).await?.events;
-        let latest: BTreeMap<_, _> = events.into_iter().filter(is_outage).map(|one| (one.node.clone(), one)).collect();
+        let latest: BTreeMap<_, _> =
+            events.into_iter().filter(is_outage).map(|event| (event.node.clone(), event)).collect();
 
         let is_pending = |member: &&MemberReport| {
             !latest.contains_key(&member.name) && now.duration_since(member.since).unsigned_abs() < MAX_EVENT_DELAY
@@ -275,15 +280,16 @@ mod tests {
 
     #[test]
     fn dead_endpoints_and_all_running_faults_count_together() {
-        let (half, one) = (cut(&["a", "b"]), cut(&["c"]));
+        let half = cut(&["a", "b"]);
+        let quarter = cut(&["c"]);
         assert_eq!(mesh(&[]).excess(&[&half], &[&half]), None);
         assert_eq!(mesh(&["a"]).excess(&[&half], &[&half]), None);
         let message = "orders loses more than half: 2 of 4 endpoints cut off, 1 of 4 endpoints dead";
         assert_eq!(mesh(&["d"]).excess(&[&half], &[&half]).unwrap(), message);
-        assert!(mesh(&[]).excess(&[&one], &[&half, &one]).unwrap().ends_with("3 of 4 endpoints cut off"));
+        assert!(mesh(&[]).excess(&[&quarter], &[&half, &quarter]).unwrap().ends_with("3 of 4 endpoints cut off"));
         let abort = fault(json!({"services": ["orders"], "abort": {}, "percent": 40}));
         assert_eq!(mesh(&[]).excess(&[&abort], &[&abort]), None);
-        assert!(mesh(&[]).excess(&[&abort], &[&one, &abort]).unwrap().ends_with("40% of the requests failing"));
+        assert!(mesh(&[]).excess(&[&abort], &[&quarter, &abort]).unwrap().ends_with("40% of the requests failing"));
     }
 
     #[test]
@@ -307,10 +313,8 @@ mod tests {
 
     #[test]
     fn fault_that_takes_nothing_of_a_broken_service_is_allowed() {
-        let (delay, first) = (
-            json!({"services": ["orders"], "delay": {"by": "1s"}}),
-            json!({"services": ["orders"], "hang": true, "first": 3}),
-        );
+        let delay = json!({"services": ["orders"], "delay": {"by": "1s"}});
+        let first = json!({"services": ["orders"], "hang": true, "first": 3});
         for fault in [fault(delay), fault(first), cut(&["e"])] {
             assert_eq!(mesh(&["a", "b", "c"]).excess(&[&fault], &[&fault]), None);
         }

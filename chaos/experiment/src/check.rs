@@ -12,7 +12,7 @@ pub struct Check {
     pub result: CheckResult,
     /// The measured value, or the cause.
     pub detail: String,
-    /// Time at which it began to fail, in Unix milliseconds.
+    /// Time at which the check began to fail, in Unix milliseconds.
     pub at: u64,
 }
 
@@ -29,7 +29,7 @@ pub enum CheckResult {
     Inconclusive,
     /// The services met the requirement.
     Passed,
-    /// The run ended before it.
+    /// The run ended before the check.
     Skipped,
 }
 

@@ -1,4 +1,4 @@
-//! The programs of virtual hosts that have ended although no step has told them to.
+//! The programs of virtual hosts that have ended although no step has stopped them.
 
 use std::ops::Range;
 
@@ -8,7 +8,7 @@ use crate::outcome::RunOutcome;
 use crate::scenario::{Scenario, StepAction};
 use crate::virtual_hosts::{Exit, Program, VirtualHosts};
 
-/// A program may end this long after the command that has asked it to, in milliseconds.
+/// A program may end this long after the command that has requested its shutdown, in milliseconds.
 const SHUTDOWN_TIME: u64 = 5_000;
 
 /// An error for each program that has crashed before the run.
@@ -26,7 +26,7 @@ pub(crate) fn check_before(hosts: &VirtualHosts, scenario: &Scenario, outcome: &
             let check = Check::new(CheckResult::Error, outcome.period.start, describe(&exit, "before the run"));
             outcome.checks.push(check.named(format!("start: {source}")));
         }
-        outcome.notes.push(source.note(outcome.period.start, &last_words(&exit), true));
+        outcome.notes.push(source.note(outcome.period.start, &final_output(&exit), true));
     }
 }
 
@@ -46,11 +46,10 @@ pub(crate) fn check_during(hosts: &VirtualHosts, scenario: &Scenario, outcome: &
             let source = source_of(&program);
             if is_crash && !may_crash(scenario, &program) {
                 let detail = describe(&exit, &format!("at {:.1}s", outcome.seconds(exit.at)));
-                outcome
-                    .checks
-                    .push(Check::new(CheckResult::Failed, exit.at, detail).named(format!("{source}: keeps running")));
+                let check = Check::new(CheckResult::Failed, exit.at, detail);
+                outcome.checks.push(check.named(format!("{source}: keeps running")));
             }
-            outcome.notes.push(source.note(exit.at, &last_words(&exit), is_crash));
+            outcome.notes.push(source.note(exit.at, &final_output(&exit), is_crash));
         }
     }
 }
@@ -69,6 +68,6 @@ fn describe(exit: &Exit, time: &str) -> String {
     starling_config::without_secrets(&format!("it ended with {} {time}{}", exit.status, last_line.unwrap_or_default()))
 }
 
-fn last_words(exit: &Exit) -> String {
+fn final_output(exit: &Exit) -> String {
     format!("{}\nended with {}", exit.log, exit.status).trim_start().to_owned()
 }

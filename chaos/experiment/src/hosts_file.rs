@@ -55,7 +55,7 @@ pub(crate) struct ServiceSpec {
     /// The port of a listener on 127.0.0.1 for each called service.
     #[serde(default)]
     calls: BTreeMap<ServiceName, u16>,
-    /// Further keys of its `[[service]]`.
+    /// Further keys of the service's `[[service]]` table.
     #[serde(default)]
     config: Table,
 }
@@ -66,6 +66,7 @@ impl HostsFile {
         let file: Self = crate::read_file(file)?;
         let count = file.zones.values().fold(0, |sum: usize, count| sum.saturating_add(*count));
         let is_label = |zone: &&String| ServiceName::try_new("default", &format!("{zone}-{MAX_HOSTS}")).is_ok();
+
         let problems = if !(1..=MAX_HOSTS).contains(&count) || file.zones.values().any(|count| *count == 0) {
             let cause = format!("a zone has at least 1 host, and all together at most {MAX_HOSTS}");
             vec![Finding::error_at("zones", cause, "write zones: { a: 2, b: 2 }")]
@@ -80,6 +81,7 @@ impl HostsFile {
         } else {
             file.problems_of_services()
         };
+
         if problems.is_empty() { Ok(file) } else { Err(problems) }
     }
 
@@ -102,16 +104,19 @@ impl HostsFile {
         for service in self.services.iter().filter(|service| service.runs_on(name, zone)) {
             let own = service.name.to_string();
             for (called, port) in &service.calls {
-                let is_udp = self.services.iter().any(|one| one.name == *called && one.protocol == Some(Protocol::Udp));
+                let is_udp =
+                    self.services.iter().any(|other| other.name == *called && other.protocol == Some(Protocol::Udp));
                 let protocol = if is_udp { ", protocol = 'udp'" } else { "" };
                 let listener =
                     format!("{{ address = '127.0.0.1:{port}', service = '{called}', source = '{own}'{protocol} }}");
                 config.may_run(&own).merge(&format!("listener = [{listener}]"))?;
             }
+
             let Some(mut address) = service.address else { continue };
             if address.ip().is_unspecified() {
                 address.set_ip(Ipv4Addr::LOCALHOST.into());
             }
+
             let entry = config.service(&own, &address.to_string());
             let port = service.port.map(|port| ("port", toml::Value::from(i64::from(port))));
             let protocol = service.protocol.map(|protocol| ("protocol", protocol.to_string().into()));
@@ -127,22 +132,32 @@ impl HostsFile {
     }
 
     fn problems_of_services(&self) -> Vec<Finding> {
-        let (hosts, mut problems) = (self.hosts(), Vec::new());
-        let (mut names, mut ports) = (BTreeSet::new(), BTreeSet::new());
+        let hosts = self.hosts();
+        let mut problems = Vec::new();
+        let mut names = BTreeSet::new();
+        let mut ports = BTreeSet::new();
+
         for (index, service) in self.services.iter().enumerate() {
             let key = |key: &str| format!("services[{index}].{key}");
             let places = || hosts.iter().map(|(name, _)| &**name).chain(self.zones.keys().map(String::as_str));
             problems.extend(
-                service.hosts.iter().flatten().filter_map(|one| unknown(key("hosts"), "host or zone", one, places())),
+                service.hosts.iter().flatten().filter_map(|name| unknown(key("hosts"), "host or zone", name, places())),
             );
-            let offered: Vec<_> =
-                self.services.iter().filter(|one| one.address.is_some()).map(|one| one.name.to_string()).collect();
+
+            let offered: Vec<_> = self
+                .services
+                .iter()
+                .filter(|other| other.address.is_some())
+                .map(|other| other.name.to_string())
+                .collect();
             let called = service.calls.keys().map(ToString::to_string);
             problems.extend(
-                called.filter_map(|one| unknown(key("calls"), "service", &one, offered.iter().map(String::as_str))),
+                called.filter_map(|name| unknown(key("calls"), "service", &name, offered.iter().map(String::as_str))),
             );
+
             let mut own_hosts = hosts.iter().filter(|(name, zone)| service.runs_on(name, zone)).map(|(name, _)| name);
             let own_ports = || service.address.iter().map(SocketAddr::port).chain(service.calls.values().copied());
+
             let (at, cause) = if service.hosts.as_ref().is_some_and(Vec::is_empty) {
                 ("hosts", "the list is empty".to_owned())
             } else if service.instance.is_some() && own_hosts.clone().count() > 1 {

@@ -15,7 +15,7 @@ use crate::{RunError, VirtualHosts, namespace_of_fault};
 
 /// Maximum time until members that a partition had cut off respond again.
 pub const HEALING_TIMEOUT: Duration = Duration::from_secs(30);
-/// The keys of a spec that name its effect. The first that it has begins the name of its document.
+/// The keys of a spec that name its effect. The first key that a spec has begins the name of its document.
 const EFFECTS: [&str; 8] = ["abort", "hang", "reset", "delay", "partition", "loss", "bandwidth", "latency"];
 
 /// Starts and ends faults on a mesh.
@@ -58,7 +58,7 @@ pub trait FaultInjector {
 pub struct Injection<S> {
     /// The fault as nodes will read it.
     pub fault: Arc<Fault>,
-    /// The time in which it acts, in Unix milliseconds.
+    /// The time in which the fault is active, in Unix milliseconds.
     pub period: Range<u64>,
     /// See [`FaultInjector::Signed`].
     pub signed: S,

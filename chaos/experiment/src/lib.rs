@@ -63,7 +63,7 @@ pub(crate) fn read_file<T: DeserializeOwned>(file: &Value) -> Result<T, Vec<Find
     read_spec(&file).map_err(|problems| problems.into_iter().map(in_file).collect())
 }
 
-/// The problem of a name that is none of `known`.
+/// An error for a name that is not among `known`, with a suggestion; `None` if the name is known.
 pub(crate) fn unknown<'k>(
     key: String,
     what: &str,
@@ -71,8 +71,11 @@ pub(crate) fn unknown<'k>(
     known: impl Iterator<Item = &'k str>,
 ) -> Option<Finding> {
     let known: Vec<_> = known.collect();
+    if known.contains(&name) {
+        return None;
+    }
+
     let hint = match nearest(name, known.iter().copied()) {
-        _ if known.contains(&name) => return None,
         Some(meant) => format!("did you mean {meant}?"),
         None if known.is_empty() => String::new(),
         None => format!("known: {}", known[..known.len().min(20)].join(", ")),

@@ -1,4 +1,4 @@
-//! The text that a run keeps as evidence: the output of its commands, and the last words of programs.
+//! The text that a run keeps as evidence: the output of its commands, and the final output of programs.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ pub struct Note {
     /// In Unix milliseconds.
     #[serde(skip)]
     pub at: u64,
-    /// Where the text is from.
+    /// The origin of the text.
     #[serde(flatten)]
     pub source: NoteSource,
     /// May have several lines, and control characters.

@@ -37,9 +37,9 @@ pub struct RunOutcome {
     pub series: BTreeMap<Subject, CallSeries>,
     /// Subjects that faults and expectations name.
     pub named: Vec<Subject>,
-    /// Data that the figures lack.
+    /// Descriptions of the data that is missing from the statistics.
     pub warnings: Vec<String>,
-    /// The output of commands and programs. After [`RunOutcome::judge`], it is in the order of time.
+    /// The output of commands and programs, sorted by time after [`RunOutcome::judge`].
     pub notes: Vec<Note>,
     /// One for each probe with `write`.
     pub writes: Vec<WritesReport>,
@@ -63,9 +63,9 @@ pub struct RunOutcome {
 pub struct StepRun {
     /// Name in the scenario.
     pub name: String,
-    /// For a fault, the time in which it acted.
+    /// For a fault, the time in which the fault was active.
     pub period: Range<u64>,
-    /// False if the run ended in it.
+    /// False if the run ended during the step.
     pub is_complete: bool,
 }
 
@@ -89,7 +89,7 @@ pub struct FaultRun {
     pub hits: u64,
     /// Calls and packets of programs.
     pub program_hits: u64,
-    /// Time in which it acted.
+    /// Time in which the fault was active.
     #[serde(skip)]
     pub period: Range<u64>,
     #[serde(skip)]
@@ -109,6 +109,7 @@ impl RunOutcome {
         let mut lists: Vec<_> = (scenario.steps.iter())
             .map(|step| (&*step.name, &step.expect, completed(&step.name).map(|step| step.period.clone())))
             .collect();
+
         let whole =
             lists.iter().map(|(.., period)| period.clone()).reduce(|all, next| Some(all?.start..next?.end)).flatten();
         let is_complete = whole.is_some();
@@ -182,7 +183,7 @@ impl RunOutcome {
         copies.into_iter().filter(is_included).map(|copy| copy.subject.clone()).collect()
     }
 
-    /// How a fault has touched the traffic of programs. The error says that it has not.
+    /// Describes the evidence that a fault has affected the traffic of programs. The error explains that there is none.
     fn evidence_of(&self, run: &FaultRun) -> Result<String, String> {
         const REMEDY: &str = "so nothing was tested: send requests while it runs";
         let FaultRun { hits, program_hits, period, .. } = run;
@@ -232,7 +233,7 @@ impl RunOutcome {
         self.first_problem().map_or(CheckResult::Passed, |check| check.result)
     }
 
-    /// Is it a probe, or a service that a fault or an expectation names?
+    /// Whether the subject is a probe, or a service that a fault or an expectation names.
     pub fn is_named(&self, subject: &Subject) -> bool {
         matches!(subject, Subject::Probe(_)) || self.named.contains(subject)
     }

@@ -1,4 +1,4 @@
-//! The hosts of each service before the first fault. They tell whose calls a partition affects.
+//! The hosts of each service before the first fault. They determine which calls a partition affects.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -71,9 +71,9 @@ pub struct Player<'r, I> {
 
 struct Injected {
     step: String,
-    /// Until then, members may report the hits of an earlier fault with its name.
+    /// Until the fault is confirmed, members may report the hits of an earlier fault with the same name.
     is_confirmed: bool,
-    /// This command deletes it, or has done so.
+    /// This command is deleting the fault, or has done so.
     is_deleted: bool,
 }
 
@@ -142,8 +142,10 @@ impl<'r, I: FaultInjector> Player<'r, I> {
             Some(hosts) => hosts.all().iter().map(|host| (host.client(), vec![host.name.clone()])).collect(),
             None => vec![(self.injector.client(), Vec::new())],
         };
+
         let mut recorder = RunRecorder::new(sources, start - before);
         let limit = self.scenario.timeout();
+
         let mut result = tokio::select! {
             biased;
             signal = next_signal() => Err(RunError::ended_by(signal)),
@@ -282,7 +284,9 @@ impl<'r, I: FaultInjector> Player<'r, I> {
                 outcome.drawn_as_output.push(prober.subject());
             }
 
-            if let Some(host) = prober.host().filter(|_| prober.probe().hosts.is_some()) {
+            if prober.probe().hosts.is_some()
+                && let Some(host) = prober.host()
+            {
                 outcome.probe_copies.push(ProbeCopy {
                     probe: prober.probe().name.clone(),
                     host: host.name.clone(),
@@ -312,7 +316,9 @@ impl<'r, I: FaultInjector> Player<'r, I> {
 
 impl<I> Player<'_, I> {
     fn change_step(&self, change: impl FnOnce(&mut StepRun)) {
-        self.outcome.borrow_mut().steps.last_mut().map(change);
+        if let Some(step) = self.outcome.borrow_mut().steps.last_mut() {
+            change(step);
+        }
     }
 
     /// Keeps an output, unless it is empty.
@@ -336,6 +342,7 @@ fn conclude(outcome: &mut RunOutcome, scenario: &Scenario, played: Result<(), Ru
     let Some(Check { name, detail, .. }) = outcome.first_problem() else { return Ok(()) };
     let prefix = if outcome.verdict() == CheckResult::Inconclusive { "the run is inconclusive: " } else { "" };
     let message = format!("{prefix}{name}: {detail}");
+
     Err(match played {
         Err(error) => RunError::new(error.kind, message, &error.hint),
         Ok(()) if outcome.verdict() == CheckResult::Error => RunError::not_tested(message),

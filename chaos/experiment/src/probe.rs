@@ -71,9 +71,9 @@ struct ShownOutput {
 /// The result of one run of a probe.
 #[derive(Debug, Default)]
 pub(crate) struct Attempt {
-    /// What its command has printed, or the start of a response that the probe shows.
+    /// The output of the command, or the start of a response that the probe shows.
     pub(crate) output: String,
-    /// `None`: it has passed.
+    /// `None` if the attempt has passed.
     pub(crate) failure: Option<String>,
 }
 
@@ -94,7 +94,9 @@ impl Prober {
     ) -> io::Result<Self> {
         let network = host.map(|host| File::open(host.namespaces.proc_directory().join("ns/net"))).transpose()?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (handle, stop) = (runtime.handle().clone(), CancellationToken::new());
+        let handle = runtime.handle().clone();
+        let stop = CancellationToken::new();
+
         let (entered, has_entered) = std::sync::mpsc::channel();
         let stopped = stop.clone().cancelled_owned();
         let thread = std::thread::Builder::new().name("probe".to_owned()).spawn(move || {
@@ -103,8 +105,10 @@ impl Prober {
             runtime.block_on(stopped);
             runtime.shutdown_background();
         })?;
+
         let thread = Some((stop.drop_guard(), thread));
         has_entered.recv().map_err(io::Error::other)??;
+
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         let shared = Shared {
@@ -126,7 +130,7 @@ impl Prober {
         &self.shared.probe
     }
 
-    /// The virtual host that sends it, if the probe names one.
+    /// The virtual host that sends the probe, if the probe names one.
     pub(crate) fn host(&self) -> Option<&VirtualHost> {
         self.shared.host.as_ref()
     }
@@ -158,7 +162,7 @@ impl Prober {
         attempt.await.unwrap_or_else(|error| Attempt::failed(error.to_string()))
     }
 
-    /// Runs each once. Returns their outputs if all pass, or else the first cause.
+    /// Runs each probe once. Returns their outputs if all pass, or else the first cause.
     pub(crate) async fn attempt_all(probers: &[&Self]) -> Result<Vec<String>, String> {
         let attempt = async |prober: &&Self| {
             let Attempt { output, failure } = prober.attempt().await;
@@ -170,8 +174,11 @@ impl Prober {
     /// Starts or stops the attempts at the probe's rate.
     pub(crate) fn set_repeating(&self, is_repeating: bool) {
         let mut repetition = self.repetition.lock();
-        let start = || AbortOnDropHandle::new(self.runtime.spawn(Arc::clone(&self.shared).repeat()));
-        *repetition = is_repeating.then(|| repetition.take().unwrap_or_else(start));
+        if !is_repeating {
+            *repetition = None;
+        } else if repetition.is_none() {
+            *repetition = Some(AbortOnDropHandle::new(self.runtime.spawn(Arc::clone(&self.shared).repeat())));
+        }
     }
 
     /// Stops the attempts, and waits for those in flight.
@@ -201,9 +208,11 @@ impl Shared {
     async fn repeat(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(self.probe.interval());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
         loop {
             ticks.tick().await;
-            let (this, permit) = (Arc::clone(&self), Arc::clone(&self.in_flight).try_acquire_owned());
+            let this = Arc::clone(&self);
+            let permit = Arc::clone(&self.in_flight).try_acquire_owned();
             tokio::spawn(async move {
                 let start = clock::now_millis();
                 let timer = Instant::now();
@@ -276,6 +285,7 @@ impl Shared {
                 start.extend_from_slice(&data);
             }
         }
+
         let status = head.status.as_u16();
         if !(probe.status.contains(&status) || (probe.status.is_empty() && head.status.is_success())) {
             let of_mesh = head.headers.get("starling-error").and_then(|code| code.to_str().ok());
@@ -294,21 +304,19 @@ impl Shared {
             let alive = self.admin.members().await?.iter().filter(|member| member.state == MemberState::Alive).count();
             anyhow::ensure!(alive >= minimum, "{alive} members are alive, fewer than {minimum}");
         }
+
         let Some(service) = &probe.service else { return Ok(()) };
         if let Some(minimum) = probe.endpoints {
-            let ready = self
-                .admin
-                .endpoints(service)
-                .await?
-                .iter()
-                .filter(|endpoint| endpoint.state == EndpointState::Ready)
-                .count();
+            let endpoints = self.admin.endpoints(service).await?;
+            let ready = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready).count();
             anyhow::ensure!(ready >= minimum, "{ready} endpoints of {service} are ready, fewer than {minimum}");
         }
+
         if let Some(minimum) = probe.success {
             let report = self.admin.mesh_timeline(SUCCESS_SECONDS, &[service.to_string()], &[]).await?;
             let mut series = CallSeries::of_service();
-            let seconds = report.nodes.values().flat_map(|node| node.services.values()).flat_map(|all| all.values());
+            let seconds =
+                report.nodes.values().flat_map(|node| node.services.values()).flat_map(|by_second| by_second.values());
             seconds.for_each(|counts| series.add(0, counts));
 
             let success = series.figures(&(0..series.width)).success;

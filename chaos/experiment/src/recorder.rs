@@ -30,16 +30,16 @@ const MAX_ACTIVE_PERIODS: usize = 256;
 /// The record of one node.
 #[derive(Debug, Default)]
 pub(crate) struct NodeRecord {
-    /// Last Unix second that it has delivered.
+    /// Last Unix second that the node has delivered.
     last: u64,
-    /// Seconds that are added to its own clock, as of its first response.
+    /// Seconds that are added to the node's own clock, as of its first response.
     offset: Option<i64>,
     pub(crate) events: Vec<(u64, EventReport)>,
-    /// Times for which it has delivered nothing.
+    /// Periods for which the node has delivered nothing.
     pub(crate) gaps: Vec<Range<u64>>,
-    /// The times in which its programs have used each service, oldest first.
+    /// The periods in which the node's programs have used each service, oldest first.
     pub(crate) activity: BTreeMap<String, Vec<Range<u64>>>,
-    /// The calls that waited at its last response, each with its start.
+    /// The calls that were waiting at the node's last response, each with its start.
     hanging: Vec<(u64, HangingCalls)>,
 }
 
@@ -73,8 +73,15 @@ pub struct RunRecorder {
 impl RunRecorder {
     /// Records from the time `start` on, which may be in the past.
     pub fn new(sources: Vec<(Client, Vec<String>)>, start: u64) -> Self {
-        let (nodes, missing, series, lost) = Default::default();
-        Self { sources, start: (start / 1_000).saturating_sub(1), nodes, missing, series, lost, is_full: false }
+        Self {
+            sources,
+            start: (start / 1_000).saturating_sub(1),
+            nodes: BTreeMap::new(),
+            missing: BTreeMap::new(),
+            series: BTreeMap::new(),
+            lost: Vec::new(),
+            is_full: false,
+        }
     }
 
     /// The series of all services.
@@ -84,11 +91,13 @@ impl RunRecorder {
 
     /// Fetches the seconds since the last call. Call it about once a second.
     pub async fn poll(&mut self) {
-        let ask = |(client, nodes): &(Client, Vec<String>)| {
-            let (client, nodes) = (client.clone(), nodes.clone());
+        let query = |(client, nodes): &(Client, Vec<String>)| {
+            let client = client.clone();
+            let nodes = nodes.clone();
             async move { (client.mesh_timeline(QUERY_SECONDS, &[], &nodes).await, client, nodes) }
         };
-        for (report, client, nodes) in join_all(self.sources.iter().map(ask)).await {
+
+        for (report, client, nodes) in join_all(self.sources.iter().map(query)).await {
             let report = match report {
                 Ok(report) => report,
                 Err(error) => {
@@ -97,12 +106,18 @@ impl RunRecorder {
                     continue;
                 }
             };
+
             self.missing.remove("this host");
             self.missing.extend(report.missing.into_iter().map(|missing| (missing.node, missing.reason.into())));
+
             let (current, behind): (BTreeMap<_, _>, BTreeMap<_, _>) =
-                report.nodes.into_iter().partition(|(node, one)| one.first <= self.last_of(node));
+                report.nodes.into_iter().partition(|(node, timeline)| timeline.first <= self.last_of(node));
             self.add_all(current);
-            if let Some(gap) = behind.iter().map(|(node, one)| one.last.saturating_sub(self.last_of(node))).max() {
+
+            // These nodes have a gap before their first second, so they are queried again for a longer period.
+            if let Some(gap) =
+                behind.iter().map(|(node, timeline)| timeline.last.saturating_sub(self.last_of(node))).max()
+            {
                 let nodes: Vec<_> = behind.into_keys().collect();
                 self.missing.extend(nodes.iter().map(|node| (node.clone(), "it did not respond".to_owned())));
                 let report = client.mesh_timeline(gap.min(HOUR) + QUERY_SECONDS, &[], &nodes).await;
@@ -111,7 +126,7 @@ impl RunRecorder {
         }
     }
 
-    /// Have all nodes that respond delivered the seconds that end before this time?
+    /// Whether all responding nodes have delivered the seconds that end before this time.
     pub fn has_reached(&self, time: u64) -> bool {
         let is_done =
             |(node, record): (&String, &NodeRecord)| self.missing.contains_key(node) || end_of(record.last + 1) > time;
@@ -149,17 +164,23 @@ impl RunRecorder {
         for (node, record) in self.nodes.iter_mut().filter(|(_, record)| end_of(record.last + 1) <= end) {
             let reason = self.missing.get(node).map_or("the run ended first", String::as_str);
             record.gaps.push(end_of(record.last)..end);
-            self.lost.extend((!absent.contains(node)).then(|| (end_of(record.last)..end, format!("{node}: {reason}"))));
+            if !absent.contains(node) {
+                self.lost.push((end_of(record.last)..end, format!("{node}: {reason}")));
+            }
         }
+
         let never = self.missing.iter().filter(|(node, _)| !self.nodes.contains_key(*node));
         outcome.warnings.extend(never.map(|(node, reason)| format!("the figures of services lack {node}: {reason}")));
+
         for (period, cause) in self.lost.iter().filter(|(period, _)| period.start + SILENT_LOSS < period.end) {
             let [from, to] =
                 [period.start, period.end.min(end)].map(|time| time.saturating_sub(outcome.period.start) / 1_000);
             outcome.warnings.push(format!("from {from}s to {to}s, the figures of services lack {cause}"));
         }
+
         outcome.series.extend(self.series);
-        (outcome.nodes, outcome.lost) = (self.nodes, self.lost);
+        outcome.nodes = self.nodes;
+        outcome.lost = self.lost;
     }
 
     fn last_of(&self, node: &str) -> u64 {
@@ -174,17 +195,21 @@ impl RunRecorder {
                 "all nodes: the run has too much data".to_owned(),
             ));
         }
+
         for (node, timeline) in timelines {
             self.add(node, timeline);
         }
     }
 
     fn add(&mut self, node: String, NodeTimeline { first, last, own_last, services, events, hanging }: NodeTimeline) {
-        let (known, offset) = (self.last_of(&node), last.wrapping_sub(own_last).cast_signed());
+        let known = self.last_of(&node);
+        let offset = last.wrapping_sub(own_last).cast_signed();
+
         // A second must have the same number in each response. A larger change is a step of the node's clock.
         let before = self.nodes.get(&node).and_then(|record| record.offset);
         let kept = before.filter(|before| before.abs_diff(offset) <= MAX_OFFSET_JITTER).unwrap_or(offset);
         let corrected = |second: u64| second.saturating_add_signed(kept - offset);
+
         // Another node may report any time.
         let last = corrected(last).min(clock::now_secs() + QUERY_SECONDS);
         if corrected(first).min(last) > known + 1 {
@@ -194,13 +219,15 @@ impl RunRecorder {
         self.missing.remove(&node);
 
         let record = self.nodes.entry(node).or_default();
-        for (service, seconds) in services.into_iter().filter(|_| !self.is_full) {
-            let seconds = seconds.iter().map(|(second, counts)| (corrected(*second), counts));
-            for (second, counts) in seconds.filter(|(second, _)| (known + 1..=last).contains(second)) {
-                let series =
-                    self.series.entry(Subject::Service(service.clone())).or_insert_with(CallSeries::of_service);
-                series.add(end_of(second - 1), counts);
-                record.add_activity(&service, second);
+        if !self.is_full {
+            for (service, seconds) in services {
+                let seconds = seconds.iter().map(|(second, counts)| (corrected(*second), counts));
+                for (second, counts) in seconds.filter(|(second, _)| (known + 1..=last).contains(second)) {
+                    let series =
+                        self.series.entry(Subject::Service(service.clone())).or_insert_with(CallSeries::of_service);
+                    series.add(end_of(second - 1), counts);
+                    record.add_activity(&service, second);
+                }
             }
         }
 
@@ -212,7 +239,9 @@ impl RunRecorder {
         for event in events {
             let at = (event.time.as_millisecond() + (kept - offset) * 1_000).cast_unsigned();
             if (end_of(known)..end_of(last)).contains(&at) && record.events.len() < MAX_EVENTS {
-                record.gaps.extend((event.kind == EventKind::Start.as_str()).then(|| end_of(known)..at));
+                if event.kind == EventKind::Start.as_str() {
+                    record.gaps.push(end_of(known)..at);
+                }
                 record.events.push((at, event));
             }
         }
@@ -231,7 +260,8 @@ mod tests {
 
     /// The last six seconds of a node whose clock is a minute behind, with one call in each.
     fn timeline(own_last: u64, offset: u64) -> NodeTimeline {
-        let (first, last) = (own_last + offset - 5, own_last + offset);
+        let first = own_last + offset - 5;
+        let last = own_last + offset;
         let seconds = (first..=last).map(|second| (second, Counts { requests: 1, ..Counts::default() }));
         NodeTimeline {
             first,
@@ -244,7 +274,8 @@ mod tests {
 
     #[test]
     fn node_that_stops_responding_is_a_loss_unless_it_is_known_to_be_absent() {
-        let (mut recorder, mut outcome) = (RunRecorder::new(Vec::new(), 100_000), RunOutcome::default());
+        let mut recorder = RunRecorder::new(Vec::new(), 100_000);
+        let mut outcome = RunOutcome::default();
         for node in ["cut-off", "killed"] {
             recorder.add(node.to_owned(), timeline(43, 60));
         }

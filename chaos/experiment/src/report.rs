@@ -23,7 +23,9 @@ pub fn junit(outcome: &RunOutcome) -> String {
         let count = |result| outcome.checks.iter().filter(|check| check.result == result).count();
         let [errors, skipped] = [CheckResult::Error, CheckResult::Skipped].map(count);
         let failures = count(CheckResult::Failed) + count(CheckResult::Inconclusive);
-        let (suite, tests, time) = (Text(&outcome.name), outcome.checks.len(), outcome.seconds(outcome.period.end));
+        let suite = Text(&outcome.name);
+        let tests = outcome.checks.len();
+        let time = outcome.seconds(outcome.period.end);
         writeln!(f, "<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n<testsuites>")?;
         writeln!(
             f,
@@ -31,6 +33,7 @@ pub fn junit(outcome: &RunOutcome) -> String {
              time=\"{time:.3}\" timestamp=\"{}\">",
             start(outcome).strftime("%Y-%m-%dT%H:%M:%S")
         )?;
+
         for Check { name, result, detail, .. } in &outcome.checks {
             let detail = Text(detail);
             write!(f, "    <testcase classname=\"{suite}\" name=\"{}\" time=\"0\">", Text(name))?;
@@ -61,7 +64,8 @@ pub fn junit(outcome: &RunOutcome) -> String {
 /// The verdict, a timeline, the checks, the lost writes, the output of commands, and the figures of each step.
 pub fn html(outcome: &RunOutcome) -> String {
     fmt::from_fn(|f| {
-        let (name, verdict) = (Text(&outcome.name), outcome.verdict().as_str());
+        let name = Text(&outcome.name);
+        let verdict = outcome.verdict().as_str();
         writeln!(
             f,
             "<!doctype html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n\
@@ -82,8 +86,8 @@ pub fn html(outcome: &RunOutcome) -> String {
 }
 
 fn write_verdict(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Result {
-    let (verdict, passed) =
-        (outcome.verdict().as_str(), outcome.checks.iter().filter(|one| one.result == CheckResult::Passed));
+    let verdict = outcome.verdict().as_str();
+    let passed = outcome.checks.iter().filter(|check| check.result == CheckResult::Passed);
     writeln!(
         f,
         "<header><h1><span class=\"pill {verdict}\">{verdict}</span> {}</h1><p>{} UTC · {:.0} s · {} of {} checks passed</p></header>",
@@ -93,18 +97,22 @@ fn write_verdict(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Resul
         passed.count(),
         outcome.checks.len()
     )?;
+
     if let Some(Check { name, result, detail, at }) = outcome.first_problem() {
         let title = match result {
             CheckResult::Error => "The experiment stopped",
             CheckResult::Inconclusive => "No evidence",
             _ => "First broken expectation",
         };
-        let (at, name, detail) = (outcome.seconds(*at), Text(name), Text(detail));
+        let at = outcome.seconds(*at);
+        let name = Text(name);
+        let detail = Text(detail);
         writeln!(
             f,
             "<section class=\"problem\"><h2>{title}, at {at:.1} s</h2><p><b>{name}</b></p><p>{detail}</p></section>"
         )?;
     }
+
     if outcome.is_mesh_only {
         writeln!(f, "<p class=\"warning\">Note: {MESH_ONLY}.</p>")?;
     }
@@ -177,13 +185,16 @@ fn write_figures(f: &mut fmt::Formatter<'_>, outcome: &RunOutcome) -> fmt::Resul
         "<section><h2>Figures by step</h2><table class=\"figures\">\
          <tr><th>calls to<th>step<th>success<th>calls/s<th>p99<th>failed<th>retries"
     )?;
+
     let mut previous = None;
     for (subject, step, Figures { failed, retries, success, rate, p99, .. }) in outcome.table() {
         let is_first = previous.replace(subject) != Some(subject);
         let (class, subject) = if is_first { (" class=\"first\"", subject.to_string()) } else { ("", String::new()) };
         let success = success.map(|success| format!("{:.2} %", success * 100.0)).unwrap_or_default();
-        let (p99, tone) = (p99.map(latency).unwrap_or_default(), if failed > 0 { " class=\"bad\"" } else { "" });
-        let (subject, step) = (Text(subject), Text(&step.name));
+        let p99 = p99.map(latency).unwrap_or_default();
+        let tone = if failed > 0 { " class=\"bad\"" } else { "" };
+        let subject = Text(subject);
+        let step = Text(&step.name);
         writeln!(
             f,
             "<tr{class}><td>{subject}<td>{step}<td{tone}>{success}<td>{rate:.1}<td>{p99}<td{tone}>{failed}<td>{retries}"

@@ -17,7 +17,7 @@ const UNFINISHED: &str = "calls hung until after this step";
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Requirement {
     limit: Limit,
-    /// Time at the start of the period that it leaves out.
+    /// Time at the start of the period that is left out.
     after: Option<Duration>,
 }
 
@@ -65,7 +65,7 @@ impl Requirement {
     }
 }
 
-/// The calls of a period in which there were some.
+/// The calls of a period that has at least one.
 struct Calls<'s> {
     series: &'s CallSeries,
     period: Range<u64>,
@@ -96,13 +96,15 @@ impl Calls<'_> {
         let share = unserved as f64 / calls as f64;
         let is_met = share + 1e-9 >= minimum;
 
-        let example = match self.series.failures(&self.period).next() {
-            _ if !is_met => served.first.map(|at| format!("; the first success at {:.1}s", seconds(self.zero, at))),
-            first => first.map(|(at, cause)| format!("; the first at {:.1}s: {cause}", seconds(self.zero, at))),
+        let example = if is_met {
+            let first_failure = self.series.failures(&self.period).next();
+            first_failure.map(|(at, cause)| format!("; the first at {:.1}s: {cause}", seconds(self.zero, at)))
+        } else {
+            served.first.map(|at| format!("; the first success at {:.1}s", seconds(self.zero, at)))
         };
         let detail =
             format!("{}: {unserved} of {calls} were not served{}", percent(share), example.unwrap_or_default());
-        Check::failed_at(served.first.filter(|_| !is_met), detail)
+        Check::failed_at(if is_met { None } else { served.first }, detail)
     }
 
     fn check_p99(&self, limit: Duration) -> Check {
@@ -172,7 +174,7 @@ impl Calls<'_> {
     }
 }
 
-/// When the calls of a period stopped failing.
+/// The time at which the calls of a period stopped failing.
 enum FailuresEnd {
     NoFailure,
     At { end: u64, cause: String },

@@ -53,6 +53,7 @@ impl Scenario {
                 return Err(vec![Finding::error_at(key, format!("there are {count}, and the limit is {limit}"), "")]);
             }
         }
+
         if scenario.name.is_empty() {
             default_name.clone_into(&mut scenario.name);
         }
@@ -60,11 +61,12 @@ impl Scenario {
             step.complete(index + 1);
         }
 
+        // A step that waits for the fault of another step gets the time of that fault by default.
         for index in 0..scenario.steps.len() {
             let step = &scenario.steps[index];
-            let awaited = scenario.steps.iter().find(|one| step.wait_for.as_ref() == Some(&one.name));
+            let awaited = scenario.steps.iter().find(|other| step.wait_for.as_ref() == Some(&other.name));
             scenario.steps[index].timeout =
-                step.timeout.or(awaited.map(|one| one.planned_time() + DEFAULT_STEP_TIMEOUT));
+                step.timeout.or(awaited.map(|awaited| awaited.planned_time() + DEFAULT_STEP_TIMEOUT));
         }
 
         let problems = scenario.problems();
@@ -103,8 +105,9 @@ impl Scenario {
 
     /// The services that expectations and probes name, each with its key.
     fn services(&self) -> impl Iterator<Item = (String, &ServiceName)> {
-        let expected =
-            self.expectations().filter_map(|(key, one)| Some((format!("{key}.service"), one.service.as_ref()?)));
+        let expected = self
+            .expectations()
+            .filter_map(|(key, expectation)| Some((format!("{key}.service"), expectation.service.as_ref()?)));
         let probed = self.probes.iter().enumerate().filter_map(|(index, probe)| {
             Some((format!("probes[{index}].mesh.service"), probe.mesh.as_ref()?.service.as_ref()?))
         });
@@ -116,7 +119,9 @@ impl Scenario {
         let of_steps =
             self.steps.iter().enumerate().map(|(index, step)| (format!("steps[{index}].expect"), &step.expect));
         let lists = of_steps.chain([("expect".to_owned(), &self.expect)]);
-        lists.flat_map(|(key, list)| list.iter().enumerate().map(move |(index, one)| (format!("{key}[{index}]"), one)))
+        lists.flat_map(|(key, list)| {
+            list.iter().enumerate().map(move |(index, expectation)| (format!("{key}[{index}]"), expectation))
+        })
     }
 }
 

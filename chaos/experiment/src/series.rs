@@ -71,7 +71,7 @@ impl Slot {
     }
 }
 
-/// The calls of a period, as their callers felt them.
+/// Statistics of the calls of a period, from the callers' point of view.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Figures {
     /// Requests and connections.
@@ -154,7 +154,7 @@ impl CallSeries {
         self.figures_with(period, self.unfinished(period, self.stall_time(period), Duration::ZERO))
     }
 
-    /// How long a call must have waited at the end of a period to be stalled.
+    /// The time for which a call must have waited at the end of a period to count as stalled.
     pub(crate) fn stall_time(&self, period: &Range<u64>) -> Duration {
         let slowest = self.served_slots(period).map(|(_, slot)| slot.slowest_success).max().unwrap_or_default();
         stall_time_for(slowest)
@@ -170,12 +170,13 @@ impl CallSeries {
         stall_time_for(median)
     }
 
-    /// What the calls that were under way at the end of a period add to its slots. Those that had waited for `stall` have
-    /// failed. Those that began within `grace` of the end count only if they have never ended.
+    /// The counts to add for the calls that were under way at the end of a period. Calls that had waited for `stall` have
+    /// failed. Calls that began within `grace` of the end count only if they have never ended.
     pub(crate) fn unfinished(&self, period: &Range<u64>, stall: Duration, grace: Duration) -> Counts {
         if self.counts_at_end {
             return self.ended_later(period, stall, grace);
         }
+
         let early = period.start..period.end.saturating_sub(whole_millis(stall));
         let stalled = self.within(&early).filter(|(_, slot)| slot.first_success > Some(period.end));
         Counts { failed: stalled.map(|(_, slot)| slot.successes()).sum(), ..Counts::default() }
@@ -196,6 +197,7 @@ impl CallSeries {
             calls.failed = calls.failed.max(slot.counts.slower_than(since_end + stall).requests);
             sum.add(&calls);
         }
+
         for (_, counts) in self.hanging.iter().filter(|(start, _)| *start < period.end) {
             sum.add(counts);
         }
@@ -233,7 +235,9 @@ impl CallSeries {
         for (start, slot) in self.served_slots(period) {
             let calls = slot.successes();
             served.calls += calls;
-            served.first = served.first.or((calls > 0).then_some(start));
+            if calls > 0 && served.first.is_none() {
+                served.first = Some(start);
+            }
         }
         served
     }

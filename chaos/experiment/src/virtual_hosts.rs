@@ -48,7 +48,7 @@ pub struct VirtualHosts {
     hosts: Vec<VirtualHost>,
     services: Vec<ServiceSpec>,
     start_timeout: Duration,
-    /// Time at which they end by themselves, in Unix milliseconds.
+    /// Time at which the hosts end by themselves, in Unix milliseconds.
     until: u64,
 }
 
@@ -59,10 +59,13 @@ impl VirtualHosts {
         if keeper_of(&directory)?.is_none() {
             return Ok(None);
         }
+
         let state = fs::read(directory.join(STATE_FILE)).context("the virtual hosts are still starting")?;
         let found: Self = serde_json::from_slice(&state).context("another version has started the virtual hosts")?;
-        let lost = found.hosts.iter().find(|host| !host.namespaces.exists());
-        lost.map_or(Ok(()), |host| Err(anyhow!("the virtual host {} is gone: run `starling chaos down`", host.name)))?;
+
+        if let Some(lost) = found.hosts.iter().find(|host| !host.namespaces.exists()) {
+            return Err(anyhow!("the virtual host {} is gone: run `starling chaos down`", lost.name));
+        }
         Ok(Some(found))
     }
 
@@ -71,12 +74,12 @@ impl VirtualHosts {
         directory::down().await
     }
 
-    /// Time until they end by themselves.
+    /// Time until the hosts end by themselves.
     pub fn remaining(&self) -> Duration {
         Duration::from_millis(self.until.saturating_sub(clock::now_millis()))
     }
 
-    /// Time since all their programs have started.
+    /// Time since all programs of the hosts have started.
     pub(crate) fn age(&self) -> Duration {
         let started = fs::metadata(self.directory.join(STATE_FILE)).and_then(|state| state.modified());
         started.ok().and_then(|time| time.elapsed().ok()).unwrap_or(Duration::MAX)
@@ -157,8 +160,8 @@ impl VirtualHosts {
         let mut report =
             FaultsReport { faults: switch::exchange(&self.directory, "").await?, ..FaultsReport::default() };
 
-        let ask = async |host: &VirtualHost| host.client().member_faults(&host.name).await;
-        for own in join_all(self.responding().map(ask)).await.into_iter().flatten() {
+        let query = async |host: &VirtualHost| host.client().member_faults(&host.name).await;
+        for own in join_all(self.responding().map(query)).await.into_iter().flatten() {
             report.add(own);
         }
         Ok(report)
@@ -173,6 +176,7 @@ impl VirtualHosts {
     pub fn command(&self, host: &VirtualHost, working_directory: &Path) -> Command {
         let mut command = host.namespaces.command("env");
         command.arg("-C").arg(working_directory);
+
         // Agents read `STARLING_*` as configuration, and no proxy of the machine can be reached.
         for (name, _) in env::vars_os().filter(|(name, _)| {
             let name = name.to_string_lossy();
@@ -180,6 +184,7 @@ impl VirtualHosts {
         }) {
             command.env_remove(name);
         }
+
         let mut path = self.directory.join("bin:").into_os_string();
         path.push(env::var_os("PATH").unwrap_or_default());
         command.env("PATH", path).env("STARLING_ADMIN", host.socket()).env(DIRECTORY_VARIABLE, &self.directory);

@@ -1,4 +1,4 @@
-//! The place where the commands of a scenario run: its directory, the virtual hosts, and the variables of `select` steps.
+//! The environment of a scenario's commands: its directory, the virtual hosts, and the variables of `select` steps.
 
 use std::path::PathBuf;
 use std::process::Command;

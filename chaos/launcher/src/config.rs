@@ -41,9 +41,17 @@ pub struct ServiceConfig(Table);
 impl NodeConfig {
     /// A node with its files in `dir`, without services, and with defaults for everything else.
     pub fn new(name: &str, dir: &Path, ip: Ipv4Addr, seeds: &[SocketAddr]) -> Self {
-        let (keys, services, allowed) = Default::default();
-        let mut config = Self { name: name.to_owned(), dir: dir.to_owned(), ip, keys, services, allowed };
-        let (identity, socket) = (config.identity(), config.socket());
+        let mut config = Self {
+            name: name.to_owned(),
+            dir: dir.to_owned(),
+            ip,
+            keys: Table::new(),
+            services: Vec::new(),
+            allowed: Vec::new(),
+        };
+
+        let identity = config.identity();
+        let socket = config.socket();
         for (key, path) in [("node.data_dir", dir.join("data")), ("identity.dir", identity), ("admin.socket", socket)] {
             config.set(key, path.display().to_string());
         }
@@ -67,7 +75,8 @@ impl NodeConfig {
 
     /// Sets a key by its dotted path, such as `log.level`.
     pub fn set(&mut self, path: &str, value: impl Into<Value>) -> &mut Self {
-        let (mut table, mut parts) = (&mut self.keys, path.split('.'));
+        let mut table = &mut self.keys;
+        let mut parts = path.split('.');
         let key = parts.next_back().unwrap_or_default();
         for part in parts {
             let section = table.entry(part).or_insert_with(|| Table::new().into());
@@ -166,7 +175,9 @@ fn merge(into: &mut Table, from: Table) {
         match (into.get_mut(&key), value) {
             (Some(Value::Table(old)), Value::Table(new)) => merge(old, new),
             (Some(Value::Array(old)), Value::Array(new)) if new.iter().any(Value::is_table) => old.extend(new),
-            (_, value) => drop(into.insert(key, value)),
+            (_, value) => {
+                into.insert(key, value);
+            }
         }
     }
 }
@@ -180,6 +191,7 @@ pub fn loopback_address() -> anyhow::Result<Ipv4Addr> {
         {
             return Ok(Ipv4Addr::new(127, *block, number, 1));
         }
+
         let bind = |block| UdpSocket::bind((Ipv4Addr::new(127, block, 255, 254), RESERVATION_PORT));
         let free = BLOCKS.clone().find_map(|block| Some((bind(block).ok()?, block, 1..255)));
         reserved.push(free.context("no block of loopback addresses is free: too many meshes run on this host")?);
@@ -191,7 +203,7 @@ pub fn keep_addresses_after_exec() -> nix::Result<()> {
     RESERVED.lock().iter().try_for_each(|(socket, ..)| fcntl(socket, FcntlArg::F_SETFD(FdFlag::empty())).map(drop))
 }
 
-/// An address with a port that is currently free for both TCP and UDP. None is returned twice, because it may not be bound yet.
+/// An address with a port that is currently free for both TCP and UDP. No address is returned twice, because it may not be bound yet.
 pub fn free_address(ip: Ipv4Addr) -> anyhow::Result<SocketAddr> {
     static RETURNED: Mutex<BTreeSet<SocketAddr>> = Mutex::new(BTreeSet::new());
 

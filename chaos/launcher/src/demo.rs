@@ -56,6 +56,7 @@ pub async fn run<T>(phase: Duration, stop: impl Future<Output = T>) -> anyhow::R
     say!("Three hosts on loopback, each with its own starling node. No controller.\n");
     say!("  a: web     b: orders, stock     c: orders, stock");
     say!("  a request goes  web -> orders -> stock,  each step through the mesh over mutual TLS\n");
+
     let mesh = Mesh::temporary(std::env::current_exe().context("cannot find this program")?, "demo")?;
     let (mut hosts, dashboard) = create_hosts(&mesh)?;
     let outcome = tokio::select! {
@@ -63,11 +64,13 @@ pub async fn run<T>(phase: Duration, stop: impl Future<Output = T>) -> anyhow::R
         stopped = stop => Ok(Some(stopped)),
         outcome = run_phases(&mut hosts, dashboard, phase) => outcome.map(|()| None),
     };
+
     for Host { node, agent, .. } in hosts {
         if let (Err(_), Some(agent)) = (&outcome, agent) {
             eprintln!("last log lines of host {}:\n{}\n", node.name, agent.log_tail(5));
         }
     }
+
     let removed = mesh.close().context("cannot remove the directory of the demo");
     outcome.and_then(|outcome| removed.map(|()| outcome))
 }
@@ -91,8 +94,10 @@ fn create_hosts(mesh: &Mesh) -> anyhow::Result<([Host; 3], SocketAddr)> {
     let ips = [loopback_address()?, loopback_address()?, loopback_address()?];
     let seeds = ips.into_iter().map(free_address).collect::<Result<Vec<_>, _>>()?;
     let dashboard = free_address(ips[0])?;
+
     let create = |number: usize| {
-        let ((name, calls), ip) = (HOSTS[number], ips[number]);
+        let (name, calls) = HOSTS[number];
+        let ip = ips[number];
         let mut config = NodeConfig::new(name, &mesh.path(name), ip, &seeds);
         unix::net::SocketAddr::from_pathname(config.socket())
             .context("TMPDIR is too long for a Unix socket: try TMPDIR=/tmp")?;
@@ -102,9 +107,11 @@ fn create_hosts(mesh: &Mesh) -> anyhow::Result<([Host; 3], SocketAddr)> {
         if number == 0 {
             config.set("admin.listen", dashboard.to_string());
         }
+
         let mut instances = Vec::new();
         for (service, next) in calls {
-            let (address, listener) = (free_address(ip)?, free_address(ip)?);
+            let address = free_address(ip)?;
+            let listener = free_address(ip)?;
             config
                 .service(service, &address.to_string())
                 .protocol("http")
@@ -114,6 +121,7 @@ fn create_hosts(mesh: &Mesh) -> anyhow::Result<([Host; 3], SocketAddr)> {
             if let Some(next) = next {
                 config.listener(&listener.to_string(), next);
             }
+
             let next = next.map(|next| (next.to_owned(), listener));
             let service = Service { name: (*service).to_owned(), host: name.to_owned(), next };
             instances.push(Instance { service, address, process: None });
@@ -135,6 +143,7 @@ impl Host {
             }
             instance.process = Some(Process::start(&mut command, name, &self.node.dir.join(format!("{name}.log")))?);
         }
+
         if self.agent.is_none() {
             self.agent = Some(self.node.start(&[])?);
         }
@@ -145,9 +154,13 @@ impl Host {
     fn kill(&mut self, service: Option<&str>) -> Instant {
         let fault = Instant::now();
         // The agent first: it must not report the failure of its services.
-        self.agent.take_if(|_| service.is_none());
+        if service.is_none() {
+            self.agent = None;
+        }
         for instance in &mut self.instances {
-            instance.process.take_if(|_| service.is_none_or(|name| name == instance.service.name));
+            if service.is_none_or(|name| name == instance.service.name) {
+                instance.process = None;
+            }
         }
         fault
     }
@@ -169,11 +182,13 @@ async fn run_phases(hosts: &mut [Host; 3], dashboard: SocketAddr, phase: Duratio
         let description = format!("host {} knows all members and endpoints", host.node.name);
         wait_until(&description, async || host.query(is_ready).await).await?;
     }
+
     step(&format!(
         "every node knows the other two and all services ({} ms after the start)",
         start.elapsed().as_millis()
     ));
     step(&format!("the dashboard is at http://{dashboard}/ while the demo runs"));
+
     let web = hosts[0].instances[0].address;
     wait_until("the first response arrives", async || service::get("web", web, None, WAIT_TIMEOUT).await.is_ok())
         .await?;
@@ -199,6 +214,7 @@ impl Demo<'_> {
         say!("\nNo faults");
         let start = self.begin_phase().await;
         let (row, samples) = self.end_phase("no faults", start, self.phase, None).await?;
+
         ensure!(row.stats.requests > 0, "no request completed");
         check_failures("without faults", row.stats.failed, 0)?;
         for host in ["b", "c"] {
@@ -214,11 +230,13 @@ impl Demo<'_> {
         let start = self.begin_phase().await;
         let fault = self.hosts[1].kill(Some("stock"));
         let (row, samples) = self.end_phase("backend killed", start, observation_time(self.phase), Some(fault)).await?;
+
         let after = fault + MAX_LATENCY;
         ensure!(!has_served(&samples, "stock", "b", after), "a response names the killed stock on host b");
         ensure!(has_served(&samples, "stock", "c", after), "stock on host c did not take over");
         row.check_failover("its node responded \"not processed\", so the requests were retried at stock on host c")?;
         self.print_headline("stock", "host b").await?;
+
         let recovery = self.restart(1, "stock on host b serves again").await?;
         step(&format!("stock on b was restarted, and serves again after {:.1} s", recovery.as_secs_f64()));
         Ok(row)
@@ -229,11 +247,13 @@ impl Demo<'_> {
         self.wait_until_selected("orders", "c").await?;
         let start = self.begin_phase().await;
         let fault = self.hosts[2].kill(None);
+
         let is_down = |node: &Node| node.state_of("c").as_deref() == Some("down");
         wait_until("node a lists c as down", async || self.hosts[0].query(is_down).await).await?;
         let down = fault.elapsed();
         note_if_slow("until node c was listed down", down, MAX_DETECTION_TIME);
         step(&format!("gossip on a lists c as down after {:.1} s; routing did not wait for it", down.as_secs_f64()));
+
         let (row, samples) = self.end_phase("node killed", start, self.phase.saturating_sub(down), Some(fault)).await?;
         ensure!(has_served(&samples, "stock", "b", fault), "host b did not take over");
         row.check_failover("requests in flight at c were retried at b; the load continued")?;
@@ -268,7 +288,8 @@ impl Demo<'_> {
     /// Starts the killed processes of a host. Returns the time until its `stock` serves a request.
     async fn restart(&mut self, host: usize, description: &str) -> anyhow::Result<Duration> {
         self.hosts[host].start()?;
-        let (name, restarted) = (HOSTS[host].0, Instant::now());
+        let name = HOSTS[host].0;
+        let restarted = Instant::now();
         wait_until(description, async || has_served(&self.load.samples(), "stock", name, restarted)).await
     }
 
@@ -297,7 +318,8 @@ impl Demo<'_> {
 
         let mut samples = self.load.samples();
         samples.retain(|sample| sample.due < end);
-        let (stats, failover) = (Stats::since(&samples, start), fault.map(|fault| failover_time(&samples, fault)));
+        let stats = Stats::since(&samples, start);
+        let failover = fault.map(|fault| failover_time(&samples, fault));
         Ok((Row { name, stats, retried: self.retries().await.saturating_sub(retries), failover }, samples))
     }
 
@@ -334,6 +356,7 @@ fn print_table(rows: &[Row]) {
     let mut table = comfy_table::Table::new();
     table.load_style(comfy_table::presets::NOTHING);
     table.set_header(["", "requests", "failed", "retried", "p50 ms", "p99 ms", "max ms", "failover time"]);
+
     let ms = |time: Duration| format!("{:.1}", time.as_secs_f64() * 1000.0);
     for Row { name, stats, retried, failover } in rows {
         table.add_row([
@@ -347,6 +370,7 @@ fn print_table(rows: &[Row]) {
             failover.map_or_else(|| "-".to_owned(), |time| format!("{} ms", ms(time))),
         ]);
     }
+
     let slow = SLOW_REQUEST.as_millis();
     say!("{table}");
     say!(

@@ -47,6 +47,7 @@ impl Host {
             |reason: std::io::Error| HostsError::Step { step: "files of a host".into(), reason: reason.to_string() };
         fs::create_dir(&directory).map_err(step)?;
         let host = Self { number, address, namespaces, switch, directory, files: AtomicUsize::new(0) };
+
         fs::write(host.resolv_conf(), "# this host has no resolver\n").map_err(step)?;
         let system = fs::canonicalize("/etc/resolv.conf").map_err(step)?;
         let paths = [host.resolv_conf(), system].map(|path| path.display().to_string());
@@ -64,7 +65,8 @@ impl Host {
     /// Adds permanent ARP entries for all other hosts.
     pub(crate) fn add_static_neighbours(&self, hosts: &[Self]) -> Result<(), HostsError> {
         let others = hosts.iter().filter(|other| other.number != self.number).map(|other| {
-            let (address, hardware) = (other.address, hardware_address(other.address));
+            let address = other.address;
+            let hardware = hardware_address(other.address);
             format!("neigh replace {address} lladdr {hardware} dev eth0 nud permanent\n")
         });
         self.namespaces.batch(&others.collect::<String>())
@@ -163,7 +165,8 @@ impl Host {
     /// ready before that.
     #[track_caller]
     pub fn python_server(&self, port: u16, script: &str, arguments: &[&str]) -> Process {
-        let (server, filter) = (self.python(script, arguments), format!("sport = :{port}"));
+        let server = self.python(script, arguments);
+        let filter = format!("sport = :{port}");
         let owner = format!("pid={},", server.pid());
         wait_until(Duration::from_mins(1), "the server listens", || {
             self.run("ss", ["-Hlntup", &filter]).stdout.contains(&owner)
@@ -362,11 +365,14 @@ impl Net {
         if !(1..=MAX_HOSTS).contains(&hosts) {
             return Err(HostsError::Count(hosts, MAX_HOSTS));
         }
+
         // Unprivileged programs need access to their subdirectories.
         fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).map_err(directory_error)?;
+
         let namespaces = Namespaces::first(directory.path())?;
         namespaces.batch("link set lo up\nlink add br0 type bridge stp_state 0 forward_delay 0\nlink set br0 up\n")?;
         let switch = Arc::new(Switch { namespaces, partitions: Mutex::default() });
+
         let hosts = (0..hosts).map(|number| switch.add_host(number, directory.path())).collect::<Result<_, _>>()?;
         let net = Self { hosts, switch, directory };
         if net.hosts.len() >= STATIC_ARP_THRESHOLD {
@@ -429,7 +435,7 @@ impl Net {
 
     /// Drops all packets between two groups of hosts.
     pub fn partition(&self, these: &[usize], those: &[usize]) -> Partition {
-        let both = these.iter().flat_map(|one| those.iter().flat_map(|other| [(*one, *other), (*other, *one)]));
+        let both = these.iter().flat_map(|this| those.iter().flat_map(|that| [(*this, *that), (*that, *this)]));
         self.cut(both.collect())
     }
 
@@ -481,11 +487,13 @@ impl Switch {
         let pid = namespaces.pid();
         let last = u8::try_from(number + 1).map_err(|_| HostsError::Count(number, MAX_HOSTS))?;
         let address = Ipv4Addr::new(10, 78, 0, last);
+
         self.namespaces.batch(&format!(
             "link add p{number} type veth peer name eth0 address {} netns {pid}\nlink set p{number} master br0 up\n",
             hardware_address(address)
         ))?;
         namespaces.batch(&format!("link set lo up\naddr add {address}/24 dev eth0\nlink set eth0 up\n"))?;
+
         let directory: PathBuf = directory.join(format!("host-{number}"));
         Host::try_new(number, address, namespaces, Arc::clone(self), directory)
     }

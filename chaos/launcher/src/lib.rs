@@ -215,7 +215,8 @@ impl Node {
 
     /// Body of the response to a GET request to the admin API. Starts no process, so it is suited to measurements.
     pub fn get(&self, path: &str) -> io::Result<String> {
-        let (mut stream, mut response) = (UnixStream::connect(&self.socket)?, String::new());
+        let mut stream = UnixStream::connect(&self.socket)?;
+        let mut response = String::new();
         stream.set_read_timeout(Some(ADMIN_TIMEOUT))?;
         stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n").as_bytes())?;
         stream.read_to_string(&mut response)?;

@@ -44,6 +44,7 @@ fn main() -> anyhow::Result<()> {
     // Nodes may be launched concurrently. The exec releases the lock.
     let lock = File::open(&dir).with_context(|| dir.display().to_string())?;
     lock.lock()?;
+
     let mesh = Mesh::open(&arguments.starling, &dir)?;
     let mut config = mesh.node(&arguments.name, arguments.ip.map_or_else(loopback_address, Ok)?)?;
     if !arguments.own_host {
@@ -55,6 +56,7 @@ fn main() -> anyhow::Result<()> {
     for text in &arguments.config {
         config.merge(text).context("--config")?;
     }
+
     let wrapper: Vec<&str> = arguments.wrapper.iter().map(String::as_str).collect();
     let mut agent = mesh.add(&config)?.agent_command(&wrapper);
     keep_addresses_after_exec()?;

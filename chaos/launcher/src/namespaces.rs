@@ -61,7 +61,7 @@ pub enum HostsError {
     Step {
         /// The step.
         step: String,
-        /// Its error output.
+        /// The step's error output.
         reason: String,
     },
     /// The number of hosts is out of range.
@@ -88,12 +88,12 @@ impl NamespaceId {
         &self.network
     }
 
-    /// Is this process in the network namespace? False once it has exited.
+    /// Whether this process is in the network namespace. False once it has exited.
     pub fn contains(&self, pid: u32) -> bool {
         namespace_of(pid, "net").as_ref() == Some(&self.network)
     }
 
-    /// Does the holder still run?
+    /// Whether the holder still runs.
     pub fn exists(&self) -> bool {
         self.contains(self.holder)
     }
@@ -121,8 +121,8 @@ impl NamespaceId {
 
     /// All processes in the network namespace except the holder.
     pub(crate) fn processes(&self) -> Vec<Pid> {
-        let is_inside = |pid: &u32| *pid != self.holder && self.contains(*pid);
-        let inside = process_ids().filter(|_| self.exists()).filter(is_inside);
+        let is_inside = |pid: &u32| self.exists() && *pid != self.holder && self.contains(*pid);
+        let inside = process_ids().filter(is_inside);
         inside.map(|pid| Pid::from_raw(pid.cast_signed())).collect()
     }
 
@@ -177,6 +177,7 @@ impl Namespaces {
             command.args(flags);
             command
         };
+
         let as_root = || Self::hold(unshare(&[]), &lifeline, false, directory);
         let as_user = || Self::hold(unshare(&["--user", "--map-root-user"]), &lifeline, true, directory);
         if geteuid().is_root() { as_root().or_else(|refused| as_user().map_err(|_| refused)) } else { as_user() }
@@ -216,12 +217,16 @@ impl Namespaces {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
         let mut holder = spawn(&mut unshare, "unshare", "util-linux")?;
+
         let mut line = String::new();
         let _read = holder.stdout.take().map(|out| BufReader::new(out).read_line(&mut line));
-        if let Some(network) = namespace_of(holder.id(), "net").filter(|_| line == "ready\n") {
+        if line == "ready\n"
+            && let Some(network) = namespace_of(holder.id(), "net")
+        {
             let id = NamespaceId { holder: holder.id(), network };
             return Ok(Self { id, holder, lifeline: Arc::clone(lifeline), rootless });
         }
+
         let output = holder.wait_with_output().map_err(refused)?;
         Err(HostsError::NoNamespaces(String::from_utf8_lossy(&output.stderr).trim().to_owned()))
     }
@@ -255,17 +260,19 @@ impl Namespaces {
         let mut child = spawn(&mut command, "nsenter", "util-linux")?;
         // An early exit shows in the exit status.
         let _sent = child.stdin.take().map(|mut stdin| stdin.write_all(input.as_bytes()));
+
         let step = || format!("{program} {}\n{input}", arguments.join(" "));
         let failed = |reason: String| HostsError::Step { step: step(), reason };
         let output = child.wait_with_output().map_err(|error| failed(error.to_string()))?;
         let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        match output.status.success() {
-            true => Ok(()),
-            false if stderr.contains("No such file or directory") && stderr.contains("failed to execute") => {
-                Err(HostsError::Missing { program, package: if program == "nft" { "nftables" } else { "iproute2" } })
-            }
-            false => Err(failed(stderr)),
+        if output.status.success() {
+            return Ok(());
         }
+        if stderr.contains("No such file or directory") && stderr.contains("failed to execute") {
+            let package = if program == "nft" { "nftables" } else { "iproute2" };
+            return Err(HostsError::Missing { program, package });
+        }
+        Err(failed(stderr))
     }
 }
 

@@ -33,9 +33,9 @@ pub struct Pair {
 
 /// One side of a [`Pair`].
 pub struct Agent {
-    /// Its files and admin API.
+    /// The node's files and admin API.
     pub node: Node,
-    /// Its process.
+    /// The agent's process.
     pub process: Process,
 }
 

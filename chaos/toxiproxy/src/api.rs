@@ -73,6 +73,7 @@ async fn respond(
     let (status, body) = route(&proxies, request).await.unwrap_or_else(|error| {
         (error.status(), json!({ "error": error.to_string(), "status": error.status().as_u16() }))
     });
+
     let mut response = Response::new(Full::default());
     *response.status_mut() = status;
     if status != StatusCode::NO_CONTENT {
@@ -87,12 +88,14 @@ async fn route(proxies: &Mutex<Proxies>, request: Request<Incoming>) -> Result<(
     if is_from_browser(&head.headers) {
         return Err(Error::Browser);
     }
+
     // Clients send JSON with any Content-Type, and curl's default is that of a form.
     let body = match Limited::new(body, MAX_BODY_BYTES).collect().await {
         Ok(body) => body.to_bytes(),
         Err(error) if error.is::<LengthLimitError>() => return Err(Error::BodyTooLarge(MAX_BODY_BYTES)),
         Err(error) => return Err(Error::BadBody(error.to_string())),
     };
+
     let segments = head.uri.path().split('/').filter(|segment| !segment.is_empty());
     let segments: Vec<_> = segments.map(|segment| percent_decode_str(segment).decode_utf8_lossy()).collect();
     let path: Vec<&str> = segments.iter().map(AsRef::as_ref).collect();

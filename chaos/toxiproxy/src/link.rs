@@ -114,6 +114,7 @@ impl Link {
             if toxics.has_changed().map_err(|_| Abort::Close)? {
                 self.apply(&toxics.borrow_and_update())?;
             }
+
             let now = Instant::now();
             let deadline = self.discard_until(now)?;
             let (ready, wake) = match self.step(now)? {
@@ -124,6 +125,7 @@ impl Link {
                     return if self.source_failed { Err(Abort::Close) } else { Ok(()) };
                 }
             };
+
             let room = self.room();
             tokio::select! {
                 _ = toxics.changed() => toxics.mark_changed(),
@@ -209,6 +211,7 @@ impl Link {
             self.queue.clear();
             self.queued_bytes = 0;
         }
+
         let deadlines = self.active().filter_map(|(effect, applied)| match effect {
             Effect::Timeout { timeout: timeout @ 1.. } => Some(applied.since + millis(timeout)),
             _ => None,
@@ -224,6 +227,7 @@ impl Link {
         if due > now {
             return Ok(Step::Wait(Some(due)));
         }
+
         let resets = self.active().filter_map(|(effect, applied)| match effect {
             Effect::ResetPeer { timeout } => Some(due.max(applied.since) + millis(timeout)),
             _ => None,
@@ -231,6 +235,7 @@ impl Link {
         if let Some(reset) = resets.min() {
             return if reset > now { Ok(Step::Wait(Some(reset))) } else { Err(Abort::Reset) };
         }
+
         let (due, step) = if let Some(chunk) = self.queue.front() {
             if self.slice.is_none() {
                 self.slice = self.cut(chunk.data.len(), due, now)?;
@@ -305,9 +310,11 @@ impl Link {
             self.idle_since = slice.due + slice.pause_after;
             self.slice = (len < slice.len).then(|| Slice { len: slice.len - len, ..slice });
         }
+
         for applied in self.toxics.iter_mut().filter(|applied| applied.selected) {
             applied.written = applied.written.saturating_add(len);
         }
+
         let exhausted = self
             .active()
             .any(|(effect, applied)| matches!(effect, Effect::LimitData { bytes } if applied.written >= size(bytes)));
@@ -366,7 +373,8 @@ mod tests {
 
     impl Rig {
         fn new(toxics: impl Into<Vec<Toxic>>) -> Self {
-            let ((input, source), (sink, output)) = (duplex(MAX_CHUNK_BYTES), duplex(PIPE_BYTES));
+            let (input, source) = duplex(MAX_CHUNK_BYTES);
+            let (sink, output) = duplex(PIPE_BYTES);
             let (toxics, receiver) = watch::channel(toxics.into());
             let link = tokio::spawn(Link::new(Stream::Downstream, 0).run(source, sink, receiver));
             Self { input, output, toxics, link, start: Instant::now() }
@@ -414,7 +422,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn jitter_varies_the_latency_in_both_directions() {
         let mut rig = Rig::new([toxic("latency", json!({ "latency": 100, "jitter": 50 }))]);
-        let (mut delays, mut before) = (Vec::new(), 0);
+        let mut delays = Vec::new();
+        let mut before = 0;
         for _ in 0..200 {
             rig.send(b"a").await;
             let now = rig.expect(b"a").await;
@@ -655,7 +664,8 @@ mod tests {
             (toxic("bandwidth", json!({ "rate": 0 })), MAX_QUEUED_BYTES),
         ] {
             let mut rig = Rig::new([held]);
-            let (data, mut sent) = (pattern(2 * limit), 0);
+            let data = pattern(2 * limit);
+            let mut sent = 0;
             while let Ok(written) = timeout(Duration::from_secs(1), rig.input.write(&data[sent..])).await {
                 sent += written.unwrap();
             }

@@ -93,6 +93,7 @@ impl Proxies {
         if list.len() > MAX_PROXIES {
             return Err(Error::TooManyProxies(MAX_PROXIES));
         }
+
         let mut described = Vec::new();
         for fields in list {
             let Some(proxy) = self.0.get_mut(&fields.name) else {
@@ -163,6 +164,7 @@ impl Proxy {
             self.listen = fields.listen.unwrap_or_else(|| self.listen.clone());
             self.upstream = fields.upstream.unwrap_or_else(|| self.upstream.clone());
         }
+
         if enabled {
             self.enable().await?;
         } else {
@@ -249,14 +251,17 @@ impl Proxy {
     }
 
     pub(crate) fn update_toxic(&mut self, name: &str, fields: ToxicFields) -> Result<Toxic, Error> {
-        let (position, toxic) = (self.position(name)?, self.toxic(name)?.updated(fields)?);
+        let position = self.position(name)?;
+        let toxic = self.toxic(name)?.updated(fields)?;
         self.toxics.send_modify(|toxics| toxics[position] = toxic.clone());
         Ok(toxic)
     }
 
     pub(crate) fn delete_toxic(&mut self, name: &str) -> Result<(), Error> {
         let position = self.position(name)?;
-        self.toxics.send_modify(|toxics| drop(toxics.remove(position)));
+        self.toxics.send_modify(|toxics| {
+            toxics.remove(position);
+        });
         Ok(())
     }
 }
@@ -275,17 +280,21 @@ async fn relay(
     // Nagle's algorithm would join the slices of `slicer`, and add delays of its own.
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
-    let ((from_client, to_client), (from_server, to_server)) = (client.split(), server.split());
+
+    let (from_client, to_client) = client.split();
+    let (from_server, to_server) = server.split();
     let one_ended = AtomicBool::new(false);
     let run = async |stream, mut source: ReadHalf<'_>, sink: WriteHalf<'_>| {
         Link::new(stream, number).run(&mut source, sink, toxics.clone()).await?;
         if one_ended.swap(true, Ordering::Relaxed) {
             return Err(Abort::Close);
         }
+
         // A peer that is blocked in a write to a dead receiver would never read what the other link still holds.
         tokio::io::copy(&mut source, &mut tokio::io::sink()).await.ok();
         Ok(())
     };
+
     let ended = tokio::try_join!(
         run(Stream::Upstream, from_client, to_server),
         run(Stream::Downstream, from_server, to_client)
@@ -327,6 +336,7 @@ impl Listener {
             Ok(listener) => return Ok(listener),
             Err(error) => error,
         };
+
         let mut cause = error.to_string();
         if error.kind() == io::ErrorKind::AddrInUse
             && let Ok(Some(owner)) = spawn_blocking(move || find_port_owner(address)).await
@@ -356,7 +366,9 @@ impl Listener {
         loop {
             tokio::select! {
                 Some(_) = connections.join_next() => {}
-                stream = next_connection(&self.socket, "a proxy") => drop(connections.spawn(handle(stream))),
+                stream = next_connection(&self.socket, "a proxy") => {
+                    connections.spawn(handle(stream));
+                }
             }
         }
     }

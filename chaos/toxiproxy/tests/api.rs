@@ -91,7 +91,8 @@ async fn passes(from: &mut TcpStream, to: &mut TcpStream) -> bool {
 
 /// Writes until the connection blocks, and returns the number of bytes.
 async fn fill(stream: &mut TcpStream) -> usize {
-    let (data, mut sent) = (vec![7; 1 << 20], 0);
+    let data = vec![7; 1 << 20];
+    let mut sent = 0;
     while let Ok(written) = timeout(Duration::from_millis(50), stream.write(&data)).await {
         sent += written.unwrap();
     }

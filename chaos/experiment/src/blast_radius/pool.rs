@@ -22,7 +22,7 @@ enum Status {
     Vanished,
 }
 
-/// Numbers of endpoints.
+/// The endpoints of a pool, counted by their state.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Loss {
     pub(super) all: usize,

@@ -53,7 +53,7 @@ impl<I: FaultInjector> Player<'_, I> {
 
     /// The index of the last fault of a step; `None` if the step has none.
     pub(super) fn fault_of(&self, step: &str) -> Option<usize> {
-        self.injected.borrow().iter().rposition(|one| one.step == step)
+        self.injected.borrow().iter().rposition(|injected| injected.step == step)
     }
 
     /// Publishes a fault, and returns its index.
@@ -167,7 +167,7 @@ impl<I: FaultInjector> Player<'_, I> {
 
         for (name, state) in report.faults {
             let latest = outcome.faults.iter_mut().zip(&*injected).rfind(|(run, _)| run.name == name);
-            if let Some((run, _)) = latest.filter(|(_, one)| one.is_confirmed) {
+            if let Some((run, _)) = latest.filter(|(_, injected)| injected.is_confirmed) {
                 // Released nodes count only `hits`, which for a fault of requests are all of programs.
                 let program_hits = if run.fault.links.is_some() { state.program_hits } else { state.hits };
                 run.hits = run.hits.max(state.hits);
@@ -182,8 +182,8 @@ impl<I: FaultInjector> Player<'_, I> {
         let injected = self.injected.borrow();
         let now = clock::now_millis();
         let mut runs = outcome.faults.iter_mut().zip(&*injected).take(confirmed);
-        let (run, _) =
-            runs.find(|(run, one)| run.period.end > now && !one.is_deleted && !report.faults.contains_key(&run.name))?;
+        let (run, _) = runs
+            .find(|(run, state)| run.period.end > now && !state.is_deleted && !report.faults.contains_key(&run.name))?;
         cut_at(&mut run.period, now);
         Some(run.name.clone())
     }

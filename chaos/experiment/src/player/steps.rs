@@ -142,11 +142,12 @@ impl<I: FaultInjector> Player<'_, I> {
                 return Ok(());
             }
 
-            self.awaited.set(Some(match results.into_iter().find_map(Result::err) {
-                Some(cause) if chosen.is_empty() => cause,
-                _ if chosen.is_empty() => "the command prints no host".to_owned(),
-                _ => format!("the command prints {}, and count is {count}", chosen.join(", ")),
-            }));
+            let cause = if chosen.is_empty() {
+                results.into_iter().find_map(Result::err).unwrap_or_else(|| "the command prints no host".to_owned())
+            } else {
+                format!("the command prints {}, and count is {count}", chosen.join(", "))
+            };
+            self.awaited.set(Some(cause));
             sleep(POLL_INTERVAL).await;
         }
     }

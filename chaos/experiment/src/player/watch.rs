@@ -25,7 +25,7 @@ impl<I: FaultInjector> Player<'_, I> {
             ticks.tick().await;
             let running = self.running();
             let own: Vec<&Fault> = running.iter().map(|fault| &**fault).collect();
-            let confirmed = self.injected.borrow().iter().filter(|one| one.is_confirmed).count();
+            let confirmed = self.injected.borrow().iter().filter(|injected| injected.is_confirmed).count();
 
             // The agent may restart meanwhile, so errors do not end the run.
             let faults = async { if own.is_empty() { None } else { self.injector.faults().await.ok() } };
@@ -37,10 +37,9 @@ impl<I: FaultInjector> Player<'_, I> {
                     "--force lifts the limit",
                 );
             }
-            if let Some(name) = faults
-                .as_ref()
-                .filter(|all| !all.members.is_empty())
-                .and_then(|all| self.stopped_elsewhere(confirmed, all))
+            if let Some(report) = &faults
+                && !report.members.is_empty()
+                && let Some(name) = self.stopped_elsewhere(confirmed, report)
             {
                 return RunError::new(
                     RunErrorKind::NotTested,
@@ -61,20 +60,22 @@ impl<I: FaultInjector> Player<'_, I> {
         let outcome = self.outcome.borrow();
         let end = clock::now_millis() - LIVE_DELAY;
         let period = end - LIVE_PERIOD..end;
+
         let of_probes = self
             .probers
             .iter()
-            .filter(|one| !one.probe().show)
-            .map(|one| (one.subject(), one.series().figures(&period)));
+            .filter(|prober| !prober.probe().show)
+            .map(|prober| (prober.subject(), prober.series().figures(&period)));
         let of_services = recorder.series().iter().map(|(subject, series)| (subject.clone(), series.figures(&period)));
-        let mut all: Vec<_> = of_probes.chain(of_services).filter(|(_, figures)| figures.calls > 0).collect();
-        all.sort_by_key(
+
+        let mut subjects: Vec<_> = of_probes.chain(of_services).filter(|(_, figures)| figures.calls > 0).collect();
+        subjects.sort_by_key(
             |(subject, figures)| if outcome.is_named(subject) { 0 } else { 1 + u8::from(figures.failed == 0) },
         );
-        all.truncate(MAX_LIVE_SUBJECTS);
+        subjects.truncate(MAX_LIVE_SUBJECTS);
 
         let step = outcome.steps.iter().rfind(|step| step.period.start < end)?;
-        Some(LiveFigures { elapsed: self.created.elapsed(), step: step.name.clone(), subjects: all })
+        Some(LiveFigures { elapsed: self.created.elapsed(), step: step.name.clone(), subjects })
     }
 
     /// Gets the last seconds from all nodes. Waits for the nodes that a partition had cut off, and for the calls that an
@@ -82,9 +83,9 @@ impl<I: FaultInjector> Player<'_, I> {
     pub(super) async fn collect(&self, recorder: &mut RunRecorder) {
         let run = self.outcome.borrow().period.clone();
         let absent = self.injector.absent();
-        let has_cut = self.outcome.borrow().faults.iter().any(|one| one.fault.links.is_some());
+        let has_cut = self.outcome.borrow().faults.iter().any(|run| run.fault.links.is_some());
 
-        let expected = self.scenario.expectations().filter_map(|(_, one)| one.service.as_ref());
+        let expected = self.scenario.expectations().filter_map(|(_, expectation)| expectation.service.as_ref());
         let expected: Vec<_> = expected.map(ToString::to_string).collect();
         let last_second = if expected.is_empty() { run.end } else { run.end + HANGING_DELAY };
 

@@ -59,8 +59,10 @@ impl Timeline<'_> {
 
     /// A box over a period, with a text and a tooltip.
     fn span(self, f: &mut Formatter<'_>, class: &str, period: &Range<u64>, text: &str, tooltip: &str) -> fmt::Result {
-        let (left, width) = (self.x(period.start), self.x(period.end) - self.x(period.start));
-        let (text, tooltip) = (Text(text), Text(tooltip));
+        let left = self.x(period.start);
+        let width = self.x(period.end) - left;
+        let text = Text(text);
+        let tooltip = Text(tooltip);
         write!(
             f,
             "<span class=\"{class}\" style=\"left:{left:.2}%;width:{width:.2}%\" title=\"{tooltip}\">{text}</span>"
@@ -93,11 +95,17 @@ impl Timeline<'_> {
         self.row(f, "band", ("steps", ""), |f| {
             self.0.steps.iter().try_for_each(|step| self.span(f, "step", &step.period, &step.name, &step.name))
         })?;
-        let mut left: Vec<_> = self.0.faults.iter().collect();
-        while !left.is_empty() {
+
+        let mut remaining: Vec<_> = self.0.faults.iter().collect();
+        while !remaining.is_empty() {
             let mut end = 0;
-            let row =
-                left.extract_if(.., |fault| (fault.period.start >= end).then(|| end = fault.period.end).is_some());
+            let row = remaining.extract_if(.., |fault| {
+                let fits = fault.period.start >= end;
+                if fits {
+                    end = fault.period.end;
+                }
+                fits
+            });
             let row: Vec<_> = row.collect();
             self.row(f, "band", ("faults", ""), |f| {
                 row.iter().try_for_each(|fault| {
@@ -172,31 +180,37 @@ impl Timeline<'_> {
         let periods = (0..).map(|index| start / 1_000 * 1_000 + 500 + index * width).map(|from| from..from + width);
         let bars: Vec<_> =
             periods.take_while(|bar| bar.start + width / 2 < end).map(|bar| (series.figures(&bar), bar)).collect();
+
         let per_second = |count: u64| count as f64 * 1e3 / width as f64;
         let top = bars.iter().map(|(bar, _)| per_second(bar.calls.max(bar.retries))).fold(0.0, f64::max);
         let height = |count: u64| per_second(count) * 100.0 / top.max(f64::MIN_POSITIVE);
+
         self.row(f, "calls", (subject, &format!("up to {top:.0} calls/s")), |f| {
             write!(f, "<svg viewBox=\"0 0 100 100\" preserveAspectRatio=\"none\" role=\"img\" aria-label=\"calls over time\">")?;
             for (Figures { calls, failed, retries, .. }, bar) in bars.iter().filter(|(bar, _)| bar.calls > 0) {
-                let (x, full) = (self.x(bar.start), self.x(bar.end) - self.x(bar.start));
+                let x = self.x(bar.start);
+                let full = self.x(bar.end) - self.x(bar.start);
                 write!(f, "<g><title>{:.0} s: {calls} calls, {failed} failed, {retries} retries</title>", self.0.seconds(bar.start))?;
                 // A single failure among thousands stays visible.
                 let parts = [("ok", height(*calls), 0.88), ("lost", height(*failed).max(6.0), 0.88), ("retry", height(*retries).max(6.0), 0.4)];
                 for ((class, height, share), _) in parts.into_iter().zip([calls, failed, retries]).filter(|(_, count)| **count > 0) {
-                    let (y, width) = (100.0 - height, full * share);
+                    let y = 100.0 - height;
+                    let width = full * share;
                     write!(f, "<rect class=\"{class}\" x=\"{x:.2}\" y=\"{y:.1}\" width=\"{width:.2}\" height=\"{height:.1}\"/>")?;
                 }
                 write!(f, "</g>")?;
             }
             write!(f, "</svg>")
         })?;
+
         let Some(top) = bars.iter().filter_map(|(bar, _)| bar.p99).reduce(f64::max) else { return Ok(()) };
         self.row(f, "latency", ("", &format!("p99 up to {}", latency(top))), |f| {
             write!(f, "<svg viewBox=\"0 0 100 100\" preserveAspectRatio=\"none\" role=\"img\" aria-label=\"p99 over time\"><path d=\"")?;
             let mut is_connected = false;
             for (Figures { p99, .. }, bar) in &bars {
                 if let Some(p99) = p99 {
-                    let (y, command) = (6.0 + 90.0 * (top / p99).log(LATENCY_RANGE).min(1.0), if is_connected { 'L' } else { 'M' });
+                    let y = 6.0 + 90.0 * (top / p99).log(LATENCY_RANGE).min(1.0);
+                    let command = if is_connected { 'L' } else { 'M' };
                     write!(f, "{command}{:.2} {y:.1}H{:.2}", self.x(bar.start), self.x(bar.end))?;
                 }
                 is_connected = p99.is_some();
@@ -213,18 +227,20 @@ impl Timeline<'_> {
             ("links", &[LinkDown, LinkUp]),
             ("documents", &[Policy]),
         ];
+
         for (label, kinds) in rows {
             let all = self
                 .0
                 .nodes
                 .iter()
                 .flat_map(|(node, record)| record.events.iter().map(move |(at, event)| (node, at, event)));
-            let of_kind = |kind: &str| kinds.iter().any(|one| one.as_str() == kind);
+            let of_kind = |kind: &str| kinds.iter().any(|known| known.as_str() == kind);
             let events: Vec<_> =
                 all.filter(|(_, at, event)| self.0.period.contains(at) && of_kind(&event.kind)).collect();
             if events.is_empty() && kinds != [Breaker] {
                 continue;
             }
+
             self.row(f, "thin", (format_args!("{label} ({})", events.len()), ""), |f| {
                 let mut marks = events.iter().take(MAX_MARKS);
                 marks.try_for_each(|(node, at, event)| {
@@ -241,22 +257,29 @@ impl Timeline<'_> {
         for (at, event) in &record.events {
             let mut down = changes[changes.len() - 1].1.clone();
             match EventKind::ALL.iter().find(|kind| kind.as_str() == event.kind) {
-                Some(EventKind::MemberDown | EventKind::MemberLeft) => _ = down.insert(&event.node),
-                Some(EventKind::MemberUp) => _ = down.remove(&*event.node),
+                Some(EventKind::MemberDown | EventKind::MemberLeft) => {
+                    down.insert(&event.node);
+                }
+                Some(EventKind::MemberUp) => {
+                    down.remove(&*event.node);
+                }
                 Some(EventKind::Start) => down.clear(),
                 _ => continue,
             }
             changes.push((*at, down));
         }
+
         if changes.iter().all(|(_, down)| down.is_empty()) && record.gaps.is_empty() {
             return self.span(f, "none", &self.0.period, "none", "");
         }
+
         let ends = changes.iter().skip(1).map(|(at, _)| *at).chain([self.0.period.end]);
         for ((start, down), end) in changes.iter().zip(ends).filter(|((_, down), _)| !down.is_empty()).take(MAX_MARKS) {
             let names = down.iter().copied().collect::<Vec<_>>().join(" ");
             let class = if down.len() * 2 >= self.0.nodes.len() { "down most" } else { "down" };
             self.span(f, class, &(*start..end), &names, &format!("{} down: {names}", down.len()))?;
         }
+
         record
             .gaps
             .iter()
@@ -268,6 +291,7 @@ impl Timeline<'_> {
         let Range { start, end } = self.0.period;
         let length = end.saturating_sub(start) / 1_000;
         let step = TICK_STEPS.into_iter().find(|step| length / step < 12).unwrap_or(length);
+
         write!(f, "<div class=\"row axis\"><div></div><div class=\"plot\">")?;
         for second in (0..=length / step).map(|index| index * step) {
             write!(f, "<span style=\"left:{:.2}%\">{second} s</span>", self.x(start + second * 1_000))?;

@@ -14,7 +14,7 @@ use crate::{percentage, read_duration};
 pub(crate) struct Expectation {
     pub(crate) probe: Option<String>,
     pub(crate) service: Option<ServiceName>,
-    /// For a probe with `hosts`: those for which it holds.
+    /// For a probe with `hosts`: the hosts to which the expectation applies.
     hosts: Option<Vec<String>>,
     except: Option<Vec<String>>,
     #[serde(deserialize_with = "percentage")]

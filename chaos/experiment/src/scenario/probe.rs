@@ -34,14 +34,14 @@ pub struct Probe {
     pub(crate) read_hosts: Option<Vec<String>>,
     #[serde(deserialize_with = "read_duration")]
     settle: Option<Duration>,
-    /// Its output appears on the timeline.
+    /// The probe's output appears on the timeline.
     pub(crate) show: bool,
     when: Option<When>,
     /// Steps in which a continuous probe runs; all if there is none.
     pub during: Vec<String>,
-    /// The virtual host that sends it.
+    /// The virtual host that sends the probe.
     pub host: Option<String>,
-    /// Virtual hosts or zones, each of which sends it.
+    /// Virtual hosts or zones, each of which sends the probe.
     pub(crate) hosts: Option<Vec<String>>,
     rate: Option<f64>,
     #[serde(deserialize_with = "read_duration")]
@@ -107,7 +107,7 @@ impl Probe {
         self.timeout.unwrap_or(DEFAULT_TIMEOUT)
     }
 
-    /// The virtual hosts that send it, or `None` for the host of the command.
+    /// The virtual hosts that send the probe, or `None` for the host of the command.
     pub(crate) fn senders<'h>(&self, hosts: Option<&'h VirtualHosts>) -> Vec<Option<&'h VirtualHost>> {
         let names = self.hosts.as_deref().or(self.host.as_ref().map(std::slice::from_ref));
         VirtualHosts::targets(hosts, HostFilter { hosts: names, except: None }, &Selections::default())
@@ -126,7 +126,7 @@ impl Probe {
         self.settle.unwrap_or(DEFAULT_SETTLE_TIME)
     }
 
-    /// The key and the cause.
+    /// The key and the cause of the first error in the probe's definition.
     pub(super) fn problem(&self) -> Option<(&'static str, String)> {
         let mesh_is_valid = |mesh: &MeshProbe| {
             let of_service = mesh.endpoints.is_some() || mesh.success.is_some();
@@ -179,8 +179,10 @@ impl HttpProbe {
         let url = self.url.parse::<Uri>().ok().filter(|url| url.scheme_str() == Some("http"));
         let url =
             url.ok_or_else(|| format!("{} is no URL with http://; for TLS, use run with curl", shown(&self.url)))?;
+
         let method = self.method.as_deref().unwrap_or("GET");
         let method = Method::try_from(method).map_err(|_| format!("{} is no method", shown(method)))?;
+
         let mut request = http::Request::builder().method(method).uri(url);
         for (name, value) in &self.headers {
             let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());

@@ -136,11 +136,11 @@ impl Step {
         self.timeout.unwrap_or(self.planned_time() + DEFAULT_STEP_TIMEOUT)
     }
 
-    /// The virtual hosts on which it acts, or on which its probe must pass.
+    /// The virtual hosts on which the step acts, or on which its probe must pass.
     pub(crate) fn filter(&self) -> HostFilter<'_> {
         match self.actions().next() {
-            Some(StepAction::Change(_, these)) => {
-                HostFilter { hosts: Some(&these.hosts), except: these.except.as_deref() }
+            Some(StepAction::Change(_, processes)) => {
+                HostFilter { hosts: Some(&processes.hosts), except: processes.except.as_deref() }
             }
             _ => HostFilter { hosts: self.hosts.as_deref(), except: self.except.as_deref() },
         }
@@ -179,7 +179,8 @@ impl Step {
             self.run.as_deref().map(StepAction::Run),
             self.select.as_deref().map(|command| StepAction::Select(command, self.count.unwrap_or(1))),
         ];
-        let changes = changes.into_iter().map(|(change, these)| Some(StepAction::Change(change, these.as_ref()?)));
+        let changes =
+            changes.into_iter().map(|(change, processes)| Some(StepAction::Change(change, processes.as_ref()?)));
         others.into_iter().chain(changes).flatten()
     }
 
@@ -204,60 +205,91 @@ impl Step {
         self.wait.or(fault).unwrap_or_default() * self.repeat.unwrap_or(1).into()
     }
 
-    /// The keys are relative to the step.
+    /// The errors in the step's definition. The keys are relative to the step.
     pub(super) fn problems(&self) -> Vec<Finding> {
-        let has_no_programs =
-            || matches!(self.action(), StepAction::Change(_, these) if these.programs == Some(Vec::new()));
-        let takes_hosts = [&self.run, &self.select, &self.wait_for, &self.until].into_iter().any(Option::is_some);
-        let is_variable = |name: &str| {
-            name.starts_with(|first: char| first.is_ascii_lowercase())
-                && name.chars().all(|one| one.is_ascii_alphanumeric() || one == '_')
-        };
+        let error = |cause: &str| vec![Finding::error_at("", cause, "")];
+        if self.actions().count() != 1 {
+            return error(
+                "a step has one of wait, waitFor, fault, heal, run, select, kill, stop, start, restart, pause and resume",
+            );
+        }
 
-        let cause = match self.read_fault() {
-            _ if self.actions().count() != 1 => {
-                "a step has one of wait, waitFor, fault, heal, run, select, kill, stop, start, restart, pause and resume"
-            }
+        match self.read_fault() {
             Some(Err(problems)) => {
                 let in_step = |error: Finding| Finding { place: error.place.replacen("spec", ".fault", 1), ..error };
-                return problems.into_iter().map(in_step).collect();
+                problems.into_iter().map(in_step).collect()
             }
-            Some(Ok(fault)) if fault.services.is_empty() && fault.links.is_none() => "a fault has services or between",
-            None if self.background || self.repeat.is_some() => "background and repeat belong to a fault",
-            None if self.until.is_some() => "until belongs to a fault",
-            _ if self.background && self.until.is_some() => {
-                "a fault in the background has no until: use waitFor and heal"
+            Some(Ok(fault)) if fault.services.is_empty() && fault.links.is_none() => {
+                error("a fault has services or between")
             }
-            _ if self.repeat == Some(0) => "repeat is at least 1",
-            _ if self.background && self.repeat.is_some() => "a fault in the background cannot repeat",
-            _ if self.background && !self.expect.is_empty() => {
-                "a step in the background takes no time: expect in a later one"
-            }
-            _ if self.expect.iter().any(|one| one.after >= Some(self.planned_time()))
-                && !self.planned_time().is_zero() =>
-            {
-                "after leaves out the whole step"
-            }
-            _ if self.select.is_some() && !is_variable(&self.name) => {
-                "select needs a name for its variable, such as leader: a lower-case letter, then letters, digits and _"
-            }
-            _ if self.select.is_none() && self.count.is_some() => "count belongs to select",
-            _ if self.count == Some(0) => "count is at least 1",
-            _ if (self.hosts.is_some() || self.except.is_some()) && !takes_hosts => {
-                "hosts and except belong to run, select, waitFor and until"
-            }
-            _ if self.filter().has_empty_list() || has_no_programs() => "a list of hosts or programs is empty",
-            _ if !self.background && self.timeout() <= self.planned_time() => "the timeout is shorter than the step",
-            _ => return Vec::new(),
-        };
-        vec![Finding::error_at("", cause, "")]
+            None if self.background || self.repeat.is_some() => error("background and repeat belong to a fault"),
+            None if self.until.is_some() => error("until belongs to a fault"),
+            Some(Ok(_)) | None => self.problem_of_options().map(error).unwrap_or_default(),
+        }
     }
+
+    /// The first key that does not fit the action or the other keys. The step must have exactly one action.
+    fn problem_of_options(&self) -> Option<&'static str> {
+        if self.background && self.until.is_some() {
+            return Some("a fault in the background has no until: use waitFor and heal");
+        }
+        if self.repeat == Some(0) {
+            return Some("repeat is at least 1");
+        }
+        if self.background && self.repeat.is_some() {
+            return Some("a fault in the background cannot repeat");
+        }
+        if self.background && !self.expect.is_empty() {
+            return Some("a step in the background takes no time: expect in a later one");
+        }
+
+        let planned_time = self.planned_time();
+        if !planned_time.is_zero() && self.expect.iter().any(|expectation| expectation.after >= Some(planned_time)) {
+            return Some("after leaves out the whole step");
+        }
+
+        if self.select.is_some() && !is_variable_name(&self.name) {
+            return Some(
+                "select needs a name for its variable, such as leader: a lower-case letter, then letters, digits and _",
+            );
+        }
+        if self.select.is_none() && self.count.is_some() {
+            return Some("count belongs to select");
+        }
+        if self.count == Some(0) {
+            return Some("count is at least 1");
+        }
+
+        let takes_hosts = [&self.run, &self.select, &self.wait_for, &self.until].into_iter().any(Option::is_some);
+        if (self.hosts.is_some() || self.except.is_some()) && !takes_hosts {
+            return Some("hosts and except belong to run, select, waitFor and until");
+        }
+
+        let has_no_programs =
+            matches!(self.action(), StepAction::Change(_, processes) if processes.programs == Some(Vec::new()));
+        if self.filter().has_empty_list() || has_no_programs {
+            return Some("a list of hosts or programs is empty");
+        }
+
+        if !self.background && self.timeout() <= planned_time {
+            return Some("the timeout is shorter than the step");
+        }
+        None
+    }
+}
+
+fn is_variable_name(name: &str) -> bool {
+    name.starts_with(|first: char| first.is_ascii_lowercase())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
 /// The namespace of the document for the spec of a fault: that of its first service, or none for a fault of links.
 pub fn namespace_of_fault(spec: &Value) -> String {
+    if spec.get("between").is_some() {
+        return String::new();
+    }
+
     match spec["services"][0].as_str().and_then(|name| name.parse::<ServiceName>().ok()) {
-        _ if spec.get("between").is_some() => String::new(),
         Some(service) => service.namespace().to_owned(),
         None => "default".to_owned(),
     }

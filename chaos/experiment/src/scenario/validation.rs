@@ -26,8 +26,9 @@ impl Scenario {
         }
 
         let mut names = BTreeSet::new();
-        let probe_names = self.probes.iter().enumerate().map(|(index, one)| (format!("probes[{index}]"), &one.name));
-        let step_names = self.steps.iter().enumerate().map(|(index, one)| (format!("steps[{index}]"), &one.name));
+        let probe_names =
+            self.probes.iter().enumerate().map(|(index, probe)| (format!("probes[{index}]"), &probe.name));
+        let step_names = self.steps.iter().enumerate().map(|(index, step)| (format!("steps[{index}]"), &step.name));
         for (key, name) in probe_names.chain(step_names) {
             if name.is_empty() || !names.insert(name) {
                 problems.push(Finding::error_at(key, "it needs a name that no other probe or step has", ""));
@@ -91,21 +92,21 @@ impl Scenario {
         }
 
         let mut problems = Vec::new();
-        for (key, one) in self.expectations() {
-            if let Some(name) = &one.probe {
+        for (key, expectation) in self.expectations() {
+            if let Some(name) = &expectation.probe {
                 let continuous = self.probes.iter().filter(|probe| probe.when() == When::Continuous);
                 let what = "probe with `when: continuous` called";
                 problems.extend(unknown(format!("{key}.probe"), what, name, continuous.map(|probe| &*probe.name)));
             }
-            problems.extend(one.problem().map(|cause| Finding::error_at(&key, cause, "")));
-            problems.extend(self.problem_of_filter(&key, one.filter(), one.probe.as_ref()));
-            problems.extend(unknown_selections(&key, one.filter().entries(), &self.steps));
+            problems.extend(expectation.problem().map(|cause| Finding::error_at(&key, cause, "")));
+            problems.extend(self.problem_of_filter(&key, expectation.filter(), expectation.probe.as_ref()));
+            problems.extend(unknown_selections(&key, expectation.filter().entries(), &self.steps));
         }
         problems
     }
 
     fn problem_of_filter(&self, key: &str, filter: HostFilter<'_>, probe: Option<&String>) -> Option<Finding> {
-        let has_hosts = self.probes.iter().any(|one| Some(&one.name) == probe && one.hosts.is_some());
+        let has_hosts = self.probes.iter().any(|other| Some(&other.name) == probe && other.hosts.is_some());
         (filter.is_given() && !has_hosts)
             .then(|| Finding::error_at(key, "hosts and except need a probe that has hosts", ""))
     }
@@ -194,17 +195,19 @@ impl Scenario {
         }
         for (index, step) in self.steps.iter().enumerate() {
             let (key, programs) = match step.action() {
-                StepAction::Change(change, these) => (change.key(), these.programs.as_deref().unwrap_or_default()),
+                StepAction::Change(change, processes) => {
+                    (change.key(), processes.programs.as_deref().unwrap_or_default())
+                }
                 _ => ("hosts", &[][..]),
             };
             add(format!("steps[{index}].{key}"), step.filter(), programs);
         }
-        for (key, one) in self.expectations() {
-            add(key, one.filter(), &[]);
+        for (key, expectation) in self.expectations() {
+            add(key, expectation.filter(), &[]);
         }
         add("mayCrash".to_owned(), HostFilter::default(), &self.may_crash);
 
-        uses.retain(|one| one.filter.is_given() || !one.programs.is_empty());
+        uses.retain(|host_use| host_use.filter.is_given() || !host_use.programs.is_empty());
         uses
     }
 }

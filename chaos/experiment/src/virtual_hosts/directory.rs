@@ -36,6 +36,7 @@ pub(super) fn current() -> io::Result<PathBuf> {
     if let Some(directory) = env::var_os(DIRECTORY_VARIABLE).map(PathBuf::from).filter(is_of_hosts) {
         return Ok(directory);
     }
+
     let mut hasher = DefaultHasher::new();
     (geteuid().as_raw(), env::current_dir()?).hash(&mut hasher);
     Ok(env::temp_dir().canonicalize()?.join(format!("{DIRECTORY_PREFIX}{:08x}", hasher.finish() >> 32)))
@@ -49,14 +50,17 @@ pub(super) async fn down() -> anyhow::Result<bool> {
     // The holders remove this file with the directory.
     let networks = fs::read_to_string(directory.join(NETWORKS_FILE)).unwrap_or_default();
     let mut found = directory.exists();
+
     if let Some(keeper) = keeper_of(&directory)? {
         kill(keeper, Signal::SIGTERM).context("the process that keeps the virtual hosts cannot be ended")?;
     }
+
     // The command of `up --exec` still writes its reports.
     while keeper_of(&directory)?.is_some() {
         ensure!(Instant::now() < deadline, "the process that keeps the virtual hosts does not end");
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     loop {
         let left = leftovers(&directory, &networks);
         if left.is_empty() {
@@ -65,6 +69,7 @@ pub(super) async fn down() -> anyhow::Result<bool> {
                 _ => Ok(found),
             };
         }
+
         ensure!(Instant::now() < deadline, "processes of the virtual hosts do not end: {left:?}");
         found = true;
         for process in left {
@@ -82,9 +87,11 @@ pub(super) fn keeper_of(directory: &Path) -> anyhow::Result<Option<Pid>> {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         other => other.with_context(|| directory.display().to_string())?,
     };
-    // Its name can be guessed, and its files name commands and processes.
+
+    // The directory's name can be guessed, and its files name commands and processes.
     let is_own = metadata.is_dir() && metadata.uid() == geteuid().as_raw();
     ensure!(is_own, "{} belongs to another user: set TMPDIR to a directory of your own", directory.display());
+
     if lock.try_lock_shared().is_ok() {
         return Ok(None);
     }
@@ -99,16 +106,19 @@ fn leftovers(directory: &Path, networks: &str) -> Vec<Pid> {
     let log_of = |id: u32| fs::read_link(format!("/proc/{id}/fd/1")).unwrap_or_default().display().to_string();
     let is_outside = |id: &u32| namespace_of(*id, "net") == namespace_of(std::process::id(), "net");
     let writers: Vec<_> = process_ids().filter(|id| log_of(*id).starts_with(&of_hosts) && !is_outside(id)).collect();
+
     let used: Vec<_> = writers.iter().filter_map(|id| namespace_of(*id, "net")).collect();
     let is_inside = |id: u32| {
         namespace_of(id, "net")
-            .is_some_and(|one| used.contains(&one) && networks.lines().any(|own| one == Path::new(own)))
+            .is_some_and(|network| used.contains(&network) && networks.lines().any(|own| network == Path::new(own)))
     };
+
     let removes_directory = |id: u32| {
         let line = String::from_utf8_lossy(&fs::read(format!("/proc/{id}/cmdline")).unwrap_or_default()).into_owned();
         line.ends_with(&format!("\0{}\0", directory.display()))
             && (line.contains("\0holder\0") || line.starts_with("rm\0"))
     };
+
     let left = process_ids()
         .filter(|id| writers.contains(id) || is_inside(*id) || (removes_directory(*id) && !is_outside(id)));
     left.map(|id| Pid::from_raw(id.cast_signed())).collect()

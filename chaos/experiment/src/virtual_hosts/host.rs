@@ -33,7 +33,7 @@ impl VirtualHost {
         Client::new(self.socket(), ADMIN_TIMEOUT)
     }
 
-    /// Does a process of this group run on the host? The shell that leads a group may exit first.
+    /// Whether a process of this group runs on the host. The shell that leads a group may exit first.
     pub fn has_process_group(&self, group: Pid) -> bool {
         let is_member =
             |id: u32| getpgid(Some(Pid::from_raw(id.cast_signed()))) == Ok(group) && self.namespaces.contains(id);
@@ -49,7 +49,7 @@ impl VirtualHost {
         self.directory.join("starling.toml")
     }
 
-    /// By the socket tables of proc(5): state 0A is `LISTEN`, and 07 that of an unconnected UDP socket.
+    /// Reads the socket tables of proc(5): state 0A is `LISTEN`, and 07 that of an unconnected UDP socket.
     pub(super) fn listens_on(&self, port: u16) -> bool {
         let suffix = format!(":{port:04X}");
         [("tcp", "0A"), ("tcp6", "0A"), ("udp", "07"), ("udp6", "07")].into_iter().any(|(table, state)| {

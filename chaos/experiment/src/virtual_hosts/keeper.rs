@@ -35,7 +35,7 @@ echo "$CHAOS_HOST" | replace hostname
 [ ! -d /run/nscd ] || mount -t tmpfs none /run/nscd
 ip route add 224.0.0.0/3 dev eth0
 "#;
-/// Each host has its own, so that what a killed program leaves there ends with the host.
+/// Each host has its own shared memory, so that files that a killed program leaves there end with the host.
 const SHARED_MEMORY: &str = "/dev/shm";
 /// File with the address and the name of each host, in the format of `/etc/hosts`.
 const NAMES_FILE: &str = "names";
@@ -160,8 +160,8 @@ impl HostsKeeper {
 impl VirtualHosts {
     /// Writes the identity, the configuration, the hostname and the resolver of a host. The first host of each zone is a seed.
     async fn prepare(&self, host: &VirtualHost, made: &Host, file: &HostsFile, mesh: &Mesh) -> anyhow::Result<()> {
-        let seeds = self.hosts.iter().filter(|one| one.name == format!("{}-1", one.zone));
-        let seeds: Vec<_> = seeds.map(|one| SocketAddr::from((one.address, QUIC_PORT))).collect();
+        let seeds = self.hosts.iter().filter(|seed| seed.name == format!("{}-1", seed.zone));
+        let seeds: Vec<_> = seeds.map(|seed| SocketAddr::from((seed.address, QUIC_PORT))).collect();
         let mut config = NodeConfig::new(&host.name, &host.directory, host.address, &seeds);
         config.set("node.zone", &*host.zone).set("node.shards", 1).set("dns.listen", "127.0.0.1:53");
         // Existing files run databases that admit only localhost.
@@ -183,7 +183,7 @@ impl VirtualHosts {
         let ran = try_join_all([hostname, setup, capture].map(run_to_end)).await;
         // The user has never seen the generated file, so its path and line are left out.
         ran.map(drop).map_err(|error| match error.split_once("starling.toml:") {
-            Some((_, problem)) => anyhow!("config: {}", problem.trim_start_matches(|one: char| !one.is_alphabetic())),
+            Some((_, problem)) => anyhow!("config: {}", problem.trim_start_matches(|c: char| !c.is_alphabetic())),
             None => anyhow!(error),
         })
     }

@@ -17,9 +17,9 @@ pub(crate) enum ProcessChange {
     Kill,
     /// SIGTERM, and after 30 s SIGKILL.
     Stop,
-    /// Starts those that do not run, and waits until they listen.
+    /// Starts the programs that do not run, and waits until they listen.
     Start,
-    /// Stops and starts them, one host after another.
+    /// Stops and starts the programs, one host after another.
     Restart,
     /// SIGSTOP.
     Pause,
@@ -51,7 +51,9 @@ impl VirtualHosts {
         let all = || by_host.iter().flatten();
 
         match change {
-            ProcessChange::Pause => drop(try_join_all(all().map(Program::pause)).await?),
+            ProcessChange::Pause => {
+                try_join_all(all().map(Program::pause)).await?;
+            }
             ProcessChange::Resume => all().for_each(Program::resume),
             ProcessChange::Kill => {
                 // As in a power failure, no process sees another one end. One that cannot be paused is killed anyway.
@@ -104,24 +106,27 @@ impl VirtualHosts {
             let members = client.members().await?;
             for VirtualHost { name, .. } in &running {
                 ensure!(
-                    members.iter().any(|one| one.name == *name && one.state == MemberState::Alive),
+                    members.iter().any(|member| member.name == *name && member.state == MemberState::Alive),
                     "{name} is not alive"
                 );
             }
+
             for service @ ServiceSpec { name, instance, .. } in
                 services.iter().filter(|service| service.address.is_some())
             {
                 let mut endpoints = client.endpoints(name).await.unwrap_or_default();
-                endpoints.retain(|one| instance.as_ref().is_none_or(|instance| one.instance == instance.as_str()));
+                endpoints
+                    .retain(|endpoint| instance.as_ref().is_none_or(|instance| endpoint.instance == instance.as_str()));
                 for host in running.iter().filter(|host| Program::new(host, Some(service)).is_running()) {
-                    let is_ready = endpoints
-                        .iter()
-                        .any(|one| one.node == host.name && (one.standby || one.state != EndpointState::Unhealthy));
+                    let is_ready = endpoints.iter().any(|endpoint| {
+                        endpoint.node == host.name && (endpoint.standby || endpoint.state != EndpointState::Unhealthy)
+                    });
                     ensure!(is_ready, "{name} on {} is not healthy", host.name);
                 }
             }
             Ok(())
         };
+
         let deadline = Instant::now() + self.start_timeout;
         for host in &running {
             while let Err(error) = knows_all(&host.client()).await {

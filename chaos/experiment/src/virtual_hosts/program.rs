@@ -51,7 +51,7 @@ impl<'h> Program<'h> {
         self.supervisor().is_some()
     }
 
-    /// It runs, and is not paused.
+    /// Whether the program runs and is not paused.
     pub(super) fn responds(&self) -> bool {
         let Some(supervisor) = self.supervisor() else { return false };
         match self.first_process().and_then(Process::read) {
@@ -60,7 +60,7 @@ impl<'h> Program<'h> {
         }
     }
 
-    /// The times at which it has ended without a step, oldest first.
+    /// The exits that no step has caused, oldest first.
     pub(crate) fn exits(&self) -> Vec<Exit> {
         self.files.exits()
     }
@@ -75,7 +75,7 @@ impl<'h> Program<'h> {
         exit.status == ExitStatus::SUCCESS && self.service.is_some_and(|service| service.address.is_none())
     }
 
-    /// Starts it unless it runs, and waits until it listens. `command` enters the host.
+    /// Starts the program unless it runs, and waits until it listens. `command` enters the host.
     pub(super) async fn start(&self, command: Command, timeout: Duration) -> anyhow::Result<()> {
         if self.files.stop_marker().exists() {
             self.kill().await;
@@ -145,7 +145,9 @@ impl<'h> Program<'h> {
         let deadline = Instant::now() + STOP_TIMEOUT;
         let mut signalled = BTreeSet::new();
 
-        while let Some(supervisor) = self.supervisor().filter(|_| Instant::now() < deadline) {
+        while let Some(supervisor) = self.supervisor()
+            && Instant::now() < deadline
+        {
             for process in process_tree::descendants(supervisor) {
                 if process.parent == supervisor && signalled.insert(process.group) {
                     // The group may have ended meanwhile.

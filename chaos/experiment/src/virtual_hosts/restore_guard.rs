@@ -14,7 +14,7 @@ use super::internal::InternalCommand;
 
 /// Variable with the process id of a run, in the commands of its steps and probes.
 pub(crate) const RUN_VARIABLE: &str = "CHAOS_RUN";
-/// The same for the guard. Its parent may be another process already, if the run is killed early.
+/// Variable with the process id of the run, for the guard. The guard's parent may be another process already, if the run is killed early.
 const GUARDED_VARIABLE: &str = "CHAOS_GUARDED_RUN";
 
 /// A process that restores the hosts if its standard input ends without a byte.
@@ -30,7 +30,7 @@ impl RestoreGuard {
         command.spawn().map(Self)
     }
 
-    /// The body of that process.
+    /// The main function of the guard process.
     pub(super) async fn serve() -> anyhow::Result<()> {
         let marker = format!("{RUN_VARIABLE}={}", std::env::var(GUARDED_VARIABLE)?);
         if io::stdin().read(&mut [0])? > 0 {

@@ -39,12 +39,12 @@ impl ProgramFiles {
         self.directory.join(format!("{}.log", self.name))
     }
 
-    /// Has the id of the program's first process.
+    /// The file with the id of the program's first process.
     pub(super) fn pid(&self) -> PathBuf {
         self.path("pid")
     }
 
-    /// Has the id of the supervisor.
+    /// The file with the id of the supervisor.
     pub(super) fn supervisor(&self) -> PathBuf {
         self.path("supervisor")
     }
@@ -77,7 +77,7 @@ impl ProgramFiles {
     }
 }
 
-/// The end of a program that no step has asked for.
+/// An exit of a program that no step has caused.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Exit {
     /// In Unix milliseconds.
@@ -121,7 +121,7 @@ impl fmt::Display for ExitStatus {
     }
 }
 
-/// What a supervisor runs.
+/// The program that a supervisor runs.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Supervised {
     pub(super) files: ProgramFiles,
@@ -164,7 +164,7 @@ pub(super) fn supervise() -> anyhow::Result<()> {
             has_crashed = true;
         }
 
-        // What a crashed program leaves would hold its ports at the next start.
+        // Processes that a crashed program leaves behind would hold its ports at the next start.
         if has_crashed {
             process_tree::signal_all(Pid::this(), Signal::SIGKILL);
         }

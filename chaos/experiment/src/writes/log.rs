@@ -1,4 +1,4 @@
-//! Writes the values of a probe, and remembers what became of each.
+//! Writes the values of a probe, and remembers the outcome of each write.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,7 +24,7 @@ pub(super) struct Write {
     pub(super) host: Option<String>,
     /// The time of its acknowledgement, or else of its start, in Unix milliseconds.
     pub(super) at: u64,
-    /// `None`: the store has acknowledged it.
+    /// `None` if the store has acknowledged the write.
     pub(super) failure: Option<String>,
 }
 

@@ -13,7 +13,7 @@ use crate::check::{Check, CheckResult};
 #[derive(Debug)]
 pub(super) struct Read {
     pub(super) host: Option<String>,
-    /// How often each occurs.
+    /// The number of occurrences of each value.
     pub(super) values: BTreeMap<u64, usize>,
 }
 
@@ -30,7 +30,7 @@ impl Read {
     }
 }
 
-/// What became of the writes of one probe.
+/// The outcome of the writes of one probe.
 #[derive(Debug, Clone, Serialize)]
 pub struct WritesReport {
     /// Name of the probe.
@@ -52,28 +52,28 @@ pub struct WritesReport {
 pub struct WriteRecord {
     /// The value of `$CHAOS_VALUE`.
     pub value: u64,
-    /// The virtual host that wrote it, if the probe names one.
+    /// The virtual host that wrote the value, if the probe names one.
     pub host: Option<String>,
     /// The time of its acknowledgement, or else of its start.
     pub time: Timestamp,
-    /// The same in seconds since the start of the run.
+    /// [`Self::time`] in seconds since the start of the run.
     pub seconds: f64,
-    /// Whether any host returns it.
+    /// Whether any host returns the value.
     pub stored: bool,
-    /// The virtual hosts that do not return it.
+    /// The virtual hosts that do not return the value.
     pub missing_on: Vec<String>,
-    /// Why its outcome is unknown.
+    /// The reason why the outcome is unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
 }
 
 impl WriteRecord {
-    /// Its time in Unix milliseconds.
+    /// [`Self::time`] in Unix milliseconds.
     pub(crate) fn at(&self) -> u64 {
         self.time.as_millisecond().cast_unsigned()
     }
 
-    /// Where the value is, as text.
+    /// Describes on which hosts the value is stored.
     pub fn whereabouts(&self) -> String {
         match (self.stored, &self.missing_on[..]) {
             (false, _) => "not stored".to_owned(),
@@ -208,7 +208,7 @@ mod tests {
         let report = WritesReport::new("writes", writes, &reads, 0);
 
         let listed = |records: &[WriteRecord]| {
-            records.iter().map(|one| format!("{} {}", one.value % 10, one.whereabouts())).collect::<Vec<_>>()
+            records.iter().map(|record| format!("{} {}", record.value % 10, record.whereabouts())).collect::<Vec<_>>()
         };
         assert_eq!(listed(&report.lost), ["2 not stored", "3 missing on b-1"]);
         assert_eq!(listed(&report.unknown), ["4 stored", "5 not stored"]);

@@ -168,8 +168,10 @@ impl Store<'_> {
 
     /// A scenario may leave a member down, unless it names the hosts that must be read.
     fn may_be_silent(&self, host: Option<&VirtualHost>) -> bool {
-        let hosts = self.workplace.hosts.as_ref().filter(|_| self.probe.read_hosts.is_none());
-        hosts.zip(host).is_some_and(|(hosts, host)| hosts.has_halted_service(host))
+        if self.probe.read_hosts.is_some() {
+            return false;
+        }
+        self.workplace.hosts.as_ref().zip(host).is_some_and(|(hosts, host)| hosts.has_halted_service(host))
     }
 }
 

@@ -45,7 +45,7 @@ impl Load {
         Self { start, interval, samples, task }
     }
 
-    /// Have all requests completed that were due before `end`?
+    /// Whether all requests that were due before `end` have completed.
     pub(super) fn is_complete_until(&self, end: Instant) -> bool {
         let due = end.duration_since(self.start).as_nanos().div_ceil(self.interval.as_nanos());
         self.samples.lock().iter().filter(|sample| sample.due < end).count() as u128 >= due
@@ -75,7 +75,7 @@ pub(super) struct Sample {
 }
 
 impl Sample {
-    /// Is this instance part of the call chain?
+    /// Whether this instance is part of the call chain.
     pub(super) fn was_served_by(&self, service: &str, host: &str) -> bool {
         let mut chain = std::iter::successors(self.result.as_deref().ok(), |body| body.get("upstream"));
         chain.any(|body| body["service"] == service && body["host"] == host)
@@ -111,7 +111,7 @@ pub(super) fn failover_time(samples: &[Sample], fault: Instant) -> Duration {
     affected.map(|sample| (sample.due + sample.latency).saturating_duration_since(fault)).max().unwrap_or_default()
 }
 
-/// Has this instance served a request that was due from `start` on?
+/// Whether this instance has served a request that was due from `start` on.
 pub(super) fn has_served(samples: &[Sample], service: &str, host: &str, start: Instant) -> bool {
     samples.iter().any(|sample| sample.due >= start && sample.was_served_by(service, host))
 }

@@ -56,6 +56,7 @@ impl Service {
                 }
             }
         }
+
         let mut response = Response::new(Full::new(Bytes::from(body.to_string())));
         *response.status_mut() = status;
         Ok(response)
@@ -73,14 +74,17 @@ pub(super) async fn get(
         let stream = TcpStream::connect(address).await?;
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
+
         let mut request = Request::get("/").header("host", format!("{name}.mesh"));
         if let Some(trace) = trace {
             request = request.header(TRACE_HEADER, trace);
         }
+
         let (head, body) = sender.send_request(request.body(Empty::<Bytes>::new())?).await?.into_parts();
         let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|error| anyhow!(error))?.to_bytes();
         ensure!(head.status.is_success(), "status {}: {}", head.status, String::from_utf8_lossy(&body));
         Ok(serde_json::from_slice(&body)?)
     };
+
     tokio::time::timeout(timeout, exchange).await.map_err(|_| anyhow!("no response within {timeout:?}"))?
 }

@@ -1,4 +1,4 @@
-//! What the switch needs to know of a packet: its size, and whether a program has sent it.
+//! The properties of a packet that the switch needs: its size, and whether a program has sent it.
 
 use etherparse::{EtherType, Icmpv4Type, Icmpv6Type, LaxSlicedPacket, TransportSlice};
 use starling_launcher::{GOSSIP_PORT, QUIC_PORT};

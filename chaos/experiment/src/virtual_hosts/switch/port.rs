@@ -18,7 +18,7 @@ impl SwitchPort {
         format!("{}in", self.interface)
     }
 
-    /// The interface from which the switch reads them.
+    /// The interface from which the switch reads the diverted frames.
     pub(super) fn tap_output(&self) -> String {
         format!("{}out", self.interface)
     }
