@@ -29,6 +29,7 @@ pub(crate) fn open_log(path: &Path, directory: &Path) -> io::Result<File> {
     if !opened.is_file() {
         return Err(io::Error::other("it is not a regular file"));
     }
+
     let descriptor = format!("/proc/self/fd/{}", handle.as_raw_fd());
     let real = fs::read_link(&descriptor)?;
     // A hard link that was removed after opening would not be counted in `opened`.
@@ -36,6 +37,7 @@ pub(crate) fn open_log(path: &Path, directory: &Path) -> io::Result<File> {
     if (named.dev(), named.ino()) != (opened.dev(), opened.ino()) {
         return Err(io::ErrorKind::NotFound.into());
     }
+
     let is_below = |path: &Path, directories: &[&str]| directories.iter().any(|top| path.starts_with(top));
     let is_container = is_below(directory, &KUBELET_DIRECTORIES) && is_below(&real, &RUNTIME_DIRECTORIES);
     let is_linked = real != path && !is_container;
@@ -45,6 +47,7 @@ pub(crate) fn open_log(path: &Path, directory: &Path) -> io::Result<File> {
     if (is_linked || named.nlink() > 1) && may_be_key(&named) {
         return Err(io::Error::other("a link leads to a private file of root or of the agent"));
     }
+
     OpenOptions::new().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(descriptor)
 }
 
@@ -92,6 +95,7 @@ fn permission_hint(path: &Path) -> String {
     {
         return join_group_hint(&group.name);
     }
+
     // The default entry covers the files that rotation creates.
     let directory = if metadata.is_dir() { blocked } else { blocked.parent().unwrap_or(blocked) };
     let quoted = directory.display().to_string().replace('\'', r"'\''");

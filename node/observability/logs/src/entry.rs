@@ -108,14 +108,23 @@ impl Entry {
 
         let is_chain = line.starts_with(b"During handling") || line.starts_with(b"The above exception");
         self.has_frames = (self.has_frames || is_indented(line)) && !is_chain;
+        if line.starts_with(b"Traceback (") {
+            self.part = Part::Traceback;
+            return;
+        }
+
         self.part = match self.part {
-            _ if line.starts_with(b"Traceback (") => Part::Traceback,
             Part::Traceback if is_indented(line) => Part::Traceback,
             Part::Traceback => Part::TrailingMessage(0),
             Part::TrailingMessage(lines) if !is_chain && lines < MAX_MESSAGE_LINES => Part::TrailingMessage(lines + 1),
             Part::LeadingMessage if !MESSAGE_END.is_match(line) => Part::LeadingMessage,
-            _ if MESSAGE_START.is_match(line) => Part::LeadingMessage,
-            _ => Part::Other,
+            _ => {
+                if MESSAGE_START.is_match(line) {
+                    Part::LeadingMessage
+                } else {
+                    Part::Other
+                }
+            }
         };
     }
 
@@ -135,13 +144,18 @@ impl Entry {
             return Relation::Continues;
         }
 
-        match self.part {
-            Part::Other | Part::Traceback => Relation::Unrelated,
-            _ if self.undecided.len() >= MAX_MESSAGE_LINES || starts_entry(line.text, pattern) => Relation::Unrelated,
-            // Nothing marks the end of this message. If a logger wrote it, the next entry has the marks of that logger.
-            Part::TrailingMessage(_) if !self.text.starts_with(b"Traceback (") => Relation::Continues,
-            Part::TrailingMessage(_) | Part::LeadingMessage => Relation::Undecided,
+        if matches!(self.part, Part::Other | Part::Traceback)
+            || self.undecided.len() >= MAX_MESSAGE_LINES
+            || starts_entry(line.text, pattern)
+        {
+            return Relation::Unrelated;
         }
+
+        // Nothing marks the end of this message. If a logger wrote it, the next entry has the marks of that logger.
+        if matches!(self.part, Part::TrailingMessage(_)) && !self.text.starts_with(b"Traceback (") {
+            return Relation::Continues;
+        }
+        Relation::Undecided
     }
 
     /// An exception after a line that is no error is an entry of its own: it must not take that line's level.

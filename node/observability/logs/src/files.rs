@@ -35,7 +35,7 @@ const LINE_TIMEOUT_POLLS: u32 = 10;
 const IDLE_TIMEOUT_POLLS: u32 = 300;
 /// Polls for which a new file is not read while it looks like the copy of a followed one.
 const COPY_TIMEOUT_POLLS: u32 = 25;
-/// Each so many matches lengthen the interval between expansions of the glob by one poll.
+/// The interval between expansions of the glob grows by one poll for each this many matches.
 const MATCHES_PER_POLL: usize = 50;
 const COMPRESSED_EXTENSIONS: [&str; 6] = ["gz", "zst", "xz", "bz2", "lz4", "zip"];
 const COMPRESSED_MAGIC: [&[u8]; 6] =
@@ -89,7 +89,8 @@ struct Position {
 
 impl Position {
     fn new(path: PathBuf, file: &File, metadata: &Metadata, offset: u64) -> Self {
-        let (id, fingerprint) = (file_id(metadata), fingerprint(file, offset));
+        let id = file_id(metadata);
+        let fingerprint = fingerprint(file, offset);
         Self {
             path,
             id,
@@ -147,6 +148,7 @@ impl Tail {
         {
             self.position.offset = data;
         }
+
         self.position.modified = modified(metadata);
         let result = self.skip_backlog(size, sink).and_then(|()| {
             let position = &mut self.position;
@@ -163,6 +165,7 @@ impl Tail {
             }
             Ok(())
         });
+
         self.position.fingerprint = fingerprint(&self.file, self.position.offset);
         self.idle_polls = 0;
         sink.end_entry();
@@ -175,6 +178,7 @@ impl Tail {
         if size.saturating_sub(start) <= MAX_BACKLOG {
             return Ok(());
         }
+
         let mut buffer = vec![0; READ_BYTES];
         let reads = (size - start) / READ_BYTES as u64 - 1;
         let counted_reads = reads.min(MAX_COUNTED_BYTES / READ_BYTES as u64);
@@ -183,7 +187,8 @@ impl Tail {
             let length = self.file.read_at(&mut buffer, start + index * READ_BYTES as u64)?;
             lines += memchr::memchr_iter(b'\n', &buffer[..length]).count() as u64;
         }
-        // The one more is the line in which reading continues.
+
+        // The extra line is the one in whose middle reading continues.
         sink.count(Loss::RateLimit, lines.saturating_mul(reads) / counted_reads + 1);
         self.position.offset = start + reads * READ_BYTES as u64;
         self.position.splitter = Splitter::within_line();
@@ -232,6 +237,7 @@ impl Files {
             is_denied: false,
             problem: None,
         };
+
         if is_new {
             files.scan(sink);
             files.polls_until_scan = 0;
@@ -256,10 +262,14 @@ impl Files {
         }
         self.polls_until_scan -= 1;
         self.check_truncation(sink);
+
         let states: Vec<_> = take(&mut self.open).into_iter().map(|tail| (tail.file.metadata(), tail)).collect();
         let is_changed = |metadata: &Metadata, tail: &Tail| !tail.position.is_unchanged(metadata);
-        let mut waiting =
-            states.iter().filter(|(state, tail)| state.as_ref().is_ok_and(|m| is_changed(m, tail))).count();
+        let mut waiting = states
+            .iter()
+            .filter(|(state, tail)| state.as_ref().is_ok_and(|metadata| is_changed(metadata, tail)))
+            .count();
+
         for (metadata, mut tail) in states {
             let Ok(metadata) = metadata else {
                 // A stale handle of a network file system: the next expansion opens the file again.
@@ -284,10 +294,14 @@ impl Files {
         if tail.idle_polls >= LINE_TIMEOUT_POLLS {
             tail.position.splitter.end_line(sink);
         }
+
         let is_deleted = metadata.nlink() == 0;
-        if tail.idle_polls < if is_deleted { LINE_TIMEOUT_POLLS } else { IDLE_TIMEOUT_POLLS } {
-            return self.open.push(tail);
+        let timeout_polls = if is_deleted { LINE_TIMEOUT_POLLS } else { IDLE_TIMEOUT_POLLS };
+        if tail.idle_polls < timeout_polls {
+            self.open.push(tail);
+            return;
         }
+
         tail.position.splitter.finish(sink);
         if is_deleted || !tail.is_matched && !self.is_denied {
             sink.has_moved = true;
@@ -308,6 +322,7 @@ impl Files {
             if is_settled && tail.position.is_unchanged(&metadata) || tail.position.fits(&tail.file) {
                 continue;
             }
+
             let start = Position::new(tail.position.path.clone(), &tail.file, &metadata, 0);
             let old = std::mem::replace(&mut tail.position, start);
             let copies = self.find_rotated(old, sink);
@@ -324,6 +339,7 @@ impl Files {
         let mut files: Vec<_> = entries.filter_map(|entry| Some((entry.path(), entry.metadata().ok()?))).collect();
         files.retain(|(_, metadata)| !self.is_known(file_id(metadata)));
         files.sort_by_key(|(_, metadata)| metadata.modified().ok());
+
         let stem = position.path.with_extension("");
         let renamed = files.iter().filter(|(_, metadata)| file_id(metadata) == position.id);
         let copies = files.iter().filter(|(path, metadata)| {
@@ -332,8 +348,11 @@ impl Files {
                 && *path != position.path
                 && modified(metadata) >= position.modified
         });
+
         let open = |path: &Path| open_log(path, &self.directory).ok();
-        let found = renamed.chain(copies).find_map(|one| Some((one, open(&one.0).filter(|file| position.fits(file))?)));
+        let found = renamed
+            .chain(copies)
+            .find_map(|candidate| Some((candidate, open(&candidate.0).filter(|file| position.fits(file))?)));
         let Some(((path, metadata), file)) = found else {
             position.splitter.finish(sink);
             // The deletion of an old file is no loss.
@@ -342,6 +361,7 @@ impl Files {
             }
             return Vec::new();
         };
+
         let later = files.iter().filter(|(other, of_other)| {
             is_rotation_of(other, &position.path) && of_other.modified().ok() > metadata.modified().ok()
         });
@@ -369,7 +389,9 @@ impl Files {
 
     /// The matching files, oldest first.
     fn expand(&mut self) -> Vec<(PathBuf, Metadata)> {
-        (self.problem, self.is_denied) = (None, false);
+        self.problem = None;
+        self.is_denied = false;
+
         let mut matches = Vec::new();
         for (index, entry) in glob::glob(&self.glob).into_iter().flatten().enumerate() {
             if index == MAX_MATCHES {
@@ -387,12 +409,14 @@ impl Files {
                 Err(error) => self.report(error.path(), error.error()),
             }
         }
+
         if matches.is_empty() && self.problem.is_none() {
             match denied(&self.directory) {
                 Some(error) => self.report(&self.directory.clone(), &error),
                 None => self.problem = Some(no_match_problem(&self.glob)),
             }
         }
+
         matches.sort_by_key(|(_, metadata)| metadata.modified().ok());
         matches
     }
@@ -402,6 +426,7 @@ impl Files {
         self.polls_until_scan = 2 + matches.len() / MATCHES_PER_POLL;
         let ids: HashSet<_> = matches.iter().map(|(_, metadata)| file_id(metadata)).collect();
         self.copies.retain(|id, _| ids.contains(id));
+
         if !self.is_denied {
             let gone: Vec<_> = self.closed.extract_if(|id, _| !ids.contains(id)).collect();
             for (_, position) in gone {
@@ -409,12 +434,14 @@ impl Files {
                 self.open.extend(tails);
             }
         }
+
         // Known files come first, so that their copies are not taken for new files.
         for (path, metadata) in &matches {
             if let Err(error) = self.resume(path, metadata, sink.now) {
                 self.report(path, &error);
             }
         }
+
         if matches.iter().any(|(_, metadata)| !self.is_known(file_id(metadata))) {
             self.check_truncation(sink);
         }
@@ -425,6 +452,7 @@ impl Files {
                 self.report(path, &error);
             }
         }
+
         for tail in &mut self.open {
             let is_matched = ids.contains(&tail.position.id);
             // A program writes to a renamed file until it reopens its log, so the timeout starts again.
@@ -450,10 +478,13 @@ impl Files {
         if position.is_unchanged(metadata) && position.modified + RETENTION < now {
             return Ok(());
         }
+
         self.check_open_files()?;
         let file = open_log(path, &self.directory)?;
-        if file_id(&file.metadata()?) == id {
-            self.open.extend(self.closed.remove(&id).map(|position| Tail::new(file, position)));
+        if file_id(&file.metadata()?) == id
+            && let Some(position) = self.closed.remove(&id)
+        {
+            self.open.push(Tail::new(file, position));
         }
         Ok(())
     }
@@ -461,11 +492,13 @@ impl Files {
     fn adopt(&mut self, path: &Path, sink: &mut Sink<'_>) -> io::Result<()> {
         let file = open_log(path, &self.directory)?;
         let metadata = file.metadata()?;
-        let (id, size) = (file_id(&metadata), metadata.len());
+        let id = file_id(&metadata);
+        let size = metadata.len();
         let is_old = metadata.created().map_or(modified(&metadata), clock::unix_millis) < self.skip_before;
         if self.is_known(id) || !is_old && size > 0 && self.may_be_copy(&file, &metadata) {
             return Ok(());
         }
+
         let position = Position::new(path.into(), &file, &metadata, if is_old { size } else { 0 });
         if is_old && (position.modified + RETENTION < sink.now || self.open.len() >= MAX_OPEN_FILES) {
             self.closed.insert(id, position);
@@ -509,6 +542,7 @@ impl Splitter {
         if memchr::memchr(0, bytes).is_some() {
             return self.feed(&bytes.iter().copied().filter(|&byte| byte != 0).collect::<Vec<_>>(), at, sink);
         }
+
         self.at = at;
         let mut start = 0;
         for end in memchr::memchr_iter(b'\n', bytes) {
@@ -522,6 +556,7 @@ impl Splitter {
             }
             start = end + 1;
         }
+
         if !self.is_discarding {
             extend_line(&mut self.unfinished, &bytes[start..]);
         }
@@ -551,6 +586,7 @@ impl Splitter {
         let Some(part) = container::parse(line) else {
             return sink.push(self.at, RawLine::DEFAULT_PRIORITY, line);
         };
+
         sink.set_stream(part.is_stderr);
         let (started, joined) = &mut self.parts[usize::from(part.is_stderr)];
         if joined.is_empty() {

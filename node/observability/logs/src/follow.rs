@@ -77,6 +77,14 @@ struct Saved {
     journals: BTreeMap<String, JournalPosition>,
 }
 
+impl Saved {
+    fn write(&self, directory: &Path) -> io::Result<()> {
+        let positions = serde_json::to_vec(self)?;
+        create_private_directory(directory)?;
+        atomic_file::replace_without_sync(&directory.join(POSITIONS_FILE), &positions, atomic_file::PRIVATE)
+    }
+}
+
 struct Follower {
     service: String,
     key: String,
@@ -101,8 +109,10 @@ impl Logs {
         let mut thread = self.thread.lock();
         let needs_thread = thread.is_none() && !services.is_empty();
         self.shared.set_services(services);
+
         if needs_thread {
-            let (shared, (stop, stopped)) = (self.shared.clone(), mpsc::channel());
+            let shared = self.shared.clone();
+            let (stop, stopped) = mpsc::channel();
             let started = std::thread::Builder::new().name("logs".into()).spawn(move || {
                 while stopped.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     shared.poll(clock::now_millis());
@@ -147,11 +157,13 @@ impl Shared {
         let path = directory.join(POSITIONS_FILE);
         let store = Store::open(directory, max_bytes);
         store.expire(clock::now_millis().saturating_sub(RETENTION));
+
         let saved = fs::read(&path).map_or(Some(Saved::default()), |bytes| serde_json::from_slice(&bytes).ok());
         let saved = saved.unwrap_or_else(|| {
             store.report_damage(&path);
             Saved::default()
         });
+
         // Fewer than 1,000 lines are stored in a millisecond, so cursors rise even if the saved one is lost.
         let records = Records::new(store, saved.cursor.max(clock::now_millis() * 1000), forward);
         let sources = Mutex::new(Sources { saved, ..Sources::default() });
@@ -168,6 +180,7 @@ impl Shared {
         let mut sources = self.sources.lock();
         let patterns = services.iter().filter_map(|log| Some((log.service.clone().into_bytes(), log.pattern.clone()?)));
         *self.records.patterns.write() = patterns.collect();
+
         let mut old = take(&mut sources.followers);
         let mut has_changed = false;
         for ServiceLog { service, source, .. } in services {
@@ -189,6 +202,7 @@ impl Shared {
                 has_changed = true;
             }
         }
+
         if has_changed || !old.is_empty() {
             self.save(&mut sources);
         }
@@ -200,6 +214,7 @@ impl Shared {
         let sources = &mut *guard;
         let cursor = self.records.cursor();
         let share = MAX_POLL_COST / sources.followers.iter().filter(|follower| follower.has_backlog).count().max(1);
+
         for follower in &mut sources.followers {
             let mut sink = Sink::new(&self.records, &follower.service, now, share);
             match &mut follower.reader {
@@ -211,11 +226,13 @@ impl Shared {
                 sources.unsaved_polls.get_or_insert(0);
             }
         }
+
         sources.unsaved_polls = sources.unsaved_polls.map(|polls| polls + 1);
         // Lines that are in the store, but after the saved positions, would be repeated after a crash.
         if sources.unsaved_polls >= Some(MAX_UNSAVED_POLLS) || self.records.has_flushed_since(cursor) {
             self.save(sources);
         }
+
         self.records.store.expire(now.saturating_sub(RETENTION));
         self.publish_problems(sources);
     }
@@ -236,27 +253,29 @@ impl Shared {
         self.records.flush();
         sources.unsaved_polls = None;
         let Some(directory) = &self.directory else { return };
+
         let mut saved = Saved { cursor: self.records.cursor(), ..Saved::default() };
         for Follower { key, reader, .. } in &sources.followers {
             match reader {
-                Reader::Files(files) => saved.files.extend([(key.clone(), files.positions())]),
-                Reader::Journal(journal) => saved.journals.extend([(key.clone(), journal.position())]),
+                Reader::Files(files) => {
+                    saved.files.insert(key.clone(), files.positions());
+                }
+                Reader::Journal(journal) => {
+                    saved.journals.insert(key.clone(), journal.position());
+                }
             }
         }
-        let write = || -> io::Result<()> {
-            let positions = serde_json::to_vec(&saved)?;
-            create_private_directory(directory)?;
-            atomic_file::replace_without_sync(&directory.join(POSITIONS_FILE), &positions, atomic_file::PRIVATE)
-        };
+
         // The store reports the problems of this directory.
-        if let Err(error) = write() {
+        if let Err(error) = saved.write(directory) {
             tracing::debug!(%error, "cannot save the positions of logs");
             sources.unsaved_polls = Some(0);
         }
     }
 
     fn status(&self) -> LogsStatus {
-        let (records, problems) = (&self.records, self.problems.lock().clone());
+        let records = &self.records;
+        let problems = self.problems.lock().clone();
         LogsStatus { lines: records.lines(), dropped: records.dropped(), store: records.store.status(), problems }
     }
 }
@@ -320,6 +339,7 @@ impl FromStr for Source {
             }
             return Ok(Self::Journal(unit.into()));
         }
+
         if !text.starts_with('/') || text.contains('\0') {
             return refuse(
                 "is neither a journal unit nor an absolute path",

@@ -158,6 +158,7 @@ impl Export {
             self.state = FieldState::Length(Vec::new());
             return;
         }
+
         let text = |name: &[u8]| str::from_utf8(self.field.strip_prefix(name)?).ok();
         if let Some(message) = self.field.strip_prefix(b"MESSAGE=") {
             self.entry.message = message.into();
@@ -218,15 +219,21 @@ impl Journal {
     }
 
     pub(crate) fn problem(&self) -> Option<Finding> {
-        let text = || format!("systemd has no unit {}", self.unit);
+        if self.problem.is_some() || !self.is_unit_unknown {
+            return self.problem.clone();
+        }
+
         let hint = "find its name with `systemctl list-units --all`";
-        self.problem.clone().or_else(|| self.is_unit_unknown.then(|| Finding::warning(text()).with_hint(hint)))
+        Some(Finding::warning(format!("systemd has no unit {}", self.unit)).with_hint(hint))
     }
 
     pub(crate) fn poll(&mut self, sink: &mut Sink<'_>) {
         self.check_unit();
         let Some((mut process, mut export)) = self.reader.take() else { return self.start(sink.now) };
-        let (mut buffer, mut bytes, mut has_ended) = ([0; 16 << 10], 0, false);
+
+        let mut buffer = [0; 16 << 10];
+        let mut bytes = 0;
+        let mut has_ended = false;
         while sink.cost < sink.max_cost && !has_ended {
             let Some(Ok(length)) = process.0.stdout.as_mut().map(|pipe| pipe.read(&mut buffer)) else { break };
             has_ended = length == 0;
@@ -237,16 +244,20 @@ impl Journal {
                 self.store(entry, sink);
             }
         }
+
         let message = waiting_text(process.0.stderr.as_mut());
         if !message.is_empty() {
             self.stderr = message;
             self.problem = self.problem.take().or_else(|| self.access_problem());
         }
+
         self.backlog_polls = if bytes >= BACKLOG_BYTES { self.backlog_polls.saturating_add(1) } else { 0 };
         if has_ended {
             self.plan_restart(sink.now);
         } else if self.backlog_polls > MAX_BACKLOG_POLLS && self.position.micros / 1000 + MAX_DELAY < sink.now {
-            (self.skip_to, self.gap, self.backlog_polls) = (Some(sink.now * 1000), Some(Loss::RateLimit), 0);
+            self.skip_to = Some(sink.now * 1000);
+            self.gap = Some(Loss::RateLimit);
+            self.backlog_polls = 0;
         } else {
             if self.stderr.is_empty() && self.polls_until_start == 0 {
                 self.problem = None;
@@ -261,6 +272,7 @@ impl Journal {
             self.polls_until_start -= 1;
             return;
         }
+
         let oldest = now.saturating_sub(RETENTION) * 1000;
         let is_recent = self.position.micros >= oldest;
         let has_cursor = is_recent && !self.position.cursor.is_empty();
@@ -273,6 +285,7 @@ impl Journal {
         };
         self.gap = self.gap.or(has_cursor.then_some(Loss::JournalGap));
         self.stderr.clear();
+
         // `--follow` alone shows the last ten entries of the current boot.
         let follow = ["--follow", "--no-tail", "--boot=all"];
         let output = ["--all", "--output=export", "--output-fields=MESSAGE,PRIORITY"];
@@ -297,19 +310,27 @@ impl Journal {
         if entry.position.cursor.is_empty() {
             return;
         }
+
         let gap = self.gap.take();
         if entry.position.cursor == self.position.cursor {
             return;
         }
+
         if let Some(loss) = gap {
             sink.count(loss, self.position.entries_until(&entry.position));
         }
+
         let message = entry.message.strip_suffix(b"\n").unwrap_or(&entry.message);
         sink.push(entry.position.micros / 1000, entry.priority.unwrap_or(RawLine::DEFAULT_PRIORITY), message);
         sink.has_moved = true;
         self.position = entry.position;
-        (self.skip_to, self.failures, self.problem) = (None, 0, None);
-        (self.is_unit_unknown, self.polls_until_unit_check, self.unit_check) = (false, None, None);
+        // A new entry shows that `journalctl` works, and that the unit exists.
+        self.skip_to = None;
+        self.failures = 0;
+        self.problem = None;
+        self.is_unit_unknown = false;
+        self.polls_until_unit_check = None;
+        self.unit_check = None;
     }
 
     fn plan_restart(&mut self, now: u64) {
@@ -319,6 +340,7 @@ impl Journal {
         if self.failures == 1 || self.problem.is_some() {
             return;
         }
+
         let cause = self.stderr.lines().last().unwrap_or("no message");
         self.problem =
             Some(Finding::warning(format!("journalctl ended: {cause}")).with_hint("run `journalctl --verify`"));
@@ -339,13 +361,14 @@ impl Journal {
                 format!("cannot read the journal of {}: the agent is not in the group systemd-journal", self.unit);
             return Some(Finding::warning(text).with_hint(join_group_hint("systemd-journal")));
         }
+
         let hint = "check `Storage=` in journald.conf; in a container, mount /var/log/journal and /etc/machine-id";
         self.stderr
             .contains("No journal files were found")
             .then(|| Finding::warning("there are no journal files").with_hint(hint))
     }
 
-    /// Asks systemd about the unit until it is known or has written an entry.
+    /// Queries systemd for the unit until the unit is known or has written an entry.
     fn check_unit(&mut self) {
         if let Some(mut check) = self.unit_check.take_if(Process::has_ended) {
             self.is_unit_unknown = waiting_text(check.0.stdout.as_mut()).trim() == "LoadState=not-found";

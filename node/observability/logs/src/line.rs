@@ -30,7 +30,7 @@ static LEVEL_WORD: LazyLock<Regex> = LazyLock::new(|| {
     let any_case = format!(r"(?:\[|\[\w+:|^|\t)((?i:{words}))(?: *\]|[:\t])");
     Regex::new(&format!(r"(?-u)(?:\b|\[[0-9;]*m)({words})\b|{any_case}|^([IWEF])\d{{4}} ")).expect("a valid expression")
 });
-/// What runtimes print when a program crashes.
+/// The messages that runtimes print when a program crashes.
 static CRASH: LazyLock<Regex> = LazyLock::new(|| {
     let starts = r"Traceback \(most recent|Exception in thread |Unhandled exception|fatal error: |Fatal Python error|fail: |thread '.*panicked at ";
     Regex::new(&format!("^(?:{starts}|{EXCEPTION})|PHP (?:Fatal|Parse) error|http: panic serving"))
@@ -184,12 +184,14 @@ impl RawLine<'_> {
         let mut fields = Fields::default();
         let mut message = None;
         let (first_line, further_lines) = raw.split_at(raw.find('\n').unwrap_or(raw.len()));
+
         if let Some(groups) = pattern.and_then(|pattern| pattern.captures(&raw)) {
             for key in ["trace_id", "level"] {
                 fields.add(key, groups.name(key).map_or("", |group| group.as_str()));
             }
             message = with_message(&raw, &groups);
         }
+
         let message = message.as_deref().unwrap_or(&raw);
         let text = if let Some(object) = Object::parse(message) {
             fields.add_object(&object, MAX_DEPTH);
@@ -201,6 +203,7 @@ impl RawLine<'_> {
             fields.level = level.or_else(|| has_stack_frames(further_lines).then_some(Level::Error));
             message.to_owned()
         };
+
         let level = fields.level.or_else(|| self.level_of_priority()).unwrap_or(Level::Info);
         let service = String::from_utf8_lossy(self.service).into_owned();
         Line { at: self.at, service, level, text, trace: fields.trace, span: fields.span }
@@ -261,7 +264,8 @@ impl Fields {
             self.level = Level::of_field(value);
         } else if self.trace.is_none() && is_key(key, &TRACE_KEYS) {
             if let [_version, trace, span, _flags] = value.split('-').collect::<Vec<_>>()[..] {
-                (self.trace, self.span) = (hex_id(trace, 32), hex_id(span, 16));
+                self.trace = hex_id(trace, 32);
+                self.span = hex_id(span, 16);
             } else {
                 self.trace = trace_id(value);
             }

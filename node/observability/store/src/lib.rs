@@ -39,7 +39,7 @@ pub struct StoreStatus {
     pub bytes: u64,
     /// Records deleted to stay within the budget.
     pub evicted_records: u64,
-    /// Time of the newest of them, by partition, until that time expires.
+    /// Time of the newest evicted record, by partition, until that time expires.
     pub evicted_until: BTreeMap<Option<u64>, u64>,
     /// Records lost to write errors, or in a block larger than the budget.
     pub unwritten_records: u64,
@@ -56,7 +56,7 @@ pub struct Store {
     max_bytes: u64,
     /// Held during writes, which a stalled disk blocks for any time.
     state: Mutex<State>,
-    /// The state after the last change, for those who must not wait for a write.
+    /// The state after the last change, for readers that must not wait for a write.
     snapshot: Mutex<State>,
 }
 
@@ -158,6 +158,7 @@ impl Store {
     pub fn open(directory: &Path, max_bytes: u64) -> Self {
         let store =
             Self { directory: directory.into(), max_bytes, state: Mutex::default(), snapshot: Mutex::default() };
+
         let entries = fs::read_dir(directory).into_iter().flatten().flatten();
         let mut numbers: Vec<u64> = entries
             .filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()))
@@ -167,6 +168,7 @@ impl Store {
             })
             .collect();
         numbers.sort_unstable();
+
         let mut state = State::default();
         for number in numbers {
             state.next_number = number.saturating_add(1);
@@ -244,12 +246,13 @@ impl Store {
         let block = Block::encode(summary, data);
         self.change(|state| {
             let written = block.and_then(|block| self.write(state, summary, &block));
-            state.status.problem = written.err().map(|error| {
+            state.status.problem = None;
+            if let Err(error) = written {
                 state.status.unwritten_records += summary.records;
-                Finding::warning(format!("cannot write to {}: {error}", self.directory.display())).with_hint(
-                    "check the budget, the free space and the permissions; writing resumes without a restart",
-                )
-            });
+                let text = format!("cannot write to {}: {error}", self.directory.display());
+                let hint = "check the budget, the free space and the permissions; writing resumes without a restart";
+                state.status.problem = Some(Finding::warning(text).with_hint(hint));
+            }
         });
     }
 

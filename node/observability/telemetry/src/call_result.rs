@@ -25,14 +25,24 @@ labels! {
 impl CallResult {
     #[inline]
     pub(crate) fn of(record: &RequestRecord) -> Self {
-        match (record.error, record.delivery) {
-            (Some(error), _) if is_refusal(error) => Self::Refused,
-            (Some(error), _) if record.method.is_none() && has_reached_no_program(error) => Self::Failed,
-            _ if status(record) >= 500 => Self::Failed,
-            (_, Delivery::Stream(_) | Delivery::LongPoll) => Self::Stream,
-            (_, Delivery::Stalled) => Self::Abandoned,
-            (Some(ErrorCode::Cancelled), _) if record.status == ErrorCode::Cancelled.status() => Self::Abandoned,
-            _ => Self::Served,
+        if let Some(error) = record.error {
+            if is_refusal(error) {
+                return Self::Refused;
+            }
+            if record.method.is_none() && has_reached_no_program(error) {
+                return Self::Failed;
+            }
+        }
+        if status(record) >= 500 {
+            return Self::Failed;
+        }
+
+        let is_cancelled = record.error == Some(ErrorCode::Cancelled) && record.status == ErrorCode::Cancelled.status();
+        match record.delivery {
+            Delivery::Stream(_) | Delivery::LongPoll => Self::Stream,
+            Delivery::Stalled => Self::Abandoned,
+            Delivery::Ordinary if is_cancelled => Self::Abandoned,
+            Delivery::Ordinary => Self::Served,
         }
     }
 
