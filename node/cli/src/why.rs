@@ -1,6 +1,7 @@
 //! `starling why`: the settings, routes and endpoints of a service, or what happens to one request for it.
 
 mod crossing;
+mod request;
 
 use std::collections::BTreeSet;
 
@@ -13,12 +14,11 @@ use starling_apply::{Explanation, authorizer, offered_ports, store_with_trials, 
 use starling_config::default;
 use starling_documents::{MeshLink, Store};
 use starling_policy::Call;
-use starling_proto::{
-    HeaderList, Known, MeshName, ONLY_PODS_LABEL, POD_LABEL, POD_SUFFIX, Protocol, ServiceName, joined,
-};
+use starling_proto::{HeaderList, Known, MeshName, ONLY_PODS_LABEL, POD_LABEL, POD_SUFFIX, Protocol, ServiceName};
 use starling_routes::{Request, RouteTable, ServiceRoutes};
 
-use self::crossing::{Crossing, UNKNOWN_EXPORT};
+use self::crossing::Crossing;
+use self::request::{PodIpDecision, Pods, Quotas, RequestExplanation, Routing};
 use crate::args::{Global, service};
 use crate::documents::sign::agent_documents;
 use crate::failure::{Exit, Failure};
@@ -70,7 +70,8 @@ const SETTINGS: Listing<SettingReport> = Listing {
 };
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
-    let (client, documents) = (global.client(), agent_documents(global).await);
+    let client = global.client();
+    let documents = agent_documents(global).await;
     let is_request = arguments.from.is_some()
         || arguments.method.is_some()
         || arguments.port.is_some()
@@ -80,6 +81,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let store = documents.as_ref().map(store_with_trials).transpose()?;
     let table = store.as_ref().map(table_of).unwrap_or_default();
     let links = links_of(store.as_ref(), &[]);
+
     let is_import = |service: &ServiceName| links.iter().any(|link| link.imports.values().any(|name| name == service));
     let find = async |service: &ServiceName| match client.why(service).await {
         Err(ClientError::NotFound(_)) if table.names().any(|name| name == service) || is_import(service) => {
@@ -92,18 +94,21 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     };
     let (service, report) = look_up(&arguments.name.service, find).await?;
     let crossing = Crossing::load(global, arguments.from.as_ref(), &service, is_request).await;
-    let link_rows = crossing.as_ref().map(Crossing::rows).unwrap_or_default();
 
     if is_request {
         let trials = documents.as_ref().map_or(&[][..], |documents| &documents.trials);
         print_trials(trials, |name| name.namespace == service.namespace() || name.namespace.is_empty());
         if let Some(reason) = crossing::denial(&links, arguments.from.as_ref(), &service, crossing.as_ref()) {
-            let value = json!({ "allowed": false, "reason": reason, "audited": null, "link": crossing });
-            let rows = [vec![("request", "denied".to_owned()), ("because", reason)], link_rows].concat();
-            return print_result(global.output, "denied", &value, &rows);
+            let explanation = RequestExplanation { reason, link: crossing, ..RequestExplanation::default() };
+            // A denial by a link always has this key, even if no gateway has reported the link.
+            let mut value = explanation.to_value();
+            value["link"] = json!(explanation.link);
+            return print_result(global.output, explanation.verdict(), &value, &explanation.rows());
         }
         return explain_request(global, &service, arguments, store.as_ref(), &table, &links, crossing).await;
     }
+
+    let link_rows = crossing.as_ref().map(Crossing::rows).unwrap_or_default();
     let rules = routes::rules(global, &service, table.service(&service)).await;
     match global.output {
         Format::Json | Format::Yaml if rules.is_empty() && crossing.is_none() => print_document(global.output, &report),
@@ -196,88 +201,63 @@ async fn explain_request(
     let audited = decision.and_then(|decision| decision.audited).map(|reason| reason.to_string());
 
     let faults = if http.is_some() { routes.map_or(&[][..], ServiceRoutes::faults) } else { &[] };
-    let faults: Vec<_> =
+    let faults =
         faults.iter().filter(|fault| fault.is_for(caller)).map(|fault| format!("{}: {fault}", fault.name)).collect();
-
-    let verdict = if allowed { "allowed" } else { "denied" };
-    let mut value = json!({ "allowed": allowed, "reason": reason, "audited": audited });
     let used_up = quota::used_up(&global.client(), &quotas, &call, &headers).await;
-    if !quotas.is_empty() {
-        value["quotas"] = json!(quotas.keys().collect::<Vec<_>>());
-        value["used_up"] = json!(used_up);
-    }
-    if routes.is_some() {
-        (value["route"], value["faults"]) = (json!(route), json!(faults));
-    }
-    let result = if allowed && !used_up.is_empty() { "allowed, but over a quota: it gets 429" } else { verdict };
-    let mut rows = vec![("request", result.to_owned()), ("because", reason)];
-    rows.extend(
-        audited.map(|audited| ("audit", format!("would be {}: {audited}", if allowed { "denied" } else { "allowed" }))),
-    );
-    if origin(links, to).is_some() && crossing.as_ref().and_then(Crossing::lists_caller).is_none() {
-        rows.push(("other mesh", UNKNOWN_EXPORT.to_owned()));
-    }
-    if let Some(crossing) = crossing {
-        rows.extend(crossing.rows());
-        value["link"] = json!(crossing);
-    }
-    rows.extend(imports.rows);
-    if !denied_by_default.is_empty() {
-        value["denied_by_default"] = json!(denied_by_default);
-        rows.push(("no Allow policy", joined(&denied_by_default)));
-    }
-    if arguments.port.is_some_and(|called| called != port) && port != 0 {
-        value["port"] = json!(port);
-        rows.push(("port", format!("{port}, the default: no instance declares the called port")));
-    }
-    if let Some(decision) = at_pod_ip {
-        let verdict = if decision.allowed { "allowed" } else { "denied" };
-        value["undeclared_port"] = json!({ "allowed": decision.allowed, "reason": decision.reason.to_string() });
-        rows.push(("pod IP", format!("{verdict} if no Service leads to that port: {}", decision.reason)));
-    }
-    if !inherited.is_empty() {
-        value["inherited"] = json!(inherited);
-        rows.push(("inherits", format!("the policies of {}: same instance and port", joined(&inherited))));
-    }
-    rows.extend(route.iter().flat_map(RouteReport::rows).chain(faults.into_iter().map(|fault| ("fault", fault))));
-    for limit in quotas.into_keys() {
-        rows.push(("quota", if used_up.contains(&limit) { format!("{limit} (used up)") } else { limit }));
-    }
 
-    let backends = rule.iter().flat_map(|rule| rule.backends.iter().filter(|backend| rule.share(backend) > 0.0));
-    let only_pods = admitting_only_pods(global, backends.map(|backend| &backend.service).chain([to]).collect()).await;
-    if !only_pods.is_empty() {
-        value["only_pods"] = json!(only_pods);
-        rows.push(("NetworkPolicy", format!("denies callers outside the cluster at {}", joined(only_pods))));
-    }
+    let weighted = rule.iter().flat_map(|rule| rule.backends.iter().filter(|backend| rule.share(backend) > 0.0));
+    let only_pods = admitting_only_pods(global, weighted.map(|backend| &backend.service).chain([to]).collect()).await;
 
-    let mut direct_calls = Vec::new();
-    if has_pods(global, to).await {
-        direct_calls = direct::of_service(global, to).await;
-        value["direct"] = json!(direct_calls);
+    let pods = if has_pods(global, to).await {
+        Some(Pods {
+            direct_calls: direct::of_service(global, to).await,
+            is_protected: authorizer.policies().protects(to, None),
+            covers_all_nodes: global.remote_key.is_some(),
+        })
+    } else {
+        None
+    };
 
-        if authorizer.policies().protects(to, None) {
-            let hint = if global.remote_key.is_none() { "; --key lists those on all nodes" } else { "" };
-            rows.push((
-                "direct",
-                format!("captured pods refuse connections around the mesh, even from allowed callers{hint}"),
-            ));
-        }
-    }
-
-    print_result(global.output, verdict, &value, &rows)?;
-    print_section(global.output, &direct::LISTING, &direct_calls)?;
-    let RouteReport { backends, settings, .. } = route.unwrap_or_default();
-    print_section(global.output, &BACKENDS, &backends)?;
-    print_section(global.output, &SETTINGS, &settings)
+    let is_export_unknown = origin(links, to).is_some() && crossing.as_ref().and_then(Crossing::lists_caller).is_none();
+    let uses_default_port = arguments.port.is_some_and(|called| called != port) && port != 0;
+    let explanation = RequestExplanation {
+        allowed,
+        reason,
+        audited,
+        quotas: (!quotas.is_empty()).then(|| Quotas { limits: quotas.into_keys().collect(), used_up }),
+        routing: routes.is_some().then_some(Routing { route, faults }),
+        link: crossing,
+        is_export_unknown,
+        import_rows: imports.rows,
+        denied_by_default,
+        port: uses_default_port.then_some(port),
+        undeclared_port: at_pod_ip.map(PodIpDecision::from),
+        inherited,
+        only_pods,
+        pods,
+    };
+    print_explanation(global.output, &explanation)
 }
 
-async fn admitting_only_pods<'s>(global: &Global, services: BTreeSet<&'s ServiceName>) -> Vec<&'s ServiceName> {
+fn print_explanation(format: Format, explanation: &RequestExplanation) -> Result<(), Failure> {
+    print_result(format, explanation.verdict(), &explanation.to_value(), &explanation.rows())?;
+
+    if let Some(pods) = &explanation.pods {
+        print_section(format, &direct::LISTING, &pods.direct_calls)?;
+    }
+    if let Some(Routing { route: Some(route), .. }) = &explanation.routing {
+        print_section(format, &BACKENDS, &route.backends)?;
+        print_section(format, &SETTINGS, &route.settings)?;
+    }
+    Ok(())
+}
+
+async fn admitting_only_pods(global: &Global, services: BTreeSet<&ServiceName>) -> Vec<ServiceName> {
     let mut found = Vec::new();
     for service in services {
         let endpoints = global.client().endpoints(service).await.unwrap_or_default();
         if endpoints.iter().any(|endpoint| endpoint.labels.contains_key(ONLY_PODS_LABEL)) {
-            found.push(service);
+            found.push(service.clone());
         }
     }
     found
