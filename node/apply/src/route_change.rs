@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_admin::Client;
 use starling_documents::{Document, DocumentName, Refusal, Store, TrialDocument};
-use starling_proto::{Finding, clock, node_list};
+use starling_proto::{Finding, Severity, clock, node_list};
 use starling_routes::{GRPC_ROUTE, HTTP_ROUTE, KEEP_VERSION, Route, RouteTable, Rule};
 
 use crate::instances::Instances;
@@ -37,10 +37,15 @@ pub struct RouteChange {
 pub struct Surprise<'c> {
     /// The changed route.
     pub route: &'c DocumentName,
-    /// Key, cause and hint.
-    pub problem: Finding,
+    /// The difference, at a key of the route.
+    pub finding: Finding,
+}
+
+impl Surprise<'_> {
     /// Whether the change needs `--force`.
-    pub is_blocking: bool,
+    pub fn is_blocking(&self) -> bool {
+        self.finding.severity == Severity::Error
+    }
 }
 
 impl RouteChange {
@@ -139,27 +144,27 @@ impl RouteChange {
     fn surprises_with(&self, older_members: &[String], intended: Option<usize>) -> Vec<Surprise<'_>> {
         let mut found = Vec::new();
         for route in self.routes() {
-            let blocking = |problem| Surprise { route: &route.name, problem, is_blocking: true };
+            let surprise = |finding| Surprise { route: &route.name, finding };
             let previous = self.previous(route);
             let known = previous.map(|previous| self.effect(&self.before).surprises(previous)).unwrap_or_default();
 
             for (rule, problem) in self.effect(&self.after).surprises(route) {
                 if Some(rule) == intended || !known.iter().any(|(_, known)| known.message == problem.message) {
-                    found.push(blocking(problem));
+                    found.push(surprise(problem));
                 }
             }
 
             let in_vain = previous.map(|previous| self.effect(&self.after).raised_in_vain(route, previous));
-            found.extend(in_vain.into_iter().flatten().map(blocking));
+            found.extend(in_vain.into_iter().flatten().map(surprise));
 
             if !older_members.is_empty()
                 && let Some((key, result)) = self.newer_feature(route)
             {
                 let cause = format!("{} run an older version, and would {result}", node_list(older_members));
-                let problem = Finding::error_at(key, cause, "upgrade them first");
                 // A member that ignores the route already must not block its rollback.
                 let was_ignored = route.keeps_version && previous.is_some_and(|previous| previous.keeps_version);
-                found.push(Surprise { route: &route.name, problem, is_blocking: !was_ignored });
+                let severity = if was_ignored { Severity::Warning } else { Severity::Error };
+                found.push(surprise(Finding::new(severity, cause).at(key).with_hint("upgrade them first")));
             }
         }
         found

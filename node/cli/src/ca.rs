@@ -18,7 +18,7 @@ use starling_config::{default, suggest};
 use starling_documents::{Authority, Hash, MeshSpec, Store};
 use starling_identity::Identity;
 use starling_identity::ca::{self, EnrollerRequest, IssueRequest, Promotion, RecoveryKey, RemoveRequest};
-use starling_proto::{POD_SUFFIX, ServiceNameError, ServicePattern, TrustDomain, joined, node_list};
+use starling_proto::{Finding, POD_SUFFIX, ServiceNameError, ServicePattern, TrustDomain, joined, node_list};
 use zeroize::Zeroizing;
 
 use crate::admin::OwnerArguments;
@@ -26,7 +26,7 @@ use crate::args::{Global, duration, path};
 use crate::documents::sign::{KnownArguments, agent_documents, publish, show_recovery_key};
 use crate::failure::{Exit, Failure};
 use crate::kept_certificates;
-use crate::output::{print_result, time_and_remaining};
+use crate::output::{self, print_result, time_and_remaining};
 use crate::seen_certificates::SeenCertificates;
 
 #[derive(Debug, Subcommand)]
@@ -104,38 +104,44 @@ fn issue(global: &Global, request: &IssueRequest) -> Result<(), Failure> {
     let issued = ca::issue(request)?;
     let not_after = timestamp(issued.not_after)?;
     if issued.ends_with_root {
-        eprintln!(
-            "warning: the certificate ends on {not_after:.0} with the root of the mesh, before the requested time\n  \
-             hint: make a new root in time; `starling ca init --dir NEW`, then issue all identities from it"
-        );
+        let message =
+            format!("the certificate ends on {not_after:.0} with the root of the mesh, before the requested time");
+        let hint = "make a new root in time; `starling ca init --dir NEW`, then issue all identities from it";
+        output::report(&Finding::warning(message).with_hint(hint));
     }
     if request.force && is_new && issued.services.is_empty() {
-        eprintln!(
-            "warning: {} had no certificate whose services could be kept, so the new one names none\n  hint: name each with \
-             --service. If the host has joined with a token, use `starling join --force` with another one instead: this \
-             identity has a new key, and the mesh refuses a second key for {}",
-            request.out.display(),
+        let message = format!(
+            "{} had no certificate whose services could be kept, so the new one names none",
+            request.out.display()
+        );
+        let hint = format!(
+            "name each with --service. If the host has joined with a token, use `starling join --force` with \
+             another one instead: this identity has a new key, and the mesh refuses a second key for {}",
             request.name
         );
+        output::report(&Finding::warning(message).with_hint(hint));
     }
     if !issued.dropped.is_empty() {
-        eprintln!(
-            "warning: the replaced certificate also named {}\n  hint: if the node still runs them, issue it again with one \
-             --service for each, or without --service to keep all",
-            joined(&issued.dropped)
-        );
+        let message = format!("the replaced certificate also named {}", joined(&issued.dropped));
+        let hint =
+            "if the node still runs them, issue it again with one --service for each, or without --service to keep all";
+        output::report(&Finding::warning(message).with_hint(hint));
     }
     if let Some(other) = &issued.replaced_node {
-        eprintln!(
-            "warning: {} had the identity of node {other}; {} has a new gossip key, and with it a new id\n  \
-             hint: if an agent runs as {1}, restart it after you install the files: a reload refuses a new key. Use one --out \
-             directory for each node to keep keys and services",
+        let message = format!(
+            "{} had the identity of node {other}; {} has a new gossip key, and with it a new id",
             request.out.display(),
             request.name
         );
+        let hint = format!(
+            "if an agent runs as {}, restart it after you install the files: a reload refuses a new key. Use \
+             one --out directory for each node to keep keys and services",
+            request.name
+        );
+        output::report(&Finding::warning(message).with_hint(hint));
     }
     for warning in ca::check_permissions(&request.dir) {
-        eprintln!("warning: {warning}\n  hint: {}", warning.hint);
+        output::report(&warning);
     }
     let shown = request.out.display().to_string();
     let spiffe = issued.spiffe.to_string();
@@ -286,7 +292,8 @@ async fn warn_of_removed_root(global: &Global, out: &Path) -> Option<()> {
 
     refused.is_of_removed_authority().then(|| {
         let hint = "this is an outdated copy of the CA directory; use the current one";
-        eprintln!("warning: the mesh refuses this certificate: {}\n  hint: {hint}", refused.detail);
+        let message = format!("the mesh refuses this certificate: {}", refused.detail);
+        output::report_multiline(&Finding::warning(message).with_hint(hint));
     })
 }
 
@@ -358,10 +365,9 @@ pub(super) async fn rotate(global: &Global, owner: &OwnerArguments) -> Result<()
     let (name, change) = ca::rotate(owner.dir.path(global)?, documents)?;
     if !owner.out.is_given() && agent_documents(global).await?.is_none() {
         show_recovery_key(change.recovery_key.as_ref());
-        eprintln!(
-            "warning: no agent runs here\n  hint: run any `starling ca` command beside an agent, which passes the new root on, \
-             or use --out"
-        );
+        let message = "no agent runs here";
+        let hint = "run any `starling ca` command beside an agent, which passes the new root on, or use --out";
+        output::report(&Finding::warning(message).with_hint(hint));
         let value = json!({ "root": name, "published": false });
         return print_result(global.output, &name, &value, &[("root", name.clone())]);
     }

@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use starling_documents::RefusalKind;
 use starling_experiment::{InternalCommand, Scenario};
 use starling_manifest::{read_one, refuse_file};
-use starling_proto::{ServiceName, duration};
+use starling_proto::{Finding, ServiceName, duration};
 
 use crate::args::{Global, duration, path, service};
 use crate::chaos::hosts::{DownArguments, ExecArguments, UpArguments, directory_of, down, exec, replace_process, up};
@@ -27,7 +27,7 @@ use crate::chaos::target::Target;
 use crate::chaos::toxiproxy::{listen_address, serve_toxiproxy};
 use crate::documents::sign::SignerArguments;
 use crate::failure::Failure;
-use crate::output::{print_result, time_and_remaining};
+use crate::output::{self, print_result, time_and_remaining};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -318,7 +318,7 @@ async fn run_scenario(global: &Global, arguments: &ScenarioArguments) -> Result<
         return Err(refuse(RefusalKind::NotFound, unknown));
     }
     if global.tunnel.is_some() && !scenario.probes.is_empty() {
-        eprintln!("note: `http` and `run` probes run on this machine, not in the cluster");
+        output::report(&Finding::note("`http` and `run` probes run on this machine, not in the cluster"));
     }
     let injector = Injector::new(&target, arguments.experiment.force);
     play_scenario(&scenario, &injector, &directory_of(file)?, &arguments.experiment.reports).await

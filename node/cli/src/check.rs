@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, counted, print_document, sanitize, write_stdout};
+use crate::output::{self, Format, counted, print_document, sanitize, write_stdout};
 use crate::production;
 
 /// Interval of the checks with `--wait`.
@@ -95,7 +95,8 @@ fn check_lines(reports: &[CheckReport]) -> String {
         };
         let _ = writeln!(text, "{state:7}  {:width$}  {}", sanitize(&report.check), sanitize(&report.found));
         if !report.hint.is_empty() {
-            let _ = writeln!(text, "{:7}  {:width$}  hint: {}", "", "", sanitize(&report.hint));
+            // The hint begins below the text, after the columns of the state and the name.
+            let _ = writeln!(text, "{}", output::hint_line(7 + 2 + width + 2, &sanitize(&report.hint)));
         }
     }
     text

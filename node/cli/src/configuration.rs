@@ -7,10 +7,11 @@ use starling_admin::{Client, ReloadReport};
 use starling_config::{self as config, ConfigError, ConfigProblem, Host, Loaded, SetValue};
 use starling_identity::ca;
 use starling_identity::{Identity, IdentityFiles};
+use starling_proto::Finding;
 
 use crate::args::{Configuration, Global};
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, Listing, column, counted, print_document, write_stdout};
+use crate::output::{self, Format, Listing, column, counted, print_document, write_stdout};
 use crate::runtime::block_on;
 
 #[derive(Debug, Args)]
@@ -47,7 +48,9 @@ pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<
             let (services, listeners) = (counted(services, "service"), counted(listeners, "listener"));
             write_stdout(&format!("ok: node {}, {services}, {listeners}\n", config.node.name))?;
             // Warnings go to stderr, so that stdout stays parseable.
-            loaded.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+            for warning in &loaded.warnings {
+                output::report_multiline(&Finding::warning(warning.to_string()));
+            }
             if global.output == Format::Name {
                 Ok(())
             } else {
@@ -195,7 +198,7 @@ pub(super) async fn reload(global: &Global) -> Result<(), Failure> {
 
 pub(super) fn print_changes(global: &Global, report: &ReloadReport) -> Result<(), Failure> {
     for warning in &report.warnings {
-        eprintln!("warning: {warning}");
+        output::report_multiline(&Finding::warning(warning));
     }
     match global.output {
         Format::Json | Format::Yaml => print_document(global.output, report),

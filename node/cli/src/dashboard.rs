@@ -23,7 +23,7 @@ use starling_admin_server::{dashboard_files, error_response, require_local_host,
 use starling_apply::store_of;
 use starling_documents::{Document, MESH_KIND, Store};
 use starling_history::{BreakdownReport, Dimension, SpanKind, SpanVerdict, Trace};
-use starling_proto::ServiceName;
+use starling_proto::{Finding, ServiceName};
 use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
 
@@ -32,7 +32,7 @@ use crate::documents::diff::changed_lines;
 use crate::failure::{Exit, Failure};
 use crate::observe::search::{mesh_search, trace_id};
 use crate::observe::trace::{find_trace, list_traces};
-use crate::output::{counted, write_stdout};
+use crate::output::{self, counted, write_stdout};
 use crate::runtime::ShutdownSignals;
 
 /// Maximum number of rows of the list of traces, and of documents: the newest.
@@ -77,10 +77,14 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     write_stdout(&format!("{address}\n"))?;
     eprintln!("The address works once. Ctrl-C ends the dashboard.");
     if global.remote_key.is_none() {
-        eprintln!("note: traces and logs are those of this host; --key adds the others");
+        output::report(&Finding::note("traces and logs are those of this host; --key adds the others"));
     }
-    let _redirect = (!arguments.no_open)
-        .then(|| open_browser(&address).inspect_err(|error| eprintln!("note: {error}; open the address yourself")));
+
+    // The temporary file that redirects the browser exists for as long as this value.
+    let redirect = (!arguments.no_open).then(|| open_browser(&address));
+    if let Some(Err(error)) = &redirect {
+        output::report_multiline(&Finding::note(format!("{error}; open the address yourself")));
+    }
     tokio::select! {
         () = serve_routes(listener, router(Arc::new(dashboard))) => {}
         _ = signals.next() => {}

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use starling_admin::{CallsReport, Client, ClientError, DirectCallReport, MemberReport, SharedSigner};
 use starling_policy::Policies;
-use starling_proto::{DirectResult, POD_SUFFIX, ServiceName, short_list};
+use starling_proto::{DirectResult, Finding, POD_SUFFIX, ServiceName, short_list};
 
 use crate::args::Global;
 use crate::members::{is_up, query_members};
-use crate::output::{Listing, ago, column, sanitize};
+use crate::output::{self, Listing, ago, column};
 
 /// Maximum delay of a command that only mentions direct callers. An urgent policy must not wait for a node that hangs.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -42,7 +42,7 @@ pub(crate) fn merge(reports: &[(String, CallsReport)]) -> Vec<DirectCallReport> 
             Some(direct) => {
                 calls.extend(direct.calls.iter().cloned());
                 if direct.incomplete {
-                    eprintln!("warning: {node} could not record all direct callers");
+                    output::report(&Finding::warning(format!("{node} could not record all direct callers")));
                 }
             }
             None if node.ends_with(POD_SUFFIX) => older.push(node.as_str()),
@@ -50,7 +50,8 @@ pub(crate) fn merge(reports: &[(String, CallsReport)]) -> Vec<DirectCallReport> 
         }
     }
     if !older.is_empty() {
-        eprintln!("warning: the version of {} does not record direct callers", short_list(&older, MAX_NAMES));
+        let message = format!("the version of {} does not record direct callers", short_list(&older, MAX_NAMES));
+        output::report(&Finding::warning(message));
     }
 
     let key = |call: &DirectCallReport| (call.dst.clone(), call.port, call.protocol.clone(), call.address);
@@ -82,7 +83,8 @@ async fn query(global: &Global, key: Option<&SharedSigner>) -> Vec<DirectCallRep
         }
     }
     if !missing.is_empty() {
-        eprintln!("warning: the direct callers on {} are unknown", short_list(&missing, MAX_NAMES));
+        let message = format!("the direct callers on {} are unknown", short_list(&missing, MAX_NAMES));
+        output::report(&Finding::warning(message));
     }
     merge(&reports)
 }
@@ -112,6 +114,6 @@ pub(crate) fn warn(calls: &[DirectCallReport], before: &Policies, after: &Polici
     for ((result, hint), calls) in groups {
         let subject = if result == DirectResult::Denied { "this change" } else { "enforcing this change" };
         let calls = short_list(&Vec::from_iter(calls), MAX_NAMES);
-        eprintln!("warning: {subject} blocks direct connections: {}\n  hint: {}", sanitize(&calls), sanitize(hint));
+        output::report(&Finding::warning(format!("{subject} blocks direct connections: {calls}")).with_hint(hint));
     }
 }

@@ -8,8 +8,9 @@ use starling_apply::PublishError;
 use starling_config::{ConfigError, without_secrets};
 use starling_documents::{Refusal, RefusalKind};
 use starling_identity::ca::CaError;
+use starling_proto::Finding;
 
-use crate::output::{counted, sanitize};
+use crate::output::{counted, format_finding, sanitize};
 
 const BROKEN_PIPE: &str = "stdout is closed";
 
@@ -33,13 +34,13 @@ pub(super) enum Exit {
 #[derive(Debug)]
 pub(super) struct Failure {
     exit: Exit,
-    message: String,
-    hint: String,
+    finding: Finding,
 }
 
 impl Failure {
     pub(super) fn new(exit: Exit, message: impl Into<String>, hint: impl Into<String>) -> Self {
-        Self { exit, message: without_secrets(&message.into()), hint: without_secrets(&hint.into()) }
+        let finding = Finding::error(without_secrets(&message.into())).with_hint(without_secrets(&hint.into()));
+        Self { exit, finding }
     }
 
     /// Exit code 1, without a hint.
@@ -62,15 +63,15 @@ impl Failure {
     }
 
     pub(super) fn message(&self) -> &str {
-        &self.message
+        &self.finding.message
     }
 
     pub(super) fn hint(&self) -> &str {
-        &self.hint
+        &self.finding.hint
     }
 
     pub(super) fn with_message(self, message: String) -> Self {
-        Self::new(self.exit, message, self.hint)
+        Self::new(self.exit, message, self.finding.hint)
     }
 
     pub(super) fn with_exit(self, exit: Exit) -> Self {
@@ -85,14 +86,14 @@ impl Failure {
 
     /// Whether the reader of stdout has closed it, as `head` does. That is no error.
     pub(super) fn is_broken_pipe(&self) -> bool {
-        self.message == BROKEN_PIPE
+        self.finding.message == BROKEN_PIPE
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error: {}", self.message)?;
-        if self.hint.is_empty() { Ok(()) } else { write!(f, "\n  hint: {}", self.hint) }
+        // A message may have several lines, so the code that builds it sanitizes its parts.
+        f.write_str(&format_finding(&self.finding, str::to_owned))
     }
 }
 

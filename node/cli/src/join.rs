@@ -21,11 +21,11 @@ use starling_membership::{
     EnrollClient, EnrollError, Enrolled, JoinRequest, PodJoinRequest, RenewRequest, known_addresses,
     renew_own_certificate, stored_seeds,
 };
-use starling_proto::{NodeId, Seed, ServicePattern, ServicePatterns, TransportMode, clock, joined, text_file};
+use starling_proto::{Finding, NodeId, Seed, ServicePattern, ServicePatterns, TransportMode, clock, joined, text_file};
 
 use crate::args::{Global, path};
 use crate::failure::{Exit, Failure};
-use crate::output::{print_result, time_and_remaining};
+use crate::output::{self, print_result, time_and_remaining};
 use crate::setup;
 
 /// Maximum size of a file with a token, in bytes.
@@ -98,12 +98,11 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 
     let identity = Identity::load(&arguments.dir).map_err(Failure::failed)?;
     if let Some(old) = before.filter(|old| old.spiffe() != identity.spiffe() && old.node_id() != identity.node_id()) {
-        eprintln!(
-            "warning: the new name has a new key, and a backup of {} can still join as before\n  hint: unless another host \
-             uses that key, revoke it: `starling revoke {} --dir CA`",
-            old.spiffe().node(),
-            old.node_id()
-        );
+        let message =
+            format!("the new name has a new key, and a backup of {} can still join as before", old.spiffe().node());
+        let hint =
+            format!("unless another host uses that key, revoke it: `starling revoke {} --dir CA`", old.node_id());
+        output::report(&Finding::warning(message).with_hint(hint));
     }
 
     let next = if arguments.start {
@@ -373,7 +372,8 @@ async fn replace_unusable(config: &Config) -> Option<IdentityFiles> {
         }
         // Loading the identity reports the certificate's error next.
         Err(error) => {
-            eprintln!("warning: the certificate of this node cannot be used, and was not renewed: {error}");
+            let message = format!("the certificate of this node cannot be used, and was not renewed: {error}");
+            output::report_multiline(&Finding::warning(message));
             (!matches!(error, EnrollError::Refused { .. })).then(IdentityFiles::default)
         }
     }
@@ -417,7 +417,7 @@ pub(super) fn hide_token(token: Option<&str>) {
     let is_hidden = |token: &&str| token.trim_start().starts_with(TOKEN_PREFIX) && replace_token(&mut arguments, token);
     let Some(token) = token.filter(is_hidden) else { return };
     if let Err(error) = exec_with_stdin(&arguments, token) {
-        eprintln!("warning: other users of this host can read the token: {error}");
+        output::report_multiline(&Finding::warning(format!("other users of this host can read the token: {error}")));
     }
 }
 

@@ -25,7 +25,7 @@ use starling_kubernetes::cni::{self, NodeDirs};
 use starling_kubernetes::lifecycle::{self, NodeLauncher};
 use starling_kubernetes::sidecar::Sidecar;
 use starling_kubernetes::{Settings, cleanup, controller, gateway, webhook};
-use starling_proto::{LinkName, Seed, ServicePattern, TrustDomain};
+use starling_proto::{Finding, LinkName, Seed, ServicePattern, TrustDomain};
 use tracing::level_filters::LevelFilter;
 use tracing_appender::non_blocking::WorkerGuard;
 
@@ -34,7 +34,7 @@ use crate::args::{Configuration, Global, path};
 use crate::failure::{Exit, Failure};
 use crate::join;
 use crate::log::start_log;
-use crate::output::{Format, print_document, write_stdout};
+use crate::output::{self, Format, print_document, write_stdout};
 use crate::runtime::{ShutdownSignals, block_on};
 
 /// Agents with the network of a Kubernetes node have no listeners for its programs, which could call as any service.
@@ -336,11 +336,11 @@ fn trust(options: &AccessOptions) -> Result<ClusterTrust, Failure> {
 
 async fn warn_of_key_url(trust: &ClusterTrust) {
     if let Err(cause) = Box::pin(starling_agent::check_key_url(&trust.url, trust.url_ca.as_deref())).await {
-        eprintln!(
-            "warning: {}: {cause}; no pod can join after the cluster has replaced its signing keys\n  hint: on the enrollers, \
-             set url to an address that they can read, or url_token_file to a token that may read this one",
-            trust.url
-        );
+        let message =
+            format!("{}: {cause}; no pod can join after the cluster has replaced its signing keys", trust.url);
+        let hint = "on the enrollers, set url to an address that they can read, or url_token_file to a token that \
+             may read this one";
+        output::report_multiline(&Finding::warning(message).with_hint(hint));
     }
 }
 
@@ -493,7 +493,9 @@ pub(super) async fn inject(global: &Global, arguments: InjectArguments) -> Resul
     let mut manifests = starling_manifest::read_kubernetes(&arguments.file)?;
     let failed = |cause: &str| format!("{}: {cause}", arguments.file.display());
     let injected = sidecar.inject_all(&mut manifests).map_err(|cause| Failure::failed(failed(&cause)))?;
-    injected.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    for warning in &injected.warnings {
+        output::report_multiline(&Finding::warning(warning));
+    }
     if injected.pods == 0 {
         let hint = "pods, and all objects with a pod template, get a sidecar";
         return Err(Failure::new(Exit::Failed, failed("no object has got a sidecar"), hint));

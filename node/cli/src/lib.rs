@@ -73,6 +73,7 @@ use starling_config::default::ADMIN_SOCKET;
 use starling_host::memory::forbid_core_files;
 use starling_kubernetes::access::{ClusterTunnel, has_kubeconfig};
 use starling_kubernetes::cni::NodeDirs;
+use starling_proto::Finding;
 
 #[derive(Debug, Parser)]
 #[command(name = "starling", version, about = "A service mesh without a control plane", propagate_version = true)]
@@ -245,7 +246,8 @@ pub fn run() -> ExitCode {
 
     // Many commands read private keys, not only the agent.
     if let Err(error) = forbid_core_files() {
-        eprintln!("warning: a core file of this process would contain its keys: {error}");
+        let message = format!("a core file of this process would contain its keys: {error}");
+        output::report_multiline(&Finding::warning(message));
     }
 
     let (mut cli, matches) = parse();
@@ -261,7 +263,7 @@ pub fn run() -> ExitCode {
         Err(failure) => {
             let code = failure.report();
             if failure.exit() == Exit::Unreachable && could_use_cluster && has_kubeconfig() {
-                eprintln!("  hint: for the cluster in your kubeconfig, add --kube or set STARLING_KUBE=1");
+                output::report_hint("for the cluster in your kubeconfig, add --kube or set STARLING_KUBE=1");
             }
             code
         }

@@ -8,12 +8,12 @@ use clap::Args;
 use futures_util::{StreamExt, stream};
 use serde_json::json;
 use starling_admin::{CertificateReport, Client, ClientError, MemberReport, MemberState, SharedSigner};
-use starling_proto::{NodeId, ServicePattern, short_list};
+use starling_proto::{Finding, NodeId, ServicePattern, short_list};
 
 use crate::args::Global;
 use crate::failure::Failure;
 use crate::output::{
-    Format, Listing, ago, column, filter_by_names, print_document, print_result, time_and_remaining, wide_column,
+    self, Format, Listing, ago, column, filter_by_names, print_document, print_result, time_and_remaining, wide_column,
     write_stdout, yes_no,
 };
 
@@ -173,11 +173,9 @@ pub(super) async fn force_leave(global: &Global, arguments: &ForceLeaveArguments
     let listed = global.client().members().await?;
     let member = global.client().force_leave(&arguments.member, arguments.prune).await?;
     if listed.iter().all(|other| other.id != member.id) {
-        eprintln!(
-            "warning: only this host forgets {}, which it has not seen since its start\n  hint: repeat the command on \
-             hosts where `starling check` names it",
-            member.name
-        );
+        let message = format!("only this host forgets {}, which it has not seen since its start", member.name);
+        let hint = "repeat the command on hosts where `starling check` names it";
+        output::report(&Finding::warning(message).with_hint(hint));
     }
 
     let value = json!({ "name": member.name, "id": member.id, "state": member.state, "pruned": arguments.prune });

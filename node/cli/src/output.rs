@@ -1,4 +1,6 @@
-//! Output of the commands: tables, JSON and YAML. Tables round numbers and times; JSON and YAML have exact values.
+//! Output of the commands: tables, JSON and YAML on stdout, and findings on stderr.
+//!
+//! Tables round numbers and times; JSON and YAML have exact values.
 
 use std::io::{self, Write};
 use std::time::Duration;
@@ -7,12 +9,14 @@ use clap::ValueEnum;
 use comfy_table::{ColumnConstraint, Table, Width, presets};
 use jiff::Timestamp;
 use serde::Serialize;
-use starling_proto::duration;
+use starling_proto::{Finding, Severity, duration};
 
 use crate::failure::{Exit, Failure};
 
 /// Spaces between two columns.
 const GAP: u16 = 2;
+/// Spaces before the hint of a finding.
+pub(super) const HINT_INDENT: usize = 2;
 
 /// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -176,9 +180,48 @@ pub(super) fn write_stdout(text: &str) -> io::Result<()> {
     out.flush()
 }
 
+/// Prints a finding to stderr, with its control characters replaced.
+pub(super) fn report(finding: &Finding) {
+    eprintln!("{}", format_finding(finding, sanitize));
+}
+
+/// As [`report`], but keeps line breaks. For text that is formatted already, and for errors that quote other programs.
+pub(super) fn report_multiline(finding: &Finding) {
+    eprintln!("{}", format_finding(finding, sanitize_lines));
+}
+
+/// Prints a hint to stderr, below a line that is printed already.
+pub(super) fn report_hint(hint: &str) {
+    eprintln!("{}", hint_line(HINT_INDENT, hint));
+}
+
+/// Formats a finding as `severity: place: message`, with its hint on a second line. `escape` gets each of its texts.
+pub(super) fn format_finding(finding: &Finding, escape: fn(&str) -> String) -> String {
+    let severity = match finding.severity {
+        Severity::Note => "note",
+        Severity::Warning => "warning",
+        Severity::Error => "error",
+    };
+
+    let line = format!("{severity}: {}", escape(&finding.to_string()));
+    if finding.hint.is_empty() {
+        return line;
+    }
+    format!("{line}\n{}", hint_line(HINT_INDENT, &escape(&finding.hint)))
+}
+
+/// A hint after `indent` spaces, without a line break.
+pub(super) fn hint_line(indent: usize, hint: &str) -> String {
+    format!("{:indent$}hint: {hint}", "")
+}
+
 /// Replaces control characters, because names from other nodes must not control the terminal.
 pub(super) fn sanitize(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '\u{fffd}' } else { c }).collect()
+}
+
+fn sanitize_lines(text: &str) -> String {
+    text.replace(|c: char| c.is_control() && c != '\n', "\u{fffd}")
 }
 
 fn lines(table: &Table) -> String {
@@ -241,6 +284,23 @@ mod tests {
         let first = LISTING.continue_table(Format::Table, &["longer"], true, &mut widths);
         let second = LISTING.continue_table(Format::Table, &["a"], false, &mut widths);
         assert_eq!(first + &second, "NAME    SHOUT\nlonger  LONGER\na       A\n");
+    }
+
+    #[test]
+    fn finding_has_its_severity_and_an_indented_hint() {
+        let format = |finding| format_finding(&finding, sanitize);
+
+        assert_eq!(format(Finding::note("it is so")), "note: it is so");
+        assert_eq!(format(Finding::error("no").with_hint("try")), "error: no\n  hint: try");
+        assert_eq!(format(Finding::warning_at("a.key", "open", "chmod")), "warning: a.key: open\n  hint: chmod");
+    }
+
+    #[test]
+    fn only_a_multiline_finding_keeps_its_line_breaks() {
+        let finding = Finding::warning("a\nb\u{1b}").with_hint("\u{7}");
+
+        assert_eq!(format_finding(&finding, sanitize), "warning: a\u{fffd}b\u{fffd}\n  hint: \u{fffd}");
+        assert_eq!(format_finding(&finding, sanitize_lines), "warning: a\nb\u{fffd}\n  hint: \u{fffd}");
     }
 
     #[test]

@@ -13,7 +13,7 @@ use starling_admin::{CallReport, CallsReport, DirectCallReport, MemberReport};
 use starling_apply::{RouteChange, Surprise, store_of, store_with_trials};
 use starling_documents::Store;
 use starling_policy::{Call, Decision, Policies};
-use starling_proto::{DirectResult, node_list};
+use starling_proto::{DirectResult, Finding, node_list};
 use starling_routes::{Authorizer, GRPC_ROUTE, HTTP_ROUTE, Rule};
 
 use crate::args::{Global, path};
@@ -22,7 +22,7 @@ use crate::documents::source::SourceArguments;
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
 use crate::observe::mesh::since;
-use crate::output::{Format, Listing, ago, column, counted, sanitize};
+use crate::output::{self, Format, Listing, ago, column, counted};
 use crate::policy::{DefaultName, PortsMode};
 use crate::protection::Proposal;
 use crate::route_change;
@@ -177,9 +177,9 @@ async fn plan_decisions(
     if !names.is_empty() {
         let change = RouteChange::of_tables(&global.client(), &names, before.routes(), after.routes()).await;
         if let Some(change) = &change {
-            for Surprise { route, problem, .. } in route_change::blocking(global, change, None).await {
-                let message = sanitize(&format!("{route}: {problem}"));
-                eprintln!("warning: {message}\n  hint: {}; `apply` needs --force", sanitize(&problem.hint));
+            for Surprise { route, finding } in route_change::blocking(global, change, None).await {
+                let hint = format!("{}; `apply` needs --force", finding.hint);
+                output::report(&Finding::warning(format!("{route}: {finding}")).with_hint(hint));
             }
             route_change::print(change);
         }
@@ -201,8 +201,7 @@ async fn plan_decisions(
     let others = proposal.members.iter().filter(|member| !member.this && is_up(member));
     let not_asked = if global.remote_key.is_none() { others.count() } else { 0 };
     if not_asked > 0 {
-        summary =
-            format!("on this node: {summary}\nwarning: the calls to {} are unknown", counted(not_asked, "other node"));
+        summary = format!("on this node: {summary}");
     }
 
     // Without the calls of all nodes, "no call changes" could be wrong.
@@ -210,6 +209,9 @@ async fn plan_decisions(
         LISTING.print(global.output, &changes)?;
     }
     eprintln!("{summary}");
+    if not_asked > 0 {
+        output::report(&Finding::warning(format!("the calls to {} are unknown", counted(not_asked, "other node"))));
+    }
     direct::warn(&direct_calls, before.policies(), after.policies());
     proposal.warn_of_unknown_names();
     Ok(missing)
@@ -231,7 +233,7 @@ async fn reports(global: &Global) -> Result<(Vec<(String, CallsReport)>, Vec<Str
                 match calls {
                     Ok(calls) => reports.push((name, calls)),
                     Err(error) => {
-                        eprintln!("warning: calls of {name} are missing: {error}");
+                        output::report_multiline(&Finding::warning(format!("calls of {name} are missing: {error}")));
                         missing.push(name);
                     }
                 }
@@ -256,7 +258,7 @@ fn merge(reports: Vec<(String, CallsReport)>) -> Vec<CallReport> {
             eprintln!("{node} has recorded direct callers only since {}", ago(since));
         }
         if report.incomplete {
-            eprintln!("warning: {node} had more kinds of calls than it can store");
+            output::report(&Finding::warning(format!("{node} had more kinds of calls than it can store")));
         }
         for call in report.calls {
             let key =

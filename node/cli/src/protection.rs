@@ -8,14 +8,14 @@ use starling_apply::{authorizer, offered_ports};
 use starling_documents::{DocumentName, Store};
 use starling_manifest::{KnownNames, Manifest, test_all};
 use starling_policy::{Access, Policies};
-use starling_proto::{ServiceName, joined, node_list};
+use starling_proto::{Finding, ServiceName, joined, node_list};
 use starling_quota::{QUOTA_KIND, Quota};
 use starling_routes::{Authorizer, Gap, OfferedPorts};
 
 use crate::args::Global;
 use crate::documents::file::warn;
 use crate::failure::{Exit, Failure};
-use crate::output::sanitize;
+use crate::output::{self, sanitize};
 
 /// The mesh before and after a change of its documents.
 pub(crate) struct Proposal<'p> {
@@ -35,7 +35,7 @@ impl<'p> Proposal<'p> {
     pub(crate) async fn load(global: &Global, store: Option<&'p Store>, manifests: &'p [Manifest]) -> Self {
         Self::try_load(global, store, manifests).await.unwrap_or_else(|error| {
             if !matches!(error, ClientError::Unreachable { .. }) {
-                eprintln!("warning: names and backends are not checked: {}", sanitize(&error.to_string()));
+                output::report(&Finding::warning(format!("names and backends are not checked: {error}")));
             }
             Self::new(store, manifests, OfferedPorts::default(), Vec::new())
         })
@@ -132,15 +132,14 @@ impl<'p> Proposal<'p> {
         gaps.extend(self.uncounted_backends(global).await);
 
         for gap in gaps.iter().filter(|gap| is_changed(&gap.protected) || is_changed(&gap.bypass)) {
-            eprintln!("warning: {}\n  hint: {}", sanitize(&gap.cause), gap.hint);
+            output::report(&Finding::warning(&gap.cause).with_hint(&gap.hint));
         }
 
         let audited = joined(self.after.audited_ports().into_iter().filter(|service| is_changed(service)));
         if !audited.is_empty() {
-            eprintln!(
-                "warning: the further ports of {audited} stay open under other names and at the addresses of pods"
-            );
-            eprintln!("  hint: `starling policy ports enforce` closes them");
+            let message =
+                format!("the further ports of {audited} stay open under other names and at the addresses of pods");
+            output::report(&Finding::warning(message).with_hint("`starling policy ports enforce` closes them"));
         }
     }
 
@@ -182,7 +181,7 @@ fn warn_of_access(before: &Policies, after: &Policies, offered: &OfferedPorts) {
             Access::DenyList => "open to all callers that no Deny rule matches",
             Access::Open => "open to all callers",
         };
-        eprintln!("warning: the service {service} becomes {state}");
+        output::report(&Finding::warning(format!("the service {service} becomes {state}")));
     }
 }
 

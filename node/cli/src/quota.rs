@@ -12,14 +12,14 @@ use starling_admin::Client;
 use starling_apply::{Limits, store_with_trials};
 use starling_history::{KeyView, LimitView, Missing, NodeView};
 use starling_policy::Call;
-use starling_proto::{HeaderList, ServiceName, duration, node_list};
+use starling_proto::{Finding, HeaderList, ServiceName, duration, node_list};
 use starling_quota::{Attribute, QUOTA_KIND, Quota, QuotaBody};
 
 pub(super) use self::plan::plan;
 pub(super) use self::review::review;
 use crate::args::{self, Global};
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, Listing, column, print_document, sanitize, wide_column};
+use crate::output::{self, Format, Listing, column, print_document, sanitize, wide_column};
 
 #[derive(Debug, Args)]
 pub(super) struct UsageArguments {
@@ -126,7 +126,7 @@ pub(super) async fn usage(global: &Global, arguments: &UsageArguments) -> Result
         if arguments.nodes { NODES.print(global.output, &node_rows) } else { KEYS.print(global.output, &key_rows) }?;
     }
     for Missing { node, reason } in &report.missing {
-        eprintln!("warning: {}", sanitize(&format!("the figures of {node} are missing: {reason}")));
+        output::report(&Finding::warning(format!("the figures of {node} are missing: {reason}")));
     }
     Ok(())
 }
@@ -139,10 +139,10 @@ fn warn_of_limit(limit: &LimitView, shown: usize, nodes: &[NodeView]) {
     let reduced = nodes.iter().filter_map(|node| Some((&node.name, node.part.filter(|part| *part < 1.0)?)));
     let reduced = node_list(reduced.map(|(node, part)| format!("{} ({:.0} %)", sanitize(node), part * 100.0)));
     if !reduced.is_empty() {
-        eprintln!(
-            "warning: {name}: only a part applies on {reduced}, since other nodes of the service are not reachable\n  \
-             hint: `starling force-leave NODE` frees the part of a node that will not return"
-        );
+        let message =
+            format!("{name}: only a part applies on {reduced}, since other nodes of the service are not reachable");
+        let hint = "`starling force-leave NODE` frees the part of a node that will not return";
+        output::report(&Finding::warning(message).with_hint(hint));
     }
 }
 

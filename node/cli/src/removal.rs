@@ -4,11 +4,12 @@ use jiff::Timestamp;
 use starling_apply::{check_replacements, losses, refuse_removal, send, store_of};
 use starling_documents::{Document, MESH_KIND, REVOCATION_KIND, Removal, Store};
 use starling_identity::ca::{self, Administrator};
-use starling_proto::clock;
+use starling_proto::{Finding, clock};
 
 use crate::args::Global;
 use crate::documents::sign::agent_documents;
 use crate::failure::Failure;
+use crate::output;
 use crate::protection::warn_of_ended_policies;
 use crate::seen_certificates::known_certificates;
 
@@ -66,7 +67,7 @@ pub(super) async fn review(
     }
 
     for loss in &losses {
-        eprintln!("warning: this removal ends {loss}");
+        output::report(&Finding::warning(format!("this removal ends {loss}")));
     }
     if !removal.documents.is_empty() {
         warn_of_ended_policies(global, present, &after).await;

@@ -1,30 +1,30 @@
 //! Prints the effect of a change of routes, and refuses surprises.
 
 use starling_apply::{RouteChange, Surprise};
-use starling_proto::joined;
+use starling_proto::{Finding, joined};
 use starling_routes::SPLIT_BY;
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
-use crate::output::sanitize;
+use crate::output::{self, sanitize};
 
 /// Returns the surprises that need `--force`, and warns of the others.
 pub(crate) async fn blocking<'c>(global: &Global, change: &'c RouteChange, rule: Option<usize>) -> Vec<Surprise<'c>> {
     let mut surprises = change.surprises(&global.client(), rule).await;
-    for Surprise { route, problem, .. } in surprises.extract_if(.., |surprise| !surprise.is_blocking) {
-        eprintln!("warning: {}", sanitize(&format!("{route}: {}", problem.message)));
+    for Surprise { route, finding } in surprises.extract_if(.., |surprise| !surprise.is_blocking()) {
+        output::report(&Finding::warning(format!("{route}: {}", finding.message)));
     }
     surprises
 }
 
 /// Fails with the first surprise, or with `force` warns of all.
 pub(crate) fn refuse(surprises: &[Surprise<'_>], force: bool) -> Result<(), Failure> {
-    for Surprise { route, problem, .. } in surprises {
-        let message = sanitize(&format!("{route}: {problem}"));
+    for Surprise { route, finding } in surprises {
+        let message = sanitize(&format!("{route}: {finding}"));
         if !force {
-            return Err(Failure::new(Exit::Denied, message, sanitize(&problem.hint) + "; --force applies it"));
+            return Err(Failure::new(Exit::Denied, message, sanitize(&finding.hint) + "; --force applies it"));
         }
-        eprintln!("warning: {message}");
+        output::report(&Finding::warning(message));
     }
     Ok(())
 }
@@ -44,17 +44,20 @@ pub(crate) fn print(change: &RouteChange) {
     }
 
     if change.leaves_unmatched() {
-        eprintln!("warning: requests that match no rule get 404 no-route\n  hint: add a rule without matches");
+        let message = "requests that match no rule get 404 no-route";
+        output::report(&Finding::warning(message).with_hint("add a rule without matches"));
     }
 
     for route in change.routes() {
         if change.loses_stickiness(route) {
-            eprintln!("warning: {} loses {SPLIT_BY}, so users change the version with each request", route.name);
+            let message = format!("{} loses {SPLIT_BY}, so users change the version with each request", route.name);
+            output::report(&Finding::warning(message));
         }
 
         let others = joined(change.same_affinity(route));
         if !others.is_empty() {
-            eprintln!("note: a call chain keeps the version that {others} chose, if that has a weight here");
+            let message = format!("a call chain keeps the version that {others} chose, if that has a weight here");
+            output::report(&Finding::note(message));
         }
     }
 }

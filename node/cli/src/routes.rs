@@ -18,7 +18,7 @@ use starling_routes::{Authorizer, Filter, Links, Request, Route, RouteTable, Rul
 use crate::args::Global;
 use crate::documents::file::{refusal, warn};
 use crate::failure::{Exit, Failure};
-use crate::output::{Listing, column, sanitize};
+use crate::output::{self, Listing, column};
 
 /// Routes and their trials that would reach further with the owner's signature: their signer has no rights for a backend.
 pub(super) fn limited_by_signer(store: &Store) -> BTreeSet<DocumentName> {
@@ -184,11 +184,9 @@ pub(super) async fn warn_of_older_members(global: &Global) {
 /// Names the members of [`FaultsReport::unsupported`](starling_history::FaultsReport::unsupported).
 pub(super) fn warn_of_unsupported(unsupported: &[String]) {
     if !unsupported.is_empty() {
-        eprintln!(
-            "warning: {} run a version that ignores routes and faults\n  hint: upgrade them; until then their programs call \
-             any instance of a service",
-            sanitize(&node_list(unsupported))
-        );
+        let message = format!("{} run a version that ignores routes and faults", node_list(unsupported));
+        let hint = "upgrade them; until then their programs call any instance of a service";
+        output::report(&Finding::warning(message).with_hint(hint));
     }
 }
 

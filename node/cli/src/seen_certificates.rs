@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::Timestamp;
 use starling_admin::{Client, ClientError, MemberReport, MemberState, SeenCertificateReport, SharedSigner};
 use starling_documents::{MeshSpec, Store};
-use starling_proto::NodeId;
+use starling_proto::{Finding, NodeId};
 
 use crate::args::Global;
 use crate::documents::sign::{KnownArguments, MAX_FILE, read_text};
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
+use crate::output;
 
 /// Starts a certificate in a file of signed documents, where it is a comment.
 const CERTIFICATE_PREFIX: &str = "# certificate ";
@@ -55,7 +56,10 @@ impl SeenCertificates {
             match seen {
                 Ok(seen) => reports.push((name, seen)),
                 Err(ClientError::NotFound(_)) => {}
-                Err(error) => eprintln!("warning: certificates that only {name} has seen are missing: {error}"),
+                Err(error) => {
+                    let message = format!("certificates that only {name} has seen are missing: {error}");
+                    output::report_multiline(&Finding::warning(message));
+                }
             }
         }
         Ok(Self(reports))

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use clap::Args;
 use starling_admin::{ClientError, EndpointReport, ServiceReport};
 use starling_config::default;
-use starling_proto::{SEPARATE_DATA_HINT, ServiceName, VOLUMES_LABEL, separate_data};
+use starling_proto::{Finding, SEPARATE_DATA_HINT, ServiceName, VOLUMES_LABEL, separate_data};
 
 use crate::args::{Global, service};
 use crate::failure::Failure;
-use crate::output::{Format, Listing, column, filter_by_names, millis, wide_column, yes_no};
+use crate::output::{self, Format, Listing, column, filter_by_names, millis, wide_column, yes_no};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -114,7 +114,8 @@ pub(super) async fn endpoints(global: &Global, arguments: &EndpointsArguments) -
     let serving = endpoints.iter().filter(|one| one.state != starling_admin::EndpointState::Draining && !one.is_held());
     let with_volumes = serving.filter_map(|one| Some((&*one.node, &*one.instance, &**one.labels.get(VOLUMES_LABEL)?)));
     if let Some(warning) = separate_data(with_volumes) {
-        eprintln!("warning: {warning}\nhint: {SEPARATE_DATA_HINT}");
+        output::report(&Finding::warning(warning));
+        eprintln!("{}", output::hint_line(0, SEPARATE_DATA_HINT));
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use starling_apply::managed::check_unmanaged;
 use starling_apply::{Assignment, Instances, MemberVersions, Split, Unweighted, destination, parent_port, table_of};
 use starling_documents::Refusal;
 use starling_history::{HOUR, UNKNOWN};
-use starling_proto::{ServiceName, SplitBy, SplitKey, joined, node_list};
+use starling_proto::{Finding, ServiceName, SplitBy, SplitKey, joined, node_list};
 use starling_routes::{AFFINITY, KEEP_VERSION, Route, RouteTable, Rule, SPLIT_BY, USER_COOKIE};
 
 use crate::args::{Global, service};
@@ -16,7 +16,7 @@ use crate::documents::apply::{ChangeArguments, Changed, sign_and_publish};
 use crate::documents::file::manifest_of;
 use crate::documents::sign::Signing;
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, print_document, sanitize};
+use crate::output::{self, Format, print_document, sanitize};
 use crate::protection::Proposal;
 
 #[derive(Debug, Args)]
@@ -140,11 +140,13 @@ async fn warn_of_inner_callers(global: &Global, table: &RouteTable, service: &Se
     let inner = calls.iter().filter(|call| !call.ingress && call.destination == service.to_string());
     let callers = joined(inner.map(|call| &call.source).filter(|source| *source != UNKNOWN));
     if !callers.is_empty() {
-        eprintln!(
-            "warning: the cookie {USER_COOKIE} goes to {}, and browsers get it only if it is passed on\n  hint: let the mesh set it \
-             at the service that browsers call: `starling split FRONT FRONT=100% --by cookie:{USER_COOKIE}`",
-            sanitize(&callers)
+        let message =
+            format!("the cookie {USER_COOKIE} goes to {callers}, and browsers get it only if it is passed on");
+        let hint = format!(
+            "let the mesh set it at the service that browsers call: `starling split FRONT FRONT=100% --by \
+             cookie:{USER_COOKIE}`"
         );
+        output::report(&Finding::warning(message).with_hint(hint));
     }
 }
 
@@ -157,11 +159,8 @@ async fn all_members_keep_versions(global: &Global) -> bool {
         Some(_) => return true,
     };
 
-    eprintln!(
-        "warning: users may change the version when they get a cookie, and between services: {}\n  hint: run the command \
-         again when all members are up and upgraded",
-        sanitize(&doubt)
-    );
+    let message = format!("users may change the version when they get a cookie, and between services: {doubt}");
+    output::report(&Finding::warning(message).with_hint("run the command again when all members are up and upgraded"));
     false
 }
 
@@ -174,10 +173,8 @@ fn warn_of_unweighted(split: &Split<'_>, route: &Route, describe: impl Fn(&Rule)
                 return Err(Failure::new(Exit::Usage, format!("{backend} is the standby, and gets no share"), hint));
             }
             Unweighted::Unnamed(backend) => {
-                eprintln!(
-                    "warning: {backend} is not named, and keeps its weight of {}\n  hint: with a % sign, a number is the share itself",
-                    backend.weight
-                );
+                let message = format!("{backend} is not named, and keeps its weight of {}", backend.weight);
+                output::report(&Finding::warning(message).with_hint("with a % sign, a number is the share itself"));
             }
         }
     }
@@ -185,7 +182,7 @@ fn warn_of_unweighted(split: &Split<'_>, route: &Route, describe: impl Fn(&Rule)
     for (index, rule) in route.rules.iter().enumerate() {
         if index != split.index && !rule.backends.is_empty() {
             let warning = format!("rule {} ({}) stays: {}", index + 1, rule.conditions(), describe(rule));
-            eprintln!("warning: {}", sanitize(&warning));
+            output::report(&Finding::warning(warning));
         }
     }
     Ok(())

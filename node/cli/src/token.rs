@@ -10,12 +10,12 @@ use starling_admin::{ClientError, MemberReport, MemberState, TokenReport};
 use starling_config as config;
 use starling_documents::{MeshSpec, Revocation};
 use starling_identity::{JoinToken, TokenRequest};
-use starling_proto::{NodeId, POD_SUFFIX, Seed, ServicePattern, clock};
+use starling_proto::{Finding, NodeId, POD_SUFFIX, Seed, ServicePattern, clock};
 
 use crate::args::{Global, duration};
 use crate::documents::sign::{OutArguments, SignerArguments};
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, Listing, column, print_result, time_and_remaining, wide_column, write_stdout};
+use crate::output::{self, Format, Listing, column, print_result, time_and_remaining, wide_column, write_stdout};
 
 /// Number of members that a token names if no seed is given. It is higher with more enrollers.
 const DEFAULT_SEEDS: RangeInclusive<usize> = 3..=8;
@@ -71,10 +71,9 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
     let signing = signer.open(global).await?;
     let mesh = signing.store.mesh().map(|mesh| &mesh.spec);
     if mesh.is_none_or(|mesh| mesh.enrollers().next().is_none()) {
-        eprintln!(
-            "warning: this mesh has no enroller, so no host can join with this token yet\n  \
-             hint: `starling ca enroller` makes a node that lets others join"
-        );
+        let message = "this mesh has no enroller, so no host can join with this token yet";
+        let hint = "`starling ca enroller` makes a node that lets others join";
+        output::report(&Finding::warning(message).with_hint(hint));
     }
     if !mesh.is_some_and(|mesh| mesh.may_sign_tokens(signing.signer.public_key())) {
         let hint = "use the directory of the authority, or the key of an administrator with the role operator";

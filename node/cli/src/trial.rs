@@ -15,7 +15,7 @@ use starling_documents::{
     ChangeOptions, ChangeOutcome, Document, DocumentName, LINK_KIND, MAX_TRIAL, MESH_KIND, Store, Trial, TrialDocument,
     TrialResult, TrialTerms,
 };
-use starling_proto::{clock, joined, node_list, size_factor};
+use starling_proto::{Finding, clock, joined, node_list, size_factor};
 use tokio::time::Instant;
 
 use crate::args::{Global, duration};
@@ -23,7 +23,7 @@ use crate::documents::name::{document_name, kind_of, routes_of};
 use crate::documents::sign::{KnownArguments, OutArguments, Published, SignerArguments, Signing};
 use crate::failure::{Exit, Failure};
 use crate::members::{is_up, query_members};
-use crate::output::time_and_remaining;
+use crate::output::{self, time_and_remaining};
 use crate::route_change;
 use crate::seen_certificates::SeenCertificates;
 
@@ -158,7 +158,9 @@ pub(super) fn sign_change(
                 if options.trial.is_some() && !options.force {
                     return Err(managed.into());
                 }
-                eprintln!("warning: {managed}\n  hint: this change overrides it; its status says how to return to it");
+                let message = managed.to_string();
+                let hint = "this change overrides it; its status says how to return to it";
+                output::report_multiline(&Finding::warning(message).with_hint(hint));
             }
             Ok(signed)
         }
@@ -506,7 +508,7 @@ async fn hosts_without_trial(
             continue;
         }
         for (reason, hosts) in &missing {
-            eprintln!("warning: not on trial on {}\n  hint: {reason}", node_list(hosts));
+            output::report(&Finding::warning(format!("not on trial on {}", node_list(hosts))).with_hint(*reason));
         }
         let missing = missing.into_values().flatten().collect();
         let failure = || Failure::new(Exit::Failed, "the change is on trial nowhere", "");

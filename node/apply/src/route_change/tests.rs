@@ -23,7 +23,7 @@ fn change(present: &[Value], route: &Value) -> RouteChange {
 }
 
 fn causes(change: &RouteChange, intended: Option<usize>) -> String {
-    joined(change.surprises_with(&[], intended).iter().map(|surprise| &surprise.problem.message))
+    joined(change.surprises_with(&[], intended).iter().map(|surprise| &surprise.finding.message))
 }
 
 #[test]
@@ -119,7 +119,7 @@ fn older_member_blocks_new_features_but_not_a_rollback() {
     let sticky = |weights| annotated(route(&[rule(weights)]), json!({SPLIT_BY: "cookie:session", KEEP_VERSION: "on"}));
     let is_blocking = |change: RouteChange| {
         assert_eq!(causes(&change, None), "");
-        change.surprises_with(&["old".to_owned()], None).first().map(|surprise| surprise.is_blocking)
+        change.surprises_with(&["old".to_owned()], None).first().map(Surprise::is_blocking)
     };
 
     assert_eq!(is_blocking(change(&[], &route(&[rule("orders-v1=1")]))), None);

@@ -8,7 +8,7 @@ use starling_apply::{store_of, table_of};
 use starling_documents::{Document, DocumentName};
 use starling_experiment::{HEALING_TIMEOUT, active_time};
 use starling_history::{FaultState, FaultsReport};
-use starling_proto::{ServiceName, joined, node_list};
+use starling_proto::{Finding, ServiceName, joined, node_list};
 use starling_routes::{FAULT_KIND, Fault};
 use tokio::time::Instant;
 
@@ -17,7 +17,7 @@ use crate::documents::name::known_name;
 use crate::documents::sign::Signing;
 use crate::failure::{Exit, Failure};
 use crate::observe::mesh::warn_of_missing;
-use crate::output::{Listing, column, print_result, sanitize, time_and_remaining, wide_column};
+use crate::output::{self, Listing, column, print_result, sanitize, time_and_remaining, wide_column};
 
 fn end_of(fault: &Fault) -> Option<Timestamp> {
     Timestamp::from_millisecond(fault.until?.try_into().ok()?).ok()
@@ -115,7 +115,8 @@ pub(super) async fn stop(target: &Target, wanted: &[String]) -> Result<(), Failu
         let further: Vec<_> = running.filter(|id| may_sign(&signing, &name_of(id))).collect();
         if further.is_empty() {
             if !forbidden.is_empty() {
-                eprintln!("warning: this key may not stop {}", joined(forbidden.iter().map(Fault::label)));
+                let message = format!("this key may not stop {}", joined(forbidden.iter().map(Fault::label)));
+                output::report(&Finding::warning(message));
             }
             warn_of_missing(&report.missing);
             break;

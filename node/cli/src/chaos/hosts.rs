@@ -14,11 +14,11 @@ use serde::Serialize;
 use starling_documents::RefusalKind;
 use starling_experiment::{HostsFile, HostsKeeper, VirtualHost, VirtualHosts};
 use starling_manifest::{read_one, refuse_file};
-use starling_proto::{duration, joined};
+use starling_proto::{Finding, duration, joined};
 
 use crate::args::{Global, duration, path};
 use crate::failure::{Exit, Failure};
-use crate::output::{Listing, column};
+use crate::output::{self, Listing, column};
 use crate::runtime::ShutdownSignals;
 
 /// Time that the command of `--exec` has to write its report after a signal.
@@ -106,7 +106,7 @@ pub(super) async fn up(global: &Global, arguments: &UpArguments) -> Result<(), F
         }
     };
     if let Err(failure) = copy_logs(&keeper.hosts, arguments.logs.as_deref()) {
-        eprintln!("warning: {}", failure.message());
+        output::report_multiline(&Finding::warning(failure.message()));
     }
     drop(keeper);
     match result? {

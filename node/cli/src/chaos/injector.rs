@@ -14,7 +14,7 @@ use starling_experiment::{
 use starling_history::{FaultState, FaultsReport, HOUR};
 use starling_manifest::{API_VERSION, Manifest, to_manifest};
 use starling_proto::duration::whole_millis;
-use starling_proto::{ServiceName, clock, duration, nearest, node_list};
+use starling_proto::{Finding, ServiceName, clock, duration, nearest, node_list};
 use starling_routes::{Fault, Links, RouteTable};
 
 use super::faults::delete;
@@ -24,7 +24,7 @@ use crate::documents::file::manifest_of;
 use crate::documents::sign::Signing;
 use crate::failure::{Exit, Failure};
 use crate::observe::mesh::warn_of_missing;
-use crate::output::sanitize;
+use crate::output::{self, sanitize};
 use crate::routes::{review, warn_of_unsupported};
 
 /// Starts and ends the faults of one command.
@@ -163,20 +163,19 @@ impl<'t> Injector<'t> {
             } else {
                 "`starling check` there compares the clocks"
             };
-            eprintln!("warning: the fault does not run on {}\n  hint: {hint}", sanitize(&node_list(idle)));
+            output::report(&Finding::warning(format!("the fault does not run on {}", node_list(idle))).with_hint(hint));
         }
         if !report.outdated.is_empty() && fault.acts_on_tcp() {
-            eprintln!(
-                "warning: {} run a version that delays only HTTP and gRPC, not TCP",
-                sanitize(&node_list(&report.outdated))
-            );
+            let message =
+                format!("{} run a version that delays only HTTP and gRPC, not TCP", node_list(&report.outdated));
+            output::report(&Finding::warning(message));
         }
 
         let absent = self.absent();
         let unreached: Vec<_> =
             report.missing.iter().map(|one| &one.node).filter(|node| !absent.contains(node)).collect();
         if !unreached.is_empty() {
-            eprintln!("warning: the fault may not have reached {}", sanitize(&node_list(unreached)));
+            output::report(&Finding::warning(format!("the fault may not have reached {}", node_list(unreached))));
         }
         Ok(PublishedFault { start, state: report.faults.remove(&id).unwrap_or_default() })
     }
@@ -194,7 +193,7 @@ impl<'t> Injector<'t> {
             return Ok(());
         }
         if self.target.hosts.is_none() {
-            eprintln!("note: {MESH_ONLY}");
+            output::report(&Finding::note(MESH_ONLY));
         }
 
         let report = self.target.faults().await?;
@@ -210,7 +209,7 @@ impl<'t> Injector<'t> {
                     "`starling check` compares the clocks; --force starts it anyway",
                 ));
             }
-            eprintln!("warning: {message}");
+            output::report(&Finding::warning(message));
         }
         self.absent.get_or_init(|| report.missing.into_iter().map(|missing| missing.node).collect());
         Ok(())

@@ -11,14 +11,14 @@ use starling_experiment::{
     FaultRun, Figures, LiveFigures, Player, RestoreGuard, RunError, RunErrorKind, RunObserver, RunOutcome, Scenario,
     html, junit,
 };
-use starling_proto::duration;
+use starling_proto::{Finding, duration};
 use tokio::time::Instant;
 
 use super::injector::Injector;
 use super::result::{print_fault, print_run};
 use crate::args::path;
 use crate::failure::{Exit, Failure};
-use crate::output::{millis, percent, sanitize};
+use crate::output::{self, millis, percent, sanitize};
 use crate::runtime::ShutdownSignals;
 
 /// A single fault is compared with the calls of this time before it.
@@ -67,7 +67,7 @@ pub(super) async fn play_scenario(
     if let Some(hosts) = &target.hosts
         && let Err(error) = hosts.restore(!is_interrupted(&result)).await
     {
-        eprintln!("warning: the virtual hosts are not as before: {error:#}");
+        output::report_multiline(&Finding::warning(format!("the virtual hosts are not as before: {error:#}")));
     }
     result.and(printed)
 }
@@ -111,7 +111,9 @@ async fn play(
 
     let (outcome, result) = Box::pin(player.run(baseline, async || signals.next().await)).await;
     let result = result.map_err(|error| Failure::from(RunError { message: sanitize(&error.message), ..error }));
-    outcome.warnings.iter().for_each(|warning| eprintln!("warning: {}", sanitize(warning)));
+    for warning in &outcome.warnings {
+        output::report(&Finding::warning(warning));
+    }
 
     let write = |(file, render): (Option<File>, fn(&RunOutcome) -> String)| {
         file.map_or(Ok(()), |mut file| file.write_all(render(&outcome).as_bytes()))

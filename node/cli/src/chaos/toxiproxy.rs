@@ -3,12 +3,13 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::Path;
 
+use starling_proto::Finding;
 use tracing::level_filters::LevelFilter;
 
 use crate::documents::sign::read_text;
 use crate::failure::Failure;
 use crate::log::start_log;
-use crate::output::write_stdout;
+use crate::output::{self, write_stdout};
 use crate::runtime::ShutdownSignals;
 
 /// Maximum size of the file of `toxiproxy --config`, in bytes.
@@ -30,7 +31,8 @@ pub(super) async fn serve_toxiproxy(listen: SocketAddr, config: Option<&Path>) -
         populated.map_err(|error| Failure::failed(format!("{}: {error}", file.display())))?;
     }
     if !listen.ip().is_loopback() {
-        eprintln!("warning: the API has no authentication: whoever reaches {listen} can connect through this host");
+        let message = format!("the API has no authentication: whoever reaches {listen} can connect through this host");
+        output::report(&Finding::warning(message));
     }
     write_stdout(&format!("listening on {}\n", server.address()))?;
     tokio::select! {

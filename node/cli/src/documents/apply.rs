@@ -10,7 +10,7 @@ use serde_json::json;
 use starling_apply::{check_rights, check_source, needs_signature, read_signed, store_of};
 use starling_documents::{Document, DocumentName, TRIAL_KIND, check_age};
 use starling_manifest::{Manifest, check_mode, check_replaced};
-use starling_proto::clock;
+use starling_proto::{Finding, clock};
 use starling_routes::{GRPC_ROUTE, HTTP_ROUTE};
 
 use crate::args::Global;
@@ -20,6 +20,7 @@ use crate::documents::links;
 use crate::documents::sign::{MAX_FILE, OutArguments, Published, SignerArguments, Signing, publish_removal, read_text};
 use crate::documents::source::SourceArguments;
 use crate::failure::{Exit, Failure};
+use crate::output;
 use crate::protection::Proposal;
 use crate::trial::{TrialArguments, check_time, check_unmasked, shown_name, sign_change};
 use crate::{direct, quota, route_change, routes};
@@ -164,7 +165,10 @@ fn make_revertible(signing: &Signing, signed: &mut Vec<Document>) {
 
     match signing.author().record_replaced(&version) {
         Ok(record) => *signed = vec![version, record],
-        Err(refusal) => eprintln!("warning: `starling undo` cannot revert this change: {refusal}"),
+        Err(refusal) => {
+            let message = format!("`starling undo` cannot revert this change: {refusal}");
+            output::report_multiline(&Finding::warning(message));
+        }
     }
 }
 

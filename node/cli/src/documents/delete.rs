@@ -7,13 +7,14 @@ use serde_json::json;
 use starling_apply::RouteChange;
 use starling_documents::DocumentName;
 use starling_manifest::Manifest;
-use starling_proto::clock;
+use starling_proto::{Finding, clock};
 
 use crate::args::{Global, path};
 use crate::documents::links;
 use crate::documents::name::known_name;
 use crate::documents::sign::{OutArguments, SignerArguments};
 use crate::failure::{Exit, Failure};
+use crate::output;
 use crate::protection::warn_of_ended_policies;
 use crate::route_change;
 use crate::trial::{TrialArguments, sign_change};
@@ -57,7 +58,7 @@ pub(crate) async fn delete(global: &Global, arguments: &DeleteArguments) -> Resu
         if names.is_empty() {
             return Err(Failure::new(Exit::NotFound, message, "`starling get KIND` lists all"));
         }
-        eprintln!("warning: {message}");
+        output::report(&Finding::warning(message));
     }
 
     trial.check(global, (&signing, &signer.known), &names).await?;

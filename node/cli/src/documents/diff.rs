@@ -7,7 +7,7 @@ use similar::algorithms::{Capture, Replace, myers};
 use starling_apply::store_of;
 use starling_documents::{DocumentName, Store};
 use starling_manifest::has_source;
-use starling_proto::short_list;
+use starling_proto::{Finding, short_list};
 use starling_quota::QUOTA_KIND;
 use starling_routes::FAULT_KIND;
 
@@ -16,7 +16,7 @@ use crate::documents::file::{FileArguments, read};
 use crate::documents::links;
 use crate::documents::source::SourceArguments;
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, counted, print_document, write_stdout};
+use crate::output::{self, Format, counted, print_document, write_stdout};
 use crate::protection::Proposal;
 use crate::trial::print_trials;
 
@@ -74,7 +74,8 @@ async fn changes(global: &Global, DiffArguments { file, source, .. }: &DiffArgum
     let present = store_of(&report)?;
     let others = [&report.behind[..], &report.unreachable[..]].concat();
     if !others.is_empty() {
-        eprintln!("warning: this compares with one agent, and {} may have other documents", short_list(&others, 10));
+        let message = format!("this compares with one agent, and {} may have other documents", short_list(&others, 10));
+        output::report(&Finding::warning(message));
     }
 
     let manifests = read(&file.file)?;

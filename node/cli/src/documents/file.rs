@@ -10,7 +10,7 @@ use starling_proto::Finding;
 
 use crate::args::path;
 use crate::failure::{Exit, Failure};
-use crate::output::sanitize;
+use crate::output::{self, sanitize};
 
 #[derive(Debug, Args)]
 pub(crate) struct FileArguments {
@@ -23,7 +23,8 @@ pub(crate) struct FileArguments {
 pub(crate) fn read(paths: &[PathBuf]) -> Result<Vec<Manifest>, Failure> {
     let input = starling_manifest::read_all(paths)?;
     for kind in BTreeSet::from_iter(input.skipped) {
-        eprintln!("warning: documents of the kind {kind} are skipped: only their own commands change them");
+        let message = format!("documents of the kind {kind} are skipped: only their own commands change them");
+        output::report(&Finding::warning(message));
     }
 
     for manifest in &input.manifests {
@@ -46,5 +47,6 @@ pub(crate) fn refusal(manifest: &Manifest, exit: Exit, error: &Finding) -> Failu
 
 /// Writes a warning about a key.
 pub(crate) fn warn(manifest: &Manifest, finding: &Finding) {
-    eprintln!("warning: {}", manifest.describe(&finding.place, &finding.message, &finding.hint));
+    let located = manifest.describe(&finding.place, &finding.message, "");
+    output::report_multiline(&Finding::warning(located).with_hint(&finding.hint));
 }

@@ -2,12 +2,12 @@
 
 use serde::Serialize;
 use starling_apply::store_of;
-use starling_proto::joined;
+use starling_proto::{Finding, joined};
 
 use crate::args::Global;
 use crate::documents::name::{known_name, routes_of};
 use crate::failure::{Exit, Failure};
-use crate::output::{Listing, column, wide_column};
+use crate::output::{self, Listing, column, wide_column};
 
 /// A version of a document. Each signer's last one is kept.
 #[derive(Debug, Serialize)]
@@ -67,9 +67,9 @@ pub(crate) async fn history(global: &Global, kind: &str, name: Option<&str>) -> 
     HISTORY.print(global.output, &versions)?;
 
     if versions[0].revision > versions.len() as u64 {
-        eprintln!(
-            "note: nodes keep only the last revision of each signer; `starling events` lists the changes of the last hour"
-        );
+        let message =
+            "nodes keep only the last revision of each signer; `starling events` lists the changes of the last hour";
+        output::report(&Finding::note(message));
     }
     Ok(())
 }

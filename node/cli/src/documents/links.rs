@@ -12,6 +12,7 @@ use starling_proto::{Finding, LINK_LABEL, LinkName, node_list};
 use crate::args::Global;
 use crate::documents::file::{manifest_of, refusal, warn};
 use crate::failure::{Exit, Failure};
+use crate::output;
 
 /// Refuses or warns about the links in `manifests`. `store` must not contain the documents that the change deletes.
 /// Without an agent, only documents are compared.
@@ -109,8 +110,9 @@ pub(super) fn warn_of_references(present: &Store, deleted: &[DocumentName]) {
     for link in deleted.iter().filter(|name| name.kind == LINK_KIND) {
         let documents = node_list(references.documents(&link.name));
         if !documents.is_empty() {
-            eprintln!("warning: the link {} is still named by {documents}", link.name);
-            eprintln!("  hint: they apply to the next link with this name, and to none with another name");
+            let message = format!("the link {} is still named by {documents}", link.name);
+            let hint = "they apply to the next link with this name, and to none with another name";
+            output::report(&Finding::warning(message).with_hint(hint));
         }
     }
 }

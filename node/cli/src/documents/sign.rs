@@ -11,13 +11,13 @@ use starling_apply::{RouteChange, check_mesh, merge_checked, present, store_of, 
 use starling_documents::{Author, Document, DocumentName, MESH_KIND, Store};
 use starling_identity::SigningKey;
 use starling_identity::ca::{self, Administrator, CaError, RecoveryKey};
-use starling_proto::{TrustDomain, atomic_file, clock, node_list, text_file};
+use starling_proto::{Finding, TrustDomain, atomic_file, clock, node_list, text_file};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use crate::args::{Global, PrivateKey, path};
 use crate::failure::{Exit, Failure};
-use crate::output::print_result;
+use crate::output::{self, print_result};
 use crate::removal;
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -304,27 +304,24 @@ fn warn_of_restored_default(present: &Store, store: &Store, signed: &[Document])
         && now != restored
         && !is_asked_for
     {
-        eprintln!(
-            "warning: the mesh had lost its default {restored:?}, and this command restores it in place of {now:?}\n  hint: \
-             `starling policy default` changes it"
-        );
+        let message =
+            format!("the mesh had lost its default {restored:?}, and this command restores it in place of {now:?}");
+        output::report(&Finding::warning(message).with_hint("`starling policy default` changes it"));
     }
 }
 
 fn warn_of_outdated_members(report: &DocumentsReport) {
     let late = [&report.behind[..], &report.unreachable[..]].concat();
     if !late.is_empty() {
-        eprintln!(
-            "warning: not yet known to {}\n  hint: they get it as soon as they reach another member",
-            node_list(late)
-        );
+        let message = format!("not yet known to {}", node_list(late));
+        output::report(&Finding::warning(message).with_hint("they get it as soon as they reach another member"));
     }
     if !report.unsupported.is_empty() {
-        eprintln!(
-            "warning: {} run a version that ignores enrollers and revocations\n  hint: upgrade them; until then they \
-             refuse hosts with certificates of an enroller, and accept revoked ones",
-            node_list(&report.unsupported)
-        );
+        let message =
+            format!("{} run a version that ignores enrollers and revocations", node_list(&report.unsupported));
+        let hint =
+            "upgrade them; until then they refuse hosts with certificates of an enroller, and accept revoked ones";
+        output::report(&Finding::warning(message).with_hint(hint));
     }
 }
 

@@ -4,6 +4,9 @@ use clap::Args;
 use starling_apply::prunable;
 use starling_documents::{DocumentName, PublicKey, Store, check_name};
 use starling_manifest::Manifest;
+use starling_proto::Finding;
+
+use crate::output;
 
 #[derive(Debug, Args)]
 pub(crate) struct SourceArguments {
@@ -32,7 +35,8 @@ impl SourceArguments {
             |name: &DocumentName| key.zip(present.mesh()).is_none_or(|(key, mesh)| mesh.spec.may_sign(key, name));
         let (pruned, foreign): (Vec<_>, Vec<_>) = prunable(present, source, manifests).into_iter().partition(may_sign);
         for name in foreign {
-            eprintln!("warning: {name} of this source is not pruned, because this key may not sign it");
+            let message = format!("{name} of this source is not pruned, because this key may not sign it");
+            output::report(&Finding::warning(message));
         }
         pruned
     }

@@ -5,11 +5,12 @@ use serde_json::json;
 use starling_apply::managed::administrator_name;
 use starling_documents::{Administrator, PublicKey, Role};
 use starling_kubernetes::controller::Keys;
-use starling_proto::ServiceName;
+use starling_proto::{Finding, ServiceName};
 
 use crate::admin::OwnerArguments;
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
+use crate::output;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -78,8 +79,9 @@ pub(super) async fn run(global: &Global, arguments: Arguments) -> Result<(), Fai
             other.namespaces.contains(namespace) && other.name == administrator_name(namespace, other.key)
         };
         if !keys.contains(&other.key) && namespaces.iter().any(is_shared) {
-            eprintln!("warning: another cluster also signs for this namespace, as {}", other.name);
-            eprintln!("  hint: if that cluster is gone, run `starling admin remove {} --dir CA`", other.name);
+            let message = format!("another cluster also signs for this namespace, as {}", other.name);
+            let hint = format!("if that cluster is gone, run `starling admin remove {} --dir CA`", other.name);
+            output::report(&Finding::warning(message).with_hint(hint));
         }
     }
 

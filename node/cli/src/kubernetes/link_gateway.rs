@@ -9,6 +9,7 @@ use starling_proto::{LinkName, ServicePatterns};
 
 use crate::args::Configuration;
 use crate::failure::{Exit, Failure};
+use crate::output;
 use crate::runtime::{ShutdownSignals, block_on};
 use crate::{agent, join};
 
@@ -52,7 +53,8 @@ async fn wait_for_certificate(config: &Config, links: &[LinkName]) -> Result<(),
             Ok(joined) => {
                 let Some(link) = uncovered(&joined.peer.services) else { return Ok(()) };
                 eprintln!("waiting for a certificate that covers {}", link.pattern().short());
-                eprintln!("  hint: on enrollers outside the cluster, repeat `starling k8s trust` with --link {link}");
+                let hint = format!("on enrollers outside the cluster, repeat `starling k8s trust` with --link {link}");
+                output::report_hint(&hint);
             }
             Err(error) if error.exit() == Exit::Unreachable => eprintln!("{error}"),
             Err(error) => return Err(error),

@@ -7,13 +7,13 @@ use clap::{Args, ValueEnum};
 use jiff::Timestamp;
 use starling_admin::{Continuation, Cursors, LogKind, LogLine, LogPage, LogsQuery, MAX_FOUND};
 use starling_logs::{Level, MAX_CONTEXT, Position};
-use starling_proto::ServiceName;
+use starling_proto::{Finding, ServiceName};
 
 use crate::args::{Global, service};
 use crate::failure::Failure;
 use crate::observe::mesh::since;
 use crate::observe::search::{Warnings, limit, mesh_search, print_stream, trace_id, warn_of_unknown};
-use crate::output::{counted, sanitize};
+use crate::output::{self, counted, sanitize};
 
 #[derive(Debug, Args)]
 pub(crate) struct LogsArguments {
@@ -125,7 +125,7 @@ pub(crate) async fn logs(global: &Global, arguments: LogsArguments) -> Result<()
         if let Ok(found) = &result {
             warnings.print(found);
             if found.incomplete && found.missed == 0 {
-                eprintln!("warning: lines may be missing: they came faster than they were searched");
+                output::report(&Finding::warning("lines may be missing: they came faster than they were searched"));
             }
             print_stream(global.output, found.items.iter().filter(|line| printed.insert(line)), format_line)?;
         }
@@ -141,10 +141,11 @@ fn print_coverage(LogPage { found, since, until, continuation }: &LogPage) {
     }
 
     if let Some(token) = continuation {
-        eprintln!("note: the search stopped early, and covers {since:.3} to {until:.3}");
-        eprintln!("  hint: for older lines, repeat it with --continue {}", sanitize(&token.to_string()));
+        let message = format!("the search stopped early, and covers {since:.3} to {until:.3}");
+        let hint = format!("for older lines, repeat it with --continue {token}");
+        output::report(&Finding::note(message).with_hint(hint));
     } else if found.incomplete {
-        eprintln!("note: there may be older lines; narrow the search, or raise --limit");
+        output::report(&Finding::note("there may be older lines; narrow the search, or raise --limit"));
     }
 }
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use starling_history::{CallStats, HOUR, Missing, StatsReport};
-use starling_proto::{duration, joined};
+use starling_proto::{Finding, duration, joined};
 
 use crate::args::{Global, duration};
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, Listing, column, millis, percent, print_document, sanitize, wide_column};
+use crate::output::{self, Format, Listing, column, millis, percent, print_document, sanitize, wide_column};
 use crate::services::is_named;
 
 /// Maximum number of nodes that a warning names for one reason.
@@ -28,7 +28,7 @@ pub(crate) fn warn_of_missing(missing: &[Missing]) {
     }
     for (reason, nodes) in by_reason {
         let nodes = starling_proto::short_list(&nodes, MAX_NAMED_NODES);
-        eprintln!("{}", sanitize(&format!("warning: without {nodes}: {reason}")));
+        output::report(&Finding::warning(format!("without {nodes}: {reason}")));
     }
 }
 

@@ -6,12 +6,12 @@ use std::time::Duration;
 use serde::Serialize;
 use starling_admin::{ClientError, MAX_FOUND, MeshFound, MeshSearch};
 use starling_history::Missing;
-use starling_proto::ServiceName;
+use starling_proto::{Finding, ServiceName};
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
 use crate::observe::mesh::warn_of_missing;
-use crate::output::{Format, counted, sanitize, write_stdout};
+use crate::output::{self, Format, counted, sanitize, write_stdout};
 
 /// Interval of `tap` and `logs -f`: this much, or more in a large mesh.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -53,19 +53,23 @@ impl Warnings {
         let new: Vec<_> = found.missing.iter().filter(|one| !self.missing.contains(one)).cloned().collect();
         warn_of_missing(&new);
         self.missing.clone_from(&found.missing);
-        let others = counted(found.need_key, "other host");
-        let key = (found.need_key > 0).then(|| format!("note: only this host is searched; --key adds {others}"));
-        let problems = found
-            .problems
-            .iter()
-            .map(|one| format!("warning: {}\n  hint: {}", sanitize(&one.error), sanitize(&one.hint)));
-        for text in key.into_iter().chain(problems) {
-            if self.printed.insert(text.clone()) {
-                eprintln!("{text}");
-            }
+
+        if found.need_key > 0 {
+            let others = counted(found.need_key, "other host");
+            self.report_once(&Finding::note(format!("only this host is searched; --key adds {others}")));
+        }
+        for problem in &found.problems {
+            self.report_once(&Finding::warning(&problem.error).with_hint(&problem.hint));
         }
         if found.missed > 0 {
-            eprintln!("warning: up to {} were missed: they came faster than they were read", found.missed);
+            let message = format!("up to {} were missed: they came faster than they were read", found.missed);
+            output::report(&Finding::warning(message));
+        }
+    }
+
+    fn report_once(&mut self, finding: &Finding) {
+        if self.printed.insert(output::format_finding(finding, sanitize)) {
+            output::report(finding);
         }
     }
 
@@ -74,7 +78,7 @@ impl Warnings {
         let nodes = match result {
             Ok(found) => u32::try_from(found.nodes.len()).unwrap_or(0),
             Err(error) if self.printed.insert(error.to_string()) => {
-                eprintln!("warning: {error}");
+                output::report_multiline(&Finding::warning(error.to_string()));
                 0
             }
             Err(_) => 0,
@@ -127,7 +131,7 @@ pub(super) async fn warn_of_unknown(global: &Global, service: &ServiceName) -> R
         let services = client.services().await?;
         let same = services.iter().find(|other| other.name.name() == service.name());
         let hint = same.map_or_else(String::new, |other| format!("; did you mean {}?", other.name));
-        eprintln!("warning: no node offers '{service}' now{hint}");
+        output::report(&Finding::warning(format!("no node offers '{service}' now{hint}")));
     }
     Ok(())
 }

@@ -15,7 +15,7 @@ use crate::failure::{Exit, Failure};
 use crate::observe::logs::log_line;
 use crate::observe::mesh::since;
 use crate::observe::search::{Warnings, limit, mesh_search, print_stream, trace_id};
-use crate::output::{Format, Listing, column, millis, print_document, sanitize, write_stdout};
+use crate::output::{self, Format, Listing, column, millis, print_document, sanitize, write_stdout};
 
 /// Maximum number of spans and of log lines of one trace on each node.
 const MAX_TRACE_ITEMS: usize = 1_000;
@@ -23,7 +23,7 @@ const MAX_TRACE_ITEMS: usize = 1_000;
 const BAR_WIDTH: usize = 40;
 /// Maximum indentation of a waterfall, in levels.
 const MAX_INDENT: usize = 12;
-const START_HINT: &str = "hint: further calls appear only if the program receives and forwards traceparent; \
+const START_HINT: &str = "further calls appear only if the program receives and forwards traceparent; \
                           `starling policy traceparent start` adds that header to requests without one";
 
 #[derive(Debug, Args)]
@@ -133,7 +133,7 @@ pub(crate) async fn trace(global: &Global, arguments: TraceArguments) -> Result<
 
             let is_single_call = trace.rows.iter().filter(|row| row.kind == "hop").count() <= 1;
             if is_single_call && !starts_traces(global).await {
-                eprintln!("{START_HINT}");
+                eprintln!("{}", output::hint_line(0, START_HINT));
             }
             Ok(())
         }

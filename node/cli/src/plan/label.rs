@@ -10,7 +10,7 @@ use starling_proto::ServiceName;
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, Listing, column, print_document, sanitize, write_stdout};
+use crate::output::{self, Format, Listing, column, print_document, sanitize, write_stdout};
 
 const LISTING: Listing<PortPreview> = Listing {
     columns: &[
@@ -66,7 +66,7 @@ pub(super) async fn run(global: &Global, namespace: &str) -> Result<(), Failure>
     for attention in &preview.attention {
         let _ = writeln!(text, "attention: {}", sanitize(&attention.found));
         if !attention.hint.is_empty() {
-            let _ = writeln!(text, "  hint: {}", attention.hint);
+            let _ = writeln!(text, "{}", output::hint_line(output::HINT_INDENT, &attention.hint));
         }
     }
     if preview.attention.is_empty() {

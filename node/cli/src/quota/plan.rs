@@ -6,12 +6,12 @@ use serde::Serialize;
 use starling_history::{CallersReport, HOUR, UNKNOWN};
 use starling_manifest::Manifest;
 use starling_policy::Caller;
-use starling_proto::{ServiceName, ServicePatterns, joined};
+use starling_proto::{Finding, ServiceName, ServicePatterns, joined};
 use starling_quota::{Attribute, Limit, Per};
 
 use crate::args::Global;
 use crate::failure::Failure;
-use crate::output::{Format, Listing, column, sanitize, write_stdout};
+use crate::output::{self, Format, Listing, column, write_stdout};
 
 /// A caller whose calls of the last hour exceed a limit.
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -71,7 +71,7 @@ pub(crate) async fn plan(global: &Global, manifests: &[Manifest], is_second: boo
     EXCEEDED.print(global.output, &found)?;
 
     for doubt in doubts {
-        eprintln!("warning: {}\n  hint: apply it with mode: Audit, which sees each request", sanitize(&doubt));
+        output::report(&Finding::warning(doubt).with_hint("apply it with mode: Audit, which sees each request"));
     }
     Ok(missing)
 }

@@ -12,7 +12,7 @@ use starling_admin::MeshSearch;
 use starling_apply::{Assignment, Canary, InstanceSet, Instances, Split, table_of};
 use starling_documents::Refusal;
 use starling_history::{CanaryJudge, Criteria, Tolerance, Verdict};
-use starling_proto::{ServiceName, joined};
+use starling_proto::{Finding, ServiceName, joined};
 use tokio::time::Instant;
 
 use self::evidence::Evidence;
@@ -24,7 +24,7 @@ use crate::documents::apply::ChangeArguments;
 use crate::documents::file::manifest_of;
 use crate::documents::sign::Signing;
 use crate::failure::{Exit, Failure};
-use crate::output::sanitize;
+use crate::output::{self, sanitize};
 use crate::runtime::ShutdownSignals;
 
 const HEADING: &str = "Guarded release";
@@ -156,9 +156,9 @@ pub(super) async fn run(
         // A version that is known to be bad also loses the share that it had before.
         let is_removed = matches!(outcome, Outcome::RolledBack(_)) && canary.share > 0.0;
         let restored = if judge.needs_canary() && (is_removed || canary.share == 0.0) {
-            eprintln!(
-                "warning: the old version is down, so the canary keeps {FAILOVER_PERCENT}% and serves in its place"
-            );
+            let message =
+                format!("the old version is down, so the canary keeps {FAILOVER_PERCENT}% and serves in its place");
+            output::report(&Finding::warning(message));
             weights.commit(FAILOVER_PERCENT).await
         } else if is_removed {
             weights.commit(0).await
@@ -167,7 +167,8 @@ pub(super) async fn run(
         };
 
         if let Err(failure) = restored {
-            eprintln!("warning: the step is not undone, but it expires by itself: {}", failure.message());
+            let message = format!("the step is not undone, but it expires by itself: {}", failure.message());
+            output::report_multiline(&Finding::warning(message));
         }
     }
     report.finish(global, result.err().unwrap_or(Outcome::Promoted), weights.describe().await)

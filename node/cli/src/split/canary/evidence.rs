@@ -7,10 +7,12 @@ use std::time::Duration;
 use starling_admin::{Client, ClientError};
 use starling_apply::{Canary, InstanceSet};
 use starling_history::{EndpointAttempts, PathCounts};
+use starling_proto::Finding;
 use tokio::time::Instant;
 
 use super::paths::Paths;
 use crate::failure::{Exit, Failure};
+use crate::output;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -59,7 +61,14 @@ impl<'c> Evidence<'c> {
         let known = self.last.clone();
         let (endpoints, paths) = tokio::join!(self.poll(seconds), paths.poll(canary, &known, seconds));
         self.skip_to_now();
-        Some((endpoints.inspect_err(|error| eprintln!("warning: {error}")).ok()?, paths))
+
+        match endpoints {
+            Ok(endpoints) => Some((endpoints, paths)),
+            Err(error) => {
+                output::report_multiline(&Finding::warning(error.to_string()));
+                None
+            }
+        }
     }
 
     async fn poll(&mut self, seconds: u64) -> Result<Endpoints, ClientError> {

@@ -5,9 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use starling_admin::MeshSearch;
 use starling_apply::{Canary, InstanceSet};
 use starling_history::{Missing, PathCounts};
+use starling_proto::Finding;
 
 use super::evidence::Endpoints;
-use crate::output::sanitize;
+use crate::output;
 
 pub(super) struct Paths {
     search: MeshSearch,
@@ -50,7 +51,7 @@ impl Paths {
     fn warn(&mut self, Missing { node, reason }: Missing) {
         let warning = format!("host {node} does not report its paths, so only its totals are compared: {reason}");
         if self.reported.insert(node) {
-            eprintln!("warning: {}", sanitize(&warning));
+            output::report(&Finding::warning(warning));
         }
     }
 }

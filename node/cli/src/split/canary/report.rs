@@ -5,11 +5,11 @@ use std::time::Duration;
 use serde::Serialize;
 use serde_json::json;
 use starling_history::Counts;
-use starling_proto::duration;
+use starling_proto::{Finding, duration};
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
-use crate::output::{Format, Listing, column, millis, print_result, sanitize, write_stdout};
+use crate::output::{self, Format, Listing, column, millis, print_result, sanitize, write_stdout};
 
 /// From this share of failures in both versions on, a promotion gets a warning.
 const SHARED_FAILURE_SHARE: f64 = 0.05;
@@ -150,9 +150,8 @@ impl Report {
     fn warn_of_shared_failures(&self) {
         let fails = |row: &Row| row.failed as f64 > row.attempts as f64 * SHARED_FAILURE_SHARE;
         if self.steps.iter().any(|rows| rows.iter().all(fails)) {
-            eprintln!(
-                "warning: both versions fail many requests alike\n  hint: `starling stat --mesh` names the cause"
-            );
+            let message = "both versions fail many requests alike";
+            output::report(&Finding::warning(message).with_hint("`starling stat --mesh` names the cause"));
         }
     }
 }
