@@ -170,7 +170,7 @@ pub(crate) fn in_use(state: &State, manager: &IdentityManager) -> Vec<Certificat
 
     let mut all = collect(&directory, &identity, renews, &state.ingresses.load());
     for node in all.iter_mut().filter(|certificate| certificate.kind == Kind::Node) {
-        node.problem = problem.clone();
+        node.problem.clone_from(&problem);
         node.failure = failure.as_ref().map(|failure| failure.error.clone());
     }
     all

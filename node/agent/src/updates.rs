@@ -328,8 +328,8 @@ mod tests {
         let mut busy = 0;
         let mut all = 0;
         let mut feed = |load: &mut HostLoad, share: u64| {
-            busy = busy + share;
-            all = all + 1_000;
+            busy += share;
+            all += 1_000;
             load.feed(Some(CpuTicks { busy, all }))
         };
         feed(&mut load, 0);
