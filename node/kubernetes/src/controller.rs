@@ -28,7 +28,7 @@ use self::lease::Lease;
 use self::member::Member;
 use self::reconciler::Reconciler;
 use self::resource::{POLICY, Resource};
-use self::status::{Finding, Reason, Verdict};
+use self::status::{Assessment, Reason, Verdict};
 use crate::api::{self, Cluster};
 
 /// Runs until `stop`. The command `agent` starts a member of the mesh, which `client` reaches.
@@ -60,7 +60,7 @@ pub async fn run(pod: String, agent: Command, client: Client, stop: impl Future<
 /// Reports in the status of each policy and quota that pods no longer apply it. A running controller overwrites that.
 pub(crate) async fn report_uninstall(cluster: &Cluster) {
     let message = "the node agents are uninstalled, so it applies only to sidecars and to hosts outside the cluster";
-    let verdict = Verdict::from(Finding::new(Reason::Pending, message));
+    let verdict = Verdict::from(Assessment::new(Reason::Pending, message));
 
     for kind in [POLICY, "Quota"].map(|kind| ("starling.mesh", "v1", kind)) {
         for resource in api::list::<Resource>(cluster.api(kind, None)).await.unwrap_or_default().values() {

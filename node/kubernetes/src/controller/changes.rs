@@ -11,7 +11,7 @@ use starling_proto::clock;
 
 use super::ownership::Ownership;
 use super::resource::{POLICY, Resource};
-use super::status::{Finding, Reason, describe};
+use super::status::{Assessment, Reason, describe};
 
 /// Maximum number of changes among which the one that breaks a test is searched.
 const MAX_SEARCHED_CHANGES: usize = 32;
@@ -20,7 +20,7 @@ const MAX_SEARCHED_CHANGES: usize = 32;
 #[derive(Default)]
 pub(super) struct Changes {
     pub(super) signed: Vec<Document>,
-    pub(super) rejected: BTreeMap<DocumentName, Finding>,
+    pub(super) rejected: BTreeMap<DocumentName, Assessment>,
 }
 
 impl Changes {
@@ -31,8 +31,8 @@ impl Changes {
             let is_neighbor = |other: &DocumentName| other.kind == POLICY && other.namespace == name.namespace;
 
             if name.kind == POLICY && self.rejected.keys().any(is_neighbor) && self.opens_service(store, name) {
-                for (_, finding) in self.rejected.iter_mut().filter(|(other, _)| is_neighbor(other)) {
-                    finding.add(&format!("the deletion of {name} waits for this policy"));
+                for (_, assessment) in self.rejected.iter_mut().filter(|(other, _)| is_neighbor(other)) {
+                    assessment.add(&format!("the deletion of {name} waits for this policy"));
                 }
             } else {
                 self.signed.push(deletion);
@@ -80,8 +80,8 @@ impl NamespaceEditor<'_> {
                     manifests.extend(resource.manifest.iter().cloned());
                 }
                 Ok(None) => {}
-                Err(finding) => {
-                    changes.rejected.insert(resource.name.clone(), finding);
+                Err(assessment) => {
+                    changes.rejected.insert(resource.name.clone(), assessment);
                 }
             }
         }
@@ -91,20 +91,20 @@ impl NamespaceEditor<'_> {
 
         for (name, refusal) in self.failed_tests(&manifests) {
             changes.signed.retain(|document| *document.name() != name);
-            changes.rejected.insert(name, Finding::new(Reason::TestFailed, refusal.message));
+            changes.rejected.insert(name, Assessment::new(Reason::TestFailed, refusal.message));
         }
 
         if let Err(refusal) = merge_checked(self.store, &changes.signed) {
-            let finding = Finding::new(Reason::LimitExceeded, refusal.message);
+            let assessment = Assessment::new(Reason::LimitExceeded, refusal.message);
             changes
                 .rejected
-                .extend(changes.signed.drain(..).map(|document| (document.name().clone(), finding.clone())));
+                .extend(changes.signed.drain(..).map(|document| (document.name().clone(), assessment.clone())));
         }
         changes
     }
 
     /// Returns `None` if the resource is in effect.
-    fn sign(&self, resource: &Resource, free_names: &mut usize) -> Result<Option<Document>, Finding> {
+    fn sign(&self, resource: &Resource, free_names: &mut usize) -> Result<Option<Document>, Assessment> {
         let store = self.store;
         let name = &resource.name;
         let key = self.key.public_key();
@@ -113,7 +113,7 @@ impl NamespaceEditor<'_> {
         }
 
         let manifest =
-            resource.manifest.as_ref().map_err(|problems| Finding::new(Reason::Invalid, describe(problems)))?;
+            resource.manifest.as_ref().map_err(|problems| Assessment::new(Reason::Invalid, describe(problems)))?;
         let author = Author {
             signer: &self.key,
             present: store,
@@ -123,7 +123,10 @@ impl NamespaceEditor<'_> {
             source: None,
         };
         if store.trial_of(name).is_some_and(|trial| author.is_running(&trial)) {
-            return Err(Finding::new(Reason::Conflict, "a trial of this document is running; `starling undo` ends it"));
+            return Err(Assessment::new(
+                Reason::Conflict,
+                "a trial of this document is running; `starling undo` ends it",
+            ));
         }
 
         let body = manifest.body(store);
@@ -137,15 +140,15 @@ impl NamespaceEditor<'_> {
         if resource.replaces != Some(revision) {
             self.check_replacement(manifest, rival).map_err(|cause| {
                 let remedy = format!("to apply the resource anyway, annotate it with {REPLACE_REVISION}={revision}");
-                Finding::new(Reason::Conflict, format!("{cause}; {remedy}"))
+                Assessment::new(Reason::Conflict, format!("{cause}; {remedy}"))
             })?;
         }
 
-        let invalid = |refusal: Refusal| Finding::new(Reason::Invalid, refusal.message);
+        let invalid = |refusal: Refusal| Assessment::new(Reason::Invalid, refusal.message);
         check_replaced(store, &[], manifest).map_err(invalid)?;
         if let Some(route) = manifest.route(store, Some(key)) {
             let checked = route.parents.iter().try_for_each(|parent| self.instances.check_protocols(&route, parent));
-            checked.map_err(|problem| Finding::new(Reason::Invalid, describe(&[problem])))?;
+            checked.map_err(|problem| Assessment::new(Reason::Invalid, describe(&[problem])))?;
         }
         let document = author.sign(name.clone(), Some(body.to_string().into_bytes())).map_err(invalid)?;
 
@@ -196,19 +199,19 @@ impl NamespaceEditor<'_> {
     }
 }
 
-fn not_allowed(namespace: &str, key: PublicKey) -> Finding {
+fn not_allowed(namespace: &str, key: PublicKey) -> Assessment {
     let message = format!(
         "this cluster may not sign for the namespace; run `starling --kube k8s allow {namespace} --dir CA` (without a \
          kubeconfig, omit --kube and add --public-key={key})"
     );
-    Finding::new(Reason::NotAllowed, message)
+    Assessment::new(Reason::NotAllowed, message)
 }
 
-fn out_of_names(namespace: &str, key: PublicKey) -> Finding {
+fn out_of_names(namespace: &str, key: PublicKey) -> Assessment {
     let message = format!(
         "the namespace has used {MAX_NAMES} names, including deleted ones; to free those, run `starling admin remove {} \
          --dir CA`, and then `starling k8s allow {namespace} --dir CA`",
         administrator_name(namespace, key)
     );
-    Finding::new(Reason::LimitExceeded, message)
+    Assessment::new(Reason::LimitExceeded, message)
 }

@@ -22,7 +22,7 @@ use super::member::{Member, Snapshot};
 use super::ownership::Ownership;
 use super::resource::Resource;
 use super::review::Review;
-use super::status::{self, Finding, Reason, Verdict};
+use super::status::{self, Assessment, Reason, Verdict};
 use super::watches::Watches;
 use crate::api::{Cluster, Kind};
 use crate::route_backends;
@@ -151,8 +151,8 @@ impl Reconciler {
         let review = Review::new(&store, &instances, &services, &direct_calls);
         let signed: BTreeSet<_> = changes.signed.iter().map(Document::name).collect();
         for resource in resources.iter().filter(|resource| !signed.contains(&resource.name)) {
-            if let Some(finding) = changes.rejected.remove(&resource.name) {
-                self.report_rejected(resource, finding, &store, &instances).await;
+            if let Some(assessment) = changes.rejected.remove(&resource.name) {
+                self.report_rejected(resource, assessment, &store, &instances).await;
             } else if let Ok(manifest) = &resource.manifest {
                 self.report_accepted(resource, review.verdict(manifest, keys.public_key(&resource.name.namespace)))
                     .await;
@@ -239,22 +239,28 @@ impl Reconciler {
         }
     }
 
-    async fn report_rejected(&self, resource: &Resource, mut finding: Finding, store: &Store, instances: &Instances) {
-        if finding.reason == Reason::NotAllowed && self.may_be_foreign(resource, instances) {
+    async fn report_rejected(
+        &self,
+        resource: &Resource,
+        mut assessment: Assessment,
+        store: &Store,
+        instances: &Instances,
+    ) {
+        if assessment.reason == Reason::NotAllowed && self.may_be_foreign(resource, instances) {
             return self.write_status(resource, None).await;
         }
 
         let current = store.ordinary(&resource.name);
         if current.body.is_some() {
-            finding.add(&format!("revision {} stays in effect", current.revision));
+            assessment.add(&format!("revision {} stays in effect", current.revision));
         } else {
-            finding.add("no version is in effect");
+            assessment.add("no version is in effect");
         }
-        self.write_status(resource, Some(&finding.into())).await;
+        self.write_status(resource, Some(&assessment.into())).await;
     }
 
     async fn report_pending(&self, resources: &[Resource], cause: &str) {
-        let verdict = Verdict::from(Finding::new(Reason::Pending, cause));
+        let verdict = Verdict::from(Assessment::new(Reason::Pending, cause));
         for resource in resources {
             let is_known = self.inventory.as_ref().is_some_and(|inventory| inventory.contains_key(&resource.name));
             if !status::is_observed(resource) && (is_known || !self.may_be_foreign(resource, &Instances::default())) {

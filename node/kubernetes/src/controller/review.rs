@@ -7,12 +7,12 @@ use starling_apply::managed::controller_name;
 use starling_apply::{Instances, authorizer};
 use starling_documents::{PublicKey, Store};
 use starling_manifest::Manifest;
-use starling_proto::{DirectResult, ServiceName, short_list};
+use starling_proto::{DirectResult, Finding, ServiceName, short_list};
 use starling_routes::{Authorizer, Backend, Gap, Parent, Route, Rule};
 
 use super::ownership::Ownership;
 use super::services::{ServiceKind, Services};
-use super::status::{Finding, Reason, Verdict, describe};
+use super::status::{Assessment, Reason, Verdict, describe};
 
 const MAX_NAMED_CALLERS: usize = 10;
 
@@ -40,7 +40,7 @@ impl<'m> Review<'m> {
     pub(super) fn verdict(&self, manifest: &Manifest, key: PublicKey) -> Verdict {
         let name = manifest.document_name();
         let message = format!("revision {} is in effect", self.store.ordinary(&name).revision);
-        let mut verdict = Verdict::from(Finding::new(Reason::Accepted, message));
+        let mut verdict = Verdict::from(Assessment::new(Reason::Accepted, message));
 
         let ownership = Ownership { store: self.store, name: &name, key };
         for version in ownership.shared_versions() {
@@ -55,7 +55,9 @@ impl<'m> Review<'m> {
                     warnings.extend(self.instances.missing_service(&parent.key, &parent.service));
                 }
                 warnings.extend(self.gaps_of(&parent.key, |service| *service == parent.service));
-                verdict.unmatched.extend(self.unmatched(route, parent).map(|finding| (parent.key.clone(), finding)));
+                verdict
+                    .unmatched
+                    .extend(self.unmatched(route, parent).map(|assessment| (parent.key.clone(), assessment)));
                 verdict.references.insert(parent.key.clone(), self.references(route, parent));
             }
         }
@@ -108,26 +110,29 @@ impl<'m> Review<'m> {
         })
     }
 
-    fn gaps_of(&self, key: &str, is_named: impl Fn(&ServiceName) -> bool) -> Vec<starling_proto::Finding> {
+    fn gaps_of(&self, key: &str, is_named: impl Fn(&ServiceName) -> bool) -> Vec<Finding> {
         let gaps = self.gaps.iter().filter(|gap| is_named(&gap.protected));
-        gaps.map(|gap| starling_proto::Finding::warning_at(key, &gap.cause, &gap.hint)).collect()
+        gaps.map(|gap| Finding::warning_at(key, &gap.cause, &gap.hint)).collect()
     }
 
-    fn unmatched(&self, route: &Route, parent: &Parent) -> Option<Finding> {
+    fn unmatched(&self, route: &Route, parent: &Parent) -> Option<Assessment> {
         if let Some(problem) = self.instances.missing_port(parent) {
-            return Some(Finding::new(Reason::NoMatchingParent, problem.message));
+            return Some(Assessment::new(Reason::NoMatchingParent, problem.message));
         }
 
         let problem = self.instances.check_protocols(route, parent).err()?;
-        Some(Finding::new(Reason::Invalid, describe(&[problem])))
+        Some(Assessment::new(Reason::Invalid, describe(&[problem])))
     }
 
-    fn references(&self, route: &Route, parent: &Parent) -> Finding {
+    fn references(&self, route: &Route, parent: &Parent) -> Assessment {
         let mut remarks = BTreeSet::new();
         for backend in route.rules.iter().flat_map(Rule::destinations) {
             let name = &backend.service;
             if !backend.is_service {
-                return Finding::new(Reason::InvalidKind, format!("{}: only a Service can be a backend", backend.key));
+                return Assessment::new(
+                    Reason::InvalidKind,
+                    format!("{}: only a Service can be a backend", backend.key),
+                );
             }
 
             // A route for a parent in another namespace applies only to its own callers anyway.
@@ -139,24 +144,24 @@ impl<'m> Review<'m> {
                      {namespace} --backend-namespace {} --dir CA`",
                     name.namespace()
                 );
-                return Finding::new(Reason::RefNotPermitted, message);
+                return Assessment::new(Reason::RefNotPermitted, message);
             }
 
             let Some(problem) = self.instances.missing_instances(parent, backend) else { continue };
             match self.remark_on(backend, &problem) {
                 Some(remark) => remarks.insert(remark),
-                None => return Finding::new(Reason::BackendNotFound, problem.message),
+                None => return Assessment::new(Reason::BackendNotFound, problem.message),
             };
         }
 
         if remarks.is_empty() {
-            return Finding::new(Reason::ResolvedRefs, "all backends with a weight have instances");
+            return Assessment::new(Reason::ResolvedRefs, "all backends with a weight have instances");
         }
-        Finding::new(Reason::ResolvedRefs, Vec::from_iter(remarks).join("; "))
+        Assessment::new(Reason::ResolvedRefs, Vec::from_iter(remarks).join("; "))
     }
 
     /// Explains a backend without instances; `None` if the reference is wrong. In Gateway API, a Service without pods is valid.
-    fn remark_on(&self, backend: &Backend, problem: &starling_proto::Finding) -> Option<String> {
+    fn remark_on(&self, backend: &Backend, problem: &Finding) -> Option<String> {
         let name = &backend.service;
         if self.instances.is_offered(name) {
             return None;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
+use starling_proto::Finding;
 
 use super::resource::Resource;
 
@@ -30,12 +31,12 @@ pub(super) enum Reason {
 
 /// The content of one condition.
 #[derive(Debug, Clone)]
-pub(super) struct Finding {
+pub(super) struct Assessment {
     pub(super) reason: Reason,
     pub(super) message: String,
 }
 
-impl Finding {
+impl Assessment {
     pub(super) fn new(reason: Reason, message: impl Into<String>) -> Self {
         Self { reason, message: message.into() }
     }
@@ -69,18 +70,18 @@ impl Finding {
     }
 }
 
-/// The findings about a resource. The maps are by the path of a route's parent, such as `spec.parentRefs[0]`.
+/// The assessments of a resource. The maps are by the path of a route's parent, such as `spec.parentRefs[0]`.
 pub(super) struct Verdict {
-    pub(super) accepted: Finding,
+    pub(super) accepted: Assessment,
     /// The parents on which an accepted route has no effect.
-    pub(super) unmatched: BTreeMap<String, Finding>,
-    pub(super) references: BTreeMap<String, Finding>,
+    pub(super) unmatched: BTreeMap<String, Assessment>,
+    pub(super) references: BTreeMap<String, Assessment>,
     /// The part of the message about direct callers, which also becomes a warning event.
     pub(super) direct_callers: Option<String>,
 }
 
-impl From<Finding> for Verdict {
-    fn from(accepted: Finding) -> Self {
+impl From<Assessment> for Verdict {
+    fn from(accepted: Assessment) -> Self {
         Self { accepted, unmatched: BTreeMap::new(), references: BTreeMap::new(), direct_callers: None }
     }
 }
@@ -165,8 +166,8 @@ pub(super) fn event(resource: &Resource, verdict: &Verdict) -> Option<Value> {
 }
 
 /// Formats problems for a message.
-pub(super) fn describe(problems: &[starling_proto::Finding]) -> String {
-    let describe = |problem: &starling_proto::Finding| {
+pub(super) fn describe(problems: &[Finding]) -> String {
+    let describe = |problem: &Finding| {
         if problem.hint.is_empty() { problem.to_string() } else { format!("{problem} ({})", problem.hint) }
     };
     problems.iter().map(describe).collect::<Vec<_>>().join("; ")

@@ -16,7 +16,7 @@ use super::ownership::Ownership;
 use super::resource::Resource;
 use super::review::Review;
 use super::services::{ServiceKind, Services};
-use super::status::{self, Finding, Reason, Verdict};
+use super::status::{self, Assessment, Reason, Verdict};
 
 /// Two clusters that may sign for `shop` and `bank`, and one that may not.
 const EAST: u8 = 1;
@@ -67,7 +67,7 @@ impl Mesh {
         self.reconcile(cluster, &[resource])
             .rejected
             .pop_first()
-            .map_or(Reason::Accepted, |(_, finding)| finding.reason)
+            .map_or(Reason::Accepted, |(_, assessment)| assessment.reason)
     }
 
     fn delete(&mut self, cluster: u8, resource: &Resource) {
@@ -274,7 +274,7 @@ fn entries_of_other_controllers_are_kept_in_any_order() {
 fn pending_generation_is_not_observed() {
     for mut resource in [allow("front"), route("shop")] {
         for (reason, is_observed) in [(Reason::Pending, false), (Reason::Accepted, true)] {
-            resource.status = status::update(&resource, Some(&Finding::new(reason, "").into())).unwrap();
+            resource.status = status::update(&resource, Some(&Assessment::new(reason, "").into())).unwrap();
             assert_eq!(status::is_observed(&resource), is_observed);
         }
     }
@@ -282,7 +282,7 @@ fn pending_generation_is_not_observed() {
 
 #[test]
 fn pending_route_is_not_programmed() {
-    let status = status::update(&route("shop"), Some(&Finding::new(Reason::Pending, "").into())).unwrap();
+    let status = status::update(&route("shop"), Some(&Assessment::new(Reason::Pending, "").into())).unwrap();
 
     let programmed = &status["parents"][0]["conditions"][1];
     assert_eq!([&programmed["type"], &programmed["status"]], ["Programmed", "Unknown"]);
