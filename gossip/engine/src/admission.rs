@@ -17,8 +17,8 @@ use crate::{ConnectedPeer, Refusal, State, VerifiedCredential, Violation};
 
 /// After a node went down its key stays reserved for it for this long: the host may be restarting.
 const KEY_RESERVED_FOR: Duration = Duration::from_mins(10);
-/// What a node has sent before it stopped arrives within this time.
-const IN_FLIGHT: Duration = Duration::from_secs(1);
+/// Packets that a node sent before it stopped arrive within this time.
+const MAX_PACKET_DELAY: Duration = Duration::from_secs(1);
 /// State exchanges per peer, whichever side dials. A member that is down is dialed at most once a second.
 const JOIN_RATE: RateLimit = RateLimit { burst: 32, interval: Duration::from_millis(250) };
 /// Names whose joins are rate limited at a time.
@@ -42,7 +42,7 @@ pub(crate) struct Admission {
     /// Number of peers that are up.
     up: usize,
     limit: usize,
-    /// By the name and the gossip key in the certificate.
+    /// Keyed by the name and the gossip key in the certificate.
     joins: KeyedRateLimiter<(SpiffeId, Option<NodeId>)>,
     unknown_senders: TokenBucket,
 }
@@ -83,7 +83,7 @@ impl Admission {
         self.peers.iter().map(|(node, peer)| (*node, peer))
     }
 
-    /// The peers from an id on.
+    /// The peers whose id is `first` or higher.
     pub(crate) fn iter_from(&self, first: NodeId) -> impl Iterator<Item = (NodeId, &Peer)> {
         self.peers.range(first..).map(|(node, peer)| (*node, peer))
     }
@@ -132,7 +132,7 @@ impl Admission {
     }
 
     /// Checks that the key does not belong to a member at another address. A host that changes its name keeps its
-    /// address. One that has moved is admitted once its old address is down, a copy 10 minutes later.
+    /// address. A host that has moved is admitted once its old address is down, and a copy 10 minutes later.
     pub(crate) fn check_key(
         &mut self,
         identity: &MemberIdentity,
@@ -145,12 +145,14 @@ impl Admission {
         if peer.identity.address == identity.address || !(is_renamed || is_later) {
             return Ok(());
         }
+
         let is_copy = is_renamed || peer.recent_copy(now).is_some_and(|copy| copy.is_proven);
         let gone_for = now.saturating_duration_since(peer.since);
         let is_reserved = is_copy && gone_for < KEY_RESERVED_FOR && !peer.was_force_left();
         if !peer.state.is_up() && !is_reserved {
             return Ok(());
         }
+
         if !is_renamed {
             peer.on_refused_copy(*identity, now);
         }
@@ -160,24 +162,26 @@ impl Admission {
     /// Admits a node with an identity that it proved, or updates a known one. `floor` is the lowest accepted packet
     /// counter of a generation that is new here.
     ///
-    /// Returns nodes that were removed to make room: those that were down for the longest time.
+    /// Returns the nodes that were evicted to make room. The nodes that were down the longest are evicted first.
     pub(crate) fn admit(&mut self, proof: Proof, identity: MemberIdentity, floor: u64, now: Instant) -> Vec<NodeId> {
         let node = identity.node_id;
         if let Some(peer) = self.peers.get_mut(&node) {
             if proof.verified.issued_at >= peer.verified.issued_at {
                 let renamed = peer.verified.spiffe != proof.verified.spiffe;
-                let before = std::mem::replace(&mut peer.verified, proof.verified).spiffe;
+                let old_name = std::mem::replace(&mut peer.verified, proof.verified).spiffe;
                 peer.credential = proof.credential;
                 if renamed {
                     self.names.entry(peer.verified.spiffe.clone()).or_default().insert(node);
-                    remove_name(&mut self.names, &before, node);
+                    remove_name(&mut self.names, &old_name, node);
                 }
             }
             peer.adopt(identity, floor);
             return Vec::new();
         }
+
         self.names.entry(proof.verified.spiffe.clone()).or_default().insert(node);
         self.peers.insert(node, Peer::new(proof, identity, floor, now));
+
         let mut removed = Vec::new();
         // Peers that are down are kept, but at most as many as there may be members.
         while self.peers.len() > 2 * self.limit {
@@ -325,14 +329,14 @@ impl Peer {
         self.verified.spiffe.node().to_owned()
     }
 
-    /// It proved that it is alive: another node that runs with its key has a copy.
+    /// The peer proved that it is alive, so another node that runs with its key is a copy.
     pub(crate) fn on_alive(&mut self, now: Instant) {
         if let Some(copy) = &mut self.copy {
-            copy.is_proven |= now.saturating_duration_since(copy.first_seen) > IN_FLIGHT;
+            copy.is_proven |= now.saturating_duration_since(copy.first_seen) > MAX_PACKET_DELAY;
         }
     }
 
-    /// The node that was refused lately with a key of this member.
+    /// The node that was recently refused for using this member's key.
     pub(crate) fn recent_copy(&self, now: Instant) -> Option<RefusedCopy> {
         self.copy.filter(|copy| now.saturating_duration_since(copy.last_seen) < KEY_RESERVED_FOR)
     }
@@ -423,8 +427,8 @@ const MAX_ACCUSATIONS: usize = 32;
 /// Detects a member that is repeatedly suspected and refutes each time, for example because most packets to it are
 /// lost. Plain SWIM keeps listing it as alive (Rapid, Suresh et al., ATC 2018, section 2).
 ///
-/// Only accusations count whose author did not suspect its own network, and only suspicions that were refuted. So
-/// neither a deaf node nor a single partition, suspension or restart makes a member flapping.
+/// An accusation counts only if its author did not suspect its own network, and if the suspicion was refuted. So
+/// neither a node that receives nothing nor a single partition, suspension or restart marks a member as flapping.
 #[derive(Debug, Default)]
 pub(crate) struct FlapDetector {
     /// Oldest first.
@@ -442,10 +446,11 @@ struct Accusation {
 impl FlapDetector {
     /// Adds an accusation. False if it adds nothing: it is known, or enough others accuse this incarnation.
     pub(crate) fn on_accused(&mut self, by: NodeId, incarnation: u16, now: Instant) -> bool {
-        let same = || self.accusations.iter().filter(|accusations| accusations.incarnation == incarnation);
-        if same().any(|accusations| accusations.by == by) || same().count() >= MAX_ACCUSERS {
+        let same = || self.accusations.iter().filter(|accusation| accusation.incarnation == incarnation);
+        if same().any(|accusation| accusation.by == by) || same().count() >= MAX_ACCUSERS {
             return false;
         }
+
         if self.accusations.len() == MAX_ACCUSATIONS {
             self.accusations.pop_front();
         }
@@ -455,21 +460,24 @@ impl FlapDetector {
 
     /// Evaluates the accusations for the member's current incarnation. Returns the new state if it changed.
     pub(crate) fn update(&mut self, incarnation: u16, members: usize, now: Instant) -> Option<bool> {
-        while self.accusations.front().is_some_and(|accusations| accusations.at + ACCUSATION_WINDOW <= now) {
+        while self.accusations.front().is_some_and(|accusation| accusation.at + ACCUSATION_WINDOW <= now) {
             self.accusations.pop_front();
         }
-        let refuted = self.accusations.iter().filter(|accusations| accusations.incarnation < incarnation);
-        let mut times = BTreeSet::new();
+
+        let refuted = self.accusations.iter().filter(|accusation| accusation.incarnation < incarnation);
+        let mut refuted_incarnations = BTreeSet::new();
         let mut accusers = BTreeSet::new();
-        for accusations in refuted {
-            times.insert(accusations.incarnation);
-            accusers.insert(accusations.by);
+        for accusation in refuted {
+            refuted_incarnations.insert(accusation.incarnation);
+            accusers.insert(accusation.by);
         }
+
         let needed = MIN_ACCUSERS.min(members.saturating_sub(1));
-        let is_flapping_now = members >= MIN_MEMBERS && times.len() >= MIN_REFUTATIONS && accusers.len() >= needed;
-        let before = self.flapping;
-        self.flapping = is_flapping_now || (before && self.stable_at().is_some_and(|at| at > now));
-        (self.flapping != before).then_some(self.flapping)
+        let is_flapping_now =
+            members >= MIN_MEMBERS && refuted_incarnations.len() >= MIN_REFUTATIONS && accusers.len() >= needed;
+        let was_flapping = self.flapping;
+        self.flapping = is_flapping_now || (was_flapping && self.stable_at().is_some_and(|at| at > now));
+        (self.flapping != was_flapping).then_some(self.flapping)
     }
 
     pub(crate) const fn is_flapping(&self) -> bool {
@@ -478,7 +486,7 @@ impl FlapDetector {
 
     /// When the member is stable again, unless it is accused before.
     pub(crate) fn stable_at(&self) -> Option<Instant> {
-        self.accusations.back().map(|accusations| accusations.at + STABLE_AFTER)
+        self.accusations.back().map(|accusation| accusation.at + STABLE_AFTER)
     }
 }
 
@@ -530,7 +538,7 @@ mod tests {
             let elsewhere = MemberIdentity { address, generation: Generation(2), ..known };
             let is_refused = |admission: &mut Admission, at| admission.check_key(&elsewhere, &name(1), at).is_err();
             assert!(is_refused(&mut admission, start), "the member may be alive");
-            let later = start + 2 * IN_FLIGHT;
+            let later = start + 2 * MAX_PACKET_DELAY;
             if is_copy {
                 admission.get_mut(node(1)).unwrap().on_alive(later);
             }

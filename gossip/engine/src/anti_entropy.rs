@@ -47,7 +47,7 @@ pub struct AntiEntropyCounts {
     pub records: u64,
     /// Deltas about unknown nodes, or without new records.
     pub skipped_deltas: u64,
-    /// Rounds that were left out, because no records were missing.
+    /// Rounds that were skipped because no records were missing.
     pub skipped_rounds: u64,
 }
 
@@ -62,8 +62,9 @@ pub(crate) struct AntiEntropy {
     candidates: BTreeSet<NodeId>,
     /// The member of the last round. Rounds with it go on while it has more records than fit into a message.
     partner: Option<NodeId>,
-    /// The first ids of the digest page of the last round, and of the next one.
+    /// The first id on the digest page of the last round.
     page: NodeId,
+    /// The first id on the digest page of the next round.
     next_page: NodeId,
     counts: AntiEntropyCounts,
 }
@@ -136,7 +137,7 @@ impl AntiEntropy {
             self.last_random_round = cx.now;
             members.extend(cx.random_members(1));
         } else if is_behind || cx.now < self.last_change.1 + ACTIVE_PERIOD * cx.size_factor.get() {
-            // Connections to these exist already. A candidate alone could keep this node to itself.
+            // Connections to the push receivers exist already. Without this round, one candidate could take all rounds.
             members.extend(push::receivers(cx).into_iter().choose(&mut cx.rng));
         }
 
@@ -241,7 +242,7 @@ impl AntiEntropy {
                         self.pushes.add(owner, (generation, previous), cx.now);
                     }
                     Err(error) if !error.is_owner_fault() => return Err(error.into()),
-                    // Released nodes forward all that the owner has signed.
+                    // Released nodes forward every record that the owner has signed.
                     Ok(_) | Err(_) => {}
                 }
             }
@@ -295,10 +296,11 @@ fn replica(cx: &Context, node: NodeId) -> Option<(ReplicaId, u64)> {
     Some((ReplicaId { node, generation: generation.0.into(), address: identity.address.quic() }, version))
 }
 
-/// An Ack with records that the sender of a digest lacks. It could not verify those of owners that it does not name.
+/// An Ack with the records that the sender of a digest lacks. Owners that the digest does not name are left out,
+/// because the sender could not verify their records.
 fn missing_records(cx: &mut Context, receiver: NodeId, digest: &Digest) -> Option<Bytes> {
     // Released nodes also name earlier generations.
-    let by_owner = digest.chunk_by(|one, other| one.0.node == other.0.node);
+    let by_owner = digest.chunk_by(|(left, _), (right, _)| left.node == right.node);
     let mut owners: Vec<_> = by_owner.filter_map(<[_]>::last).filter(|(id, _)| id.node != receiver).collect();
     if owners.is_empty() {
         return None;

@@ -7,10 +7,10 @@ use prost::Message;
 use starling_proto::NodeId;
 use starling_proto::mesh::v1;
 
-/// Queue limit. When it is reached, the author with the most notices loses the one that was sent most: a flood
-/// displaces only its own notices.
+/// Queue limit. When it is reached, the most transmitted notice of the author with the most notices is evicted, so a
+/// flood displaces only its own notices.
 const MAX_BROADCASTS: usize = 256;
-/// The same limit for notices about records. Anti-entropy delivers those that are displaced.
+/// Queue limit for notices about records. Anti-entropy delivers the records of evicted notices.
 const MAX_RECORD_BROADCASTS: usize = 32;
 /// Transmissions of an accusation per node. The first few accusations of one member say the same, so that none of them
 /// has to reach everyone.
@@ -63,8 +63,8 @@ impl BroadcastQueue {
     }
 
     /// Removes the accusations of a member whose state changed.
-    pub(crate) fn drop_accusations(&mut self, of: NodeId) {
-        self.pending.retain(|broadcast| broadcast.accused != Some(of));
+    pub(crate) fn drop_accusations(&mut self, accused: NodeId) {
+        self.pending.retain(|broadcast| broadcast.accused != Some(accused));
         self.stop_if_empty();
     }
 
@@ -75,10 +75,11 @@ impl BroadcastQueue {
         }
 
         let len = notice.encoded_len();
+        let max_transmissions = if accused.is_some() { ACCUSATION_TRANSMISSIONS } else { u8::MAX };
+        let remaining = self.transmissions.clamp(1, max_transmissions);
         // One byte for the tag, two for the length.
-        let most = if accused.is_some() { ACCUSATION_TRANSMISSIONS } else { u8::MAX };
-        let remaining = self.transmissions.clamp(1, most);
         self.pending.push(Broadcast { notice, size: len + 3, remaining, accused, rank: 0 });
+
         let earliest = self.last_round.map_or(now, |last_round| now.max(last_round + self.period));
         self.next_round.get_or_insert(earliest);
     }
@@ -90,10 +91,14 @@ impl BroadcastQueue {
         for (_, broadcast) in candidates() {
             *counts.entry(&broadcast.notice.author).or_default() += 1;
         }
-        let Some(most) = counts.into_iter().max_by_key(|(_, count)| *count).map(|(author, _)| author) else { return };
-        let of_it = candidates().filter(|(_, broadcast)| broadcast.notice.author == *most);
-        if let Some(at) = of_it.min_by_key(|(_, broadcast)| broadcast.remaining).map(|(at, _)| at) {
-            self.pending.swap_remove(at);
+
+        let Some(top_author) = counts.into_iter().max_by_key(|(_, count)| *count).map(|(author, _)| author) else {
+            return;
+        };
+        let top_author_notices = candidates().filter(|(_, broadcast)| broadcast.notice.author == *top_author);
+        if let Some(index) = top_author_notices.min_by_key(|(_, broadcast)| broadcast.remaining).map(|(index, _)| index)
+        {
+            self.pending.swap_remove(index);
             self.dropped += 1;
         }
     }
@@ -106,7 +111,9 @@ impl BroadcastQueue {
             broadcast.rank = *rank;
             *rank += 1;
         }
-        self.pending.sort_by_key(|it| (is_about_record(&it.notice), it.rank, Reverse(it.remaining)));
+        self.pending.sort_by_key(|broadcast| {
+            (is_about_record(&broadcast.notice), broadcast.rank, Reverse(broadcast.remaining))
+        });
     }
 
     /// Takes the notices that fit into `space` bytes of a packet. Each counts as transmitted once.
@@ -115,17 +122,19 @@ impl BroadcastQueue {
         if self.pending.iter().all(|broadcast| broadcast.size > space) {
             return taken;
         }
+
         self.sort_by_rank();
         let mut accusations = 0;
         for broadcast in &mut self.pending {
-            let fits = broadcast.accused.is_none() || accusations < MAX_ACCUSATIONS_PER_PACKET;
-            if broadcast.size <= space && fits {
+            let is_within_limit = broadcast.accused.is_none() || accusations < MAX_ACCUSATIONS_PER_PACKET;
+            if broadcast.size <= space && is_within_limit {
                 accusations += usize::from(broadcast.accused.is_some());
                 space -= broadcast.size;
                 broadcast.remaining -= 1;
                 taken.push(broadcast.notice.clone());
             }
         }
+
         self.pending.retain(|broadcast| broadcast.remaining > 0);
         self.stop_if_empty();
         taken
@@ -142,7 +151,7 @@ impl BroadcastQueue {
         self.next_round
     }
 
-    /// Are packets due that carry only notices? Schedules the next round.
+    /// Whether packets that carry only notices are due. Schedules the next round.
     pub(crate) fn round_due(&mut self, now: Instant) -> bool {
         let due = self.next_round.is_some_and(|at| at <= now);
         if due {
@@ -250,17 +259,18 @@ mod tests {
     #[test]
     fn accusation_has_fewer_transmissions_and_is_removable() {
         let now = Instant::now();
-        let (one, other) = (NodeId::from_public_key(b"one"), NodeId::from_public_key(b"other"));
+        let accused = NodeId::from_public_key(b"one");
+        let other = NodeId::from_public_key(b"other");
         let mut queue = BroadcastQueue::new(12, Duration::from_millis(200));
-        queue.add_accusation(notice(1, 10), one, now);
+        queue.add_accusation(notice(1, 10), accused, now);
         queue.add_accusation(notice(2, 10), other, now);
         queue.add(notice(3, 10), now);
         assert_eq!(queue.take(1_000).len(), 3);
-        queue.drop_accusations(one);
+        queue.drop_accusations(accused);
         let rest: Vec<_> = (0..12).map(|_| queue.take(1_000).len()).collect();
         assert_eq!(rest, [2, 2, 1, 1, 1, 1, 1, 1, 1, 1, 1, 0]);
-        queue.add_accusation(notice(4, 10), one, now);
-        queue.drop_accusations(one);
+        queue.add_accusation(notice(4, 10), accused, now);
+        queue.drop_accusations(accused);
         assert_eq!(queue.next(), None);
         for seq in 5..10 {
             queue.add_accusation(notice(seq, 10), other, now);

@@ -39,7 +39,7 @@ pub struct Catalog {
     generation: Generation,
     sequence: u64,
     nodes: BTreeMap<NodeId, NodeValues>,
-    /// Records of the generation before, of nodes that began a new one without a restart.
+    /// Records of the previous generation, for nodes that began a new generation without a restart.
     previous: BTreeMap<NodeId, NodeValues>,
 }
 
@@ -49,7 +49,7 @@ impl Catalog {
         Self { owner, generation, sequence: 0, nodes: BTreeMap::new(), previous: BTreeMap::new() }
     }
 
-    /// Begins a new generation of this node, and returns its records of the one before.
+    /// Begins a new generation of this node, and returns its records of the previous generation.
     pub(crate) fn restart(&mut self, generation: Generation) -> Records {
         self.generation = generation;
         self.sequence = 0;
@@ -113,10 +113,12 @@ impl Catalog {
         if owner == self.owner {
             return Err(RecordError::OwnRecord);
         }
+
         let values = self.nodes.get(&owner);
         if values.and_then(|values| values.get(key)).is_some_and(|known| known.encoded() == *encoded) {
             return Ok(Change::Unchanged);
         }
+
         let (value, _) = record::open(owner, key, encoded, public_key)?;
         let generation = Generation(value.generation);
         if let Some(previous) = self.previous.get_mut(&owner).filter(|values| values.generation == generation) {
@@ -126,6 +128,7 @@ impl Catalog {
         if generation < since || values.is_some_and(|values| values.generation > generation) {
             return Ok(Change::Stale);
         }
+
         let record = checked(&value)?;
         self.begin_generation(owner, generation);
         self.nodes.entry(owner).or_insert_with(|| NodeValues::new(generation)).merge(record)
@@ -145,16 +148,19 @@ impl Catalog {
             return;
         }
         self.previous.remove(&owner);
-        let before = self.nodes.remove(&owner).filter(|values| values.generation.0 + 1 == generation.0);
-        self.previous.extend(before.map(|values| (owner, values)));
+        if let Some(values) = self.nodes.remove(&owner)
+            && values.generation.0 + 1 == generation.0
+        {
+            self.previous.insert(owner, values);
+        }
     }
 
-    /// Are records of the generation before still in use?
+    /// Whether records of the previous generation are still in use.
     pub(crate) fn has_previous(&self, owner: NodeId) -> bool {
         self.previous.contains_key(&owner)
     }
 
-    /// Removes the records of the generation before. False if there are none.
+    /// Removes the records of the previous generation. False if there are none.
     pub(crate) fn end_previous(&mut self, owner: NodeId) -> bool {
         self.previous.remove(&owner).is_some()
     }
@@ -269,7 +275,8 @@ impl Catalog {
 
     /// Number and total size in bytes of all records.
     pub fn sizes(&self) -> (usize, usize) {
-        self.nodes.values().map(NodeValues::sizes).fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1))
+        let sizes = self.nodes.values().map(NodeValues::sizes);
+        sizes.fold((0, 0), |(total_count, total_bytes), (count, bytes)| (total_count + count, total_bytes + bytes))
     }
 
     /// Encoded size of one node's records, in bytes.
@@ -282,14 +289,20 @@ impl Catalog {
         self.nodes.keys().copied()
     }
 
-    /// A record of this node that makes room for the one with this key: that of no service, for one of a service.
+    /// The key of a local record that may be withdrawn to make room for `key`. Only records of unknown kinds give way,
+    /// and only to records of known kinds.
     pub(crate) fn own_spare_key(&self, key: &str) -> Option<String> {
         let is_other = |key: &str| matches!(Key::parse(key), Ok(Key::Other(_)));
-        let mut own = self.nodes.get(&self.owner).filter(|_| !is_other(key))?.records();
+        let values = self.nodes.get(&self.owner)?;
+        if is_other(key) {
+            return None;
+        }
+
+        let mut own = values.records();
         own.find(|record| !record.is_withdrawn && is_other(record.key())).map(|record| record.key().to_owned())
     }
 
-    /// Is this node's quota of withdrawn records exhausted?
+    /// Whether this node's quota of withdrawn records is exhausted.
     pub(crate) fn is_full_of_withdrawn(&self) -> bool {
         self.nodes.get(&self.owner).is_some_and(|values| values.withdrawn() >= MAX_WITHDRAWN)
     }
@@ -303,11 +316,11 @@ impl Catalog {
 /// Effect of a record on the catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// It is new or newer.
+    /// The record is new, or newer than the known one.
     Changed,
-    /// It is already known.
+    /// The record is already known.
     Unchanged,
-    /// A newer one is known.
+    /// A newer record is known.
     Stale,
 }
 
@@ -389,17 +402,19 @@ impl NodeValues {
     /// Checks the quota.
     fn check_room(&self, record: &Record) -> Result<(), RecordError> {
         let withdrawn = record.is_withdrawn;
-        let (usage, most, most_bytes) = if withdrawn {
+        let (usage, max_count, max_bytes) = if withdrawn {
             (self.withdrawn, MAX_WITHDRAWN, MAX_NODE_WITHDRAWN)
         } else {
             (self.offered, MAX_RECORDS, MAX_NODE)
         };
+
         let known = self.records.get(record.key()).filter(|known| known.is_withdrawn == withdrawn);
-        if known.is_none() && usage.count >= most {
+        if known.is_none() && usage.count >= max_count {
             return Err(if withdrawn { RecordError::TooManyWithdrawn } else { RecordError::TooMany });
         }
+
         let replaced = known.map_or(0, |known| known.encoded().len());
-        if usage.bytes - replaced + record.encoded().len() > most_bytes {
+        if usage.bytes - replaced + record.encoded().len() > max_bytes {
             return Err(RecordError::NodeFull);
         }
         Ok(())
@@ -425,7 +440,7 @@ impl NodeValues {
         }
     }
 
-    /// No record up to this sequence is missing. Later ones may have arrived before.
+    /// Notes that no record up to this sequence is missing, and advances past later records that arrived early.
     fn advance(&mut self, sequence: u64) {
         self.synced = self.synced.max(sequence);
         while self.synced < self.highest && self.records().any(|record| record.sequence == self.synced + 1) {
@@ -451,12 +466,14 @@ impl NodeValues {
                 std::cmp::Ordering::Greater => {}
             }
         }
+
         // Records of an honest owner always fit. An overflow consists of replayed old records whose withdrawals are
         // missing here, so the oldest is evicted.
         let mut evicted = Vec::new();
         while let Err(full) = self.check_room(&record) {
-            let same = |other: &&Record| other.key() != record.key() && other.is_withdrawn == record.is_withdrawn;
-            let others = self.records.iter().filter(same);
+            let is_evictable =
+                |other: &&Record| other.key() != record.key() && other.is_withdrawn == record.is_withdrawn;
+            let others = self.records.iter().filter(is_evictable);
             let oldest = others.min_by_key(|other| other.sequence);
             let Some(oldest) = oldest.filter(|oldest| oldest.sequence < record.sequence) else {
                 // A refused record changes nothing.
@@ -465,11 +482,13 @@ impl NodeValues {
                 }
                 return Err(full);
             };
+
             let key = oldest.key().to_owned();
             let removed = self.records.remove(&key);
             self.deduct(removed.as_ref());
             evicted.extend(removed);
         }
+
         self.put(record);
         Ok(Change::Changed)
     }

@@ -21,7 +21,7 @@ use crate::{Pull, State};
 const MAX_PULLS: usize = 8;
 /// A pull without a result counts as failed after this time.
 const PULL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A failed pull keeps its place for this time. Failures often come at once, and would otherwise add to their cause.
+/// A failed pull keeps its slot for this time. Failures are often immediate, and fast retries would add to their cause.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The missing owners are left to anti-entropy after this time without progress.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -38,7 +38,7 @@ pub(crate) struct CatalogLoad {
     owners: BTreeMap<NodeId, Owner>,
     /// When the pulls of an owner last came to an end.
     progress_at: Option<Instant>,
-    /// The owners that the last scan found ready for a pull, the next one last.
+    /// The owners that the last scan found ready for a pull, in reverse order.
     ready: Vec<NodeId>,
     running_pulls: usize,
     /// Helpers that are not asked, and until when.
@@ -49,7 +49,7 @@ pub(crate) struct CatalogLoad {
 
 #[derive(Debug)]
 struct Owner {
-    /// The member that has its records.
+    /// The member that has the owner's records.
     source: NodeId,
     stage: Stage,
     attempts: u32,
@@ -59,7 +59,7 @@ struct Owner {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    /// Its records are not pulled: they came with the state, or the peer lacks them too.
+    /// No pull is needed: the records came with the join state, or the peer lacks them too.
     Waiting,
     Queued,
     Pulling {
@@ -111,14 +111,14 @@ impl CatalogLoad {
         Some(self.owners.entry(node).or_insert(owner))
     }
 
-    /// A pull of all records of an owner has ended. `has_records`: it did not fail.
+    /// A pull of all records of an owner has ended. `has_records` is false if the pull failed.
     pub(crate) fn on_pulled(&mut self, node: NodeId, has_records: bool, now: Instant) {
         let Some(owner) = self.owners.get_mut(&node).filter(|owner| owner.is_pulling()) else { return };
 
         if has_records {
             owner.stage = Stage::Pulled;
         } else if let Helper::Asked(helper) = owner.helper {
-            // It may be loading too, or be unreachable.
+            // The helper may be loading too, or be unreachable.
             self.paused_helpers.insert(helper, now + HELPER_PAUSE);
             owner.stage = Stage::Queued;
             owner.attempts = 0;

@@ -26,13 +26,13 @@ const RENEWAL_REQUEST_BEFORE: Duration = Duration::from_hours(1);
 const MIN_RENEWAL_REQUEST_INTERVAL: Duration = Duration::from_secs(10);
 /// Twice the time between two requests for an expired certificate.
 const EXPIRED_REQUEST_INTERVAL: Duration = Duration::from_mins(4);
-/// A credential that was issued so many seconds ahead of the clock is from a time when clocks were wrong.
-const MAX_AHEAD: u64 = if cfg!(test) { 20 } else { 300 };
+/// A credential that was issued this many seconds ahead of the clock dates from a time when clocks were wrong.
+const MAX_CLOCK_SKEW_SECS: u64 = if cfg!(test) { 20 } else { 300 };
 /// The end of validity that marks a credential which is no longer accepted.
 const REFUSED: u64 = 0;
 /// Time for an owner to present a certificate that allows its services.
 const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval between requests in that time.
+/// Interval between certificate requests during [`AUTHORIZATION_TIMEOUT`].
 const AUTHORIZATION_REQUEST_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between two lookups of one node, unless another member takes over a repeated lookup.
 pub(crate) const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
@@ -97,6 +97,7 @@ impl Certificates {
             }
             return Ok(Proof { credential: known.credential.clone(), verified: known.verified.clone() });
         }
+
         let verified = self.verifier.verify(credential)?;
         if verified.node_id != node || NodeId::from_public_key(&verified.gossip_key) != node {
             return Err("it is another node's".to_owned());
@@ -105,7 +106,7 @@ impl Certificates {
         Ok(Proof { credential: Bytes::copy_from_slice(credential), verified })
     }
 
-    /// Requests the credentials and states of nodes from a member. Returns those that the limits allow.
+    /// Requests the credentials and states of nodes from a member. Returns the nodes that the lookup limits allow.
     pub(crate) fn request(&mut self, cx: &mut Context, ask: NodeId, ids: Vec<NodeId>) -> Vec<NodeId> {
         let Some(at) = cx.quic_address(ask) else { return Vec::new() };
 
@@ -142,6 +143,7 @@ impl Certificates {
             cx.count_refusal("credential");
             return false;
         };
+
         // A new name takes effect only by a join, which checks whether the name is free.
         if let Some(known) = cx.admission.get_mut(node)
             && (proof.verified.issued_at > known.verified.issued_at
@@ -165,6 +167,7 @@ impl Certificates {
         if is_other_credential(cx, sender, credential) && self.allow_check(cx.now) {
             self.update(cx, sender, credential, true);
         }
+
         let Some(peer) = cx.admission.get(sender).filter(|peer| cx.has_expired(&peer.verified)) else { return Ok(()) };
         let rejection = if peer.verified.not_after == REFUSED { Rejection::Refused } else { Rejection::Expired };
         if peer.request_certificate_after <= cx.now {
@@ -175,29 +178,33 @@ impl Certificates {
 
     pub(crate) fn on_wall_clock(&mut self, cx: &mut Context, unix: u64) {
         cx.set_wall_clock(unix);
-        for peer in cx.admission.peers_mut().filter(|peer| peer.verified.issued_at > unix.saturating_add(MAX_AHEAD)) {
-            // Any valid one replaces it.
+        for peer in
+            cx.admission.peers_mut().filter(|peer| peer.verified.issued_at > unix.saturating_add(MAX_CLOCK_SKEW_SECS))
+        {
+            // Lets any valid credential replace this one.
             peer.verified.issued_at = 0;
         }
+
         let up = cx.admission.iter().filter(|(_, peer)| peer.state.is_up());
         let expiring = up.filter_map(|(node, peer)| {
-            let left = cx.validity(&peer.verified);
-            let is_due = left.is_zero() || (left <= RENEWAL_REQUEST_BEFORE && peer.request_certificate_after <= cx.now);
-            is_due.then_some((node, left))
+            let validity = cx.validity(&peer.verified);
+            let is_due =
+                validity.is_zero() || (validity <= RENEWAL_REQUEST_BEFORE && peer.request_certificate_after <= cx.now);
+            is_due.then_some((node, validity))
         });
-        for (node, left) in expiring.collect::<Vec<_>>() {
-            if left.is_zero() {
+        for (node, validity) in expiring.collect::<Vec<_>>() {
+            if validity.is_zero() {
                 mark_down(cx, node, |name| Event::CertificateExpired { node, name });
             } else {
-                self.request_renewed(cx, node, left);
+                self.request_renewed(cx, node, validity);
             }
         }
     }
 
-    fn request_renewed(&mut self, cx: &mut Context, node: NodeId, left: Duration) {
+    fn request_renewed(&mut self, cx: &mut Context, node: NodeId, validity: Duration) {
         let Some(peer) = cx.admission.get_mut(node) else { return };
         // A few requests in all, more often towards the expiry.
-        peer.request_certificate_after = cx.now + (left / 2).max(MIN_RENEWAL_REQUEST_INTERVAL);
+        peer.request_certificate_after = cx.now + (validity / 2).max(MIN_RENEWAL_REQUEST_INTERVAL);
         self.request(cx, node, vec![node]);
     }
 
@@ -243,7 +250,7 @@ impl Certificates {
         self.unauthorized.values().map(|request| request.next).min()
     }
 
-    /// Requests the certificates of owners of unauthorized services, and reports those whose time is over.
+    /// Requests the certificates of owners of unauthorized services, and reports the owners that have timed out.
     pub(crate) fn poll(&mut self, cx: &mut Context) {
         let due = self.unauthorized.iter().filter(|(_, request)| request.next <= cx.now);
         for (owner, since) in due.map(|(owner, request)| (*owner, request.since)).collect::<Vec<_>>() {
@@ -267,18 +274,21 @@ fn is_other_credential(cx: &Context, node: NodeId, credential: &Bytes) -> bool {
     !credential.is_empty() && cx.admission.get(node).is_some_and(|peer| peer.credential != *credential)
 }
 
-/// `event` gets the member's name.
+/// Marks a member as down. `event` is called with the member's name.
 fn mark_down(cx: &mut Context, node: NodeId, event: impl FnOnce(String) -> Event) {
     let Some(peer) = cx.admission.get(node) else { return };
-    let (identity, incarnation, name) = (peer.identity, peer.incarnation, peer.name());
+    let identity = peer.identity;
+    let incarnation = peer.incarnation;
+    let name = peer.name();
+
     cx.emit(event(name));
     cx.apply(identity, incarnation, SwimState::Down);
 }
 
 fn unauthorized_services(cx: &Context, owner: NodeId) -> Vec<String> {
     let Some(peer) = cx.admission.get(owner) else { return Vec::new() };
-    let of_owner = cx.catalog.services_of(owner).filter(|entry| !peer.verified.may_run(&entry.service));
-    of_owner.map(|entry| entry.service.to_string()).collect()
+    let unauthorized = cx.catalog.services_of(owner).filter(|entry| !peer.verified.may_run(&entry.service));
+    unauthorized.map(|entry| entry.service.to_string()).collect()
 }
 
 /// Credentials that were requested for nodes which other members reported.
@@ -308,13 +318,13 @@ impl Lookup {
 impl CredentialLookups {
     /// Starts lookups for nodes that `reporter` named. Returns the nodes whose credentials are to be requested now.
     fn start(&mut self, reporter: NodeId, ids: Vec<NodeId>, now: Instant) -> Vec<NodeId> {
-        let old: Vec<_> = self
+        let expired: Vec<_> = self
             .pending
             .iter()
             .filter(|(_, lookup)| lookup.sent_at + LOOKUP_TIMEOUT <= now)
             .map(|(id, _)| *id)
             .collect();
-        for id in old {
+        for id in expired {
             self.remove(id);
         }
         ids.into_iter().filter(|id| self.start_one(reporter, *id, now)).collect()
@@ -328,6 +338,7 @@ impl CredentialLookups {
             Some(_) => self.remove(id),
             None => {}
         }
+
         let per_reporter = self.per_reporter.get(&reporter).copied().unwrap_or(0);
         if self.pending.len() >= MAX_LOOKUPS || per_reporter >= MAX_LOOKUPS_PER_REPORTER {
             return false;
@@ -337,7 +348,7 @@ impl CredentialLookups {
         true
     }
 
-    /// Who reported a node; `None` if its credential was not requested.
+    /// The member that reported a node; `None` if the node's credential was not requested.
     fn reporter_of(&self, id: NodeId) -> Option<NodeId> {
         self.pending.get(&id).map(|lookup| lookup.reporter)
     }

@@ -66,7 +66,7 @@ pub(crate) struct LocalNode {
     pub(crate) zone: Arc<str>,
     pub(crate) version: String,
     pub(crate) load: v1::LoadSummary,
-    /// Hash of its signed documents.
+    /// Hash of this node's signed documents.
     pub(crate) documents: u64,
     /// Packets sent.
     pub(crate) counter: u64,
@@ -169,7 +169,8 @@ impl Context {
     /// Checks that the name is not this node's or a live member's, and that the mesh has room beside `waiting` candidates.
     pub(crate) fn check_capacity(&self, node: NodeId, name: &SpiffeId, waiting: usize) -> Result<(), Refusal> {
         if *name == self.local.spiffe {
-            let (name, address) = (name.clone(), self.local.identity.address.quic());
+            let name = name.clone();
+            let address = self.local.identity.address.quic();
             return Err(Refusal::NameTaken { name, holder: self.this(), address });
         }
         self.admission.check_capacity(node, name, waiting)
@@ -207,14 +208,16 @@ impl Context {
     pub(crate) fn report_violation(&mut self, node: NodeId, violation: Violation) {
         let Some(peer) = self.admission.get_mut(node) else { return };
         if peer.limits.record_violation(violation, self.now) {
-            let (name, count) = (peer.name(), peer.limits.violations()[&violation]);
+            let name = peer.name();
+            let count = peer.limits.violations()[&violation];
             self.emit(Event::RuleViolation { node, name, violation, count });
         }
     }
 
     pub(crate) fn sign_notice(&mut self, kind: v1::NoticeKind, body: &impl Message) -> Option<v1::Notice> {
         self.local.notices += 1;
-        let (generation, seq) = (self.local.identity.generation, self.local.notices);
+        let generation = self.local.identity.generation;
+        let seq = self.local.notices;
         let notice = notice::sign(kind, generation, seq, body, &self.local.signing_key);
         self.counters.unsent += u64::from(notice.is_none());
         notice
@@ -264,11 +267,13 @@ impl Context {
             documents: self.local.documents,
         };
         envelope::drop_redundant_fields(&mut packet);
-        // A node that does not know this one would ignore them, and transmissions to a node that may be dead are
-        // wasted.
+
+        // Notices go only to live members: a node that does not know this one would ignore them, and transmissions to
+        // a node that may be dead are wasted.
         if self.admission.get(node).is_some_and(|peer| peer.state == State::Alive || packet.swim.is_empty()) {
             packet.notices = self.broadcasts.take(MAX_PACKET.saturating_sub(packet.encoded_len()));
         }
+
         if is_announce {
             // At least as large as the response, to prevent amplification. Three bytes are a tag and a length.
             let room = |packet: &v1::Packet| MAX_PACKET.saturating_sub(packet.encoded_len() + 3);
@@ -277,6 +282,7 @@ impl Context {
             }
             packet.padding = vec![0; room(&packet)].into();
         }
+
         let nonce = self.rng.random();
         let epoch = self.local.keyring.epoch_for(self.key_exchange.version(node), self.now);
         match envelope::seal(&packet, &self.local.signing_key, &self.local.keyring, epoch, nonce) {
@@ -318,7 +324,7 @@ pub enum Input {
     /// [`Output::Refused`](crate::Output::Refused), the driver responds with
     /// [`Engine::join_state`](crate::Engine::join_state) after this input.
     Joined {
-        /// By its TLS certificate.
+        /// The peer, as identified by its TLS certificate.
         peer: ConnectedPeer,
         state: v1::JoinState,
     },
@@ -340,7 +346,7 @@ pub enum Input {
     MemberDocuments { node: NodeId, hash: u64 },
     /// The signed documents of this node changed.
     Documents {
-        /// Their hash, which members compare with theirs.
+        /// The hash of the documents, which members compare with their own.
         hash: u64,
         /// Owners of the mesh with their terms, who may change the group keys.
         owners: Vec<(u64, [u8; 32])>,
@@ -375,11 +381,11 @@ pub enum Input {
 pub struct Pull {
     /// The member to ask.
     pub ask: NodeId,
-    /// Its QUIC address.
+    /// That member's QUIC address.
     pub at: SocketAddr,
     /// The node whose records are wanted.
     pub owner: NodeId,
-    /// Their keys; empty for all.
+    /// The keys of the wanted records; empty for all.
     pub keys: Vec<String>,
 }
 

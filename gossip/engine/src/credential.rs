@@ -62,7 +62,7 @@ pub struct VerifiedCredential {
 }
 
 impl VerifiedCredential {
-    /// Does the certificate allow this service?
+    /// Whether the certificate allows this service.
     #[must_use]
     pub fn may_run(&self, service: &ServiceName) -> bool {
         self.services.matches(service)
@@ -74,14 +74,14 @@ impl VerifiedCredential {
 pub struct ConnectedPeer {
     /// Name in the certificate.
     pub spiffe: SpiffeId,
-    /// Id of the gossip key that the certificate names. Those of older versions name none.
+    /// Id of the gossip key that the certificate names. Certificates of older versions name none.
     pub key: Option<NodeId>,
     /// SHA-256 of the certificate.
     pub fingerprint: [u8; 32],
 }
 
 impl ConnectedPeer {
-    /// Does the peer own the key of this credential? Each member has the credentials of all others.
+    /// Whether the peer owns the key of this credential. Presenting it proves nothing: each member has all credentials.
     #[must_use]
     pub fn owns(&self, credential: &VerifiedCredential) -> bool {
         self.key.map_or(self.fingerprint == credential.fingerprint, |key| key == credential.node_id)

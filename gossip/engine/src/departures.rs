@@ -2,7 +2,7 @@
 //! forgotten after a day.
 //!
 //! A member is listed as left in these cases:
-//! - It left gracefully, and signed that itself.
+//! - The member left gracefully, and signed that itself.
 //! - An operator removed it (`starling force-leave`). Any member can request this for one that is down. A wrong request
 //!   does no harm: if that member is alive, it is told that it counts as left, renews its identity and returns.
 //! - A new node with its name is up. Each node decides this from its own state. If the old node is still alive, it is
@@ -18,7 +18,7 @@ use rand::seq::SliceRandom;
 use starling_proto::mesh::v1;
 use starling_proto::{MemberIdentity, NodeId};
 
-use crate::admission::{Peer, rank};
+use crate::admission::rank;
 use crate::certificates::Certificates;
 use crate::context::Context;
 use crate::rate_limit::{RateLimit, TokenBucket};
@@ -59,28 +59,34 @@ impl Departures {
         let up = 1 + cx.admission.up();
         let due = self.reconnects.take_due(up, &cx.timings, &mut cx.rng, cx.now);
         let announce = self.reconnects.take_announce(up, &cx.timings, &mut cx.rng, cx.now);
-        let identity =
-            |cx: &Context, node| cx.admission.get(node).filter(|_| !cx.local.leaving).map(|peer| peer.identity);
+
+        let identity = |cx: &Context, node| {
+            if cx.local.leaving {
+                return None;
+            }
+            cx.admission.get(node).map(|peer| peer.identity)
+        };
         if let Some(identity) = due.and_then(|node| identity(cx, node)) {
             cx.dial(&identity);
         }
         if let Some(identity) = announce.and_then(|node| identity(cx, node)) {
             cx.announce(identity);
         }
+
         if self.query_at.take_if(|due| *due <= cx.now).is_some() {
             let ask = self.returned.take().or_else(|| self.next_in_turn(cx));
             query(cx, certificates, ask);
         }
     }
 
-    /// The periodic work: drops old pruned members, and asks about those that are not up.
+    /// The periodic work: drops old pruned members, and asks about members that are not up.
     pub(crate) fn sweep(&mut self, cx: &mut Context, certificates: &mut Certificates) {
         self.pruned.retain(|_, (_, at)| cx.now.saturating_duration_since(*at) < cx.timings.forget_after);
         let ask = self.next_in_turn(cx);
         query(cx, certificates, ask);
     }
 
-    /// Each member that is up in turn. Starts after this node, which spreads the queries of all nodes.
+    /// Picks the members that are up in rotation. Starts after this node, which spreads the queries of all nodes.
     fn next_in_turn(&mut self, cx: &Context) -> Option<NodeId> {
         let last = self.last_asked.unwrap_or(cx.this());
         let up = cx.admission.iter().filter(|(_, peer)| peer.state.is_up()).map(|(node, _)| node);
@@ -119,6 +125,7 @@ impl Departures {
     pub(crate) fn retire_replaced(&mut self, cx: &mut Context, node: NodeId) {
         let Some(spiffe) = cx.admission.get(node).map(|peer| &peer.verified.spiffe) else { return };
         let Some((by, _)) = cx.admission.with_name(spiffe).find(|(_, peer)| peer.state.is_up()) else { return };
+
         let down = cx.admission.with_name(spiffe).filter(|(_, peer)| peer.state == State::Down);
         for node in down.map(|(node, _)| node).collect::<Vec<_>>() {
             let Some(peer) = cx.admission.get_mut(node) else { continue };
@@ -156,7 +163,11 @@ impl Departures {
         prune: bool,
         reason: String,
     ) -> Option<Pruned> {
-        cx.admission.get(identity.node_id).filter(|peer| peer.identity == identity && !peer.state.is_up())?;
+        let peer = cx.admission.get(identity.node_id)?;
+        if peer.identity != identity || peer.state.is_up() {
+            return None;
+        }
+
         if !cx.admission.get_mut(by)?.limits.allow_force_leave(cx.now) {
             cx.report_violation(by, Violation::ForceLeaveFlood);
             return None;
@@ -192,16 +203,22 @@ impl Departures {
         pruned: bool,
     ) -> Option<Pruned> {
         let node = identity.node_id;
-        let is_news = |peer: &Peer| peer.state == State::Down || pruned && !peer.state.is_up();
-        cx.admission.get(node).filter(|peer| rank(identity) >= rank(&peer.identity) && is_news(peer))?;
+        let peer = cx.admission.get(node)?;
+        let is_news = peer.state == State::Down || (pruned && !peer.state.is_up());
+        if rank(identity) < rank(&peer.identity) || !is_news {
+            return None;
+        }
+
         let reporter = cx.admission.get_mut(by)?;
         if !reporter.limits.allow_force_leave(cx.now) || !self.reports.try_take(REPORT_RATE, cx.now) {
             return None;
         }
+
         let reason = format!("reported by {}", reporter.name());
         let peer = cx.admission.get_mut(node)?;
         // The reported identity may be higher, but is not proven.
-        let (known, name) = (peer.identity, peer.name());
+        let known = peer.identity;
+        let name = peer.name();
         peer.reported_left = Some(rank(&known));
         cx.emit(Event::MemberLeft { node, name, reason });
         self.on_removed(cx, known, pruned)
@@ -213,6 +230,7 @@ impl Departures {
         if !pruned {
             return None;
         }
+
         self.pruned.insert(identity.node_id, (identity, cx.now));
         if self.pruned.len() > cx.admission.limit()
             && let Some(oldest) = self.pruned.iter().min_by_key(|(_, (_, at))| *at).map(|(node, _)| *node)
@@ -230,15 +248,19 @@ pub(crate) fn on_departure(cx: &mut Context, identity: &MemberIdentity, reason: 
     if rank(identity) < rank(&peer.identity) || peer.has_left() {
         return;
     }
+
     peer.left = Some(rank(identity));
-    let (known, name, incarnation) = (peer.identity, peer.name(), peer.incarnation);
+    let known = peer.identity;
+    let name = peer.name();
+    let incarnation = peer.incarnation;
+
     cx.membership.report_again(node);
     cx.apply(known, incarnation, SwimState::Down);
     cx.publish.member(node, cx.now);
     cx.emit(Event::MemberLeft { node, name, reason });
 }
 
-/// Asks a member how it lists the members that are not up here. Those that have left may have been pruned since.
+/// Asks a member how it lists the members that are not up here. Members that have left may have been pruned since.
 fn query(cx: &mut Context, certificates: &mut Certificates, ask: Option<NodeId>) {
     if let Some(ask) = ask.filter(|ask| cx.admission.get(*ask).is_some_and(|peer| peer.state.is_up())) {
         // One request may not have room for all.

@@ -25,7 +25,7 @@ const RETRY_DELAYS: [Duration; 7] = [
     Duration::from_secs(5),
     Duration::from_secs(10),
 ];
-/// An overloaded node waits so many times longer. Responses may be in its queue, and each dial would add to its load.
+/// An overloaded node multiplies the delays by this factor. Responses may be queued, and each dial would add to its load.
 const OVERLOAD_DELAY_FACTOR: u32 = 4;
 /// After this many announces the node is also dialed: it ignores datagrams of nodes that it does not know.
 const ANNOUNCES_BEFORE_DIAL: usize = 3;
@@ -43,7 +43,7 @@ pub(crate) struct DiscoveredNodes {
     due: BTreeSet<(Instant, NodeId)>,
     /// Nodes with a verified credential, by name.
     names: BTreeMap<SpiffeId, BTreeSet<NodeId>>,
-    /// Number of those.
+    /// Number of nodes in `names`.
     candidate_count: usize,
     reporter_limits: KeyedRateLimiter<NodeId>,
 }
@@ -76,7 +76,7 @@ pub(crate) struct DiscoveredNode {
 
 /// Result of a report about another node.
 pub(crate) enum DiscoveryResult {
-    /// Known already, or it will be contacted.
+    /// The node is known already, or will be contacted.
     Accepted,
     NeedsCredential,
     Refused,
@@ -110,12 +110,14 @@ impl DiscoveredNodes {
             let is_valid = certificates.update(cx, node, &member.credential, false);
             return if is_valid { DiscoveryResult::Accepted } else { DiscoveryResult::Refused };
         }
+
         if self.get(node).is_some_and(|known| rank(&known.identity) >= rank(&identity)) {
             return DiscoveryResult::Accepted;
         }
         if member.credential.is_empty() {
             return DiscoveryResult::NeedsCredential;
         }
+
         let proof = certificates.verify(cx, node, &member.credential).map_err(Refusal::Credential);
         match proof.and_then(|proof| self.check_candidate(cx, node, &proof.verified.spiffe).map(|()| proof)) {
             Ok(proof) => {
@@ -139,8 +141,10 @@ impl DiscoveredNodes {
         from: SocketAddr,
         opened: &Opened,
     ) {
-        let (sender, packet) = (opened.sender, &opened.packet);
+        let sender = opened.sender;
+        let packet = &opened.packet;
         let Ok(identity) = SwimPacket::parse(&packet.swim).map(|swim| swim.header.src.0) else { return };
+
         // Cheap checks first.
         if (identity.node_id, identity.generation.0, identity.address.gossip()) == (sender, packet.generation, from)
             && !packet.credential.is_empty()
@@ -157,11 +161,12 @@ impl DiscoveredNodes {
     /// can be bound to any number of keys.
     fn check_candidate(&self, cx: &Context, node: NodeId, name: &SpiffeId) -> Result<(), Refusal> {
         if let Some(other) = self.with_name(node, name) {
-            let (holder, address) = (other.identity.node_id, other.identity.address.quic());
+            let holder = other.identity.node_id;
+            let address = other.identity.address.quic();
             return Err(Refusal::NameTaken { name: name.clone(), holder, address });
         }
-        let own = self.get(node).is_some_and(|contact| contact.proof.is_some());
-        cx.check_capacity(node, name, self.candidate_count - usize::from(own))
+        let is_candidate = self.get(node).is_some_and(|contact| contact.proof.is_some());
+        cx.check_capacity(node, name, self.candidate_count - usize::from(is_candidate))
     }
 
     /// Contacts a node from `at` on, unless the reporter `by` exceeded its limit of unreachable nodes. `candidate`: the
@@ -194,7 +199,7 @@ impl DiscoveredNodes {
             }
         }
         for node in unreachable.into_iter().filter(|node| cx.admission.get(*node).is_none()) {
-            // Its records were kept in case that it responds.
+            // The node's records were kept in case it responded.
             cx.catalog.forget(node);
         }
     }
@@ -216,7 +221,7 @@ impl DiscoveredNodes {
         self.names.values().flatten().copied()
     }
 
-    /// Verifies the credentials of candidates again, and forgets those that are refused now.
+    /// Verifies the credentials of candidates again, and forgets the candidates that are refused now.
     pub(crate) fn recheck(&mut self, cx: &mut Context, certificates: &Certificates, nodes: &[NodeId]) {
         for &node in nodes {
             let Some(proof) = self.nodes.get_mut(&node).and_then(|known| known.proof.as_mut()) else { continue };
@@ -256,6 +261,7 @@ impl DiscoveredNodes {
         if !self.reporter_limits.try_take(reporter, at) {
             return false;
         }
+
         let known = self.remove(node);
         let proof = proof.or_else(|| known?.proof);
         if let Some(proof) = &proof {
@@ -296,7 +302,8 @@ impl DiscoveredNodes {
 
     /// Nodes to contact now, and nodes that are given up since they never responded.
     fn take_due(&mut self, now: Instant, delay_factor: u32) -> (Vec<ContactAction>, Vec<NodeId>) {
-        let (mut due, mut unreachable) = (Vec::new(), Vec::new());
+        let mut due = Vec::new();
+        let mut unreachable = Vec::new();
         while let Some((at, node)) = self.due.first().copied().filter(|(at, _)| *at <= now) {
             self.due.remove(&(at, node));
             let Some(node_entry) = self.nodes.get_mut(&node) else { continue };
@@ -304,6 +311,7 @@ impl DiscoveredNodes {
                 unreachable.push(node);
                 continue;
             };
+
             due.push(if node_entry.attempts < ANNOUNCES_BEFORE_DIAL {
                 ContactAction::Announce(node_entry.identity)
             } else {
@@ -313,6 +321,7 @@ impl DiscoveredNodes {
             node_entry.next = now + *delay * delay_factor;
             self.due.insert((node_entry.next, node));
         }
+
         for node in &unreachable {
             self.remove(*node);
         }
@@ -341,7 +350,8 @@ mod tests {
         let start = Instant::now();
         let mut contacts = DiscoveredNodes::default();
         contacts.add(seed(), identity(1), None, 0, start);
-        let (mut announced, mut dialed) = (0, 0);
+        let mut announced = 0;
+        let mut dialed = 0;
         while let Some(at) = contacts.next() {
             for approach in contacts.take_due(at, 1).0 {
                 match approach {
@@ -434,7 +444,8 @@ mod tests {
 
         /// The state at the end of this stage, and when the next attempt is due.
         fn machine(self, attempts: usize, proof: Option<Proof>, start: Instant) -> (DiscoveredNodes, Instant) {
-            let (mut contacts, mut due) = (DiscoveredNodes::default(), start);
+            let mut contacts = DiscoveredNodes::default();
+            let mut due = start;
             if self != Self::Unknown {
                 contacts.add(seed(), identity(2), proof, 0, start);
             }

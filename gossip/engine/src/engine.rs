@@ -1,4 +1,4 @@
-//! The state machine of one node: hands each input to the part that it concerns, and does what concerns several parts.
+//! The state machine of one node: dispatches each input to its part, and does the work that spans several parts.
 //!
 //! The two inputs from other nodes that touch nearly all parts have their own files: `inbound` for datagrams, `join`
 //! for states that arrive over QUIC.
@@ -134,7 +134,7 @@ impl Engine {
         self.handle_all([input], now)
     }
 
-    /// The same for inputs that arrived together. They lead to one view, so a node with a backlog does less work for each.
+    /// Processes inputs that arrived together. They lead to one view, so a node with a backlog does less work per input.
     pub fn handle_all(&mut self, inputs: impl IntoIterator<Item = Input>, now: Instant) -> Vec<Output> {
         self.cx.now = self.cx.now.max(now);
         self.cx.local.keyring.expire(now);
@@ -172,8 +172,8 @@ impl Engine {
             Input::Pong { node, pong: Some(pong) } => self.on_pong(node, &pong),
             Input::Pong { node, pong: None } => self.detector.on_ping_failed(cx, node),
             Input::Pinged { from, ping } => {
-                let is_meant = ping.target[..] == cx.this().as_bytes()[..];
-                if is_meant && ping.suspected && ping.incarnation >= cx.membership.incarnation().into() {
+                let is_target = ping.target[..] == cx.this().as_bytes()[..];
+                if is_target && ping.suspected && ping.incarnation >= cx.membership.incarnation().into() {
                     self.refute(from, u16::try_from(ping.incarnation).unwrap_or(u16::MAX));
                 }
             }
@@ -302,7 +302,8 @@ impl Engine {
     /// Applies the member states that changed in foca.
     fn sync_states(&mut self) {
         let cx = &mut self.cx;
-        let (mut changes, mut refuted) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut refuted = Vec::new();
         for member in cx.membership.take_changes() {
             let node = member.id().node();
             let Some(peer) = cx.admission.get_mut(node) else { continue };
@@ -323,6 +324,7 @@ impl Engine {
                 cx.admission.set_state(node, state, cx.now);
             }
         }
+
         for node in refuted {
             cx.broadcasts.drop_accusations(node);
             self.detector.update_flapping(cx, node);
@@ -339,7 +341,9 @@ impl Engine {
         if state == State::Alive {
             peer.accusers.clear();
         }
-        let (name, copy) = (peer.name(), peer.recent_copy(cx.now));
+        let name = peer.name();
+        let copy = peer.recent_copy(cx.now);
+
         cx.publish.members(cx.now);
         // A suspected member keeps its endpoints.
         if !(before.is_up() && state.is_up()) {
@@ -353,6 +357,7 @@ impl Engine {
             cx.dial(&moved.identity);
         }
         self.departures.on_state(cx, node, state);
+
         match state {
             State::Alive => cx.emit(Event::MemberUp { node, name }),
             State::Suspect => cx.emit(Event::MemberSuspect { node, name }),
@@ -360,6 +365,7 @@ impl Engine {
             // The departure emitted its own event.
             State::Down | State::Left => {}
         }
+
         if state.is_up() && !before.is_up() {
             self.anti_entropy.on_member_up(cx, node);
         }
@@ -400,6 +406,7 @@ impl Engine {
             self.refute(by, self.cx.membership.incarnation());
             return self.detector.ping(&mut self.cx, reporter);
         }
+
         let before = self.cx.local.identity;
         self.renew();
         if self.cx.local.identity != before {
@@ -413,6 +420,7 @@ impl Engine {
         if self.cx.local.leaving || !self.renewal.request(self.cx.timings.renewal_interval, self.cx.now) {
             return;
         }
+
         let Some(SwimIdentity(renewed)) = SwimIdentity(self.cx.local.identity).renew() else {
             // This generation has no `rejoin` numbers left.
             return self.next_generation();
@@ -440,6 +448,7 @@ impl Engine {
         if to <= from || self.cx.local.leaving {
             return;
         }
+
         self.take_identity(MemberIdentity { generation: to, rejoin: 0, ..self.cx.local.identity });
         for value in self.cx.catalog.restart(to).iter().map(Record::value).filter(|value| !value.withdrawn) {
             self.register(&value.key, &value.body);
@@ -463,7 +472,7 @@ impl Engine {
     fn register(&mut self, key: &str, body: &Bytes) {
         loop {
             let signed = self.cx.catalog.set(key, body.clone(), &self.cx.local.signing_key);
-            // Services need the places that other records have.
+            // Services take precedence over other records: withdraw those until the service fits.
             if matches!(signed, Err(RecordError::TooMany | RecordError::NodeFull))
                 && let Some(other) = self.cx.catalog.own_spare_key(key)
             {
@@ -488,7 +497,7 @@ impl Engine {
         self.records.on_record(&mut self.cx, &self.discovered, &mut self.certificates, (owner, key), value)
     }
 
-    /// The same for a decoded record. False if it is refused.
+    /// A decoded record of another node arrived. False if it is refused.
     fn merge_record(&mut self, record: &v1::SignedValue) -> bool {
         let Ok(owner) = NodeId::try_from(&record.owner[..]) else {
             self.cx.reject_record(self.cx.this(), "a record without an owner".to_owned());
@@ -509,7 +518,7 @@ impl Engine {
     fn look_up(&mut self, named_by: NodeId, mut nodes: Vec<NodeId>) {
         nodes.retain(|node| self.discovered.get(*node).is_none());
 
-        // The member that has reported a node first may never send its credential.
+        // Ask about some queued nodes too, because their first reporter may never send their credentials.
         let mut queued: Vec<_> = nodes.extract_if(.., |node| self.reports.contains(*node)).collect();
         queued.shuffle(&mut self.cx.rng);
         nodes.extend(queued.into_iter().take(MAX_QUEUED_PER_LOOKUP));
@@ -552,13 +561,15 @@ impl Engine {
     fn flush_swim(&mut self) {
         let cx = &mut self.cx;
         for SwimSend { to, bytes, kind } in cx.membership.take_packets() {
-            let (node, is_announce) = (to.node(), kind == SwimKind::Announce);
+            let node = to.node();
+            let is_announce = kind == SwimKind::Announce;
             // Only announces are sent to addresses that are not proven.
-            let reported = self.discovered.get(node).filter(|_| is_announce).map(|contact| contact.identity);
+            let reported = if is_announce { self.discovered.get(node).map(|contact| contact.identity) } else { None };
             let Some(to) = reported.or_else(|| cx.admission.get(node).map(|peer| peer.identity)) else {
                 cx.counters.unsent += 1;
                 continue;
             };
+
             if kind == SwimKind::TurnUndead
                 && let Some(peer) = cx.admission.get_mut(node)
             {
@@ -567,6 +578,7 @@ impl Engine {
                 }
                 peer.report_down_after = cx.now + REPORT_DOWN_INTERVAL;
             }
+
             cx.send(node, to.address.gossip(), bytes.into(), is_announce, self.detector.is_suspected(cx, node));
             if kind == SwimKind::Gossip {
                 cx.broadcasts.postpone_round(cx.now);
@@ -631,7 +643,7 @@ impl Engine {
         }
     }
 
-    /// Nodes whose credentials were verified: all members, also those that are down, and reported nodes that have not
+    /// Nodes whose credentials were verified: all members, including down members, and reported nodes that have not
     /// responded yet.
     pub fn verified_nodes(&self) -> Vec<NodeId> {
         self.cx.admission.iter().map(|(node, _)| node).chain(self.discovered.candidates()).collect()
@@ -656,8 +668,8 @@ impl Engine {
 
     /// Nodes whose certificates expired or are refused, as far as this node knows. Another node may have such a name now.
     pub fn expired_certificates(&self) -> Vec<(NodeId, SpiffeId)> {
-        let ended = self.cx.admission.iter().filter(|(_, peer)| self.cx.has_expired(&peer.verified));
-        ended.map(|(node, peer)| (node, peer.verified.spiffe.clone())).collect()
+        let expired = self.cx.admission.iter().filter(|(_, peer)| self.cx.has_expired(&peer.verified));
+        expired.map(|(node, peer)| (node, peer.verified.spiffe.clone())).collect()
     }
 
     /// Violations of each member, by kind.
@@ -677,8 +689,8 @@ impl Engine {
         values.filter(|value| keys.is_empty() || keys.contains(&value.key)).collect()
     }
 
-    /// Members that are up and whose records differ from those that this node has, by the hash in their last packets;
-    /// each with its QUIC address. If a difference lasts, pull the records from the owner.
+    /// Live members whose last packet had another catalog hash than this node's copy of their records, each with its
+    /// QUIC address. If a difference lasts, pull the records from the owner.
     pub fn out_of_sync_members(&self) -> Vec<(NodeId, SocketAddr)> {
         let up = self.cx.admission.iter().filter(|(_, peer)| peer.state.is_up());
         let differing = up.filter(|(_, peer)| peer.has_other_records(&self.cx.catalog));
@@ -695,7 +707,7 @@ impl Engine {
         crate::publisher::lost_endpoints(&self.cx)
     }
 
-    /// Did any member have the same documents, or a version without documents, since the start?
+    /// Whether any member has had the same documents, or a version without documents, since the start.
     pub const fn are_documents_confirmed(&self) -> bool {
         self.documents.is_confirmed()
     }
@@ -705,7 +717,7 @@ impl Engine {
         self.cx.local.keyring.state()
     }
 
-    /// Would [`Input::Keys`] with this state change anything?
+    /// Whether [`Input::Keys`] with this state would change anything.
     pub fn check_keys(&self, state: &v1::KeyringState) -> Result<bool, StatementError> {
         self.cx.local.keyring.check(state)
     }
@@ -727,7 +739,8 @@ impl Engine {
 
     /// Counters since the start.
     pub fn counters(&self) -> Counters {
-        let (mut counters, swim) = (self.cx.counters.clone(), self.cx.membership.counts());
+        let mut counters = self.cx.counters.clone();
+        let swim = self.cx.membership.counts();
         counters.notices_dropped = self.cx.broadcasts.dropped();
         counters.swim_errors = swim.errors;
         counters.liveness.probes = swim.probes;
@@ -769,11 +782,11 @@ mod tests {
     enum Standing {
         /// In a mesh of two, without history.
         Settled,
-        /// It renewed its identity a second ago.
+        /// The node renewed its identity a second ago.
         Renewed,
         /// Renewed a second ago, and the next renewal is pending.
         Waiting,
-        /// It just refuted a suspicion.
+        /// The node just refuted a suspicion.
         Refuted,
         /// The next refutation would use the last incarnation.
         LastIncarnation,
@@ -797,7 +810,8 @@ mod tests {
             }
             let size = if matches!(self, Self::LargeMesh | Self::LargeMeshUnconvinced) { 5 } else { 2 };
             world.add_mesh(size);
-            let (now, other) = (world.now, world.nodes[size - 1].id);
+            let now = world.now;
+            let other = world.nodes[size - 1].id;
             let engine = &mut world.nodes[0].engine;
             engine.cx.now = now;
             let interval = engine.cx.timings.renewal_interval;
@@ -880,15 +894,15 @@ mod tests {
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     enum Did {
         Nothing,
-        /// It refuted with the same identity.
+        /// The node refuted with the same identity.
         Refute,
         Renew,
         /// A renewal is pending.
         Wait,
-        /// It started the next generation, or one above the remembered.
+        /// The node started the next generation, or one above the remembered generation.
         Next,
         Raise,
-        /// It reported that another node has its key.
+        /// The node reported that another node has its key.
         ReportConflict,
     }
 
@@ -936,9 +950,11 @@ mod tests {
         for (standing, row) in table {
             for (step, expected) in STEPS.into_iter().zip(row) {
                 let mut world = standing.world();
-                let (now, by) = (world.now, world.nodes[1].id);
+                let now = world.now;
+                let by = world.nodes[1].id;
                 let engine = &mut world.nodes[0].engine;
-                let (before, refutations) = (engine.cx.local.identity, engine.cx.counters.liveness.refutations);
+                let before = engine.cx.local.identity;
+                let refutations = engine.cx.counters.liveness.refutations;
                 take(step, engine, by, now);
                 assert_eq!(did(engine, &before, refutations), expected, "{standing:?}, {step:?}");
                 if engine.cx.local.identity != before {

@@ -87,6 +87,7 @@ pub(crate) fn open(datagram: &[u8], keyring: &Keyring) -> Result<Opened, Rejecti
     if datagram.len() > MAX_DATAGRAM || datagram.len() < CLEAR_LEN + TAG_LEN {
         return Err(Rejection::Size);
     }
+
     let (clear, sealed) = datagram.split_at(CLEAR_LEN);
     let (clear, nonce) = clear.split_at(5);
     if clear[0] != VERSION {
@@ -96,6 +97,7 @@ pub(crate) fn open(datagram: &[u8], keyring: &Keyring) -> Result<Opened, Rejecti
     if !keyring.accepts(epoch) {
         return Err(Rejection::Epoch);
     }
+
     let nonce = nonce.try_into().map_err(|_| Rejection::Size)?;
     let mut buffer = sealed.to_vec();
     let inside = keyring.open(epoch, nonce, clear, &mut buffer).ok_or(Rejection::Unsealed)?.len();
@@ -185,7 +187,8 @@ mod tests {
     #[test]
     fn redundant_fields_are_restored_from_the_swim_header() {
         let identity = |node_id| SwimIdentity(crate::sim::identity(node_id));
-        let (src, dst) = (identity(key().node_id()), identity(NodeId::from_public_key(b"you")));
+        let src = identity(key().node_id());
+        let dst = identity(NodeId::from_public_key(b"you"));
         let header = Header { src, src_incarnation: 3, dst, message: foca::Message::Ping(1) };
         let swim = SwimPacket { header, updates: Vec::new() }.encode().unwrap();
         let whole = v1::Packet { generation: 1, swim, ..packet(0) };

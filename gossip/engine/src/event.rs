@@ -38,7 +38,7 @@ pub enum Event {
     MemberForceLeft {
         node: NodeId,
         name: String,
-        /// The node whose operator did it.
+        /// The node whose operator removed the member.
         by: NodeId,
         /// The member is no longer listed at all.
         pruned: bool,
@@ -254,29 +254,29 @@ starling_proto::labels! {
     /// A protocol rule that a member broke, proven by its own signature or connection.
     #[non_exhaustive]
     pub enum Violation {
-        /// It signed a datagram that is malformed or speaks for another node.
+        /// The member signed a datagram that is malformed or speaks for another node.
         Datagram = "datagram",
-        /// It forwarded a notice with a forged signature.
+        /// The member forwarded a notice with a forged signature.
         ForgedNotice = "forged-notice",
-        /// It signed a notice that is malformed or speaks for another node.
+        /// The member signed a notice that is malformed or speaks for another node.
         Notice = "notice",
-        /// It exceeded the rate limit of notices.
+        /// The member exceeded the rate limit of notices.
         NoticeFlood = "notice-flood",
-        /// It exceeded the rate limit of `force-leave` notices.
+        /// The member exceeded the rate limit of `force-leave` notices.
         ForceLeaveFlood = "dismissal-flood",
-        /// It signed a malformed record, or more records than the limit.
+        /// The member signed a malformed record, or more records than the limit.
         Record = "record",
-        /// It registered a service that its certificate does not allow.
+        /// The member registered a service that its certificate does not allow.
         UnauthorizedService = "service-not-reports",
-        /// It exceeded the rate limit of state exchanges.
+        /// The member exceeded the rate limit of state exchanges.
         JoinFlood = "join-flood",
-        /// It sent a state with more records than the limit.
+        /// The member sent a state with more records than the limit.
         RecordFlood = "record-flood",
-        /// It repeatedly reported nodes that never responded.
+        /// The member repeatedly reported nodes that never responded.
         UnreachableNodes = "phantoms",
-        /// It sent a keyring statement with a forged signature, or a key that does not match the signed digest.
+        /// The member sent a keyring statement with a forged signature, or a key that does not match the signed digest.
         ForgedKeys = "forged-keys",
-        /// It exceeded the rate limit of keyring exchanges.
+        /// The member exceeded the rate limit of keyring exchanges.
         KeyFlood = "key-flood",
     }
 }

@@ -43,7 +43,7 @@ pub(crate) struct FailureDetector {
     partition_guard: PartitionGuard,
     /// Members whose probe failed.
     suspects: BTreeMap<NodeId, (Suspect, Suspicion)>,
-    /// Reported by other members, or about to be declared down by this node. One per member.
+    /// Members that others report as down, or that this node is about to declare down. One report per member.
     down_reports: BTreeMap<NodeId, DownReport>,
     /// Pings over QUIC in progress.
     stream_pings: BTreeMap<NodeId, StreamPing>,
@@ -92,7 +92,7 @@ impl FailureDetector {
         reports.chain(suspect).chain(self.flapping.values().copied()).min()
     }
 
-    /// Runs foca's timers and its own.
+    /// Runs the timers of foca and of the detector.
     pub(crate) fn poll(&mut self, cx: &mut Context) {
         cx.membership.handle_due(cx.now);
         self.on_probe_results(cx);
@@ -127,7 +127,7 @@ impl FailureDetector {
         self.flapping.remove(&node);
     }
 
-    /// Is the member suspected, accused or reported as down?
+    /// Whether the member is suspected, accused or reported as down.
     pub(crate) fn is_suspected(&self, cx: &Context, node: NodeId) -> bool {
         let accused = cx.admission.get(node).is_some_and(|peer| {
             peer.state == State::Suspect || (peer.state == State::Alive && !peer.accusers.is_empty())
@@ -190,15 +190,18 @@ impl FailureDetector {
 
     /// Broadcasts an accusation after a failed probe. Once per incarnation, and not if enough others accuse the member.
     fn accuse(&mut self, cx: &mut Context, accused: &MemberIdentity, clear: bool) {
-        let (this, node) = (cx.this(), accused.node_id);
+        let this = cx.this();
+        let node = accused.node_id;
         let Some(peer) = cx.admission.get_mut(node) else { return };
-        let meant = peer.identity == *accused && !peer.has_left();
-        if !meant || peer.accusers.len() >= MAX_ACCUSERS || !peer.accusers.insert(this) {
+        let is_current = peer.identity == *accused && !peer.has_left();
+        if !is_current || peer.accusers.len() >= MAX_ACCUSERS || !peer.accusers.insert(this) {
             return;
         }
+
         if clear {
             peer.flap_detector.on_accused(this, peer.incarnation, cx.now);
         }
+
         let accusers = peer.accusers.len();
         let reason = if clear { v1::AccusationReason::ProbeFailed } else { v1::AccusationReason::ProbeUnclear };
         let body = v1::Accusation {
@@ -211,10 +214,11 @@ impl FailureDetector {
         if let Some(notice) = cx.sign_notice(v1::NoticeKind::Accusation, &body) {
             cx.broadcasts.add_accusation(notice, node, cx.now);
         }
+
         self.on_accuser(cx, node, this, accusers);
     }
 
-    /// Another member accuses one. True if the accusation should be forwarded.
+    /// The member `by` accuses another member. True if the accusation should be forwarded.
     pub(crate) fn on_accusation(
         &mut self,
         cx: &mut Context,
@@ -224,23 +228,28 @@ impl FailureDetector {
         clear: bool,
     ) -> bool {
         let node = accused.node_id;
-        // Accusations of itself are ignored.
-        let Some(peer) = cx.admission.get_mut(node).filter(|_| by != node) else { return false };
+        // A member's accusations of itself are ignored.
+        if by == node {
+            return false;
+        }
+        let Some(peer) = cx.admission.get_mut(node) else { return false };
         if peer.identity != *accused || !peer.state.is_up() {
             return false;
         }
-        let noted = clear && peer.flap_detector.on_accused(by, incarnation, cx.now);
+
+        let is_recorded = clear && peer.flap_detector.on_accused(by, incarnation, cx.now);
         // The member may have refuted since.
-        let current = peer.incarnation <= incarnation;
-        let counts = current && peer.accusers.len() < MAX_ACCUSERS && peer.accusers.insert(by);
-        if counts {
+        let is_current = peer.incarnation <= incarnation;
+        let is_new_accuser = is_current && peer.accusers.len() < MAX_ACCUSERS && peer.accusers.insert(by);
+
+        if is_new_accuser {
             let accusers = peer.accusers.len();
             self.on_accuser(cx, node, by, accusers);
         }
-        if noted && !current {
+        if is_recorded && !is_current {
             self.update_flapping(cx, node);
         }
-        noted || counts
+        is_recorded || is_new_accuser
     }
 
     /// More accusers shorten the suspicion timeout.
@@ -266,7 +275,8 @@ impl FailureDetector {
     /// When to ping each suspect for the last time before it is declared down.
     fn final_probe_times(&self, cx: &Context) -> impl Iterator<Item = (Instant, NodeId)> {
         let factor = cx.membership.health().factor();
-        let (min, max) = (cx.timings.suspicion_min * factor, cx.timings.suspicion_max * factor);
+        let min = cx.timings.suspicion_min * factor;
+        let max = cx.timings.suspicion_max * factor;
         let expected = expected_confirmations(cx.membership.up());
         let pings = response_timeouts(cx, cx.this()).total();
         let open = self.suspects.iter().filter(|(node, _)| !self.down_reports.contains_key(node));
@@ -299,6 +309,7 @@ impl FailureDetector {
         if incarnation < peer.incarnation || peer.state == State::Down || self.down_reports.contains_key(&node) {
             return;
         }
+
         cx.counters.liveness.down_reports_deferred += 1;
         self.add_down_report(cx, by, identity, incarnation);
         self.check_accusers(cx, node);
@@ -320,7 +331,7 @@ impl FailureDetector {
         self.carry_out(cx, node, action);
     }
 
-    /// An acknowledgement arrived. Only that of the confirmation's ping counts.
+    /// An acknowledgement arrived. It counts only if it responds to the confirmation's ping.
     pub(crate) fn on_ack(&mut self, cx: &mut Context, node: NodeId, number: u8) {
         if let Some(report) = self.down_reports.get_mut(&node).filter(|report| report.number == number) {
             let action = report.confirmation.on_response(cx.now);
@@ -352,7 +363,9 @@ impl FailureDetector {
                 }
                 self.restart_suspicion(node, cx.now);
             }
-            ConfirmationAction::Remove => drop(self.down_reports.remove(&node)),
+            ConfirmationAction::Remove => {
+                self.down_reports.remove(&node);
+            }
         }
     }
 
@@ -364,17 +377,19 @@ impl FailureDetector {
 
     fn declare_down(&mut self, cx: &mut Context, node: NodeId) {
         let Some(report) = self.down_reports.get_mut(&node) else { return };
-        let own = report.by == cx.this();
-        if own && !self.partition_guard.allow_down(cx.now) {
+        let is_own_suspect = report.by == cx.this();
+        if is_own_suspect && !self.partition_guard.allow_down(cx.now) {
             report.confirmation.postpone(self.partition_guard.blocked_until().unwrap_or(cx.now));
             return;
         }
-        let (identity, incarnation) = (report.identity, report.incarnation);
+
+        let identity = report.identity;
+        let incarnation = report.incarnation;
         self.down_reports.remove(&node);
-        cx.counters.liveness.failures_detected += u64::from(own);
-        match self.suspects.remove(&node).filter(|_| own) {
-            Some((suspect, _)) => cx.membership.declare_down(&suspect, cx.now),
-            None => cx.apply(identity, incarnation, SwimState::Down),
+        cx.counters.liveness.failures_detected += u64::from(is_own_suspect);
+        match self.suspects.remove(&node) {
+            Some((suspect, _)) if is_own_suspect => cx.membership.declare_down(&suspect, cx.now),
+            _ => cx.apply(identity, incarnation, SwimState::Down),
         }
     }
 
@@ -414,10 +429,12 @@ impl FailureDetector {
         if is_pending || !cx.has_lifeguard() || cx.local.leaving {
             return;
         }
+
         let suspected = self.is_suspected(cx, node);
         cx.counters.liveness.stream_pings += 1;
         self.stream_pings.insert(node, StreamPing { until: cx.now + STREAM_PING_INTERVAL, is_told_suspect: suspected });
-        let (at, incarnation) = (peer.identity.address.quic(), peer.incarnation.into());
+        let at = peer.identity.address.quic();
+        let incarnation = peer.incarnation.into();
         let ping = v1::Ping { target: node.to_bytes(), suspected, incarnation, ..v1::Ping::default() };
         cx.out.push(Output::Ping { node, at, ping });
     }
@@ -437,6 +454,7 @@ impl FailureDetector {
         let is_told_suspect = self.stream_pings.remove(&node).is_some_and(|ping| ping.is_told_suspect);
         let Some((identity, incarnation)) = sender.filter(|(identity, _)| identity.node_id == node) else { return };
         let Some(peer) = cx.admission.get_mut(node) else { return };
+
         if rank(&identity) > rank(&peer.identity) {
             // It renewed its identity or restarted: a state exchange shows the new one.
             return cx.dial(&identity);
@@ -444,15 +462,17 @@ impl FailureDetector {
         if identity != peer.identity || !peer.state.is_up() {
             return;
         }
+
         peer.on_alive(cx.now);
         let refutes = incarnation > peer.incarnation;
         on_signed_incarnation(cx, identity, incarnation);
         if refutes {
             cx.apply(identity, incarnation, SwimState::Alive);
         }
+
         self.on_alive(cx, identity, incarnation);
         if !is_told_suspect && self.suspects.contains_key(&node) {
-            // The response came too late for the probe. Now it is told that it is suspected, so that it refutes.
+            // The response came too late for the probe. Tell the member that it is suspected, so that it refutes.
             self.ping_by_stream(cx, node);
         }
     }
@@ -468,7 +488,11 @@ impl FailureDetector {
 
     /// A connection to a member was made or used: it proves more than gossip.
     pub(crate) fn on_reached(&mut self, cx: &mut Context, identity: MemberIdentity, incarnation: u16) {
-        let Some(peer) = cx.admission.get(identity.node_id).filter(|_| cx.has_lifeguard()) else { return };
+        if !cx.has_lifeguard() {
+            return;
+        }
+        let Some(peer) = cx.admission.get(identity.node_id) else { return };
+
         match peer.state {
             State::Down if peer.identity == identity => revive(cx, identity, incarnation.max(peer.incarnation)),
             State::Alive | State::Suspect => self.on_alive(cx, identity, incarnation),
@@ -492,9 +516,12 @@ impl FailureDetector {
         self.flapping.remove(&node);
         let Some(peer) = cx.admission.get_mut(node) else { return };
         let changed = peer.flap_detector.update(peer.incarnation, cx.membership.up(), cx.now);
-        if let Some(at) = peer.flap_detector.stable_at().filter(|_| peer.flap_detector.is_flapping()) {
+        if peer.flap_detector.is_flapping()
+            && let Some(at) = peer.flap_detector.stable_at()
+        {
             self.flapping.insert(node, at);
         }
+
         if let Some(flapping) = changed {
             let name = peer.name();
             cx.publish.member(node, cx.now);
@@ -517,7 +544,7 @@ impl FailureDetector {
         self.flapping.keys().copied().filter(|node| self.is_flapping(cx, *node))
     }
 
-    /// Is the member to be avoided?
+    /// Whether the member is to be avoided.
     pub(crate) fn is_flapping(&self, cx: &Context, node: NodeId) -> bool {
         self.flapping.contains_key(&node) && self.flapping.len() * MAX_FLAPPING_FRACTION <= cx.membership.up()
     }
@@ -538,10 +565,13 @@ fn revive(cx: &mut Context, identity: MemberIdentity, incarnation: u16) {
     if cx.admission.get(identity.node_id).is_some_and(|peer| cx.has_expired(&peer.verified)) {
         return;
     }
+
     // A peer that was just admitted is down until foca reports it as alive.
-    let Some(peer) = cx.admission.get_mut(identity.node_id).filter(|_| cx.membership.is_down(&identity)) else {
+    if !cx.membership.is_down(&identity) {
         return;
-    };
+    }
+    let Some(peer) = cx.admission.get_mut(identity.node_id) else { return };
+
     peer.accusers.clear();
     peer.force_left = None;
     peer.reported_left = None;
@@ -561,7 +591,8 @@ fn other_accusers(cx: &Context, node: NodeId) -> u32 {
 
 /// Timeouts for the confirmation of a report of `by`: as for a probe, and shorter if this node's own probe failed before.
 fn response_timeouts(cx: &Context, by: NodeId) -> ResponseTimeouts {
-    let (rtt, factor) = (cx.timings.probe_rtt, cx.membership.health().factor());
+    let rtt = cx.timings.probe_rtt;
+    let factor = cx.membership.health().factor();
     let stream = if by == cx.this() { rtt } else { cx.timings.probe_period.saturating_sub(rtt) };
     ResponseTimeouts { ping: rtt * factor, stream: stream * factor }
 }

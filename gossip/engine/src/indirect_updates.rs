@@ -3,7 +3,7 @@ use starling_proto::{MemberIdentity, NodeId};
 
 use crate::admission::{Admission, rank};
 use crate::swim::{SwimIdentity, SwimPacket};
-use crate::{Lifeguard, State as Believed};
+use crate::{Lifeguard, State as PeerState};
 
 /// How far a third party may raise a member's incarnation above the last one that the member signed itself. Otherwise
 /// one member could use up the incarnations of another.
@@ -43,7 +43,8 @@ pub(crate) fn filter(
     admission: &Admission,
     lifeguard: Lifeguard,
 ) -> FilteredUpdates {
-    let (mut filtered, is_lifeguard_on) = (FilteredUpdates::default(), lifeguard == Lifeguard::On);
+    let mut filtered = FilteredUpdates::default();
+    let is_lifeguard_on = lifeguard == Lifeguard::On;
     let sender = packet.header.src.node();
     if packet.header.message == Message::TurnUndead {
         filtered.reports_self_down = packet.header.dst == *this;
@@ -51,6 +52,7 @@ pub(crate) fn filter(
         packet.header.message = Message::Gossip;
         filtered.changed = true;
     }
+
     let before = packet.updates.len();
     packet.updates.retain(|update| keep(update, sender, this, admission, is_lifeguard_on, &mut filtered));
     if is_lifeguard_on {
@@ -80,25 +82,27 @@ fn keep(
         // The header carries the sender's own state. This is an identity that it gave up.
         return false;
     }
-    let alive = update.state() != State::Down;
+
+    let is_alive = update.state() != State::Down;
     match admission.get(about.node()) {
         None => {
-            if alive && filtered.unknown_nodes.len() < MAX_UNKNOWN_NODES {
+            if is_alive && filtered.unknown_nodes.len() < MAX_UNKNOWN_NODES {
                 filtered.unknown_nodes.push(about.node());
             }
             false
         }
         Some(peer) if peer.identity == about.0 => {
-            let back = peer.state == Believed::Down && update.incarnation() > peer.incarnation;
-            let jumps =
-                alive && (back || update.incarnation() > peer.signed_incarnation.saturating_add(MAX_INCARNATION_JUMP));
+            let is_revived = peer.state == PeerState::Down && update.incarnation() > peer.incarnation;
+            let jumps = is_alive
+                && (is_revived || update.incarnation() > peer.signed_incarnation.saturating_add(MAX_INCARNATION_JUMP));
             if jumps && !peer.has_left() && is_lifeguard_on && filtered.incarnation_jumps.len() < MAX_UNKNOWN_NODES {
                 filtered.incarnation_jumps.push(about.0);
             }
             !(peer.has_left() || jumps && is_lifeguard_on)
         }
         Some(peer) => {
-            if alive && rank(&about.0) > rank(&peer.identity) && filtered.newer_identities.len() < MAX_UNKNOWN_NODES {
+            if is_alive && rank(&about.0) > rank(&peer.identity) && filtered.newer_identities.len() < MAX_UNKNOWN_NODES
+            {
                 filtered.newer_identities.push(about.0);
             }
             false
@@ -126,7 +130,7 @@ mod tests {
             let identity = identity(n, 5, 1).0;
             admission.admit(proof(n), identity, 0, Instant::now());
             let peer = admission.get_mut(identity.node_id).unwrap();
-            (peer.state, peer.incarnation, peer.signed_incarnation) = (Believed::Alive, 2, 1);
+            (peer.state, peer.incarnation, peer.signed_incarnation) = (PeerState::Alive, 2, 1);
         }
         admission
     }
@@ -185,7 +189,7 @@ mod tests {
     fn third_party_can_not_revive_a_down_member() {
         let mut admission = admission();
         let peer = admission.get_mut(identity(3, 5, 1).node()).unwrap();
-        peer.state = Believed::Down;
+        peer.state = PeerState::Down;
         for (incarnation, asked) in [(2, false), (3, true)] {
             let update = Member::new(identity(3, 5, 1), incarnation, State::Alive);
             let header =

@@ -50,13 +50,13 @@ pub struct HeldKey {
 impl HeldKey {
     /// Keys from the two lists of a message. `prints` is in the order of `epochs`.
     pub fn from_lists<'a>(epochs: &'a [u32], prints: &'a [u32]) -> impl Iterator<Item = Self> + 'a {
-        epochs.iter().enumerate().map(|(n, epoch)| Self { epoch: *epoch, fingerprint: prints.get(n).copied() })
+        epochs.iter().enumerate().map(|(index, epoch)| Self { epoch: *epoch, fingerprint: prints.get(index).copied() })
     }
 
     /// Same epoch, and no known difference.
     #[must_use]
     pub fn matches(&self, other: &Self) -> bool {
-        self.epoch == other.epoch && self.fingerprint.zip(other.fingerprint).is_none_or(|(one, another)| one == another)
+        self.epoch == other.epoch && self.fingerprint.zip(other.fingerprint).is_none_or(|(own, theirs)| own == theirs)
     }
 
     /// Same epoch, but another key.
@@ -160,14 +160,14 @@ impl Keyring {
     pub fn set_owners(&mut self, owners: Vec<(u64, [u8; 32])>) {
         let Some(authority) = &mut self.authority else { return };
         authority.owners = owners;
-        // After two recoveries in a network partition, one of the owners does not count any more: each statement of the
-        // other outranks his.
+        // After two recoveries during a network partition, one of the two owners is no longer valid. Every statement of
+        // the other owner must then outrank the current one.
         if self.signed.as_ref().is_some_and(|signed| authority.open(signed).is_err()) {
             self.version = 0;
         }
     }
 
-    /// Does the signer of the current statement not count any more? Members may have another one.
+    /// Whether the signer of the current statement is no longer valid. Members may then have another statement.
     pub(crate) const fn is_superseded(&self) -> bool {
         self.version == 0 && self.signed.is_some()
     }
@@ -248,7 +248,7 @@ impl Keyring {
         v1::KeyringState { signed: Some(signed.clone()), keys: keys.collect() }
     }
 
-    /// Would [`Keyring::adopt`] change anything?
+    /// Whether [`Keyring::adopt`] would change anything.
     pub fn check(&self, state: &v1::KeyringState) -> Result<bool, StatementError> {
         Ok(self.verify_newer(state)?.is_some())
     }
@@ -275,12 +275,14 @@ impl Keyring {
         let Some(Checked { statement, mut epochs, version }) = self.verify_newer(state)? else { return Ok(None) };
         let in_use = statement.in_use;
         epochs.sort_by_key(|epoch| (epoch.number != in_use, std::cmp::Reverse(epoch.number)));
+
         let before = std::mem::replace(&mut self.epochs, epochs);
         self.revision = statement.revision;
         self.signed.clone_from(&state.signed);
         self.version = version;
-        let gone = |epoch: &Epoch| !self.epochs.iter().any(|kept| kept.number == epoch.number);
-        Ok(Some(before.into_iter().filter(gone).collect()))
+
+        let is_removed = |epoch: &Epoch| !self.epochs.iter().any(|kept| kept.number == epoch.number);
+        Ok(Some(before.into_iter().filter(is_removed).collect()))
     }
 
     /// Verifies a statement. `None` if it is not newer than the current one.
@@ -289,6 +291,7 @@ impl Keyring {
         if self.signed.as_ref() == Some(signed) {
             return Ok(None);
         }
+
         let authority = self.authority.as_ref().ok_or(StatementError::UnknownAdministrator)?;
         let statement = authority.open(signed)?;
         let version = statement::version(statement.revision, signed);
@@ -296,6 +299,7 @@ impl Keyring {
         if (version, &signed.statement[..]) <= (self.version, known) {
             return Ok(None);
         }
+
         let epochs = statement.keys.iter().map(|stated| self.find(stated, &state.keys)).collect::<Result<_, _>>()?;
         Ok(Some(Checked { statement, epochs, version }))
     }
@@ -308,13 +312,14 @@ impl Keyring {
         if of_epoch.peek().is_none() {
             return Err(StatementError::MissingKey(stated.epoch));
         }
+
         let keys = of_epoch.filter_map(|(_, key)| <&[u8; 32]>::try_from(key).ok());
-        let right = keys.into_iter().find(|key| digest(stated.epoch, key) == stated.digest);
-        let epoch = right.and_then(|key| Epoch::try_new(stated.epoch, key, stated.since).ok());
+        let matching = keys.into_iter().find(|key| digest(stated.epoch, key) == stated.digest);
+        let epoch = matching.and_then(|key| Epoch::try_new(stated.epoch, key, stated.since).ok());
         epoch.ok_or(StatementError::WrongKey(stated.epoch))
     }
 
-    /// Drops removed keys whose time is over.
+    /// Drops removed keys that are no longer accepted.
     pub(crate) fn expire(&mut self, now: Instant) {
         self.retired.retain(|(_, until)| *until > now);
     }
@@ -325,10 +330,12 @@ impl Keyring {
         if self.epochs[0].since <= revision {
             return self.in_use();
         }
-        let fresh = |(epoch, until)| (until + SEAL_RETIRED_FOR > now + ACCEPT_RETIRED_FOR).then_some(epoch);
-        let retired = || self.retired.iter().filter_map(|(epoch, until)| fresh((epoch, *until)));
+
+        let may_seal = |until: Instant| until + SEAL_RETIRED_FOR > now + ACCEPT_RETIRED_FOR;
+        let retired = || self.retired.iter().filter(|(_, until)| may_seal(*until)).map(|(epoch, _)| epoch);
         let all = || self.epochs.iter().chain(retired());
         let known = all().filter(|epoch| epoch.since <= revision).max_by_key(|epoch| epoch.number);
+
         // No key is known to be common: the peer most likely has the oldest.
         known.or_else(|| all().min_by_key(|epoch| epoch.number)).map_or(self.in_use(), |epoch| epoch.number)
     }
@@ -510,17 +517,17 @@ mod tests {
 
     #[test]
     fn nodes_agree_on_one_of_two_statements_with_equal_revision() {
-        let (mut one, admin) = governed();
+        let (mut ring, admin) = governed();
         let (mut other, _) = governed();
         let states = [20, 30].map(|at| admin.state(&first().install(&group_key(2), at).unwrap()));
         for state in &states {
-            one.adopt(state, now()).unwrap();
+            ring.adopt(state, now()).unwrap();
         }
         for state in states.iter().rev() {
             other.adopt(state, now()).unwrap();
         }
-        assert_eq!((one.state(), one.version()), (other.state(), other.version()));
-        assert_ne!(one.version(), 0);
+        assert_eq!((ring.state(), ring.version()), (other.state(), other.version()));
+        assert_ne!(ring.version(), 0);
     }
 
     #[test]

@@ -23,7 +23,7 @@
 //! | `first_state` | asks for a full state if the node has met the mesh without one |
 //! | `catalog_load` | pulls the records that a join left out |
 //! | `service_health` | health of services, load of nodes |
-//! | `documents`, `keyring::exchange` | start exchanges of signed documents and of group keys |
+//! | `replication`, `keyring::exchange` | start exchanges of signed documents and of group keys |
 //! | `publisher` | builds views and snapshots |
 
 mod admission;

@@ -14,14 +14,14 @@ use starling_proto::{MemberIdentity, NodeId};
 pub const MAX_HEALTH: u8 = 8;
 /// Confirmations after which the suspicion timeout reaches its minimum (memberlist: suspicion multiplier - 2).
 const MAX_CONFIRMATIONS: u32 = 3;
-/// Accusers per incarnation that have any effect: the first one and those who confirm it. Further accusations are not
-/// forwarded.
+/// Accusers per incarnation that have any effect: the first accuser and the members that confirm it. Further
+/// accusations are not forwarded.
 pub(crate) const MAX_ACCUSERS: usize = MAX_CONFIRMATIONS as usize + 1;
 /// Further down reports of a member that just responded are ignored for this long. Bounds the probes that a reporter
 /// can cause.
 const IGNORE_AFTER_REFUTATION: Duration = Duration::from_secs(2);
 
-/// Are the Lifeguard extensions on?
+/// Whether the Lifeguard extensions are on.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Lifeguard {
     /// On.
@@ -129,18 +129,18 @@ impl ProbeTracker {
     }
 
     /// An acknowledgement of the target arrived, directly or by a relay.
-    pub(crate) fn on_ack(&mut self, of: NodeId, number: u8) {
+    pub(crate) fn on_ack(&mut self, target: NodeId, number: u8) {
         if let Some(probe) = &mut self.probe
-            && probe.target.node_id == of
+            && probe.target.node_id == target
             && probe.number == number
         {
             probe.answered = true;
         }
     }
 
-    /// The number of the probe if this node is its target and has not answered.
-    pub(crate) fn unanswered(&self, of: NodeId) -> Option<u8> {
-        self.probe.as_ref().filter(|probe| probe.target.node_id == of && !probe.answered).map(|probe| probe.number)
+    /// The number of the probe in progress, if `target` is its target and has not answered.
+    pub(crate) fn unanswered(&self, target: NodeId) -> Option<u8> {
+        self.probe.as_ref().filter(|probe| probe.target.node_id == target && !probe.answered).map(|probe| probe.number)
     }
 
     /// The probe ended; foca reports whether it failed.
@@ -185,8 +185,8 @@ impl Suspicion {
     }
 
     /// Sets the number of confirmations. It never decreases.
-    pub(crate) fn confirm(&mut self, by: u32) {
-        self.confirmed = self.confirmed.max(by);
+    pub(crate) fn confirm(&mut self, confirmations: u32) {
+        self.confirmed = self.confirmed.max(confirmations);
     }
 
     /// The member responded, or this node was suspended: the timeout starts again.
@@ -224,7 +224,7 @@ enum Stage {
     Refuted,
 }
 
-/// What the engine has to do.
+/// The next action of the failure detector.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ConfirmationAction {
     Wait,
@@ -241,9 +241,9 @@ pub(crate) enum ConfirmationAction {
 /// How long to wait for a response.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ResponseTimeouts {
-    /// To a datagram.
+    /// Timeout of a ping by a datagram.
     pub(crate) ping: Duration,
-    /// Over QUIC, after the datagram timed out.
+    /// Timeout of a ping over QUIC, sent after the datagram timed out.
     pub(crate) stream: Duration,
 }
 
@@ -325,7 +325,7 @@ impl DownConfirmation {
         self.until += pause;
     }
 
-    /// Still waiting for a response?
+    /// Whether the confirmation still waits for a response.
     pub(crate) fn is_open(&self) -> bool {
         self.stage != Stage::Refuted
     }
@@ -363,7 +363,8 @@ mod tests {
 
     #[test]
     fn suspicion_timeout_matches_memberlist_timer_cases() {
-        let (min, max) = (Duration::from_millis(500), secs(2));
+        let min = Duration::from_millis(500);
+        let max = secs(2);
         for (confirmed, millis) in [(0, 2_000), (1, 1_250), (2, 811), (3, 500), (4, 500)] {
             let timeout = timeout(confirmed, 3, min, max).as_millis();
             assert!(timeout.abs_diff(millis) <= 1, "{confirmed}: {timeout}");
@@ -375,7 +376,8 @@ mod tests {
     #[test]
     fn suspicion_timeout_matches_memberlist_dogpile_cases() {
         // (other members, confirmations, timeout in ms), with a range of 500 ms to 1 s.
-        let (min, max) = (Duration::from_millis(500), secs(1));
+        let min = Duration::from_millis(500);
+        let max = secs(1);
         let cases = [
             (1, 0, 500),
             (4, 0, 1_000),
@@ -446,8 +448,10 @@ mod tests {
         fn more_confirmations_never_extend_the_timeout(
             confirmed in 0..300_u32, expected_confirmations in 0..300_u32, min in 0..10_000_u64, more in 0..60_000_u64,
         ) {
-            let (min, max) = (Duration::from_millis(min), Duration::from_millis(min + more));
-            let (now, then) = (timeout(confirmed, expected_confirmations, min, max), timeout(confirmed + 1, expected_confirmations, min, max));
+            let max = Duration::from_millis(min + more);
+            let min = Duration::from_millis(min);
+            let now = timeout(confirmed, expected_confirmations, min, max);
+            let then = timeout(confirmed + 1, expected_confirmations, min, max);
             prop_assert!(then <= now && min <= then && now <= max);
         }
     }
@@ -597,7 +601,8 @@ mod tests {
             tracker.begin(target(), 7);
             tracker
         };
-        let (mut has_relays, mut answered) = (begun(), begun());
+        let mut has_relays = begun();
+        let mut answered = begun();
         has_relays.on_indirect_probe(node(2), true);
         has_relays.on_indirect_probe(node(3), true);
         answered.on_ack(node(1), 7);
@@ -606,7 +611,9 @@ mod tests {
 
     #[test]
     fn probe_tracker_state_transitions() {
-        let (none, clear, inconclusive) = (None, Some(false), Some(true));
+        let none = None;
+        let clear = Some(false);
+        let inconclusive = Some(true);
         let steps: [ProbeRow; 9] = [
             ("nothing", |_| {}, [(false, none), (true, inconclusive), (true, inconclusive), (false, inconclusive)]),
             (

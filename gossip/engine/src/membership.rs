@@ -106,6 +106,7 @@ impl Membership {
             Message::ForwardedAck { origin, probe_number } => self.probe.on_ack(origin.node(), *probe_number),
             _ => {}
         }
+
         let Header { src, src_incarnation, .. } = packet.header;
         self.known.mark_if_stale(&Member::new(src, src_incarnation, State::Alive));
         packet.updates.iter().for_each(|update| self.known.mark_if_stale(update));
@@ -171,18 +172,22 @@ impl Membership {
     /// foca is rebuilt with its members, but without its queue of updates: a node that others listed as down mostly has
     /// wrong updates about them.
     pub(crate) fn renew(&mut self, identity: MemberIdentity, rng: StdRng, now: Instant) {
-        // Its suspicions are dropped too, since their timers are gone.
-        let believed = |member: &Member<SwimIdentity>| match member.state() {
-            State::Suspect => State::Alive,
-            state => state,
+        // Suspicions are dropped too, since their timers are gone.
+        let without_suspicion = |member: &Member<SwimIdentity>| {
+            let state = match member.state() {
+                State::Suspect => State::Alive,
+                state => state,
+            };
+            Member::new(*member.id(), member.incarnation(), state)
         };
-        let believe = |member: &Member<SwimIdentity>| Member::new(*member.id(), member.incarnation(), believed(member));
-        let known: Vec<_> = self.swim.iter_membership_state().map(believe).collect();
+        let known: Vec<_> = self.swim.iter_membership_state().map(without_suspicion).collect();
+
         self.swim = Foca::new(SwimIdentity(identity), self.foca_config.clone(), rng, Bincode::default());
         self.timers.clear();
         self.probe = ProbeTracker::default();
         self.results = ProbeResults::default();
         self.runtime = FocaRuntime::default();
+
         for member in &known {
             self.known.mark_stale(member.id().node());
         }
@@ -221,12 +226,18 @@ impl Membership {
                 Timer::SendIndirectProbe { probed_id, .. } => (false, Some(probed_id.0)),
                 _ => (false, None),
             };
+
             let result = self.swim.handle_timer(timer, &mut self.runtime);
             if next_probe {
                 self.end_probe();
             }
             self.process_runtime(&result, now);
-            self.results.unanswered.extend(probed.filter(|probed| self.probe.unanswered(probed.node_id).is_some()));
+
+            if let Some(target) = probed
+                && self.probe.unanswered(target.node_id).is_some()
+            {
+                self.results.unanswered.push(target);
+            }
         }
     }
 
@@ -255,6 +266,7 @@ impl Membership {
         self.counts.errors += u64::from(result.is_err());
         self.runtime.stale.drain(..).for_each(|node| self.known.mark_stale(node));
         self.known.refresh(|| self.swim.iter_membership_state());
+
         if std::mem::take(&mut self.runtime.idle) {
             self.probe = ProbeTracker::default();
         }
@@ -264,8 +276,8 @@ impl Membership {
         }
         for relay in std::mem::take(&mut self.runtime.indirect_probes) {
             self.counts.indirect += 1;
-            let is_alive = self.known.get(relay.node());
-            let is_alive = is_alive.is_some_and(|member| *member.id() == relay && member.state() == State::Alive);
+            let member = self.known.get(relay.node());
+            let is_alive = member.is_some_and(|member| *member.id() == relay && member.state() == State::Alive);
             self.probe.on_indirect_probe(relay.node(), is_alive);
         }
         for (after, timer) in std::mem::take(&mut self.runtime.timers) {
@@ -274,13 +286,13 @@ impl Membership {
     }
 
     fn schedule(&mut self, after: Duration, timer: Timer<SwimIdentity>, now: Instant) {
-        let on = self.lifeguard == Lifeguard::On;
+        let has_lifeguard = self.lifeguard == Lifeguard::On;
         match timer {
-            Timer::ChangeSuspectToDown { member_id, incarnation, token } if on => {
+            Timer::ChangeSuspectToDown { member_id, incarnation, token } if has_lifeguard => {
                 self.results.suspects.push(Suspect { identity: member_id.0, incarnation, token });
             }
-            // Both by the same factor: foca requires them in this order.
-            Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. } if on => {
+            // Both are delayed by the same factor, because foca requires them in this order.
+            Timer::ProbeRandomMember(_) | Timer::SendIndirectProbe { .. } if has_lifeguard => {
                 self.timers.push(now + after * self.health.factor(), timer_priority(&timer), timer);
             }
             timer => self.timers.push(now + after, timer_priority(&timer), timer),
@@ -315,7 +327,7 @@ pub(crate) struct Counts {
     pub(crate) errors: u64,
 }
 
-/// Of timers due at one time, foca requires the indirect probe before the next probe.
+/// Orders timers that are due at the same time: foca requires the indirect probe before the next probe.
 const fn timer_priority(timer: &Timer<SwimIdentity>) -> u8 {
     match timer {
         Timer::SendIndirectProbe { .. } => 0,
@@ -340,7 +352,7 @@ fn foca_config(timings: &Timings) -> foca::Config {
         max_packet_size: NonZeroUsize::new(MAX_SWIM).unwrap_or(NonZeroUsize::MIN),
         notify_down_members: true,
         periodic_announce: periodic(timings.announce_period, 1),
-        // The engine dials them itself.
+        // The engine dials down members itself.
         periodic_announce_to_down_members: None,
         periodic_gossip: periodic(timings.gossip_period, timings.gossip_fanout),
     }
@@ -472,7 +484,7 @@ impl KnownMembers {
                 return;
             }
         }
-        // foca no longer lists them.
+        // foca no longer lists the remaining members.
         for node in stale {
             self.members.remove(&node);
         }
@@ -488,7 +500,7 @@ impl KnownMembers {
     }
 }
 
-/// Can an update change foca's state of a member? May return true for one that does not.
+/// Whether an update can change foca's state of a member. May return true for an update that does not.
 fn may_change(known: &Member<SwimIdentity>, update: &Member<SwimIdentity>) -> bool {
     if known.id() != update.id() {
         return true;

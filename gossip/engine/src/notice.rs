@@ -63,7 +63,8 @@ impl BreakerEvent {
     /// Reads the body of a notice. `None` without a node or service, or with more failures than requests.
     pub(crate) fn read(event: v1::Trip) -> Option<Self> {
         let v1::Trip { node, service, instance, failed, observed } = event;
-        let (node, service) = (NodeId::try_from(&node[..]).ok()?, ServiceName::from_path(&service).ok()?);
+        let node = NodeId::try_from(&node[..]).ok()?;
+        let service = ServiceName::from_path(&service).ok()?;
         let event = Self { endpoint: EndpointKey { node, service, instance }, failed, observed };
         (failed > 0 && failed <= observed).then_some(event)
     }
@@ -145,8 +146,8 @@ pub(crate) fn parse(notice: &v1::Notice) -> Result<NoticeBody, Rejection> {
             let body: v1::Departure = body("Departure", notice)?;
             let identity = identity(&body.identity)?;
             // A member can only announce its own departure, and only that of the current process.
-            let own = identity.node_id.as_bytes()[..] == notice.author[..];
-            if !own || identity.generation.0 != notice.generation {
+            let is_own = identity.node_id.as_bytes()[..] == notice.author[..];
+            if !is_own || identity.generation.0 != notice.generation {
                 return Err(Rejection::BadNotice);
             }
             Ok(NoticeBody::Departure { identity, reason: printable(&body.reason) })

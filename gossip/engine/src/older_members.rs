@@ -27,7 +27,8 @@ pub(crate) fn check_join(
         return Err(Refusal::TooOld { members: others });
     }
 
-    // The mesh has accepted these before. Otherwise one old host could keep a large mesh from starting after a power cut.
+    // The mesh has accepted this node before. Otherwise one old host could keep a large mesh from starting after a
+    // power cut.
     if listed.is_some() || stored.contains(&node) || state.is_partial {
         return Ok(());
     }

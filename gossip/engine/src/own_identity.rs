@@ -61,18 +61,22 @@ impl Renewal {
         if cx.local.leaving || self.refuted.is_some_and(|last| last + cx.timings.probe_period > cx.now) {
             return false;
         }
+
         self.refuted = Some(cx.now);
         cx.counters.liveness.refutations += 1;
+
         self.suspecting_members.retain(|_, last| cx.now.saturating_duration_since(*last) < SUSPICION_INTERVAL);
         self.suspecting_members.entry(by).or_insert_with(|| {
             cx.membership.observe(HealthSignal::Refuted);
             cx.now
         });
+
         let own = cx.membership.incarnation();
         if own >= LAST_REFUTATION {
             // foca would renew at the last number without a rate limit.
             return true;
         }
+
         // Other members accept such a jump from third parties, so there is no need to go further.
         let above = incarnation.clamp(own, own.saturating_add(MAX_INCARNATION_JUMP)).min(LAST_REFUTATION - 1);
         cx.apply(cx.local.identity, above, SwimState::Suspect);
@@ -96,8 +100,9 @@ impl Renewal {
     pub(crate) fn unconvinced(&mut self, by: NodeId, now: Instant) -> usize {
         self.down_reports.retain(|_, (_, last)| now.saturating_duration_since(*last) < DOWN_REPORT_TTL);
         self.down_reports.entry(by).and_modify(|(_, last)| *last = now).or_insert((now, now));
-        let lasts = |(first, last): &&(Instant, Instant)| last.saturating_duration_since(*first) >= REFUTATION_TIMEOUT;
-        self.down_reports.values().filter(lasts).count()
+        let is_unconvinced =
+            |(first, last): &&(Instant, Instant)| last.saturating_duration_since(*first) >= REFUTATION_TIMEOUT;
+        self.down_reports.values().filter(is_unconvinced).count()
     }
 
     /// A renewal is needed. True if it may happen now; otherwise it is due `interval` after the last one.
@@ -113,13 +118,13 @@ impl Renewal {
         self.due
     }
 
-    /// Is a delayed renewal due?
+    /// Whether a delayed renewal is due. A due renewal is cleared.
     pub(crate) fn take_due(&mut self, now: Instant) -> bool {
         self.due.take_if(|due| *due <= now).is_some()
     }
 
-    /// May the generation be raised above the one that the mesh remembers? Only once: if that is higher again, another
-    /// node has the same key, and the two must not outbid each other.
+    /// Whether the generation may be raised above the one that the mesh remembers. Allowed only once: if the mesh then
+    /// remembers a higher one again, another node has the same key, and the two must not outbid each other.
     pub(crate) const fn allow_raise(&mut self) -> bool {
         !std::mem::replace(&mut self.is_generation_raised, true)
     }
@@ -186,7 +191,7 @@ impl IdentityConflict {
         (now.saturating_duration_since(at) < CONFLICT_TTL).then_some(other)
     }
 
-    /// `by` responded over QUIC and reported how it knows this node, or who has this node's name. A state exchange then
+    /// `by` responded over QUIC with the identity that it lists under this node's key or name. A state exchange then
     /// shows whether the other node is still up.
     pub(crate) fn on_known_as(&mut self, cx: &mut Context, by: &MemberIdentity, known: MemberIdentity) {
         let own = cx.local.identity;
@@ -220,10 +225,12 @@ impl IdentityConflict {
 
     /// The other node, of this generation, is gone. Returns the generation in which this node takes its place.
     pub(crate) fn reclaim(&mut self, other: Generation, now: Instant) -> Option<Generation> {
-        self.reclaims.try_take(RECLAIM_RATE, now).then(|| {
-            self.clear();
-            Generation(other.0.saturating_add(1))
-        })
+        if !self.reclaims.try_take(RECLAIM_RATE, now) {
+            return None;
+        }
+
+        self.clear();
+        Some(Generation(other.0.saturating_add(1)))
     }
 }
 

@@ -8,12 +8,12 @@ use starling_proto::{Endpoint, NodeId, Pod, ServiceName, Services, SpiffeId, Tru
 use crate::SnapshotMember;
 use crate::catalog::{Content, Record, RecordsByOwner};
 
-/// What other members offered when they were last seen.
+/// The services and pods that other members offered when they were last seen.
 #[derive(Debug, Default)]
 pub struct PreviousCatalog {
-    /// Their services.
+    /// The services of other members.
     pub services: Arc<Services>,
-    /// Their pods.
+    /// The pods of other members.
     pub pods: Vec<Arc<Pod>>,
 }
 

@@ -37,7 +37,7 @@ type Changes = BTreeMap<NodeId, Scope>;
 #[derive(Debug)]
 enum Scope {
     All,
-    /// These services, each with the start of the keys of its records.
+    /// The changed services, each with the key prefix of its records.
     Services(BTreeMap<ServiceName, String>),
 }
 
@@ -172,9 +172,11 @@ impl Publisher {
         }
         self.records.insert(owner, current.clone());
 
-        match before.filter(|_| cause == Cause::Records) {
-            Some(before) => Scope::of(current.difference(&before).chain(before.difference(current))),
-            None => Scope::All,
+        match before {
+            Some(before) if cause == Cause::Records => {
+                Scope::of(current.difference(&before).chain(before.difference(current)))
+            }
+            _ => Scope::All,
         }
     }
 
@@ -217,8 +219,8 @@ impl Publisher {
         offers
     }
 
-    /// The name and QUIC address of a member whose endpoints belong in the view. Those of a down member stay while a live
-    /// connection to it exists, unless it left or its certificate expired.
+    /// The name and QUIC address of a member whose endpoints belong in the view. The endpoints of a down member stay while
+    /// a live connection to it exists, unless it left or its certificate expired.
     fn visible<'c>(&self, cx: &'c Context, owner: NodeId) -> Option<(&'c SpiffeId, SocketAddr)> {
         if owner == cx.this() {
             return Some((&cx.local.spiffe, cx.local.identity.address.quic()));
@@ -248,9 +250,11 @@ impl Publisher {
                 offered.entry(name.clone()).or_default();
             }
         }
-        for (name, endpoints) in before.iter().filter(|_| !whole_members.is_empty()) {
-            if endpoints.iter().any(|endpoint| whole_members.contains(&endpoint.key.node)) {
-                offered.entry(name.clone()).or_default();
+        if !whole_members.is_empty() {
+            for (name, endpoints) in before.iter() {
+                if endpoints.iter().any(|endpoint| whole_members.contains(&endpoint.key.node)) {
+                    offered.entry(name.clone()).or_default();
+                }
             }
         }
 
@@ -368,6 +372,7 @@ pub(crate) fn persist(cx: &mut Context) {
         let MemberIdentity { address, generation, .. } = peer.identity;
         SnapshotMember { id, name: peer.name(), address, generation }
     });
-    let (generation, rejoin) = (cx.local.identity.generation, cx.local.rejoin_reserved);
+    let generation = cx.local.identity.generation;
+    let rejoin = cx.local.rejoin_reserved;
     cx.out.push(Output::Persist(Snapshot { generation, rejoin, members: members.collect() }));
 }

@@ -132,7 +132,9 @@ mod tests {
         #[test]
         fn bucket_never_exceeds_its_rate(steps in proptest::collection::vec(0_u64..3_000, 1..60)) {
             let start = Instant::now();
-            let (mut bucket, mut now, mut taken) = (TokenBucket::default(), start, 0);
+            let mut bucket = TokenBucket::default();
+            let mut now = start;
+            let mut taken = 0;
             for step in steps {
                 now += Duration::from_millis(step);
                 taken += u64::from(bucket.try_take(LIMIT, now));

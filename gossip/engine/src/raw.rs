@@ -45,10 +45,11 @@ pub fn swim(bytes: &[u8]) -> Result<Bytes, String> {
 
 /// A SWIM gossip packet with updates (identity, incarnation, state). `None` if it is too large.
 #[must_use]
-pub fn gossip(from: MemberIdentity, to: MemberIdentity, of: &[(MemberIdentity, u16, SwimState)]) -> Option<Bytes> {
+pub fn gossip(from: MemberIdentity, to: MemberIdentity, updates: &[(MemberIdentity, u16, SwimState)]) -> Option<Bytes> {
     let header =
         Header { src: SwimIdentity(from), src_incarnation: 0, dst: SwimIdentity(to), message: Message::Gossip };
-    let updates = of.iter().map(|(of, incarnation, state)| Member::new(SwimIdentity(*of), *incarnation, *state));
+    let updates =
+        updates.iter().map(|(identity, incarnation, state)| Member::new(SwimIdentity(*identity), *incarnation, *state));
     SwimPacket { header, updates: updates.collect() }.encode().ok()
 }
 

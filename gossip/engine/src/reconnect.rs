@@ -40,7 +40,8 @@ impl ReconnectSchedule {
     /// interval, so that members that fail together are not dialed by everyone at once.
     pub(crate) fn on_down(&mut self, node: NodeId, up: usize, timings: &Timings, rng: &mut StdRng, now: Instant) {
         let mut spread = |period: Duration| now + rng.random_range(timings.fast_reconnect_interval / 2..=period);
-        let (next, next_announce) = (spread(dial_interval(up, timings)), spread(announce_interval(up, timings)));
+        let next = spread(dial_interval(up, timings));
+        let next_announce = spread(announce_interval(up, timings));
         if let Entry::Vacant(vacant) = self.down.entry(node) {
             vacant.insert(DownMember { since: now, next });
             self.due.insert((next, node));
@@ -69,9 +70,11 @@ impl ReconnectSchedule {
         Some(self.last_dial.map_or(due, |last| due.max(last + DIAL_SPACING)))
     }
 
-    /// The member to dial now. Those that went down recently go first, because they are more likely to return.
+    /// The member to dial now. Members that went down recently go first, because they are more likely to return.
     pub(crate) fn take_due(&mut self, up: usize, timings: &Timings, rng: &mut StdRng, now: Instant) -> Option<NodeId> {
-        self.next_dial().filter(|at| *at <= now)?;
+        if self.next_dial()? > now {
+            return None;
+        }
 
         let is_recent = |member: &DownMember| now.duration_since(member.since) < timings.fast_reconnect_period;
         let due = self.down.iter_mut().filter(|(_, member)| member.next <= now);
@@ -93,7 +96,10 @@ impl ReconnectSchedule {
         rng: &mut StdRng,
         now: Instant,
     ) -> Option<NodeId> {
-        self.next_announce.filter(|at| *at <= now)?;
+        if self.next_announce? > now {
+            return None;
+        }
+
         self.next_announce = Some(now + announce_interval(up, timings).mul_f64(rng.random_range(0.8..1.2)));
         self.down.keys().copied().choose(rng)
     }
@@ -181,7 +187,8 @@ mod tests {
     #[test]
     fn first_dials_of_all_members_are_spread() {
         let timings = Timings::default();
-        let (start, node) = (Instant::now(), NodeId::from_public_key(b"a"));
+        let start = Instant::now();
+        let node = NodeId::from_public_key(b"a");
         let firsts = |up: usize| {
             let mut rng = StdRng::seed_from_u64(1);
             let mut firsts: Vec<_> = (0..up)
@@ -260,13 +267,17 @@ mod tests {
             (Step::Announce, [Never, Announced, Announced, Announced]),
             (Step::TooEarly, [Never, Same, Same, Same]),
         ];
-        let (node, timings, start) = (NodeId::from_public_key(b"a"), Timings::default(), Instant::now());
+        let node = NodeId::from_public_key(b"a");
+        let timings = Timings::default();
+        let start = Instant::now();
         let mut rng = StdRng::seed_from_u64(1);
         for (step, row) in table {
             let states = states(node, &timings, &mut rng, start);
             for ((state, mut schedule, now), expected) in states.into_iter().zip(row) {
                 let dial = |schedule: &ReconnectSchedule| schedule.down.get(&node).map(|member| member.next);
-                let (before, mut at, mut announced) = (dial(&schedule), now, None);
+                let before = dial(&schedule);
+                let mut at = now;
+                let mut announced = None;
                 match step {
                     Step::Down => schedule.on_down(node, 5, &timings, &mut rng, now),
                     Step::Gone => _ = schedule.remove(node),

@@ -18,7 +18,7 @@ pub(crate) struct ReplayWindow<const WORDS: usize> {
 /// Why a counter is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stale {
-    /// Of an earlier generation.
+    /// The counter belongs to an earlier generation.
     Generation,
     /// Seen before, not above the floor, or older than the window.
     Counter,

@@ -39,7 +39,7 @@ const RESTART_PULL_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct RecordSync {
     /// By owner and key.
     announced: BTreeMap<(NodeId, String), AnnouncedRecord>,
-    /// Nodes with records of the generation before in the catalog, with their end.
+    /// Nodes that have records of their previous generation in the catalog, and when those expire.
     previous_generations: BTreeMap<NodeId, Instant>,
     /// Restarted nodes that had services, and when to pull their records.
     restarted: BTreeMap<NodeId, Instant>,
@@ -67,12 +67,14 @@ impl RecordSync {
             // This node's own records are never taken from others.
             return Ok(Change::Stale);
         }
+
         let admitted = cx.admission.get(owner).map(|peer| (peer.verified.gossip_key, peer.identity.generation));
         let candidate = || Some((discovered.get(owner)?.proof.as_ref()?.verified.gossip_key, Generation(0)));
         let Some((public_key, since)) = admitted.or_else(candidate) else {
             cx.counters.records_unknown += 1;
             return Ok(Change::Unchanged);
         };
+
         let was_in_sync = cx.admission.get(owner).is_some_and(|peer| peer.has_same_records(&cx.catalog));
         let result = cx.catalog.apply(owner, key, value, &certificates.key(public_key), since);
         match &result {
@@ -107,18 +109,22 @@ impl RecordSync {
         entry: (NodeId, String),
         sequence: u64,
     ) {
-        let (owner, version) = (entry.0, (Generation(notice.generation), sequence));
+        let owner = entry.0;
+        let version = (Generation(notice.generation), sequence);
         if cx.catalog.sequence(owner, &entry.1) >= Some(version) {
             cx.rebroadcast(owner, notice);
             return;
         }
+
         let of_owner = self.announced.range((owner, String::new())..).take_while(|((other, _), _)| *other == owner);
         let is_full = self.announced.len() >= MAX_ANNOUNCED || of_owner.count() >= MAX_ANNOUNCED_PER_OWNER;
         if is_full && !self.announced.contains_key(&entry) {
             return;
         }
+
         Pull::start(cx, sender, owner, vec![entry.1.clone()]);
-        let (timeout, pulled_from_owner) = (cx.now + PULL_TIMEOUT, sender == owner);
+        let timeout = cx.now + PULL_TIMEOUT;
+        let pulled_from_owner = sender == owner;
         self.announced.insert(entry, AnnouncedRecord { notice: notice.clone(), version, timeout, pulled_from_owner });
     }
 
@@ -150,7 +156,7 @@ impl RecordSync {
         }
     }
 
-    /// Ends the use of records of the generation before, where their time is over.
+    /// Removes the expired records of previous generations.
     pub(crate) fn end_previous_generations(&mut self, cx: &mut Context) {
         let now = cx.now;
         for (owner, _) in self.previous_generations.extract_if(.., |_, end| *end <= now) {
@@ -170,7 +176,8 @@ impl RecordSync {
         let now = cx.now;
         self.announced.retain(|_, record| record.timeout > now || !record.pulled_from_owner);
         for ((owner, key), record) in self.announced.iter_mut().filter(|(_, record)| record.timeout <= now) {
-            (record.timeout, record.pulled_from_owner) = (now + PULL_TIMEOUT, true);
+            record.timeout = now + PULL_TIMEOUT;
+            record.pulled_from_owner = true;
             Pull::start(cx, *owner, *owner, vec![key.clone()]);
         }
 
@@ -228,6 +235,7 @@ impl DocumentSync {
             peer.documents = Some(hash);
             cx.publish.member(node, cx.now);
         }
+
         let own = cx.local.documents;
         if hash != 0 && own != 0 && hash != own {
             self.differing = Some(node);
@@ -245,7 +253,7 @@ impl DocumentSync {
 
     /// When to call [`Self::poll`].
     pub(crate) fn next(&self) -> Option<Instant> {
-        self.not_before.filter(|_| self.differing.is_some())
+        if self.differing.is_some() { self.not_before } else { None }
     }
 
     pub(crate) fn poll(&mut self, cx: &mut Context) {

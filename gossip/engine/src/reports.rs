@@ -24,7 +24,7 @@ const BASE_CONTACT_TIME: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Reports that still wait after this time are dropped. Multiplied by the size factor.
 const REPORT_TTL: Duration = Duration::from_secs(20);
-/// Members whose reports may wait. Those of one may keep a message of 8 MiB in memory.
+/// Maximum number of members with queued reports. The reports of one member may keep a message of 8 MiB in memory.
 const MAX_REPORTERS: usize = 8;
 /// The part of a member's allowance that is left for the new identities that it gossips.
 const RESERVED_ALLOWANCE: usize = 12;
@@ -116,7 +116,7 @@ impl Reports {
 }
 
 impl Queue {
-    /// Passes on what the allowance of the reporter permits. Returns true if that is used up.
+    /// Passes as many reports on to `discovery` as the reporter's allowance permits. True if the allowance is used up.
     fn hand_over(
         &mut self,
         cx: &mut Context,

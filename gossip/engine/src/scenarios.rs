@@ -114,7 +114,8 @@ impl World {
 
     /// Runs until a condition holds, and returns how long that took.
     pub(crate) fn run_until(&mut self, timeout: Duration, holds: impl Fn(&Self) -> bool) -> Option<Duration> {
-        let (start, end) = (self.now, self.now + timeout);
+        let start = self.now;
+        let end = self.now + timeout;
         loop {
             if holds(self) {
                 return Some(self.now - start);
@@ -176,8 +177,8 @@ impl World {
         self.run_for(secs(3));
         for n in 0..self.nodes.len() {
             for (owner, at) in self.nodes[n].engine.out_of_sync_members() {
-                if let Some(of) = self.node_at(at).filter(|of| self.nodes[*of].up) {
-                    let values = self.nodes[of].engine.records_of(owner, &[]);
+                if let Some(index) = self.node_at(at).filter(|index| self.nodes[*index].up) {
+                    let values = self.nodes[index].engine.records_of(owner, &[]);
                     self.on_records(n, owner, values);
                 }
             }
@@ -186,7 +187,8 @@ impl World {
 
     fn add_rule(&mut self, id: usize, from: Option<&[usize]>, to: Option<&[usize]>, plane: Plane, loss: f64) {
         let group = |group: &[usize]| (0..self.nodes.len()).map(|n| group.contains(&n)).collect();
-        let (from, to) = (from.map(group), to.map(group));
+        let from = from.map(group);
+        let to = to.map(group);
         self.network.add(Rule { id, from, to, plane, loss, flip: None, since: self.now });
     }
 
@@ -251,9 +253,10 @@ impl Forged {
     }
 
     /// Adds updates about other members.
-    pub(crate) fn saying(mut self, world: &World, from: usize, to: usize, of: Vec<Member<SwimIdentity>>) -> Self {
-        let (from, to) = (*world.nodes[from].engine.identity(), *world.nodes[to].engine.identity());
-        self.packet.swim = gossip(from, to, of);
+    pub(crate) fn saying(mut self, world: &World, from: usize, to: usize, updates: Vec<Member<SwimIdentity>>) -> Self {
+        let from = *world.nodes[from].engine.identity();
+        let to = *world.nodes[to].engine.identity();
+        self.packet.swim = gossip(from, to, updates);
         self
     }
 

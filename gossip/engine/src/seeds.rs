@@ -15,10 +15,10 @@ pub struct Backoff {
     pub recheck: Duration,
     /// Maximum for an unreachable seed: separate meshes merge within this time.
     pub max_unreachable: Duration,
-    /// Maximum for a seed that refused this node, and for one that is a down member: those are also dialed by the
-    /// engine.
+    /// Maximum for a seed that refused this node, and for a seed that is a down member. The engine also dials down
+    /// members.
     pub max_member_down: Duration,
-    /// Maximum for all others.
+    /// Maximum for all other seeds, and for hints.
     pub max: Duration,
     /// Time between two hints: once one of them responds, most others are not needed.
     pub hint_spacing: Duration,
@@ -38,18 +38,18 @@ impl Default for Backoff {
     }
 }
 
-/// Result of an attempt. Of a seed with several addresses the last one in this order counts.
+/// Result of an attempt. If a seed has several addresses, the outcome that comes last in this order counts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SeedOutcome {
     /// A member that is up has the address, or this node itself: nothing was dialed.
     AlreadyMember,
-    /// It admitted this node.
+    /// The seed admitted this node.
     Joined,
-    /// It refused this node.
+    /// The seed refused this node.
     Refused,
-    /// It is a member that is down, and did not respond.
+    /// The seed is a member that is down, and did not respond.
     MemberDown,
-    /// It is not a member, and did not respond.
+    /// The seed is not a member, and did not respond.
     Unreachable,
 }
 
@@ -93,7 +93,7 @@ impl<S: Ord + Clone> Seeds<S> {
         seeds
     }
 
-    /// Replaces the configured seeds and returns those that were removed. Seeds that stay keep their delays.
+    /// Replaces the configured seeds and returns the removed seeds. Seeds that stay keep their delays.
     pub fn replace(&mut self, seeds: impl IntoIterator<Item = S>, now: Instant) -> Vec<S> {
         let seeds: BTreeSet<S> = seeds.into_iter().collect();
         let removed = self.targets.extract_if(.., |seed, target| !target.hint && !seeds.contains(seed));
@@ -105,7 +105,7 @@ impl<S: Ord + Clone> Seeds<S> {
         removed
     }
 
-    /// Is it a configured seed or a hint?
+    /// Whether this is a configured seed or a hint.
     #[must_use]
     pub fn contains(&self, seed: &S) -> bool {
         self.targets.contains_key(seed)
@@ -135,18 +135,23 @@ impl<S: Ord + Clone> Seeds<S> {
         if found && target.hint {
             self.targets.remove(seed);
         } else {
-            let most = match outcome {
-                _ if target.hint => self.backoff.max,
-                SeedOutcome::AlreadyMember | SeedOutcome::Joined => self.backoff.max,
-                SeedOutcome::Refused | SeedOutcome::MemberDown => self.backoff.max_member_down,
-                SeedOutcome::Unreachable => self.backoff.max_unreachable,
+            let max_delay = if target.hint {
+                self.backoff.max
+            } else {
+                match outcome {
+                    SeedOutcome::AlreadyMember | SeedOutcome::Joined => self.backoff.max,
+                    SeedOutcome::Refused | SeedOutcome::MemberDown => self.backoff.max_member_down,
+                    SeedOutcome::Unreachable => self.backoff.max_unreachable,
+                }
             };
-            let least = if found { self.backoff.recheck } else { Duration::ZERO };
-            let delay = target.delay.max(least).min(most);
+            let min_delay = if found { self.backoff.recheck } else { Duration::ZERO };
+            let delay = target.delay.max(min_delay).min(max_delay);
+
             target.due = Some(now + delay.mul_f64(1.0 - jitter.clamp(0.0, 1.0) / 4.0));
             target.delay = delay * 2;
             target.was_member = outcome == SeedOutcome::AlreadyMember;
         }
+
         if outcome == SeedOutcome::Joined {
             // Most known members join through the same node.
             self.postpone_hints(now + self.backoff.recheck);
@@ -169,7 +174,7 @@ impl<S: Ord + Clone> Seeds<S> {
         self.targets.extract_if(.., |seed, target| target.hint && !is_needed(seed)).map(|(seed, _)| seed).collect()
     }
 
-    /// Delays hints that are not in progress until then, one after another.
+    /// Delays the hints that are not in progress until `until`, one after another.
     pub fn postpone_hints(&mut self, until: Instant) {
         let mut at = until;
         for due in self.targets.values_mut().filter(|target| target.hint).filter_map(|target| target.due.as_mut()) {
@@ -399,14 +404,18 @@ mod tests {
         for (step, row) in table {
             for ((state, mut seeds), expected) in states(now).into_iter().zip(row) {
                 match step {
-                    Step::Due => drop(seeds.poll_due(now + Duration::from_mins(2))),
+                    Step::Due => {
+                        seeds.poll_due(now + Duration::from_mins(2));
+                    }
                     Step::Result(outcome) => seeds.on_result(&1, outcome, 0.0, now),
                     Step::Loss => seeds.recheck_soon(now),
                     Step::LossThenUnreachable => {
                         seeds.recheck_soon(now);
                         seeds.on_result(&1, SeedOutcome::Unreachable, 0.0, now);
                     }
-                    Step::HintsForgotten => drop(seeds.retain_hints(|_| false)),
+                    Step::HintsForgotten => {
+                        seeds.retain_hints(|_| false);
+                    }
                 }
                 assert_eq!(after(&seeds, now), expected, "{state}, {step:?}");
             }

@@ -92,6 +92,7 @@ impl ServiceHealth {
             Entry::Occupied(last) if *last.get() + NOTICE_INTERVAL > cx.now => return Some((key, body)),
             last => last.insert_entry(cx.now),
         };
+
         cx.catalog.set(&key, body, &cx.local.signing_key).ok()?;
         let (_, sequence) = cx.catalog.sequence(cx.this(), &key)?;
         let change = v1::HealthFlip { service: service.path().to_owned(), instance, healthy, sequence };
@@ -111,6 +112,7 @@ impl ServiceHealth {
         if known >= Some((generation, sequence)) || !reported.is_newer_than_record(&cx.catalog, &endpoint) {
             return;
         }
+
         self.changes.insert(endpoint, reported);
         cx.publish.endpoints(node);
         if let Some(peer) = cx.admission.get(node) {
@@ -131,6 +133,7 @@ impl ServiceHealth {
         cx.local.load = load;
         count_unhealthy(cx);
         publish_load_later(cx);
+
         let is_overloaded = load.overload >= if self.is_overloaded { RECOVERED_BELOW } else { OVERLOADED_FROM };
         if is_overloaded != self.is_overloaded {
             self.is_overloaded = is_overloaded;
@@ -152,9 +155,9 @@ impl ReportedHealth {
     fn is_newer_than_record(&self, catalog: &Catalog, endpoint: &EndpointKey) -> bool {
         let (number, port) = Port::split(endpoint.instance);
         let key = Key::service(&endpoint.service, number).to_string();
-        let has_port =
-            || catalog.service(endpoint.node, &key).is_some_and(|entry| entry.has_endpoint(endpoint.instance));
-        if port.is_some() && !has_port() {
+        if port.is_some()
+            && !catalog.service(endpoint.node, &key).is_some_and(|entry| entry.has_endpoint(endpoint.instance))
+        {
             return false;
         }
 
@@ -180,7 +183,8 @@ fn count_unhealthy(cx: &mut Context) {
     cx.local.load.unhealthy = u32::try_from(failing).unwrap_or(u32::MAX);
 }
 
-/// Each view costs time for each member. And the more members there are, the less often each of them sends its load here.
+/// Schedules a view for a changed load. The delay grows with the mesh: a view costs time for each member, and in a
+/// larger mesh each member sends its load here less often.
 fn publish_load_later(cx: &mut Context) {
     let intervals = u32::try_from(cx.membership.up() / MEMBERS_PER_LOAD_INTERVAL).unwrap_or(u32::MAX);
     cx.publish.members_later(cx.now + cx.timings.load_view_interval * intervals.clamp(1, MAX_LOAD_INTERVALS));

@@ -192,7 +192,9 @@ impl World {
         let engine = self.engine(name, *key, *address, generation, keys, seed);
         let node = &mut self.nodes[n];
         node.stop();
-        (node.engine, node.seeds, node.up) = (engine, seeds, true);
+        node.engine = engine;
+        node.seeds = seeds;
+        node.up = true;
         node.process += 1;
         self.schedule(n);
         self.schedule_seeds(n);
@@ -247,7 +249,7 @@ impl World {
         self.input_all(n, [input]);
     }
 
-    /// The same for inputs that arrive together.
+    /// Feeds inputs that arrive together to an engine, and carries out its outputs.
     pub fn input_all(&mut self, n: usize, inputs: impl IntoIterator<Item = Input>) {
         let outputs = self.nodes[n].engine.handle_all(inputs, self.now);
         let views = outputs.iter().filter(|output| matches!(output, Output::View(_))).count();
@@ -315,6 +317,7 @@ impl World {
         if self.nodes[n].stalled {
             return self.nodes[n].outbox.push((to, bytes));
         }
+
         let from = self.nodes[n].address.gossip();
         self.trace.add(self.now - self.start, n, 1, &bytes);
         self.nodes[n].sent.datagrams += 1;
@@ -322,6 +325,7 @@ impl World {
         if let Some(tap) = &mut self.tap {
             tap.push((from, to, bytes.clone()));
         }
+
         let Some(to) = self.node_at(to) else { return };
         let Some(at) = self.network.deliver(n, to, Plane::Gossip, self.now, &mut self.rng) else { return };
         let (copy, late) = self.network.reorder(&mut self.rng);
@@ -360,8 +364,8 @@ impl World {
 
     fn schedule(&mut self, n: usize) {
         let node = &mut self.nodes[n];
-        let Some(due) = node.engine.poll_timeout().filter(|_| node.up).map(|due| due.max(self.now)) else { return };
-        if node.tick_at.is_none_or(|at| due < at) {
+        let Some(due) = node.engine.poll_timeout().map(|due| due.max(self.now)) else { return };
+        if node.up && node.tick_at.is_none_or(|at| due < at) {
             node.tick_at = Some(due);
             self.queue.push(due, SimEvent::Tick(n));
         }
@@ -417,13 +421,15 @@ impl World {
     /// Sends a request once there is a connection.
     fn request(&mut self, from: usize, to: usize, purpose: Purpose, request: impl FnOnce(&Engine) -> Request) {
         self.requests += 1;
-        let (number, process) = (self.requests, self.nodes[from].process);
+        let number = self.requests;
+        let process = self.nodes[from].process;
         let is_in_doubt = matches!(purpose, Purpose::Ping { is_suspected: true, .. })
             || self.sees(from, to).is_some_and(|state| state != State::Alive);
         self.nodes[from].requests.insert(number, PendingRequest { to, purpose });
         let connected = self.connect(from, to, is_in_doubt);
         let timeout = connected.map_or_else(|failed_at| failed_at, |at| at + RESPONSE_TIMEOUT);
         self.queue.push(timeout, SimEvent::RequestTimeout { node: from, process, request: number });
+
         let Ok(at) = connected else { return };
         let message = request(&self.nodes[from].engine);
         self.nodes[from].sent.control_bytes += OVERHEAD_BYTES + message.encoded_len();
@@ -433,7 +439,7 @@ impl World {
         }
     }
 
-    /// When there is a connection: now, or after a handshake. The error is the time at which the attempt fails.
+    /// The time at which a connection exists: now, or after a handshake. The error is the time at which the attempt fails.
     fn connect(&mut self, from: usize, to: usize, is_in_doubt: bool) -> Result<Instant, Instant> {
         if self.nodes[from].connections.get(&to).is_some_and(|used| self.now - *used < IDLE_TIMEOUT) {
             return Ok(self.now);
@@ -458,7 +464,8 @@ impl World {
     /// The end of a handshake. `None` if it fails.
     fn handshake(&mut self, from: usize, to: usize) -> Option<Instant> {
         let responds = self.nodes[to].is_running() && !self.nodes[to].stalled && !self.nodes[from].stalled;
-        let arrived = self.transfer(from, to, self.now, HANDSHAKE_RETRANSMIT, CONNECT_TIMEOUT).filter(|_| responds);
+        let delivered = self.transfer(from, to, self.now, HANDSHAKE_RETRANSMIT, CONNECT_TIMEOUT);
+        let arrived = if responds { delivered } else { None };
         let at = arrived.and_then(|at| self.transfer(to, from, at, HANDSHAKE_RETRANSMIT, CONNECT_TIMEOUT));
         self.nodes[from].sent.control_bytes += if at.is_some() { HANDSHAKE_BYTES } else { FAILED_HANDSHAKE_BYTES };
         if arrived.is_some() {
@@ -488,18 +495,21 @@ impl World {
     }
 
     fn on_request(&mut self, mut request: Box<InFlight<Request>>) {
-        let (from, to) = (request.from, request.to);
+        let from = request.from;
+        let to = request.to;
         if !request.accepted && matches!(request.message, Request::Join(_)) {
             let node = &mut self.nodes[to];
             node.busy_until = node.busy_until.max(self.now) + self.settings.accept_time;
             request.accepted = true;
             return self.queue.push(node.busy_until, SimEvent::Request(request));
         }
+
         let message = self.respond(from, to, request.message);
         self.nodes[to].connections.insert(from, self.now);
         self.nodes[to].sent.control_bytes += OVERHEAD_BYTES + message.encoded_len();
         if let Some(at) = self.transfer(to, from, self.now, RETRANSMIT, RESPONSE_TIMEOUT) {
-            let (process, request) = (request.process, request.request);
+            let process = request.process;
+            let request = request.request;
             let response = InFlight { from: to, to: from, process, request, message, accepted: false };
             self.queue.push(at, SimEvent::Response(Box::new(response)));
         }
@@ -539,7 +549,7 @@ impl World {
         }
     }
 
-    /// Adds signed documents to those of a node.
+    /// Adds signed documents to a node.
     pub fn add_documents(&mut self, n: usize, documents: BTreeSet<u64>) {
         let known = self.nodes[n].documents.len();
         self.nodes[n].documents.extend(documents);
@@ -570,12 +580,14 @@ impl World {
     }
 
     fn on_response(&mut self, response: InFlight<Response>) {
-        let (from, to) = (response.from, response.to);
+        let from = response.from;
+        let to = response.to;
         if self.nodes[to].process != response.process {
             return;
         }
         let Some(pending) = self.nodes[to].requests.remove(&response.request) else { return };
         self.nodes[to].connections.insert(from, self.now);
+
         let mut outcome = SeedOutcome::Joined;
         match (response.message, pending.purpose.clone()) {
             (Response::Joined(state), _) => {
@@ -598,7 +610,8 @@ impl World {
 
     pub fn on_records(&mut self, n: usize, owner: NodeId, values: Vec<v1::SignedValue>) {
         for value in values {
-            let (key, value) = (value.key.clone(), value.encode_to_vec().into());
+            let key = value.key.clone();
+            let value = value.encode_to_vec().into();
             self.input(n, Input::Value { owner, key, value });
         }
     }
@@ -640,7 +653,8 @@ impl World {
             for (peer, was_up) in self.nodes[n].links.clone() {
                 let up = self.can_link(n, peer);
                 if was_up != up {
-                    let (process, delay) = (self.nodes[n].process, if up { LINK_CONNECT_TIME } else { LINK_LOSS_TIME });
+                    let process = self.nodes[n].process;
+                    let delay = if up { LINK_CONNECT_TIME } else { LINK_LOSS_TIME };
                     self.queue.push(self.now + delay, SimEvent::Link { node: n, process, peer, up });
                 }
             }
@@ -697,15 +711,17 @@ impl World {
         }
     }
 
-    /// Handles waiting events as the loop of a process does: those that are ready in random order.
+    /// Handles waiting events like the loop of a process, which picks among the ready sources at random.
     fn catch_up(&mut self, n: usize, mut steps: usize) {
         if !self.nodes[n].is_running() {
             return;
         }
+
         let waiting = self.nodes[n].take_waiting();
         self.nodes[n].tick_at = None;
         self.nodes[n].seeds_at = None;
-        let (mut datagrams, mut others) = (Vec::new(), Vec::new());
+        let mut datagrams = Vec::new();
+        let mut others = Vec::new();
         for event in waiting {
             match event {
                 SimEvent::Datagram { .. } => datagrams.push(event),
@@ -713,7 +729,9 @@ impl World {
                 _ => others.push(event),
             }
         }
-        let (mut datagrams, mut others) = (datagrams.into_iter(), others.into_iter());
+
+        let mut datagrams = datagrams.into_iter();
+        let mut others = others.into_iter();
         while steps > 0 {
             let is_late = self.nodes[n].engine.poll_timeout().is_some_and(|due| due <= self.now);
             let ready = [datagrams.len() > 0, others.len() > 0, is_late];
@@ -732,6 +750,7 @@ impl World {
             }
             steps -= 1;
         }
+
         for event in datagrams.chain(others) {
             self.nodes[n].enqueue(event);
         }

@@ -21,7 +21,7 @@ impl SizeFactor {
         self.highest
     }
 
-    /// This many members are up, or a join has named them.
+    /// Notes the number of members that are up, or that a join has named.
     pub(crate) fn observe(&mut self, members: usize, now: Instant) {
         let factor = size_factor(members);
         if factor >= self.highest || now >= self.until {

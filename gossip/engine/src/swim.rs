@@ -35,20 +35,25 @@ impl SwimPacket {
         if bytes.len() > MAX_SWIM {
             return malformed("too large");
         }
+
         let mut codec = Bincode::default();
         let header = codec.decode_header(&mut bytes)?;
         let mut updates = Vec::new();
         match header.message {
             Message::Broadcast => return malformed("broadcasts are not in use"),
             Message::Announce | Message::TurnUndead => {}
-            _ if bytes.len() < 2 => return malformed("no count of updates"),
             _ => {
+                if bytes.len() < 2 {
+                    return malformed("no count of updates");
+                }
+
                 // Bounded by the length of the packet.
                 for _ in 0..bytes.get_u16() {
                     updates.push(codec.decode_member(&mut bytes)?);
                 }
             }
         }
+
         if bytes.is_empty() { Ok(Self { header, updates }) } else { malformed("bytes after the end") }
     }
 
@@ -146,7 +151,7 @@ pub(crate) struct Bincode {
 /// Why a SWIM packet can't be encoded or decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CodecError {
-    /// It does not fit into the rest of the packet.
+    /// The item does not fit into the rest of the packet.
     #[error("no room: {0} bytes are needed")]
     Full(usize),
     #[error("can't be encoded: {0}")]

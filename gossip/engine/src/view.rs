@@ -10,7 +10,7 @@ use starling_proto::{Generation, NodeAddress, NodeId, PodsByNode, ServicePattern
 
 /// Changes of members within this time are persisted together.
 const PERSIST_DELAY: Duration = Duration::from_millis(500);
-/// A node that stalls repeatedly waits so many times longer. Its views would otherwise take the time that gossip needs.
+/// A node that stalls repeatedly multiplies the delay of views by this factor, which leaves it time for gossip.
 const OVERLOAD_DELAY_FACTOR: u32 = 6;
 /// Views with at least this many endpoints or members are delayed. Building a view costs every node some microseconds
 /// per entry.
@@ -42,8 +42,8 @@ pub struct View {
 }
 
 impl View {
-    /// Members by the names in their certificates. If several have one name: one that is up, otherwise the one that
-    /// started last.
+    /// Members by the names in their certificates. If several share a name, a member that is up wins, and otherwise the
+    /// member that started last.
     #[must_use]
     pub fn by_name(&self) -> BTreeMap<&SpiffeId, &Member> {
         let rank = |member: &Member| (member.state.is_up(), member.generation);
@@ -57,7 +57,7 @@ impl View {
         named
     }
 
-    /// Did any member change in more than its load?
+    /// Whether any member changed in more than its load.
     #[must_use]
     pub fn has_other_members(&self, older: &Self) -> bool {
         let same = |member: &Member, before: &Member| Member { load: member.load, ..before.clone() } == *member;
@@ -73,37 +73,37 @@ pub struct Member {
     pub id: NodeId,
     /// The node name.
     pub name: String,
-    /// The name in its certificate.
+    /// The name in the member's certificate.
     pub spiffe: SpiffeId,
-    /// Its address and ports.
+    /// The address and ports.
     pub address: NodeAddress,
-    /// Its liveness.
+    /// The member's liveness.
     pub state: State,
     /// Increases with every restart.
     pub generation: Generation,
-    /// Number of suspicions that it refuted in its current identity.
+    /// Number of suspicions that the member refuted in its current identity.
     pub incarnation: u32,
-    /// When this node saw it enter its state.
+    /// When this node saw the member enter its state.
     pub since: Instant,
-    /// Its zone; empty if unset.
+    /// The zone; empty if unset.
     pub zone: Arc<str>,
-    /// Its software version; empty if unknown.
+    /// The software version; empty if unknown.
     pub version: String,
-    /// Revision of the rules that it enforces; 0 if unknown.
+    /// Revision of the rules that the member enforces; 0 if unknown.
     pub protocol_version: u32,
-    /// Its last reported load.
+    /// The last reported load.
     pub load: v1::LoadSummary,
-    /// It repeatedly fails probes and refutes each suspicion. Its endpoints are marked unhealthy in [`View::services`]
-    /// where a service has others.
+    /// The member repeatedly fails probes and refutes each suspicion. Its endpoints are marked unhealthy in
+    /// [`View::services`] where a service has others.
     pub flapping: bool,
     /// Hash of its signed documents; 0 if its version knows none, `None` until it has reported one.
     pub documents: Option<u64>,
-    /// Its certificate; `None` for this node.
+    /// The member's certificate; `None` for this node.
     pub certificate: Option<Certificate>,
 }
 
 impl Member {
-    /// Whether it is up and has not confirmed the documents with this hash. False for versions without documents.
+    /// Whether the member is up and has not confirmed the documents with this hash. False for versions without documents.
     pub fn may_lack_documents(&self, hash: u64) -> bool {
         self.state.is_up() && self.documents != Some(0) && self.documents != Some(hash)
     }
@@ -143,29 +143,29 @@ impl Member {
     }
 }
 
-/// What a member's certificate says.
+/// The contents of a member's certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// Name of the authority that signed it.
+    /// Name of the authority that signed the certificate.
     pub issuer: Arc<str>,
-    /// Unix seconds.
+    /// End of validity, in Unix seconds.
     pub not_after: u64,
-    /// SHA-256.
+    /// SHA-256 of the certificate.
     pub fingerprint: [u8; 32],
-    /// Services that it allows the node to run.
+    /// Services that the certificate allows the node to run.
     pub services: ServicePatterns,
 }
 
 /// Liveness of a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum State {
-    /// It responds to probes.
+    /// The member responds to probes.
     Alive,
-    /// It did not respond to a probe. It is treated as alive until the suspicion times out.
+    /// The member did not respond to a probe. It is treated as alive until the suspicion times out.
     Suspect,
-    /// It failed.
+    /// The member failed.
     Down,
-    /// It left gracefully, or was removed or replaced after it failed.
+    /// The member left gracefully, or was removed or replaced after it failed.
     Left,
 }
 
@@ -286,13 +286,13 @@ impl PublishSchedule {
         self.members_due = Some(now);
     }
 
-    /// The same without a delay, because a caller reads the view next.
+    /// Members changed: publish them without a delay, because a caller reads the view next.
     pub(crate) const fn members_now(&mut self, now: Instant) {
         self.members_due = Some(now);
         self.members_not_before = now;
     }
 
-    /// The same for a change that can wait until `at`.
+    /// Members changed in a way that can wait: publish them at `at`.
     pub(crate) fn members_later(&mut self, at: Instant) {
         self.members_due.get_or_insert(at);
     }
@@ -307,7 +307,7 @@ impl PublishSchedule {
         self.persist_due.get_or_insert(earliest.max(now + PERSIST_DELAY));
     }
 
-    /// Is a snapshot due? Counts as taken.
+    /// Whether a snapshot is due. A due snapshot counts as taken.
     pub(crate) fn take_snapshot(&mut self, now: Instant) -> bool {
         let is_due = self.persist_due.is_some_and(|due| due <= now);
         if is_due {
@@ -315,14 +315,18 @@ impl PublishSchedule {
         } else if !self.persist_own {
             return false;
         }
-        (self.persist_own, self.persist_due) = (false, None);
+
+        self.persist_own = false;
+        self.persist_due = None;
         true
     }
 
-    /// Is a view due? Counts as taken.
+    /// Whether a view is due. A due view counts as taken.
     pub(crate) fn take_view(&mut self, now: Instant) -> bool {
         let is_due = self.view_due().is_some_and(|due| due <= now);
-        self.members_due.take_if(|_| is_due);
+        if is_due {
+            self.members_due = None;
+        }
         is_due
     }
 
@@ -332,7 +336,8 @@ impl PublishSchedule {
 
     fn view_due(&self) -> Option<Instant> {
         let members_due = self.members_due.map(|due| due.max(self.members_not_before));
-        self.has_changed().then_some(self.services_not_before).into_iter().chain(members_due).min()
+        let services_due = self.has_changed().then_some(self.services_not_before);
+        services_due.into_iter().chain(members_due).min()
     }
 
     /// Members whose endpoints are to be published now, if the delay after the last view is over.

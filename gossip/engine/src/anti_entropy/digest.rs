@@ -19,7 +19,7 @@ pub(super) fn page(cx: &Context, start: NodeId) -> (Digest, NodeId) {
     (digest, next)
 }
 
-/// This node and all members. Above the limit, those that are not up are left out.
+/// This node and all members. Above the limit, members that are not up are left out.
 fn all_nodes(cx: &Context) -> Vec<NodeId> {
     let members =
         |is_up| cx.admission.iter().filter(move |(_, peer)| peer.state.is_up() == is_up).map(|(node, _)| node);

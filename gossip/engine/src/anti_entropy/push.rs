@@ -29,7 +29,7 @@ type Position = (Generation, u64);
 pub(super) struct PushQueue {
     /// The records after these positions are still to be pushed.
     owners: BTreeMap<NodeId, Position>,
-    /// The owner at which the last push was full, so that all get their turn.
+    /// The owner at which the last push became full. The next push starts after it, so that no owner starves.
     resume_at: Option<NodeId>,
     /// The last record of this node that was queued.
     own: Option<Position>,

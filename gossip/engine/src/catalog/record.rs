@@ -131,6 +131,7 @@ pub fn open(
     if value.key != key {
         return Err(RecordError::WrongKey);
     }
+
     Key::parse(key)?;
     for (what, number) in [("version", value.version), ("sequence", value.sequence)] {
         if !(1..=MAX_VERSION).contains(&number) {
@@ -174,7 +175,7 @@ pub struct NodeRecord {
 }
 
 impl Content {
-    /// The service instance that it describes.
+    /// The service instance that the record describes.
     pub(crate) fn into_service(self) -> Option<ServiceEntry> {
         if let Self::Service(entry) = self { Some(entry) } else { None }
     }
@@ -209,7 +210,7 @@ fn decode<M: prost::Message + Default>(what: &'static str, bytes: Bytes) -> Resu
     decode::message(what, bytes, MAX_VALUE).map_err(|error| body(what, error.to_string()))
 }
 
-/// Text of peers ends up in logs and on terminals.
+/// Refuses control characters, because text from peers ends up in logs and on terminals.
 pub(super) fn plain(what: &'static str, text: &str) -> Result<(), RecordError> {
     if text.chars().any(char::is_control) { Err(body(what, "has control characters")) } else { Ok(()) }
 }
@@ -339,12 +340,14 @@ impl Key {
         if !text.bytes().all(|b| plain(b) || b"._-/".contains(&b)) || !text.bytes().next().is_some_and(plain) {
             return Err(KeyError::Character);
         }
+
         if text == NODE_KEY {
             return Ok(Self::Node);
         }
         let Some(rest) = text.strip_prefix(SERVICE) else {
             return Ok(Self::Other(text.to_owned()));
         };
+
         let mut parts = rest.split('/');
         let (Some(namespace), Some(name), Some(instance), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())

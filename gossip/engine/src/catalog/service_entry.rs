@@ -136,7 +136,7 @@ impl ServiceEntry {
         Endpoint { further_ports: further.collect(), ..endpoint(&self.default_port, self.instance) }
     }
 
-    /// The pod that it announces. `default` is its [endpoint](Self::endpoint).
+    /// The pod that the record announces. `default` is the record's [endpoint](Self::endpoint).
     pub(crate) fn pod(&self, default: &Endpoint) -> Option<Pod> {
         let info = self.pod.as_deref()?.clone();
         let endpoint = Endpoint {
@@ -152,7 +152,7 @@ impl ServiceEntry {
         Some(Pod { info, endpoint })
     }
 
-    /// Uses the allocations of another instance of the service for all that is equal.
+    /// Shares the allocations of equal fields with another instance of the service.
     pub(crate) fn share_with(&mut self, other: &Endpoint) {
         fn share<T: Clone + PartialEq>(own: &mut T, other: &T) {
             if own == other {

@@ -1,4 +1,4 @@
-//! Records in memory. Every node holds those of all others, so they stay encoded, and are decoded when they are read.
+//! Records in memory. Every node holds the records of all other nodes, so they stay encoded until they are read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,7 +20,7 @@ pub struct Record {
     pub(super) hash: u64,
     pub(super) sequence: u64,
     pub(super) is_withdrawn: bool,
-    /// Its version equals its sequence, as in every record of a correct node.
+    /// The version equals the sequence, as in every record of a correct node.
     pub(super) has_valid_version: bool,
     encoded: Arc<[u8]>,
     /// Position of the key in the encoding.
@@ -29,7 +29,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// Verifies nothing.
+    /// Encodes a record without verifying it.
     #[must_use]
     pub fn new(value: &v1::SignedValue) -> Self {
         let encoded: Arc<[u8]> = value.encode_to_vec().into();
@@ -52,7 +52,7 @@ impl Record {
         }
     }
 
-    /// Its key.
+    /// The catalog key.
     #[must_use]
     pub fn key(&self) -> &str {
         str::from_utf8(self.key_bytes()).unwrap_or_default()
@@ -62,7 +62,7 @@ impl Record {
         &self.encoded[self.key_start.into()..][..self.key_len.into()]
     }
 
-    /// Its number among the changes of its owner.
+    /// The position of this record among the changes of its owner.
     #[must_use]
     pub const fn sequence(&self) -> u64 {
         self.sequence
@@ -74,19 +74,19 @@ impl Record {
         &self.encoded
     }
 
-    /// The same without a copy.
+    /// The encoded `SignedValue`, sharing this record's allocation.
     #[must_use]
     pub fn to_bytes(&self) -> Bytes {
         Bytes::from_owner(Arc::clone(&self.encoded))
     }
 
-    /// Decodes it.
+    /// Decodes the record.
     #[must_use]
     pub fn value(&self) -> v1::SignedValue {
         v1::SignedValue::decode(self.to_bytes()).unwrap_or_default()
     }
 
-    /// Decodes its body. An invalid one counts as unknown.
+    /// Decodes the body. An invalid body counts as unknown.
     pub(crate) fn content(&self) -> Content {
         Content::read(&self.value()).unwrap_or(Content::Unknown)
     }

@@ -60,25 +60,27 @@ fn body(record: &impl Message) -> Bytes {
 
 #[test]
 fn service_record_is_decoded() {
-    let (mut owner, mut reader) = (Owner::new(1, 5), reader());
+    let mut owner = Owner::new(1, 5);
+    let mut reader = reader();
     let value = owner.set(ORDERS, body(&orders()));
     assert_eq!(owner.give(&mut reader, ORDERS, &value), Ok(Change::Changed));
     assert_eq!(owner.give(&mut reader, ORDERS, &value), Ok(Change::Unchanged));
     let entries: Vec<_> = reader.services().collect();
-    let [(of, ref entry)] = entries[..] else { panic!("{entries:?}") };
-    assert_eq!((of, entry.service.path(), entry.instance), (owner.id, "ns/shop/svc/orders", 2));
+    let [(node, ref entry)] = entries[..] else { panic!("{entries:?}") };
+    assert_eq!((node, entry.service.path(), entry.instance), (owner.id, "ns/shop/svc/orders", 2));
     assert_eq!(
         (entry.default_port.number, entry.weight, entry.default_port.healthy, entry.drain),
         (80, 100, true, starling_proto::Drain::No)
     );
     let spiffe: starling_proto::SpiffeId = "spiffe://demo.example/node/a".parse().unwrap();
-    let endpoint = entry.endpoint(of, &spiffe, "10.0.0.1:7".parse().unwrap());
+    let endpoint = entry.endpoint(node, &spiffe, "10.0.0.1:7".parse().unwrap());
     assert_eq!((endpoint.spiffe, endpoint.address.port(), &*endpoint.zone), (spiffe, 7, "a"));
 }
 
 #[test]
 fn node_record_is_decoded() {
-    let (mut owner, mut reader) = (Owner::new(1, 5), reader());
+    let mut owner = Owner::new(1, 5);
+    let mut reader = reader();
     let record =
         v1::NodeRecord { name: "a".into(), zone: "z".into(), version: "1".into(), shards: 2, protocol_version: 1 };
     let value = owner.set(NODE_KEY, body(&record));
@@ -98,7 +100,8 @@ fn unchanged_record_is_not_signed_again() {
 
 #[test]
 fn withdrawal_is_not_undone_by_an_older_record() {
-    let (mut owner, mut reader) = (Owner::new(1, 5), reader());
+    let mut owner = Owner::new(1, 5);
+    let mut reader = reader();
     let offered = owner.set(ORDERS, body(&orders()));
     let withdrawn = owner.withdraw(ORDERS);
     assert_eq!(owner.withdraw(ORDERS), withdrawn);
@@ -113,14 +116,17 @@ fn withdrawal_is_not_undone_by_an_older_record() {
 
 #[test]
 fn higher_generation_replaces_all_records() {
-    let (mut old, mut new, mut reader) = (Owner::new(1, 5), Owner::new(1, 7), reader());
-    let (one, two) = (old.set("one", "1"), old.set("two", "2"));
-    old.give(&mut reader, "one", &one).unwrap();
-    old.give(&mut reader, "two", &two).unwrap();
-    let three = new.set("three", "3");
-    assert_eq!(new.give(&mut reader, "three", &three), Ok(Change::Changed));
+    let mut old = Owner::new(1, 5);
+    let mut new = Owner::new(1, 7);
+    let mut reader = reader();
+    let first = old.set("one", "1");
+    let second = old.set("two", "2");
+    old.give(&mut reader, "one", &first).unwrap();
+    old.give(&mut reader, "two", &second).unwrap();
+    let third = new.set("three", "3");
+    assert_eq!(new.give(&mut reader, "three", &third), Ok(Change::Changed));
     assert_eq!(reader.values().map(|value| value.key).collect::<Vec<_>>(), ["three"]);
-    assert_eq!(old.give(&mut reader, "one", &one), Ok(Change::Stale));
+    assert_eq!(old.give(&mut reader, "one", &first), Ok(Change::Stale));
     assert_eq!(reader.values().count(), 1);
 }
 
@@ -220,7 +226,8 @@ fn body_that_contradicts_its_key_is_refused() {
 
 #[test]
 fn unknown_record_is_stored_and_forwarded() {
-    let (mut owner, mut reader) = (Owner::new(1, 5), reader());
+    let mut owner = Owner::new(1, 5);
+    let mut reader = reader();
     let newer = owner.set(ORDERS, body(&v1::ServiceRecord { protocol: 1_000, ..orders() }));
     let other = owner.set("policy/head", "?");
     owner.give(&mut reader, ORDERS, &newer).unwrap();
@@ -271,7 +278,8 @@ fn record_above_a_quota_is_refused() {
 
 #[test]
 fn replayed_records_do_not_block_newer_ones() {
-    let (mut owner, mut victim) = (Owner::new(1, 5), reader());
+    let mut owner = Owner::new(1, 5);
+    let mut victim = reader();
     let big = vec![0; MAX_VALUE - 200];
     let mut past = Vec::new();
     for round in 0..3 {
@@ -295,7 +303,8 @@ fn replayed_records_do_not_block_newer_ones() {
 
 #[test]
 fn record_refused_by_quota_evicts_no_other() {
-    let (mut owner, mut reader) = (Owner::new(1, 5), reader());
+    let mut owner = Owner::new(1, 5);
+    let mut reader = reader();
     let big = vec![0; MAX_VALUE - 200];
     let oldest = owner.set("oldest", "x");
     let past = owner.set("past", big.clone());
@@ -314,28 +323,29 @@ fn record_refused_by_quota_evicts_no_other() {
 
 #[test]
 fn withdrawn_records_have_their_own_quota() {
-    let (mut owner, mut reader) = (Owner::new(1, 5), reader());
-    let mut told = Vec::new();
+    let mut owner = Owner::new(1, 5);
+    let mut reader = reader();
+    let mut records = Vec::new();
     for n in 0..MAX_WITHDRAWN {
         // Keys of maximum length.
         let key = format!("{n:0>MAX_KEY$}");
         owner.set(&key, "x");
         assert!(!owner.catalog.is_full_of_withdrawn());
-        told.push((key.clone(), owner.withdraw(&key)));
+        records.push((key.clone(), owner.withdraw(&key)));
     }
     assert!(owner.catalog.is_full_of_withdrawn());
     assert!(owner.catalog.sizes().1 <= MAX_NODE_WITHDRAWN);
     for n in 1..MAX_RECORDS {
-        told.push((format!("k{n}"), owner.set(&format!("k{n}"), "x")));
+        records.push((format!("k{n}"), owner.set(&format!("k{n}"), "x")));
     }
     assert_eq!(owner.catalog.withdraw("k1", &owner.key), Err(RecordError::TooManyWithdrawn));
-    for (key, value) in &told {
+    for (key, value) in &records {
         assert_eq!(owner.give(&mut reader, key, value), Ok(Change::Changed));
     }
     assert_eq!((reader.hash(), reader.sizes().0), (owner.catalog.hash(), MAX_KEYS - 1));
     // A withdrawn record can be registered again.
-    let again = owner.set(&told[0].0, "y");
-    assert_eq!(owner.give(&mut reader, &told[0].0, &again), Ok(Change::Changed));
+    let again = owner.set(&records[0].0, "y");
+    assert_eq!(owner.give(&mut reader, &records[0].0, &again), Ok(Change::Changed));
     assert!(!owner.catalog.is_full_of_withdrawn());
     assert_eq!(owner.catalog.set("one-more", "x".into(), &owner.key), Err(RecordError::TooMany));
     assert_eq!(reader.hash(), owner.catalog.hash());
@@ -349,7 +359,8 @@ fn service_key_has_namespace_name_and_instance() {
 
 #[test]
 fn forgetting_a_node_removes_its_records() {
-    let (mut owner, mut reader) = (Owner::new(1, 5), reader());
+    let mut owner = Owner::new(1, 5);
+    let mut reader = reader();
     let value = owner.set("k", "x");
     owner.give(&mut reader, "k", &value).unwrap();
     assert_ne!(reader.hash(), 0);
@@ -375,13 +386,16 @@ proptest! {
     ) {
         let mut owners = [Owner::new(1, 5), Owner::new(2, 5)];
         let mut values = Vec::new();
-        for (who, key, what) in steps {
-            let (owner, key) = (&mut owners[usize::from(who)], format!("k{key}"));
-            let value = match what {
+        for (owner_index, key, body) in steps {
+            let owner = &mut owners[usize::from(owner_index)];
+            let key = format!("k{key}");
+            let value = match body {
                 Some(body) => Some(owner.set(&key, vec![body])),
                 None => owner.catalog.withdraw(&key, &owner.key).ok(),
             };
-            values.extend(value.map(|value| (who, key, value)));
+            if let Some(value) = value {
+            values.push((owner_index, key, value));
+            }
         }
         let mut shuffled = values.clone();
         for n in (1..shuffled.len()).rev() {
@@ -389,18 +403,19 @@ proptest! {
             shuffled.swap(n, at);
         }
         let again = if values.is_empty() { vec![] } else { vec![values[order.index(values.len())].clone()] };
-        let (mut one, mut two) = (reader(), reader());
-        for (who, key, value) in &values {
-            owners[usize::from(*who)].give(&mut one, key, value).unwrap();
+        let mut in_order = reader();
+        let mut reordered = reader();
+        for (owner_index, key, value) in &values {
+            owners[usize::from(*owner_index)].give(&mut in_order, key, value).unwrap();
         }
-        for (who, key, value) in shuffled.iter().chain(&again) {
-            owners[usize::from(*who)].give(&mut two, key, value).unwrap();
+        for (owner_index, key, value) in shuffled.iter().chain(&again) {
+            owners[usize::from(*owner_index)].give(&mut reordered, key, value).unwrap();
         }
-        prop_assert_eq!(one.hash(), two.hash());
+        prop_assert_eq!(in_order.hash(), reordered.hash());
         let all = |catalog: &Catalog| catalog.values().collect::<Vec<_>>();
-        prop_assert_eq!(all(&one), all(&two));
+        prop_assert_eq!(all(&in_order), all(&reordered));
         for owner in &owners {
-            prop_assert_eq!(one.hash_of(owner.id), owner.catalog.hash());
+            prop_assert_eq!(in_order.hash_of(owner.id), owner.catalog.hash());
         }
     }
 
@@ -437,7 +452,8 @@ fn five_hundred_members_with_full_quotas_fit() {
     let mut bytes = BTreeMap::new();
     for n in 0..MEMBERS {
         let signer = key(n);
-        let (owner, public) = (signer.node_id(), signer.public_key());
+        let owner = signer.node_id();
+        let public = signer.public_key();
         for (name, value) in fill(owner, &signer) {
             assert!((MAX_VALUE - 2..=MAX_VALUE).contains(&value.len()), "{}", value.len());
             assert_eq!(reader.apply(owner, &name, &value, &public, Generation(0)), Ok(Change::Changed));

@@ -63,13 +63,13 @@ pub type Digest = Vec<(ReplicaId, u64)>;
 /// A decoded message.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Message {
-    /// It starts a round, so the sender expects a digest in return.
+    /// The message starts a round, so the sender expects a digest in return.
     pub is_syn: bool,
-    /// What the sender has; empty in an Ack.
+    /// The versions that the sender has; empty in an Ack.
     pub digest: Digest,
     /// Records for the receiver.
     pub deltas: Vec<Delta>,
-    /// It has reached a limit, so the sender may have more records.
+    /// The message has reached a limit, so the sender may have more records.
     pub is_full: bool,
 }
 
@@ -121,7 +121,7 @@ pub struct Ack {
 }
 
 impl Ack {
-    /// Whether it takes no more records.
+    /// Whether the Ack takes no more records.
     pub const fn is_full(&self) -> bool {
         self.len >= FULL_LEN || self.values >= MAX_VALUES
     }
@@ -157,7 +157,7 @@ impl Ack {
         self.values - earlier_values
     }
 
-    /// Encodes it for a node, without that node's own records. `None` if no others are left.
+    /// Encodes the Ack for a node, without that node's own records. `None` if no others are left.
     pub fn encode_for(&self, receiver: NodeId) -> Option<Bytes> {
         let deltas = self.deltas.iter().filter(|(owner, _)| *owner != receiver);
         let operations = deltas.map(|(_, operations)| &operations[..]).collect::<Vec<_>>().concat();
@@ -312,9 +312,9 @@ fn read_operation<'a>(operations: &mut Cursor<'a>) -> Result<Operation<'a>, Wire
 pub struct ReplicaId {
     /// The node.
     pub node: NodeId,
-    /// Its generation.
+    /// The node's generation.
     pub generation: u64,
-    /// Its QUIC address.
+    /// The node's QUIC address.
     pub address: SocketAddr,
 }
 
@@ -326,6 +326,7 @@ impl ReplicaId {
         if text.bytes().any(|b| b.is_ascii_uppercase()) {
             return Err(WireError::Id);
         }
+
         let generation = input.u64("an id's generation")?;
         let ip = match input.u8("an id's address")? {
             4 => IpAddr::from(input.array::<4>("an id's address")?),
@@ -441,7 +442,7 @@ struct Unpacked {
 /// Reads blocks until the end or until the size limit.
 fn unpack(input: &mut Cursor<'_>) -> Result<Unpacked, WireError> {
     let mut bytes = Vec::new();
-    let mut room = Vec::new();
+    let mut buffer = Vec::new();
     loop {
         let kind = input.u8("a block")?;
         if kind == BLOCK_END {
@@ -451,17 +452,19 @@ fn unpack(input: &mut Cursor<'_>) -> Result<Unpacked, WireError> {
         if bytes.len() >= MAX_DELTA {
             return Ok(Unpacked { bytes, cut: true });
         }
+
         let len = input.u16("a block")?;
         let block = input.take(len.into(), "a block")?;
         match kind {
             BLOCK_PLAIN => bytes.extend_from_slice(block),
             BLOCK_ZSTD => {
-                room.resize(MAX_BLOCK, 0);
+                buffer.resize(MAX_BLOCK, 0);
                 if !block.starts_with(&ZSTD_MAGIC) {
                     return Err(WireError::Decompress);
                 }
-                let len = zstd::bulk::decompress_to_buffer(block, &mut room[..]).map_err(|_| WireError::Decompress)?;
-                bytes.extend_from_slice(&room[..len]);
+                let len =
+                    zstd::bulk::decompress_to_buffer(block, &mut buffer[..]).map_err(|_| WireError::Decompress)?;
+                bytes.extend_from_slice(&buffer[..len]);
             }
             other => return Err(WireError::Block(other)),
         }

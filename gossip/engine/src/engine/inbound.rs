@@ -45,7 +45,10 @@ impl Engine {
 
     fn on_packet(&mut self, from: SocketAddr, opened: &Opened) -> Result<(), Rejection> {
         let swim = self.authenticate(from, opened)?;
-        let (cx, sender, packet) = (&mut self.cx, opened.sender, &opened.packet);
+        let cx = &mut self.cx;
+        let sender = opened.sender;
+        let packet = &opened.packet;
+
         if let Some(peer) = cx.admission.get_mut(sender) {
             peer.catalog_hash = packet.catalog_hash;
             peer.last_heard = Some(cx.now);
@@ -55,15 +58,18 @@ impl Engine {
         cx.membership.on_packet(sender);
         exchange::on_keyring_version(cx, sender, packet.keyring);
         self.documents.on_hash(cx, sender, packet.documents);
+
         if packet.suspect_flag {
-            // Lifeguard's buddy system (section 4.3): whoever suspects a member tells it so.
+            // Lifeguard's buddy system (section 4.3): a node that suspects a member tells that member.
             self.refute(sender, self.cx.membership.incarnation());
         }
+
         for notice in &packet.notices {
             if let Err(reason) = self.on_notice(sender, notice) {
                 self.reject(from, reason);
             }
         }
+
         if let Some(swim) = swim {
             self.on_swim(sender, swim);
         }
@@ -73,13 +79,16 @@ impl Engine {
     /// Verifies sender, source address and replay window. Nothing changes before all checks pass. Returns the SWIM
     /// part.
     fn authenticate(&mut self, from: SocketAddr, opened: &Opened) -> Result<Option<SwimPacket>, Rejection> {
-        let (cx, sender, packet) = (&mut self.cx, opened.sender, &opened.packet);
+        let cx = &mut self.cx;
+        let sender = opened.sender;
+        let packet = &opened.packet;
         if sender == cx.this() {
             return Err(Rejection::Ourselves);
         }
         if opened.destination != cx.this() {
             return Err(Rejection::WrongDestination);
         }
+
         let generation = Generation(packet.generation);
         let (key, known, mut window) = match (cx.admission.get(sender), self.discovered.get(sender)) {
             (Some(peer), _) => (Some(peer.verified.gossip_key), Some(peer.identity), Some(peer.window.clone())),
@@ -89,6 +98,7 @@ impl Engine {
             }
             (None, None) => (None, None, None),
         };
+
         // Before the rate limit: a recorded packet does not use up the allowance of its sender.
         match window.as_mut().map(|window| window.accept(generation, packet.counter)) {
             Some(Err(Stale::Generation)) => return Err(Rejection::StaleGeneration),
@@ -98,6 +108,7 @@ impl Engine {
         if !cx.admission.allow_datagram(from, sender, cx.now) {
             return Err(Rejection::Flood);
         }
+
         let Some(window) = window else {
             self.discovered.on_unknown_sender(cx, &mut self.certificates, from, opened);
             return Err(Rejection::UnknownSender);
@@ -105,6 +116,7 @@ impl Engine {
         if !opened.is_signed_by(&self.certificates.key(key.ok_or(Rejection::UnknownSender)?)) {
             return Err(Rejection::BadSignature);
         }
+
         self.certificates.check_sender(cx, sender, &packet.credential)?;
         let (swim, proven) = read_identity(opened, known.as_ref()).inspect_err(|reason| {
             if *reason == Rejection::BadSwim {
@@ -117,12 +129,14 @@ impl Engine {
             }
             return Err(Rejection::WrongSource);
         }
+
         self.check_moved(&proven, &packet.credential)?;
         self.admit_by_packet(proven)?;
         if let Some(peer) = self.cx.admission.get_mut(sender) {
-            // Packets before the first one of this node may have been captured before this node knew it.
+            // A new peer's window starts at this packet: earlier ones may have been captured before this node knew it.
             peer.window = if known.is_some() { window } else { ReplayWindow::new(generation, packet.counter) };
         }
+
         if let Some(swim) = &swim
             && known.is_none_or(|known| rank(&known) < rank(&proven))
         {
@@ -134,10 +148,12 @@ impl Engine {
     /// A known key at another address is a restarted member or another node with the same key. Only the name in a
     /// credential tells them apart; without one the sender has to join.
     fn check_moved(&mut self, proven: &MemberIdentity, credential: &Bytes) -> Result<(), Rejection> {
-        let (cx, node) = (&self.cx, proven.node_id);
+        let cx = &self.cx;
+        let node = proven.node_id;
         let Some(peer) = cx.admission.get(node).filter(|peer| peer.identity.is_run_elsewhere(proven)) else {
             return Ok(());
         };
+
         let name = peer.verified.spiffe.clone();
         let shows_name = !credential.is_empty()
             && (peer.credential == *credential
@@ -151,22 +167,25 @@ impl Engine {
 
     /// Admits a reported node that sent a packet itself, or updates the identity of an admitted one.
     fn admit_by_packet(&mut self, proven: MemberIdentity) -> Result<(), Rejection> {
-        let (cx, node) = (&mut self.cx, proven.node_id);
+        let cx = &mut self.cx;
+        let node = proven.node_id;
         let is_replaced =
             |peer: &Peer| !peer.state.is_up() && cx.admission.up_with_name(node, &peer.verified.spiffe).is_some();
         if cx.admission.get(node).is_some_and(is_replaced) {
             return Err(Rejection::NameTaken);
         }
+
         if let Some(peer) = cx.admission.get_mut(node) {
             // The caller sets the replay window.
             peer.adopt(proven, 0);
             return Ok(());
         }
+
         let proof =
             self.discovered.get(node).and_then(|contact| contact.proof.clone()).ok_or(Rejection::UnknownSender)?;
         if let Err(refusal) = cx.admission.check_capacity(node, &proof.verified.spiffe, 0) {
             self.discovered.remove(node);
-            // Its records were kept in case that it is admitted.
+            // The node's records were kept in case it was admitted.
             cx.catalog.forget(node);
             return Err(match refusal {
                 Refusal::NameTaken { .. } => Rejection::NameTaken,
@@ -184,12 +203,14 @@ impl Engine {
         if author == cx.this() {
             return Ok(());
         }
+
         let generation = Generation(notice.generation);
         let peer = cx.admission.get_mut(author).ok_or(Rejection::UnknownAuthor)?;
-        // The replay window must not advance to a new generation on a third party's word.
+        // A third party must not be able to advance the replay window to a new generation.
         if generation > peer.identity.generation || peer.notices.check(generation, notice.seq).is_err() {
             return Ok(());
         }
+
         // Anti-entropy is faster, so most records in notices are known. They are not worth a signature check.
         let body = notice::parse(notice);
         if let Ok(NoticeBody::Record { key, sequence, .. }) = &body
@@ -197,11 +218,13 @@ impl Engine {
         {
             return Ok(());
         }
+
         if !notice::is_signed_by(notice, &self.certificates.key(peer.verified.gossip_key)) {
             // An honest member would not have forwarded it.
             cx.report_violation(sender, Violation::ForgedNotice);
             return Err(Rejection::ForgedNotice);
         }
+
         let body = body.inspect_err(|_| cx.report_violation(author, Violation::Notice))?;
         if cx.admission.get_mut(author).is_some_and(|peer| peer.notices.accept(generation, notice.seq).is_ok()) {
             self.apply_notice(sender, author, notice, body);
@@ -211,7 +234,8 @@ impl Engine {
 
     /// Applies a verified notice and forwards it.
     fn apply_notice(&mut self, sender: NodeId, author: NodeId, notice: &v1::Notice, body: NoticeBody) {
-        let (cx, generation) = (&mut self.cx, Generation(notice.generation));
+        let cx = &mut self.cx;
+        let generation = Generation(notice.generation);
         match body {
             NoticeBody::Announcement { key, sequence } => {
                 self.records.on_announcement(cx, sender, notice, (author, key), sequence);
@@ -255,17 +279,19 @@ impl Engine {
         }
     }
 
-    /// Gives foca the part of a SWIM packet that its sender may say, and follows up on the rest.
+    /// Gives foca the updates that the sender of a SWIM packet may make, and follows up on the rest.
     fn on_swim(&mut self, sender: NodeId, mut swim: SwimPacket) {
         let cx = &mut self.cx;
-        // If it announced its departure, later packets do not undo that.
+        // Later packets do not undo a departure that the sender has announced.
         if cx.admission.get(sender).is_none_or(Peer::has_left) {
             return;
         }
+
         failure_detector::on_signed_incarnation(cx, swim.header.src.0, swim.header.src_incarnation);
         let filtered =
             indirect_updates::filter(&mut swim, &SwimIdentity(cx.local.identity), &cx.admission, cx.lifeguard);
         cx.membership.handle_packet(&swim, cx.now);
+
         match swim.header.message {
             Message::Ack(number) => {
                 // Members acknowledge only pings of the node that they list.
@@ -276,6 +302,7 @@ impl Engine {
             Message::PingReq { .. } if cx.has_lifeguard() => self.send_heartbeat(sender),
             _ => {}
         }
+
         for report in filtered.down_reports {
             self.detector.on_down_report(&mut self.cx, sender, report.id().0, report.incarnation());
         }
@@ -285,6 +312,7 @@ impl Engine {
         if filtered.reports_self_down {
             self.on_reported_down(sender);
         }
+
         let cx = &mut self.cx;
         for identity in filtered.incarnation_jumps {
             self.detector.ping(cx, identity);
@@ -323,14 +351,19 @@ fn read_identity(
     opened: &Opened,
     known: Option<&MemberIdentity>,
 ) -> Result<(Option<SwimPacket>, MemberIdentity), Rejection> {
-    let (swim, generation) = (&opened.packet.swim, Generation(opened.packet.generation));
+    let swim = &opened.packet.swim;
+    let generation = Generation(opened.packet.generation);
     let swim = (!swim.is_empty()).then(|| SwimPacket::parse(swim)).transpose().map_err(|_| Rejection::BadSwim)?;
     let proven = swim.as_ref().map(|swim| swim.header.src.0).or(known.copied()).ok_or(Rejection::UnknownGeneration)?;
+
     if proven.node_id != opened.sender || generation < proven.generation {
         return Err(Rejection::BadSwim);
     }
+    if generation > proven.generation {
+        return Err(Rejection::UnknownGeneration);
+    }
+
     match known {
-        _ if generation > proven.generation => Err(Rejection::UnknownGeneration),
         Some(known) if rank(&proven) < rank(known) => Err(Rejection::StaleIdentity),
         Some(known) if rank(&proven) == rank(known) && proven != *known => Err(Rejection::WrongSource),
         _ => Ok((swim, proven)),

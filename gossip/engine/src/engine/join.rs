@@ -20,8 +20,8 @@ use crate::{ConnectedPeer, Event, Output, Refusal, Violation, failure_detector, 
 /// Maximum size of the records in a join state, in bytes. The receiver reads at most 8 MiB in all, and later requests
 /// whatever did not fit.
 const MAX_STATE_RECORDS: usize = 160 << 10;
-/// The same limit for a receiver with protocol version 1 to 3. Such a node considers its catalog complete after the
-/// join, even while records are missing.
+/// The limit of [`MAX_STATE_RECORDS`] for a receiver with protocol version 1 to 3. Such a node considers its catalog
+/// complete after the join, even while records are missing.
 const MAX_STATE_RECORDS_FOR_OLDER: usize = 5 << 20;
 /// Maximum number of records of a state that are verified at once, which takes about 20 ms. The records of the
 /// remaining owners are pulled later.
@@ -52,12 +52,15 @@ impl Engine {
     /// partial request gets a partial response.
     #[must_use]
     pub fn state_for(&self, receiver: Option<NodeId>, is_partial: bool) -> v1::JoinState {
-        let (cx, local) = (&self.cx, &self.cx.local);
+        let cx = &self.cx;
+        let local = &self.cx.local;
         let known = receiver.and_then(|node| cx.admission.get(node));
+
         // Members that have been up for a while have most credentials, and request the others. New ones need them to
         // verify the records of this state.
         let is_new = |peer: &Peer| !peer.state.is_up() || cx.now.duration_since(peer.since) < SEND_CREDENTIALS_FOR;
         let mut room = if known.is_none_or(is_new) { MAX_STATE_CREDENTIALS } else { 0 };
+
         // The receiver's entry shows it whether it is suspected, counts as down, or has a copy.
         let peers: Vec<&Peer> =
             if is_partial { known.into_iter().collect() } else { cx.admission.iter().map(|(_, peer)| peer).collect() };
@@ -66,6 +69,7 @@ impl Engine {
             room -= if fits { peer.credential.len() } else { 0 };
             member_state(peer, fits)
         });
+
         let (records, left_out) = self.records_for_state(receiver, is_partial);
         v1::JoinState {
             version: VERSION.into(),
@@ -86,8 +90,8 @@ impl Engine {
         }
     }
 
-    /// Records of this node and of admitted ones, all or none of each owner, and the owners that did not fit. Those of
-    /// the `receiver` come first: they prove to it which generation it had.
+    /// Records of this node and of admitted nodes, all or none of each owner, and the owners that did not fit. The
+    /// records of the `receiver` come first: they prove to it which generation it had.
     fn records_for_state(&self, receiver: Option<NodeId>, is_partial: bool) -> (Vec<v1::SignedValue>, Vec<Bytes>) {
         let cx = &self.cx;
         let admitted = |owner: &NodeId| cx.admission.get(*owner).is_some();
@@ -113,12 +117,14 @@ impl Engine {
     /// The response to a `mesh.v1.Resolve`. Nodes that do not fit are requested again.
     #[must_use]
     pub fn resolve(&self, ids: &[NodeId]) -> v1::Resolved {
-        let (cx, mut room) = (&self.cx, MAX_RESOLVED);
+        let cx = &self.cx;
+        let mut room = MAX_RESOLVED;
         let known = ids.iter().take(cx.admission.limit()).filter_map(|id| cx.admission.get(*id));
         let known = known.take_while(|peer| {
             room = room.saturating_sub(peer.credential.len());
             room > 0
         });
+
         let own = ids.contains(&cx.this()).then(|| v1::MemberState {
             identity: Some((&cx.local.identity).into()),
             incarnation: cx.membership.incarnation().into(),
@@ -132,8 +138,13 @@ impl Engine {
 
     pub(super) fn on_resolved(&mut self, members: &[v1::MemberState]) {
         for (identity, member) in listed(members, self.cx.admission.limit()) {
-            let (cx, node) = (&mut self.cx, identity.node_id);
-            let Some(asked) = self.certificates.asked_about(node).filter(|_| node != cx.this()) else { continue };
+            let cx = &mut self.cx;
+            let node = identity.node_id;
+            if node == cx.this() {
+                continue;
+            }
+            let Some(asked) = self.certificates.asked_about(node) else { continue };
+
             match (member.status(), cx.admission.get(node)) {
                 (v1::MemberStatus::Down, Some(_)) => {}
                 (v1::MemberStatus::Left, Some(_)) | (v1::MemberStatus::Pruned, _) => {
@@ -154,32 +165,40 @@ impl Engine {
         let (proof, identity, incarnation) = match self.check_join(peer, state) {
             Ok(checked) => checked,
             Err(refusal) => {
-                let (peer, at) = (peer.spiffe.clone(), identity_of(state.identity.as_ref()).map(|it| it.address));
+                let peer = peer.spiffe.clone();
+                let at = identity_of(state.identity.as_ref()).map(|identity| identity.address);
                 self.cx.count_refusal(refusal.code());
                 self.cx.emit(Event::Refused { peer: peer.clone(), at, refusal: refusal.clone() });
                 return self.cx.out.push(Output::Refused { peer, refusal });
             }
         };
+
         if let Some(owner) = self.owner_of_own_key(state) {
             return self.conflict.on_report(&mut self.cx, owner);
         }
-        let (node, before) = (identity.node_id, self.cx.local.identity);
+
+        let node = identity.node_id;
+        let before = self.cx.local.identity;
         if let Some(remembered) = self.proven_generation(state) {
             self.on_remembered_generation(remembered, state);
             if self.cx.local.identity != before {
                 self.cx.dial(&identity);
             }
         }
+
         let known = self.cx.admission.get(node);
         if let Some(known) = known.filter(|known| known.identity.generation > identity.generation) {
             if known.state.is_up() && known.identity.address != identity.address {
-                let (name, member) = (known.name(), known.identity.address);
+                let name = known.name();
+                let member = known.identity.address;
                 self.cx.emit(Event::KeyShared { node, name, member, other: identity.address });
             }
             // The response shows the peer which generation to start above; then it joins again.
             return;
         }
-        let (known, name) = (known.map(|peer| peer.identity), proof.verified.spiffe.node().to_owned());
+
+        let known = known.map(|peer| peer.identity);
+        let name = proof.verified.spiffe.node().to_owned();
         self.admit(proof, identity, state.counter_floor);
         if self.cx.admission.get(node).is_some_and(|peer| peer.identity == identity) {
             self.on_identity_proven(known.as_ref(), identity, incarnation);
@@ -225,6 +244,7 @@ impl Engine {
             }
             return Err(Refusal::TooOften);
         }
+
         if state.version != u32::from(VERSION) {
             return Err(Refusal::Version(state.version));
         }
@@ -232,6 +252,7 @@ impl Engine {
         let identity = MemberIdentity::try_from(identity).map_err(|error| Refusal::Malformed(error.to_string()))?;
         let incarnation = u16::try_from(state.incarnation).map_err(|_| Refusal::Malformed("incarnation".to_owned()))?;
         let proof = self.certificates.verify(cx, identity.node_id, &state.credential).map_err(Refusal::Credential)?;
+
         if identity.node_id == cx.this() {
             // Of two nodes with one key and different names, the one that started later has the copy.
             let own = &cx.local;
@@ -240,22 +261,25 @@ impl Engine {
             }
             return Err(Refusal::KeyTaken { owner: own.spiffe.clone(), address: own.identity.address.quic() });
         }
+
         if proof.verified.spiffe != peer.spiffe {
             return Err(Refusal::OtherName { credential: proof.verified.spiffe, connection: peer.spiffe.clone() });
         }
+
         // A certificate without a gossip key may have been replaced since the connection was made.
         let is_known = || cx.admission.get(identity.node_id).is_some_and(|known| known.identity == identity);
         if !peer.owns(&proof.verified) && (peer.key.is_some() || !is_known()) {
             return Err(Refusal::OtherKey);
         }
+
         self.check_key(&identity, &peer.spiffe)?;
         self.cx.check_capacity(identity.node_id, &peer.spiffe, 0)?;
         older_members::check_join(&self.cx, &self.stored_members, identity.node_id, state)?;
         Ok((proof, identity, incarnation))
     }
 
-    /// Checks that the key does not belong to another node. If it seems to, that node is pinged: its response shows that
-    /// the other one has a copy.
+    /// Checks that the key does not belong to another node. If it seems to, that owner is pinged: its response proves
+    /// that the joining node has a copy.
     pub(super) fn check_key(&mut self, identity: &MemberIdentity, name: &SpiffeId) -> Result<(), Refusal> {
         let cx = &mut self.cx;
         cx.admission.check_key(identity, name, cx.now).inspect_err(|_| {
@@ -271,7 +295,7 @@ impl Engine {
     fn owner_of_own_key(&self, state: &v1::JoinState) -> Option<MemberIdentity> {
         let own = &self.cx.local;
         let (identity, member) =
-            listed(&state.members, usize::MAX).find(|(it, _)| it.is_run_elsewhere(&own.identity))?;
+            listed(&state.members, usize::MAX).find(|(identity, _)| identity.is_run_elsewhere(&own.identity))?;
         if !is_up(member) || member.credential.is_empty() || member.credential == own.credential {
             return None;
         }
@@ -282,10 +306,12 @@ impl Engine {
     /// The peer remembers a higher generation of this node and proves it by a record that this node signed. Without
     /// proof a peer could exhaust the generations.
     fn proven_generation(&self, state: &v1::JoinState) -> Option<Generation> {
-        let (node, own) = (self.cx.this(), self.cx.local.identity.generation);
+        let node = self.cx.this();
+        let own = self.cx.local.identity.generation;
         if Generation(state.remembered_generation) <= own {
             return None;
         }
+
         let signed = |record: &&v1::SignedValue| {
             let encoded = Bytes::from(record.encode_to_vec());
             catalog::open(node, &record.key, &encoded, &self.cx.local.signing_key.public_key()).is_ok()
@@ -297,8 +323,8 @@ impl Engine {
 
     /// The mesh remembers a higher generation of this node.
     ///
-    /// If it ran at another address and is up, it stays the member, so that the two do not outbid each other. If it is
-    /// gone, this node takes its place. Otherwise it was an earlier process of this node.
+    /// If that generation runs at another address and is up, it stays the member, so that the two do not outbid each
+    /// other. If it is gone, this node replaces it. Otherwise it was an earlier process of this node.
     fn on_remembered_generation(&mut self, remembered: Generation, state: &v1::JoinState) {
         let own = self.cx.local.identity;
         let entry = listed(&state.members, usize::MAX).find(|(known, _)| known.node_id == own.node_id);
@@ -318,7 +344,8 @@ impl Engine {
         for evicted in self.cx.admission.admit(proof, identity, floor, self.cx.now) {
             self.forget(evicted);
         }
-        let (cx, node) = (&mut self.cx, identity.node_id);
+        let cx = &mut self.cx;
+        let node = identity.node_id;
         self.first_state.on_member_admitted(cx.now);
         self.departures.on_admitted(node);
         cx.membership.report_again(node);
@@ -333,17 +360,20 @@ impl Engine {
         identity: MemberIdentity,
         incarnation: u16,
     ) {
-        let (cx, node) = (&mut self.cx, identity.node_id);
+        let cx = &mut self.cx;
+        let node = identity.node_id;
         if known != Some(&identity) {
             cx.publish.member(node, cx.now);
             cx.publish.persist(cx.now);
         }
+
         if known.is_some_and(|known| known.generation < identity.generation)
             && let Some(peer) = cx.admission.get(node)
         {
             self.detector.on_restarted(node);
             cx.emit(Event::MemberRestarted { node, name: peer.name(), generation: identity.generation });
         }
+
         if self.discovered.get(node).is_some_and(|contact| rank(&contact.identity) <= rank(&identity)) {
             self.discovered.on_reached(node);
         }
@@ -352,8 +382,8 @@ impl Engine {
         cx.apply(identity, incarnation, SwimState::Alive);
     }
 
-    /// The members that a peer lists. For this node the reported state is handled; unknown nodes are contacted. The
-    /// states of other members are ignored: after a partition they are mostly wrong.
+    /// Merges the members that a peer lists: reacts to the state reported for this node, and contacts unknown nodes. The
+    /// states of other members are ignored, because after a partition they are mostly wrong.
     fn merge_members(&mut self, peer: &MemberIdentity, members: &[v1::MemberState]) {
         let by = peer.node_id;
         let limit = 2 * self.cx.admission.limit();
@@ -363,7 +393,7 @@ impl Engine {
         for (identity, member) in listed(members, limit) {
             if identity == self.cx.local.identity {
                 match member.status() {
-                    // Only a new identity ends that.
+                    // Only a new identity ends the state `left`.
                     v1::MemberStatus::Left => self.renew(),
                     v1::MemberStatus::Down => self.on_reported_down(by),
                     v1::MemberStatus::Suspect => self.refute(by, u16::try_from(member.incarnation).unwrap_or(0)),
@@ -385,7 +415,7 @@ impl Engine {
 
     fn merge_records(&mut self, from: NodeId, records: &[v1::SignedValue]) {
         let mut refused = 0;
-        let mut read: BTreeMap<&[u8], usize> = BTreeMap::new();
+        let mut counts_by_owner: BTreeMap<&[u8], usize> = BTreeMap::new();
         for (index, record) in records.iter().enumerate() {
             if index >= MAX_MERGED_RECORDS {
                 if let Ok(owner) = NodeId::try_from(&record.owner[..]) {
@@ -394,9 +424,9 @@ impl Engine {
                 continue;
             }
 
-            let of_owner = read.entry(&record.owner).or_default();
-            *of_owner += 1;
-            if *of_owner > MAX_KEYS {
+            let count = counts_by_owner.entry(&record.owner).or_default();
+            *count += 1;
+            if *count > MAX_KEYS {
                 // No owner can have so many records.
                 self.cx.counters.records_rejected += 1;
                 return self.cx.report_violation(from, Violation::RecordFlood);
@@ -409,7 +439,7 @@ impl Engine {
     }
 }
 
-/// Those of the first `limit` members that have a valid identity.
+/// The first `limit` members, without any whose identity is invalid.
 fn listed(members: &[v1::MemberState], limit: usize) -> impl Iterator<Item = (MemberIdentity, &v1::MemberState)> {
     members.iter().take(limit).filter_map(|member| Some((identity_of(member.identity.as_ref())?, member)))
 }

@@ -79,7 +79,7 @@ impl Exchange {
         self.start(node, now)
     }
 
-    /// Stores the version of a peer that receives ours in the same exchange.
+    /// Stores the version of a peer that receives this node's statement in the same exchange.
     fn note(&mut self, node: NodeId, version: u64) {
         self.peers.entry(node).or_insert_with(PeerVersion::new).version = Some(version);
     }
@@ -119,10 +119,13 @@ impl Exchange {
 
 /// A statement arrived from a member or, with `None`, from this node's operator.
 pub(crate) fn on_keys(cx: &mut Context, from: Option<NodeId>, state: &v1::KeyringState) {
-    if let Some(node) = from.filter(|node| !cx.key_exchange.allow_statement(*node, cx.now)) {
+    if let Some(node) = from
+        && !cx.key_exchange.allow_statement(node, cx.now)
+    {
         cx.report_violation(node, Violation::KeyFlood);
         return;
     }
+
     match cx.local.keyring.adopt(state, cx.now) {
         Ok(changed) => {
             if let Some(node) = from.filter(|node| cx.admission.get(*node).is_some()) {
@@ -147,6 +150,7 @@ pub(crate) fn on_keys(cx: &mut Context, from: Option<NodeId>, state: &v1::Keyrin
 /// A join state arrived. Both sides have the other's keys before the first packet.
 pub(crate) fn on_join(cx: &mut Context, node: NodeId, state: &v1::JoinState) {
     on_keys(cx, Some(node), state.keyring.as_ref().unwrap_or(&v1::KeyringState::default()));
+
     let own = cx.local.keyring.held();
     let named = HeldKey::from_lists(&state.key_epochs, &state.key_prints);
     let conflicting = named.filter_map(|key| own.iter().any(|own| own.conflicts_with(&key)).then_some(key.epoch));
@@ -158,10 +162,12 @@ pub(crate) fn on_join(cx: &mut Context, node: NodeId, state: &v1::JoinState) {
 
 fn on_keys_changed(cx: &mut Context) {
     cx.key_exchange.on_change();
-    let (revision, in_use) = (cx.local.keyring.revision(), cx.local.keyring.in_use());
+    let revision = cx.local.keyring.revision();
+    let in_use = cx.local.keyring.in_use();
     let accepted = cx.local.keyring.epochs().collect();
     cx.emit(Event::KeysChanged { revision, in_use, accepted });
     cx.out.push(Output::Keys(cx.local.keyring.state()));
+
     let own = cx.local.keyring.version();
     for node in cx.random_members(KEY_CHANGE_FANOUT) {
         if cx.key_exchange.version(node) != Some(own) && cx.key_exchange.start(node, cx.now) {
@@ -170,7 +176,7 @@ fn on_keys_changed(cx: &mut Context) {
     }
 }
 
-/// Packets of members with other keys cannot be read, so these are asked for their keys.
+/// Asks some members for their keys if this node's statement is superseded, because their packets may be unreadable.
 pub(crate) fn replace_superseded_keys(cx: &mut Context) {
     if !cx.local.keyring.is_superseded() {
         return;
@@ -224,6 +230,7 @@ pub(crate) fn report(cx: &Context) -> KeyReport {
         }
         (node, PeerKeys { revision: version.map(revision_of), current, accepts })
     };
+
     let up = cx.admission.iter().filter(|(_, peer)| peer.state.is_up());
     KeyReport {
         revision: keyring.revision(),
@@ -255,11 +262,11 @@ pub struct KeyReport {
 /// The last known keys of a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PeerKeys {
-    /// Its revision; `None` if unknown.
+    /// The peer's revision; `None` if unknown.
     pub revision: Option<u64>,
-    /// It has the same statement as this node.
+    /// The peer has the same statement as this node.
     pub current: bool,
-    /// Epochs of this node that it accepts too.
+    /// Epochs of this node that the peer accepts too.
     pub accepts: Vec<u32>,
 }
 
@@ -270,7 +277,8 @@ mod tests {
     #[test]
     #[allow(clippy::disallowed_methods)]
     fn exchange_interval_doubles_while_keys_differ() {
-        let (node, start) = (NodeId::from_bytes([1; 16]), Instant::now());
+        let node = NodeId::from_bytes([1; 16]);
+        let start = Instant::now();
         let mut exchange = Exchange::default();
         assert!(!exchange.on_keyring_version(node, 7, 7, start));
         let mut asked = Vec::new();
@@ -314,7 +322,8 @@ mod tests {
     fn keyring_exchange_state_transitions() {
         const YES: bool = true;
         const NO: bool = false;
-        let (node, start) = (NodeId::from_bytes([1; 16]), Instant::now());
+        let node = NodeId::from_bytes([1; 16]);
+        let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         // Peers in each state with the current time: unknown; same version; another version, with the last exchange
         // now, a second ago, and the seventh one now.
@@ -334,7 +343,9 @@ mod tests {
                 ("asked often", asked(&[0, 1, 3, 7, 15, 31, 63]), at(63)),
             ]
         };
-        let (own, other, ninth) = (Some(7), Some(8), Some(9));
+        let own = Some(7);
+        let other = Some(8);
+        let ninth = Some(9);
         // Does an exchange start; the known version; seconds until the next exchange may start.
         let table = [
             (Step::OwnVersion, [(NO, own, 0), (NO, own, 0), (NO, own, 0), (NO, own, 0), (NO, own, 0)]),

@@ -153,6 +153,7 @@ impl KeyringStatement {
         if !verify(administrator, &[SIGNED, &signed.statement].concat(), &signed.signature) {
             return Err(StatementError::Forged);
         }
+
         let wire = v1::KeyringStatement::decode(signed.statement.clone());
         let statement = Self::read(&wire.map_err(|_| StatementError::Malformed("no statement"))?)?;
         if statement.mesh == *mesh { Ok(statement) } else { Err(StatementError::OtherMesh) }
@@ -164,6 +165,7 @@ impl KeyringStatement {
             let digest = key.digest[..].try_into().map_err(|_| malformed("a hash of another length"))?;
             Ok(KeyEntry { epoch: key.epoch, digest, since: key.since })
         };
+
         let statement = Self {
             mesh: wire.mesh.parse().map_err(|_| malformed("no trust domain"))?,
             revision: wire.revision,
@@ -196,14 +198,14 @@ impl KeyringStatement {
         Ok(())
     }
 
-    /// The same statement, so that the next one belongs to this term of the mesh.
+    /// Raises the revision if needed, so that the next statement belongs to this term of the mesh.
     #[must_use]
     pub fn in_term(mut self, term: u64) -> Self {
         self.revision = self.revision.max(term.saturating_sub(1).saturating_mul(TERM_REVISIONS));
         self
     }
 
-    /// Does the revision belong to this term or an earlier one?
+    /// Whether the revision belongs to this term or an earlier one.
     pub(crate) fn is_within(&self, term: u64) -> bool {
         self.revision < term.saturating_mul(TERM_REVISIONS)
     }

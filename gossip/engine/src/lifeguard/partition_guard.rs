@@ -40,13 +40,14 @@ impl PartitionGuard {
     }
 
     /// Takes the result of a probe in a mesh with `members` up, this node included. True if the guard starts.
-    pub(crate) fn on_probe(&mut self, of: NodeId, answered: bool, members: usize, now: Instant) -> bool {
+    pub(crate) fn on_probe(&mut self, target: NodeId, answered: bool, members: usize, now: Instant) -> bool {
         self.poll(now);
-        self.recent.retain(|(known, _)| *known != of);
-        self.recent.push_back((of, answered));
+        self.recent.retain(|(known, _)| *known != target);
+        self.recent.push_back((target, answered));
         if self.recent.len() > PROBE_WINDOW {
             self.recent.pop_front();
         }
+
         match &mut self.state {
             State::Inactive => {
                 let failed = self.recent.iter().filter(|(_, answered)| !answered).count();
@@ -72,7 +73,7 @@ impl PartitionGuard {
         matches!(self.state, State::Active { .. })
     }
 
-    /// May a member be declared down now? Counts as a declaration.
+    /// Whether a member may be declared down now. A `true` result counts as a declaration.
     pub(crate) fn allow_down(&mut self, now: Instant) -> bool {
         self.poll(now);
         match &mut self.state {
@@ -158,14 +159,16 @@ mod tests {
 
     #[test]
     fn repeated_failures_of_one_member_count_once() {
-        let (mut guard, now) = (PartitionGuard::new(), Instant::now());
+        let mut guard = PartitionGuard::new();
+        let now = Instant::now();
         assert!(!(0..20).any(|_| guard.on_probe(node(1), false, 250, now)));
     }
 
     /// The guard in each state, entered at `now`.
     fn states(now: Instant) -> [(&'static str, PartitionGuard); 3] {
-        let (watching, mut holding, mut resting) =
-            (PartitionGuard::new(), PartitionGuard::new(), PartitionGuard::new());
+        let watching = PartitionGuard::new();
+        let mut holding = PartitionGuard::new();
+        let mut resting = PartitionGuard::new();
         assert!(probed(&mut holding, &[false; 6], 8, now) && probed(&mut resting, &[false; 6], 8, now));
         probed(&mut resting, &[true; 2], 8, now);
         [("watching", watching), ("holding", holding), ("resting", resting)]

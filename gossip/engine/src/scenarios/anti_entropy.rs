@@ -110,10 +110,10 @@ fn restart_with_a_service(world: &mut World) {
 
 fn all_have_the_restarted_service(world: &World) -> bool {
     let (key, _) = service("orders");
-    let has_it = |node: &crate::sim::Node| {
+    let has_record = |node: &crate::sim::Node| {
         node.engine.catalog().sequence(world.nodes[1].id, &key) > Some((Generation(2_000), 0))
     };
-    world.nodes.iter().all(has_it)
+    world.nodes.iter().all(has_record)
 }
 
 #[test]

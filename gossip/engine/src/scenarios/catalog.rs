@@ -37,7 +37,7 @@ fn service_gets_the_place_of_another_record() {
     let mut world = World::mesh(1, 2);
     let other = |n: usize| Input::Register { key: format!("token/{n}"), body: Bytes::from_static(b"x") };
     (0..3).for_each(|n| world.input(0, other(n)));
-    // With the record of the node, these are as many as there may be.
+    // Together with the node record, these services fill the quota.
     (0..crate::catalog::MAX_RECORDS - 1).for_each(|n| world.offer(0, &format!("service-{n}")));
     world.level();
     let services = |n: usize| world.nodes[n].engine.catalog().services_of(world.nodes[0].id).count();
@@ -72,7 +72,8 @@ fn services_stay_known_while_their_node_takes_a_new_generation() {
 #[test]
 fn record_arrives_with_a_join() {
     let mut world = World::new(1);
-    let (a, b) = (world.add("a"), world.add("b"));
+    let a = world.add("a");
+    let b = world.add("b");
     world.offer(a, "orders");
     assert_eq!(endpoints(&world, a, "orders"), 1);
     world.dial(b, a);
@@ -100,7 +101,8 @@ fn record_change_reaches_all_nodes_within_a_second() {
 fn views_are_batched_when_many_records_arrive() {
     let mut world = World::mesh(2, 2);
     world.cut(&[0], &[1]);
-    let (owner, before) = (world.nodes[0].id, world.nodes[1].engine.view().version);
+    let owner = world.nodes[0].id;
+    let before = world.nodes[1].engine.view().version;
     for n in 0..240 {
         let (key, body) = service(&format!("s{n}"));
         world.input(0, Input::Register { key: key.clone(), body });
@@ -245,11 +247,11 @@ fn unauthorized_service_is_not_published_and_is_reported() {
         assert_eq!((endpoints(&world, n, "orders"), endpoints(&world, n, "billing")), (1, 0));
         let offences = world.nodes[n].engine.violations();
         assert_eq!(offences[&node].keys().copied().collect::<Vec<_>>(), [crate::Violation::UnauthorizedService]);
-        let said = |event: &crate::Event| match event {
+        let is_rejection = |event: &crate::Event| match event {
             crate::Event::RejectedRecord { owner, reason } => *owner == node && reason.contains("billing"),
             _ => false,
         };
-        assert!(world.count(n, said) > 0);
+        assert!(world.count(n, is_rejection) > 0);
         assert_eq!(world.nodes[n].engine.out_of_sync_members(), [], "catalogs are equal all the same");
     }
 }
@@ -317,7 +319,8 @@ fn missing_record_is_detected_by_the_owners_hash() {
     assert_eq!(world.nodes[2].engine.out_of_sync_members().iter().map(|(node, _)| *node).collect::<Vec<_>>(), [node]);
     // The owner delivers the missing record.
     for value in world.nodes[1].engine.records_of(node, &[]) {
-        let (key, value) = (value.key.clone(), value.encode_to_vec().into());
+        let key = value.key.clone();
+        let value = value.encode_to_vec().into();
         world.input(2, Input::Value { owner: node, key, value });
     }
     assert_eq!(world.nodes[2].engine.out_of_sync_members(), []);
@@ -329,17 +332,18 @@ fn records_left_out_of_a_join_state_are_pulled() {
     let mut world = World::mesh(3, 6);
     for n in 0..6 {
         for k in 0..15 {
-            let (key, body) = (format!("filler{k}"), Bytes::from(vec![0x5a; 3_800]));
+            let key = format!("filler{k}");
+            let body = Bytes::from(vec![0x5a; 3_800]);
             world.input(n, Input::Register { key, body });
         }
     }
     world.level();
-    assert!((0..6).all(|n| whole(&world, n, 6)));
+    assert!((0..6).all(|n| has_all_records(&world, n, 6)));
     let newcomer = world.add("newcomer");
     let state = world.nodes[0].engine.join_state(Some(world.nodes[newcomer].id));
     assert_eq!(state.left_out.len(), 4, "two of six shares fit into a state of the tests");
     world.dial(newcomer, 0);
-    world.expect_within(secs(2), |world| whole(world, newcomer, 7));
+    world.expect_within(secs(2), |world| has_all_records(world, newcomer, 7));
 }
 
 /// Twelve members with 250 services each, which all know of each other.
@@ -413,7 +417,7 @@ fn released_node_gets_all_records_with_its_join_and_a_state_is_verified_in_parts
 
     world.input(older, Input::Joined { peer: super::peer("n0"), state });
     assert!(world.nodes[older].engine.catalog().sizes().0 <= 2_000);
-    world.expect_within(secs(5), |world| whole(world, older, 12));
+    world.expect_within(secs(5), |world| has_all_records(world, older, 12));
 }
 
 #[test]
@@ -447,10 +451,10 @@ fn record_that_is_newer_than_the_last_packet_of_its_owner_is_no_difference() {
     assert_eq!(world.nodes[2].engine.out_of_sync_members(), []);
 }
 
-/// Does node `n` have the records of the first `nodes` nodes?
-fn whole(world: &World, n: usize, nodes: usize) -> bool {
-    let hash = |at: usize, of: usize| world.nodes[at].engine.catalog().hash_of(world.nodes[of].id);
-    (0..nodes).all(|of| hash(n, of) == hash(of, of))
+/// Whether node `n` has the records of the first `nodes` nodes.
+fn has_all_records(world: &World, n: usize, nodes: usize) -> bool {
+    let hash = |at: usize, owner: usize| world.nodes[at].engine.catalog().hash_of(world.nodes[owner].id);
+    (0..nodes).all(|owner| hash(n, owner) == hash(owner, owner))
 }
 
 #[test]
@@ -482,11 +486,11 @@ fn exhausted_withdrawal_quota_starts_a_new_generation() {
 
 /// Health of the service's first endpoint in each node's view.
 fn healthy(world: &World, name: &str) -> Vec<Option<bool>> {
-    let of = |n: usize| {
+    let health_at = |n: usize| {
         let view = world.nodes[n].engine.view();
         view.services.get(&name.parse().unwrap()).map(|endpoints| endpoints[0].is_healthy())
     };
-    (0..world.nodes.len()).map(of).collect()
+    (0..world.nodes.len()).map(health_at).collect()
 }
 
 /// Registers the service with a record that is too large for a notice.
@@ -526,8 +530,8 @@ fn unhealthy_instance_is_known_everywhere_within_a_second() {
     world.settings.has_anti_entropy = false;
     flip(&mut world, 19, false);
     world.expect_within(secs(1), |world| healthy(world, "orders") == [Some(false); 20]);
-    let told = |event: &Event| matches!(event, Event::HealthChanged { healthy: false, .. });
-    assert!((0..19).all(|n| world.count(n, told) == 1));
+    let is_unhealthy_event = |event: &Event| matches!(event, Event::HealthChanged { healthy: false, .. });
+    assert!((0..19).all(|n| world.count(n, is_unhealthy_event) == 1));
     // Each packet carries the number of its sender's unhealthy instances.
     let node = world.nodes[19].id;
     world.expect_within(Duration::from_mins(1), |world| {
@@ -565,8 +569,8 @@ fn health_notices_are_limited_to_one_per_second() {
         flip(&mut world, 2, n % 2 == 1);
         world.run_for(Duration::from_millis(50));
     }
-    let heard = world.count(0, |event| matches!(event, Event::HealthChanged { .. }));
-    assert!((1..=3).contains(&heard), "{heard}");
+    let notices = world.count(0, |event| matches!(event, Event::HealthChanged { .. }));
+    assert!((1..=3).contains(&notices), "{notices}");
 }
 
 #[test]
@@ -626,7 +630,8 @@ fn old_overload_notice_does_not_override_newer_load() {
 #[test]
 fn heartbeat_is_received() {
     let mut world = World::mesh(9, 2);
-    let (from, to) = (world.nodes[0].id, world.nodes[1].id);
+    let from = world.nodes[0].id;
+    let to = world.nodes[1].id;
     world.run_for(secs(5));
     world.cut(&[0], &[1]);
     world.run_for(Duration::from_millis(100));
@@ -638,18 +643,19 @@ fn heartbeat_is_received() {
     assert!(world.nodes[1].engine.last_heard(from).is_some_and(|at| at >= before));
 }
 
-fn trip(world: &World, of: usize, failed: u32) -> BreakerEvent {
-    let endpoint = EndpointKey { node: world.nodes[of].id, service: "orders".parse().unwrap(), instance: 0 };
+fn trip(world: &World, owner: usize, failed: u32) -> BreakerEvent {
+    let endpoint = EndpointKey { node: world.nodes[owner].id, service: "orders".parse().unwrap(), instance: 0 };
     BreakerEvent { endpoint, failed, observed: 10 }
 }
 
 #[test]
 fn breaker_event_reaches_all_nodes_once_within_a_second() {
     let mut world = World::mesh(1, 20);
-    let (by, said) = (world.nodes[3].id, trip(&world, 19, 5));
-    world.input(3, Input::BreakerTripped(said.clone()));
+    let by = world.nodes[3].id;
+    let event = trip(&world, 19, 5);
+    world.input(3, Input::BreakerTripped(event.clone()));
     let others: Vec<usize> = (0..20).filter(|n| *n != 3).collect();
-    world.expect_within(secs(1), |world| others.iter().all(|n| world.nodes[*n].tripped == [(by, said.clone())]));
+    world.expect_within(secs(1), |world| others.iter().all(|n| world.nodes[*n].tripped == [(by, event.clone())]));
     world.run_for(secs(5));
     assert!(others.iter().all(|n| world.nodes[*n].tripped.len() == 1));
     assert!(world.nodes[3].tripped.is_empty());
@@ -659,8 +665,8 @@ fn breaker_event_reaches_all_nodes_once_within_a_second() {
 fn breaker_events_of_an_endpoint_are_sent_every_ten_seconds() {
     let mut world = World::mesh(2, 3);
     for _ in 0..25 {
-        let said = trip(&world, 1, 5);
-        world.input(0, Input::BreakerTripped(said));
+        let event = trip(&world, 1, 5);
+        world.input(0, Input::BreakerTripped(event));
         world.run_for(secs(1));
     }
     assert_eq!(world.nodes[2].tripped.len(), 3);
@@ -672,9 +678,9 @@ fn breaker_events_of_own_endpoints_are_not_sent_and_others_are_limited() {
     let own = trip(&world, 0, 5);
     world.input(0, Input::BreakerTripped(own));
     for instance in 0..50 {
-        let mut said = trip(&world, 1, 5);
-        said.endpoint.instance = instance;
-        world.input(0, Input::BreakerTripped(said));
+        let mut event = trip(&world, 1, 5);
+        event.endpoint.instance = instance;
+        world.input(0, Input::BreakerTripped(event));
     }
     world.run_for(secs(5));
     assert_eq!(world.nodes[1].tripped.len(), 32);

@@ -51,8 +51,8 @@ impl Attacker {
         crate::notice::sign(kind, generation, 1_000_000 + self.notices, body, &key(HOSTILE)).unwrap()
     }
 
-    fn say(&mut self, world: &mut World, to: usize, of: Vec<Member<SwimIdentity>>) {
-        let forged = self.packet(world, to).saying(world, HOSTILE, to, of);
+    fn say(&mut self, world: &mut World, to: usize, updates: Vec<Member<SwimIdentity>>) {
+        let forged = self.packet(world, to).saying(world, HOSTILE, to, updates);
         world.deliver(HOSTILE, to, &forged);
     }
 
@@ -90,7 +90,8 @@ impl Attacker {
 
     /// Tells a member that it is down and suspected, with false counters and load.
     fn threaten(&mut self, world: &mut World, to: usize) {
-        let (from, dst) = (*world.nodes[HOSTILE].engine.identity(), *world.nodes[to].engine.identity());
+        let from = *world.nodes[HOSTILE].engine.identity();
+        let dst = *world.nodes[to].engine.identity();
         let header = Header {
             src: SwimIdentity(from),
             src_incarnation: u16::MAX,
@@ -159,7 +160,8 @@ impl Attacker {
     /// Records in the names of others, and too many of its own.
     fn publish(&mut self, world: &mut World, to: usize) {
         let victim = self.honest();
-        let (owner, generation) = (world.nodes[victim].id, world.nodes[victim].engine.identity().generation);
+        let owner = world.nodes[victim].id;
+        let generation = world.nodes[victim].engine.identity().generation;
         let known = world.nodes[to].engine.catalog().values_of(owner).next();
         let mut forged = known.unwrap_or_default();
         forged.withdrawn = true;
@@ -169,7 +171,8 @@ impl Attacker {
         forged.generation = generation.0 + self.rng.random_range(0..2);
         let statement = crate::catalog::signed_bytes(&forged);
         forged.signature = Bytes::copy_from_slice(&key(HOSTILE).sign(&statement));
-        let (key, value) = (forged.key.clone(), forged.encode_to_vec().into());
+        let key = forged.key.clone();
+        let value = forged.encode_to_vec().into();
         world.input(to, Input::Value { owner, key, value });
         let own = *world.nodes[HOSTILE].engine.identity();
         let mut catalog = Catalog::new(own.node_id, Generation(own.generation.0 + 5));
@@ -337,8 +340,8 @@ fn report_without_credential_does_not_delay_lookup_at_another_member() {
     world.expect_within(secs(1), is_verified);
 }
 
-fn bytes(most: usize) -> impl Strategy<Value = Bytes> {
-    proptest::collection::vec(any::<u8>(), 0..most).prop_map(Bytes::from)
+fn bytes(max_len: usize) -> impl Strategy<Value = Bytes> {
+    proptest::collection::vec(any::<u8>(), 0..max_len).prop_map(Bytes::from)
 }
 
 fn identity() -> impl Strategy<Value = Option<v1::NodeIdentity>> {

@@ -59,7 +59,9 @@ fn full_mesh_accepts_known_members_again() {
 #[test]
 fn second_node_with_the_name_of_a_live_member_is_refused() {
     let mut world = World::new(1);
-    let (a, b, c) = (world.add("a"), world.add("b"), world.add("b"));
+    let a = world.add("a");
+    let b = world.add("b");
+    let c = world.add("b");
     world.dial(b, a);
     world.run_for(secs(1));
     world.dial(c, a);
@@ -79,7 +81,9 @@ fn second_node_with_the_name_of_a_live_member_is_refused() {
 #[test]
 fn name_of_a_down_member_is_free() {
     let mut world = World::new(1);
-    let (a, b, c) = (world.add("a"), world.add("b"), world.add("b"));
+    let a = world.add("a");
+    let b = world.add("b");
+    let c = world.add("b");
     world.dial(b, a);
     world.run_for(secs(1));
     world.kill(b);
@@ -91,7 +95,9 @@ fn name_of_a_down_member_is_free() {
 #[test]
 fn malformed_join_state_is_refused() {
     let mut world = World::new(1);
-    let (a, b, c) = (world.add("a"), world.add("b"), world.add("c"));
+    let a = world.add("a");
+    let b = world.add("b");
+    let c = world.add("c");
     let good = world.nodes[b].engine.join_state(None);
     let other = world.nodes[c].engine.join_state(None);
     let own = world.nodes[a].engine.join_state(None);
@@ -186,8 +192,9 @@ fn node_learns_of_a_copy_of_its_key_by_pongs() {
         address: NodeAddress { quic_port, ..own.address },
         ..own
     };
-    let (port, generation) = (own.address.quic_port, own.generation.0);
-    let told = |world: &World| world.count(0, |event| matches!(event, Event::KeyInUse { .. }));
+    let port = own.address.quic_port;
+    let generation = own.generation.0;
+    let key_events = |world: &World| world.count(0, |event| matches!(event, Event::KeyInUse { .. }));
     // (identity as node 1 reports it, number of events after that)
     for (known, times) in [
         (at(port, generation), 0),
@@ -200,7 +207,7 @@ fn node_learns_of_a_copy_of_its_key_by_pongs() {
         let pong = v1::Pong { asker: Some((&known).into()), ..world.nodes[1].engine.pong(None) };
         let node = world.nodes[1].id;
         world.input(0, Input::Pong { node, pong: Some(pong) });
-        assert_eq!(told(&world), times, "{known:?}");
+        assert_eq!(key_events(&world), times, "{known:?}");
     }
     assert_eq!(*world.nodes[0].engine.identity(), own, "nothing is done about it");
     let knows = world.nodes[1].engine.pong(Some(own.node_id)).asker.map(|wire| MemberIdentity::try_from(&wire));
@@ -300,10 +307,10 @@ fn replaced(seed: u64, keys: [usize; 2], generation: u32) -> (World, [usize; 2])
 /// Nodes whose instances are in the view of node `n`.
 fn endpoints(world: &World, n: usize) -> Vec<usize> {
     let view = world.nodes[n].engine.view();
-    let of = |endpoint: &starling_proto::Endpoint| {
+    let owner_of = |endpoint: &starling_proto::Endpoint| {
         world.nodes.iter().position(|node| node.address.quic() == endpoint.address).unwrap()
     };
-    view.services.values().flat_map(|endpoints| endpoints.iter().map(of)).collect()
+    view.services.values().flat_map(|endpoints| endpoints.iter().map(owner_of)).collect()
 }
 
 #[test]
@@ -370,7 +377,7 @@ fn replaced_host_stays_out_while_its_replacement_is_up() {
     }
 }
 
-/// Is node `n` the member with the key of node 1, for all others that run?
+/// Whether all other running nodes list node `n` as the member with the key of node 1.
 fn is_member(world: &World, n: usize) -> bool {
     let others = (0..world.nodes.len()).filter(|by| world.nodes[*by].up && world.nodes[*by].id != world.nodes[1].id);
     others.into_iter().all(|by| {
@@ -403,7 +410,7 @@ fn member_keeps_its_place_beside_a_copy_of_its_host() {
         assert!(matches!(refused, Some(Refusal::KeyTaken { .. })), "seed {seed}: {refused:?}");
         assert!(world.nodes[1].engine.identity_conflict(world.now).is_none(), "seed {seed}");
         assert_eq!(endpoints(&world, 0), [1], "seed {seed}");
-        // It restarts, for example for an upgrade.
+        // The member restarts, for example for an upgrade.
         if seed % 3 == 0 {
             world.input(1, Input::Leave { reason: String::new() });
             world.run_for(secs(1));
@@ -492,7 +499,7 @@ fn host_with_a_new_address_returns_when_its_old_one_is_down() {
 fn key_of_a_live_member_is_refused_under_another_name() {
     for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 4);
-        // It has the gossip key of node 1.
+        // The thief has the gossip key of node 1.
         let thief = world.add_with("x", 1, 2_000);
         let owner_is_member = |world: &World| {
             (0..4).filter(|n| *n != 1).all(|n| {
@@ -506,7 +513,7 @@ fn key_of_a_live_member_is_refused_under_another_name() {
             let refused = world.nodes[n].refused.last();
             assert!(matches!(refused, Some(Refusal::KeyTaken { owner, .. }) if owner.node() == "n1"), "{refused:?}");
         }
-        // It lists no member that refuses it.
+        // The thief lists no member that refuses it.
         world.dial(3, thief);
         world.run_for(secs(1));
         assert_eq!(world.nodes[thief].engine.view().members.len(), 1, "seed {seed}");

@@ -49,9 +49,9 @@ impl World {
 
     /// Rejected datagrams that could not be decrypted.
     fn unopened(&self) -> u64 {
-        let of =
+        let rejected_for =
             |reason| self.nodes.iter().filter_map(move |node| node.engine.counters().rejected.get(&reason).copied());
-        of(Rejection::Epoch).chain(of(Rejection::Unsealed)).sum()
+        rejected_for(Rejection::Epoch).chain(rejected_for(Rejection::Unsealed)).sum()
     }
 }
 
@@ -113,7 +113,8 @@ fn member_that_missed_a_rotation_gets_packets_with_its_old_key() {
 fn partitioned_member_gets_new_keys_after_heal() {
     for seed in sample(SEEDS) {
         let mut world = World::mesh(seed, 9);
-        let (few, many) = ([7, 8], [0, 1, 2, 3, 4, 5, 6]);
+        let few = [7, 8];
+        let many = [0, 1, 2, 3, 4, 5, 6];
         world.cut(&few, &many);
         for state in &rotation() {
             world.operate(0, state);
@@ -136,7 +137,7 @@ fn restarted_node_with_old_keys_gets_new_ones_by_its_join() {
     world.restart(4, 2_000, 1);
     world.expect_within(secs(1), |world| world.all_at(3) && world.all_alive());
     assert_eq!(world.unopened(), 0);
-    // It has persisted them.
+    // The node has persisted the keys.
     world.kill(4);
     world.block_quic(true);
     world.restart(4, 3_000, 1);
@@ -195,8 +196,8 @@ fn keyring_statement_of_a_member_is_refused() {
     ];
     for (state, error) in refused {
         world.input(0, Input::Keys { from, state });
-        let told = Event::KeysRefused { from, error };
-        assert!(world.nodes[0].events.iter().any(|(_, event)| *event == told), "{told:?}");
+        let refusal = Event::KeysRefused { from, error };
+        assert!(world.nodes[0].events.iter().any(|(_, event)| *event == refusal), "{refusal:?}");
         assert_eq!(world.revision(0), 0);
     }
     let blamed = world.nodes[0].engine.violations();
@@ -212,7 +213,7 @@ fn keyring_exchanges_are_rate_limited() {
     let mut forged = Forged::new(&world, 3, 0);
     world.kill(3);
     let exchanges = |world: &World| world.nodes[0].engine.counters().key_exchanges;
-    // It claims a newer keyring in every packet and never responds.
+    // Node 3 claims a newer keyring in every packet and never responds.
     for _ in 0..600 {
         forged.packet.counter += 1;
         forged.packet.keyring = 7 << 16;

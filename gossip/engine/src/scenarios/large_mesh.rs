@@ -126,7 +126,7 @@ fn join_with_a_member_of_a_large_mesh_has_only_the_two_nodes() {
     assert!(world.nodes[SEED].engine.joins_with_partial_state());
 
     let state = world.nodes[SEED].engine.state_for(Some(member), true);
-    let listed: Vec<_> = state.members.iter().map(|one| one.identity.as_ref().unwrap().node_id.clone()).collect();
+    let listed: Vec<_> = state.members.iter().map(|state| state.identity.as_ref().unwrap().node_id.clone()).collect();
     let owners: BTreeSet<_> = state.records.iter().map(|record| record.owner.clone()).collect();
     assert_eq!(listed, [member.to_bytes()]);
     assert_eq!(owners, [seed, member].iter().map(NodeId::to_bytes).collect());
@@ -202,7 +202,10 @@ fn changes_of_many_members_share_views_and_a_join_is_published_at_once() {
     }
     world.run_for(MOMENT);
     assert!(world.views.take().unwrap().len() <= 3);
-    assert_eq!(world.nodes[SEED].engine.view().members.values().filter(|one| one.documents == Some(7)).count(), 599);
+    assert_eq!(
+        world.nodes[SEED].engine.view().members.values().filter(|member| member.documents == Some(7)).count(),
+        599
+    );
 
     for name in ["first", "second"] {
         let new = add_stopped(&mut world, name);

@@ -20,17 +20,17 @@ impl World {
         self.nodes[n].engine.counters().liveness
     }
 
-    /// Sends `to` an update about `of` in a packet of `by`.
-    fn say(&mut self, by: usize, to: usize, of: usize, incarnation: u16, state: SwimState) {
-        let update = Member::new(SwimIdentity(*self.nodes[of].engine.identity()), incarnation, state);
+    /// Sends `to` an update about `subject` in a packet of `by`.
+    fn say(&mut self, by: usize, to: usize, subject: usize, incarnation: u16, state: SwimState) {
+        let update = Member::new(SwimIdentity(*self.nodes[subject].engine.identity()), incarnation, state);
         let forged = Forged::new(self, by, to).saying(self, by, to, vec![update]);
         self.deliver(by, to, &forged);
     }
 
-    /// Sends `to` an accusation of `of`, signed by `by`.
-    fn accuse(&mut self, by: usize, to: usize, of: usize, incarnation: u32) {
+    /// Sends `to` an accusation of `subject`, signed by `by`.
+    fn accuse(&mut self, by: usize, to: usize, subject: usize, incarnation: u32) {
         let identity = *self.nodes[by].engine.identity();
-        let accused = *self.nodes[of].engine.identity();
+        let accused = *self.nodes[subject].engine.identity();
         let reason = v1::AccusationReason::ProbeFailed.into();
         let body = v1::Accusation { accused: Some((&accused).into()), incarnation, reason, failed: 1, observed: 1 };
         let kind = v1::NoticeKind::Accusation;
@@ -98,7 +98,8 @@ fn down_report_of_a_live_member_is_refuted() {
         assert_eq!(world.sees(0, 2), Some(State::Alive));
         world.run_for(secs(3));
         assert!(world.all_alive() && world.nobody_was_seen_down(), "{}", world.table());
-        let (node, by) = (world.nodes[2].id, world.nodes[1].id);
+        let node = world.nodes[2].id;
+        let by = world.nodes[1].id;
         let named = world.nodes[0].events.iter().any(|(_, event)| *event == Event::DownReportRefuted { node, by });
         let Liveness { down_reports_deferred, down_reports_refuted, .. } = world.liveness(0);
         assert_eq!((named, down_reports_deferred, down_reports_refuted), (true, 1, 1), "seed {seed}");
@@ -175,7 +176,7 @@ fn member_whose_packets_are_all_lost_is_down() {
         world.block_quic(true);
         world.drop_datagrams(&[4], &[0, 1, 2, 3]);
         world.expect_within(secs(8), |world| world.all_see(4, State::Down));
-        let others = (0..4).all(|n| (0..4).all(|of| world.sees(n, of) == Some(State::Alive)));
+        let others = (0..4).all(|n| (0..4).all(|other| world.sees(n, other) == Some(State::Alive)));
         assert!(others, "{}", world.table());
     }
 }
@@ -223,7 +224,7 @@ fn isolated_member_declares_nobody_down_for_a_minute() {
     world.run_for(secs(120));
     let downs: Vec<_> = world.downs(11, Duration::ZERO).into_iter().map(|(at, _)| at).collect();
     assert_eq!(downs.len(), 11, "{downs:?}");
-    assert!(downs.windows(2).all(|two| two[1] >= two[0] + Duration::from_millis(200)), "{downs:?}");
+    assert!(downs.windows(2).all(|pair| pair[1] >= pair[0] + Duration::from_millis(200)), "{downs:?}");
     assert!((0..11).all(|n| world.downs(n, Duration::ZERO).len() == 1), "the others see one down");
     world.heal();
     world.expect_within(secs(10), World::all_alive);
@@ -333,20 +334,20 @@ fn members_change_states_only_in_valid_order() {
         for node in &world.nodes {
             let mut states: BTreeMap<NodeId, State> = BTreeMap::new();
             for (at, event) in &node.events {
-                let (of, to) = match event {
+                let (member, to) = match event {
                     Event::MemberUp { node, .. } => (node, State::Alive),
                     Event::MemberSuspect { node, .. } => (node, State::Suspect),
                     Event::MemberDown { node, .. } => (node, State::Down),
                     _ => continue,
                 };
-                let from = states.insert(*of, to);
-                let may = matches!(
+                let from = states.insert(*member, to);
+                let is_valid = matches!(
                     (from, to),
                     (None | Some(State::Suspect | State::Down), State::Alive)
                         | (Some(State::Alive), State::Suspect)
                         | (Some(State::Alive | State::Suspect), State::Down)
                 );
-                assert!(may, "seed {seed}, {at:?}: {from:?} to {to:?}");
+                assert!(is_valid, "seed {seed}, {at:?}: {from:?} to {to:?}");
             }
             assert_eq!(node.engine.counters().swim_errors, 0, "seed {seed}");
         }
@@ -356,14 +357,14 @@ fn members_change_states_only_in_valid_order() {
 /// Members that node `n` lists as flapping.
 fn flapping(world: &World, n: usize) -> Vec<usize> {
     let view = world.nodes[n].engine.view();
-    (0..world.nodes.len()).filter(|of| view.members[&world.nodes[*of].id].flapping).collect()
+    (0..world.nodes.len()).filter(|member| view.members[&world.nodes[*member].id].flapping).collect()
 }
 
-/// Does node `n` treat the owner's endpoint as healthy?
+/// Whether node `n` treats the owner's endpoint as healthy.
 fn healthy(world: &World, n: usize, name: &str, owner: usize) -> bool {
     let view = world.nodes[n].engine.view();
     let of_owner = |endpoint: &&starling_proto::Endpoint| endpoint.key.node == world.nodes[owner].id;
-    view.services[&name.parse().unwrap()].iter().find(of_owner).is_some_and(|endpoint| endpoint.is_healthy())
+    view.services[&name.parse().unwrap()].iter().find(of_owner).is_some_and(starling_proto::Endpoint::is_healthy)
 }
 
 #[test]
@@ -421,7 +422,7 @@ fn deaf_or_suspended_member_makes_no_other_member_flapping() {
 
 #[test]
 fn members_are_not_avoided_when_many_are_flapping() {
-    let mut most = 0;
+    let mut max_flapping = 0;
     for seed in sample(FLAPPING_SEEDS) {
         let mut world = World::mesh(seed, 9);
         world.set_ingress_loss(&[5, 6, 7, 8], 0.8);
@@ -429,11 +430,11 @@ fn members_are_not_avoided_when_many_are_flapping() {
             world.run_for(secs(1));
             for n in 0..5 {
                 assert!(flapping(&world, n).len() <= 3, "seed {seed}: {:?}", flapping(&world, n));
-                most = most.max(world.nodes[n].engine.sizes().flapping);
+                max_flapping = max_flapping.max(world.nodes[n].engine.sizes().flapping);
             }
         }
     }
-    assert!(most > 3, "{most}");
+    assert!(max_flapping > 3, "{max_flapping}");
 }
 
 #[test]

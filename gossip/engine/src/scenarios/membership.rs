@@ -15,7 +15,8 @@ const SEEDS: std::ops::Range<u64> = 0..12;
 #[test]
 fn two_nodes_join() {
     let mut world = World::new(1);
-    let (a, b) = (world.add("a"), world.add("b"));
+    let a = world.add("a");
+    let b = world.add("b");
     world.run_for(secs(1));
     assert_eq!(world.sees(a, b), None);
     world.dial(b, a);
@@ -84,8 +85,8 @@ fn leave_is_known_to_all_within_a_second() {
         world.kill(2);
         world.run_for(secs(20));
         assert!(world.all_see(2, State::Left), "{}", world.table());
-        let told = |event: &Event| matches!(event, Event::MemberLeft { reason, .. } if reason == "upgrade");
-        assert_eq!(world.count(0, told), 1);
+        let is_departure = |event: &Event| matches!(event, Event::MemberLeft { reason, .. } if reason == "upgrade");
+        assert_eq!(world.count(0, is_departure), 1);
         assert_eq!(world.count(0, |event| matches!(event, Event::MemberDown { .. })), 0);
     }
 }
@@ -126,7 +127,7 @@ fn isolated_host_is_back_within_three_seconds_of_heal() {
 
 #[test]
 fn long_partition_heals_within_seconds_even_without_quic() {
-    // Is QUIC blocked; how long the host is isolated, and how long all take to list all again.
+    // Whether QUIC is blocked, how long the host is isolated, and the limit until all list all again.
     for (is_blocked, isolated_for, limit) in [(false, 300, 3), (true, 20, 5)] {
         for seed in sample(SEEDS) {
             let mut world = World::mesh(seed, 5);
@@ -184,8 +185,9 @@ fn restart_replaces_the_earlier_generation() {
         world.expect_within(secs(2), fresh);
         world.run_for(secs(10));
         assert!(fresh(&world), "{}", world.table());
-        let told = |event: &Event| matches!(event, Event::MemberRestarted { node, .. } if *node == world.nodes[3].id);
-        assert_eq!(world.count(0, told), 1);
+        let is_restart =
+            |event: &Event| matches!(event, Event::MemberRestarted { node, .. } if *node == world.nodes[3].id);
+        assert_eq!(world.count(0, is_restart), 1);
     }
 }
 
@@ -249,8 +251,8 @@ fn run_is_reproducible_by_seed() {
     assert_eq!(run(), run());
 }
 
-fn dismiss(world: &mut World, by: usize, whom: usize, prune: bool) {
-    let node = world.nodes[whom].id;
+fn dismiss(world: &mut World, by: usize, member: usize, prune: bool) {
+    let node = world.nodes[member].id;
     world.input(by, Input::ForceLeave { node, prune, reason: "its disk is gone".to_owned() });
 }
 
@@ -268,12 +270,12 @@ fn removed_member_is_listed_as_left_and_not_dialed() {
     let operated = world.nodes[0].id;
     dismiss(&mut world, 0, 4, false);
     world.expect_within(secs(1), |world| world.all_see(4, State::Left));
-    let said = |event: &Event| match event {
+    let is_force_leave = |event: &Event| match event {
         Event::MemberForceLeft { by, reason, pruned: false, .. } => *by == operated && reason == "its disk is gone",
         _ => false,
     };
     for n in 0..4 {
-        assert_eq!(world.count(n, said), 1, "{n}");
+        assert_eq!(world.count(n, is_force_leave), 1, "{n}");
         world.run_for(secs(6));
         let remembered = world.nodes[n].snapshot.as_ref().unwrap();
         assert!(remembered.members.iter().all(|member| member.id != world.nodes[4].id));
@@ -290,7 +292,7 @@ fn pruned_member_is_not_listed() {
     world.expect_within(secs(1), gone);
     world.run_for(Duration::from_mins(1));
     assert!(gone(&world), "{}", world.table());
-    // It may join again.
+    // The pruned member may join again.
     world.restart(4, 2_000, 0);
     world.expect_within(secs(10), World::all_alive);
 }
@@ -359,7 +361,7 @@ fn removed_member_that_is_alive_returns() {
         dismiss(&mut world, 0, 4, prune);
         world.run_for(secs(30));
         world.heal();
-        // It dials the others, which it lists as down.
+        // The removed member dials the others, which it lists as down.
         let took = world.run_until(Duration::from_mins(1), World::all_alive);
         assert!(took.is_some(), "prune {prune}: {}", world.table());
     }
@@ -422,15 +424,17 @@ fn spread(name: &str, mut times: Vec<Duration>) {
 #[test]
 #[ignore = "takes minutes; prints figures"]
 fn scale_detection_and_heal_at_five_nodes() {
-    let (mut first, mut all, mut back) = (Vec::new(), Vec::new(), Vec::new());
+    let mut first = Vec::new();
+    let mut all = Vec::new();
+    let mut back = Vec::new();
     for seed in 0..400 {
         let mut world = World::mesh(seed, 5);
         world.run_for(Duration::from_millis(seed * 37 % 3_000));
         world.cut(&[4], &[0, 1, 2, 3]);
-        let one = world.run_until(secs(20), |world| (0..4).any(|n| world.sees(n, 4) == Some(State::Down)));
+        let detected = world.run_until(secs(20), |world| (0..4).any(|n| world.sees(n, 4) == Some(State::Down)));
         let rest = world.run_until(secs(20), |world| (0..4).all(|n| world.sees(n, 4) == Some(State::Down)));
-        first.push(one.unwrap());
-        all.push(one.unwrap() + rest.unwrap());
+        first.push(detected.unwrap());
+        all.push(detected.unwrap() + rest.unwrap());
         world.run_for(secs(10 + seed % 100));
         world.heal();
         back.push(world.run_until(Duration::from_mins(1), World::all_alive).unwrap());

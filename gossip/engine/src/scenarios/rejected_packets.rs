@@ -20,13 +20,15 @@ fn refused(world: &mut World, from: usize, bytes: Bytes, reason: Rejection) {
 
 fn refused_from(world: &mut World, from: std::net::SocketAddr, bytes: Bytes, reason: Rejection) {
     let engine = &mut world.nodes[0].engine;
-    let (view, state, counters) = (engine.view(), engine.join_state(None), engine.counters());
+    let view = engine.view();
+    let state = engine.join_state(None);
+    let counters = engine.counters();
     let outputs = engine.handle(Input::Datagram { from, bytes }, world.now);
     // Violations and keyring exchanges have their own tests.
     let apart = |output: &&crate::Output| {
         matches!(output, crate::Output::Event(Event::RuleViolation { .. }) | crate::Output::ExchangeKeys { .. })
     };
-    let events: Vec<_> = outputs.iter().filter(|o| !apart(o)).map(|output| format!("{output:?}")).collect();
+    let events: Vec<_> = outputs.iter().filter(|output| !apart(output)).map(|output| format!("{output:?}")).collect();
     let expected = crate::Output::Event(Event::Rejected { from, reason });
     assert_eq!(events, [format!("{expected:?}")]);
     assert_eq!(engine.view(), view);
@@ -52,8 +54,9 @@ fn replayed_packet_is_rejected() {
 fn packet_for_another_node_is_rejected() {
     let mut world = World::mesh(1, 3);
     let captured = world.capture(secs(2));
-    let (one, two) = (world.gossip(1), world.gossip(2));
-    let (from, _, bytes) = captured.into_iter().find(|(from, to, _)| *from == one && *to == two).unwrap();
+    let sender = world.gossip(1);
+    let receiver = world.gossip(2);
+    let (from, _, bytes) = captured.into_iter().find(|(from, to, _)| *from == sender && *to == receiver).unwrap();
     refused_from(&mut world, from, bytes, Rejection::WrongDestination);
 }
 
@@ -92,9 +95,10 @@ fn packet_signed_by_another_member_is_rejected() {
     forged.key = key(2);
     refused(&mut world, 1, forged.seal(), Rejection::BadSignature);
     // Signed by node 1, with node 2 in the SWIM header.
-    let (two, zero) = (*world.nodes[2].engine.identity(), *world.nodes[0].engine.identity());
+    let impersonated = *world.nodes[2].engine.identity();
+    let receiver = *world.nodes[0].engine.identity();
     let mut forged = Forged::new(&world, 1, 0);
-    forged.packet.swim = gossip(two, zero, vec![]);
+    forged.packet.swim = gossip(impersonated, receiver, vec![]);
     refused(&mut world, 1, forged.seal(), Rejection::BadSwim);
 }
 
@@ -106,16 +110,17 @@ fn spoofed_source_is_rejected() {
     // A member can not change its address without a new generation.
     let mut moved = *world.nodes[1].engine.identity();
     moved.address.gossip_port += 1;
-    let zero = *world.nodes[0].engine.identity();
+    let receiver = *world.nodes[0].engine.identity();
     let mut forged = Forged::new(&world, 1, 0);
-    forged.packet.swim = gossip(moved, zero, vec![]);
+    forged.packet.swim = gossip(moved, receiver, vec![]);
     refused_from(&mut world, moved.address.gossip(), forged.seal(), Rejection::WrongSource);
 }
 
 #[test]
 fn source_that_a_nat_changed_is_reported_for_a_while() {
     let mut world = World::mesh(1, 3);
-    let (sender, translated) = (world.nodes[1].id, std::net::SocketAddr::new(world.gossip(1).ip(), 40_000));
+    let sender = world.nodes[1].id;
+    let translated = std::net::SocketAddr::new(world.gossip(1).ip(), 40_000);
     let mut forged = Forged::new(&world, 1, 0).saying(&world, 1, 0, vec![]);
     forged.key = key(2);
     refused_from(&mut world, translated, forged.seal(), Rejection::BadSignature);
@@ -160,7 +165,7 @@ fn unknown_sender_with_credential_is_contacted_and_admitted_on_response() {
     assert_eq!(world.nodes[0].engine.sizes().discovered, 0);
     refused(&mut world, stranger, bytes, Rejection::UnknownSender);
     assert_eq!(world.nodes[0].engine.sizes().discovered, 1);
-    // It never responds.
+    // The stranger never responds.
     world.kill(stranger);
     world.run_for(secs(30));
     assert_eq!((world.nodes[0].engine.sizes().discovered, world.sees(0, stranger)), (0, None));
@@ -202,13 +207,13 @@ fn stranger() -> MemberIdentity {
 #[test]
 fn third_party_updates_do_not_change_identities() {
     let mut world = World::mesh(1, 3);
-    let two = *world.nodes[2].engine.identity();
-    let moved = MemberIdentity { address: stranger().address, ..two };
+    let victim = *world.nodes[2].engine.identity();
+    let moved = MemberIdentity { address: stranger().address, ..victim };
     let claims = [
         stranger(),
-        MemberIdentity { generation: Generation(9_000), ..two },
+        MemberIdentity { generation: Generation(9_000), ..victim },
         MemberIdentity { generation: Generation(9_000), ..moved },
-        MemberIdentity { rejoin: 9, ..two },
+        MemberIdentity { rejoin: 9, ..victim },
         moved,
     ];
     let updates = claims.map(|claim| Member::alive(SwimIdentity(claim))).to_vec();
@@ -222,7 +227,7 @@ fn third_party_updates_do_not_change_identities() {
     let before: Vec<_> = view.members.values().map(|member| (member.id, member.address)).collect();
     assert_eq!(addresses, before);
     assert!(world.all_alive(), "{}", world.table());
-    assert_eq!(members.members[&two.node_id].generation, two.generation);
+    assert_eq!(members.members[&victim.node_id].generation, victim.generation);
 }
 
 #[test]
@@ -243,7 +248,7 @@ fn unknown_node_is_looked_up_once() {
 #[test]
 fn reported_down_node_refutes_then_renews_at_most_every_ten_seconds() {
     let mut world = World::mesh(1, 3);
-    let told = |world: &mut World| {
+    let report_down = |world: &mut World| {
         let this = *world.nodes[0].engine.identity();
         let update = Member::new(SwimIdentity(this), 0, SwimState::Down);
         let forged = Forged::new(world, 1, 0).saying(world, 1, 0, vec![update]);
@@ -251,13 +256,13 @@ fn reported_down_node_refutes_then_renews_at_most_every_ten_seconds() {
     };
     let rejoin = |world: &World| world.nodes[0].engine.identity().rejoin;
     for _ in 0..50 {
-        told(&mut world);
+        report_down(&mut world);
         world.run_for(Duration::from_millis(1));
     }
     let refuted = world.nodes[0].engine.join_state(None).incarnation;
     assert_eq!((rejoin(&world), refuted), (0, 1));
     for _ in 0..300 {
-        told(&mut world);
+        report_down(&mut world);
         world.run_for(Duration::from_millis(50));
     }
     assert!((1..=2).contains(&rejoin(&world)), "{}", rejoin(&world));
@@ -285,11 +290,11 @@ fn forged_departure_is_rejected() {
     use prost::Message;
     use starling_proto::mesh::v1;
     let mut world = World::mesh(1, 3);
-    let two = *world.nodes[2].engine.identity();
-    let body = v1::Departure { identity: Some((&two).into()), reason: String::new() };
-    let mut notice = crate::notice::sign(v1::NoticeKind::Departure, two.generation, 77, &body, &key(1)).unwrap();
+    let victim = *world.nodes[2].engine.identity();
+    let body = v1::Departure { identity: Some((&victim).into()), reason: String::new() };
+    let mut notice = crate::notice::sign(v1::NoticeKind::Departure, victim.generation, 77, &body, &key(1)).unwrap();
     for (author, reason) in [
-        (two.node_id, Rejection::ForgedNotice),
+        (victim.node_id, Rejection::ForgedNotice),
         (world.nodes[1].id, Rejection::BadNotice),
         (NodeId::from_public_key(b"nobody"), Rejection::UnknownAuthor),
     ] {
@@ -307,7 +312,9 @@ fn forged_departure_is_rejected() {
 #[test]
 fn announce_is_padded_to_maximum_size() {
     let mut world = World::new(1);
-    let (a, b, c) = (world.add("a"), world.add("b"), world.add("c"));
+    let a = world.add("a");
+    let b = world.add("b");
+    let c = world.add("c");
     world.dial(b, a);
     world.run_for(Duration::from_millis(100));
     world.dial(c, a);
@@ -315,9 +322,9 @@ fn announce_is_padded_to_maximum_size() {
     assert_eq!(largest, Some(envelope::MAX_DATAGRAM));
 }
 
-fn offences(world: &World, at: usize, of: usize) -> Vec<Violation> {
+fn offences(world: &World, at: usize, offender: usize) -> Vec<Violation> {
     let all = world.nodes[at].engine.violations();
-    all.get(&world.nodes[of].id).map_or_else(Vec::new, |offences| offences.keys().copied().collect())
+    all.get(&world.nodes[offender].id).map_or_else(Vec::new, |offences| offences.keys().copied().collect())
 }
 
 #[test]
@@ -396,14 +403,14 @@ fn spoofed_flood_does_not_use_up_the_victims_limit() {
 fn member_can_not_direct_datagrams_at_a_third_party() {
     let mut world = World::mesh(1, 4);
     let target = NodeAddress { ip: [192, 0, 2, 1].into(), gossip_port: 53, quic_port: 53 };
-    let two = *world.nodes[2].engine.identity();
+    let victim = *world.nodes[2].engine.identity();
     let mut sent = 0;
     let mut generation = 10_000;
     let start = world.now;
     for _ in 0..600 {
         let claims = (0..16).map(|n| {
             generation += 1;
-            let claim = MemberIdentity { generation: Generation(generation), address: target, ..two };
+            let claim = MemberIdentity { generation: Generation(generation), address: target, ..victim };
             Member::alive(SwimIdentity(MemberIdentity { rejoin: n, ..claim }))
         });
         let updates = claims.collect();
@@ -444,7 +451,7 @@ fn identities_from_one_certificate_count_as_one_candidate() {
     let mut world = World::new(1);
     world.settings.member_limit = 20;
     world.add_mesh(5);
-    // It left, so its name is free, but its certificate is valid.
+    // Node 4 has left, so its name is free, but its certificate is valid.
     world.input(4, Input::Leave { reason: String::new() });
     world.run_for(secs(2));
     let mut state = world.nodes[4].engine.join_state(None);
@@ -464,7 +471,8 @@ fn identities_from_one_certificate_count_as_one_candidate() {
 fn reported_candidates_do_not_block_a_joining_node() {
     let mut world = World::new(1);
     world.settings.member_limit = 8;
-    let (seed, member) = (world.add("seed"), world.add("member"));
+    let seed = world.add("seed");
+    let member = world.add("member");
     world.dial(member, seed);
     world.run_for(secs(2));
     // Credentials of nodes that no longer exist are valid too.
@@ -495,7 +503,8 @@ fn credential_lookups_are_limited_per_member() {
         packets.push(forged.seal());
     }
     let honest = Forged::new(&world, 2, 0).saying(&world, 2, 0, vec![stranger(1_000_000)]).seal();
-    let (hostile, other) = (world.gossip(1), world.gossip(2));
+    let hostile = world.gossip(1);
+    let other = world.gossip(2);
     let mut asked = 0;
     for bytes in packets {
         for output in world.nodes[0].engine.handle(Input::Datagram { from: hostile, bytes }, world.now) {

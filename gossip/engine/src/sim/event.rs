@@ -48,7 +48,7 @@ impl SimEvent {
         matches!(self, Self::Datagram { .. } | Self::Request(_) | Self::Response(_))
     }
 
-    /// The node whose process handles it.
+    /// The node whose process handles the event.
     pub(super) const fn node(&self) -> Option<usize> {
         match self {
             Self::Datagram { to, .. } => Some(*to),
@@ -332,8 +332,8 @@ impl Network {
     }
 
     fn latency(&self, rng: &mut StdRng) -> Duration {
-        let [least, most] = self.latency;
-        least + most.saturating_sub(least).mul_f64(rng.random_range(0.0..1.0))
+        let [min, max] = self.latency;
+        min + max.saturating_sub(min).mul_f64(rng.random_range(0.0..1.0))
     }
 }
 
@@ -384,21 +384,22 @@ mod tests {
             trace.hash()
         };
         let bytes = [7; 21];
-        let one = hash(1, 2, 3, &bytes);
-        assert_eq!(one, hash(1, 2, 3, &bytes));
+        let original = hash(1, 2, 3, &bytes);
+        assert_eq!(original, hash(1, 2, 3, &bytes));
         for other in [hash(2, 2, 3, &bytes), hash(1, 3, 3, &bytes), hash(1, 2, 4, &bytes), hash(1, 2, 3, &bytes[1..])] {
-            assert_ne!(one, other);
+            assert_ne!(original, other);
         }
         for n in 0..bytes.len() {
             let mut changed = bytes;
             changed[n] ^= 0x80;
-            assert_ne!(one, hash(1, 2, 3, &changed), "byte {n}");
+            assert_ne!(original, hash(1, 2, 3, &changed), "byte {n}");
         }
     }
 
     /// Nodes 0 and 1 receive packets of nodes 2 and 3 as the rule says.
     fn network(loss: f64, flip: Option<Duration>, since: Instant) -> Network {
-        let (from, to) = (Some(vec![false, false, true, true]), Some(vec![true, true]));
+        let from = Some(vec![false, false, true, true]);
+        let to = Some(vec![true, true]);
         let mut network = Network::default();
         network.add(Rule { id: 1, from, to, plane: Plane::All, loss, flip, since });
         network

@@ -19,7 +19,7 @@ use crate::{
     VerifiedCredential,
 };
 
-/// Datagrams that Linux keeps for a process that does not read: 208 KiB, by what it counts for a small one.
+/// Datagrams that Linux queues for a process that does not read: 208 KiB, divided by the memory charged for a small one.
 const SOCKET_BUFFER: usize = 256;
 
 /// A simulated host with one process.
@@ -52,22 +52,22 @@ pub struct Node {
     /// Handshakes in progress by peer, each with its end, and whether the peer is suspected or down.
     pub(super) dials: BTreeMap<usize, (Instant, bool)>,
     pub(super) requests: BTreeMap<u64, PendingRequest>,
-    /// It handles joins of others one after the other, until this time.
+    /// The node handles the joins of others one at a time, and is busy until this time.
     pub(super) busy_until: Instant,
     /// QUIC connections by peer, with the time of their last use.
     pub(super) connections: BTreeMap<usize, Instant>,
-    /// Data connections by peer: are they up?
+    /// Whether the data connection to each peer is up.
     pub(super) links: BTreeMap<usize, bool>,
     pub rng: StdRng,
-    /// Since the driver took it last.
+    /// Traffic since the driver last took these counters.
     pub sent: Sent,
-    /// Full join states that it has received.
+    /// Full join states that the node has received.
     pub full_states: usize,
-    /// On its disk.
+    /// The snapshot on the node's disk.
     pub snapshot: Option<Snapshot>,
-    /// On its disk.
+    /// The group keys on the node's disk.
     pub keys: v1::KeyringState,
-    /// Signed documents that it has.
+    /// Signed documents that the node has.
     pub documents: BTreeSet<u64>,
     /// Outputs of the engine, with the time since the start of the simulation.
     pub events: Vec<(Duration, Event)>,
@@ -75,7 +75,7 @@ pub struct Node {
     pub tripped: Vec<(NodeId, BreakerEvent)>,
 }
 
-/// What a node sent.
+/// Traffic counters of a node.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Sent {
     pub datagrams: usize,
@@ -222,7 +222,7 @@ pub(crate) fn credential_for(key: &SigningKey, name: &str, services: &[&str], is
     [b"good", &key.public_key()[..], &[issued_at], text.as_bytes()].concat().into()
 }
 
-/// Also accepts every signature, which takes most of the time of a large simulation.
+/// Like [`Verifier`], but accepts every signature: checking them would take most of the time of a large simulation.
 pub(super) struct TrustingVerifier;
 
 impl CredentialVerifier for TrustingVerifier {
@@ -235,7 +235,7 @@ impl CredentialVerifier for TrustingVerifier {
     }
 }
 
-/// Accepts every credential that starts with the word. Zeros at the end are padding.
+/// Accepts every credential that starts with the word "good". Zeros at the end are padding.
 pub(crate) struct Verifier;
 
 impl CredentialVerifier for Verifier {
