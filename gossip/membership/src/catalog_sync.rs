@@ -72,7 +72,7 @@ impl CatalogSync {
     /// Requests values from a member, and passes the result to the engine.
     pub(crate) fn pull(&self, pull: Pull) {
         let Ok(permit) = Arc::clone(&self.pulls).try_acquire_owned() else {
-            // Anti-entropy will transfer them.
+            // Anti-entropy will transfer the records.
             increment(&self.shared.counters.pulls_dropped);
             return;
         };
@@ -112,6 +112,7 @@ impl Resync {
         for (node, _) in differing {
             self.since.entry(*node).or_insert(now);
         }
+
         let due = differing.iter().filter(|(node, _)| !self.pulled.contains_key(node));
         let (node, at) = due.min_by_key(|(node, _)| self.since[node])?;
         if now.duration_since(self.since[node]) < MIN_DIFFERENCE_TIME {
@@ -131,24 +132,25 @@ mod tests {
         let start = Instant::now();
         let after = |seconds| start + Duration::from_secs(seconds);
         let at = SocketAddr::from(([10, 0, 0, 1], 1));
-        let (one, two) = ((NodeId::from_bytes([1; 16]), at), (NodeId::from_bytes([2; 16]), at));
+        let first = (NodeId::from_bytes([1; 16]), at);
+        let second = (NodeId::from_bytes([2; 16]), at);
         let mut resync = Resync::default();
-        assert_eq!(resync.poll(&[one], start), None);
-        assert_eq!(resync.poll(&[one, two], after(5)), None);
-        assert_eq!(resync.poll(&[one, two], after(10)), Some(one));
-        assert_eq!(resync.poll(&[one, two], after(11)), None);
-        assert_eq!(resync.poll(&[one, two], after(15)), Some(two));
-        assert_eq!(resync.poll(&[one, two], after(69)), None);
-        assert_eq!(resync.poll(&[one, two], after(70)), Some(one));
+        assert_eq!(resync.poll(&[first], start), None);
+        assert_eq!(resync.poll(&[first, second], after(5)), None);
+        assert_eq!(resync.poll(&[first, second], after(10)), Some(first));
+        assert_eq!(resync.poll(&[first, second], after(11)), None);
+        assert_eq!(resync.poll(&[first, second], after(15)), Some(second));
+        assert_eq!(resync.poll(&[first, second], after(69)), None);
+        assert_eq!(resync.poll(&[first, second], after(70)), Some(first));
     }
 
     #[test]
     fn ended_difference_restarts_the_delay() {
         let start = Instant::now();
-        let one = (NodeId::from_bytes([1; 16]), SocketAddr::from(([10, 0, 0, 1], 1)));
+        let member = (NodeId::from_bytes([1; 16]), SocketAddr::from(([10, 0, 0, 1], 1)));
         let mut resync = Resync::default();
-        assert_eq!(resync.poll(&[one], start), None);
+        assert_eq!(resync.poll(&[member], start), None);
         assert_eq!(resync.poll(&[], start + Duration::from_secs(5)), None);
-        assert_eq!(resync.poll(&[one], start + Duration::from_secs(12)), None);
+        assert_eq!(resync.poll(&[member], start + Duration::from_secs(12)), None);
     }
 }

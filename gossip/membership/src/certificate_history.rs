@@ -1,5 +1,5 @@
-//! Certificates that this node has seen, and since when. Commands that shut hosts out need them: which keys had a name,
-//! also of hosts that are off, and which certificates were there before a theft.
+//! The certificates that this node has seen, and when it first saw each. Commands that block hosts need to know which keys
+//! had a name, also on hosts that are off, and which certificates existed before a theft.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
@@ -20,21 +20,21 @@ const MAX_FILE: u64 = 16 << 20;
 /// A certificate of a member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeenCertificate {
-    /// SHA-256.
+    /// SHA-256 of the certificate.
     pub fingerprint: [u8; 32],
     /// Id of the node's gossip key.
     pub node: NodeId,
     /// Name of the node.
     pub name: String,
-    /// Name of the authority that signed it.
+    /// Name of the authority that signed the certificate.
     pub issuer: String,
-    /// Unix seconds.
+    /// End of validity, in Unix seconds.
     pub not_after: u64,
-    /// When this node saw it first, in Unix seconds.
+    /// When this node first saw the certificate, in Unix seconds.
     pub seen: u64,
 }
 
-/// The certificates in a file of the data directory. Without the file, those since the start of the node.
+/// The history in a file of the data directory. Without the file, the history begins at the start of the node.
 #[derive(Debug)]
 pub struct CertificateHistory {
     path: PathBuf,
@@ -56,13 +56,13 @@ impl CertificateHistory {
 
         // A crash may have cut off the last line.
         let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
-        let known = lines.filter_map(parse).map(|one| (one.fingerprint, one)).collect();
+        let known = lines.filter_map(parse).map(|certificate| (certificate.fingerprint, certificate)).collect();
         Self { path, known: Mutex::new(known), unwritten: Mutex::new(text.ends_with('\n').then(String::new)) }
     }
 
     /// When this node saw a certificate first.
     pub fn seen(&self, fingerprint: &[u8; 32]) -> Option<u64> {
-        self.known.lock().get(fingerprint).map(|one| one.seen)
+        self.known.lock().get(fingerprint).map(|certificate| certificate.seen)
     }
 
     /// All known certificates.
@@ -70,13 +70,13 @@ impl CertificateHistory {
         self.known.lock().values().cloned().collect()
     }
 
-    /// Adds the certificates of members. `own`: that of this node, which is not in the view. Returns whether there was a new
-    /// one.
+    /// Adds the certificates of members. `own` is this node's certificate, which is not in the view. Returns whether any
+    /// certificate was new.
     pub fn observe(&self, view: &View, own: &Certificate) -> bool {
         let mut has_new = false;
         for member in view.members.values() {
-            let own = (member.id == view.this).then_some(own);
-            let Some(certificate) = own.or(member.certificate.as_ref()) else { continue };
+            let certificate = if member.id == view.this { Some(own) } else { member.certificate.as_ref() };
+            let Some(certificate) = certificate else { continue };
             if self.seen(&certificate.fingerprint).is_none() {
                 has_new = true;
                 self.add(SeenCertificate {
@@ -130,16 +130,16 @@ impl CertificateHistory {
     }
 }
 
-/// Drops a quarter: certificates with an end long ago first.
+/// Drops the quarter of the certificates that expire first.
 fn drop_oldest(known: &mut BTreeMap<[u8; 32], SeenCertificate>) {
-    let mut ends: Vec<u64> = known.values().map(|one| one.not_after).collect();
+    let mut ends: Vec<u64> = known.values().map(|certificate| certificate.not_after).collect();
     ends.sort_unstable();
     let limit = ends[ends.len() / 4];
-    known.retain(|_, one| one.not_after > limit);
+    known.retain(|_, certificate| certificate.not_after > limit);
 }
 
-fn line(one: &SeenCertificate) -> String {
-    let SeenCertificate { fingerprint, node, name, issuer, not_after, seen } = one;
+fn line(certificate: &SeenCertificate) -> String {
+    let SeenCertificate { fingerprint, node, name, issuer, not_after, seen } = certificate;
     let digits = starling_documents::Hash(*fingerprint);
     format!("{digits} {node} {not_after} {seen} {name} {issuer}\n")
 }
@@ -148,8 +148,10 @@ fn parse(line: &str) -> Option<SeenCertificate> {
     let mut words = line.splitn(6, ' ');
     let fingerprint = words.next()?.parse::<starling_documents::Hash>().ok()?.0;
     let node = words.next()?.parse().ok()?;
-    let (not_after, seen) = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-    let (name, issuer) = (words.next()?.to_owned(), words.next()?.to_owned());
+    let not_after = words.next()?.parse().ok()?;
+    let seen = words.next()?.parse().ok()?;
+    let name = words.next()?.to_owned();
+    let issuer = words.next()?.to_owned();
     Some(SeenCertificate { fingerprint, node, name, issuer, not_after, seen })
 }
 
@@ -175,7 +177,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let history = CertificateHistory::open(dir.path());
         let all = [certificate(1), certificate(2)];
-        history.known.lock().extend(all.iter().map(|one| (one.fingerprint, one.clone())));
+        history.known.lock().extend(all.iter().map(|certificate| (certificate.fingerprint, certificate.clone())));
         history.write();
         let path = dir.path().join(CERTIFICATES);
         let text = std::fs::read_to_string(&path).unwrap();
@@ -219,9 +221,9 @@ mod tests {
 
     #[test]
     fn certificates_that_ended_first_make_room() {
-        let mut known = (0..100).map(certificate).map(|one| (one.fingerprint, one)).collect();
+        let mut known = (0..100).map(certificate).map(|certificate| (certificate.fingerprint, certificate)).collect();
         drop_oldest(&mut known);
         assert_eq!(known.len(), 74);
-        assert!(known.values().all(|one| one.not_after > 1_025));
+        assert!(known.values().all(|certificate| certificate.not_after > 1_025));
     }
 }

@@ -18,7 +18,7 @@ use crate::data_dir::DataDirError;
 
 /// Maximum number of commands that wait for the driver. Senders wait for free space.
 const MAX_QUEUED: usize = 512;
-/// The same for commands with records, which are large.
+/// Maximum number of waiting commands with records, which are large.
 const MAX_QUEUED_CATALOG_WORK: usize = 32;
 
 /// The commands that wait for the driver.
@@ -26,7 +26,8 @@ pub(crate) struct CommandQueues {
     pub(crate) urgent: mpsc::Receiver<Command>,
     /// Commands with records. Verifying these takes milliseconds, so they have their own queue, and probes do not wait for it.
     catalog: mpsc::Receiver<Command>,
-    /// Joins take as long. They go before other records, because a node is outside the mesh until its join has a response.
+    /// Joins, which also take milliseconds to verify. They go before other records, because a node is outside the mesh until
+    /// its join has a response.
     joins: mpsc::Receiver<Command>,
 }
 
@@ -118,7 +119,7 @@ impl Commands {
 pub(crate) enum Command {
     /// An input for the engine that changes nothing else.
     Input(Box<Input>),
-    /// The same for an input with records of other nodes.
+    /// An input for the engine with records of other nodes.
     Records(Box<Input>),
     Read(Box<dyn FnOnce(&Engine) + Send>),
     Register(Box<v1::ServiceRecord>),
@@ -166,7 +167,7 @@ pub(crate) enum Command {
         ping: v1::Ping,
         reply: oneshot::Sender<v1::Pong>,
     },
-    /// Returns what this node knows about members, for the connectivity check.
+    /// Returns this node's observations of members, for the connectivity check.
     Observations {
         nodes: Vec<NodeId>,
         reply: oneshot::Sender<Observations>,
@@ -214,7 +215,7 @@ pub(crate) enum Command {
 /// This node's state if the peer requested it, or the error for the peer.
 pub(crate) type JoinReply = Result<Option<Box<v1::JoinState>>, v1::ControlError>;
 
-/// What this node knows about some members and itself, for the connectivity check.
+/// This node's observations of some members and of itself, for the connectivity check.
 pub(crate) struct Observations {
     /// Time of the last gossip datagram of each member, in the order of the request.
     pub(crate) last: Vec<Option<Instant>>,
@@ -359,7 +360,8 @@ mod tests {
 
     #[test]
     fn node_is_connected_while_any_connection_is_open() {
-        let (connections, node) = (LocalUpdates::default(), NodeId::from_bytes([1; 16]));
+        let connections = LocalUpdates::default();
+        let node = NodeId::from_bytes([1; 16]);
         connections.on_data_connection(node, true);
         connections.on_data_connection(node, true);
         assert_eq!(connections.take().connections, [(node, true)]);

@@ -36,7 +36,7 @@ pub struct MembershipConfig {
 /// Intervals and timeouts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Timings {
-    /// Those of the engine.
+    /// Intervals and timeouts of the engine.
     pub gossip: starling_gossip::Timings,
     /// Delays between attempts to join through a seed.
     pub seeds: Backoff,

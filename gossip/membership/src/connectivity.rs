@@ -66,7 +66,7 @@ pub struct MemberProbe {
     pub restarts: bool,
     /// A gossip datagram of the member arrived during the probe.
     pub gossip_received: bool,
-    /// Its datagrams come from this source instead of its address, and are dropped.
+    /// The member's datagrams come from this source instead of its address, and are dropped.
     pub wrong_source: Option<SocketAddr>,
     /// The response over QUIC.
     pub response: Result<ProbeResponse, ProbeError>,
@@ -85,7 +85,7 @@ impl MemberProbe {
         self.state.is_up() && !self.gossip_received && is_unreachable
     }
 
-    /// `member`: its current state.
+    /// Whether the member stopped or restarted during the probe. `member` is its current state.
     fn has_restarted(&self, member: Option<&Member>, now: Instant) -> bool {
         let Some(member) = member else { return true };
         let is_suspect = member.state == State::Suspect && now.saturating_duration_since(member.since) < SUSPECT_MAX;
@@ -127,17 +127,17 @@ impl From<&RequestError> for ProbeError {
 /// Reason why a member did not respond.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ProbeErrorKind {
-    /// Its certificate has expired or is not valid yet.
+    /// The member's certificate has expired or is not valid yet.
     Expired,
     /// One of the two nodes rejects the other's certificate.
     Untrusted,
-    /// It refuses this node's key as revoked.
+    /// The member refuses this node's key as revoked.
     Revoked,
-    /// It accepts no new connections: it stops, or is at its limit.
+    /// The member accepts no new connections: it stops, or is at its limit.
     Busy,
     /// Another node responds at its address.
     Replaced,
-    /// It does not accept this node as a member.
+    /// The member does not accept this node as a member.
     NotAdmitted,
     /// No response.
     Unreachable,
@@ -148,7 +148,7 @@ pub enum ProbeErrorKind {
 pub struct ProbeResponse {
     /// Round-trip time.
     pub round_trip_time: Duration,
-    /// Difference of its clock.
+    /// Difference between the member's clock and this node's.
     pub clock_skew: Option<ClockSkew>,
     /// Group keys of the member, the one in use first. Empty if not sent.
     pub keys: Vec<HeldKey>,
@@ -176,6 +176,7 @@ pub(crate) async fn probe_members(
 ) -> Result<ConnectivityReport, MembershipError> {
     let (targets, up) = choose_targets(shared, max_members);
     let nodes: Vec<NodeId> = targets.iter().map(|member| member.id).collect();
+
     let started = Instant::now();
     for _ in 0..HEARTBEATS {
         for node in &nodes {
@@ -183,34 +184,40 @@ pub(crate) async fn probe_members(
         }
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
-    let mut asking = JoinSet::new();
+
+    let mut probes = JoinSet::new();
     for member in &targets {
-        let (peers, at, node) = (Arc::clone(&shared.peers), member.address.quic(), member.id);
+        let peers = Arc::clone(&shared.peers);
+        let at = member.address.quic();
+        let node = member.id;
         let pool = Arc::clone(&shared.pool);
         let can_dial = member.state.is_up() && !pool.tunnels.is_behind_nat(node);
-        asking.spawn(async move {
+        probes.spawn(async move {
             let tcp = async { if can_dial { pool.tcp_error(at).await } else { None } };
             (node, tokio::join!(ping_member(&peers, at, node, started), tcp))
         });
     }
+
     let mut responses = std::collections::BTreeMap::new();
-    let answered = async {
-        while let Some(answered) = asking.join_next().await {
-            responses.extend(answered.ok());
+    let collect_responses = async {
+        while let Some(finished) = probes.join_next().await {
+            responses.extend(finished.ok());
         }
     };
-    tokio::join!(answered, shared.pool.retry_quic(max_members));
+    tokio::join!(collect_responses, shared.pool.retry_quic(max_members));
+
     tokio::time::sleep(DATAGRAM_DELAY).await;
     let Observations { last, wrong_sources, stopping, keys, own } =
         shared.commands.ask(|reply| Command::Observations { nodes, reply }).await?;
+
     let observed = last.into_iter().zip(wrong_sources);
-    let members = targets.into_iter().zip(observed).filter_map(|(member, (gossip_received, wrong_source))| {
+    let members = targets.into_iter().zip(observed).filter_map(|(member, (last_heard, wrong_source))| {
         let (response, tcp_error) = responses.remove(&member.id)?;
         Some(MemberProbe {
-            gossip_received: gossip_received.is_some_and(|at| at >= started),
+            gossip_received: last_heard.is_some_and(|at| at >= started),
             wrong_source,
             // If nothing reaches the member, TCP is not reported separately.
-            tcp_error: tcp_error.filter(|_| response.is_ok()),
+            tcp_error: if response.is_ok() { tcp_error } else { None },
             response,
             id: member.id,
             name: member.name,
@@ -220,6 +227,7 @@ pub(crate) async fn probe_members(
             restarts: false,
         })
     });
+
     let mut members: Vec<MemberProbe> = members.collect();
     mark_restarts(views, &mut members, &stopping).await;
     Ok(ConnectivityReport { own, keys, up, members })
@@ -230,12 +238,9 @@ pub(crate) async fn clock_offsets(shared: &Shared, max_members: usize) -> Vec<i6
     let mut ahead = Vec::new();
     for member in targets.iter().filter(|member| member.state.is_up()) {
         let response = ping_member(&shared.peers, member.address.quic(), member.id, Instant::now()).await;
-        ahead.extend(
-            response
-                .ok()
-                .and_then(|response| response.clock_skew)
-                .map(|clock_skew| clock_skew.ahead_ms.saturating_neg()),
-        );
+        if let Some(skew) = response.ok().and_then(|response| response.clock_skew) {
+            ahead.push(skew.ahead_ms.saturating_neg());
+        }
     }
     ahead
 }
@@ -259,16 +264,16 @@ async fn mark_restarts(
     members: &mut [MemberProbe],
     stopping: &BTreeSet<NodeId>,
 ) {
-    let restarts = |look: &MemberProbe, view: &View| {
-        stopping.contains(&look.id) || look.has_restarted(view.members.get(&look.id), Instant::now())
+    let restarts = |probe: &MemberProbe, view: &View| {
+        stopping.contains(&probe.id) || probe.has_restarted(view.members.get(&probe.id), Instant::now())
     };
 
-    let noticed =
-        views.wait_for(|view| members.iter().filter(|look| look.is_unresponsive()).all(|look| restarts(look, view)));
+    let noticed = views
+        .wait_for(|view| members.iter().filter(|probe| probe.is_unresponsive()).all(|probe| restarts(probe, view)));
     tokio::time::timeout(SUSPICION_TIMEOUT, noticed).await.ok();
     let view = Arc::clone(&views.borrow());
-    for look in members {
-        look.restarts = restarts(look, &view);
+    for probe in members {
+        probe.restarts = restarts(probe, &view);
     }
 }
 
@@ -291,10 +296,12 @@ async fn ping_member(
 ) -> Result<ProbeResponse, ProbeError> {
     // Connect first: a dial would count as round-trip time.
     await_admission(peers, at, node).await.map_err(|error| ProbeError::from(&error))?;
-    let (sent_at, clock) = (Instant::now(), SystemTime::now());
+    let sent_at = Instant::now();
+    let clock = SystemTime::now();
     let pong = peers.probe(at, node).await.map_err(|error| ProbeError::from(&error))?;
-    let who = pong.identity.as_ref().and_then(|identity| NodeId::try_from(&identity.node_id[..]).ok());
-    if let Some(other) = who.filter(|who| *who != node) {
+
+    let responder = pong.identity.as_ref().and_then(|identity| NodeId::try_from(&identity.node_id[..]).ok());
+    if let Some(other) = responder.filter(|responder| *responder != node) {
         let text = format!("another node responds there: {}", other.short());
         return Err(ProbeError { kind: ProbeErrorKind::Replaced, text });
     }
@@ -304,20 +311,20 @@ async fn ping_member(
 /// Pings a member until it accepts this node, which takes a moment after its start.
 async fn await_admission(peers: &Peers, at: SocketAddr, node: NodeId) -> Result<(), RequestError> {
     let until = Instant::now() + ADMISSION_TIMEOUT;
-    let mut looked = peers.probe(at, node).await;
-    while looked.as_ref().is_err_and(RequestError::is_not_admitted) && Instant::now() < until {
+    let mut result = peers.probe(at, node).await;
+    while result.as_ref().is_err_and(RequestError::is_not_admitted) && Instant::now() < until {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
-        looked = peers.probe(at, node).await;
+        result = peers.probe(at, node).await;
         // The member dropped the datagrams sent before.
         peers.report(Command::Input(Input::SendHeartbeat { node }.into())).await;
-        if looked.is_ok() {
+        if result.is_ok() {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     }
-    looked.map(drop)
+    result.map(drop)
 }
 
-/// Evaluates a response that arrived `took` after `asked`. The probe began `since` before `asked`.
+/// Evaluates a response that arrived `round_trip_time` after `sent_at`. The probe began `since` before `sent_at`.
 fn evaluate_response(
     pong: &v1::Pong,
     round_trip_time: Duration,
@@ -329,13 +336,15 @@ fn evaluate_response(
     let theirs = i64::try_from(pong.clock).unwrap_or(i64::MAX);
     // Both clocks and half the round-trip time are rounded down to milliseconds.
     let clock_skew = ClockSkew { ahead_ms: theirs.saturating_sub(ours), max_error_ms: millis(round_trip_time / 2) + 2 };
-    let says = pong.clock != 0;
+
+    // Older versions send neither their clock nor the age of this node's last datagram.
+    let has_diagnostics = pong.clock != 0;
     let received_gossip = pong.heard_ago_ms.is_some_and(|ago| u128::from(ago) <= (since + round_trip_time).as_millis());
     ProbeResponse {
         round_trip_time,
-        clock_skew: says.then_some(clock_skew),
+        clock_skew: has_diagnostics.then_some(clock_skew),
         keys: HeldKey::from_lists(&pong.key_epochs, &pong.key_prints).collect(),
-        received_gossip: says.then_some(received_gossip),
+        received_gossip: has_diagnostics.then_some(received_gossip),
         wrong_source: pong.wrong_source.parse().ok(),
         known_identity: pong.asker.as_ref().and_then(|wire| MemberIdentity::try_from(wire).ok()),
     }

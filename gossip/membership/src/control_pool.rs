@@ -32,9 +32,10 @@ const SLOW_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const BUSY_PEER_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum number of concurrent dials.
 const MAX_DIALS: usize = 32;
-/// The same for members that are suspected or down. Most of these dials time out.
+/// Maximum number of concurrent dials of members that are suspected or down. Most of these dials time out.
 const MAX_DOUBTFUL_DIALS: usize = 32;
-/// The same for reads and for reports of quotas, which go to many members at once and must not take the dials of gossip.
+/// Maximum number of concurrent dials for reads and quota reports. These go to many members at once, and must not use
+/// up the dials of gossip.
 const MAX_READ_DIALS: usize = 128;
 /// Maximum number of connections that only reads and exchanges have used. Each takes up to 90 KB.
 const MAX_READ_CONNECTIONS: usize = 512;
@@ -47,7 +48,7 @@ const MIN_QUIC_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Maximum delay between two attempts.
 const MAX_QUIC_RETRY_DELAY: Duration = Duration::from_mins(1);
 
-/// What a connection is needed for.
+/// The purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DialPurpose {
     Gossip,
@@ -158,6 +159,7 @@ impl ControlPool {
                 dialing
             }
         };
+
         match dialed.wait_for(Option::is_some).await {
             Ok(result) => result.clone().unwrap_or(Err(RequestError::Stopped)),
             Err(_) => Err(RequestError::Stopped),
@@ -175,15 +177,19 @@ impl ControlPool {
         let permits = match purpose {
             DialPurpose::Read | DialPurpose::Quotas => &self.read_dial_permits,
             DialPurpose::Suspect => &self.doubtful_dial_permits,
-            _ if self.member_index.load().in_doubt.contains(&at) => &self.doubtful_dial_permits,
-            DialPurpose::Gossip | DialPurpose::Join | DialPurpose::Exchange => &self.dial_permits,
+            DialPurpose::Gossip | DialPurpose::Join | DialPurpose::Exchange => {
+                let is_in_doubt = self.member_index.load().in_doubt.contains(&at);
+                if is_in_doubt { &self.doubtful_dial_permits } else { &self.dial_permits }
+            }
         };
+
         let outcome = if let Ok(_permit) = permits.try_acquire() {
             increment(&self.counters.dials);
             let expected = self.member_index.load().expected_name_at(at).cloned();
             let failures = self.slots.lock().get(&at).map_or(0, |slot| slot.failures);
             let is_slow_dial = self.is_overloaded() || failures % SLOW_DIAL_EVERY == SLOW_DIAL_EVERY - 1;
             let timeout = if is_slow_dial { SLOW_DIAL_TIMEOUT } else { CONNECT_TIMEOUT };
+
             let connecting = async {
                 if purpose == DialPurpose::Join {
                     self.dialer
@@ -194,7 +200,7 @@ impl ControlPool {
                 }
             };
             tokio::select! {
-                made = connecting => made.map_err(RequestError::from),
+                result = connecting => result.map_err(RequestError::from),
                 () = self.stop.cancelled() => Err(RequestError::Stopped),
             }
         } else {
@@ -264,7 +270,7 @@ impl ControlPool {
         self.events.send(event).await.ok();
     }
 
-    /// Makes a new connection over TCP the one to this peer.
+    /// Dials a new connection over TCP, and uses it for this peer from now on.
     pub(crate) async fn redial_over_tcp(&self, at: SocketAddr) -> Result<Connection, RequestError> {
         let expected = self.member_index.load().expected_name_at(at).cloned();
         let connection = self.dialer.connect_tcp(at, expected.as_ref(), Alpn::Control, SLOW_DIAL_TIMEOUT).await?;
@@ -316,8 +322,9 @@ impl ControlPool {
     pub(crate) fn forget(&self, connection: &Connection) {
         self.tunnels.on_request_failed(connection);
 
-        let is_it = |slot: &Slot| slot.ready.as_ref().is_some_and(|(known, _)| known.id() == connection.id());
-        for slot in self.slots.lock().values_mut().filter(|slot| is_it(slot)) {
+        let holds_connection =
+            |slot: &Slot| slot.ready.as_ref().is_some_and(|(known, _)| known.id() == connection.id());
+        for slot in self.slots.lock().values_mut().filter(|slot| holds_connection(slot)) {
             self.close_unused(slot.ready.take());
         }
     }
@@ -329,16 +336,21 @@ impl ControlPool {
             if slot.ready.as_ref().is_some_and(|(connection, _)| connection.close_reason().is_some()) {
                 slot.ready = None;
             }
-            idle.extend(slot.ready.take_if(|(one, used)| used.elapsed() > IDLE_TIMEOUT && !self.tunnels.uses(one)));
+            let is_idle = |(connection, used): &mut (Connection, Instant)| {
+                used.elapsed() > IDLE_TIMEOUT && !self.tunnels.uses(connection)
+            };
+            idle.extend(slot.ready.take_if(is_idle));
+
             let failing = slot.failed.is_some_and(|failed| failed.elapsed() < IDLE_TIMEOUT);
             slot.ready.is_some() || slot.dialing.is_some() || failing
         });
+
         for (connection, _) in idle {
             connection.close(ErrorCode::Cancelled, "idle");
         }
     }
 
-    /// A member can only make this node dial that member.
+    /// Handles a member's request to be dialed. A member can make this node dial only that member.
     pub(crate) fn on_dial_back(&self, peer: &PeerIdentity) {
         if let Some(address) = self.member_index.load().address_of(peer) {
             self.dialer.tls().reverse_dials().on_request(PoolTarget { spiffe: peer.spiffe.clone(), address });
@@ -362,17 +374,19 @@ impl ControlPool {
         let Ok(_permit) = self.dial_permits.try_acquire() else { return };
         let expected = self.member_index.load().expected_name_at(at).cloned();
         let dialing = self.dialer.connect_quic(at, expected.as_ref(), Alpn::Control, CONNECT_TIMEOUT);
-        let made = tokio::select! {
-            made = dialing => made,
+        let result = tokio::select! {
+            result = dialing => result,
             () = self.stop.cancelled() => return,
         };
-        let Ok(connection) = made else { return };
+
+        let Ok(connection) = result else { return };
         let old = self.slots.lock().entry(at).or_default().ready.replace((connection.clone(), Instant::now()));
         self.close_replaced(old);
         self.report(DialEvent::Connected(connection)).await;
     }
 
-    /// A TCP fallback that has left its slot would stay open for ever: only those in slots return to QUIC or become idle.
+    /// Closes a TCP fallback that has left its slot, unless a tunnel uses it. It would otherwise stay open for ever, because
+    /// only connections in slots return to QUIC or become idle.
     fn close_unused(&self, old: Option<(Connection, Instant)>) {
         self.close_replaced(old.filter(|(old, _)| !self.tunnels.uses(old)));
     }
@@ -431,7 +445,7 @@ impl ControlPool {
 #[derive(Default)]
 struct Slot {
     ready: Option<(Connection, Instant)>,
-    /// The peer has used it, or this node for more than reads and exchanges.
+    /// The peer has used the connection, or this node has used it for more than reads and exchanges.
     is_needed: bool,
     /// A dial in progress, shared by all requests.
     dialing: Option<watch::Receiver<Dialed>>,
@@ -445,11 +459,13 @@ struct Slot {
 impl Slot {
     /// Returns true if QUIC should be tried now, because this connection uses TCP as a fallback.
     fn is_quic_retry_due(&mut self, is_udp_hinted: bool, now: Instant) -> bool {
-        let stands_in = |connection: &Connection| connection.is_tcp_fallback() && connection.close_reason().is_none();
-        if !self.ready.as_ref().is_some_and(|(connection, _)| stands_in(connection)) {
+        let is_open_fallback =
+            |connection: &Connection| connection.is_tcp_fallback() && connection.close_reason().is_none();
+        if !self.ready.as_ref().is_some_and(|(connection, _)| is_open_fallback(connection)) {
             self.quic_retry = None;
             return false;
         }
+
         let quic_retry = self.quic_retry.get_or_insert(QuicRetry {
             at: now + MIN_QUIC_RETRY_DELAY,
             delay: MIN_QUIC_RETRY_DELAY,

@@ -33,7 +33,8 @@ const MAX_RESOLVE: usize = 512;
 /// Maximum number of requests served at a time, in total and per connection. Each may hold a state of several MB.
 const MAX_REQUESTS: usize = 16;
 const MAX_REQUESTS_PER_CONNECTION: usize = 2;
-/// Maximum number of joins among them. Further ones are refused: in a longer queue they would time out, and waste the work.
+/// Maximum number of joins among these requests. Further joins are refused: in a longer queue they would time out, and
+/// waste the work.
 const MAX_JOINS: usize = 6;
 /// Maximum number of one-way messages received at a time, in total and per connection. Each has at most 66 KiB.
 const MAX_MESSAGES: usize = 128;
@@ -46,7 +47,7 @@ const MAX_CONNECTIONS_EACH: usize = 6;
 /// Returns the encoded list of the data that has served a service.
 pub type EstablishedReader = Box<dyn Fn(&str) -> Bytes + Send + Sync>;
 
-/// Takes a challenge from the member with this name, or says why not.
+/// Accepts a challenge from the member with this name, or returns the reason for refusing it.
 pub type ChallengeReceiver = Box<dyn Fn(&str, v1::AcmeChallenge) -> Result<(), &'static str> + Send + Sync>;
 
 /// Serves the control connections, whichever side has dialed them.
@@ -103,6 +104,7 @@ impl ControlServer {
                 return;
             }
         }
+
         self.shared.pool.adopt_inbound(&connection);
         let this = Arc::clone(self);
         self.shared.peers.spawn(|_| async move {
@@ -119,13 +121,14 @@ impl ControlServer {
 
     /// While a permit is awaited, no streams are accepted, so the peer is slowed down.
     async fn accept_requests(self: &Arc<Self>, connection: &Connection) {
-        let own = Arc::new(Semaphore::new(MAX_REQUESTS_PER_CONNECTION));
+        let connection_permits = Arc::new(Semaphore::new(MAX_REQUESTS_PER_CONNECTION));
         loop {
-            let Ok(permit) = Arc::clone(&own).acquire_owned().await else { return };
+            let Ok(permit) = Arc::clone(&connection_permits).acquire_owned().await else { return };
             let Some((send, recv)) = connection.accept().await else { return };
-            let (this, from) = (Arc::clone(self), connection.clone());
+            let this = Arc::clone(self);
+            let from = connection.clone();
             tokio::spawn(async move {
-                let Ok(_all) = this.request_permits.acquire().await else { return };
+                let Ok(_global_permit) = this.request_permits.acquire().await else { return };
                 this.touch(&from);
                 this.with_timeout(this.respond(&from, send, recv)).await;
                 drop(permit);
@@ -134,13 +137,14 @@ impl ControlServer {
     }
 
     async fn accept_messages(self: &Arc<Self>, connection: &Connection) {
-        let own = Arc::new(Semaphore::new(MAX_MESSAGES_PER_CONNECTION));
+        let connection_permits = Arc::new(Semaphore::new(MAX_MESSAGES_PER_CONNECTION));
         loop {
-            let Ok(permit) = Arc::clone(&own).acquire_owned().await else { return };
+            let Ok(permit) = Arc::clone(&connection_permits).acquire_owned().await else { return };
             let Some(recv) = connection.accept_uni().await else { return };
-            let (this, from) = (Arc::clone(self), connection.clone());
+            let this = Arc::clone(self);
+            let from = connection.clone();
             tokio::spawn(async move {
-                let Ok(_all) = this.message_permits.acquire().await else { return };
+                let Ok(_global_permit) = this.message_permits.acquire().await else { return };
                 this.touch(&from);
                 this.with_timeout(this.receive_message(&from, recv)).await;
                 drop(permit);
@@ -209,6 +213,7 @@ impl ControlServer {
             }),
             None => Some(error_response(UNKNOWN_REQUEST, "this version knows no such request")),
         };
+
         pool.tunnels.offer_if_translated(from);
         send.send_head(&v1::ControlResponse { kind }).await?;
         send.finish()?;
@@ -298,7 +303,7 @@ fn error_response(code: &str, detail: &str) -> control_response::Kind {
     control_response::Kind::Error(v1::ControlError { code: code.to_owned(), detail: detail.to_owned() })
 }
 
-/// Whose places a connection takes: the name and the gossip key in the certificate.
+/// The peer whose limit a connection counts against: the name and the gossip key in the certificate.
 type Holder = (SpiffeId, Option<NodeId>);
 
 fn holder(connection: &Connection) -> Holder {
@@ -313,11 +318,11 @@ impl<C> InboundConnections<C> {
     /// Adds a connection. If the peer has too many, returns its least recently used one, which should be closed:
     /// connections of a killed process look alive until they time out.
     fn add(&mut self, peer: &Holder, id: usize, connection: C) -> Result<Option<C>, TooManyConnections> {
-        let all: usize = self.0.values().map(Vec::len).sum();
+        let total: usize = self.0.values().map(Vec::len).sum();
         let is_full = |known: &Vec<_>| known.len() >= MAX_CONNECTIONS_EACH;
         let replaced = match self.0.get_mut(peer).filter(|known| is_full(known)) {
             Some(known) => Some(known.remove(0).1),
-            None if all >= MAX_CONNECTIONS => return Err(TooManyConnections),
+            None if total >= MAX_CONNECTIONS => return Err(TooManyConnections),
             None => None,
         };
         self.0.entry(peer.clone()).or_default().push((id, connection));

@@ -107,7 +107,7 @@ pub(super) fn increment_by(counter: &AtomicU64, count: u64) {
 }
 
 impl Counters {
-    /// Takes over the counters that the engine keeps.
+    /// Copies the counters that the engine keeps.
     pub(super) fn set_anti_entropy(&self, counts: AntiEntropyCounts) {
         self.chitchat_received.store(counts.messages, Ordering::Relaxed);
         self.values.store(counts.records, Ordering::Relaxed);

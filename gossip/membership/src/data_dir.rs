@@ -78,19 +78,20 @@ pub(super) struct DataDir {
 impl DataDir {
     /// Creates the directory if needed, locks it and reads its files.
     pub(super) fn open(path: &Path) -> Result<(Self, StoredState), DataDirError> {
-        let at = |path: &Path| {
+        let io_error = |path: &Path| {
             let path = path.to_owned();
             move |source| DataDirError::Io { path, source }
         };
-        if_writable(fs::create_dir_all(path)).map_err(at(path))?;
+        if_writable(fs::create_dir_all(path)).map_err(io_error(path))?;
         let lock_path = path.join(LOCK);
         let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&lock_path);
-        let lock = if_writable(lock).map_err(at(&lock_path))?.or_else(|| File::open(&lock_path).ok());
+        let lock = if_writable(lock).map_err(io_error(&lock_path))?.or_else(|| File::open(&lock_path).ok());
         match lock.as_ref().map_or(Ok(()), File::try_lock) {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(DataDirError::InUse { path: path.to_owned() }),
-            Err(TryLockError::Error(source)) => return Err(at(&lock_path)(source)),
+            Err(TryLockError::Error(source)) => return Err(io_error(&lock_path)(source)),
         }
+
         let mut stored = StoredState::default();
         let generation_path = path.join(GENERATION);
         match fs::read_to_string(&generation_path) {
@@ -102,17 +103,21 @@ impl DataDir {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 stored.errors.push(format!("{}: {error}", generation_path.display()));
             }
-            Err(source) => return Err(at(&generation_path)(source)),
+            Err(source) => return Err(io_error(&generation_path)(source)),
         }
+
         let members_path = path.join(MEMBERS);
-        let (members, known) = MembersFile::open(&members_path).map_err(at(&members_path))?;
+        let (members, known) = MembersFile::open(&members_path).map_err(io_error(&members_path))?;
         stored.members = known;
+
         let records_path = path.join(RECORDS);
-        let (records, values) = RecordsFile::open(&records_path).map_err(at(&records_path))?;
+        let (records, values) = RecordsFile::open(&records_path).map_err(io_error(&records_path))?;
         stored.records = values;
+
         let keyring_path = path.join(KEYRING);
-        let (keyring, keys) = KeyringFile::open(&keyring_path).map_err(at(&keyring_path))?;
+        let (keyring, keys) = KeyringFile::open(&keyring_path).map_err(io_error(&keyring_path))?;
         stored.keys = keys;
+
         let written = Mutex::new(stored.generation.unwrap_or_default());
         let generation = Arc::new(GenerationFile { path: generation_path, written, lock });
         Ok((Self { generation, members, records, keyring }, stored))
@@ -249,7 +254,7 @@ impl DiskWriter {
         std::mem::take(&mut self.pending.lock())
     }
 
-    /// Keeps what was not written, unless it has changed since.
+    /// Requeues content that was not written, unless newer content is pending.
     fn put_back(&self, PendingWrites { snapshot, records, keys }: PendingWrites) {
         let mut pending = self.pending.lock();
         pending.snapshot = pending.snapshot.take().or(snapshot);
@@ -257,26 +262,30 @@ impl DiskWriter {
         pending.keys = pending.keys.take().or(keys);
     }
 
-    /// Writes pending content until `stop`, and then what is left. What cannot be written is tried again: a full disk may have
-    /// room later.
+    /// Writes pending content until `stop`, and then the rest. A failed write is retried, because a full disk may have room
+    /// later.
     pub(crate) async fn run(self: Arc<Self>, mut data: DataDir, counters: Arc<Counters>, stop: CancellationToken) {
-        let (mut stopped, mut was_failing) = (false, false);
+        let mut stopped = false;
+        let mut was_failing = false;
         while !stopped {
             tokio::select! {
                 () = self.changed.notified() => {}
                 () = tokio::time::sleep(RETRY_INTERVAL), if was_failing => {}
                 () = stop.cancelled() => stopped = true,
             }
+
             let mut pending = self.take();
             let write = tokio::task::spawn_blocking(move || {
                 let failed = write(&mut data, &mut pending);
                 (data, pending, failed)
             });
-            let Ok((back, unwritten, failed)) = write.await else { return };
-            data = back;
+
+            let Ok((returned_data, unwritten, failed)) = write.await else { return };
+            data = returned_data;
             self.put_back(unwritten);
+
             // A full disk fails each time, but is logged once.
-            if let Some(error) = failed.first().filter(|_| !was_failing) {
+            if !was_failing && let Some(error) = failed.first() {
                 tracing::warn!(%error, "cannot write to node.data_dir; going on without");
             }
             was_failing = !failed.is_empty();
@@ -294,7 +303,7 @@ struct PendingWrites {
     keys: Option<KeyringState>,
 }
 
-/// Writes each file, even if another one fails. Leaves what was not written.
+/// Writes each file, even if another one fails. Content that was not written stays in `pending`.
 fn write(data: &mut DataDir, pending: &mut PendingWrites) -> Vec<io::Error> {
     let PendingWrites { snapshot, records, keys } = pending;
     let written = [
@@ -311,7 +320,7 @@ fn write_one<T>(content: &mut Option<T>, write: impl FnOnce(&T) -> io::Result<()
     Ok(())
 }
 
-/// A process that writes all of it, over and over, and is killed while it does.
+/// Tests that kill a process while it writes all files over and over.
 #[cfg(test)]
 mod crash_tests {
     use std::io::{BufRead as _, BufReader};
@@ -386,13 +395,13 @@ mod crash_tests {
             command.args(["--exact", WRITER_TEST, "--ignored", "--nocapture"]).env(DIRECTORY_VARIABLE, dir.path());
             let mut writer = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
             let lines = BufReader::new(writer.stdout.take().unwrap()).lines().map(Result::unwrap);
-            let mut told = lines.filter_map(|line| line.strip_prefix("wrote ")?.parse::<u32>().ok());
+            let mut reported = lines.filter_map(|line| line.strip_prefix("wrote ")?.parse::<u32>().ok());
             // The process is killed during the next write.
-            let last = told.by_ref().nth(round % 7).unwrap();
+            let last = reported.by_ref().nth(round % 7).unwrap();
             writer.kill().unwrap();
             writer.wait().unwrap();
             // The last write that the process reported.
-            let last = told.last().unwrap_or(last);
+            let last = reported.last().unwrap_or(last);
             let (_, stored) = DataDir::open(dir.path()).unwrap();
             assert_eq!(stored.errors, [""; 0], "round {round}");
             let generation = stored.generation.unwrap().0.0;
@@ -481,11 +490,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn content_is_written_once_the_directory_is_writable_again() {
         let dir = tempfile::tempdir().unwrap();
-        let (path, away) = (dir.path().join("data"), dir.path().join("away"));
+        let path = dir.path().join("data");
+        let away = dir.path().join("away");
         let (data, _) = DataDir::open(&path).unwrap();
         std::fs::rename(&path, &away).unwrap();
-        let (writer, counters, stop) =
-            (Arc::<DiskWriter>::default(), Arc::<Counters>::default(), CancellationToken::new());
+        let writer = Arc::<DiskWriter>::default();
+        let counters = Arc::<Counters>::default();
+        let stop = CancellationToken::new();
         let running = tokio::spawn(Arc::clone(&writer).run(data, Arc::clone(&counters), stop.clone()));
         writer.write_snapshot(Snapshot { generation: Generation(7), ..Snapshot::default() });
         while counters.unwritten.load(std::sync::atomic::Ordering::Relaxed) == 0 {

@@ -33,8 +33,10 @@ pub(crate) async fn exchange_documents(shared: &Shared, at: SocketAddr) -> Resul
         let hash = verified.is_empty().then(|| store.hash());
         let response = request_documents(shared, at, request, hash).await?;
         wanted = response.wanted;
+
         // A peer that sends invalid documents, or the same ones again, gets no further request.
-        let valid = response.documents.iter().filter_map(|one| Document::verify(one.clone(), store.domain()).ok());
+        let valid =
+            response.documents.iter().filter_map(|document| Document::verify(document.clone(), store.domain()).ok());
         let known = verified.len();
         verified.extend(valid);
         received.extend(response.documents);
@@ -42,13 +44,15 @@ pub(crate) async fn exchange_documents(shared: &Shared, at: SocketAddr) -> Resul
             break;
         }
     }
+
     if !received.is_empty() {
         shared.documents.merge(received).await;
     }
     shared.documents.confirm();
+
     let Page { documents, more } = shared.documents.load().wanted(&wanted);
-    // A part could take rights away without the documents that replace what ends with them. The peer gets all of them
-    // when it asks, as soon as it notices the difference.
+    // Send all documents or none: a partial set could revoke rights without the documents that replace them. The peer
+    // requests the full set as soon as it notices the difference.
     if !documents.is_empty() && !more {
         let store = shared.documents.load();
         let request = DocumentExchange { held: store.held([]), documents, ..DocumentExchange::default() };
@@ -57,8 +61,8 @@ pub(crate) async fn exchange_documents(shared: &Shared, at: SocketAddr) -> Resul
     Ok(())
 }
 
-/// Exchanges documents with a member that still applies a partition which was deleted here. It responds only on a new
-/// connection over TCP. An open one may never count as silent there, because the packets of this node arrive.
+/// Exchanges documents with a member that still applies a partition which was deleted here. That member responds only on a
+/// new TCP connection. An open connection may never count as silent there, because the packets of this node arrive.
 pub(crate) async fn exchange_across_partition(shared: &Shared, at: SocketAddr) -> Result<(), RequestError> {
     let connection = shared.pool.redial_over_tcp(at).await?;
     let exchanged = exchange_documents(shared, at).await;
@@ -84,7 +88,8 @@ pub(crate) fn confirm_documents(shared: &Arc<Shared>, at: SocketAddr) {
     });
 }
 
-/// `hash`: that of the documents which the request lists as held. The engine learns if the member has the same ones.
+/// Sends one request. `hash` is the hash of the documents that it lists as held. The engine is told if the member has the
+/// same documents.
 async fn request_documents(
     shared: &Shared,
     at: SocketAddr,
@@ -121,7 +126,10 @@ pub(crate) fn on_refused_authority(shared: &Arc<Shared>, at: SocketAddr, error: 
         ConnectError::CertificateRefused(_) | ConnectError::Revoked => true,
         _ => false,
     };
-    let Some(fingerprint) = shared.documents.load().first_fingerprint().filter(|_| is_unknown) else { return };
+    let Some(fingerprint) = shared.documents.load().first_fingerprint() else { return };
+    if !is_unknown {
+        return;
+    }
 
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
@@ -133,7 +141,8 @@ pub(crate) fn on_refused_authority(shared: &Arc<Shared>, at: SocketAddr, error: 
     });
 }
 
-/// Exchanges the `Mesh` document with a node that accepts no certificate of this one. Returns whether it was news.
+/// Exchanges the `Mesh` document with a node that accepts no certificate of this one. Returns whether the local documents
+/// changed.
 async fn exchange_mesh_documents(shared: &Shared, at: SocketAddr, fingerprint: Hash) -> Result<bool, RequestError> {
     let store = shared.documents.load();
     let connection = shared.pool.connect_anonymously(at).await?;
@@ -156,15 +165,17 @@ pub(crate) async fn mesh_response(documents: &Documents, request: v1::MeshReques
     if !documents.load().has_fingerprint(fingerprint) {
         return None;
     }
+
     if !request.documents.is_empty() && request.documents.len() <= MAX_MESH_DOCUMENTS {
         documents.merge(request.documents).await;
     }
+
     let store = documents.load();
     let revoked = revoked_enrollers(&store);
-    Some(store.mesh_documents().chain(revoked).map(|one| one.signed().clone()).collect())
+    Some(store.mesh_documents().chain(revoked).map(|document| document.signed().clone()).collect())
 }
 
-/// Revocations of enrollers: nobody should join there, and they themselves get documents in no other way any more.
+/// Revocations of enrollers. No node should join at a revoked enroller, and that enroller has no other source of documents.
 fn revoked_enrollers(store: &Store) -> impl Iterator<Item = &Document> {
     let authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
     let keys = authorities.filter_map(|authority| Some(authority.enroller.as_ref()?.gossip_key.id()));

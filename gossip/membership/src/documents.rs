@@ -19,7 +19,7 @@ use crate::trials::Trials;
 
 /// Maximum number of changes that wait. Senders wait for free space.
 const MAX_CHANGES: usize = 16;
-/// Maximum number of lost versions that are remembered. Of more, the first.
+/// Maximum number of lost versions that are remembered. Later ones are ignored.
 const MAX_LOST: usize = 100;
 /// Interval of dropping expired revocations.
 const EXPIRY_INTERVAL: Duration = Duration::from_mins(10);
@@ -47,12 +47,12 @@ impl Documents {
         &self.trials
     }
 
-    /// Versions that this node had, and that were lost since its start, until their signer replaces the winner.
+    /// Versions that this node had and has lost since its start. Each is listed until its signer replaces the winning version.
     #[must_use]
     pub fn lost(&self) -> Vec<LostVersion> {
         let store = self.load();
         let mut lost = self.lost.lock();
-        lost.retain(|one| store.versions(&one.name).any(|version| version.hash() == one.by));
+        lost.retain(|entry| store.versions(&entry.name).any(|version| version.hash() == entry.by));
         lost.clone()
     }
 
@@ -67,7 +67,7 @@ impl Documents {
         self.confirmed.send_if_modified(|confirmed| !std::mem::replace(confirmed, true));
     }
 
-    /// Has a member confirmed that the documents are current?
+    /// Whether a member has confirmed that the documents are current.
     pub(crate) fn is_confirmed(&self) -> bool {
         *self.confirmed.borrow()
     }
@@ -89,19 +89,25 @@ impl Documents {
     /// Reads the documents of the identity and of the file, and applies the authorities in them. Keeps them up to date
     /// until `stop`.
     pub(crate) fn start(config: &MembershipConfig, counters: &Arc<Counters>, commands: &Commands) -> Self {
-        let (path, identity) = (config.data_dir.join(DOCUMENTS), config.identity.clone());
+        let path = config.data_dir.join(DOCUMENTS);
+        let identity = config.identity.clone();
         let store = Arc::new(restore(&path, &identity.load()));
         apply_trust(&store, &identity);
+
         let (published, current) = watch::channel(Arc::clone(&store));
         let (changes, queue) = mpsc::channel(MAX_CHANGES);
-        let (counters, commands, stop) = (Arc::clone(counters), commands.clone(), commands.stop.clone());
-        let (trials, lost) = (Arc::new(Trials::open(&config.data_dir)), Arc::<Mutex<Vec<LostVersion>>>::default());
+        let counters = Arc::clone(counters);
+        let commands = commands.clone();
+        let stop = commands.stop.clone();
+        let trials = Arc::new(Trials::open(&config.data_dir));
+        let lost = Arc::<Mutex<Vec<LostVersion>>>::default();
+
         let keeper = Keeper { store, path, identity, counters, commands, published, lost: Arc::clone(&lost) };
         tokio::spawn(async move { stop.run_until_cancelled(keeper.run(queue)).await });
         Self { current, changes, confirmed: watch::Sender::new(false), trials, lost }
     }
 
-    /// Does the `Mesh` document name this node as an enroller?
+    /// Whether the `Mesh` document names this node as an enroller.
     #[must_use]
     pub fn is_enroller(&self, node: NodeId) -> bool {
         let store = self.load();
@@ -109,14 +115,14 @@ impl Documents {
     }
 }
 
-/// A version that another one of the same signer replaced, which did not know it.
+/// A version of a document that was replaced by a version of the same signer that did not know it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LostVersion {
     /// Name of the document.
     pub name: DocumentName,
     /// Revision of the lost version.
     pub revision: u64,
-    /// Its signer.
+    /// The signer of both versions.
     pub signer: PublicKey,
     /// The version that replaced it.
     pub by: Hash,
@@ -130,7 +136,7 @@ struct Change {
 /// Result of [`Documents::merge`].
 #[derive(Debug, Default)]
 pub struct DocumentsMerged {
-    /// Did anything change?
+    /// Whether any document changed.
     pub changed: bool,
     /// Refused documents; without a name if they could not be read.
     pub refused: Vec<(Option<DocumentName>, DocumentError)>,
@@ -165,15 +171,18 @@ impl Keeper {
     }
 
     async fn merge(&mut self, documents: Vec<SignedDocument>) -> DocumentsMerged {
-        let (store, path) = (Arc::clone(&self.store), self.path.clone());
-        // Signatures of many documents take long, and so does the disk.
+        let store = Arc::clone(&self.store);
+        let path = self.path.clone();
+        // Verifying the signatures of many documents takes long, and so does writing them to disk.
         let merging = tokio::task::spawn_blocking(move || merge(&store, documents, &path));
         let Ok((merged, changed, written)) = merging.await else { return DocumentsMerged::default() };
+
         for (name, error) in &merged.refused {
             let name = name.as_ref().map_or_else(|| "a document".to_owned(), ToString::to_string);
             self.counters.on_rejected("document", error.code(), &format_args!("{name}: {error}"));
         }
         self.remember(&merged.lost);
+
         if let Some(store) = changed {
             if let Err(error) = written {
                 increment(&self.counters.unwritten);
@@ -187,21 +196,22 @@ impl Keeper {
         merged
     }
 
-    /// Remembers and logs lost versions, of each document the first.
+    /// Remembers and logs the first lost version of each document.
     fn remember(&self, lost: &[LostVersion]) {
         let mut known = self.lost.lock();
-        for one in lost {
-            if known.len() < MAX_LOST && known.iter().all(|other| other.name != one.name) {
-                let LostVersion { name, revision, signer, by } = one;
+        for version in lost {
+            if known.len() < MAX_LOST && known.iter().all(|other| other.name != version.name) {
+                let LostVersion { name, revision, signer, by } = version;
                 tracing::warn!(document = %name, revision, %signer, %by, "another version of the same signer has replaced this one, which it did not know");
-                known.push(one.clone());
+                known.push(version.clone());
             }
         }
     }
 
     /// Tells the engine, which informs other members. `changes_trust`: it also checks their certificates again.
     async fn announce(&self, changes_trust: bool) {
-        let (hash, owners) = (self.store.hash(), owners(&self.store));
+        let hash = self.store.hash();
+        let owners = owners(&self.store);
         self.commands.send(Command::DocumentsChanged { hash, owners, changes_trust }).await.ok();
     }
 }
@@ -211,20 +221,23 @@ fn merge(
     documents: Vec<SignedDocument>,
     path: &Path,
 ) -> (DocumentsMerged, Option<Store>, std::io::Result<()>) {
-    let (mut verified, mut refused) = (Vec::new(), Vec::new());
+    let mut verified = Vec::new();
+    let mut refused = Vec::new();
     for document in documents {
         match Document::verify(document, store.domain()) {
             Ok(document) => verified.push(document),
             Err(error) => refused.push((None, error)),
         }
     }
+
     let mut store = store.clone();
     let merged = store.merge(verified, clock::now_secs());
     refused.extend(merged.refused.into_iter().map(|(name, error)| (Some(name), error)));
     let written = if merged.changed { documents_file::write(path, &store) } else { Ok(()) };
-    let lost = merged.lost.iter().filter_map(|one| {
-        let by = store.versions(one.name()).find(|other| other.signer() == one.signer())?.hash();
-        Some(LostVersion { name: one.name().clone(), revision: one.revision(), signer: one.signer(), by })
+
+    let lost = merged.lost.iter().filter_map(|version| {
+        let by = store.versions(version.name()).find(|other| other.signer() == version.signer())?.hash();
+        Some(LostVersion { name: version.name().clone(), revision: version.revision(), signer: version.signer(), by })
     });
     let lost = lost.collect();
     (DocumentsMerged { changed: merged.changed, refused, lost }, merged.changed.then_some(store), written)

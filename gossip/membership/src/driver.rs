@@ -247,7 +247,7 @@ impl Driver {
         }
     }
 
-    /// Everything else that waits goes first.
+    /// Handles a command with records, after the datagrams and urgent commands that are waiting.
     async fn handle_catalog_work(&mut self, work: Command) {
         self.handle_datagrams();
         for _ in 0..self.commands.urgent.len() {
@@ -270,7 +270,9 @@ impl Driver {
 
     async fn handle_command(&mut self, command: Command) {
         match command {
-            Command::Input(input) | Command::Records(input) => drop(self.handle_input(*input)),
+            Command::Input(input) | Command::Records(input) => {
+                self.handle_input(*input);
+            }
             Command::Read(read) => read(&self.engine),
             Command::Register(record) => self.register(*record),
             Command::Withdraw { service, instance } => {
@@ -291,19 +293,24 @@ impl Driver {
             }
             Command::PeerStopping { node } => self.on_peer_stopping(node),
             Command::PeerStopped { node } => self.on_peer_stopped(node),
-            Command::Status { reply } => drop(reply.send(self.status())),
+            Command::Status { reply } => {
+                reply.send(self.status()).ok();
+            }
             Command::PeerState { peer, state, wants_state, reply } => {
                 let outcome = self.on_peer_state(peer, *state, wants_state);
                 reply.send(outcome).ok();
             }
             Command::JoinFinished { at } => self.joins.on_member_finished(at),
             Command::SeedFinished { seed, outcome } => self.joins.on_seed_finished(&seed, outcome),
-            Command::Ping { from, ping, reply } => drop(reply.send(self.on_ping(from, &ping))),
+            Command::Ping { from, ping, reply } => {
+                reply.send(self.on_ping(from, &ping)).ok();
+            }
             Command::Observations { nodes, reply } => {
                 let last = nodes.iter().map(|node| self.engine.last_heard(*node)).collect();
                 let wrong_sources = nodes.iter().map(|node| self.engine.wrong_source(*node)).collect();
                 let stopping = nodes.into_iter().filter(|node| self.has_announced_stop(*node)).collect();
-                let (keys, own) = (self.engine.held_keys(), *self.engine.identity());
+                let keys = self.engine.held_keys();
+                let own = *self.engine.identity();
                 reply.send(Observations { last, wrong_sources, stopping, keys, own }).ok();
             }
             Command::MissingMembers { reply } => {
@@ -321,7 +328,9 @@ impl Driver {
             Command::SetHealth { service, instance, healthy } => self.set_health(service, instance, healthy),
             Command::ExchangeKeys { from, state, reply } => {
                 let own = self.on_keys(from, state);
-                reply.map(|reply| reply.send(own));
+                if let Some(reply) = reply {
+                    reply.send(own).ok();
+                }
             }
             Command::DocumentsChanged { hash, owners, changes_trust } => {
                 self.handle_input(Input::Documents { hash, owners });
@@ -329,7 +338,9 @@ impl Driver {
                     self.on_trust_changed().await;
                 }
             }
-            Command::ChangeKeys { state, reply } => drop(reply.send(self.change_keys(state))),
+            Command::ChangeKeys { state, reply } => {
+                reply.send(self.change_keys(state)).ok();
+            }
         }
     }
 
@@ -341,12 +352,14 @@ impl Driver {
                 return;
             }
         };
+
         if record.zone.is_empty() {
             record.zone.clone_from(&self.zone);
         }
         if record.drain() == v1::Drain::None {
             record.set_drain(self.drain);
         }
+
         let key = Key::service(&service, record.instance).to_string();
         let body = record.encode_to_vec().into();
         self.registered.insert((service, record.instance), record);
@@ -381,8 +394,8 @@ impl Driver {
 
     fn violations(&self) -> BTreeMap<&'static str, u64> {
         let mut violations = BTreeMap::new();
-        for (offence, count) in self.engine.violations().into_values().flatten() {
-            *violations.entry(offence.as_str()).or_default() += count;
+        for (violation, count) in self.engine.violations().into_values().flatten() {
+            *violations.entry(violation.as_str()).or_default() += count;
         }
         violations
     }
@@ -398,12 +411,17 @@ impl Driver {
 
     /// Responds to a ping. The response also contains the data of the connectivity check.
     fn on_ping(&mut self, from: Option<NodeId>, ping: &v1::Ping) -> v1::Pong {
-        if let Some(from) = from.filter(|_| ping.suspected) {
+        if ping.suspected
+            && let Some(from) = from
+        {
             self.handle_input(Input::Pinged { from, ping: ping.clone() });
         }
-        if let Some(node) = from.filter(|_| ping.nudge) {
+        if ping.nudge
+            && let Some(node) = from
+        {
             self.handle_input(Input::SendHeartbeat { node });
         }
+
         let heard = from.and_then(|node| self.engine.last_heard(node)).map(|at| at.elapsed().as_millis());
         let keys = self.engine.held_keys();
         v1::Pong {
@@ -434,9 +452,10 @@ impl Driver {
             _ => None,
         });
         if let Some(generation) = raised {
-            // Before any packet with the new generation is sent.
+            // The generation must be on disk before any packet with it is sent.
             self.persistence.write_generation(generation);
         }
+
         for output in outputs {
             match output {
                 Output::Send { to, bytes } => self.socket.send(to, &bytes),
@@ -451,8 +470,10 @@ impl Driver {
                 Output::Ping { node, at, ping } => requests::ping(&self.shared, node, at, ping),
                 Output::Refused { refusal, .. } => refused = Some(refusal),
                 Output::AntiEntropy { at, bytes } => self.catalog.send(at, bytes),
-                // An error means that there are no subscribers yet.
-                Output::BreakerTripped { by, event } => drop(self.shared.breaker_events.send((by, event))),
+                Output::BreakerTripped { by, event } => {
+                    // An error means that there are no subscribers yet.
+                    self.shared.breaker_events.send((by, event)).ok();
+                }
                 Output::View(view) => self.publish(view),
                 Output::Event(event) => self.on_event(event),
                 Output::Persist(snapshot) => self.persistence.on_snapshot(snapshot),
@@ -480,6 +501,7 @@ impl Driver {
         for (_, at) in member_index.alive.iter().filter(|entry| before.alive.binary_search(entry).is_err()) {
             self.shared.pool.reset_backoff(*at);
         }
+
         self.shared.member_index.store(Arc::new(member_index));
         self.persistence.on_view_changed();
         self.shared.view.store(Arc::clone(&view));

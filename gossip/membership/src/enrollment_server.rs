@@ -28,9 +28,9 @@ use crate::enrollment::TokenExchange;
 use crate::enrollment::rules::{self, Admitted, Context, Interval, PodGrant, PodRules, PodRulesSource, Refused};
 use crate::handle::Membership;
 
-/// Maximum number of connections served at a time. Of more, silent ones are closed.
+/// Maximum number of connections served at a time. At the limit, silent connections are closed.
 const MAX_CONNECTIONS: usize = 256;
-/// Maximum time that a connection waits for a place.
+/// Maximum time that a connection waits for a slot.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 /// Maximum time of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -38,7 +38,7 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_REQUEST: usize = 1 << 20;
 /// Length of the prefix of a request.
 const PREFIX: usize = 4;
-/// Maximum size of all incomplete requests together, in bytes. Of more, the largest one is dropped.
+/// Maximum size of all incomplete requests together, in bytes. At the limit, the largest request is dropped.
 const MAX_INCOMPLETE: usize = 2 << 20;
 
 /// Serves enrollment. Shared by the worker threads.
@@ -96,10 +96,10 @@ impl EnrollmentServer {
         let server = Arc::clone(self);
         self.membership.shared().peers.spawn(|_| async move {
             let entering = server.connections.enter(client_network(connection.remote_address()));
-            let Ok(place) = tokio::time::timeout(MAX_WAIT, entering).await else {
+            let Ok(slot) = tokio::time::timeout(MAX_WAIT, entering).await else {
                 return connection.close(ErrorCode::Overloaded, "too many hosts enroll at once");
             };
-            let serving = place.run(server.respond_all(&connection, place.activity()));
+            let serving = slot.run(server.respond_all(&connection, slot.activity()));
             match tokio::time::timeout(CONNECTION_TIMEOUT, serving).await {
                 Ok(Some(())) => {}
                 Ok(None) => connection.close(ErrorCode::Overloaded, "another host needs the place"),
@@ -179,8 +179,8 @@ impl EnrollmentServer {
                 enroll_response::Kind::Enrolled(enrolled)
             }
             Err((code, detail)) => {
-                let who = format_args!("{} (id {}): {detail}", request.name, request.gossip_key.id().short());
-                self.membership.shared().counters.on_rejected("enrollment", code, &who);
+                let description = format_args!("{} (id {}): {detail}", request.name, request.gossip_key.id().short());
+                self.membership.shared().counters.on_rejected("enrollment", code, &description);
                 refusal(code, &detail)
             }
         }
@@ -201,10 +201,12 @@ impl EnrollmentServer {
         if authority.certificate != enroller.certificate() {
             return Err(("no-enroller", "the Mesh document names another certificate of this enroller".to_owned()));
         }
+
         let identity = self.config.identity.load_full();
         if identity.trust().is_key_revoked(own.id()) {
             return Err(("no-enroller", "this enroller is revoked".to_owned()));
         }
+
         let view = self.membership.view().load_full();
         let member = |name: &str| {
             let mut named = view.members.values().filter(|member| member.state.is_up() && member.name == name);
@@ -215,6 +217,7 @@ impl EnrollmentServer {
         if matches!(request.proof, Proof::Certificate { .. }) && self.tokens.uses().is_replaced(&request.gossip_key.0) {
             return Err(refused(Refused::Replaced));
         }
+
         let uses = self.tokens.uses_of(request, &pod, &self.config.identity).await;
         let is_of_other_host = |name: &str, pod: &Pod| {
             let mut named = view.members.values().filter(|member| member.name == name);
@@ -241,15 +244,18 @@ impl EnrollmentServer {
             },
         )
         .map_err(refused)?;
+
         let lifetime = Duration::from_secs(entry.max_lifetime_seconds);
         match &admitted.token {
             Some(token) => self.tokens.record_use(request, &admitted, token).await?,
             None => self.tokens.extend_use_of_pod(request.gossip_key, lifetime),
         }
+
         let domain = store.domain().clone();
         let certificate =
             certificate(&enroller, domain, request, admitted, lifetime).map_err(|error| ("internal", error))?;
         increment(&self.membership.shared().counters.certificates_issued);
+
         let keyring = self.membership.group_keys().await.map_err(|error| ("internal", error.to_string()))?;
         let keys = if keyring.keys.is_empty() {
             let keys = identity.group_keys().into_iter();
@@ -275,7 +281,7 @@ impl EnrollmentServer {
 pub struct EnrollmentConfig {
     /// Identity of this node.
     pub identity: IdentityStore,
-    /// Directory of its files.
+    /// Directory of the identity's files.
     pub identity_dir: PathBuf,
     /// `node.data_dir`.
     pub data_dir: PathBuf,
@@ -310,7 +316,7 @@ fn refusal(code: &str, detail: &str) -> enroll_response::Kind {
     enroll_response::Kind::Error(v1::ControlError { code: code.to_owned(), detail: detail.to_owned() })
 }
 
-/// Whoever has many addresses of an IPv6 network counts as one client.
+/// The client that an address belongs to. All addresses of an IPv6 /64 network count as one client.
 fn client_network(address: SocketAddr) -> IpAddr {
     match address.ip().to_canonical() {
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
@@ -369,7 +375,7 @@ struct Sizes {
     all: BTreeMap<u64, (usize, Arc<Notify>)>,
 }
 
-/// One of them, until dropped.
+/// A request that is being received. Its size counts in [`IncompleteRequests`] until it is dropped.
 struct Incomplete<'r> {
     requests: &'r IncompleteRequests,
     number: u64,
@@ -402,11 +408,11 @@ impl Drop for Incomplete<'_> {
 
 /// Interval of writing that this enroller runs.
 const RECORD_INTERVAL: Duration = Duration::from_mins(10);
-/// Shortest absence that is recorded.
+/// Shortest absence that is recorded, in seconds.
 const MIN_ABSENCE: u64 = 3_600;
 /// Maximum number of recorded absences. The oldest is dropped.
 const MAX_ABSENCES: usize = 16;
-/// Absences count only after this time, in which the node finds out who else runs.
+/// Absences count only after this time, in which the node discovers the other running enrollers.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// Time in which no enroller ran, as far as this one knows: the whole mesh was off. No host could renew its certificate
@@ -485,7 +491,7 @@ impl Record {
     }
 }
 
-/// Has another enroller run in this interval? It shows in its start, and in the certificates of the members.
+/// Whether another enroller has run in this interval, judging by its start time and by the certificates of the members.
 fn has_other_run(view: &View, mesh: &MeshSpec, (from, until): Interval) -> bool {
     // The last certificates of this enroller itself are from the time after its last record.
     let from = from + RECORD_INTERVAL.as_secs();

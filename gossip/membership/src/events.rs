@@ -14,7 +14,7 @@ use crate::counters::{Counters, increment};
 const MAX_DIAGNOSTICS: usize = 64;
 /// A problem is over if it was not seen for this time.
 const TTL: Duration = Duration::from_mins(10);
-/// The same for problems that are seen at least once a minute while they last.
+/// Replaces [`TTL`] for problems that are seen at least once a minute while they last.
 const REPEATED_TTL: Duration = Duration::from_secs(90);
 
 /// Logs and counts events.
@@ -59,7 +59,8 @@ impl EventLog {
                 tracing::error!(%at, other = %node.short(), "another node has this node's name, and the mesh speaks with that one");
             }
             Event::KeyShared { node, name, member, other } => {
-                let (member, other) = (member.quic(), other.quic());
+                let member = member.quic();
+                let other = other.quic();
                 let text =
                     format!("two nodes with one key: {name} runs at {member}, which is the member, and at {other}");
                 self.diagnostics.report(DiagnosticKind::DuplicateKey, &node.to_string(), text, Instant::now());
@@ -180,7 +181,9 @@ impl EventLog {
             // The node dialed itself through one of its seeds.
             Refusal::Ourselves => return,
             // `starling check` names members with expired certificates.
-            Refusal::Credential(_) if engine.expired_certificates().iter().any(|(_, ended)| ended.node() == peer) => {
+            Refusal::Credential(_)
+                if engine.expired_certificates().iter().any(|(_, expired)| expired.node() == peer) =>
+            {
                 return;
             }
             _ => DiagnosticKind::JoinRefused,
@@ -209,7 +212,7 @@ pub enum DiagnosticKind {
 }
 
 impl DiagnosticKind {
-    /// Time after which it is over if it is not seen again.
+    /// Time after which the problem is over if it is not seen again.
     const fn ttl(self) -> Duration {
         match self {
             Self::DuplicateName | Self::DuplicateKey | Self::MemberLimit => REPEATED_TTL,

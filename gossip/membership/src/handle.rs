@@ -132,7 +132,7 @@ impl Membership {
         &self.shared().documents
     }
 
-    /// Were there other members before the start?
+    /// Whether this node knew other members before its start.
     pub fn has_previous_members(&self) -> bool {
         self.inner.has_previous_members
     }
@@ -147,7 +147,7 @@ impl Membership {
         Ok(self.shared().commands.ask(|done| Command::ForgetMissing { node, done }).await?)
     }
 
-    /// What other members offered before the start. Members that have returned are dropped from it after some seconds.
+    /// The services and pods of other members before the start. Members that have returned are dropped after some seconds.
     pub fn previous_catalog(&self) -> Arc<PreviousCatalog> {
         self.shared().previous_catalog.load_full()
     }
@@ -227,7 +227,7 @@ impl Membership {
         Ok(self.shared().commands.apply(Input::ForceLeave { node, prune, reason: reason.to_owned() }).await?)
     }
 
-    /// Lets administrators at other nodes read what `reader` responds.
+    /// Lets administrators at other nodes read this node through `reader`.
     pub fn serve_admin(&self, reader: AdminReader) {
         self.inner.server.remote_reads().set_reader(self.inner.id, reader);
     }
@@ -242,7 +242,7 @@ impl Membership {
         self.shared().peers.query_history(at, node, query).await
     }
 
-    /// Sets what takes the ACME challenges of other members. Only the first call counts.
+    /// Sets the receiver of the ACME challenges of other members. Only the first call counts.
     pub fn receive_challenges(&self, receiver: crate::ChallengeReceiver) {
         _ = self.inner.server.challenge_receiver.set(receiver);
     }
@@ -253,12 +253,12 @@ impl Membership {
         request.await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Sets what tells other members which data has served a service. Only the first call counts.
+    /// Sets the reader that tells other members which data has served a service. Only the first call counts.
     pub fn serve_established(&self, reader: crate::EstablishedReader) {
         _ = self.inner.server.established_reader.set(reader);
     }
 
-    /// Asks the member at this QUIC address. `None` if it does not respond, or is too old.
+    /// Asks the member at this QUIC address which data has served a service. `None` if it does not respond, or is too old.
     pub async fn established_at(&self, at: SocketAddr, service: String) -> Option<Bytes> {
         match self.shared().peers.request(at, v1::control_request::Kind::Established(service)).await {
             Ok((_, v1::control_response::Kind::Established(list))) => Some(list),
@@ -367,12 +367,12 @@ impl Membership {
         Ok(self.shared().commands.read(Engine::keyring_state).await?)
     }
 
-    /// Uses of join tokens that the enrollers know. Asks them.
+    /// Asks the enrollers for the uses of join tokens that they know.
     pub async fn token_uses(&self) -> Vec<v1::TokenUse> {
         self.inner.tokens.all_token_uses().await
     }
 
-    /// Uses of join tokens that this node knows: the last ones of each enroller, and all if it is one.
+    /// Uses of join tokens that this node knows: the latest uses of each enroller, or all if this node is an enroller.
     pub async fn known_token_uses(&self) -> Vec<v1::TokenUse> {
         self.inner.tokens.known_token_uses().await
     }
@@ -462,9 +462,10 @@ fn engine(
     now: Instant,
 ) -> Result<Engine, MembershipError> {
     let identity = &config.identity.load_full();
-    let key = |error: &dyn std::fmt::Display| MembershipError::Key(error.to_string());
-    let signing_key = SigningKey::from_seed(**identity.gossip_seed()).map_err(|error| key(&error))?;
+    let key_error = |error: &dyn std::fmt::Display| MembershipError::Key(error.to_string());
+    let signing_key = SigningKey::from_seed(**identity.gossip_seed()).map_err(|error| key_error(&error))?;
     let keyring = initial_keyring(identity, on_disk, owners)?;
+
     let gossip = Config {
         identity: MemberIdentity {
             node_id: identity.node_id(),
@@ -510,11 +511,15 @@ fn initial_keyring(
     let keyring = Keyring::try_new(identity.group_keys()).map_err(|error| MembershipError::Key(error.to_string()))?;
     let mut keyring = keyring.with_administrators(identity.trust_domain().clone(), identity.administrators().to_vec());
     keyring.set_owners(owners);
-    let filed = identity.group_statement().and_then(|signed| SignedKeyring::decode(signed).ok());
+
+    let from_identity = identity.group_statement().and_then(|signed| SignedKeyring::decode(signed).ok());
     let keys = identity.group_keys().into_iter();
     let keys = keys.map(|(epoch, key)| GroupKey { epoch, key: key.to_vec().into() }).collect();
-    let filed = filed.map(|signed| KeyringState { signed: Some(signed), keys });
-    for (state, place) in filed.iter().map(|state| (state, "identity")).chain(on_disk.iter().map(|s| (s, "data_dir"))) {
+    let from_identity = from_identity.map(|signed| KeyringState { signed: Some(signed), keys });
+
+    let identity_states = from_identity.iter().map(|state| (state, "identity"));
+    let disk_states = on_disk.iter().map(|state| (state, "data_dir"));
+    for (state, place) in identity_states.chain(disk_states) {
         if let Err(error) = keyring.restore(state) {
             tracing::warn!(place, %error, "a statement about the group keys is left out; peers tell what counts");
         }

@@ -118,20 +118,20 @@ impl JoinAttempts {
     pub(crate) fn current(&self, now: Instant) -> Vec<JoinAttempt> {
         let mut known = self.known.lock();
         known.retain(|_, known| now.saturating_duration_since(known.at) < RESULT_TTL);
-        let admission = |((seed, address), known): (&(String, Option<SocketAddr>), &LatestResult)| JoinAttempt {
+        let attempt = |((seed, address), known): (&(String, Option<SocketAddr>), &LatestResult)| JoinAttempt {
             seed: seed.clone(),
             address: *address,
             outcome: known.outcome.clone(),
             at: known.at,
         };
-        known.iter().map(admission).collect()
+        known.iter().map(attempt).collect()
     }
 
     /// Reason why this node cannot join, if every responder refuses it. A node that `has_members` is in its mesh: a
     /// peer of another mesh does not count then.
     pub(crate) fn refusal(&self, has_members: bool, now: Instant) -> Option<String> {
         let current = self.current(now);
-        if current.iter().any(|admission| admission.outcome == JoinOutcome::Admitted) {
+        if current.iter().any(|attempt| attempt.outcome == JoinOutcome::Admitted) {
             return None;
         }
         current.into_iter().find_map(|JoinAttempt { seed, outcome, .. }| {
@@ -166,7 +166,8 @@ mod tests {
 
     #[test]
     fn node_is_refused_while_every_responder_refuses_it() {
-        let (join_attempts, start) = (JoinAttempts::default(), Instant::now());
+        let join_attempts = JoinAttempts::default();
+        let start = Instant::now();
         let at = |port| Some(SocketAddr::from(([10, 0, 0, 1], port)));
         let on = |port, outcome, seconds| {
             join_attempts.on_result(format!("seed-{port}"), at(port), outcome, start + Duration::from_secs(seconds))
@@ -197,7 +198,8 @@ mod tests {
 
     #[test]
     fn failures_of_a_removed_seed_are_dropped() {
-        let (join_attempts, start) = (JoinAttempts::default(), Instant::now());
+        let join_attempts = JoinAttempts::default();
+        let start = Instant::now();
         let on = |seed: &str, address: Option<[u8; 4]>, outcome| {
             join_attempts.on_result(seed.to_owned(), address.map(|ip| SocketAddr::from((ip, 7947))), outcome, start)
         };
@@ -215,7 +217,8 @@ mod tests {
 
     #[test]
     fn rejected_certificate_of_a_peer_is_no_refusal_of_this_node() {
-        let (start, at) = (Instant::now(), SocketAddr::from(([10, 0, 0, 1], 7947)));
+        let start = Instant::now();
+        let at = SocketAddr::from(([10, 0, 0, 1], 7947));
         let refusal = |reason, has_members| {
             let join_attempts = JoinAttempts::default();
             let refused = RefusedCertificate { reason, detail: "it is so".to_owned() };
@@ -235,7 +238,8 @@ mod tests {
 
     #[test]
     fn refusal_with_changing_text_is_logged_once_a_minute() {
-        let (join_attempts, start) = (JoinAttempts::default(), Instant::now());
+        let join_attempts = JoinAttempts::default();
+        let start = Instant::now();
         let logged = |seconds: u64| {
             let refused = RefusedCertificate { reason: Refusal::Expired, detail: format!("{seconds} seconds ago") };
             let outcome = if seconds % 7 == 2 { Unreachable("no response".to_owned()) } else { Untrusted(refused) };
@@ -246,7 +250,8 @@ mod tests {
 
     #[test]
     fn number_of_results_is_limited() {
-        let (join_attempts, start) = (JoinAttempts::default(), Instant::now());
+        let join_attempts = JoinAttempts::default();
+        let start = Instant::now();
         (0..200).for_each(|port| {
             join_attempts.on_result(String::new(), Some(SocketAddr::from(([10, 0, 0, 1], port))), Admitted, start);
         });

@@ -27,7 +27,7 @@ use crate::shared::Shared;
 
 /// Maximum number of concurrent join attempts with members. The engine requests skipped ones again.
 const MAX_JOINS: usize = 64;
-/// The same while this node is short of CPU time.
+/// Maximum number of concurrent join attempts while this node is short of CPU time.
 const MAX_OVERLOADED_JOINS: usize = 8;
 /// Maximum number of members that a node behind NAT joins at a time.
 const TUNNEL_BATCH: usize = 16;
@@ -106,6 +106,7 @@ impl Joins {
         if !self.joining.insert(at) {
             return;
         }
+
         let joiner = Arc::clone(&self.joiner);
         tokio::spawn(async move {
             match joiner.join(at, node).await {
@@ -202,10 +203,12 @@ impl Joiner {
         let addresses = self.resolver.addresses(seed).await;
         let mut best = if addresses.is_empty() { SeedOutcome::Unreachable } else { SeedOutcome::AlreadyMember };
         self.on_seed_resolved(seed, &addresses);
+
         for at in addresses.into_iter().filter(|at| !self.is_live_member_at(*at)) {
             let joiner = Arc::clone(self);
             dials.spawn(async move { (at, joiner.join(at, None).await) });
         }
+
         while let Some(Ok((at, outcome))) = dials.join_next().await {
             best = best.max(match outcome {
                 Ok(()) => {
@@ -219,16 +222,24 @@ impl Joiner {
                 }
                 Err(error) => {
                     self.on_seed_failed(seed, at, &error);
-                    match error {
-                        _ if is_refused_for(&error, &JoinRefusal::TooOften) => SeedOutcome::Unreachable,
-                        RequestError::Response(_) | RequestError::RefusedHere(_) => SeedOutcome::Refused,
-                        _ if self.shared.member_index.load().by_address.contains_key(&at) => SeedOutcome::MemberDown,
-                        _ => SeedOutcome::Unreachable,
-                    }
+                    self.outcome_of_failure(at, &error)
                 }
             });
         }
         best
+    }
+
+    /// The outcome of a failed attempt to join through the seed at this address.
+    fn outcome_of_failure(&self, at: SocketAddr, error: &RequestError) -> SeedOutcome {
+        if is_refused_for(error, &JoinRefusal::TooOften) {
+            return SeedOutcome::Unreachable;
+        }
+        if matches!(error, RequestError::Response(_) | RequestError::RefusedHere(_)) {
+            return SeedOutcome::Refused;
+        }
+
+        let is_member = self.shared.member_index.load().by_address.contains_key(&at);
+        if is_member { SeedOutcome::MemberDown } else { SeedOutcome::Unreachable }
     }
 
     /// A seed was resolved. Addresses of live members and of this node are not dialed.
@@ -257,6 +268,7 @@ impl Joiner {
             // This node refuses the peer, not the other way round. The log and `starling check` name it elsewhere.
             return tracing::debug!(%seed, %at, %error, "no admission by seed");
         }
+
         let refusal = refusal(error);
         if refusal.is_some() {
             self.shared.counters.count_rejected(
@@ -266,8 +278,8 @@ impl Joiner {
         }
         let is_refused = matches!(refusal, Some(JoinOutcome::Refused { .. }));
         let outcome = refusal.unwrap_or_else(|| JoinOutcome::Unreachable(error.to_string()));
-        let log = self.shared.join_attempts.on_result(seed.to_string(), Some(at), outcome, Instant::now());
-        match (log, is_refused) {
+        let should_log = self.shared.join_attempts.on_result(seed.to_string(), Some(at), outcome, Instant::now());
+        match (should_log, is_refused) {
             (true, true) => {
                 tracing::error!(%seed, %at, reason = %error, "a seed refuses this node (logged once a minute)");
             }
@@ -282,8 +294,8 @@ impl Joiner {
     fn on_member_join_failed(&self, at: SocketAddr, error: &RequestError) {
         let Some(outcome) = refusal(error) else { return };
         let is_refused = matches!(outcome, JoinOutcome::Refused { .. });
-        let log = self.shared.join_attempts.on_result(at.to_string(), Some(at), outcome, Instant::now());
-        match (log, is_refused) {
+        let should_log = self.shared.join_attempts.on_result(at.to_string(), Some(at), outcome, Instant::now());
+        match (should_log, is_refused) {
             (true, true) => tracing::warn!(%at, reason = %error, "a member refuses this node (logged once a minute)"),
             (true, false) => {
                 tracing::warn!(%at, reason = reason(error), "this node refuses the certificate of a member (logged once a minute)");
@@ -320,7 +332,7 @@ fn refusal(error: &RequestError) -> Option<JoinOutcome> {
     }
 }
 
-/// Without the age of a certificate, since the error may be some minutes old.
+/// The reason of a failure for the log. Leaves out the age of a certificate, since the error may be some minutes old.
 fn reason(error: &RequestError) -> String {
     match error {
         RequestError::Connect(ConnectError::Untrusted(refused)) => match refused.reason {

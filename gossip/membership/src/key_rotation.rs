@@ -48,7 +48,7 @@ pub enum StepError {
 pub struct SignedStatement {
     /// The decoded statement.
     pub statement: KeyringStatement,
-    /// As it was signed; `None` at revision 0.
+    /// The statement as it was signed; `None` at revision 0.
     pub signed: Option<SignedKeyring>,
 }
 
@@ -62,6 +62,7 @@ impl SignedStatement {
         let malformed = |_| StatementError::Malformed("no statement");
         let stored = stored.transpose().map_err(malformed);
         let stored = stored.map_err(|error| StepError::Untrusted { place: "group.signed", error })?;
+
         let open = |place, signed: Option<&SignedKeyring>| {
             let opened = signed.map(|signed| {
                 let statement =
@@ -70,7 +71,9 @@ impl SignedStatement {
             });
             opened.transpose().map_err(|error| StepError::Untrusted { place, error })
         };
-        let (stored, published) = (open("group.signed", stored.as_ref())?, open("the mesh", from_mesh)?);
+
+        let stored = open("group.signed", stored.as_ref())?;
+        let published = open("the mesh", from_mesh)?;
         let higher = match (stored, published) {
             (Some(stored), Some(published)) if stored.statement.revision > published.statement.revision => Some(stored),
             (stored, None) => stored,
@@ -92,11 +95,13 @@ impl SignedStatement {
         let keys = &self.statement.keys;
         let newest = keys.last().map(|key| key.epoch);
 
-        match keys.len() {
-            1 => &[Step::Install, Step::Use(None), Step::Remove(None)],
-            _ if newest == Some(self.statement.in_use) => &[Step::Remove(None)],
-            _ => &[Step::Use(None), Step::Remove(None)],
+        if keys.len() == 1 {
+            return &[Step::Install, Step::Use(None), Step::Remove(None)];
         }
+        if newest == Some(self.statement.in_use) {
+            return &[Step::Remove(None)];
+        }
+        &[Step::Use(None), Step::Remove(None)]
     }
 
     /// The epoch that a step applies to.
@@ -105,13 +110,13 @@ impl SignedStatement {
     /// If the step needs a second key and there is none.
     pub fn epoch_of(&self, step: Step) -> Result<u32, StepError> {
         let KeyringStatement { keys, in_use, next_epoch, .. } = &self.statement;
-        let other =
-            || keys.iter().map(|key| key.epoch).rfind(|epoch| epoch != in_use).ok_or(StepError::OnlyKey(*in_use));
         match step {
             Step::Install => Ok(*next_epoch),
             Step::Use(Some(epoch)) | Step::Remove(Some(epoch)) => Ok(epoch),
             Step::Use(None) => keys.last().map(|key| key.epoch).ok_or(StepError::OnlyKey(*in_use)),
-            Step::Remove(None) => other(),
+            Step::Remove(None) => {
+                keys.iter().map(|key| key.epoch).rfind(|epoch| epoch != in_use).ok_or(StepError::OnlyKey(*in_use))
+            }
         }
     }
 
@@ -231,10 +236,10 @@ mod tests {
         let directory = CaDirectory::new();
         let administrator = directory.open();
         let first = SignedStatement::find(&administrator, None).unwrap();
-        let [one, two] =
+        let [installed, reinstalled] =
             [(); 2].map(|()| first.step(&administrator, Step::Install).unwrap().state(&administrator).unwrap());
-        assert_eq!(one.keys, two.keys);
-        assert_eq!(one.keys.len(), 2);
+        assert_eq!(installed.keys, reinstalled.keys);
+        assert_eq!(installed.keys.len(), 2);
     }
 
     #[test]

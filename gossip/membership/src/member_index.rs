@@ -30,29 +30,31 @@ impl MemberIndex {
         let mut member_index = Self::default();
         for (id, member) in &view.members {
             let address = member.address.quic();
-            let up = member.state.is_up();
+            let is_up = member.state.is_up();
             // A member that is down keeps its name and address only until another member uses them.
-            if up || !member_index.by_name.contains_key(&member.spiffe) {
+            if is_up || !member_index.by_name.contains_key(&member.spiffe) {
                 member_index.by_name.insert(member.spiffe.clone(), *id);
             }
-            if up || !member_index.by_address.contains_key(&address) {
-                member_index.by_address.insert(address, up.then(|| member.spiffe.clone()));
+            if is_up || !member_index.by_address.contains_key(&address) {
+                member_index.by_address.insert(address, is_up.then(|| member.spiffe.clone()));
             }
-            if up && *id != view.this {
+            if is_up && *id != view.this {
                 member_index.alive.push((*id, address));
             }
             member_index.by_id.insert(*id, member.address);
-            if up {
+            if is_up {
                 let owner = member_index.by_gossip_address.entry(member.address.gossip());
                 owner.and_modify(|owner| *owner = None).or_insert(Some(*id));
             }
         }
+
         for member in view.members.values().filter(|member| member.state != State::Alive) {
             let address = member.address.quic();
             if member.state == State::Suspect || member_index.expected_name_at(address).is_none() {
                 member_index.in_doubt.insert(address);
             }
         }
+
         for (id, address) in &member_index.by_id {
             member_index.by_gossip_address.entry(address.gossip()).or_insert(Some(*id));
         }

@@ -20,7 +20,7 @@ use starling_proto::mesh::v1::{self, control_push};
 
 use crate::member_index::SharedMemberIndex;
 
-/// A later packet is of no use to gossip.
+/// Timeout for sending a packet through a tunnel. A later packet is of no use to gossip.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum size of a packet in bytes, as for the gossip socket.
 const MAX_PACKET: usize = 2_048;
@@ -45,8 +45,12 @@ struct Tunnel {
 impl Tunnels {
     /// Call it on the runtime of the membership.
     pub(crate) fn new(members: &SharedMemberIndex) -> Self {
-        let (open, direct) = Default::default();
-        Self { members: Arc::clone(members), runtime: tokio::runtime::Handle::current(), open, direct }
+        Self {
+            members: Arc::clone(members),
+            runtime: tokio::runtime::Handle::current(),
+            open: Mutex::default(),
+            direct: Mutex::default(),
+        }
     }
 
     /// The member at the other end, and whether it connects from another IP address than it advertises.
@@ -67,6 +71,7 @@ impl Tunnels {
     pub(crate) fn on_packet(&self, connection: &Connection, bytes: Bytes) -> Option<Input> {
         let (node, is_translated) = self.member(connection)?;
         let is_new = !self.uses(connection);
+
         if connection.close_reason().is_none() {
             let tunnel = Tunnel { connection: connection.clone(), is_translated, has_failed: false };
             self.open.lock().insert(node, tunnel);
@@ -75,6 +80,7 @@ impl Tunnels {
         if is_new && bytes.is_empty() {
             self.push(connection, control_push::Kind::Gossip(Bytes::new()));
         }
+
         let from = self.members.load().gossip_address(node)?;
         (1..=MAX_PACKET).contains(&bytes.len()).then_some(Input::Datagram { from, bytes })
     }
@@ -82,16 +88,25 @@ impl Tunnels {
     /// Sends a gossip packet. Returns false if its destination has no tunnel.
     pub(crate) fn send(&self, to: SocketAddr, bytes: &Bytes) -> bool {
         let open = self.open.lock();
-        let tunnel = (!open.is_empty()).then(|| open.get(&self.members.load().at_gossip_address(to)?)).flatten();
-        tunnel.inspect(|tunnel| self.push(&tunnel.connection, control_push::Kind::Gossip(bytes.clone()))).is_some()
+        if open.is_empty() {
+            return false;
+        }
+
+        let Some(node) = self.members.load().at_gossip_address(to) else { return false };
+        let Some(tunnel) = open.get(&node) else { return false };
+        self.push(&tunnel.connection, control_push::Kind::Gossip(bytes.clone()));
+        true
     }
 
     /// Asks the member with this QUIC address to open a connection for requests. Returns false unless it is behind NAT.
     pub(crate) fn request_dial_back(&self, at: SocketAddr) -> bool {
-        let (open, members) = (self.open.lock(), self.members.load());
+        let open = self.open.lock();
+        let members = self.members.load();
         let is_at = |tunnel: &&Tunnel| members.address_of(tunnel.connection.peer()) == Some(at);
-        let tunnel = open.values().filter(|tunnel| tunnel.is_translated).find(is_at);
-        tunnel.inspect(|tunnel| self.push(&tunnel.connection, control_push::Kind::DialBack(v1::DialBack {}))).is_some()
+        let Some(tunnel) = open.values().filter(|tunnel| tunnel.is_translated).find(is_at) else { return false };
+
+        self.push(&tunnel.connection, control_push::Kind::DialBack(v1::DialBack {}));
+        true
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -136,7 +151,9 @@ impl Tunnels {
     /// If this node is behind NAT: the members that it has to join, because they cannot dial it. A random sample, so that
     /// unreachable ones do not keep the others waiting.
     pub(crate) fn members_to_join(&self, limit: usize) -> Vec<(NodeId, SocketAddr)> {
-        let (open, mut direct, members) = (self.open.lock(), self.direct.lock(), self.members.load());
+        let open = self.open.lock();
+        let mut direct = self.direct.lock();
+        let members = self.members.load();
         if open.values().all(|tunnel| tunnel.is_translated) {
             return Vec::new();
         }
@@ -145,7 +162,7 @@ impl Tunnels {
         missing.copied().sample(&mut rand::rng(), limit)
     }
 
-    /// One of them was joined. A tunnel that follows overrides this.
+    /// A member from [`Self::members_to_join`] was joined, so it counts as direct until it opens a tunnel.
     pub(crate) fn on_joined(&self, node: NodeId) {
         if !self.open.lock().contains_key(&node) {
             self.direct.lock().insert(node);

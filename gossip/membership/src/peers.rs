@@ -126,6 +126,7 @@ impl Peers {
             control_request::Kind::Ping(ping) if ping.suspected => DialPurpose::Suspect,
             _ => DialPurpose::Gossip,
         };
+
         let request = v1::ControlRequest { kind: Some(kind) };
         let connection = self.pool.connection(at, purpose).await?;
         match self.request_on(&connection, &request).await {
@@ -205,6 +206,7 @@ impl Peers {
             () = self.commands.stop.cancelled() => Err(RequestError::Stopped),
         };
         drop(outstanding);
+
         if matches!(
             outcome,
             Err(RequestError::Silent
@@ -217,7 +219,7 @@ impl Peers {
         outcome
     }
 
-    /// The member that a peer is.
+    /// The id of a peer, if it is a member.
     pub(crate) fn member_id(&self, peer: &PeerIdentity) -> Option<NodeId> {
         self.member_index.load().of_peer(peer).map(|(node, _)| node)
     }

@@ -53,7 +53,7 @@ impl PreviousMembers {
         self.records.remove(&node);
     }
 
-    /// Adds these members to a snapshot. Removes those that the engine knows.
+    /// Adds these members to a snapshot, and forgets the members that the engine knows.
     pub(super) fn add_to(&mut self, mut snapshot: Snapshot) -> Snapshot {
         for member in &snapshot.members {
             self.members.remove(&member.id);
@@ -62,8 +62,8 @@ impl PreviousMembers {
         snapshot
     }
 
-    /// Removes and returns the records of one member that is up again, without those from before its restart: it registers
-    /// its services again then.
+    /// Removes and returns the records of one member that is up again. Records from before its restart are left out, because
+    /// a restarted member registers its services again.
     pub(super) fn take_records(&mut self, view: &View) -> Option<(NodeId, Records)> {
         let member =
             self.records.keys().find_map(|owner| view.members.get(owner).filter(|member| member.state.is_up()))?;

@@ -19,10 +19,10 @@ const MAX_NONCES: usize = 256;
 /// Reads of one route with one key are logged once in this time, since `tap` and the dashboard poll.
 const LOG_INTERVAL: Duration = Duration::from_mins(1);
 
-/// What this node needs to respond.
+/// The state for responding to reads by other nodes.
 #[derive(Default)]
 pub(crate) struct RemoteReads {
-    /// Id of this node, and what responds.
+    /// Id of this node, and the reader that responds to administrators.
     reader: OnceLock<(NodeId, AdminReader)>,
     history: OnceLock<HistoryReader>,
     nonces: Mutex<VecDeque<[u8; 32]>>,
@@ -47,12 +47,12 @@ impl RemoteReads {
         found.is_some_and(|index| nonces.remove(index).is_some())
     }
 
-    /// Sets what responds to administrators. Only the first call counts.
+    /// Sets the reader that responds to administrators. Only the first call counts.
     pub(crate) fn set_reader(&self, this: NodeId, reader: AdminReader) {
         _ = self.reader.set((this, reader));
     }
 
-    /// Sets what responds to queries of the history. Only the first call counts.
+    /// Sets the reader that responds to queries of the history. Only the first call counts.
     pub(crate) fn set_history(&self, reader: HistoryReader) {
         _ = self.history.set(reader);
     }
@@ -87,12 +87,14 @@ impl RemoteReads {
             let nonce = self.add_nonce().to_vec().into();
             return control_response::Kind::Remote(v1::RemoteResponse { nonce, ..v1::RemoteResponse::default() });
         }
+
         let refused = |detail: &str| {
             counters.count_rejected("remote-read", "refused");
             control_response::Kind::Error(v1::ControlError { code: "denied".to_owned(), detail: detail.to_owned() })
         };
         let Some((this, reader)) = self.reader.get() else { return refused("the node starts") };
         let Some(key) = read.key[..].try_into().ok().map(PublicKey) else { return refused("the key is invalid") };
+
         let message = read_message(&read.nonce, *this, &read.path);
         if !self.spend(&read.nonce) || !key.verify(&message, &read.signature) {
             return refused("the signature is invalid");
@@ -100,6 +102,7 @@ impl RemoteReads {
         if !store.may_read(key, &read.path) {
             return refused("this key may not read here");
         }
+
         self.log(key, &read.path);
         let (status, body) = reader(read.path, store.readable_namespaces(key)).await;
         control_response::Kind::Remote(v1::RemoteResponse { status: status.into(), body, nonce: Bytes::new() })
@@ -117,10 +120,10 @@ pub type HistoryReader =
 /// Why another node was not read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RemoteReadError {
-    /// It responded, and refuses or does not know the request.
+    /// The node responded, but refuses or does not know the request.
     #[error("{0}")]
     Refused(String),
-    /// It does not respond.
+    /// The node does not respond.
     #[error("{0}")]
     Unreachable(String),
 }

@@ -1,4 +1,4 @@
-//! Changes on trial: since when, and which are over.
+//! Changes on trial: when each began, and which are over.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,7 +14,7 @@ use crate::data_dir::{TRIALS, read_limited};
 
 /// Maximum size of the file, in bytes. A line has some 150.
 const MAX_FILE: u64 = 8 << 20;
-/// Maximum interval of looking at the clocks while a trial runs: somebody may set them.
+/// Maximum interval between two checks of the clocks while a trial runs, because they may be set at any time.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Changes on trial at this host: when they arrived, which are over, and how many requests met them. The first two are on
@@ -41,8 +41,8 @@ impl Trials {
         Self { path, arrivals, requests: Mutex::default(), writing: Mutex::default() }
     }
 
-    /// Looks at new documents. A trial that has arrived is on disk when this returns; if it cannot be written, it does not
-    /// begin here. The same holds for `faults`.
+    /// Records the trials in new documents. A trial that has arrived is on disk when this returns; if it cannot be written,
+    /// it does not begin here. The same holds for `faults`.
     pub async fn update(self: &Arc<Self>, store: &Store, faults: &[Period]) {
         let (is_changed, new) = {
             let mut arrivals = self.arrivals.lock();
@@ -53,6 +53,7 @@ impl Trials {
         if !is_changed {
             return;
         }
+
         let this = Arc::clone(self);
         let written = tokio::task::spawn_blocking(move || this.write()).await;
         if !written.unwrap_or(false) {
@@ -74,13 +75,13 @@ impl Trials {
         let has_ended = self.arrivals.lock().expire(&now());
         if has_ended {
             let this = Arc::clone(self);
-            // Nobody waits for the disk: the version before holds at once.
+            // The write is not awaited: the previous version takes effect at once.
             tokio::task::spawn_blocking(move || this.write());
         }
         has_ended
     }
 
-    /// Does a trial run? It may be for other hosts.
+    /// Whether a trial is running. It may be for other hosts.
     #[must_use]
     pub fn is_running(&self, trial: Hash) -> bool {
         self.arrivals.lock().is_running(trial)
@@ -107,7 +108,7 @@ impl Trials {
 
 fn now() -> HostTime {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-    // Also counts while the host sleeps.
+    // This uptime also counts while the host sleeps.
     let uptime = read("/proc/uptime").split(' ').next().and_then(|seconds| seconds.parse().ok());
     let uptime = uptime.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok()).unwrap_or_default();
     let boot = read("/proc/sys/kernel/random/boot_id").trim().to_owned();
@@ -123,7 +124,8 @@ mod tests {
 
     /// A mesh in which a new policy is tried for a minute.
     fn store() -> Store {
-        let (owner, domain) = (SigningKey::from_seed(&[1; 32]), "demo.example".parse().unwrap());
+        let owner = SigningKey::from_seed(&[1; 32]);
+        let domain = "demo.example".parse().unwrap();
         let mut store = Store::new(domain, vec![owner.public_key()], None);
         let mesh =
             format!(r#"{{"term": 1, "owner": "{0}", "recovery": "{0}", "authorities": []}}"#, owner.public_key());
@@ -142,7 +144,8 @@ mod tests {
 
     #[tokio::test]
     async fn trial_goes_on_after_a_restart_and_does_not_begin_if_its_arrival_cannot_be_written() {
-        let (dir, store) = (tempfile::tempdir().unwrap(), store());
+        let dir = tempfile::tempdir().unwrap();
+        let store = store();
         let id = store.trials().next().unwrap().id;
         let trials = Arc::new(Trials::open(dir.path()));
         trials.update(&store, &[]).await;

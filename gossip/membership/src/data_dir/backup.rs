@@ -1,5 +1,5 @@
-//! What a node on a new disk needs to continue a mesh that has lost all other nodes: the signed documents, and the hosts
-//! outside its cluster.
+//! The backup that a node on a new disk needs to continue a mesh that has lost all other nodes: the signed documents, and
+//! the hosts outside its cluster.
 
 use std::io;
 use std::path::Path;

@@ -23,7 +23,7 @@ pub(crate) fn if_writable<T>(written: io::Result<T>) -> io::Result<Option<T>> {
 /// Reads a file. Empty if it does not exist, or if it is longer than `limit` bytes and therefore not written by a node.
 pub(crate) fn read_limited(path: &Path, limit: u64) -> io::Result<Vec<u8>> {
     match fs::metadata(path) {
-        Ok(about) if about.len() > limit => Ok(Vec::new()),
+        Ok(metadata) if metadata.len() > limit => Ok(Vec::new()),
         Ok(_) => fs::read(path),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(error),
@@ -50,13 +50,18 @@ pub(super) struct Log<'a> {
 
 /// Encodes a record. `None` if the payload is larger than [`MAX_PAYLOAD`].
 pub(super) fn log_record(payload: &[u8]) -> Option<Vec<u8>> {
-    let len = u32::try_from(payload.len()).ok().filter(|_| payload.len() <= MAX_PAYLOAD)?;
+    if payload.len() > MAX_PAYLOAD {
+        return None;
+    }
+
+    let len = u32::try_from(payload.len()).ok()?;
     Some([&len.to_be_bytes()[..], &checksum(payload), payload].concat())
 }
 
 /// Reads a log up to the first damaged or incomplete record.
 pub(super) fn read_log(log: &[u8]) -> Log<'_> {
-    let (mut payloads, mut whole) = (Vec::new(), 0);
+    let mut payloads = Vec::new();
+    let mut whole = 0;
     while let Some(payload) = first_payload(&log[whole..]) {
         payloads.push(payload);
         whole += RECORD_HEADER_LEN + payload.len();
@@ -73,7 +78,11 @@ fn checksum(payload: &[u8]) -> [u8; 8] {
 fn first_payload(log: &[u8]) -> Option<&[u8]> {
     let (header, rest) = log.split_at_checked(RECORD_HEADER_LEN)?;
     let len = u32::from_be_bytes(header[..4].try_into().ok()?) as usize;
-    let payload = rest.get(..len).filter(|_| len <= MAX_PAYLOAD)?;
+    if len > MAX_PAYLOAD {
+        return None;
+    }
+
+    let payload = rest.get(..len)?;
     (header[4..] == checksum(payload)).then_some(payload)
 }
 
@@ -84,15 +93,16 @@ mod tests {
 
     #[test]
     fn log_ends_at_first_damaged_record() {
-        let (one, two) = (log_record(b"one").unwrap(), log_record(b"").unwrap());
-        let log = [one.clone(), two].concat();
+        let first = log_record(b"one").unwrap();
+        let second = log_record(b"").unwrap();
+        let log = [first.clone(), second].concat();
         assert_eq!(read_log(&log), Log { payloads: vec![b"one", b""], whole: log.len() });
         for end in 0..log.len() {
-            let payloads: Vec<&[u8]> = if end < one.len() { vec![] } else { vec![b"one"] };
-            let whole = if end < one.len() { 0 } else { one.len() };
+            let payloads: Vec<&[u8]> = if end < first.len() { vec![] } else { vec![b"one"] };
+            let whole = if end < first.len() { 0 } else { first.len() };
             assert_eq!(read_log(&log[..end]), Log { payloads, whole }, "cut at {end}");
         }
-        for at in one.len()..log.len() {
+        for at in first.len()..log.len() {
             let mut damaged = log.clone();
             damaged[at] ^= 1;
             assert_eq!(read_log(&damaged).payloads, [b"one"], "byte {at}");

@@ -33,11 +33,13 @@ impl KeyringFile {
             Ok(file)
         });
         let file = if_writable(file)?;
-        let length = std::fs::metadata(path).map_or(0, |about| about.len());
+
+        let length = std::fs::metadata(path).map_or(0, |metadata| metadata.len());
         let bytes = Zeroizing::new(read_limited(path, MAX_FILE)?);
         let stored = read_log(&bytes);
         let states: Vec<KeyringState> =
             stored.payloads.iter().filter_map(|payload| KeyringState::decode(*payload).ok()).collect();
+
         let mut this = Self { path: path.to_owned(), file, epochs: states.last().map(epochs).unwrap_or_default() };
         if states.len() > 1 || stored.whole as u64 != length {
             if_writable(this.rewrite(states.last()))?;
@@ -47,9 +49,9 @@ impl KeyringFile {
 
     /// Writes the current keys. They are on disk when this returns.
     pub(super) fn write(&mut self, state: &KeyringState) -> io::Result<()> {
-        let now = epochs(state);
+        let new_epochs = epochs(state);
         match self.file.take() {
-            Some(mut file) if self.epochs.iter().all(|epoch| now.contains(epoch)) => {
+            Some(mut file) if self.epochs.iter().all(|epoch| new_epochs.contains(epoch)) => {
                 file.write_all(&record(state)?)?;
                 file.sync_data()?;
                 self.file = Some(file);
@@ -57,7 +59,7 @@ impl KeyringFile {
             // A key was removed: delete it from the disk, too.
             _ => self.rewrite(Some(state))?,
         }
-        self.epochs = now;
+        self.epochs = new_epochs;
         Ok(())
     }
 

@@ -20,7 +20,7 @@ use super::file::{if_writable, read_limited};
 /// Maximum size in bytes. A longer file was not written by a node; 500 members with many changes use less.
 const MAX_FILE: u64 = 16 << 20;
 /// The file is compacted at start if it has more lines per member.
-const MIN_STALE_BYTES: usize = 4;
+const MAX_LINES_PER_MEMBER: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct MembersFile {
@@ -35,21 +35,25 @@ impl MembersFile {
     pub(super) fn open(path: &Path) -> io::Result<(Self, Vec<SnapshotMember>)> {
         let text = read_limited(path, MAX_FILE)?;
         let (written, lines) = parse_all(&text);
+
         let is_incomplete = text.last().is_some_and(|last| *last != b'\n');
-        let is_long = is_incomplete || lines > MIN_STALE_BYTES * (written.len() + 8) || text.is_empty();
+        let is_long = is_incomplete || lines > MAX_LINES_PER_MEMBER * (written.len() + 8) || text.is_empty();
         let has_removed = text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"-"));
         let file =
             if is_long || has_removed { rewrite(path, &written) } else { OpenOptions::new().append(true).open(path) };
+
         let members = written.values().cloned().collect();
         Ok((Self { path: path.to_owned(), file: if_writable(file)?, written }, members))
     }
 
     /// Appends the differences to the last update.
     pub(super) fn update(&mut self, members: &[SnapshotMember]) -> io::Result<()> {
-        let now: BTreeMap<NodeId, SnapshotMember> = members.iter().map(|m| (m.id, m.clone())).collect();
-        let changed = now.values().filter(|member| self.written.get(&member.id) != Some(member)).map(member_line);
-        let gone = self.written.keys().filter(|id| !now.contains_key(id)).map(|id| format!("- {id} .\n"));
+        let current: BTreeMap<NodeId, SnapshotMember> =
+            members.iter().map(|member| (member.id, member.clone())).collect();
+        let changed = current.values().filter(|member| self.written.get(&member.id) != Some(member)).map(member_line);
+        let gone = self.written.keys().filter(|id| !current.contains_key(id)).map(|id| format!("- {id} .\n"));
         let lines: String = changed.chain(gone).collect();
+
         // After an error the file may end with a part of a line, so it is replaced.
         self.file = Some(match self.file.take() {
             Some(file) if lines.is_empty() => file,
@@ -58,9 +62,9 @@ impl MembersFile {
                 file.sync_data()?;
                 file
             }
-            None => rewrite(&self.path, &now)?,
+            None => rewrite(&self.path, &current)?,
         });
-        self.written = now;
+        self.written = current;
         Ok(())
     }
 }
@@ -72,12 +76,17 @@ pub(super) fn read(path: &Path) -> io::Result<Vec<SnapshotMember>> {
 
 /// The members, and the number of lines.
 fn parse_all(text: &[u8]) -> (BTreeMap<NodeId, SnapshotMember>, usize) {
-    let (mut members, mut lines) = (BTreeMap::new(), 0);
+    let mut members = BTreeMap::new();
+    let mut lines = 0;
     for line in String::from_utf8_lossy(text).lines() {
         lines += 1;
         match parse(line) {
-            Some(Line::Member(member)) => drop(members.insert(member.id, member)),
-            Some(Line::Removed(id)) => drop(members.remove(&id)),
+            Some(Line::Member(member)) => {
+                members.insert(member.id, member);
+            }
+            Some(Line::Removed(id)) => {
+                members.remove(&id);
+            }
             None => {}
         }
     }
@@ -85,8 +94,8 @@ fn parse_all(text: &[u8]) -> (BTreeMap<NodeId, SnapshotMember>, usize) {
 }
 
 fn rewrite(path: &Path, members: &BTreeMap<NodeId, SnapshotMember>) -> io::Result<File> {
-    let short: String = members.values().map(member_line).collect();
-    atomic_file::replace(path, short.as_bytes(), atomic_file::PUBLIC)?;
+    let compacted: String = members.values().map(member_line).collect();
+    atomic_file::replace(path, compacted.as_bytes(), atomic_file::PUBLIC)?;
     OpenOptions::new().append(true).open(path)
 }
 

@@ -20,7 +20,7 @@ pub(crate) struct MissingFile {
 }
 
 impl MissingFile {
-    /// Skips what it cannot read: the wait for these members begins again.
+    /// Reads the file. Unreadable lines are skipped, so the wait for their members begins again.
     pub(crate) fn open(data_dir: &Path) -> Self {
         let path = data_dir.join(NAME);
         let bytes = read_limited(&path, MAX_FILE).unwrap_or_default();

@@ -62,7 +62,8 @@ impl RecordsFile {
         values.retain(|_, records| records.iter().len() > 0);
 
         let file = if_writable(OpenOptions::new().create(true).append(true).open(path))?;
-        let length = file.as_ref().map_or(Ok(bytes.len() as u64), |file| file.metadata().map(|about| about.len()))?;
+        let length =
+            file.as_ref().map_or(Ok(bytes.len() as u64), |file| file.metadata().map(|metadata| metadata.len()))?;
         let mut this = Self { path: path.to_owned(), file, written: values.clone(), length };
         if log.whole as u64 != length || this.is_stale() {
             if_writable(this.rewrite())?;

@@ -1,4 +1,4 @@
-//! Sends and receives gossip packets. Those for members behind NAT leave through their tunnels.
+//! Sends and receives gossip packets. Packets for members behind NAT leave through their tunnels.
 
 use std::io;
 use std::net::SocketAddr;

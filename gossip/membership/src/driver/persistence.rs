@@ -1,5 +1,5 @@
-//! The state that outlasts a restart: writes that of this run, and keeps that of the last run until its members have
-//! returned or are given up.
+//! The state that outlasts a restart. Writes the state of this run, and keeps the state of the last run until its members
+//! have returned or are given up.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -149,7 +149,7 @@ impl Persistence {
         true
     }
 
-    /// Returns the previous members that will not return. Asks the member at `peer` about those that are missing.
+    /// Returns the previous members that will not return. Asks the member at `peer` about the missing members.
     pub(super) fn sweep_missing_members(&mut self, view: &View, peer: SocketAddr, now: Instant) -> Vec<NodeId> {
         let mut missing: Vec<NodeId> = self.previous_members.missing(view).map(|member| member.id).collect();
         let mut gone = self.previous_members.gone(view);

@@ -36,9 +36,9 @@ use crate::seed_resolver::Resolver;
 
 /// Timeout of a connection. An enroller may be far away.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time for which a host that joins tries again while nobody responds: its network may be new, too.
+/// Time for which a joining host retries while no node responds: its network may be new, too.
 const UNREACHABLE_FOR: Duration = Duration::from_secs(10);
-/// The same while the enrollers are busy, because many hosts join at once.
+/// Time for which a joining host retries while the enrollers are busy, because many hosts join at once.
 const BUSY_FOR: Duration = Duration::from_mins(1);
 /// Time between two attempts. Doubles up to the maximum, with jitter.
 const RETRY_DELAY: std::ops::Range<Duration> = Duration::from_millis(250)..Duration::from_secs(5);
@@ -46,8 +46,8 @@ const NO_MESH: &str = "the identity names no Mesh document, so the mesh had no e
                        `documents` from another host, or issue it again with `starling ca issue --force`";
 /// Time between the first requests to two seeds. The first response is usually enough, so the others are not asked.
 const SEED_SPACING: Duration = Duration::from_millis(200);
-/// Time for the responses of other seeds, if nobody has said which version of the `Mesh` document is current.
-const OTHER_SEEDS: Duration = Duration::from_secs(1);
+/// Time to wait for the responses of other seeds, if the current version of the `Mesh` document is not known.
+const OTHER_SEEDS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Asks enrollers for certificates. Needs no identity.
 pub struct EnrollClient {
@@ -63,13 +63,14 @@ impl EnrollClient {
         Ok(Self { dialer, resolver: Resolver::new(local) })
     }
 
-    /// Joins the mesh: gets a certificate and writes a whole identity. Tries again for some time while nobody responds, and
+    /// Joins the mesh: gets a certificate and writes a whole identity. Retries for some time while no node responds, and
     /// longer while the enrollers are busy.
     ///
     /// # Errors
-    /// If no enroller issues one. Nothing is written then but a gossip key.
+    /// If no enroller issues a certificate. Only a gossip key is written in that case.
     pub async fn join(&self, request: &JoinRequest<'_>) -> Result<Enrolled, EnrollError> {
-        let (token, grant) = (request.token, request.token.grant());
+        let token = request.token;
+        let grant = request.token.grant();
         let seeds = grant.seeds.iter().filter_map(|seed| seed.parse().ok()).collect::<Vec<Seed>>();
         let join = async |gossip: SigningKey| {
             let store = Store::new(grant.mesh.clone(), Vec::new(), Some(grant.fingerprint));
@@ -80,17 +81,17 @@ impl EnrollClient {
         };
 
         if is_renamed(request) {
-            let mut enrolled = patiently(async || join(NewIdentity::next_gossip_key(request.dir)?).await).await?;
+            let mut enrolled = with_retries(async || join(NewIdentity::next_gossip_key(request.dir)?).await).await?;
             enrolled.files = enrolled.files.with_token_id(grant.id());
             NewIdentity::use_next_key(request.dir, &enrolled.files)?;
             return Ok(enrolled);
         }
 
-        let mut enrolled = match patiently(async || join(gossip_key(request.dir)?).await).await {
+        let mut enrolled = match with_retries(async || join(gossip_key(request.dir)?).await).await {
             // The key is revoked. The token lets the host in with another one.
             Err(EnrollError::Refused { code, .. }) if code == "certificate" && request.replace_revoked_key => {
                 NewIdentity::write_gossip_key(request.dir, &SigningKey::generate())?;
-                patiently(async || join(gossip_key(request.dir)?).await).await
+                with_retries(async || join(gossip_key(request.dir)?).await).await
             }
             enrolled => enrolled,
         }?;
@@ -115,7 +116,8 @@ impl EnrollClient {
             let name = &service_account::read_node_name(token, is_node_agent).unwrap_or_else(|| name.to_owned());
             self.enroll(name, &mesh, &keys, proof, &addresses).await
         };
-        let enrolled = patiently(join).await?;
+
+        let enrolled = with_retries(join).await?;
         enrolled.files.write(dir)?;
         Ok(enrolled)
     }
@@ -123,13 +125,14 @@ impl EnrollClient {
     /// Renews the certificate of an identity. Writes nothing.
     ///
     /// # Errors
-    /// If no enroller issues one.
+    /// If no enroller issues a certificate.
     pub async fn renew(&self, request: RenewRequest) -> Result<Enrolled, EnrollError> {
         let RenewRequest { certificate, gossip_key, key, documents, seeds } = request;
         let (node, _) = read_name_and_services(&certificate).map_err(|error| EnrollError::Identity(error.detail))?;
         let fingerprint = first_hash(&documents).ok_or_else(|| EnrollError::Identity(NO_MESH.to_owned()))?;
         let mut store = Store::new(domain_of(&certificate)?, Vec::new(), Some(fingerprint));
         store.merge(documents, clock::now_secs());
+
         let mesh = self.find_mesh(&seeds, store, fingerprint, Some((0, 0)), &[]).await?;
         let keys = EnrollmentKeys { gossip: gossip_key, certificate: SigningKey::generate(), proof: key };
         let proof = enrollment_content::Proof::Certificate(certificate);
@@ -151,7 +154,9 @@ impl EnrollClient {
             certificate_key: Bytes::copy_from_slice(&keys.certificate.public_key().0),
             proof: Some(proof),
         };
-        let (mut refused, mut failures) = (None::<EnrollError>, Failures::default());
+        let mut refused: Option<EnrollError> = None;
+        let mut failures = Failures::default();
+
         for (key, at) in &mesh.enrollers {
             match self.ask(mesh, *key, *at, &content, keys).await {
                 Ok((enrolled, peer)) => {
@@ -159,16 +164,17 @@ impl EnrollClient {
                     return Ok(Enrolled { peer, enroller: *at, files });
                 }
                 Err(RequestError::Response(v1::ControlError { code, detail })) => {
-                    // Another enroller may be wrong about itself only.
-                    if !refused.as_ref().is_some_and(EnrollError::is_of_request) {
+                    // Keep a refusal that is about the request. Other refusals may concern only the enroller that sent them.
+                    if !refused.as_ref().is_some_and(EnrollError::is_about_request) {
                         refused = Some(EnrollError::Refused { code, detail });
                     }
                 }
                 Err(error) => failures.add(*at, &error),
             }
         }
+
         Err(match refused {
-            Some(refused) if refused.is_of_request() || !failures.is_busy() => refused,
+            Some(refused) if refused.is_about_request() || !failures.is_busy() => refused,
             _ => failures.into_error(),
         })
     }
@@ -187,11 +193,13 @@ impl EnrollClient {
         let fingerprint = mesh.store.first_fingerprint().unwrap_or(Hash([0; 32]));
         let known: Vec<&Document> = mesh.store.mesh_documents().collect();
         let (connection, response) = self.ask_mesh(at, expected, &known, fingerprint).await?;
+
         if let Some(ahead) = minutes_ahead(response.clock) {
             let how = if ahead < 0 { "ahead of" } else { "behind" };
             let detail = format!("the clock of the enroller {at} is {} minutes {how} this host's", ahead.abs());
             return Err(refused("clock", detail));
         }
+
         let challenge = response.challenge[..].try_into().map_err(|_| RequestError::UnexpectedResponse)?;
         let request = sign(content, keys, &Binding { enroller, challenge });
         let enroll_response::Kind::Enrolled(enrolled) =
@@ -199,6 +207,7 @@ impl EnrollClient {
         else {
             return Err(RequestError::UnexpectedResponse);
         };
+
         let certificate = CertificateDer::from(&enrolled.certificate[..]);
         let peer = mesh.trust.check(&certificate, &[], unix_time(SystemTime::now()), Role::Server);
         let peer = peer.and_then(|peer| {
@@ -219,9 +228,9 @@ impl EnrollClient {
 
     /// Gets the `Mesh` document from any seed, and the addresses of enrollers.
     ///
-    /// `at_least`: term and revision of a version that somebody trustworthy knew. An older one may name an enroller that was
-    /// removed since. `None`: the newest version of all seeds that respond counts. `trusted`: enrollers in that version, which
-    /// can be trusted although they know an older one.
+    /// - `at_least`: term and revision of a version known from a trusted source. An older version may name an enroller that
+    ///   was removed since. With `None`, the newest version among the responding seeds counts.
+    /// - `trusted`: enrollers in that version, which can be trusted even if they know only an older one.
     async fn find_mesh(
         &self,
         seeds: &[Seed],
@@ -230,12 +239,17 @@ impl EnrollClient {
         at_least: Option<(u64, u64)>,
         trusted: &[NodeId],
     ) -> Result<Mesh, EnrollError> {
-        let (mut enrollers, mut clocks, mut has_right_clock) = (Vec::new(), Vec::new(), false);
-        let (mut failures, mut until) = (Failures::default(), None);
-        let (addresses, known) = (self.addresses(seeds).await, store.clone());
+        let mut enrollers = Vec::new();
+        let mut clocks = Vec::new();
+        let mut has_right_clock = false;
+        let mut failures = Failures::default();
+        let mut until = None;
+        let addresses = self.addresses(seeds).await;
+        let known = store.clone();
         let known: Vec<&Document> = known.mesh_documents().collect();
         let spacing = if at_least.is_some() { SEED_SPACING } else { Duration::ZERO };
         let mut responses = self.ask_seeds(&addresses, &known, fingerprint, spacing);
+
         loop {
             let next = responses.next();
             let next = match until {
@@ -256,25 +270,29 @@ impl EnrollClient {
                 }
                 None => break,
             };
+
             merge(&mut store, response.documents);
             enrollers.extend(response.enrollers);
             if has_right_clock && !enrollers.is_empty() {
                 match at_least {
                     Some(version) if version_of(&store) >= version => break,
                     Some(_) => {}
-                    None => until = until.or_else(|| Some(Instant::now() + OTHER_SEEDS)),
+                    None => until = until.or_else(|| Some(Instant::now() + OTHER_SEEDS_TIMEOUT)),
                 }
             }
         }
         drop(responses);
+
         if !has_right_clock {
             return Err(if clocks.is_empty() { failures.into_error() } else { wrong_clock(clocks) });
         }
+
         let is_outdated = at_least.is_some_and(|version| version_of(&store) < version);
         let spec = store.mesh().map(|mesh| mesh.spec.clone());
         let Some(spec) = spec else { return Err(EnrollError::NoEnroller) };
         let trust = Trust::from_mesh(store.domain().clone(), &spec, store.revocations())
             .map_err(|error| EnrollError::Identity(format!("the authorities of the mesh cannot be used: {error}")))?;
+
         let found = enrollers.iter().filter_map(|identity| MemberIdentity::try_from(identity).ok());
         let found = found.filter(|member| !is_outdated || trusted.contains(&member.node_id));
         let mut found: Vec<_> =
@@ -282,6 +300,7 @@ impl EnrollClient {
         found.sort();
         found.dedup();
         found.shuffle(&mut rand::rng());
+
         if found.is_empty() {
             return Err(if is_outdated { EnrollError::Outdated } else { EnrollError::NoEnroller });
         }
@@ -290,7 +309,8 @@ impl EnrollClient {
 
     /// Name of the mesh with this fingerprint.
     async fn find_domain(&self, seeds: &[Seed], fingerprint: Hash) -> Result<TrustDomain, EnrollError> {
-        let (addresses, mut failures) = (self.addresses(seeds).await, Failures::default());
+        let addresses = self.addresses(seeds).await;
+        let mut failures = Failures::default();
         let mut responses = self.ask_seeds(&addresses, &[], fingerprint, SEED_SPACING);
         while let Some((at, response)) = responses.next().await {
             match response.map(|response| domain_in(&response.documents, fingerprint)) {
@@ -410,7 +430,7 @@ impl RenewRequest {
         Ok(self)
     }
 
-    /// Has the certificate ended?
+    /// Whether the certificate has expired.
     #[must_use]
     pub fn has_expired(&self) -> bool {
         validity(&self.certificate).is_some_and(|(_, not_after)| not_after <= SystemTime::now())
@@ -420,11 +440,11 @@ impl RenewRequest {
 /// A new certificate.
 #[derive(Debug)]
 pub struct Enrolled {
-    /// What the certificate says.
+    /// The contents of the certificate.
     pub peer: PeerIdentity,
     /// The enroller's address.
     pub enroller: SocketAddr,
-    /// The certificate with all that the node needs.
+    /// The certificate, with all other files of the identity.
     pub files: IdentityFiles,
 }
 
@@ -469,15 +489,18 @@ impl EnrollError {
         }
     }
 
-    /// Is the reason in the request, so that no enroller accepts it?
-    fn is_of_request(&self) -> bool {
+    /// Whether the request itself is the reason, so that no enroller would accept it.
+    fn is_about_request(&self) -> bool {
         matches!(self, Self::Refused { code, .. } if !matches!(&**code, "clock" | "no-enroller" | "internal"))
     }
 }
 
-/// Repeats an attempt to join that failed for a reason which passes.
-async fn patiently(mut attempt: impl AsyncFnMut() -> Result<Enrolled, EnrollError>) -> Result<Enrolled, EnrollError> {
-    let (started, mut delay) = (tokio::time::Instant::now(), RETRY_DELAY.start);
+/// Retries an attempt to join, with backoff, while it fails for a temporary reason.
+async fn with_retries(
+    mut attempt: impl AsyncFnMut() -> Result<Enrolled, EnrollError>,
+) -> Result<Enrolled, EnrollError> {
+    let started = tokio::time::Instant::now();
+    let mut delay = RETRY_DELAY.start;
     loop {
         let error = match attempt().await {
             Err(error) if started.elapsed() < error.lasts_for() => error,
@@ -524,7 +547,7 @@ fn domain_of(certificate: &[u8]) -> Result<TrustDomain, EnrollError> {
     starling_identity::certificate::read_domain(certificate).map_err(|error| EnrollError::Identity(error.detail))
 }
 
-/// The new certificate with what the node needs.
+/// The files of an identity with the new certificate.
 fn files(mesh: &Mesh, enrolled: &v1::Enrolled, keys: &EnrollmentKeys, seeds: &[String]) -> IdentityFiles {
     let identity = NewIdentity {
         certificate: &enrolled.certificate,
@@ -532,7 +555,7 @@ fn files(mesh: &Mesh, enrolled: &v1::Enrolled, keys: &EnrollmentKeys, seeds: &[S
         authorities: active_authorities(&mesh.spec),
         group_keys: &enrolled.keys,
         group_statement: enrolled.keyring.as_ref().map(Message::encode_to_vec),
-        // As the fingerprint confirms it: the enroller could name a key of its own.
+        // Taken from the document that the fingerprint confirms, because the enroller could name a key of its own.
         owner: mesh.spec.owner,
         documents: mesh.store.mesh_documents().collect(),
         seeds,
@@ -545,7 +568,7 @@ fn active_authorities(spec: &MeshSpec) -> Vec<&[u8]> {
     active.map(|authority| &authority.certificate[..]).collect()
 }
 
-/// What the mesh says of itself.
+/// The verified `Mesh` document, and the enrollers that the seeds reported.
 struct Mesh {
     store: Store,
     spec: MeshSpec,
@@ -555,16 +578,16 @@ struct Mesh {
 }
 
 impl Mesh {
-    /// Leaves out enrollers that may not grant the service of a service account, if another one may: whoever gets the
-    /// token could join with it elsewhere.
+    /// Leaves out enrollers that may not grant the service of a service account, if another one may. Any enroller that
+    /// receives the token could join with it elsewhere.
     fn keep_enrollers_of(&mut self, token: &str) {
         let Some(service) = service_account::read_service(token) else { return };
         let may_grant =
             |enroller: &starling_documents::Enroller| enroller.services.iter().any(|allowed| allowed.covers(&service));
-        let able: Vec<_> =
+        let capable: Vec<_> =
             self.spec.enrollers().filter(|(_, entry)| may_grant(entry)).map(|(_, entry)| entry.gossip_key).collect();
-        if !able.is_empty() {
-            self.enrollers.retain(|(key, _)| able.contains(key));
+        if !capable.is_empty() {
+            self.enrollers.retain(|(key, _)| capable.contains(key));
         }
     }
 }
@@ -578,7 +601,7 @@ struct Failures {
 
 impl Failures {
     fn add(&mut self, at: SocketAddr, error: &RequestError) {
-        // Somebody is there, but did not respond to the end.
+        // The node is reachable, but did not complete its response.
         self.is_busy |= match error {
             RequestError::Connect(error) => matches!(error, ConnectError::Busy),
             RequestError::CloseReason(reason) | RequestError::Stream(StreamError::ConnectionLost(reason)) => {
@@ -602,7 +625,7 @@ impl Failures {
 
 /// The fingerprint proves the document, which names the mesh. Signatures are checked later.
 fn domain_in(documents: &[v1::SignedDocument], fingerprint: Hash) -> Option<TrustDomain> {
-    let first = documents.iter().find(|one| Hash::of(&one.document) == fingerprint)?;
+    let first = documents.iter().find(|signed| Hash::of(&signed.document) == fingerprint)?;
     v1::Document::decode(first.document.clone()).ok()?.mesh.parse().ok()
 }
 
@@ -621,15 +644,15 @@ fn key_of(spec: &MeshSpec, node: NodeId) -> Option<PublicKey> {
     spec.enrollers().map(|(_, enroller)| enroller.gossip_key).find(|key| key.id() == node)
 }
 
-/// How far this host's clock is ahead of another one, if that is too much: valid certificates look expired or not valid yet
-/// then.
+/// Minutes by which this host's clock is ahead of another one, if the difference is too large. Valid certificates then look
+/// expired or not yet valid.
 fn minutes_ahead(theirs: u64) -> Option<i64> {
     let ahead = clock::now_secs().cast_signed().saturating_sub(theirs.cast_signed());
     let rounded_minutes = ahead.saturating_add(30 * ahead.signum()) / 60;
     (theirs != 0 && ahead.unsigned_abs() > MAX_CLOCK_OFFSET.as_secs()).then_some(rounded_minutes)
 }
 
-/// All seeds have another time than this host: it is wrong about it, or the only seed is.
+/// The error for a clock that differs from all seeds. Either this host's clock is wrong, or that of the only seed.
 fn wrong_clock(mut clocks: Vec<(i64, SocketAddr)>) -> EnrollError {
     clocks.sort_unstable();
     let (ahead, _) = clocks[clocks.len() / 2];

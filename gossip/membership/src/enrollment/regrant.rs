@@ -12,28 +12,32 @@ pub struct Regrant {
 }
 
 impl Regrant {
-    /// The last one of a node. The name counts too, because a clone with another name may have the same key.
+    /// The latest regrant of a node. The name counts too, because a clone with another name may have the same key.
     pub fn latest(uses: &[TokenUse], key: NodeId, name: &str) -> Option<Self> {
-        let own = uses.iter().filter(|one| one.name == name && NodeId::from_public_key(&one.gossip_key) == key);
-        let latest = own.filter_map(|one| one.regrant.as_ref()).max_by_key(|regrant| regrant.at)?;
+        let own = uses
+            .iter()
+            .filter(|token_use| token_use.name == name && NodeId::from_public_key(&token_use.gossip_key) == key);
+        let latest = own.filter_map(|token_use| token_use.regrant.as_ref()).max_by_key(|regrant| regrant.at)?;
 
         let services = latest.services.iter().filter_map(|service| service.parse().ok()).collect();
         Some(Self { at: latest.at, services })
     }
 
-    /// What remains of the services of a certificate. `None` if all do, or if it is newer. `issued`: Unix seconds.
+    /// The services of a certificate that remain allowed. `None` if all remain, or if the certificate is newer than this
+    /// regrant. `issued` is in Unix seconds.
     pub fn narrow(&self, services: &[ServicePattern], issued: u64) -> Option<Vec<ServicePattern>> {
-        let is_in = |all: &[ServicePattern], service: &ServicePattern| all.iter().any(|one| one.covers(service));
+        let is_in =
+            |all: &[ServicePattern], service: &ServicePattern| all.iter().any(|pattern| pattern.covers(service));
         if issued > self.at / 1_000 || services.iter().all(|service| is_in(&self.services, service)) {
             return None;
         }
 
         let own = services.iter().filter(|service| is_in(&self.services, service));
         let granted = self.services.iter().filter(|service| is_in(services, service));
-        let mut left: Vec<_> = own.chain(granted).cloned().collect();
-        left.sort();
-        left.dedup();
-        Some(left)
+        let mut remaining: Vec<_> = own.chain(granted).cloned().collect();
+        remaining.sort();
+        remaining.dedup();
+        Some(remaining)
     }
 }
 

@@ -1,5 +1,5 @@
-//! Who gets a certificate: hosts with a join token or their last certificate, and pods with their service account
-//! token. No I/O.
+//! Decides which nodes get a certificate: hosts with a join token or their last certificate, and pods with their service
+//! account token. No I/O.
 
 use std::time::{Duration, SystemTime};
 
@@ -26,7 +26,7 @@ const MAX_LATE: Duration = Duration::from_hours(360 * 24);
 /// An interval in Unix seconds.
 pub(crate) type Interval = (u64, u64);
 
-/// What an enroller knows when a request arrives.
+/// The state of an enroller when a request arrives.
 pub(crate) struct Context<'c> {
     pub(crate) store: &'c Store,
     pub(crate) trust: &'c Trust,
@@ -45,9 +45,9 @@ pub(crate) struct Context<'c> {
     pub(crate) pod: &'c Result<PodGrant, Refused>,
     /// Current rules for service accounts; `None` if this enroller admits no pods.
     pub(crate) pod_rules: Option<&'c PodRules>,
-    /// Has another host had this name? Not asked for pods of the same namespace.
+    /// Whether another host has had this name. Pods of the same namespace do not count.
     pub(crate) is_of_other_host: &'c (dyn Fn(&str, &Pod) -> bool + Sync),
-    /// Gossip keys that have used the token or the pod's UID, the first one first.
+    /// Gossip keys that have used the token or the pod's UID, earliest first.
     pub(crate) uses: &'c [PublicKey],
     /// The tokens that the requesting key has joined with.
     pub(crate) earlier_joins: &'c [TokenUse],
@@ -60,7 +60,7 @@ pub(crate) struct Admitted {
     pub(crate) services: Vec<ServicePattern>,
     /// Service account of a pod.
     pub(crate) account: Option<ServiceAccount>,
-    /// What it uses up.
+    /// The token that the request uses up.
     pub(crate) token: Option<UsedToken>,
 }
 
@@ -157,10 +157,12 @@ pub(crate) fn decide(request: &VerifiedEnrollment, context: &Context<'_>) -> Res
         #[allow(clippy::cast_possible_truncation, reason = "seconds are exact enough")]
         return Err(Refused::Clock(context.clock_offset as i64));
     }
+
     let key = request.gossip_key.id();
     if context.trust.is_key_revoked(key) {
         return Err(RefusedCertificate::revoked(&request.name).into());
     }
+
     let admitted = match &request.proof {
         Proof::Grant(grant) => join(request, grant, context)?,
         Proof::Certificate { certificate, signature } => {
@@ -169,12 +171,14 @@ pub(crate) fn decide(request: &VerifiedEnrollment, context: &Context<'_>) -> Res
         }
         Proof::ServiceAccount(_) => join_pod(request, context.pod.as_ref().map_err(Clone::clone)?, context)?,
     };
+
     if let Some(account) = &admitted.account {
         check_namespace(&account.namespace, context.store)?;
     }
     if let Some(other) = (context.member)(&admitted.name).filter(|other| *other != key) {
         return Err(Refused::NameTaken { name: admitted.name, key: other });
     }
+
     let may_grant = |service: &&ServicePattern| context.entry.services.iter().any(|allowed| allowed.covers(service));
     match admitted.services.iter().find(|service| !may_grant(service)) {
         Some(service) => Err(Refused::Service(service.clone())),
@@ -198,6 +202,7 @@ fn join(request: &VerifiedEnrollment, grant: &Grant, context: &Context<'_>) -> R
     if grant.mesh != *context.store.domain() {
         return Err(Refused::OtherMesh(grant.mesh.to_string()));
     }
+
     let now = unix_time(context.now).as_secs();
     if grant.expires <= now {
         let ago = Duration::from_secs(now - grant.expires);
@@ -206,16 +211,20 @@ fn join(request: &VerifiedEnrollment, grant: &Grant, context: &Context<'_>) -> R
     if context.trust.is_key_revoked(grant.id()) {
         return Err(Refused::TokenRevoked);
     }
+
     if !grant.allows_name(&request.name) {
         return Err(Refused::OtherName { allowed: grant.name.clone(), name: request.name.clone() });
     }
     if request.name.ends_with(POD_SUFFIX) {
         return Err(Refused::PodName(request.name.clone()));
     }
+
     check_revocations(grant, context)?;
     let max_uses = grant.uses as usize;
     check_uses(request, max_uses, context.uses).map_err(Refused::Spent)?;
-    let (expires, signer) = (grant.expires, Some(grant.signer));
+
+    let expires = grant.expires;
+    let signer = Some(grant.signer);
     let token = UsedToken { id: grant.id(), max_uses, expires, namespace: None, signer, issued: 0 };
     Ok(Admitted { name: request.name.clone(), services: grant.services.clone(), account: None, token: Some(token) })
 }
@@ -226,10 +235,15 @@ fn check_revocations(grant: &Grant, context: &Context<'_>) -> Result<(), Refused
     if let Some(revoked) = holders.find(|holder| context.trust.is_key_revoked(*holder)) {
         return Err(Refused::HolderRevoked(revoked));
     }
-    for found in context.store.effective_of(REVOCATION_KIND).filter(|_| grant.created > 0) {
+
+    if grant.created == 0 {
+        return Ok(());
+    }
+
+    for found in context.store.effective_of(REVOCATION_KIND) {
         let is_later = u64::try_from(found.document.signed_at()).is_ok_and(|revoked| revoked > grant.created);
         let revocation = Revocation::read(found.document).ok().flatten();
-        // That of a join token has the name `token:NAME`.
+        // The revocation of a join token has the name `token:NAME`.
         let covers = |node: &String| !node.contains(':') && grant.allows_name(node);
         if let Some(node) = revocation.map(|revocation| revocation.node).filter(|node| is_later && covers(node)) {
             return Err(Refused::OlderThanRevocation(node));
@@ -247,9 +261,11 @@ fn join_pod(request: &VerifiedEnrollment, grant: &PodGrant, context: &Context<'_
         return Err(Refused::TokenRevoked);
     }
     check_uses(request, 1, context.uses).map_err(Refused::PodSpent)?;
+
     // A pod gets new tokens for as long as it runs. So its UID stays used until its certificate ends.
     let expires = pod.expires.max(unix_time(context.now).as_secs() + context.entry.max_lifetime_seconds);
-    let (namespace, issued) = (Some(pod.namespace.clone()), pod.issued);
+    let namespace = Some(pod.namespace.clone());
+    let issued = pod.issued;
     let token = UsedToken { id: pod.id, max_uses: 1, expires, namespace, signer: None, issued };
     Ok(Admitted {
         name: name_of_pod(request, pod, context),
@@ -270,8 +286,8 @@ fn name_of_pod(request: &VerifiedEnrollment, pod: &Pod, context: &Context<'_>) -
     }
 }
 
-/// Whoever has joined with a token may ask again: the response may have been lost. The error is the last other node.
-/// `uses`: gossip keys, the first one first.
+/// Checks that a token has a use left. A node that has joined with it may ask again, because the response may have been
+/// lost. `uses` lists gossip keys, earliest first. The error is the last other node that was admitted.
 pub(crate) fn check_uses(request: &VerifiedEnrollment, max_uses: usize, uses: &[PublicKey]) -> Result<(), NodeId> {
     match uses.get(..max_uses) {
         Some(admitted) if !admitted.contains(&request.gossip_key) => {
@@ -296,8 +312,10 @@ fn renew(
         Ok(_) => context.now,
         Err(_) => context.now.min(last_valid),
     };
+
     let der = CertificateDer::from(certificate);
     let peer = context.trust.check(&der, &[], unix_time(at), Role::Client)?;
+
     let late = context.now.duration_since(not_after).unwrap_or_default();
     let off = seconds_off(context.off, unix_time(not_after).as_secs(), unix_time(context.now).as_secs());
     if late.saturating_sub(Duration::from_secs(off)) > context.renew_grace || late > MAX_LATE.max(context.renew_grace) {
@@ -330,7 +348,7 @@ fn current_services(account: &ServiceAccount, rules: Option<&PodRules>) -> Resul
     Ok(services)
 }
 
-/// Does the request come from the owner of the last certificate?
+/// Checks that the request comes from the owner of the last certificate.
 fn check_key(
     request: &VerifiedEnrollment,
     peer: &PeerIdentity,
@@ -361,14 +379,14 @@ fn seconds_off(off: &[Interval], from: u64, until: u64) -> u64 {
 pub(crate) struct PodGrant {
     pub(crate) pod: Pod,
     pub(crate) account: ServiceAccount,
-    /// Services of its service account. Empty: it may not join.
+    /// Services of the pod's service account. If empty, the pod may not join.
     pub(crate) services: Vec<ServicePattern>,
 }
 
 /// Pods that an enroller admits.
 #[derive(Debug, Clone)]
 pub struct PodRules {
-    /// Issuer of their tokens.
+    /// Issuer of the pods' tokens.
     pub issuer: String,
     /// JWKS of the issuer; `None` if it is not available.
     pub key_set: Option<String>,
@@ -557,7 +575,8 @@ mod tests {
 
     #[test]
     fn each_misuse_of_a_token_is_refused_with_its_reason() {
-        let (own, mesh) = ([key(1)], Mesh::new());
+        let own = [key(1)];
+        let mesh = Mesh::new();
         let token = mesh.token(&["shop/web"], 1);
         let code = |name: &str, token: &JoinToken, change: &dyn Fn(&mut Context<'_>)| {
             mesh.decide(&joining(name, token), change).map_or_else(|refused| refused.code(), |_| "admitted")
@@ -621,14 +640,16 @@ mod tests {
         assert_eq!(mesh.decide(&used, |context| context.uses = &uses), Err(Refused::HolderRevoked(key(9).id())));
         assert!(mesh.decide(&used, |_| {}).is_ok(), "it has never admitted the revoked host, and never could");
         let Proof::Grant(grant) = &mut used.proof else { panic!() };
-        (grant.name, grant.created) = ("web-1".to_owned(), grant.created + 2);
+        grant.name = "web-1".to_owned();
+        grant.created += 2;
         used.name = "web-1".to_owned();
         assert!(mesh.decide(&used, |_| {}).is_ok(), "it was signed after the revocation");
     }
 
     #[test]
     fn node_of_a_pod_has_a_name_that_no_host_can_have() {
-        let (mesh, pod) = (Mesh::new(), Ok(pod(&["shop/web"])));
+        let mesh = Mesh::new();
+        let pod = Ok(pod(&["shop/web"]));
         let name = |asked: &str, is_of_other_host: bool| {
             let request = request(asked, Proof::ServiceAccount(String::new()));
             let taken = |_: &str, _: &Pod| is_of_other_host;
@@ -649,14 +670,18 @@ mod tests {
 
     #[test]
     fn pod_joins_with_one_key_until_its_certificate_ends() {
-        let (mesh, pod) = (Mesh::new(), Ok(pod(&["shop/web"])));
+        let mesh = Mesh::new();
+        let pod = Ok(pod(&["shop/web"]));
         let request = request("web-0", Proof::ServiceAccount(String::new()));
         let admitted = mesh.decide(&request, |context| context.pod = &pod).unwrap();
         let token = admitted.token.unwrap();
         assert_eq!((token.id, token.namespace.as_deref()), (NodeId::from_bytes([5; 16]), Some("shop")));
         assert!(token.expires > unix_time(SystemTime::now() + 6 * DAY).as_secs(), "new tokens of the pod are useless");
         let own = [key(1)];
-        let again = mesh.decide(&request, |context| (context.pod, context.uses) = (&pod, &own));
+        let again = mesh.decide(&request, |context| {
+            context.pod = &pod;
+            context.uses = &own;
+        });
         assert!(again.is_ok(), "the response may have been lost");
     }
 
@@ -667,9 +692,15 @@ mod tests {
         let other = [key(9)];
         let web = Ok(pod(&["shop/web"]));
         let expired = Err(Refused::PodToken(PodTokenError::Expired));
-        let clock = mesh.decide(&request, |context| (context.pod, context.clock_offset) = (&expired, 3_600.0));
+        let clock = mesh.decide(&request, |context| {
+            context.pod = &expired;
+            context.clock_offset = 3_600.0;
+        });
         assert_eq!(clock.unwrap_err().code(), "clock", "the cause, not its effect");
-        let spent = mesh.decide(&request, |context| (context.pod, context.uses) = (&web, &other));
+        let spent = mesh.decide(&request, |context| {
+            context.pod = &web;
+            context.uses = &other;
+        });
         assert_eq!(spent, Err(Refused::PodSpent(key(9).id())));
         let taken = mesh.decide(&request, |context| {
             context.pod = &web;
@@ -677,7 +708,8 @@ mod tests {
         });
         assert_eq!(taken.unwrap_err().code(), "name-taken");
         assert_eq!(mesh.decide(&request, |_| {}), Err(Refused::ServiceAccount));
-        let (bank, none) = (Ok(pod(&["bank/web"])), Ok(pod(&[])));
+        let bank = Ok(pod(&["bank/web"]));
+        let none = Ok(pod(&[]));
         assert_eq!(mesh.decide(&request, |context| context.pod = &bank).unwrap_err().code(), "services");
         assert_eq!(mesh.decide(&request, |context| context.pod = &none), Err(Refused::Account("shop/web".to_owned())));
         let revocation = Revocation { node: "token:web".to_owned(), reason: String::new(), expires: u64::MAX };
@@ -730,7 +762,8 @@ mod tests {
             let off = [(day(2), day(off_until))];
             let request = renewing(&certificate);
             let decided = mesh.decide(&request, |context| {
-                (context.now, context.off) = (context.now + DAY * days, &off);
+                context.now += DAY * days;
+                context.off = &off;
             });
             assert_eq!(decided.is_ok(), is_renewed, "off until day {off_until}, back on day {days}");
         }
@@ -823,7 +856,8 @@ mod tests {
             let renewal = renewing(&mesh.certificate_with(Some(&account)));
             let pod = Ok(PodGrant { account, ..pod(&["shop/web"]) });
             let context = Context { pod: &pod, pod_rules: Some(&rules), ..mesh.context() };
-            [request("web-0", Proof::ServiceAccount(String::new())), renewal].map(|one| decide(&one, &context).err())
+            [request("web-0", Proof::ServiceAccount(String::new())), renewal]
+                .map(|enrollment| decide(&enrollment, &context).err())
         };
 
         let refused = Some(Refused::LinkNamespace("shop-at-west".to_owned()));

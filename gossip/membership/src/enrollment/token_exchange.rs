@@ -36,7 +36,7 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct TokenExchange {
     shared: Arc<Shared>,
     uses: Arc<TokenUses>,
-    /// Starts of the enrollers that know all uses of this one.
+    /// Enrollers that know all uses of this one, each with its generation at that time.
     informed: Mutex<BTreeMap<NodeId, Generation>>,
     /// Number of uses that were registered in the catalog.
     registered: AtomicUsize,
@@ -51,7 +51,7 @@ impl TokenExchange {
         &self.uses
     }
 
-    /// Gossip keys that have used the token of a request, as far as this enroller knows. The first one comes first.
+    /// Gossip keys that have used the token of a request, as far as this enroller knows, earliest first.
     pub(crate) async fn uses_of(
         &self,
         request: &VerifiedEnrollment,
@@ -63,20 +63,25 @@ impl TokenExchange {
             (_, Ok(grant)) => (grant.pod.id, grant.pod.issued),
             _ => return Vec::new(),
         };
+
         let now = clock::now_secs();
         let registered = self.token_uses_in_catalog().await;
-        self.uses.merge(registered.into_iter().filter(|one| one.expires > now));
+        self.uses.merge(registered.into_iter().filter(|token_use| token_use.expires > now));
         let identity = identity.load_full();
         self.uses.expire(now, |key| identity.trust().is_key_revoked(key));
+
         // A later token of a pod replaces no key that is revoked or in use.
-        let (view, all) = (self.shared.view.load(), self.keys_of(token, 0));
-        let revoked = all.iter().find(|key| identity.trust().is_key_revoked(key.id()));
-        let in_use = || all.iter().find(|key| view.members.get(&key.id()).is_some_and(|member| member.state.is_up()));
-        revoked
-            .or_else(in_use)
-            .copied()
-            .filter(|_| pod.is_ok())
-            .map_or_else(|| self.keys_of(token, issued), |key| vec![key])
+        let view = self.shared.view.load();
+        let keys = self.keys_of(token, 0);
+        let revoked = keys.iter().find(|key| identity.trust().is_key_revoked(key.id()));
+        let is_in_use = |key: &&PublicKey| view.members.get(&key.id()).is_some_and(|member| member.state.is_up());
+        if pod.is_ok()
+            && let Some(key) = revoked.or_else(|| keys.iter().find(is_in_use))
+        {
+            return vec![*key];
+        }
+
+        self.keys_of(token, issued)
     }
 
     /// The keys that have used a token. A pod loses a key in memory when its node boots, and gets a new token then: so
@@ -84,12 +89,12 @@ impl TokenExchange {
     fn keys_of(&self, token: NodeId, issued: u64) -> Vec<PublicKey> {
         let uses = self.uses.of(token.as_bytes());
         uses.iter()
-            .filter(|one| one.issued >= issued)
-            .filter_map(|one| one.gossip_key[..].try_into().ok().map(PublicKey))
+            .filter(|token_use| token_use.issued >= issued)
+            .filter_map(|token_use| token_use.gossip_key[..].try_into().ok().map(PublicKey))
             .collect()
     }
 
-    /// Records the use of a token before anybody gets a certificate for it: on disk, and at the other enrollers that
+    /// Records the use of a token before a certificate is issued for it: on disk, and at the other enrollers that
     /// respond.
     pub(crate) async fn record_use(
         self: &Arc<Self>,
@@ -98,16 +103,15 @@ impl TokenExchange {
         token: &UsedToken,
     ) -> Result<(), (&'static str, String)> {
         // A new key has no earlier certificate. Leaving its services out keeps the record of all uses small.
-        let is_known = || {
-            self.shared.view.load().members.contains_key(&request.gossip_key.id())
-                || !self.uses.by(request.gossip_key).is_empty()
-        };
-        let regrant = (token.namespace.is_none() && is_known()).then(|| v1::Regrant {
+        let is_regrant = token.namespace.is_none()
+            && (self.shared.view.load().members.contains_key(&request.gossip_key.id())
+                || !self.uses.by(request.gossip_key).is_empty());
+        let regrant = is_regrant.then(|| v1::Regrant {
             at: clock::now_millis(),
             services: admitted.services.iter().map(ToString::to_string).collect(),
         });
 
-        let one = v1::TokenUse {
+        let token_use = v1::TokenUse {
             token: token.id.to_bytes(),
             gossip_key: Bytes::copy_from_slice(&request.gossip_key.0),
             name: admitted.name.clone(),
@@ -119,56 +123,62 @@ impl TokenExchange {
             issued: token.issued,
             regrant,
         };
-        let (one, is_new) = self.uses.add(one, clock::now_millis());
+        let (token_use, is_new) = self.uses.add(token_use, clock::now_millis());
         if let Err(error) = self.uses.save().await {
             if is_new {
-                self.uses.remove(&one);
+                self.uses.remove(&token_use);
             }
             return Err(("internal", format!("the use of the token cannot be written to disk: {error}")));
         }
-        self.spread(self.uses.of(&one.token), &one.token).await;
+
+        self.spread(self.uses.of(&token_use.token), &token_use.token).await;
         // Another host may have used it at the same time, or at an enroller that this one had not met yet.
         if let Err(first) = rules::check_uses(request, token.max_uses, &self.keys_of(token.id, token.issued)) {
             if is_new {
-                self.uses.remove(&one);
-                let token = one.token.clone();
-                self.spread(vec![v1::TokenUse { expires: 0, ..one }], &token).await;
+                self.uses.remove(&token_use);
+                let token = token_use.token.clone();
+                self.spread(vec![v1::TokenUse { expires: 0, ..token_use }], &token).await;
             }
             return Err(("spent", format!("the token was used already, by the node with the id {first}")));
         }
-        if !one.pod {
-            self.register(&one).await;
+
+        if !token_use.pod {
+            self.register(&token_use).await;
         }
         Ok(())
     }
 
     /// The UID of a pod stays used while its node renews the certificate: the pod gets new tokens all the time.
     pub(crate) fn extend_use_of_pod(self: &Arc<Self>, key: PublicKey, lifetime: Duration) {
-        let Some(known) = self.uses.by(key).into_iter().find(|one| one.pod) else { return };
+        let Some(known) = self.uses.by(key).into_iter().find(|token_use| token_use.pod) else { return };
         let this = Arc::clone(self);
-        let one = v1::TokenUse { expires: clock::now_secs() + lifetime.as_secs(), ..known };
+        let token_use = v1::TokenUse { expires: clock::now_secs() + lifetime.as_secs(), ..known };
         self.shared.peers.spawn(|_| async move {
-            this.uses.merge([one.clone()]);
+            this.uses.merge([token_use.clone()]);
             if let Err(error) = this.uses.save().await {
                 tracing::warn!(%error, "another node may join with the token of a pod");
             }
-            let token = one.token.clone();
-            this.spread(vec![one], &token).await;
+            let token = token_use.token.clone();
+            this.spread(vec![token_use], &token).await;
         });
     }
 
-    /// Sends uses to all other enrollers at once, and adds those of the token that they know.
+    /// Sends uses to all other enrollers at once, and merges the uses of this token that they know.
     async fn spread(self: &Arc<Self>, uses: Vec<v1::TokenUse>, token: &[u8]) {
         let request = v1::TokenUses { uses, token: Bytes::copy_from_slice(token) };
         let mut exchanges = JoinSet::new();
         for enroller in self.other_enrollers() {
-            let (this, request) = (Arc::clone(self), request.clone());
+            let this = Arc::clone(self);
+            let request = request.clone();
             exchanges.spawn(async move { (enroller.0, this.exchange(enroller, request).await) });
         }
+
         let mut silent = Vec::new();
         while let Some(Ok((node, outcome))) = exchanges.join_next().await {
             match outcome {
-                Ok(uses) => _ = self.uses.merge(uses),
+                Ok(uses) => {
+                    self.uses.merge(uses);
+                }
                 Err(error) => {
                     tracing::debug!(node = %node.short(), %error, "uses of tokens not exchanged");
                     silent.push(node);
@@ -179,22 +189,25 @@ impl TokenExchange {
     }
 
     /// Registers the use of a join token in the catalog.
-    async fn register(&self, one: &v1::TokenUse) {
-        let place = self.registered.fetch_add(1, Ordering::Relaxed) % MAX_USES_IN_CATALOG;
+    async fn register(&self, token_use: &v1::TokenUse) {
+        let slot = self.registered.fetch_add(1, Ordering::Relaxed) % MAX_USES_IN_CATALOG;
         // The services may exceed the size of a value.
-        let body = v1::TokenUse { regrant: None, ..one.clone() }.encode_to_vec().into();
-        let input = Input::Register { key: catalog_key(place), body };
+        let body = v1::TokenUse { regrant: None, ..token_use.clone() }.encode_to_vec().into();
+        let input = Input::Register { key: catalog_key(slot), body };
         // Without the driver there is no catalog.
         let _ = self.shared.commands.apply(input).await;
     }
 
     /// Exchanges all uses with each enroller that has started, or missed some.
     pub(crate) async fn keep_uses_equal(&self) {
-        let mut tokens: Vec<_> = self.uses.all().into_iter().filter(|one| !one.pod).collect();
-        tokens.sort_by_key(|one| std::cmp::Reverse(one.order));
-        for one in tokens.iter().take(MAX_USES_IN_CATALOG).filter(|one| one.expires > clock::now_secs()) {
-            self.register(one).await;
+        let mut tokens: Vec<_> = self.uses.all().into_iter().filter(|token_use| !token_use.pod).collect();
+        tokens.sort_by_key(|token_use| std::cmp::Reverse(token_use.order));
+        for token_use in
+            tokens.iter().take(MAX_USES_IN_CATALOG).filter(|token_use| token_use.expires > clock::now_secs())
+        {
+            self.register(token_use).await;
         }
+
         let mut interval = tokio::time::interval(SYNC_INTERVAL);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -230,7 +243,7 @@ impl TokenExchange {
         members.alive.iter().filter(|(node, _)| self.shared.documents.is_enroller(*node)).copied().collect()
     }
 
-    /// Sends uses to an enroller, and gets those that it knows.
+    /// Sends uses to an enroller, and returns the uses that it knows.
     async fn exchange(
         &self,
         (node, at): (NodeId, SocketAddr),
@@ -251,11 +264,11 @@ impl TokenExchange {
         }
     }
 
-    /// Uses that enrollers have registered in the catalog: all of those of older versions, and the last ones of others.
+    /// Uses that enrollers have registered in the catalog. Older versions register all uses, and newer ones only the latest.
     async fn token_uses_in_catalog(&self) -> Vec<TokenUse> {
         let store = self.shared.documents.load();
         let authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
-        // What a removed enroller has recorded still counts.
+        // The uses that a removed enroller has recorded still count.
         let enrollers: BTreeSet<_> =
             authorities.filter_map(|authority| Some(authority.enroller.as_ref()?.gossip_key.id())).collect();
         let read = self.shared.commands.read(move |engine| {

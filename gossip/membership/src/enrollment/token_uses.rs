@@ -18,8 +18,8 @@ use crate::counters::Counters;
 
 /// Start of the keys in the catalog.
 const KEY: &str = "token/";
-/// Maximum number of uses. Of more, the pod whose certificate ends first makes room: the node of a running pod renews it
-/// every day.
+/// Maximum number of uses. At the limit, the use of the pod whose certificate expires first is evicted: the node of a
+/// running pod renews its certificate every day.
 const MAX_USES: usize = 20_000;
 /// Time for which the use of a join token is kept after its end, in seconds.
 const REMEMBER_FOR: u64 = 365 * 86_400;
@@ -40,7 +40,7 @@ impl TokenUses {
     pub(crate) fn open(path: PathBuf, counters: &Arc<Counters>) -> Arc<Self> {
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         let line = |line: &str| TokenUse::decode(Bytes::from(BASE64_STANDARD.decode(line.trim()).ok()?)).ok();
-        let uses = text.lines().filter_map(line).map(|one| (id(&one), one)).collect();
+        let uses = text.lines().filter_map(line).map(|token_use| (id(&token_use), token_use)).collect();
         let known = Mutex::new(Known { uses, ..Known::default() });
         Arc::new(Self { path, counters: Arc::clone(counters), known, written: tokio::sync::Mutex::default() })
     }
@@ -49,7 +49,7 @@ impl TokenUses {
         self.known.lock().uses.values().cloned().collect()
     }
 
-    /// Uses of one token, the first one first; for a pod, the first one with its latest token.
+    /// Uses of one token, earliest first. For a pod, the uses with its latest token come first.
     pub(super) fn of(&self, token: &[u8]) -> Vec<TokenUse> {
         let mut uses: Vec<_> = self.known.lock().of(token).cloned().collect();
         uses.sort_by(|a, b| (b.issued, a.order, &a.gossip_key).cmp(&(a.issued, b.order, &b.gossip_key)));
@@ -58,75 +58,80 @@ impl TokenUses {
 
     /// The uses by one node.
     pub(crate) fn by(&self, key: PublicKey) -> Vec<TokenUse> {
-        self.known.lock().uses.values().filter(|one| one.gossip_key == key.0[..]).cloned().collect()
+        self.known.lock().uses.values().filter(|token_use| token_use.gossip_key == key.0[..]).cloned().collect()
     }
 
-    /// Did a pod of this namespace join with the key? Older versions did not record the namespace.
+    /// Whether a pod of this namespace joined with the key. Older versions did not record the namespace.
     pub(crate) fn is_pod(&self, key: NodeId, namespace: &str) -> bool {
         let known = self.known.lock();
-        let mut pods = known.uses.values().filter(|one| one.pod && [namespace, ""].contains(&&*one.namespace));
-        pods.any(|one| NodeId::from_public_key(&one.gossip_key) == key)
+        let mut pods =
+            known.uses.values().filter(|token_use| token_use.pod && [namespace, ""].contains(&&*token_use.namespace));
+        pods.any(|token_use| NodeId::from_public_key(&token_use.gossip_key) == key)
     }
 
-    /// Has the pod that joined with this key joined again with another one?
+    /// Whether the pod that joined with this key has joined again with another one.
     pub(crate) fn is_replaced(&self, gossip_key: &[u8]) -> bool {
         let known = self.known.lock();
-        let mut own = known.uses.values().filter(|one| one.gossip_key == gossip_key);
-        own.any(|one| known.of(&one.token).any(|other| other.issued > one.issued))
+        let mut own = known.uses.values().filter(|token_use| token_use.gossip_key == gossip_key);
+        own.any(|token_use| known.of(&token_use.token).any(|other| other.issued > token_use.issued))
     }
 
-    /// Adds a use of this moment, or extends a known one. Returns it, and whether it is new.
-    pub(super) fn add(&self, one: TokenUse, unix_millis: u64) -> (TokenUse, bool) {
+    /// Adds a use that happens now, or extends a known one. Returns the use, and whether it is new.
+    pub(super) fn add(&self, token_use: TokenUse, unix_millis: u64) -> (TokenUse, bool) {
         let mut known = self.known.lock();
-        let withdrawn = known.withdrawn.get(&id(&one)).copied();
-        let last = known.of(&one.token).map(|one| one.order).chain(withdrawn).max().unwrap_or(0);
-        let order = known.uses.get(&id(&one)).map(|known| known.order);
-        let one = TokenUse { order: order.unwrap_or(unix_millis.max(last + 1)), ..one };
-        known.insert(one.clone(), &self.counters);
-        (one, order.is_none())
+        let withdrawn = known.withdrawn.get(&id(&token_use)).copied();
+        let last = known.of(&token_use.token).map(|token_use| token_use.order).chain(withdrawn).max().unwrap_or(0);
+        let order = known.uses.get(&id(&token_use)).map(|known| known.order);
+
+        let token_use = TokenUse { order: order.unwrap_or(unix_millis.max(last + 1)), ..token_use };
+        known.insert(token_use.clone(), &self.counters);
+        (token_use, order.is_none())
     }
 
-    /// Adds what another enroller knows. Returns whether anything is news.
+    /// Adds the uses that another enroller knows. Returns whether anything changed.
     pub(super) fn merge(&self, uses: impl IntoIterator<Item = TokenUse>) -> bool {
         let mut known = self.known.lock();
         let before = known.version;
-        uses.into_iter().for_each(|one| known.insert(one, &self.counters));
+        uses.into_iter().for_each(|token_use| known.insert(token_use, &self.counters));
         known.version != before
     }
 
-    pub(super) fn remove(&self, one: &TokenUse) {
-        self.known.lock().remove(one);
+    pub(super) fn remove(&self, token_use: &TokenUse) {
+        self.known.lock().remove(token_use);
     }
 
-    /// Forgets uses that have expired. The pod of a revoked key gets new tokens all the time, so its use stays. Those of join
+    /// Forgets uses that have expired. The pod of a revoked key gets new tokens all the time, so its use stays. Uses of join
     /// tokens stay for a year: if the key of an administrator is stolen, they name the hosts that it admitted.
     pub(super) fn expire(&self, now: u64, is_revoked: impl Fn(NodeId) -> bool) {
-        let stays = |one: &TokenUse| {
-            if one.pod {
-                one.expires > now || is_revoked(NodeId::from_public_key(&one.gossip_key))
+        let stays = |token_use: &TokenUse| {
+            if token_use.pod {
+                token_use.expires > now || is_revoked(NodeId::from_public_key(&token_use.gossip_key))
             } else {
-                one.expires.saturating_add(REMEMBER_FOR) > now
+                token_use.expires.saturating_add(REMEMBER_FOR) > now
             }
         };
+
         let mut known = self.known.lock();
         let before = known.uses.len();
-        known.uses.retain(|_, one| stays(one));
+        known.uses.retain(|_, token_use| stays(token_use));
         known.version += u64::from(known.uses.len() != before);
     }
 
     /// Writes all uses that are known now. They are on disk when this returns without an error.
     pub(super) async fn save(self: &Arc<Self>) -> io::Result<()> {
         let wanted = self.known.lock().version;
-        // Others that wait here find their uses written, too.
+        // One write covers the uses of all tasks that wait here.
         let mut written = self.written.lock().await;
         if *written >= wanted {
             return Ok(());
         }
+
         let this = Arc::clone(self);
         let writing = tokio::task::spawn_blocking(move || {
             let version = this.known.lock().version;
             let uses = this.all();
-            let text: String = uses.iter().map(|one| BASE64_STANDARD.encode(one.encode_to_vec()) + "\n").collect();
+            let text: String =
+                uses.iter().map(|token_use| BASE64_STANDARD.encode(token_use.encode_to_vec()) + "\n").collect();
             atomic_file::replace(&this.path, text.as_bytes(), atomic_file::PUBLIC).map(|()| version)
         });
         *written = writing.await.map_err(io::Error::other)??;
@@ -159,7 +164,7 @@ impl TokenUses {
 struct Known {
     /// By token and gossip key.
     uses: BTreeMap<(Bytes, Bytes), TokenUse>,
-    /// The order of uses that were withdrawn: an enroller that answers late may still tell them.
+    /// The order of each withdrawn use. An enroller that responds late may still report such a use.
     withdrawn: BTreeMap<(Bytes, Bytes), u64>,
     /// Rises with each change.
     version: u64,
@@ -169,70 +174,74 @@ impl Known {
     fn of(&self, token: &[u8]) -> impl Iterator<Item = &TokenUse> {
         let token = Bytes::copy_from_slice(token);
         let all = self.uses.range((token.clone(), Bytes::new())..);
-        all.take_while(move |(id, _)| id.0 == token).map(|(_, one)| one)
+        all.take_while(move |(id, _)| id.0 == token).map(|(_, token_use)| token_use)
     }
 
-    fn insert(&mut self, one: TokenUse, counters: &Counters) {
-        if one.expires == 0 {
-            return self.withdraw(&one);
+    fn insert(&mut self, token_use: TokenUse, counters: &Counters) {
+        if token_use.expires == 0 {
+            return self.withdraw(&token_use);
         }
-        let regranted = |one: &TokenUse| one.regrant.as_ref().map(|regrant| regrant.at);
+        let regranted = |token_use: &TokenUse| token_use.regrant.as_ref().map(|regrant| regrant.at);
         let is_news = |known: &TokenUse| {
-            known.expires < one.expires || known.issued < one.issued || regranted(known) < regranted(&one)
+            known.expires < token_use.expires
+                || known.issued < token_use.issued
+                || regranted(known) < regranted(&token_use)
         };
 
-        match self.uses.get_mut(&id(&one)) {
+        match self.uses.get_mut(&id(&token_use)) {
             Some(known) if !is_news(known) => return,
             Some(known) => {
-                (known.expires, known.issued) = (known.expires.max(one.expires), known.issued.max(one.issued));
-                if regranted(known) < regranted(&one) {
-                    known.name = one.name;
-                    known.regrant = one.regrant;
+                known.expires = known.expires.max(token_use.expires);
+                known.issued = known.issued.max(token_use.issued);
+                if regranted(known) < regranted(&token_use) {
+                    known.name = token_use.name;
+                    known.regrant = token_use.regrant;
                 }
             }
-            None if self.withdrawn.get(&id(&one)).is_some_and(|order| one.order <= *order) => return,
+            None if self.withdrawn.get(&id(&token_use)).is_some_and(|order| token_use.order <= *order) => return,
             None => {
                 if self.uses.len() >= MAX_USES {
                     self.make_room(counters);
                 }
-                self.uses.insert(id(&one), one);
+                self.uses.insert(id(&token_use), token_use);
             }
         }
         self.version += 1;
     }
 
     /// Removes the use of a node that was refused. The first node was never refused, so a token stays used.
-    fn withdraw(&mut self, one: &TokenUse) {
-        let order = |one: &TokenUse| (one.order, one.gossip_key.clone());
-        if self.of(&one.token).any(|other| order(other) < order(one)) {
-            self.remove(one);
+    fn withdraw(&mut self, token_use: &TokenUse) {
+        let order = |token_use: &TokenUse| (token_use.order, token_use.gossip_key.clone());
+        if self.of(&token_use.token).any(|other| order(other) < order(token_use)) {
+            self.remove(token_use);
         }
     }
 
-    fn remove(&mut self, one: &TokenUse) {
+    fn remove(&mut self, token_use: &TokenUse) {
         if self.withdrawn.len() >= MAX_WITHDRAWN {
             self.withdrawn.pop_first();
         }
-        self.withdrawn.insert(id(one), one.order);
-        self.version += u64::from(self.uses.remove(&id(one)).is_some());
+        self.withdrawn.insert(id(token_use), token_use.order);
+        self.version += u64::from(self.uses.remove(&id(token_use)).is_some());
     }
 
     fn make_room(&mut self, counters: &Counters) {
-        let first = self.uses.iter().min_by_key(|(_, one)| (!one.pod, one.expires)).map(|(id, _)| id.clone());
+        let first =
+            self.uses.iter().min_by_key(|(_, token_use)| (!token_use.pod, token_use.expires)).map(|(id, _)| id.clone());
         if let Some(dropped) = first.and_then(|id| self.uses.remove(&id)) {
             counters.on_rejected("enrollment", "too-many-uses", &format_args!("that of {} is forgotten", dropped.name));
         }
     }
 }
 
-fn id(one: &TokenUse) -> (Bytes, Bytes) {
+fn id(token_use: &TokenUse) -> (Bytes, Bytes) {
     // Copied, so that they do not keep a whole message alive.
-    (Bytes::copy_from_slice(&one.token), Bytes::copy_from_slice(&one.gossip_key))
+    (Bytes::copy_from_slice(&token_use.token), Bytes::copy_from_slice(&token_use.gossip_key))
 }
 
 /// Key of one of the uses in the catalog.
-pub(super) fn catalog_key(place: usize) -> String {
-    format!("{KEY}{place}")
+pub(super) fn catalog_key(slot: usize) -> String {
+    format!("{KEY}{slot}")
 }
 
 /// Reads a value of the catalog; `None` if it is something else.
@@ -244,7 +253,7 @@ pub(super) fn from_catalog(key: &str, body: &Bytes) -> Option<TokenUse> {
 mod tests {
     use super::*;
 
-    fn one(token: u8, key: u8, expires: u64) -> TokenUse {
+    fn token_use(token: u8, key: u8, expires: u64) -> TokenUse {
         let [token, gossip_key] = [token, key].map(|byte| Bytes::from(vec![byte; 16]));
         TokenUse { token, gossip_key, expires, ..TokenUse::default() }
     }
@@ -254,20 +263,20 @@ mod tests {
     }
 
     fn keys(uses: &TokenUses, token: u8) -> Vec<u8> {
-        uses.of(&[token; 16]).iter().map(|one| one.gossip_key[0]).collect()
+        uses.of(&[token; 16]).iter().map(|entry| entry.gossip_key[0]).collect()
     }
 
     #[tokio::test]
     async fn uses_are_on_disk_once_they_are_saved() {
         let dir = tempfile::tempdir().unwrap();
         let uses = open(&dir);
-        assert_eq!([uses.add(one(1, 1, 10), 5).1, uses.add(one(1, 1, 20), 6).1], [true, false]);
+        assert_eq!([uses.add(token_use(1, 1, 10), 5).1, uses.add(token_use(1, 1, 20), 6).1], [true, false]);
         uses.save().await.unwrap();
-        uses.add(one(2, 1, 10), 7);
-        assert_eq!(open(&dir).all(), [TokenUse { order: 5, ..one(1, 1, 20) }]);
-        uses.remove(&one(1, 1, 0));
+        uses.add(token_use(2, 1, 10), 7);
+        assert_eq!(open(&dir).all(), [TokenUse { order: 5, ..token_use(1, 1, 20) }]);
+        uses.remove(&token_use(1, 1, 0));
         uses.save().await.unwrap();
-        assert_eq!(open(&dir).all(), [TokenUse { order: 7, ..one(2, 1, 10) }]);
+        assert_eq!(open(&dir).all(), [TokenUse { order: 7, ..token_use(2, 1, 10) }]);
     }
 
     #[tokio::test]
@@ -275,7 +284,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let uses = TokenUses::open(dir.path().join("none/tokens"), &Arc::default());
         uses.save().await.unwrap();
-        uses.add(one(1, 1, 10), 5);
+        uses.add(token_use(1, 1, 10), 5);
         assert!(uses.save().await.is_err() && uses.save().await.is_err());
     }
 
@@ -283,19 +292,19 @@ mod tests {
     fn two_enrollers_agree_which_use_came_first() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [a, b] = [0, 1].map(|n| open(&dirs[n]));
-        a.add(one(1, 9, 10), 1_000);
+        a.add(token_use(1, 9, 10), 1_000);
         b.merge(a.all());
         // The clock of this enroller is behind.
-        b.add(one(1, 3, 10), 500);
+        b.add(token_use(1, 3, 10), 500);
         a.merge(b.all());
         assert_eq!((keys(&a, 1), keys(&b, 1)), (vec![9, 3], vec![9, 3]));
         // Only the second node can have been refused.
-        a.merge(b.all().into_iter().map(|one| TokenUse { expires: 0, ..one }));
+        a.merge(b.all().into_iter().map(|entry| TokenUse { expires: 0, ..entry }));
         assert_eq!(keys(&a, 1), [9]);
         // A late answer does not bring it back, but another attempt does.
         a.merge(b.all());
         assert_eq!(keys(&a, 1), [9]);
-        a.add(one(1, 3, 10), 2_000);
+        a.add(token_use(1, 3, 10), 2_000);
         assert_eq!(keys(&a, 1), [9, 3]);
     }
 
@@ -303,17 +312,19 @@ mod tests {
     fn latest_regrant_survives_the_copy_of_an_older_enroller() {
         let dir = tempfile::tempdir().unwrap();
         let uses = open(&dir);
-        let regranted = |at| TokenUse { regrant: Some(v1::Regrant { at, services: Vec::new() }), ..one(1, 1, 10) };
+        let regranted =
+            |at| TokenUse { regrant: Some(v1::Regrant { at, services: Vec::new() }), ..token_use(1, 1, 10) };
 
-        uses.merge([one(1, 1, 10), regranted(2), one(1, 1, 10), regranted(1)]);
+        uses.merge([token_use(1, 1, 10), regranted(2), token_use(1, 1, 10), regranted(1)]);
         assert_eq!(uses.all(), [regranted(2)]);
     }
 
     #[test]
     fn pod_of_a_revoked_key_stays_used() {
-        let (dir, pod) = (tempfile::tempdir().unwrap(), TokenUse { pod: true, ..one(1, 1, 10) });
+        let dir = tempfile::tempdir().unwrap();
+        let pod = TokenUse { pod: true, ..token_use(1, 1, 10) };
         let uses = open(&dir);
-        uses.merge([pod, one(2, 1, 10), one(3, 1, 30)]);
+        uses.merge([pod, token_use(2, 1, 10), token_use(3, 1, 30)]);
         uses.expire(20, |key| key == NodeId::from_public_key(&[1; 16]));
         assert_eq!([1, 2, 3].map(|token| keys(&uses, token).len()), [1, 1, 1]);
         uses.expire(20 + REMEMBER_FOR, |_| false);
@@ -325,11 +336,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let uses = open(&dir);
         let number = |n: usize| Bytes::copy_from_slice(&n.to_be_bytes());
-        let all = (0..MAX_USES).map(|n| TokenUse { token: number(n), pod: n > 5, expires: 99, ..one(0, 1, 0) });
+        let all = (0..MAX_USES).map(|n| TokenUse { token: number(n), pod: n > 5, expires: 99, ..token_use(0, 1, 0) });
         uses.merge(all);
-        uses.merge([TokenUse { pod: true, ..one(1, 1, 98) }]);
+        uses.merge([TokenUse { pod: true, ..token_use(1, 1, 98) }]);
         assert_eq!((uses.all().len(), keys(&uses, 1).len()), (MAX_USES, 1));
-        uses.merge([one(2, 1, 1)]);
+        uses.merge([token_use(2, 1, 1)]);
         assert_eq!([1, 2].map(|token| keys(&uses, token).len()), [0, 1]);
     }
 }
