@@ -60,9 +60,9 @@ const MAX_BYTES_PER_TURN: usize = 64 << 10;
 /// The program at the local end of a relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// It has opened the connection.
+    /// The program that opened the connection.
     Client,
-    /// It has accepted the connection.
+    /// The program that accepted the connection.
     Server,
 }
 
@@ -74,7 +74,7 @@ impl Side {
         }
     }
 
-    /// No response is due from a server that has closed its direction.
+    /// Records that this side has closed its direction. After that, no response is due from a server.
     fn on_end(self, activity: &ActivityTracker) {
         if self == Self::Server {
             activity.set_answered(true);
@@ -104,9 +104,10 @@ pub(crate) struct Hop {
     pub(crate) recv: RecvHalf,
     /// `None`: the stream stays on its connection.
     pub(crate) handover: Option<Handover>,
-    /// From the local connection.
+    /// Bytes from the local connection that must still be sent on the hop.
     pub(crate) unsent: Bytes,
-    /// For the local connection. [`Relay::counts`] includes those that came from `recv`.
+    /// Bytes that must still be written to the local connection. [`Relay::counts`] already includes the ones that
+    /// were read from `recv`.
     pub(crate) unwritten: Bytes,
 }
 
@@ -116,18 +117,26 @@ impl Hop {
     }
 }
 
+/// Why the copying of a relay stopped, if it did not fail.
+enum Stop<'p> {
+    /// Both directions have ended.
+    Ended,
+    /// One of the two agents restarts, so the tunnel must pause.
+    Pause(&'p Pausable),
+}
+
 /// One end of a tunnel.
 pub(crate) struct Relay<'r> {
     pub(crate) side: Side,
-    /// The clients of upgraded connections send pongs and other messages that get no response.
+    /// Whether this is an upgraded HTTP connection. Its client sends pongs and other messages that get no response.
     pub(crate) is_upgrade: bool,
-    /// That of the local connection, if it is plain TCP.
+    /// The socket of the local connection, if that is plain TCP.
     pub(crate) socket: Option<&'r TcpStream>,
     /// `None`: a restart of either agent ends the tunnel.
     pub(crate) pausable: Option<&'r Pausable>,
     pub(crate) counts: &'r ByteCounts,
-    /// Delays the end of the node only while bytes are transferred, or a response is due. If the node cannot wait any longer,
-    /// the relay fails between a response and the next request.
+    /// Delays the node's shutdown only while bytes are transferred, or a response is due. If the node cannot wait any
+    /// longer, the relay fails between a response and the next request.
     pub(crate) drain_hold: &'r DrainHold,
 }
 
@@ -135,114 +144,140 @@ impl Relay<'_> {
     /// Relays bytes until both directions have ended, or the tunnel has paused. The end of one direction is forwarded as a
     /// half-close. If one direction fails, both end: the stream is reset and the local connection aborted.
     ///
+    /// Returns `Some` if the tunnel has paused.
+    ///
     /// # Errors
-    /// The first error.
+    /// If either direction fails, the node stops, or the pause fails.
     pub(crate) async fn run(
         self,
         (mut source, mut sink): (impl Source, impl Sink),
         Hop { send, recv, handover, unsent, unwritten }: Hop,
     ) -> Result<Option<Paused>, Failure> {
-        let idle = self.drain_hold.release();
+        // An idle tunnel does not delay shutdown. `activity` takes the hold again while the tunnel is busy.
+        let released_hold = self.drain_hold.release();
         let activity = ActivityTracker::new(recv.connection().clone()).awaiting_responses(!self.is_upgrade);
         let mut hop_sink = HopSink::new(send);
         let mut hop_source = HopSource::new(recv, self.counts.received.load(Ordering::Relaxed));
 
-        // In a replay, `unsent` has the bytes that the failed relay has counted.
-        self.counts.sent.store(unsent.len() as u64, Ordering::Relaxed);
-        self.on_data(self.side, unsent.len(), Duration::ZERO, &activity);
-        self.on_data(self.side.other(), unwritten.len(), Duration::ZERO, &activity);
+        self.record_early_bytes(unsent.len(), unwritten.len(), &activity);
         hop_sink.write(unsent);
         let mut unwritten = if unwritten.is_empty() { Vec::new() } else { vec![unwritten] };
 
+        // Prepare the move to a dedicated connection, which runs beside the transfer.
         let on_move = |connection: &Connection| {
             activity.move_to(connection);
             if let Some(pausable) = self.pausable {
                 pausable.listen_on(connection);
             }
         };
-        let slowed = Notify::new();
-        let mut handover = match handover {
+        let slowed_by_loss = Notify::new();
+        let mut handing_over = match handover {
             Some(handover) => {
                 let successors = Successors { sink: hop_sink.enable_handover(), source: hop_source.enable_handover() };
-                let triggers = Triggers { counts: self.counts, slowed: &slowed, pausable: self.pausable };
+                let triggers = Triggers { counts: self.counts, slowed: &slowed_by_loss, pausable: self.pausable };
                 Either::Left(Box::pin(handover.run(successors, &on_move, triggers)))
             }
             None => Either::Right(pending()),
         };
 
         let relaying = async {
+            // Copy in both directions. The block ends the borrows of the sources and sinks.
             let stopped = {
-                let to_hop = pin!(self.copy_to_hop(&mut source, &mut hop_sink, &activity, &slowed));
+                let to_hop = pin!(self.copy_to_hop(&mut source, &mut hop_sink, &activity, &slowed_by_loss));
                 let from_hop = pin!(self.copy_from_hop(&mut hop_source, &mut unwritten, &mut sink, &activity));
                 tokio::select! {
                     biased;
-                    result = self.both(to_hop, from_hop) => result.map(|()| None),
-                    interrupted = self.interrupted(&activity) => interrupted.map(Some),
+                    copied = self.join_directions(to_hop, from_hop) => copied.map(|()| Stop::Ended),
+                    pausable = self.wait_for_pause(&activity) => pausable.map(Stop::Pause),
                 }
             };
 
+            // Finish the hop stream. The rare cases are boxed, so that they do not enlarge the future of every relay.
             let hop = (&mut hop_source, &mut hop_sink);
             let result = match stopped {
-                Ok(None) => {
-                    // The node may be about to end, so the relay is complete only when the peer has received everything.
-                    drop(idle);
+                Ok(Stop::Ended) => {
+                    // The node may be about to stop, so take the hold again until the peer has received everything.
+                    drop(released_hold);
                     hop_sink.wait_until_received().await;
                     Ok(None)
                 }
-                Ok(Some(pausable)) => {
+                Ok(Stop::Pause(pausable)) => {
                     Box::pin(pause::pause(pausable, (&mut source, &mut sink), hop, unwritten.concat())).await.map(Some)
                 }
                 Err(error) => {
-                    if let (RelayError::Read(_) | RelayError::Write(_), Some(pausable)) = (&error, self.pausable) {
+                    // The local connection has failed. A reset of the stream would overtake the program's last bytes.
+                    if matches!(error, RelayError::Read(_) | RelayError::Write(_))
+                        && let Some(pausable) = self.pausable
+                    {
                         Box::pin(pause::announce_reset(pausable, &error, &mut source, hop)).await;
                     }
                     Err(error)
                 }
             };
 
+            // A pause or a reset may have moved bytes that the copy loops did not count.
             self.counts.sent.store(hop_sink.sent, Ordering::Relaxed);
             self.counts.received.store(hop_source.received, Ordering::Relaxed);
             result
         };
+
+        // Only `relaying` can complete. The other two futures just need to be polled beside it.
         let result: Result<_, RelayError> = tokio::select! {
             biased;
             result = relaying => result,
-            never = &mut handover => match never {},
+            never = &mut handing_over => match never {},
             never = half_close::watch(self.socket) => match never {},
         };
 
         if result.is_err() {
             sink.abort();
-            // Dropping the halves of the stream early tells the peer that it was cancelled. A dedicated connection would
-            // close with them, before it could send that: it is kept until then.
+
+            // Dropping the unfinished stream tells the peer that it was cancelled. A dedicated connection would close
+            // with its stream before it has sent that, so keep the connection open for one more turn.
             let connection = hop_source.connection().clone();
             drop((hop_sink, hop_source));
             tokio::task::yield_now().await;
             drop(connection);
         }
+
         Ok(result?)
     }
 
-    async fn both(
-        &self,
-        one: impl Future<Output = Result<(), RelayError>> + Unpin,
-        other: impl Future<Output = Result<(), RelayError>> + Unpin,
-    ) -> Result<(), RelayError> {
-        let (first, second) = select(one, other).await.factor_first();
-        first?;
+    /// Records the bytes that were read from either side before the relay began.
+    #[inline]
+    fn record_early_bytes(&self, unsent_len: usize, unwritten_len: usize, activity: &ActivityTracker) {
+        // Stored, not added: in a replay, the failed relay has already counted the unsent bytes.
+        self.counts.sent.store(unsent_len as u64, Ordering::Relaxed);
 
+        self.on_data(self.side, unsent_len, Duration::ZERO, activity);
+        self.on_data(self.side.other(), unwritten_len, Duration::ZERO, activity);
+    }
+
+    /// Waits until both directions have ended, or one has failed.
+    async fn join_directions(
+        &self,
+        to_hop: impl Future<Output = Result<(), RelayError>> + Unpin,
+        from_hop: impl Future<Output = Result<(), RelayError>> + Unpin,
+    ) -> Result<(), RelayError> {
+        let (first_result, open_direction) = select(to_hop, from_hop).await.factor_first();
+        first_result?;
+
+        // The connection is half-closed from here on.
         tokio::select! {
             biased;
-            second = second => second,
+            result = open_direction => result,
             never = half_close::keep_alive(self.socket) => match never {},
         }
     }
 
-    /// Returns when the tunnel must pause, and fails when it must end.
-    async fn interrupted(&self, activity: &ActivityTracker) -> Result<&Pausable, RelayError> {
-        let draining = activity.track(self.counts, Some(self.drain_hold));
+    /// Waits until the tunnel must pause. Tracks its activity meanwhile.
+    ///
+    /// # Errors
+    /// [`RelayError::Stopping`] if the node stops without parking the tunnel.
+    async fn wait_for_pause(&self, activity: &ActivityTracker) -> Result<&Pausable, RelayError> {
+        let node_stopping = activity.track(self.counts, Some(self.drain_hold));
         let Some(pausable) = self.pausable else {
-            draining.await;
+            node_stopping.await;
             return Err(RelayError::Stopping);
         };
 
@@ -250,36 +285,39 @@ impl Relay<'_> {
             biased;
             () = pausable.requested() => return Ok(pausable),
             () = pausable.ticket.planned() => {}
-            () = draining => return Err(RelayError::Stopping),
+            () = node_stopping => return Err(RelayError::Stopping),
         }
 
-        // It will be parked, so it does not delay the end of the node.
+        // This node plans to park the tunnel, so the tunnel no longer delays shutdown. Either end may begin the pause.
         tokio::select! {
             () = pausable.requested() => Ok(pausable),
             () = pausable.ticket.due() => Ok(pausable),
         }
     }
 
+    /// Copies from the local connection to the hop, until the local program closes its direction.
     async fn copy_to_hop(
         &self,
         source: &mut impl Source,
         hop_sink: &mut HopSink,
         activity: &ActivityTracker,
-        slowed: &Notify,
+        slowed_by_loss: &Notify,
     ) -> Result<(), RelayError> {
         let mut yield_counter = YieldCounter::default();
         let mut loss_meter = LossMeter::default();
+
         loop {
+            // Backpressure: read nothing more until the hop has taken the previous bytes.
             hop_sink.flush().await?;
             let lost_time = hop_sink.wait_for_network().await;
             if !lost_time.is_zero() && loss_meter.add(lost_time, Instant::now()) {
-                slowed.notify_one();
+                slowed_by_loss.notify_one();
             }
 
             let limit = hop_sink.write_limit();
             let bytes = tokio::select! {
                 biased;
-                // Polled first: a source that always has data would hide it.
+                // Polled first: a source that always has data would starve the handover.
                 successor = hop_sink.successor() => {
                     hop_sink.hand_over(successor);
                     continue;
@@ -300,6 +338,8 @@ impl Relay<'_> {
         }
     }
 
+    /// Copies from the hop to the local connection, until the other end closes its direction. If the future is dropped,
+    /// `unwritten` keeps the bytes that the local socket has not taken.
     async fn copy_from_hop(
         &self,
         hop_source: &mut HopSource,
@@ -308,8 +348,10 @@ impl Relay<'_> {
         activity: &ActivityTracker,
     ) -> Result<(), RelayError> {
         let mut yield_counter = YieldCounter::default();
+
         loop {
             sink.send_all(unwritten).await.map_err(RelayError::Write)?;
+
             let Some(first) = hop_source.next().await? else {
                 self.side.other().on_end(activity);
                 // The peer may have disconnected already. The other direction reports that.
@@ -334,7 +376,8 @@ impl Relay<'_> {
         }
     }
 
-    /// The response time includes the `delay` that a fault has added, because the client feels it.
+    /// Records `bytes` from `sender` as activity, and for the response time. That time includes the `delay` of an
+    /// injected fault, because the client experiences it.
     fn on_data(&self, sender: Side, bytes: usize, delay: Duration, activity: &ActivityTracker) {
         activity.on_data();
         if bytes == 0 {

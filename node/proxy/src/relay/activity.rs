@@ -23,7 +23,7 @@ const FINAL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub(super) struct ActivityTracker {
     connection: Mutex<Connection>,
     active: AtomicBool,
-    /// Whether the last data came from the server; `None` before the first, and for datagrams.
+    /// Whether the last data came from the server; `None` before any data, and for datagrams.
     is_answered: Mutex<Option<bool>>,
     awaits_responses: bool,
     wake: Notify,
@@ -66,13 +66,19 @@ impl ActivityTracker {
         }
     }
 
+    fn is_response_due(&self) -> bool {
+        self.awaits_responses && *self.is_answered.lock() == Some(false)
+    }
+
     /// Counts the tunnel as a request, and `drain_hold` as work that delays the end of the node, while `counts`
     /// increase. Poll it together with the transfer. Returns at the [last pause](last_pause).
     pub(super) async fn track(&self, counts: &ByteCounts, drain_hold: Option<&DrainHold>) {
         let mut work = None;
         loop {
             self.wake.notified().await;
-            work = work.or_else(|| drain_hold.map(DrainHold::again));
+            if work.is_none() {
+                work = drain_hold.map(DrainHold::again);
+            }
 
             let mut last_total = counts.total();
             loop {
@@ -87,14 +93,20 @@ impl ActivityTracker {
                 } else {
                     tokio::time::sleep(IDLE_INTERVAL).await;
                 }
+
                 let total = counts.total();
-                if std::mem::replace(&mut last_total, total) == total {
+                if total == last_total {
                     break;
                 }
+                last_total = total;
             }
 
             self.active.store(false, Ordering::Relaxed);
-            work = work.filter(|_| self.awaits_responses && *self.is_answered.lock() == Some(false));
+
+            // An idle tunnel delays shutdown only while a response is due.
+            if work.is_some() && !self.is_response_due() {
+                work = None;
+            }
         }
     }
 }
@@ -106,6 +118,7 @@ async fn last_pause(drain_hold: &DrainHold, counts: &ByteCounts, has_responded: 
     while !drain_hold.is_final() {
         tokio::time::sleep(FINAL_CHECK_INTERVAL).await;
     }
+
     let first_total = counts.total();
     loop {
         let total = counts.total();
@@ -128,7 +141,9 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn busy_tunnel_ends_just_after_a_response_of_the_last_closing_phase() {
         let (signal, watch) = drain::channel();
-        let (hold, counts, responded_at) = (watch.hold(), ByteCounts::default(), Cell::new(None));
+        let hold = watch.hold();
+        let counts = ByteCounts::default();
+        let responded_at = Cell::new(None);
         let traffic = async {
             loop {
                 counts.sent.fetch_add(1, Ordering::Relaxed);

@@ -44,6 +44,7 @@ pub(crate) async fn receive<R>(
             }
             let _ = socket.try_io(Interest::ERROR, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
         }
+
         let received = RECEIVE_BUFFER.with_borrow_mut(|buffer| {
             receive(buffer).map(|(len, data)| (Bytes::copy_from_slice(&buffer[..len]), data))
         });
@@ -90,11 +91,14 @@ pub(crate) async fn relay(
     drain_hold: &DrainHold,
 ) -> Result<(), StreamError> {
     let _idle = drain_hold.release();
-    let drain_hold = Some(drain_hold).filter(|_| !is_draining);
-    let (idle_timer, activity) = (IdleTimer::new(), ActivityTracker::new(recv.connection().clone()));
+    let drain_hold = if is_draining { None } else { Some(drain_hold) };
+    let idle_timer = IdleTimer::new();
+    let activity = ActivityTracker::new(recv.connection().clone());
+
     let (datagram_send, datagram_recv) = recv.datagrams().unzip();
     let mut outgoing = Outgoing { stream: send, datagrams: datagram_send, telemetry };
     let mut incoming = Incoming { stream: recv, datagrams: datagram_recv, reader: Reader::default() };
+
     // The directions run independently: if one waited for the other, both ends could wait for each other.
     let sending = async {
         while let Some(datagram) = source.next().await {
@@ -105,6 +109,7 @@ pub(crate) async fn relay(
         }
         Ok(())
     };
+
     let receiving = async {
         while let Some(datagram) = incoming.next().await? {
             idle_timer.reset();
@@ -117,12 +122,14 @@ pub(crate) async fn relay(
         }
         Ok(())
     };
+
     let result = tokio::select! {
         result = sending => result,
         result = receiving => result,
         () = activity.track(counts, drain_hold) => Ok(()),
         () = idle_timer.wait_until_idle(idle_timeout) => Ok(()),
     };
+
     incoming.count_dropped(telemetry);
     if result.is_ok() {
         let _ = outgoing.stream.finish();
@@ -171,6 +178,8 @@ impl Outgoing<'_> {
                 Err(DatagramError::TooLarge | DatagramError::ConnectionLost) => {}
             }
         }
+
+        // Fall back to the stream.
         let Ok(len) = u16::try_from(datagram.len()) else { return Ok(()) };
         let mut framed = BytesMut::with_capacity(2 + datagram.len());
         framed.put_u16(len);

@@ -31,7 +31,9 @@ pub(crate) async fn relay(
     server.set_incomplete(true);
 
     let has_data = AtomicBool::new(false);
-    let both = async {
+
+    // Returns the side whose connection refused a write, if that ended the relay.
+    let copying = async {
         let requests = pin!(copy(&client, &mut for_server, &server, &has_data));
         let responses = pin!(copy(&server, &mut for_client, &client, &has_data));
 
@@ -47,7 +49,7 @@ pub(crate) async fn relay(
 
     tokio::select! {
         biased;
-        unwritable = both => return match unwritable {
+        unwritable = copying => return match unwritable {
             Some(Side::Server) => forward_last_bytes(&server, for_client, &client).await,
             Some(Side::Client) => forward_last_bytes(&client, for_server, &server).await,
             None => {}
@@ -55,6 +57,7 @@ pub(crate) async fn relay(
         () = parking_due(&ticket, drain, &has_data) => {}
         never = half_close::watch(client.plain()) => match never {},
     }
+
     if let Some(sockets) = LocalSocket::new(client, for_client).zip(LocalSocket::new(server, for_server)) {
         ticket.park(Parked::Direct(sockets.into()));
     }
@@ -95,7 +98,7 @@ async fn copy(mut from: &Stream, unwritten: &mut Bytes, to: &Stream, has_data: &
     }
 }
 
-/// If it is cancelled, `unwritten` has the rest.
+/// Writes all of `unwritten`. If the future is dropped, `unwritten` keeps the rest.
 async fn write(to: &Stream, unwritten: &mut Bytes) -> io::Result<()> {
     while !unwritten.is_empty() {
         let written = poll_fn(|cx| to.poll_write(cx, &[IoSlice::new(unwritten)])).await?;
@@ -107,7 +110,7 @@ async fn write(to: &Stream, unwritten: &mut Bytes) -> io::Result<()> {
     Ok(())
 }
 
-/// Meanwhile, a busy relay delays the end of a node that will not park it.
+/// Waits until the relay must be parked. Meanwhile, a busy relay delays the shutdown of a node that will not park it.
 async fn parking_due(ticket: &Ticket, mut drain: DrainWatch, has_data: &AtomicBool) {
     let delaying = async {
         let hold = drain.hold();

@@ -11,7 +11,7 @@ pub(crate) enum RelayError {
     /// Reading from the local connection failed.
     #[error("local connection: {0}")]
     Read(io::Error),
-    /// Writing to it failed. It may still have bytes to read.
+    /// Writing to the local connection failed. The connection may still have bytes to read.
     #[error("local connection: {0}")]
     Write(io::Error),
     /// The hop stream failed.
@@ -31,8 +31,8 @@ impl RelayError {
     pub(crate) fn code(&self) -> ErrorCode {
         match self {
             Self::Read(error) | Self::Write(error) => {
-                let of_link = error.get_ref().and_then(|inner| inner.downcast_ref());
-                if matches!(of_link, Some(StreamError::ConnectionLost(_))) {
+                let link_error = error.get_ref().and_then(|inner| inner.downcast_ref());
+                if matches!(link_error, Some(StreamError::ConnectionLost(_))) {
                     ErrorCode::ConnectionLost
                 } else {
                     ErrorCode::Cancelled

@@ -28,7 +28,7 @@ use super::notices::Pausable;
 
 /// Number of bytes relayed, in both directions, that justifies another handshake.
 const MIN_RELAYED: u64 = 16 << 20;
-/// The time in which they must pass. Slower relays stay on QUIC, which recovers from an outage sooner.
+/// Time within which [`MIN_RELAYED`] bytes must pass. Slower relays stay on QUIC, which recovers from an outage sooner.
 const MAX_BULK_TIME: Duration = Duration::from_secs(30);
 /// Number of bytes after which the server's node accepts a handover. A slowed relay has carried more.
 const MIN_RELAYED_BY_SERVER: u64 = 64 << 10;
@@ -57,7 +57,7 @@ pub(crate) enum Handover {
     },
 }
 
-/// What the client's node needs to start a handover.
+/// State that the client's node needs to start a handover.
 pub(crate) struct HandoverClient {
     /// The handovers of this node.
     pub handovers: Arc<Handovers>,
@@ -77,16 +77,16 @@ pub(super) struct Successors {
     pub(super) source: oneshot::Sender<Result<Successor, StreamError>>,
 }
 
-/// Gets the dedicated connection before the relay moves to it.
+/// Called with the dedicated connection before the relay moves to it.
 pub(super) type OnMove<'m> = &'m (dyn Fn(&Connection) + Sync);
 
-/// What makes a relay move.
+/// The signals that start a handover.
 #[derive(Clone, Copy)]
 pub(super) struct Triggers<'t> {
     pub(super) counts: &'t ByteCounts,
     /// Notified while packet loss slows down what this node sends.
     pub(super) slowed: &'t Notify,
-    /// Carries that news from the server's node to the client's.
+    /// Carries the notification of packet loss from the server's node to the client's.
     pub(super) pausable: Option<&'t Pausable>,
 }
 
@@ -172,6 +172,7 @@ async fn run_client(client: HandoverClient, successors: Successors, on_move: OnM
         let requesting = Box::pin(request_handover(&pool, &target, head.clone()));
         Some((permit, tokio::time::timeout(RESPONSE_TIMEOUT, requesting).await.ok()??))
     };
+
     let mut agreed = attempt(0).await;
     if agreed.is_none() && counts.total() < MIN_RELAYED_FOR_RETRY {
         agreed = attempt(MIN_RELAYED_FOR_RETRY).await;
@@ -181,6 +182,7 @@ async fn run_client(client: HandoverClient, successors: Successors, on_move: OnM
     recv.mark_as_tunnel();
     telemetry.on_handed_over();
     on_move(&connection);
+
     // The relay cannot return from here on. Only the new stream determines how it ends.
     let moving = async {
         switch_sink(successors.sink, send, counts).await;
@@ -212,6 +214,7 @@ async fn run_server(
 ) {
     let Some((mut send, mut recv)) = handovers.wait_for_stream(relay).await else { return };
     let Some(_permit) = handovers.acquire() else { return };
+
     let agreement = async {
         send.send_head(&v1::ResponseHead::default()).await?;
         recv.recv_head::<v1::TakeOver>(frame::MAX_HEAD).await
@@ -279,8 +282,10 @@ impl Handovers {
     /// `None` if the maximum is reached.
     fn acquire(&self) -> Option<HandoverPermit<'_>> {
         let before = self.active.fetch_add(1, Ordering::Relaxed);
-        // On failure, dropping the permit decrements the counter again.
-        Some(HandoverPermit(&self.active)).filter(|_| before < MAX_HANDOVERS)
+        let permit = HandoverPermit(&self.active);
+
+        // At the maximum, dropping the permit decrements the counter again.
+        if before < MAX_HANDOVERS { Some(permit) } else { None }
     }
 
     /// Waits for the stream that continues this relay.
@@ -291,6 +296,7 @@ impl Handovers {
                 self.0.waiting.lock().remove(&self.1);
             }
         }
+
         let (sender, stream) = oneshot::channel();
         self.waiting.lock().insert(relay.clone(), sender);
         let _entry = Entry(self, relay);

@@ -64,6 +64,7 @@ impl HopSource {
                 // Dropping the previous stream tells the peer that it was read completely.
                 self.recv = successor.recv;
             }
+
             tokio::select! {
                 biased;
                 bytes = self.recv.read_raw(MAX_READ_SIZE) => {
@@ -135,7 +136,7 @@ impl HopSink {
         }
     }
 
-    /// Call [`Self::flush`] before and after it.
+    /// Continues on the `successor` stream. Call [`Self::flush`] before and after.
     pub(super) fn hand_over(&mut self, mut successor: SendHalf) {
         let _unflushed = successor.send_head(&v1::TakeOver { after: self.sent });
         let previous = std::mem::replace(&mut self.send, successor);

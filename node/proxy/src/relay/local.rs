@@ -26,7 +26,7 @@ pub(crate) trait Source: Send {
         self.next_within(usize::MAX)
     }
 
-    /// The same, but a plain socket keeps what exceeds `limit`.
+    /// Like [`Self::next`], but reads at most `limit` bytes from a plain socket.
     fn next_within(&mut self, limit: usize) -> impl Future<Output = io::Result<Bytes>> + Send;
 
     /// Time for which a fault has held back the last bytes.
@@ -34,7 +34,7 @@ pub(crate) trait Source: Send {
         Duration::ZERO
     }
 
-    /// Returns at once all that a fault holds back.
+    /// Returns all bytes that a fault holds back, without waiting.
     fn take_delayed(&mut self) -> io::Result<Vec<Bytes>> {
         Ok(Vec::new())
     }
@@ -108,7 +108,9 @@ impl Sink for StreamSink<'_> {
 
         match self.stream {
             Stream::Plain(_) => self.stream.shutdown_write(),
-            Stream::Layered(layer) => drop(poll_fn(|cx| Pin::new(&mut *layer.lock()).poll_shutdown(cx)).await),
+            Stream::Layered(layer) => {
+                let _ = poll_fn(|cx| Pin::new(&mut *layer.lock()).poll_shutdown(cx)).await;
+            }
         }
     }
 
@@ -235,6 +237,7 @@ pub(crate) async fn send_data_within(
     if data.is_empty() && end {
         return Ok(stream.send_data(data, true)?);
     }
+
     while !data.is_empty() {
         stream.reserve_capacity(data.len());
         let capacity = match stream.capacity() {
@@ -248,6 +251,7 @@ pub(crate) async fn send_data_within(
             }
             capacity => capacity,
         };
+
         let piece = data.split_to(capacity.min(data.len()));
         if !piece.is_empty() {
             stream.send_data(piece, end && data.is_empty())?;
@@ -294,7 +298,8 @@ impl<R: Source, W: Sink> Replay<R, W> {
 
     /// The two directions, for one relay. If it fails, start another one or call [`Self::abort`].
     pub(crate) fn ends(&mut self) -> (impl Source, impl Sink) {
-        (Recorded(&mut self.source, &self.recording), Recorded(&mut self.sink, &self.recording))
+        let recording = &self.recording;
+        (Recorded { inner: &mut self.source, recording }, Recorded { inner: &mut self.sink, recording })
     }
 
     /// All bytes that the client has sent; `None` if the connection cannot be replayed.
@@ -309,12 +314,15 @@ impl<R: Source, W: Sink> Replay<R, W> {
 }
 
 /// A source that adds to the recording, or a sink that ends it.
-struct Recorded<'r, T>(&'r mut T, &'r Recording);
+struct Recorded<'r, T> {
+    inner: &'r mut T,
+    recording: &'r Recording,
+}
 
 impl<R: Source> Source for Recorded<'_, R> {
     async fn next_within(&mut self, limit: usize) -> io::Result<Bytes> {
-        let bytes = self.0.next_within(limit).await?;
-        match &mut *self.1.lock() {
+        let bytes = self.inner.next_within(limit).await?;
+        match &mut *self.recording.lock() {
             Some(recorded) if recorded.len() + bytes.len() <= MAX_REPLAY_BYTES => recorded.extend_from_slice(&bytes),
             recording => *recording = None,
         }
@@ -322,26 +330,26 @@ impl<R: Source> Source for Recorded<'_, R> {
     }
 
     fn injected_delay(&self) -> Duration {
-        self.0.injected_delay()
+        self.inner.injected_delay()
     }
 
     fn take_delayed(&mut self) -> io::Result<Vec<Bytes>> {
-        *self.1.lock() = None;
-        self.0.take_delayed()
+        *self.recording.lock() = None;
+        self.inner.take_delayed()
     }
 }
 
 impl<W: Sink> Sink for Recorded<'_, W> {
     async fn send_all(&mut self, buffers: &mut Vec<Bytes>) -> io::Result<()> {
         if !buffers.is_empty() {
-            *self.1.lock() = None;
+            *self.recording.lock() = None;
         }
-        self.0.send_all(buffers).await
+        self.inner.send_all(buffers).await
     }
 
     async fn end(&mut self) {
-        *self.1.lock() = None;
-        self.0.end().await;
+        *self.recording.lock() = None;
+        self.inner.end().await;
     }
 
     fn abort(self) {}

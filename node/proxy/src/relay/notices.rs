@@ -1,6 +1,6 @@
 //! Carries notices between the two ends of a tunnel.
 //!
-//! They travel on streams of their own, because the tunnel's stream is blocked if its program does not read.
+//! Notices travel on streams of their own, because the tunnel's stream is blocked if its program does not read.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -35,10 +35,10 @@ enum Notice {
     Slowed(u64),
 }
 
-/// What the other end has sent.
+/// Notices received from the other end of a tunnel.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
-    /// Its last notice of a pause.
+    /// The latest pause notice.
     pub(super) pause: watch::Sender<Option<PauseNotice>>,
     slowed: Notify,
 }
@@ -74,8 +74,8 @@ impl Pauses {
         while let Some(mut recv) = connection.accept_uni().await {
             let Ok(PauseNotices { notices, slowed }) = recv.recv_head(frame::MAX_HEAD).await else { continue };
 
-            let all = self.0.lock();
-            let Some(Tunnels { inboxes, .. }) = all.get(&connection.id()) else { continue };
+            let by_connection = self.0.lock();
+            let Some(Tunnels { inboxes, .. }) = by_connection.get(&connection.id()) else { continue };
             for notice in notices {
                 // On another connection, the second notice may have overtaken the first.
                 if let Some(inbox) = inboxes.get(&notice.tunnel)
@@ -122,7 +122,8 @@ pub(crate) struct Pausable {
     pub(crate) tunnel: u64,
     pub(crate) ticket: Ticket,
     pub(super) inbox: Arc<Inbox>,
-    /// Two after a handover. Notices take both, since the ends do not move at the same time.
+    /// The tunnel's connection, or two connections after a handover. Notices take both, since the ends do not move at
+    /// the same time.
     connections: Mutex<Vec<Connection>>,
     pauses: Arc<Pauses>,
 }
@@ -131,8 +132,8 @@ impl Pausable {
     pub(super) fn listen_on(&self, connection: &Connection) {
         self.connections.lock().push(connection.clone());
 
-        let mut all = self.pauses.0.lock();
-        let tunnels = all.entry(connection.id()).or_insert_with(|| {
+        let mut by_connection = self.pauses.0.lock();
+        let tunnels = by_connection.entry(connection.id()).or_insert_with(|| {
             let (outbox, queued) = mpsc::unbounded_channel();
             tokio::spawn(Arc::clone(&self.pauses).exchange(connection.clone(), queued));
             Tunnels { outbox, inboxes: HashMap::new() }
@@ -159,8 +160,8 @@ impl Pausable {
     }
 
     fn queue(&self, notice: Notice) {
-        let all = self.pauses.0.lock();
-        for tunnels in self.connections.lock().iter().filter_map(|connection| all.get(&connection.id())) {
+        let by_connection = self.pauses.0.lock();
+        for tunnels in self.connections.lock().iter().filter_map(|connection| by_connection.get(&connection.id())) {
             // Fails on a closed connection.
             let _ = tunnels.outbox.send(notice);
         }
@@ -169,9 +170,9 @@ impl Pausable {
 
 impl Drop for Pausable {
     fn drop(&mut self) {
-        let mut all = self.pauses.0.lock();
+        let mut by_connection = self.pauses.0.lock();
         for connection in self.connections.get_mut() {
-            if let Entry::Occupied(mut tunnels) = all.entry(connection.id()) {
+            if let Entry::Occupied(mut tunnels) = by_connection.entry(connection.id()) {
                 tunnels.get_mut().inboxes.remove(&self.tunnel);
                 if tunnels.get().inboxes.is_empty() {
                     tunnels.remove();

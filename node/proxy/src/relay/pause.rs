@@ -38,9 +38,9 @@ const MAX_UNWRITTEN: usize = 16 << 20;
 /// A tunnel whose hop stream is empty.
 #[derive(Debug)]
 pub(crate) struct Paused {
-    /// What the local program has yet to get.
+    /// Bytes not yet written to the local program.
     pub(crate) unwritten: Bytes,
-    /// Both directions have ended, so it needs no other stream.
+    /// Both directions have ended, so the tunnel needs no other stream.
     pub(crate) is_complete: bool,
 }
 
@@ -92,7 +92,8 @@ fn notice(pausable: &Pausable, sink: &HopSink) -> PauseNotice {
     PauseNotice { tunnel: pausable.tunnel, sent: sink.sent, ended: sink.has_ended, ..PauseNotice::default() }
 }
 
-/// Returns what the local program has yet to get, and the notice of the other end. One that has finished its relay sends none.
+/// Returns the bytes not yet written to the local program, and the notice of the other end. An end that has finished
+/// its relay sends no notice.
 async fn empty_stream(
     pausable: &Pausable,
     own: PauseNotice,
@@ -108,9 +109,14 @@ async fn empty_stream(
     let mut sending = pin!(send_rest(sink).fuse());
     let mut is_at_end = false;
 
+    // Read until everything that the other end has sent is here.
     let other = loop {
         let other = *inbox.borrow_and_update();
-        if other.map_or(is_at_end && sending.is_terminated(), |other| other.sent == source.received) {
+        let is_drained = match other {
+            Some(other) => other.sent == source.received,
+            None => is_at_end && sending.is_terminated(),
+        };
+        if is_drained {
             break other;
         }
         if unwritten.len() > MAX_UNWRITTEN {
@@ -131,6 +137,7 @@ async fn empty_stream(
     };
     pausable.send(PauseNotice { drained: true, ..own });
 
+    // Keep the stream until the other end has drained it too.
     let has_failed = sending.is_terminated() && !own.ended;
     if other.is_some_and(|other| !other.reset) && !has_failed {
         tokio::select! {
@@ -140,10 +147,11 @@ async fn empty_stream(
             () = timeout => {}
         }
     }
+
     Ok((unwritten.into(), other))
 }
 
-/// The other end drops a notice that arrives before its relay has begun.
+/// Repeats a notice, because the other end drops one that arrives before its relay has begun.
 async fn repeat(pausable: &Pausable, notice: PauseNotice) -> Infallible {
     let mut delay = FIRST_REPEAT_DELAY;
     loop {

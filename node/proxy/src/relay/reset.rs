@@ -9,7 +9,8 @@ use super::local::{Sink, Source};
 /// Maximum delay of a reset, for which the other program may fail to read.
 const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reads what a connection has received before a write to it failed. Its end then says nothing: the write has taken the error.
+/// Reads what a connection has received before a write to it failed. The end of the data does not show
+/// a clean close, because the write has consumed the error.
 pub(super) async fn read_last_bytes(source: &mut impl Source) -> Vec<Bytes> {
     let mut last_bytes = Vec::new();
     let reading = async {
