@@ -42,13 +42,13 @@ const fn has_selector(service: &Service) -> bool {
     service.user.is_some() || service.cgroup.is_some()
 }
 
-/// Clients on other hosts would get the default identity too.
+/// Whether clients on other hosts can connect without a configured source. They would get the default identity too.
 fn has_anonymous_clients(config: &Config) -> bool {
     config.ingresses.iter().any(|ingress| ingress.source.is_none())
         || config.listeners.iter().any(|listener| listener.source.is_none() && !listener.address.ip().is_loopback())
 }
 
-/// The name that all of them have: copies of a service count once.
+/// The name that all `services` share, if any: copies of a service count once.
 fn only_service<'s>(mut services: impl Iterator<Item = &'s ServiceName>) -> Option<ServiceName> {
     let first = services.next()?;
     services.all(|other| other == first).then(|| first.clone())
@@ -68,13 +68,14 @@ impl Attestor {
         let configured = &config.services;
         let root = control_groups().unwrap_or_default();
         let group = |path: &PathBuf| root.join(path.strip_prefix("/").unwrap_or(path));
-        let selectors =
-            configured.iter().chain(registered).filter(|one| has_selector(one)).map(|service| ServiceSelector {
+        let selectors = configured.iter().chain(registered).filter(|service| has_selector(service)).map(|service| {
+            ServiceSelector {
                 service: service.name.clone(),
                 // A user that was deleted since the start matches nothing: no socket belongs to the highest user ID.
                 uid: service.user.as_ref().map(|user| user.uid().unwrap_or(u32::MAX)),
                 group: service.cgroup.as_ref().map(group),
-            });
+            }
+        });
 
         // On a node with one service, every caller belongs to it. A registration never takes that identity from a configured one.
         let default_service = if configured.iter().any(has_selector) {
@@ -91,7 +92,8 @@ impl Attestor {
 
     /// Whether a program of this node can call as this service.
     pub fn can_identify(&self, service: &ServiceName) -> bool {
-        self.default_service.as_ref() == Some(service) || self.selectors.iter().any(|one| one.service == *service)
+        self.default_service.as_ref() == Some(service)
+            || self.selectors.iter().any(|selector| selector.service == *service)
     }
 
     /// Service of callers that cannot be identified.
@@ -109,7 +111,7 @@ impl Attestor {
         self.source(|| datagram_owner(peer, dialed))
     }
 
-    /// Do services differ by the owner of the socket?
+    /// Whether services are told apart by the owner of the socket.
     pub const fn has_selectors(&self) -> bool {
         !self.selectors.is_empty()
     }
@@ -136,8 +138,12 @@ impl Attestor {
             return self.default_service.clone();
         }
 
-        let groups = owner.cgroup.filter(|_| self.selectors.iter().any(|selector| selector.group.is_some()));
-        let matching_selectors = groups.map(|number| self.matching_selectors(number));
+        let matching_selectors = match owner.cgroup {
+            Some(number) if self.selectors.iter().any(|selector| selector.group.is_some()) => {
+                Some(self.matching_selectors(number))
+            }
+            _ => None,
+        };
         let matches = |(index, selector): &(usize, &ServiceSelector)| {
             let in_group = || matching_selectors.as_ref().is_some_and(|matching| matching.get(*index) == Some(&true));
             selector.uid.is_none_or(|uid| uid == owner.uid) && (selector.group.is_none() || in_group())
@@ -164,7 +170,8 @@ impl Attestor {
 
 /// Owner of the client's socket. `None` if the socket is on another host, in another network namespace, or gone.
 fn stream_owner(stream: &TcpStream) -> io::Result<Option<SocketOwner>> {
-    let (local, peer) = (stream.local_addr()?, stream.peer_addr()?);
+    let local = stream.local_addr()?;
+    let peer = stream.peer_addr()?;
     if !is_local(local, peer) {
         return Ok(None);
     }
@@ -180,7 +187,7 @@ fn stream_owner(stream: &TcpStream) -> io::Result<Option<SocketOwner>> {
     }))
 }
 
-/// Owner of the socket that sends datagrams from `peer` to `dialed`. `None` as for [`owner`].
+/// Owner of the socket that sends datagrams from `peer` to `dialed`. `None` as for [`stream_owner`].
 fn datagram_owner(peer: SocketAddr, dialed: SocketAddr) -> io::Result<Option<SocketOwner>> {
     // A socket for all addresses was reached at the one that the datagram came from.
     let ip = if dialed.ip().is_unspecified() { peer.ip() } else { dialed.ip() };
@@ -201,7 +208,9 @@ pub(crate) async fn is_client_closed(stream: &TcpStream, netns: Option<&Netns>) 
     if !is_local(local, peer) {
         return None;
     }
-    let (peer_tuple, local_tuple) = (Tuple::new(peer, dialed_address(stream, local)), Tuple::new(local, peer));
+
+    let peer_tuple = Tuple::new(peer, dialed_address(stream, local));
+    let local_tuple = Tuple::new(local, peer);
     match netns {
         Some(netns) => netns.run_async(move || is_orphaned(peer_tuple, local_tuple)).await.ok()?,
         None => is_orphaned(peer_tuple, local_tuple),
@@ -221,7 +230,8 @@ fn is_orphaned(peer_tuple: Tuple, local_tuple: Tuple) -> Option<bool> {
 
 /// A connection to a loopback address, or from the address that it arrives at, was opened on this host.
 fn is_local(local: SocketAddr, peer: SocketAddr) -> bool {
-    let (local, peer) = (local.ip().to_canonical(), peer.ip().to_canonical());
+    let local = local.ip().to_canonical();
+    let peer = peer.ip().to_canonical();
     local.is_loopback() || peer.is_loopback() || local == peer
 }
 
@@ -295,7 +305,9 @@ mod tests {
             std::fs::create_dir_all(&path).unwrap();
             (std::fs::metadata(&path).unwrap().ino(), path)
         };
-        let ((web, web_path), (deep, _), (other, _)) = (directory("web"), directory("web/1"), directory("other"));
+        let (web, web_path) = directory("web");
+        let (deep, _) = directory("web/1");
+        let (other, _) = directory("other");
         let attestor = attestor(vec![("web", Some(1000), Some(web_path.clone())), ("any", None, Some(web_path))]);
         assert_eq!(service_of(&attestor, owner(7, Some(web))).as_deref(), Some("any"));
         assert_eq!(service_of(&attestor, owner(7, Some(deep))).as_deref(), Some("any"));

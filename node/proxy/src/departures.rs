@@ -34,11 +34,11 @@ struct Departed {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reason {
-    /// Its program or its agent has stopped.
+    /// The endpoint's program or its agent has stopped.
     Drained,
-    /// Its node was declared down, and calls wait for it. Becomes `Withdrawn` when that ends.
+    /// The endpoint's node was declared down, and calls wait for it. Becomes `Withdrawn` when that ends.
     NodeDown,
-    /// Its program may still run.
+    /// The endpoint's program may still run.
     Withdrawn,
 }
 
@@ -80,10 +80,12 @@ impl Departures {
         self.services.retain(|_, last| last.is_within(SERVICE_TTL, now));
 
         let departed = |endpoint: &Endpoint| {
-            let reason = match liveness(endpoint.key.node) {
-                _ if endpoint.is_draining() => Reason::Drained,
-                Some(Liveness::Down) => Reason::NodeDown,
-                _ => Reason::Withdrawn,
+            let reason = if endpoint.is_draining() {
+                Reason::Drained
+            } else if matches!(liveness(endpoint.key.node), Some(Liveness::Down)) {
+                Reason::NodeDown
+            } else {
+                Reason::Withdrawn
             };
             Departed { endpoint: endpoint.clone(), reason, since: now }
         };
@@ -93,7 +95,9 @@ impl Departures {
                 Some(same) if Arc::ptr_eq(same, endpoints) => continue,
                 Some(changed) => changed,
                 None => {
-                    self.services.extend(endpoints.first().map(|last| (service.clone(), departed(last))));
+                    if let Some(last) = endpoints.first() {
+                        self.services.insert(service.clone(), departed(last));
+                    }
                     &[]
                 }
             };
@@ -128,7 +132,9 @@ impl Departures {
     /// When a service or an instance has last left.
     pub(crate) fn since(&self, name: &MeshName) -> Option<Instant> {
         let last = match &name.instance {
-            Some(instance) => self.instances.get(&name.service)?.iter().rfind(|one| one.endpoint.instance == *instance),
+            Some(instance) => {
+                self.instances.get(&name.service)?.iter().rfind(|departed| departed.endpoint.instance == *instance)
+            }
             None => self.services.get(&name.service),
         };
         last.map(|last| last.since)

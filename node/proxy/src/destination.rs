@@ -1,4 +1,4 @@
-//! What a client calls: a service or one of its instances, and a port.
+//! The destination of a call: a service or one of its instances, and a port.
 
 use std::fmt;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ impl Destination {
 
     /// Where the HTTP requests of a connection to this destination go.
     pub(crate) fn for_requests(self) -> Self {
-        Self { pin: self.pin.filter(|_| !self.balances_requests), ..self }
+        if self.balances_requests { Self { pin: None, ..self } } else { self }
     }
 
     /// Parses an authority such as `orders.mesh:80`. `suffix` is the DNS suffix of the mesh.
@@ -67,7 +67,7 @@ impl Destination {
         Self::from_authority(authority, suffix)
     }
 
-    /// Its host name, without the suffix.
+    /// The host name, without the suffix.
     #[must_use]
     pub fn name(&self) -> MeshName {
         MeshName { service: self.service.clone(), instance: self.pin.as_ref().map(|pin| pin.instance.clone()) }

@@ -30,7 +30,7 @@ use crate::siblings::SupersededSiblings;
 /// size factor.
 const LOADING_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What this node knows about the services of the mesh.
+/// This node's view of the services of the mesh.
 pub struct Discovery {
     /// Load balancing state of each service.
     pub clusters: ArcSwap<Clusters>,
@@ -53,7 +53,7 @@ pub struct Discovery {
     departures: Mutex<Departures>,
     /// Spares requests the lock of `departures` while all nodes are up.
     down_endpoints: AtomicUsize,
-    /// The same for sessions, while no agent restarts.
+    /// Spares sessions the lock of `departures` while no agent restarts.
     has_restarted_endpoints: AtomicBool,
     is_loading: AtomicBool,
     size_factor: AtomicU32,
@@ -249,7 +249,7 @@ impl Discovery {
         self.wait_for_endpoint(self.started + LOADING_TIMEOUT * self.size_factor.load(Relaxed), is_settled).await;
     }
 
-    /// Does no node offer this service, and only a route defines it?
+    /// Whether only a route defines this service, and no node offers it.
     pub fn is_only_routed(&self, service: &ServiceName) -> bool {
         self.routes.load().service(service).is_some_and(ServiceRoutes::has_own_routes)
             && !self.clusters.load().has_service(service)

@@ -28,7 +28,7 @@ pub struct Ingress {
     pub target: IngressTarget,
     /// Networks of proxies whose `X-Forwarded-*` headers are accepted.
     pub trusted_proxies: Vec<ipnet::IpNet>,
-    /// Those proxies begin each connection with the PROXY protocol.
+    /// The trusted proxies begin each connection with the PROXY protocol.
     pub has_proxy_protocol: bool,
     /// The path at which the ingress itself responds to health checks.
     pub health_path: Option<String>,
@@ -49,14 +49,14 @@ pub enum IngressTarget {
     Redirect(Vec<IngressRule>, u16),
 }
 
-/// What an ingress does with a request.
+/// The result of routing a request at an ingress.
 #[derive(Debug)]
 pub enum Routed {
-    /// It is sent there.
+    /// The request is sent to this destination.
     Service(Destination),
-    /// It is for a public name.
+    /// The request is for a public name.
     Site(Site),
-    /// It is a health check of an ingress that serves these.
+    /// The request is a health check of an ingress that serves these services.
     Health(Vec<ServiceName>),
     /// The ingress responds itself.
     Response(Box<Response<Bytes>>),
@@ -162,7 +162,7 @@ impl IngressConnection {
         self.ingress.has_proxy_protocol && self.is_trusted()
     }
 
-    /// The same connection as that of the client which its header names.
+    /// Attributes the connection to the client that its PROXY protocol header names.
     pub(crate) fn proxied(self, proxied: Proxied) -> Self {
         Self { peer: proxied.client.map(|client| client.ip()).or(self.peer), proxied: Some(proxied), ..self }
     }
@@ -237,7 +237,10 @@ impl IngressConnection {
 
     /// Whether a load balancer says that the client uses HTTPS.
     fn reports_https(&self, headers: &HeaderList) -> bool {
-        headers.reports_tls().filter(|_| self.is_trusted()).unwrap_or_else(|| self.is_proxied_https())
+        match headers.reports_tls() {
+            Some(is_tls) if self.is_trusted() => is_tls,
+            _ => self.is_proxied_https(),
+        }
     }
 
     fn is_proxied_https(&self) -> bool {
@@ -260,12 +263,16 @@ impl IngressConnection {
             headers.set(FORWARDED_FOR, chain);
         }
 
-        match self.ingress.tls.is_some() || self.is_proxied_https() {
-            true if !headers.contains(Known::ForwardedProto) => headers.append(Known::ForwardedProto, "https"),
-            false if !headers::states_scheme(headers) => headers.append(Known::ForwardedProto, "http"),
-            _ => {}
+        let is_https = self.ingress.tls.is_some() || self.is_proxied_https();
+        if is_https && !headers.contains(Known::ForwardedProto) {
+            headers.append(Known::ForwardedProto, "https");
+        } else if !is_https && !headers::states_scheme(headers) {
+            headers.append(Known::ForwardedProto, "http");
         }
-        if let Some(host) = host.filter(|_| !headers.contains(Known::ForwardedHost)) {
+
+        if let Some(host) = host
+            && !headers.contains(Known::ForwardedHost)
+        {
             headers.append(Known::ForwardedHost, host);
         }
     }

@@ -35,9 +35,9 @@ const ISOLATION_INTERVAL: Duration = Duration::from_secs(1);
 /// The links of this mesh.
 #[derive(Default)]
 pub struct Links {
-    /// All of them, including those of other gateways and those with an invalid document.
+    /// The names of all links, including links of other gateways and links with an invalid document.
     pub names: ArcSwap<BTreeSet<LinkName>>,
-    /// Those for which this node is a gateway.
+    /// The links for which this node is a gateway.
     pub served: ArcSwap<BTreeMap<LinkName, Arc<Link>>>,
 }
 
@@ -53,9 +53,9 @@ impl Links {
 pub struct Import {
     /// The link.
     pub link: LinkName,
-    /// Its name in the other mesh.
+    /// The service's name in the other mesh.
     pub service: ServiceName,
-    /// Its owners allow any request to run twice.
+    /// The service's owners allow any request to run twice.
     pub is_repeatable: bool,
 }
 
@@ -96,7 +96,7 @@ pub struct Link {
     pub terms: watch::Sender<Arc<Terms>>,
     /// The sessions of all worker threads.
     pub sessions: watch::Sender<Vec<Arc<Session>>>,
-    /// Its injected faults.
+    /// The injected faults that cut this link.
     pub partitions: Partitions,
     last_usable: Mutex<Instant>,
 }
@@ -161,6 +161,8 @@ impl Link {
         loop {
             let mut usable: Vec<_> =
                 self.sessions.borrow().iter().filter(|session| session.is_usable()).cloned().collect();
+
+            // Best session first. The sort is stable, so equal sessions stay in random order.
             usable.shuffle(&mut rand::rng());
             usable.sort_by_cached_key(|session| {
                 let is_drained = session.status.lock().drained;

@@ -11,12 +11,12 @@ const NON_HTTP_TTL: Duration = Duration::from_hours(1);
 /// Maximum number of remembered services.
 const MAX_NON_HTTP_SERVICES: usize = 256;
 
-/// What a client did in place of sending a request.
+/// A client's behavior in place of sending a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NonHttpBehavior {
-    /// It sent data of another protocol.
+    /// The client sent data of another protocol.
     SentOtherProtocol,
-    /// It waited for the server to send first.
+    /// The client waited for the server to send first.
     WaitedForServer,
 }
 

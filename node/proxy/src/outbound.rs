@@ -70,9 +70,9 @@ pub(crate) struct Context {
     pub(crate) state: Arc<ProxyState>,
     /// Connections to other nodes.
     pub(crate) pool: ConnectionPool,
-    /// Places for connections of local programs.
+    /// Slots for connections of local programs.
     pub(crate) local_clients: Admission<IpAddr>,
-    /// Places for connections of clients outside the mesh, which cannot take those of local programs.
+    /// Slots for connections of clients outside the mesh, which cannot take the slots of local programs.
     pub(crate) external_clients: Admission<IpAddr>,
     slow_readers: SlowReaders,
     /// One permit for each copy of a request that is on its way to a mirror.

@@ -1,4 +1,4 @@
-//! What this node knows about Kubernetes pods and cluster IPs. `outbound::pods` uses it to find the destination of a call.
+//! This node's view of Kubernetes pods and cluster IPs. `outbound::pods` uses it to find the destination of a call.
 
 pub(crate) mod affinity;
 pub(crate) mod called_address;

@@ -21,11 +21,11 @@ type Selector = Arc<dyn Fn(&ServiceName) -> bool + Send + Sync>;
 /// A change of the policies that is on trial at this node.
 #[derive(Clone)]
 pub struct PolicyTrial {
-    /// Does the policy concern a service? `None`: the default of the mesh is on trial.
+    /// Selects the services that the policy concerns. `None`: the default of the mesh is on trial.
     pub concerns: Option<Selector>,
     /// Whether it is a quota, which siblings inherit by other rules than a policy.
     pub is_quota: bool,
-    /// Requests that met it.
+    /// Number of requests that the change applied to.
     pub requests: Arc<AtomicU64>,
 }
 

@@ -1,4 +1,4 @@
-//! What an ingress needs for claimed names: the service and the certificate of each, and the open challenges.
+//! The state of an ingress for claimed names: the service and the certificate of each, and the open challenges.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,13 +15,13 @@ pub(crate) const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 /// Longer than an order may take.
 const CHALLENGE_TTL: Duration = Duration::from_mins(10);
 const MAX_CHALLENGES: usize = 4_096;
-/// Real ones have about 90 bytes.
+/// Real key authorizations have about 90 bytes.
 const MAX_KEY_AUTHORIZATION: usize = 512;
 
 /// The services behind a public name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Site {
-    /// It gets the requests.
+    /// The service that gets the requests.
     pub owner: ServiceName,
     /// The only other service that claims the name and may do so. It gets the requests that the owner cannot take.
     pub successor: Option<ServiceName>,

@@ -121,11 +121,11 @@ pub struct ShardError {
 
 /// The handles of a running shard.
 pub struct Shard {
-    /// Its connections to other nodes.
+    /// The shard's connections to other nodes.
     pub pool: ConnectionPool,
     /// Starts tasks on its thread.
     pub runtime: Handle,
-    /// Its entry point for linked meshes.
+    /// The shard's entry point for linked meshes.
     pub exporter: Exporter,
 }
 
@@ -143,10 +143,13 @@ pub fn start(config: ShardConfig) -> Result<(JoinHandle<()>, Shard), ShardError>
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             match runtime {
                 Ok(runtime) => runtime.block_on(run(config, &ready)),
-                Err(error) => drop(ready.send(Err(error.to_string()))),
+                Err(error) => {
+                    let _ = ready.send(Err(error.to_string()));
+                }
             }
         })
         .map_err(|error| failed(error.to_string()))?;
+
     match started.recv() {
         Ok(Ok(shard)) => Ok((thread, shard)),
         Ok(Err(reason)) => Err(failed(reason)),
@@ -161,13 +164,19 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Shard, 
         .and_then(|listener| Ok((listener, Dialer::bind(local, &tls, &limits).map_err(|error| error.to_string())?)));
     let (mut peers, dialer) = match bound {
         Ok(bound) => bound,
-        Err(reason) => return drop(ready.send(Err(reason))),
+        Err(reason) => {
+            let _ = ready.send(Err(reason));
+            return;
+        }
     };
+
     let dialer = Arc::new(dialer);
     let pool = ConnectionPool::start(Arc::clone(&dialer), state.settings.load().defaults.connect_timeout);
     let outbound = Arc::new(outbound::Context::new(Arc::clone(&state), pool.clone(), max_connections));
     let inbound = Arc::new(inbound::Context::new(state));
     publish_gauges(&outbound, index);
+
+    // Serve local clients: the connections of the previous process, the listeners and the UDP sockets.
     for connection in outbound.state.parking.take_share(config.count - index) {
         outbound::listener::restore(&outbound, connection);
     }
@@ -180,12 +189,16 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Shard, 
         add_udp(&outbound, socket);
     }
     tokio::spawn(add_new_udp(Arc::clone(&outbound), config.new_udp));
+
+    // Start the background tasks.
     tokio::spawn(dial_on_request(Arc::clone(&inbound), Arc::clone(&dialer), tls));
     tokio::spawn(expire_idle(Arc::clone(&inbound)));
     tokio::spawn(inbound::recheck_permits(Arc::clone(&inbound)));
     tokio::spawn(keep_connected(Arc::clone(&outbound), config.directory.clone()));
     tokio::spawn(report_links(pool.connected_peers(), config.directory, events.on_link));
+
     let _ = ready.send(Ok(Shard { pool, runtime: Handle::current(), exporter: Exporter(outbound) }));
+
     tokio::select! {
         () = serve_peers(&inbound, &mut peers, &dialer, &events.on_connection) => {}
         () = stop.cancelled() => {
@@ -194,6 +207,7 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Shard, 
             let _ = tokio::time::timeout(REFUSAL_TIMEOUT, inbound.held_back.wait()).await;
         }
     }
+
     // Peers that know of the end do not send further requests on connections that no longer respond.
     dialer.close(ErrorCode::Draining, "this node stops");
     peers.close(ErrorCode::Draining, "this node stops");
@@ -209,7 +223,8 @@ async fn serve_peers(
     on_connection: &(dyn Fn(Incoming) + Send + Sync),
 ) {
     let mut drain = context.state.drain.clone();
-    let (mut reopening, mut is_paused) = (drain.clone(), false);
+    let mut reopening = drain.clone();
+    let mut is_paused = false;
     loop {
         tokio::select! {
             incoming = listener.accept() => match incoming {
@@ -237,12 +252,15 @@ async fn dial_on_request(context: Arc<inbound::Context>, dialer: Arc<Dialer>, tl
     loop {
         tokio::select! {
             Some(peer) = tls.reverse_dials().next_request(), if dials.len() < MAX_REVERSE_DIALS => {
-                let (dialer, timeout) = (Arc::clone(&dialer), context.state.settings.load().defaults.connect_timeout);
+                let dialer = Arc::clone(&dialer);
+                let timeout = context.state.settings.load().defaults.connect_timeout;
                 let drain = context.state.drain.clone();
                 dials.spawn(async move { dialer.connect_reverse(&peer, timeout, drain).await });
             }
             Some(Ok(dialed)) = dials.join_next() => match dialed {
-                Ok(connection) => drop(tokio::spawn(inbound::serve(Arc::clone(&context), connection))),
+                Ok(connection) => {
+                    tokio::spawn(inbound::serve(Arc::clone(&context), connection));
+                }
                 Err(error) => tracing::debug!(%error, "a reverse connection failed"),
             },
             else => return,
@@ -296,7 +314,9 @@ async fn serve_vips(context: Arc<outbound::Context>, mut vips: mpsc::Receiver<Vi
 
 fn add_udp(context: &Arc<outbound::Context>, config: UdpSocketConfig) {
     match UdpListener::new(config) {
-        Ok(listener) => drop(tokio::spawn(udp::serve(Arc::clone(context), Arc::new(listener)))),
+        Ok(listener) => {
+            tokio::spawn(udp::serve(Arc::clone(context), Arc::new(listener)));
+        }
         Err(error) => tracing::error!(%error, "a UDP socket cannot be used"),
     }
 }
@@ -320,7 +340,8 @@ async fn expire_idle(context: Arc<inbound::Context>) {
 /// their idle values when the load ends. Call it on the thread of the shard.
 #[allow(clippy::cast_precision_loss, reason = "far below 2^52")]
 fn publish_gauges(context: &Arc<outbound::Context>, index: usize) {
-    let (runtime, weak) = (Handle::current(), Arc::downgrade(context));
+    let runtime = Handle::current();
+    let weak = Arc::downgrade(context);
     context.state.telemetry.on_render(move || {
         let Some(context) = weak.upgrade() else { return };
         let label = index.to_string();
@@ -384,6 +405,7 @@ async fn keep_connected(context: Arc<outbound::Context>, mut directories: watch:
     let mut scanned = Arc::default();
     let mut suspects = Vec::new();
     let mut down_nodes = BTreeSet::new();
+
     loop {
         let ticked = tokio::select! {
             _ = ticks.tick() => true,
@@ -489,7 +511,8 @@ mod tests {
 
     #[test]
     fn link_belongs_to_the_live_node_of_its_name_in_any_order_of_ids() {
-        let (names, none) = (BTreeSet::from([name()]), BTreeSet::new());
+        let names = BTreeSet::from([name()]);
+        let none = BTreeSet::new();
         for [dead, live] in [[1, 2], [2, 1]] {
             let [dead_id, live_id] = [dead, live].map(|id| NodeId::from_bytes([id; 16]));
             let mut links = Links::default();

@@ -25,7 +25,7 @@ pub struct RoutesInEffect {
 }
 
 impl SharedRoutes {
-    /// The current ones. Not to be held across an `.await`.
+    /// The current routes and faults. Not to be held across an `.await`.
     pub fn load(&self) -> Guard<Arc<RoutesInEffect>> {
         self.current.load()
     }

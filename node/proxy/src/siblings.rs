@@ -10,11 +10,11 @@ use starling_proto::MeshName;
 /// A container that other containers call at its own address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sibling {
-    /// Its label `version`.
+    /// The container's label `version`.
     pub version: Option<String>,
     /// The host names that mean this container, and never its service.
     pub own_names: Vec<String>,
-    /// It has ended, but its callers may still use its address.
+    /// The container has ended, but its callers may still use its address.
     pub is_gone: bool,
 }
 
@@ -36,7 +36,7 @@ impl Sibling {
 pub struct SupersededSiblings(ArcSwap<BTreeMap<MeshName, Arc<Sibling>>>);
 
 impl SupersededSiblings {
-    /// Replaces all of them.
+    /// Replaces all siblings.
     pub fn set(&self, siblings: BTreeMap<MeshName, Arc<Sibling>>) {
         self.0.store(Arc::new(siblings));
     }

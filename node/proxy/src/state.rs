@@ -28,9 +28,9 @@ use crate::settings::Settings;
 pub struct ProxyState {
     /// The configuration in effect.
     pub settings: ArcSwap<Settings>,
-    /// Where calls go.
+    /// The services of the mesh, with their routes and addresses.
     pub discovery: Arc<Discovery>,
-    /// What this node serves.
+    /// The services that this node offers.
     pub inbound: InboundState,
     /// The certificate of this node.
     pub identity: IdentityStore,

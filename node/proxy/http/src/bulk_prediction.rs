@@ -103,10 +103,10 @@ impl BulkPredictor {
         // All shards read the word: it is written only when the bit changes.
         if self.is_set(key) != large {
             if large {
-                self.0[word].fetch_or(bit, Relaxed)
+                self.0[word].fetch_or(bit, Relaxed);
             } else {
-                self.0[word].fetch_and(!bit, Relaxed)
-            };
+                self.0[word].fetch_and(!bit, Relaxed);
+            }
         }
     }
 }

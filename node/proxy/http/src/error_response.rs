@@ -188,8 +188,10 @@ pub fn remove_details(headers: &mut HeaderMap) -> Bytes {
 pub fn page_for(request: &HeaderList, status: StatusCode, headers: &mut HeaderMap) -> Option<Bytes> {
     // Java's HTTP client also prefers `text/html`, but only browsers name XHTML next.
     let is_browser = request.get(ACCEPT.as_str())?.starts_with(b"text/html,application/xhtml+xml");
-    let code = headers.get(STARLING_ERROR).filter(|_| is_browser && !headers.contains_key(GRPC_STATUS))?;
-    let code = ErrorCode::from_name(code.to_str().ok()?)?;
+    if !is_browser || headers.contains_key(GRPC_STATUS) {
+        return None;
+    }
+    let code = ErrorCode::from_name(headers.get(STARLING_ERROR)?.to_str().ok()?)?;
 
     let is_temporary = status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS;
     let advice = if is_temporary { "<p>Please try again in a moment.</p>\n" } else { "" };
@@ -239,6 +241,7 @@ pub fn to_response(failure: &Failure, service: &str, format: ErrorFormat) -> Res
         insert_grpc_headers(failure, response.headers_mut());
         return response;
     }
+
     let mut response = Response::new(body(code.as_str(), &failure.detail, service));
     *response.status_mut() = StatusCode::from_u16(code.status()).unwrap_or(StatusCode::BAD_GATEWAY);
     let headers = response.headers_mut();

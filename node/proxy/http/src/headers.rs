@@ -91,7 +91,7 @@ const FORBIDDEN_TRAILERS: [&[&str]; 6] = [
     // Format of the content.
     &["content-disposition", "content-encoding", "content-location", "content-range", "content-type"],
 ];
-/// The same for all fields whose names begin so. `x-http-method`: frameworks take it for the method.
+/// Name prefixes of further fields that may not be trailers. `x-http-method`: frameworks take it for the method.
 const FORBIDDEN_TRAILER_PREFIXES: [&str; 8] =
     ["accept-", "access-control-", "if-", "proxy-", "sec-", "starling-", "x-http-method", "x-method-override"];
 
@@ -113,10 +113,12 @@ pub fn join_cookies(headers: &mut HeaderMap) -> Result<(), TooManyCookies> {
     if fields.iter().nth(1).is_none() {
         return Ok(());
     }
+
     let fields: Vec<_> = fields.iter().map(HeaderValue::as_bytes).collect();
     if fields.len() > MAX_COOKIES {
         return Err(TooManyCookies);
     }
+
     let joined = HeaderValue::from_bytes(&fields.join(&b"; "[..]));
     let mut rest = HeaderMap::with_capacity(headers.len() - fields.len() + 1);
     rest.extend(joined.map(|joined| (header::COOKIE, joined)));
@@ -205,7 +207,7 @@ pub fn grpc_status(headers: &HeaderList) -> Option<u16> {
     number(headers.get(Known::GrpcStatus)?)
 }
 
-/// The same in the format of the hop.
+/// Like [`grpc_status`], for fields in the format of the hop.
 #[must_use]
 pub fn grpc_status_on_wire(fields: &[v1::Header]) -> Option<u16> {
     number(&fields.iter().find(|field| field.name == Known::GrpcStatus.as_str())?.value)
@@ -218,7 +220,8 @@ fn number<N: std::str::FromStr>(value: &[u8]) -> Option<N> {
 /// The number in these values; `None` unless there is exactly one.
 pub fn single_number<'v>(mut values: impl Iterator<Item = &'v [u8]>) -> Option<u64> {
     let value = values.next()?;
-    number(value).filter(|_| values.next().is_none())
+    let parsed = number(value)?;
+    values.next().is_none().then_some(parsed)
 }
 
 /// Reads `starling-error` from trailers: the remote node ended the response, not its application.

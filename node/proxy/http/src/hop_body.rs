@@ -86,7 +86,10 @@ impl RemainingLength {
     }
 
     fn on_end(self) -> Result<(), HopBodyError> {
-        self.0.filter(|remaining| *remaining > 0).map_or(Ok(()), |remaining| Err(HopBodyError::TooShort(remaining)))
+        match self.0 {
+            Some(remaining) if remaining > 0 => Err(HopBodyError::TooShort(remaining)),
+            _ => Ok(()),
+        }
     }
 
     fn is_zero(self) -> bool {

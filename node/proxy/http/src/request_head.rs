@@ -32,7 +32,7 @@ pub struct RequestHead {
     pub is_external: bool,
 }
 
-/// What a request switches its connection to.
+/// The protocol upgrade that a request asks for.
 #[derive(Debug, Clone)]
 pub struct Upgrade {
     /// The protocol, as the client wrote it; `websocket` in lower case.

@@ -24,7 +24,7 @@ pub struct Rewind<S> {
     writes: Arc<WriteProgress>,
 }
 
-/// What the other side of a connection has accepted.
+/// The progress of the writes to a connection.
 #[derive(Debug, Default)]
 pub struct WriteProgress {
     written: AtomicU64,

@@ -111,6 +111,8 @@ pub async fn read_request(
     if stream.read_u8().await? != VERSION {
         return Err(HandshakeError::Malformed);
     }
+
+    // Negotiate the authentication method.
     let mut methods = [0; 255];
     let count = usize::from(stream.read_u8().await?);
     stream.read_exact(&mut methods[..count]).await?;
@@ -119,12 +121,15 @@ pub async fn read_request(
         return Err(HandshakeError::Malformed);
     }
     stream.write_all(&[VERSION, NO_AUTHENTICATION]).await?;
+
+    // Read the request.
     let mut head = [0; 4];
     stream.read_exact(&mut head).await?;
     let [version, command, _reserved, kind] = head;
     if version != VERSION {
         return Err(HandshakeError::Malformed);
     }
+
     let host = match kind {
         IPV4 => {
             let mut octets = [0; 4];
@@ -145,6 +150,7 @@ pub async fn read_request(
         _ => return Err(HandshakeError::Rejected(Reply::AddressTypeNotSupported)),
     };
     let port = stream.read_u16().await?;
+
     if command == CONNECT {
         Ok(ConnectRequest { host, port })
     } else {

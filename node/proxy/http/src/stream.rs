@@ -156,11 +156,13 @@ impl Stream {
     /// Shuts down the write direction.
     pub fn shutdown_write(&self) {
         match self {
-            Self::Plain(stream) => drop(SockRef::from(stream).shutdown(Shutdown::Write)),
+            Self::Plain(stream) => {
+                let _ = SockRef::from(stream).shutdown(Shutdown::Write);
+            }
             // The close message is written at once or not at all. There is space for it, since the last response was
             // written.
             Self::Layered(stream) => {
-                drop(Pin::new(&mut *stream.lock()).poll_shutdown(&mut Context::from_waker(Waker::noop())));
+                let _ = Pin::new(&mut *stream.lock()).poll_shutdown(&mut Context::from_waker(Waker::noop()));
             }
         }
     }
@@ -176,7 +178,9 @@ impl Stream {
     /// Acknowledges the received data immediately. On failure the only cost is a delay.
     pub fn send_ack(&self) {
         match self {
-            Self::Plain(stream) => drop(stream.set_quickack(true)),
+            Self::Plain(stream) => {
+                let _ = stream.set_quickack(true);
+            }
             Self::Layered(stream) => stream.lock().send_ack(),
         }
     }

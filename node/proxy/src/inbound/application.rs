@@ -57,7 +57,7 @@ pub struct Application {
     /// Value of `Host` for an external host.
     authority: Option<Bytes>,
     caller: Option<VisibleCaller>,
-    /// Notified of each connection that it accepts.
+    /// Notified of each connection that the application accepts.
     accepted: Arc<Notify>,
 }
 
@@ -65,7 +65,7 @@ pub struct Application {
 #[derive(Debug, Clone)]
 struct VisibleCaller {
     ip: Ipv4Addr,
-    /// That of an application in a pod. The reference keeps the rules of a pod that leaves the mesh.
+    /// The network namespace of an application in a pod. The reference keeps the rules of a pod that leaves the mesh.
     netns: Option<Arc<Netns>>,
 }
 
@@ -217,10 +217,11 @@ impl Application {
         if self.is_local() { LOCAL_CONNECT_TIMEOUTS.iter().sum() } else { EXTERNAL_CONNECT_TIMEOUT }
     }
 
-    /// Waits until the application accepts a connection. Those of requests count, because they compete for its accept queue.
+    /// Waits until the application accepts a connection. Connections for requests count too, because they compete
+    /// for its accept queue.
     ///
     /// # Errors
-    /// Those of [`Self::connect`].
+    /// See [`Self::connect`].
     pub async fn accepts_connection(&self, resolver: &Resolver) -> Result<(), LocalError> {
         tokio::select! {
             connected = self.connect(resolver) => connected.map(drop),
@@ -316,7 +317,9 @@ impl Application {
         for timeout in timeouts {
             if let Ok(connected) = tokio::time::timeout(*timeout, connect()).await {
                 // Small messages must not wait for an acknowledgement.
-                return connected.inspect(|stream| drop(stream.set_nodelay(true)));
+                return connected.inspect(|stream| {
+                    let _ = stream.set_nodelay(true);
+                });
             }
         }
         Err(io::ErrorKind::TimedOut.into())

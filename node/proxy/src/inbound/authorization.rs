@@ -23,7 +23,7 @@ pub(crate) struct ParentCall {
     pub(super) port: u16,
 }
 
-/// What a policy needs to know of an admitted stream, to check it again after a change.
+/// The attributes of an admitted stream that are needed to check it again after a policy change.
 #[derive(Debug, Clone)]
 pub(super) struct AdmittedStream {
     pub(super) peer: Arc<PeerIdentity>,
@@ -35,7 +35,7 @@ pub(super) struct AdmittedStream {
     parent_call: Option<Arc<ParentCall>>,
 }
 
-/// The same, borrowed.
+/// The borrowed form of [`AdmittedStream`].
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Stream<'s> {
     peer: &'s Arc<PeerIdentity>,
@@ -49,7 +49,7 @@ pub(super) struct Stream<'s> {
 static NOTHING: Bytes = Bytes::new();
 
 impl AdmittedStream {
-    /// Decides on it; `None` if no policy concerns it.
+    /// Evaluates the policies; `None` if none applies to the stream.
     pub(super) fn decide(&self) -> Option<Decision> {
         let Self { peer, permit, endpoint, method, target, parent_call } = self;
         Stream { peer, permit, endpoint, method, target, parent_call: parent_call.as_ref() }.decide()
@@ -84,7 +84,7 @@ impl<'s> Stream<'s> {
         }
     }
 
-    /// Decides without a record.
+    /// Evaluates the policies without recording the decision.
     pub(super) fn is_denied(&self) -> bool {
         self.decide().is_some_and(|decision| !decision.allowed)
     }
@@ -118,8 +118,8 @@ impl<'s> Stream<'s> {
         self.endpoint.policy.count_for_trials(decision.as_ref());
 
         if let Some(call) = self.parent_call {
-            let of_parent = self.parent_decision();
-            call.parent.policy.count_for_trials(of_parent.as_ref());
+            let parent_decision = self.parent_decision();
+            call.parent.policy.count_for_trials(parent_decision.as_ref());
             if call.parent.backends.contains(service) {
                 let dst = call.parent.service.clone();
                 telemetry.on_parent_call(&RequestRecord {
@@ -130,10 +130,10 @@ impl<'s> Stream<'s> {
                 });
             }
 
-            if of_parent.as_ref().is_some_and(|decision| !decision.allowed) {
+            if parent_decision.as_ref().is_some_and(|decision| !decision.allowed) {
                 service = &call.parent.service;
             }
-            decision = of_parent.into_iter().chain(decision).reduce(Decision::and);
+            decision = parent_decision.into_iter().chain(decision).reduce(Decision::and);
         }
 
         let Some(decision) = decision else { return Ok(None) };

@@ -81,6 +81,7 @@ impl NameCache {
             return Ok(name.clone());
         }
         let name = ServiceName::from_path(path)?;
+
         // Peers can send any number of different names: the cache must not grow without limit.
         if names.len() >= MAX_NAMES {
             names.clear();
@@ -193,7 +194,8 @@ impl StreamTaskPool {
             let state = slot.state.lock();
             let Some(stream) = &state.served else { continue };
             if let Err(denied) = check(stream) {
-                let (peer, destination) = (&stream.peer.spiffe, stream.permit.destination());
+                let peer = &stream.peer.spiffe;
+                let destination = stream.permit.destination();
                 tracing::info!(%peer, %destination, denied, "a stream was ended");
                 slot.is_revoked.store(true, Ordering::Relaxed);
                 slot.wake();
@@ -290,8 +292,9 @@ mod tests {
         let pool = Arc::<StreamTaskPool>::default();
         let services: ServicePatterns = ["*/*"].iter().map(|pattern| pattern.parse().unwrap()).collect();
         let serve = |destination: &str| {
-            let (slot, services, destination) =
-                (pool.new_slot(), services.clone(), destination.parse::<ServiceName>().unwrap());
+            let slot = pool.new_slot();
+            let services = services.clone();
+            let destination = destination.parse::<ServiceName>().unwrap();
             let (admitted, is_admitted) = oneshot::channel();
             let task = tokio::spawn(async move {
                 let serving = async {
@@ -299,7 +302,8 @@ mod tests {
                     let peer = PeerIdentity { services, ..PeerIdentity::anonymous(&"demo.example".parse().unwrap()) };
                     let application = Application::local("127.0.0.1:1".parse().unwrap());
                     let endpoint = LocalEndpoint::new(destination.clone(), application, Protocol::Http, 80);
-                    let (peer, endpoint) = (Arc::new(peer), Arc::new(endpoint));
+                    let peer = Arc::new(peer);
+                    let endpoint = Arc::new(endpoint);
                     slot.on_admitted(Stream::new(&peer, &permit, &endpoint, &StreamHeader::default()).to_admitted());
                     admitted.send(()).unwrap();
                     pending::<()>().await;
@@ -308,7 +312,8 @@ mod tests {
             });
             (task, is_admitted)
         };
-        let ((orders, orders_admitted), (stock, stock_admitted)) = (serve("orders"), serve("stock"));
+        let (orders, orders_admitted) = serve("orders");
+        let (stock, stock_admitted) = serve("stock");
         orders_admitted.await.unwrap();
         stock_admitted.await.unwrap();
         let only_stock: ServicePatterns = ["stock"].iter().map(|pattern| pattern.parse().unwrap()).collect();

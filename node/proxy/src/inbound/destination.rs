@@ -48,7 +48,7 @@ pub(super) fn find(
         return Err(not_here(format!("{service} over {}", if is_udp { "UDP" } else { "TCP" })));
     }
 
-    // Numbers are reused.
+    // Endpoint numbers are reused, so a pinned call also checks the instance name.
     if !head.pinned.is_empty() && head.pinned != endpoint.instance.as_str() {
         return Err(not_here(format!("that instance of {service}")));
     }

@@ -63,7 +63,7 @@ impl Guarded {
     }
 
     fn sibling_quotas(&self, endpoint: &LocalEndpoint, index: &PolicyIndex, quotas: &Quotas) -> Vec<SiblingQuota> {
-        let of = |service: &ServiceName, port| SiblingQuota {
+        let quota_of = |service: &ServiceName, port| SiblingQuota {
             service: service.clone(),
             port,
             quota: quotas.service(service),
@@ -72,11 +72,11 @@ impl Guarded {
         match &self.pod_services {
             Some(services) if self.siblings.is_empty() => {
                 let others = services.iter().filter(|service| **service != endpoint.service);
-                others.map(|service| of(service, endpoint.port)).collect()
+                others.map(|service| quota_of(service, endpoint.port)).collect()
             }
             _ => {
                 let siblings = index.quota_siblings(&endpoint.service, &self.siblings);
-                siblings.into_iter().map(|sibling| of(&sibling.service, sibling.number)).collect()
+                siblings.into_iter().map(|sibling| quota_of(&sibling.service, sibling.number)).collect()
             }
         }
     }
@@ -87,7 +87,8 @@ impl EndpointPolicies {
         Self { quotas, state: Mutex::default(), policies: ArcSwap::default(), changes: watch::Sender::default() }
     }
 
-    /// Call it with all offered endpoints before a request can find a new one. `refused` ones count only as siblings.
+    /// Replaces the set of offered endpoints. Must run before a request can find a new endpoint. The `refused` endpoints
+    /// count only as siblings.
     pub(super) fn set_endpoints<'e>(
         &self,
         offered: impl IntoIterator<Item = &'e Arc<LocalEndpoint>>,
@@ -140,7 +141,7 @@ impl EndpointPolicies {
         }
     }
 
-    /// Call it before a request uses the endpoint of an undeclared port.
+    /// Adds the endpoint of an undeclared port. Must run before a request uses that endpoint.
     pub(super) fn add_undeclared(&self, endpoint: &Arc<LocalEndpoint>) {
         let mut state = self.state.lock();
         let guarded = Guarded::new(endpoint, &state.sockets);

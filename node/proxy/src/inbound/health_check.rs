@@ -262,7 +262,7 @@ fn headers(health: &Health) -> HeaderMap {
     headers
 }
 
-/// Returns what the application says of its health.
+/// Runs a gRPC health check. The outer error is a failed exchange, and the inner one an unhealthy response.
 async fn grpc(
     health: &Health,
     application: &Application,
@@ -273,6 +273,7 @@ async fn grpc(
     let lease =
         Http2Pool::default().lease(application, resolver, Sharing::Shared).await.map_err(|error| error.to_string())?;
     let mut sender = lease.sender.clone().ready().await.map_err(to_text)?;
+
     let request =
         request(health, application, "POST", "/grpc.health.v1.Health/Check").map_err(|error| error.to_string())?;
     let (mut parts, ()) = request.into_parts();
@@ -280,6 +281,7 @@ async fn grpc(
     parts.headers.insert("te", HeaderValue::from_static("trailers"));
     let (response, mut stream) = sender.send_request(Request::from_parts(parts, ()), false).map_err(to_text)?;
     stream.send_data(encode_message(&HealthCheckRequest { service: service.to_owned() }), true).map_err(to_text)?;
+
     let (parts, mut body) = response.await.map_err(to_text)?.into_parts();
     let grpc_status = |headers: &HeaderMap| headers.get("grpc-status").map(|status| status.as_bytes().to_vec());
     let mut status = grpc_status(&parts.headers);
@@ -292,9 +294,11 @@ async fn grpc(
         }
         message.extend_from_slice(&data);
     }
+
     if let Some(trailers) = poll_fn(|cx| body.poll_trailers(cx)).await.map_err(to_text)? {
         status = grpc_status(&trailers).or(status);
     }
+
     Ok(match status.as_deref() {
         Some(b"0") => check_serving_status(&message),
         Some(other) => Err(format!("it answers with grpc-status {}", String::from_utf8_lossy(other))),
@@ -314,7 +318,11 @@ fn encode_message(message: &impl Message) -> Bytes {
 }
 
 fn check_serving_status(response: &[u8]) -> Result<(), String> {
-    let message = response.get(MESSAGE_PREFIX_LEN..).filter(|_| response[0] == 0).unwrap_or_default();
+    let message = match response.get(MESSAGE_PREFIX_LEN..) {
+        // The first byte is the compression flag.
+        Some(message) if response[0] == 0 => message,
+        _ => &[],
+    };
     match HealthCheckResponse::decode(message) {
         Ok(response) if response.status == SERVING => Ok(()),
         Ok(response) => Err(format!("it answers with the serving status {}", response.status)),

@@ -16,17 +16,17 @@ use super::local_endpoint::{LocalEndpoint, Readiness};
 /// Time beyond the timeout of the first check for which a call waits for its result.
 const FIRST_RESULT_MARGIN: Duration = Duration::from_secs(1);
 
-/// What the checks of a program have found.
+/// The result of a program's health checks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum HealthState {
     /// No result yet.
     #[default]
     Unknown,
-    /// It passes.
+    /// The check passes.
     Healthy,
-    /// It fails.
+    /// The check fails.
     Unhealthy {
-        /// The program itself reports that, as a replica does.
+        /// The program itself reports that it is unhealthy, as a replica does.
         responds: bool,
     },
 }
@@ -70,7 +70,7 @@ impl HealthStatus {
         check
     }
 
-    /// Stores what `check` has found, unless it was replaced. Returns the previous state if that differs.
+    /// Stores the result of `check`, unless that check was replaced. Returns the previous state if that differs.
     pub fn update(&self, check: &Arc<HealthCheck>, state: HealthState) -> Option<HealthState> {
         let mut previous = None;
         self.current.send_if_modified(|current| {
@@ -165,7 +165,7 @@ impl LocalEndpoint {
         self
     }
 
-    /// Its check, which can run before the endpoint is offered.
+    /// The endpoint's health check, which can run before the endpoint is offered.
     pub fn health_check(&self) -> HealthCheck {
         HealthCheck { application: self.application.clone(), protocol: self.protocol, settings: self.health.clone() }
     }
@@ -175,15 +175,18 @@ impl LocalEndpoint {
         self.health.as_ref().is_some_and(|health| health.strict)
     }
 
-    /// What its checks have found.
+    /// The result of the endpoint's health checks.
     pub fn health_state(&self) -> HealthState {
         self.status.current.borrow().state
     }
 
     /// Whether it is announced as healthy. Only a strict check must pass first: a restart does not withdraw other services.
     pub fn is_healthy(&self) -> bool {
+        if matches!(self.readiness, Readiness::NotReady | Readiness::Starting) || self.is_held {
+            return false;
+        }
+
         match self.health_state() {
-            _ if matches!(self.readiness, Readiness::NotReady | Readiness::Starting) || self.is_held => false,
             HealthState::Unknown => !self.is_strict() && self.application.import().is_none(),
             HealthState::Healthy => true,
             HealthState::Unhealthy { .. } => false,

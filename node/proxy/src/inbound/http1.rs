@@ -39,6 +39,7 @@ pub(super) async fn exchange(
     let allows_switch = !head.upgrade.is_empty() && (head.no_body || has_short_body);
     let expected = ResponseExpectation { is_head: head.method == "HEAD", allows_switch };
     let (mut head_bytes, closes) = encode_head(inbound, observer).map_err(ExchangeFailure::BeforeResponse)?;
+
     let notice = BodyReadNotice::new(head, HTTP1_READ_THRESHOLD);
     let (body, recv) = if head.no_body {
         (None, Some(recv))
@@ -64,6 +65,7 @@ pub(super) async fn exchange(
         Ok(exchange) => exchange,
         Err(failure) => return Err(before_response(limit_permit, failure)),
     };
+
     let head = match await_response(inbound, &mut exchange, notice, send).await {
         Ok(head) => head,
         Err(failure) => return Err(before_response(limit_permit, failure)),
@@ -87,7 +89,9 @@ pub(super) async fn exchange(
         sent.map_err(|error| ExchangeFailure::DuringResponse(cancelled(error)))?;
         return Ok(ExchangeResult::SwitchedHttp1(Box::new(exchange), recv));
     }
+
     forward_response(inbound, &head, &mut exchange, send, observer).await.map_err(ExchangeFailure::DuringResponse)?;
+
     // Nodes of version 0.2.0 do not name the client's connection.
     let authenticates_connection =
         || inbound.head.headers.get_all(Known::Authorization).any(headers::authenticates_connection);
@@ -100,14 +104,14 @@ pub(super) async fn exchange(
     Ok(ExchangeResult::Complete)
 }
 
-/// Also returns whether the request is the last of its connection.
+/// Encodes the request head. Also returns whether the request is the last of its connection.
 fn encode_head(inbound: &InboundRequest, observer: &mut RequestObserver) -> Result<(BytesMut, bool), Failure> {
     let head = &inbound.head;
     let traceparent = inbound.begin_span(observer);
     let is_local = inbound.endpoint.application.is_local();
     let encoder = RequestEncoder {
         head,
-        source: inbound.permit.source().filter(|_| is_local),
+        source: if is_local { inbound.permit.source() } else { None },
         authority: inbound.endpoint.application.authority(),
         traceparent: traceparent.as_ref().map_or(&[], |text| text),
     };
@@ -142,7 +146,7 @@ async fn await_response(
     out_of_line(|| await_final_head(inbound, exchange, first, notice, send)).await
 }
 
-/// The same for a request that needs more than one wait. `next`: a head that was read before.
+/// The slow path of [`await_response`], for a request that needs more than one wait. `next`: a head that was already read.
 async fn await_final_head(
     inbound: &InboundRequest,
     exchange: &mut Exchange,
@@ -170,12 +174,14 @@ async fn await_final_head(
             _ = send.stopped() => return Err(caller_has_left()),
             Some(never) = OptionFuture::from(making_room.as_mut()) => match never {},
         };
+
         if head.has_unsupported_coding {
             return Err(exchange_failure(inbound, InvalidResponse::TransferCoding.into()));
         }
         if !head.status.is_informational() || head.status == StatusCode::SWITCHING_PROTOCOLS {
             return Ok(head);
         }
+
         interim_responses += 1;
         if interim_responses > max_interim_responses(inbound.started.elapsed()) {
             return Err(too_many_interim_responses(inbound));
@@ -226,6 +232,7 @@ async fn forward_response(
         }
     };
     observer.on_response_data(data.len());
+
     let no_body = next == Some(Piece::End);
     let is_complete = no_body || (next.is_none() && exchange.is_complete());
     let _streaming = head.content_length.is_none().then(|| inbound.drain_hold.streaming());
@@ -265,6 +272,7 @@ async fn forward_body(
                 result = &mut disconnected => return Err(cancelled(result.err().unwrap_or(StreamError::Closed))),
             }
         };
+
         let is_last = !matches!(piece, Piece::Data(_));
         let sent = match piece {
             Piece::Data(data) => {

@@ -166,6 +166,7 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
                 }
                 return Poll::Ready(Ok(head));
             }
+
             if ready!(self.poll_read(cx)).map_err(ExchangeError::Read)? == 0 {
                 let is_empty = self.connection.read.is_empty();
                 return Poll::Ready(Err(if is_empty {
@@ -377,7 +378,8 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> RequestWriter<B> {
     }
 
     fn discard(&mut self) {
-        (self.head, self.body_state) = (BytesMut::new(), None);
+        self.head = BytesMut::new();
+        self.body_state = None;
     }
 
     fn poll_write(&mut self, cx: &mut Context<'_>, connection: &LocalConnection) -> Poll<Result<(), ExchangeError>> {

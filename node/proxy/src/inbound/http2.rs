@@ -56,6 +56,7 @@ pub(super) async fn exchange(
     let head = &inbound.head;
     let allows_switch = !head.upgrade.is_empty() && head.no_body;
     let request = request(inbound, allows_switch, observer).map_err(ExchangeFailure::BeforeResponse)?;
+
     let application = inbound.application();
     let sharing = Sharing::of(&request);
     let leasing = inbound.context.http2_pool.lease(application, &inbound.context.resolver, sharing);
@@ -63,12 +64,14 @@ pub(super) async fn exchange(
         Ok(lease) => lease,
         Err(failure) => return Err(before_response(limit_permit, failure)),
     };
+
     let failure_before_send = |error: h2::Error| ExchangeFailure::BeforeResponse(failure_before_send(inbound, &error));
     let mut sender = lease.sender.clone().ready().await.map_err(failure_before_send)?;
     if allows_switch && !sender.is_extended_connect_protocol_enabled() {
         let detail = format!("{application} speaks HTTP/2, but supports no other protocol on its streams (RFC 8441)");
         return Err(ExchangeFailure::BeforeResponse(Failure::new(ErrorCode::UpstreamProtocol, detail)));
     }
+
     let (response, stream) =
         sender.send_request(request, head.no_body && !allows_switch).map_err(failure_before_send)?;
     let notice = BodyReadNotice::new(head, HTTP2_READ_THRESHOLD);
@@ -80,6 +83,7 @@ pub(super) async fn exchange(
             Upload { body, stream, stalled: lease.stalled.clone(), sharing, offers_upgrade: !head.upgrade.is_empty() };
         (BodyWriter::begin(upload), None)
     };
+
     let response = match await_response(inbound, response, notice, send, &mut send_body).await {
         Ok(response) => response,
         Err(failure) => return Err(before_response(limit_permit, failure)),
@@ -97,6 +101,7 @@ pub(super) async fn exchange(
     if let Some(status) = grpc_status {
         observer.on_grpc_status(status);
     }
+
     let (mut parts, incoming) = response.into_parts();
     if allows_switch
         && parts.status == StatusCode::OK
@@ -107,9 +112,11 @@ pub(super) async fn exchange(
         sent.map_err(|error| ExchangeFailure::DuringResponse(cancelled(error)))?;
         return Ok(ExchangeResult::SwitchedHttp2(Box::new((incoming, outgoing, recv, lease))));
     }
+
     forward_response(inbound, &parts, incoming, send, observer, &mut send_body)
         .await
         .map_err(ExchangeFailure::DuringResponse)?;
+
     let timeout = inbound.context.state.settings.load().limits.body_timeout;
     send_body.finish(timeout, || observer.request_bytes()).await;
     Ok(ExchangeResult::Complete)
@@ -235,8 +242,10 @@ async fn forward_response(
             Bytes::new()
         }
     };
-    let (len, ended) = (data.len(), next_data.is_none() && body.is_end_stream());
+    let len = data.len();
+    let ended = next_data.is_none() && body.is_end_stream();
     observer.on_response_data(len);
+
     let content_length =
         headers::single_number(parts.headers.get_all(header::CONTENT_LENGTH).iter().map(HeaderValue::as_bytes));
     let _streaming = content_length.is_none().then(|| inbound.drain_hold.streaming());
@@ -255,12 +264,14 @@ async fn forward_response(
         tunnel: 0,
     };
     send_body.while_sending(send.send_head_and(head, data, ended)).await.map_err(cancelled)?;
+
     // The data was forwarded: the application may send as much again.
     let _ = body.flow_control().release_capacity(len);
     if ended {
         observer.on_done();
         return Ok(());
     }
+
     let mut disconnected = pin!(send.stopped());
     loop {
         let data = if let Some(data) = next_data.take() {
@@ -275,6 +286,7 @@ async fn forward_response(
             });
             data.await?
         };
+
         let Some(data) = data.transpose().map_err(to_failure)? else {
             let trailers = send_body.while_sending(body.trailers()).await;
             let trailers = trailers.or_else(|error| if is_no_error_reset(&error) { Ok(None) } else { Err(error) });
@@ -293,6 +305,7 @@ async fn forward_response(
             }
             break;
         };
+
         let data = coalesce(data, || next_small_piece(&mut body, &mut next_data));
         observer.on_response_data(data.len());
         let len = data.len();
@@ -363,16 +376,21 @@ fn stream_failure(inbound: &InboundRequest, error: &h2::Error) -> Failure {
     // For streams above the last one that a GOAWAY names, the library reports that GOAWAY. They were not processed,
     // whatever its code (RFC 9113, section 6.8).
     let was_not_processed = error.reason() == Some(Reason::REFUSED_STREAM) || (error.is_go_away() && error.is_remote());
-    let code = match error.reason() {
-        _ if was_not_processed => ErrorCode::UpstreamRefused,
-        _ if is_flood(error) => ErrorCode::UpstreamProtocol,
-        Some(Reason::PROTOCOL_ERROR | Reason::FRAME_SIZE_ERROR | Reason::COMPRESSION_ERROR) if error.is_library() => {
-            ErrorCode::UpstreamProtocol
-        }
-        _ => ErrorCode::UpstreamReset,
+    let is_protocol_error = error.is_library()
+        && matches!(
+            error.reason(),
+            Some(Reason::PROTOCOL_ERROR | Reason::FRAME_SIZE_ERROR | Reason::COMPRESSION_ERROR)
+        );
+    let code = if was_not_processed {
+        ErrorCode::UpstreamRefused
+    } else if is_flood(error) || is_protocol_error {
+        ErrorCode::UpstreamProtocol
+    } else {
+        ErrorCode::UpstreamReset
     };
+
     let is_reset_call = error.is_reset() && ErrorFormat::from_headers(&inbound.head.headers) == ErrorFormat::Grpc;
-    let grpc_status = error.reason().filter(|_| is_reset_call).map(error_response::grpc_status_of_reset);
+    let grpc_status = if is_reset_call { error.reason().map(error_response::grpc_status_of_reset) } else { None };
     Failure { grpc_status, ..Failure::new(code, format!("{}: {error}", inbound.endpoint.application)) }
 }
 
@@ -412,7 +430,9 @@ fn request(
         HeaderValue::from_maybe_shared(head.authority.clone()).ok()
     };
     if application.is_local() {
-        if let Some(authority) = authority.as_ref().filter(|_| !head.headers.contains(Known::ForwardedHost)) {
+        if let Some(authority) = &authority
+            && !head.headers.contains(Known::ForwardedHost)
+        {
             headers.insert(FORWARDED_HOST, authority.clone());
         }
         if !headers::states_scheme(&head.headers) {
@@ -423,16 +443,19 @@ fn request(
             headers.insert(STARLING_SOURCE, source);
         }
     }
+
     if let Some(traceparent) = traceparent {
         let mut traceparent = HeaderValue::from_bytes(&traceparent).map_err(|_| invalid("the trace"))?;
         // The value is unique: it must not replace reusable entries in the compression table of HPACK.
         traceparent.set_sensitive(true);
         headers.insert(TRACEPARENT, traceparent);
     }
+
     // The bytes of a tunnel would exceed the declared length.
     if head.has_content_length && !allows_switch {
         headers.insert(header::CONTENT_LENGTH, HeaderValue::from(head.content_length));
     }
+
     let external_authority = application
         .authority()
         .and_then(|external_authority| HeaderValue::from_maybe_shared(external_authority.clone()).ok());
@@ -440,6 +463,7 @@ fn request(
     let target = path_and_query(&head.target).map_err(|error| invalid(&format!("the target: {error}")))?;
     let mut uri = Uri::builder().scheme(application.scheme()).path_and_query(target);
     uri = uri.authority(authority.as_ref().map_or(&b"localhost"[..], HeaderValue::as_bytes));
+
     let mut request = Request::new(());
     *request.uri_mut() = uri.build().map_err(|error| invalid(&format!("the target: {error}")))?;
     *request.method_mut() = Method::from_bytes(&head.method).map_err(|_| invalid("the method is not a token"))?;

@@ -25,7 +25,7 @@ const MAX_SHARED_STREAMS: usize = 32;
 /// Maximum number of connections to one application. When it is reached, connections carry as many requests as the
 /// application allows.
 const MAX_CONNECTIONS: usize = 16;
-/// The same for requests that should have a connection to themselves.
+/// Maximum number of connections to one application for requests that should have a connection to themselves.
 const MAX_EXCLUSIVE_CONNECTIONS: usize = 256;
 /// Time within which the application must accept a further connection and send its settings. The request then uses an open one.
 const FURTHER_CONNECT_TIMEOUT: Duration = Duration::from_millis(250);
@@ -114,7 +114,7 @@ impl Http2Pool {
             return Err(failed(io::Error::new(last_failure.kind, last_failure.reason.clone())));
         }
 
-        let has_connection = self.0.lock().get(&key).is_some_and(|all| !all.open.is_empty());
+        let has_connection = self.0.lock().get(&key).is_some_and(|pool| !pool.open.is_empty());
         if has_connection {
             if let Ok(Ok(connection)) = timeout(FURTHER_CONNECT_TIMEOUT, Connection::open(application, resolver)).await
             {
@@ -149,43 +149,47 @@ impl Http2Pool {
     /// be opened, chooses the one with the fewest requests.
     fn take(&self, key: PoolKey) -> Result<Lease, Opening> {
         let mut connections = self.0.lock();
-        let all = connections.entry(key).or_default();
+        let pool = connections.entry(key).or_default();
         let now = Instant::now();
         let is_shared = key.sharing == Sharing::Shared;
         let max_streams = if is_shared { MAX_SHARED_STREAMS } else { 1 };
         let max_connections = if is_shared { MAX_CONNECTIONS } else { MAX_EXCLUSIVE_CONNECTIONS };
 
         loop {
-            let index =
-                all.open.iter().position(|connection| connection.has_capacity(max_streams, now)).or_else(|| {
-                    let is_limited =
-                        all.open.len() >= max_connections || all.no_connect_before.is_some_and(|until| now < until);
-                    let least_busy = (0..all.open.len()).min_by_key(|index| all.open[*index].active_requests());
-                    least_busy.filter(|_| is_limited)
-                });
-            let Some(index) = index else { return Err(Arc::clone(&all.opening)) };
-            if all.open[index].is_open() {
-                all.open[index].last_used = now;
-                return Ok(all.open[index].lease());
+            let with_capacity = pool.open.iter().position(|connection| connection.has_capacity(max_streams, now));
+            let index = with_capacity.or_else(|| {
+                let is_limited =
+                    pool.open.len() >= max_connections || pool.no_connect_before.is_some_and(|until| now < until);
+                if !is_limited {
+                    return None;
+                }
+                (0..pool.open.len()).min_by_key(|index| pool.open[*index].active_requests())
+            });
+            let Some(index) = index else { return Err(Arc::clone(&pool.opening)) };
+            if pool.open[index].is_open() {
+                pool.open[index].last_used = now;
+                return Ok(pool.open[index].lease());
             }
-            all.open.remove(index);
+            pool.open.remove(index);
         }
     }
 
     /// Closes connections that were idle for too long. Call it every few seconds.
     pub(crate) fn expire(&self) {
         let mut connections = self.0.lock();
-        for (key, all) in connections.iter_mut() {
+        for (key, pool) in connections.iter_mut() {
             let mut timeout = if key.caller_ip.is_some() { EXTRA_IDLE_TIMEOUT } else { IDLE_TIMEOUT };
-            all.open.retain_mut(|connection| {
+            pool.open.retain_mut(|connection| {
                 let is_kept = connection.is_open()
                     && (connection.active_requests() > 0 || connection.last_used.elapsed() < timeout);
-                timeout = if is_kept { EXTRA_IDLE_TIMEOUT } else { timeout };
+                if is_kept {
+                    timeout = EXTRA_IDLE_TIMEOUT;
+                }
                 is_kept
             });
         }
         // Requests that wait for a first connection hold its lock.
-        connections.retain(|_, all| !all.open.is_empty() || Arc::strong_count(&all.opening) > 1);
+        connections.retain(|_, pool| !pool.open.is_empty() || Arc::strong_count(&pool.opening) > 1);
     }
 }
 
@@ -212,7 +216,7 @@ pub(crate) struct Lease {
 }
 
 impl Lease {
-    /// Call it when the response has begun.
+    /// Records that the response has begun.
     pub(crate) fn on_response(&mut self) {
         if let Some(since) = self.last_response.take() {
             *since.lock() = Instant::now();
@@ -245,8 +249,8 @@ impl Connection {
     }
 
     fn is_unresponsive(&self, now: Instant) -> bool {
-        let since = || *self.last_response.lock();
-        Arc::strong_count(&self.last_response) > 1 && now.saturating_duration_since(since()) > MAX_RESPONSE_GAP
+        let has_waiting_request = Arc::strong_count(&self.last_response) > 1;
+        has_waiting_request && now.saturating_duration_since(*self.last_response.lock()) > MAX_RESPONSE_GAP
     }
 
     /// Whether the application has neither closed the connection nor sent GOAWAY.

@@ -1,6 +1,7 @@
 //! Waits briefly for a program that is about to listen, such as a cluster member that has just won an election.
 //!
-//! A direct client would be refused and try again. This one has seen `connect()` succeed, and may take a reset as final.
+//! A direct client would be refused and try again. A client of the mesh has seen `connect()` succeed, and may take a
+//! reset as final.
 
 use std::io;
 use std::time::Duration;

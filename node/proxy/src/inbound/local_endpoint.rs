@@ -46,7 +46,7 @@ pub struct LocalEndpoint {
     pub traceparent: Option<TraceparentMode>,
     /// Callers of other namespaces need an Allow rule.
     pub is_private: bool,
-    /// It is a new database, which serves only pinned calls.
+    /// The endpoint is a new database, which serves only pinned calls.
     pub is_held: bool,
     /// Active health check; `None`: the health follows from the requests.
     pub health: Option<Health>,
@@ -54,7 +54,7 @@ pub struct LocalEndpoint {
     pub limiter: Arc<ConcurrencyLimiter>,
     /// Set once the node has several endpoints of the service. A single one is spared the cost of counting twice.
     pub traffic: OnceLock<Arc<EndpointTraffic>>,
-    /// Who may call it.
+    /// The authorization policy for its callers.
     pub(crate) policy: LivePolicy,
     /// Set if it leads to undeclared ports of a pod.
     pub(super) pod: Option<LocalPod>,
@@ -62,7 +62,7 @@ pub struct LocalEndpoint {
     has_served_http: AtomicBool,
     /// Shared by all endpoints of the service. Set when the endpoint is offered.
     quota: Option<Arc<ServiceQuota>>,
-    /// Those of the other names of its program.
+    /// The quotas of the other service names of the same program.
     pub(super) sibling_quotas: ArcSwap<Vec<SiblingQuota>>,
     pub(super) meter: LoadMeter,
     /// The results of its health checks.
@@ -96,7 +96,7 @@ pub enum Readiness {
 /// TCP connections to an HTTP service, whose requests no node has seen.
 #[derive(Debug, Clone)]
 pub struct Tunnels {
-    /// Their number since the last hour without any.
+    /// Number of connections. The count restarts after an hour without any.
     pub count: u64,
     /// The node that opened the last one.
     pub last_from: SpiffeId,
@@ -194,7 +194,7 @@ impl LocalEndpoint {
         }
     }
 
-    /// Its recent TCP connections, if it expects HTTP.
+    /// The endpoint's recent TCP connections, if it expects HTTP.
     pub fn tunnels(&self) -> Option<Tunnels> {
         self.tunnels.lock().clone().filter(Tunnels::is_recent)
     }

@@ -92,7 +92,7 @@ mod tests {
         EndpointPolicies::default().add_undeclared(&port);
 
         let inherited: Vec<_> =
-            port.sibling_quotas.load().iter().map(|one| (one.service.to_string(), one.port)).collect();
+            port.sibling_quotas.load().iter().map(|sibling| (sibling.service.to_string(), sibling.port)).collect();
         assert_eq!(inherited, [("db".to_owned(), 9090)]);
     }
 

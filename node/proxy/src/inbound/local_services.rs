@@ -33,11 +33,11 @@ pub struct LocalServices {
 /// A change of the endpoint with one service and number. Open requests continue.
 #[derive(Debug)]
 pub enum EndpointChange {
-    /// Adds or replaces it.
+    /// Adds or replaces the endpoint.
     Offer(Box<LocalEndpoint>),
-    /// Stops offering it. It still serves clients that do not know of the change.
+    /// Stops offering the endpoint. It still serves clients that do not know of the change.
     Remove(ServiceName, u32),
-    /// Refuses its new requests at once.
+    /// Refuses new requests to the endpoint at once.
     Forget(ServiceName, u32),
 }
 
@@ -110,8 +110,10 @@ impl LocalServices {
                     None
                 }
             };
-            next.former.extend(removed.clone());
-            all_removed.extend(removed);
+            if let Some(removed) = removed {
+                next.former.push(Arc::clone(&removed));
+                all_removed.push(removed);
+            }
         }
 
         self.policies.set_endpoints(next.offered.values(), refused);
@@ -140,7 +142,7 @@ impl LocalServices {
     }
 
     /// Applies authorization policies to all endpoints, also to removed ones that still serve, and to the parents of `routes`.
-    /// `trials`: those of their changes that are on trial.
+    /// `trials`: the policy changes that are on trial.
     pub fn set_policies(&self, policies: Policies, trials: Vec<PolicyTrial>, routes: &RouteTable) {
         self.parents.update(routes, &policies, &trials, &self.quotas);
         self.policies.set_policies(policies, trials);
@@ -152,7 +154,7 @@ impl LocalServices {
         Policies::clone(&self.shared_policies())
     }
 
-    /// The same without a copy.
+    /// Like [`Self::policies`], without a copy.
     pub(crate) fn shared_policies(&self) -> Arc<Policies> {
         self.policies.policies()
     }
@@ -192,8 +194,9 @@ struct Endpoints {
 
 impl Endpoints {
     fn find(&self, service: &ServiceName, number: u32) -> Option<&Arc<LocalEndpoint>> {
-        let former = || self.former.iter().rfind(|endpoint| endpoint.service == *service && endpoint.number == number);
-        self.offered.get(&(service.clone(), number)).or_else(former)
+        self.offered
+            .get(&(service.clone(), number))
+            .or_else(|| self.former.iter().rfind(|endpoint| endpoint.service == *service && endpoint.number == number))
     }
 
     /// The offered endpoints, and former ones that still serve.
@@ -219,7 +222,8 @@ mod tests {
     }
 
     fn table(endpoints: impl IntoIterator<Item = LocalEndpoint>) -> LocalServices {
-        let (this, saved) = (starling_proto::NodeId::from_bytes([0; 16]), v1::SavedQuotas::default());
+        let this = starling_proto::NodeId::from_bytes([0; 16]);
+        let saved = v1::SavedQuotas::default();
         let services = LocalServices::new(Arc::new(Quotas::new(this, 0, saved, Instant::now(), Duration::ZERO)));
         services.apply(endpoints.into_iter().map(offer).collect(), &[]);
         services
@@ -231,8 +235,10 @@ mod tests {
 
     #[test]
     fn replaced_endpoint_is_found_and_earlier_requests_continue() {
-        let (services, orders) = (table([endpoint("orders", 1), endpoint("web", 1)]), "orders".parse().unwrap());
-        let (before, web) = (services.find(&orders, 0).unwrap(), services.find(&"web".parse().unwrap(), 0).unwrap());
+        let services = table([endpoint("orders", 1), endpoint("web", 1)]);
+        let orders = "orders".parse().unwrap();
+        let before = services.find(&orders, 0).unwrap();
+        let web = services.find(&"web".parse().unwrap(), 0).unwrap();
         let in_flight = before.begin_request();
         assert!(Arc::ptr_eq(&services.apply(vec![offer(endpoint("orders", 2))], &[]).pop().unwrap(), &before));
         assert!(!Arc::ptr_eq(&services.find(&orders, 0).unwrap(), &before) && services.all().len() == 2);
@@ -244,7 +250,8 @@ mod tests {
 
     #[test]
     fn removed_endpoint_serves_until_it_is_forgotten() {
-        let (services, orders) = (table([endpoint("orders", 1)]), "orders".parse().unwrap());
+        let services = table([endpoint("orders", 1)]);
+        let orders = "orders".parse().unwrap();
         let remove = || services.apply(vec![EndpointChange::Remove(ServiceName::clone(&orders), 0)], &[]).pop();
         let removed = remove().unwrap();
         assert!(services.all().is_empty() && services.find(&orders, 0).is_some());

@@ -19,7 +19,7 @@ use crate::inbound::authorization::ParentCall;
 use crate::inbound::local_endpoint::SiblingQuota;
 use crate::inbound::request::{ExchangeFailure, InboundRequest, report_failure};
 
-const NUMBERS: [&str; 3] = ["x-ratelimit-limit", "x-ratelimit-remaining", "x-ratelimit-reset"];
+const RATE_LIMIT_HEADERS: [&str; 3] = ["x-ratelimit-limit", "x-ratelimit-remaining", "x-ratelimit-reset"];
 /// The headers of a refusal that scripts in a browser may read.
 const EXPOSED: &str = "retry-after, starling-error, x-ratelimit-limit, x-ratelimit-remaining, x-ratelimit-reset";
 
@@ -145,7 +145,7 @@ fn decide<T>(
     Ok(Some(admitted))
 }
 
-/// The values of [`NUMBERS`].
+/// The values of [`RATE_LIMIT_HEADERS`].
 const fn numbers(status: &Status) -> [u64; 3] {
     [status.requests, status.remaining, status.resets_in]
 }
@@ -161,10 +161,13 @@ impl RateLimitHeaders {
         &'h self,
         lines: impl FnOnce() -> L,
     ) -> impl Iterator<Item = (&'h [u8], &'h [u8])> {
-        let is_one = |name: &[u8]| NUMBERS.iter().any(|one| name.eq_ignore_ascii_case(one.as_bytes()));
-        let values = self.0.get().filter(|_| !lines().any(|(name, _)| is_one(name)));
-        let values = values.map_or(&[][..], |values| &values[..]);
-        NUMBERS.iter().zip(values).map(|(name, value)| (name.as_bytes(), value.as_bytes()))
+        let is_rate_limit_header =
+            |name: &[u8]| RATE_LIMIT_HEADERS.iter().any(|header| name.eq_ignore_ascii_case(header.as_bytes()));
+        let values: &[HeaderValue] = match self.0.get() {
+            Some(values) if !lines().any(|(name, _)| is_rate_limit_header(name)) => &values[..],
+            _ => &[],
+        };
+        RATE_LIMIT_HEADERS.iter().zip(values).map(|(name, value)| (name.as_bytes(), value.as_bytes()))
     }
 }
 
@@ -240,17 +243,20 @@ pub(super) async fn respond(
             return report_failure(inbound, ExchangeFailure::BeforeResponse(failure), observer, send).await;
         }
     };
+
     let failure = failure(&status);
     let format = ErrorFormat::from_headers(&inbound.head.headers);
     observer.fail(failure.code, &failure);
+
     let (mut response, body) = error_response::to_response(&failure, "", format).into_parts();
-    for (name, number) in NUMBERS.into_iter().zip(numbers(&status)) {
+    for (name, number) in RATE_LIMIT_HEADERS.into_iter().zip(numbers(&status)) {
         response.headers.insert(name, number.into());
     }
     if let Some(seconds) = status.retry_after {
         response.headers.insert(header::RETRY_AFTER, seconds.into());
     }
     allow_origin(&inbound.head.headers, &mut response.headers);
+
     let head = v1::ResponseHead {
         status: response.status.as_u16().into(),
         headers: headers::to_wire(&response.headers),

@@ -53,7 +53,7 @@ pub(crate) struct InboundRequest {
     /// Makes the context of this request available to the requests that the application sends for it.
     pub(crate) served: Option<ServedRequest>,
     pub(crate) started: Instant,
-    /// What audited policies would change.
+    /// The denial that policies in audit mode would cause.
     pub(crate) audited: Option<Arc<str>>,
     pub(crate) rate_limit_headers: RateLimitHeaders,
     /// Keeps the node from ending before the request is complete.
@@ -78,7 +78,8 @@ impl InboundRequest {
     /// Starts recording metrics, access log and trace.
     pub(super) fn observe(&self) -> RequestObserver {
         let protocol = self.upstream_protocol();
-        let (source, destination) = (self.permit.source().cloned(), self.endpoint.service.clone());
+        let source = self.permit.source().cloned();
+        let destination = self.endpoint.service.clone();
         let record = RequestRecord {
             method: protocol.is_http().then(|| Method::from_bytes(&self.head.method).unwrap_or_default()),
             target: self.head.target.clone(),
@@ -91,6 +92,7 @@ impl InboundRequest {
             is_pinned: !self.head.pinned.is_empty(),
             ..RequestRecord::new(Direction::Inbound, protocol, source, destination)
         };
+
         let mut observer = RequestObserver::new(&self.context.state.telemetry, record, self.started);
         if let Some(traffic) = self.endpoint.traffic.get() {
             observer.count_for(traffic);
@@ -103,7 +105,8 @@ impl InboundRequest {
 
     /// Applies the concurrency limit of the endpoint.
     pub(crate) fn admit(&self) -> Result<ConcurrencyPermit, Failure> {
-        let (priority, now) = (Priority::from_number(self.head.priority), Instant::now());
+        let priority = Priority::from_number(self.head.priority);
+        let now = Instant::now();
         let timeout = Deadline::from_hop(self.head.deadline_ms, self.started).remaining(now);
         let admitted = self.endpoint.limiter.try_begin(priority, timeout, now);
         admitted.map_err(|shed| Failure::overloaded(shed.to_string(), shed.retry_after))
@@ -173,7 +176,7 @@ impl InboundRequest {
         self.endpoint.load(state.inbound.epoch, downstream_retries)
     }
 
-    /// Call it when the response has begun.
+    /// Records that the response has begun.
     pub(crate) fn on_response(
         &self,
         limit_permit: ConcurrencyPermit,
@@ -236,7 +239,7 @@ pub(super) enum ExchangeResult {
     Complete,
     /// The application switched to another protocol. The connection carries opaque bytes from now on.
     SwitchedHttp1(Box<Exchange>, RecvHalf),
-    /// The same for a stream of HTTP/2.
+    /// Like `SwitchedHttp1`, for an HTTP/2 stream.
     SwitchedHttp2(Box<(h2::RecvStream, h2::SendStream<Bytes>, RecvHalf, Lease)>),
 }
 
@@ -328,7 +331,8 @@ pub(super) fn too_many_interim_responses(inbound: &InboundRequest) -> Failure {
 /// Sends an error response. `load` is the load report of the endpoint, if there is one.
 pub(crate) async fn send_error(send: &mut SendHalf, failure: Failure, load: Option<v1::Load>) {
     let sending = {
-        let (is_denied, over_quota) = (failure.code == ErrorCode::Denied, failure.code == ErrorCode::Quota);
+        let is_denied = failure.code == ErrorCode::Denied;
+        let over_quota = failure.code == ErrorCode::Quota;
         let head = v1::ResponseHead {
             status: failure.code.status().into(),
             // Version 0.2.0 knows neither code.

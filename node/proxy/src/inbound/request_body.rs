@@ -33,8 +33,8 @@ pub(super) struct BodyReadNotice {
 /// Number of bytes after which an HTTP/1.1 application counts as reading the body. The client's node keeps as many in
 /// any case.
 pub(super) const HTTP1_READ_THRESHOLD: u64 = MAX_REPLAY_BYTES as u64;
-/// The same for HTTP/2. Most applications grant a window of 64 KiB (RFC 9113, section 6.9.2) even if they then refuse
-/// the request unread, and some more is buffered here.
+/// Like [`HTTP1_READ_THRESHOLD`], for HTTP/2. Most applications grant a window of 64 KiB (RFC 9113, section 6.9.2) even
+/// if they then refuse the request unread, and some more is buffered here.
 pub(super) const HTTP2_READ_THRESHOLD: u64 = 2 * MAX_REPLAY_BYTES as u64;
 
 impl BodyReadNotice {

@@ -44,8 +44,8 @@ pub(crate) async fn serve(context: Arc<Context>, connection: Connection) {
 /// Ends streams that are not allowed any more, each time the certificate of this node, a policy or a strict health check
 /// changes. Runs until the node ends.
 pub(crate) async fn recheck_permits(context: Arc<Context>) {
-    let (mut identities, mut policies) =
-        (context.state.identity.subscribe(), context.state.inbound.services.policy_changes());
+    let mut identities = context.state.identity.subscribe();
+    let mut policies = context.state.inbound.services.policy_changes();
     let mut failed_checks = context.state.inbound.services.failed_checks.subscribe();
 
     loop {
@@ -60,6 +60,7 @@ pub(crate) async fn recheck_permits(context: Arc<Context>) {
         if changed.is_err() {
             return;
         }
+
         let identity = context.state.identity.load_full();
         context.stream_tasks.end_denied(|stream| {
             let permit = stream.permit.recheck(&stream.peer.services, identity.services());
@@ -106,7 +107,7 @@ async fn serve_stream(
             Err(refusal) => return out_of_line(|| refuse(context, refusal, &head, send, recv)).await,
         };
 
-    // More requests would follow, which no policy or quota sees.
+    // After an h2c upgrade, more requests would follow that no policy or quota sees.
     let is_protected = || endpoint.policy.exists() || endpoint.has_limits() || parent_call.is_some();
     if head.upgrade.eq_ignore_ascii_case(b"h2c") && is_protected() {
         head.upgrade.clear();
@@ -128,6 +129,7 @@ async fn serve_stream(
     {
         head.deadline_ms = own;
     }
+
     let can_pause = head.resumable && endpoint.application.tls().is_none() && endpoint.application.import().is_none();
     let inbound = InboundRequest {
         tunnel: if can_pause { rand::rng().next_u64() } else { 0 },
@@ -151,6 +153,7 @@ async fn serve_stream(
     if inbound.head.protocol() == v1::Protocol::Http2 {
         inbound.detect_http2(&send).await;
     }
+
     match inbound.upstream_protocol() {
         Protocol::Tcp => out_of_line(|| tcp::serve(&inbound, send, recv)).await,
         Protocol::Udp => out_of_line(|| udp::serve(&inbound, send, recv)).await,
@@ -170,7 +173,7 @@ pub(crate) async fn wait_for_head(
 /// Why a stream is not served.
 struct Refusal {
     failure: Failure,
-    /// It was held back while this node closed, which then waits until the caller has the refusal.
+    /// Set if the stream was held back while this node closed. The node then waits until the caller has the refusal.
     held_back: Option<TaskTrackerToken>,
 }
 
@@ -290,7 +293,7 @@ struct AdmittedRequest {
     endpoint: Arc<LocalEndpoint>,
     permit: Permit,
     parent_call: Option<Arc<ParentCall>>,
-    /// What audited policies would change.
+    /// The denial that policies in audit mode would cause.
     audited: Option<Arc<str>>,
 }
 
@@ -308,6 +311,7 @@ fn admit(
         "" => None,
         path => Some(context.service_names.parse(path).map_err(|e| invalid("source", e))?),
     };
+
     let state = &context.state;
     let identity = state.identity.load();
     // Another thread closes the connections of a revoked node, a moment later.
@@ -350,15 +354,16 @@ fn admit(
         None
     };
 
-    let takes_requests = match endpoint.readiness {
-        _ if endpoint.is_held => false,
-        Readiness::Ready | Readiness::Starting => true,
-        Readiness::NotReady => false,
-        // Its program may get SIGTERM before callers know.
-        Readiness::Terminating => {
-            state.discovery.clusters.load().cluster(&destination).is_none_or(|all| all.usable_endpoints() == 0)
-        }
-    };
+    let takes_requests = !endpoint.is_held
+        && match endpoint.readiness {
+            Readiness::Ready | Readiness::Starting => true,
+            Readiness::NotReady => false,
+            // The program may get SIGTERM before callers know.
+            Readiness::Terminating => {
+                let clusters = state.discovery.clusters.load();
+                clusters.cluster(&destination).is_none_or(|cluster| cluster.usable_endpoints() == 0)
+            }
+        };
     if !takes_requests && head.pinned.is_empty() && head.resumes == 0 {
         return Err(Failure::new(ErrorCode::NotServedHere, format!("this instance of {destination} is not ready")));
     }
@@ -376,6 +381,7 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
         Ok(limit_permit) => limit_permit,
         Err(why) => return out_of_line(|| quota::respond(inbound, why, observer, send)).await,
     };
+
     let in_flight = inbound.endpoint.begin_request();
     inbound.endpoint.on_http_request();
     if let Some(import) = inbound.endpoint.application.import() {
@@ -393,6 +399,7 @@ async fn serve_http(inbound: &InboundRequest, protocol: Protocol, mut send: Send
     } else {
         http1::exchange(inbound, (limit_permit, &in_flight), &mut send, recv, &mut observer).await
     };
+
     match result {
         Ok(ExchangeResult::Complete) => {
             drop(in_flight);

@@ -47,7 +47,8 @@ impl StartGate {
         self.is_open.load(Ordering::Acquire)
     }
 
-    /// Waits until requests may pass; false if they are refused. `is_own`: they are of programs of this host.
+    /// Waits until requests may pass; false if they are refused. `is_own`: the requests come from programs of
+    /// this host.
     pub async fn opened(&self, is_own: bool) -> bool {
         loop {
             let opened = self.opened.notified();

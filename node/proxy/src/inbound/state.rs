@@ -11,7 +11,7 @@ use super::local_services::LocalServices;
 use super::start_gate::StartGate;
 use crate::pods::networks::PodNetworks;
 
-/// What this node serves, and on which terms.
+/// The services of this node, and the settings with which it serves them.
 pub struct InboundState {
     /// The services that this node offers.
     pub services: LocalServices,

@@ -60,7 +60,7 @@ pub(super) async fn relay_switched(inbound: &InboundRequest, local: Stream, hop:
     relay(inbound, local, hop, &counts, observer).await;
 }
 
-/// The same for an HTTP/2 stream, which cannot pause.
+/// Like [`relay_switched`], for an HTTP/2 stream, which cannot pause.
 pub(super) async fn relay_http2(
     inbound: &InboundRequest,
     (incoming, outgoing): (h2::RecvStream, h2::SendStream<Bytes>),
@@ -164,7 +164,7 @@ pub(super) async fn resume(inbound: &InboundRequest, claimed: Claimed, mut send:
     };
     parking.on_resumed();
 
-    // It counts for the connection limit, which never refuses it.
+    // The tunnel counts for the connection limit, which never refuses it.
     let _limit_permit = inbound.admit_connection();
     let _in_flight = inbound.endpoint.begin_request();
     let mut observer = inbound.observe();

@@ -27,11 +27,13 @@ pub(super) async fn serve(inbound: &InboundRequest, mut send: SendHalf, recv: Re
             return send_error(&mut send, failure, Some(inbound.load())).await;
         }
     };
+
     let accepted = v1::ResponseHead { load: Some(inbound.load()), ..Default::default() };
     if let Err(error) = send.send_head_and(&accepted, Bytes::new(), false).await {
         let failure = Failure::from(error);
         return observer.fail(failure.code, &failure);
     }
+
     let counts = Arc::<ByteCounts>::default();
     observer.on_switched(&counts);
     let application = ApplicationSocket { inbound, socket: &socket };

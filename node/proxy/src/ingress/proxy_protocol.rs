@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 const MAX_HEADER: usize = 4 << 10;
 const HTTPS_PORT: u16 = 443;
 
-/// What a header says.
+/// The contents of a PROXY protocol header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Proxied {
     /// `None` for the load balancer's own health checks, and for clients without an IP address.

@@ -31,16 +31,17 @@ pub struct Session {
 /// Whether a session takes new calls, from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// It takes new calls.
+    /// The session takes new calls.
     Open,
-    /// It takes new calls only if no other session can. The peer is stopping, or the connection has reached a limit.
+    /// The session takes new calls only if no other session can. The peer is stopping, or the connection has reached a
+    /// limit.
     Retiring,
-    /// It takes no new calls.
+    /// The session takes no new calls.
     Closing,
 }
 
 impl Session {
-    /// Call it on the thread that runs the connection.
+    /// Must be called on the thread that runs the connection.
     pub fn new(connection: Connection, dialed: Option<SocketAddr>) -> Self {
         Self {
             connection,
@@ -51,7 +52,7 @@ impl Session {
         }
     }
 
-    /// Its phase, by the state of both gateways.
+    /// The session's phase, derived from the state of both gateways.
     pub fn phase(&self) -> Phase {
         let status = *self.status.lock();
         if status.closing {

@@ -20,8 +20,8 @@ const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Returns if a client gives up while `to` is cut off. Without the mesh, its `connect()` would have failed, and nothing would
 /// have been sent.
 ///
-/// It has given up if it closes after a silence. One that closes with its last bytes expects no response, and one that still
-/// has its socket in `netns` has only half-closed.
+/// A client has given up if it closes after a silence. A client that closes with its last bytes expects no response, and
+/// one that still has its socket in `netns` has only half-closed.
 pub(super) async fn abandoned(context: &Context, to: &Destination, client: &Stream, netns: Option<&Netns>) {
     let mesh = Mesh::new(context, to, Instant::now());
     let Some(client) = client.plain() else { return pending().await };

@@ -220,6 +220,7 @@ impl<'r> Attempts<'r> {
         if self.may_run_twice() {
             self.latest = Some(pick.entry().clone());
         }
+
         let number = self.attempt_number();
         let call = self.recovery.call();
         let has_alternative = (self.may_follow(number) || call.failover.is_some()) && call.session.is_none();
@@ -246,8 +247,9 @@ impl<'r> Attempts<'r> {
         if request.time_limits.attempt_timeout.is_none() {
             self.slow_at = self.cluster.attempt_deadline(request.time_limits.deadline(), try_timeout, now);
         }
+
         let is_hedged = self.cluster.policy().hedge && self.attempt_number() == 0;
-        let hedge_at = is_hedged.then(|| self.cluster.hedge_delay()).flatten().map(|delay| now + delay);
+        let hedge_at = if is_hedged { self.cluster.hedge_delay().map(|delay| now + delay) } else { None };
         hedge_at.into_iter().chain(self.slow_at).min()
     }
 
@@ -325,6 +327,7 @@ impl<'r> Attempts<'r> {
             Duplicate::Silence => mesh.peer(entry.endpoint(), now).is_unreachable(),
             Duplicate::TryTimeout { .. } | Duplicate::Hedge => !self.cluster.is_responsive(entry, now),
         };
+
         let mut excluded = self.recovery.retries().excluded().to_vec();
         excluded.push(latest.endpoint().key.clone());
         excluded.extend(self.cluster.entries().iter().filter(is_no_better).map(|entry| entry.endpoint().key.clone()));

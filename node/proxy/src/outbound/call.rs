@@ -113,7 +113,8 @@ impl<'c> Call<'c> {
             None => observer.trace_from_headers(&head.headers, &mut *context.rng()),
             Some(foreign) => observer.trace_from_node(&foreign.trace, &mut *context.rng()),
         };
-        let source = caller.source.as_ref().filter(|_| hop.parent.is_some());
+
+        let source = if hop.parent.is_some() { caller.source.as_ref() } else { None };
         let inherited = source.and_then(|source| match &caller.foreign {
             None => context.state.context_propagation.inherited(hop.context.trace_id(), source),
             Some(foreign) => Some(foreign.inherited.clone()),
@@ -121,6 +122,7 @@ impl<'c> Call<'c> {
         if let Some(InheritedContext { versions: Some(versions), .. }) = &inherited {
             baggage::add_missing(&mut head.headers, versions);
         }
+
         (
             Self {
                 context,
@@ -190,13 +192,15 @@ impl<'c> Call<'c> {
         let mut options = if let Some(settings) = settings {
             let clusters = self.context.state.discovery.clusters.load();
             let (backend, owner) = cluster.declared_routes();
-            let local = clusters.local_route(&self.to.service).map_or_else(|| backend.clone(), |one| one.or(backend));
+            let local =
+                clusters.local_route(&self.to.service).map_or_else(|| backend.clone(), |route| route.or(backend));
             let policy = RoutePolicy::from(&local.or(settings).or(owner));
-            let attempt_timeout = settings.try_timeout.filter(|_| local.try_timeout.is_none());
+            let attempt_timeout = if local.try_timeout.is_none() { settings.try_timeout } else { None };
             RequestOptions { attempt_timeout, ..RequestOptions::new(head, &policy, self.context, self.started)? }
         } else {
             RequestOptions::new(head, cluster.policy(), self.context, self.started)?
         };
+
         // The timeout begins anew at the end of a request body.
         if let delayed @ 1.. = self.delayed.load(Relaxed)
             && options.timeout < RouteSettings::NO_TIMEOUT
@@ -229,6 +233,7 @@ impl<'c> Call<'c> {
         if options.authenticates_connection {
             caller.authenticated.begin(&mut *context.rng());
         }
+
         let RequestOptions { timeout, deadline, inherited_deadline, attempt_timeout, retry, priority, .. } = options;
         if !cluster.throttle(priority).admit(&mut *context.rng(), started) {
             return error(observer, &throttled(&to.service));
@@ -237,6 +242,7 @@ impl<'c> Call<'c> {
         if !is_mirrored {
             cluster.budget().on_request(started);
         }
+
         let head_options = HeadOptions {
             no_body: body.is_none(),
             takes_interim: interim_responses.is_enabled(),
@@ -254,6 +260,7 @@ impl<'c> Call<'c> {
             let detail = format!("the request head exceeds {} bytes", headers::MAX_HEADER_BYTES);
             return error(observer, &Failure::new(ErrorCode::HeaderTooLarge, detail));
         }
+
         let size = context.state.bulk_predictor.predict(&to.service, head, body.is_some());
         let request = OutboundRequest {
             context,
@@ -271,10 +278,12 @@ impl<'c> Call<'c> {
             silent_attempts: AtomicU32::new(0),
             charges: &self.charges,
         };
+
         let kind = CallKind::of_request(request.head.method(), &retry);
         let kind = if caller.foreign.is_some() { kind.for_foreign_caller() } else { kind };
         let profile = CallProfile { kind, started, session, is_pinned: to.pin.is_some(), priority, failover };
         let mut attempts = Attempts::new(&request, cluster, Recovery::new(profile, retry, started));
+
         match attempts.run().await {
             Ok(response) => {
                 let cluster = attempts.into_cluster();
@@ -321,6 +330,7 @@ struct RequestOptions {
 impl RequestOptions {
     fn new(head: &RequestHead, policy: &RoutePolicy, context: &Context, now: Instant) -> Result<Self, String> {
         let timeout = policy.timeout.unwrap_or_else(|| context.state.settings.load().defaults.timeout);
+
         let mut declared: Option<Deadline> = None;
         if let Some(value) = head.headers.get(Known::StarlingTimeout) {
             let requested = parse_timeout(value).map_err(|error| format!("starling-timeout: {error}"))?;
@@ -335,11 +345,13 @@ impl RequestOptions {
             }
         }
         let deadline = declared.unwrap_or_else(|| Deadline::undeclared(timeout, now));
+
         let mut retry = policy.retry;
         if let Some(value) = head.headers.get(Known::StarlingRetries) {
             let retries = RetryPolicy::parse(value).ok_or("starling-retries: write one digit")?;
             retry = retry.with_retries(retries);
         }
+
         let declared_priority = match head.headers.get(Known::StarlingPriority) {
             Some(value) => {
                 Some(Priority::from_name(value).ok_or("starling-priority: write background, low, normal or high")?)
@@ -347,6 +359,7 @@ impl RequestOptions {
             None => None,
         };
         let priority = declared_priority.unwrap_or(policy.priority);
+
         Ok(Self {
             timeout,
             deadline,
@@ -389,18 +402,21 @@ fn into_proxy_response(
     let AttemptResponse { is_hedge, at: now, mut head, recv, send, remaining_body, mut pick, outstanding } = response;
     let OutboundRequest { context, head: request_head, body, time_limits, observer, size, .. } = request;
     let mut observer = observer.into_inner();
+
     if observer.attempts() > 1 {
         observer.on_endpoint(pick.endpoint());
     }
     if is_hedge {
         context.state.telemetry.on_hedge();
     }
+
     if let Some(request_body) = &body {
         request_body.on_response(remaining_body.is_none());
     }
     if let Some(remaining_body) = remaining_body {
         tokio::spawn(remaining_body);
     }
+
     let status = u16::try_from(head.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
     let grpc_status = headers::grpc_status(&head.headers);
     let mut headers = std::mem::take(&mut head.headers);
@@ -414,17 +430,19 @@ fn into_proxy_response(
         let failure = Failure::new(ErrorCode::HopProtocol, "the remote node sent an invalid HTTP response");
         return ProxyResponse::Complete(response::recorded_error(observer, to, &failure, error_format));
     };
-    // The result of a gRPC call is in its trailers.
-    match Outcome::from_response(status.as_u16(), grpc_status) {
-        _ if head.over_quota => {
-            pick.on_outcome(Outcome::Neutral, now);
-            observer.fail(ErrorCode::Quota, &"a quota refuses it");
-        }
-        Outcome::Success if error_format == ErrorFormat::Grpc && grpc_status.is_none() && !head.no_body => {
-            pick.on_response_start(now);
-        }
-        outcome => drop(pick.on_outcome(outcome, now)),
+
+    let outcome = Outcome::from_response(status.as_u16(), grpc_status);
+    if head.over_quota {
+        pick.on_outcome(Outcome::Neutral, now);
+        observer.fail(ErrorCode::Quota, &"a quota refuses it");
+    } else if outcome == Outcome::Success && error_format == ErrorFormat::Grpc && grpc_status.is_none() && !head.no_body
+    {
+        // The result of a gRPC call is in its trailers.
+        pick.on_response_start(now);
+    } else {
+        pick.on_outcome(outcome, now);
     }
+
     let is_body_missing = head.no_body && head.has_content_length && head.content_length > 0;
     if is_body_missing && !request_head.is_bodiless(status) {
         pick.on_outcome(Outcome::Failure, now);
@@ -464,6 +482,7 @@ fn into_proxy_response(
         // The upgrade was declined, so nothing follows the request.
         let _ = send.finish();
     }
+
     let has_unknown_length = !head.has_content_length && !head.no_body;
     let unknown_length =
         has_unknown_length.then(|| Box::new(UnknownLength::new(&context.state.bulk_predictor, size, now)));
@@ -474,8 +493,8 @@ fn into_proxy_response(
     } else {
         // The end of the stream may follow the head in a separate frame.
         let no_body_length = request_head.is_bodiless(status).then_some(0);
-        let declared = || head.has_content_length.then_some(head.content_length);
-        HopBody::new(recv, no_body_length.or_else(declared), guard)
+        let declared_length = head.has_content_length.then_some(head.content_length);
+        HopBody::new(recv, no_body_length.or(declared_length), guard)
     });
     let body = match time_limits.deadline().response_end() {
         Some(whole_by) => ResponseBody::Timed(body, Box::pin(tokio::time::sleep_until(whole_by.into()))),

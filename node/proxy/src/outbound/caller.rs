@@ -37,14 +37,14 @@ pub(crate) struct Caller {
     pub(crate) netns: Option<Arc<Netns>>,
     /// Set for a pod of this node, so that the serving pod sees its address.
     pub(crate) address: Option<CallerAddress>,
-    /// Whether its connection waits for it.
+    /// Whether the connection is busy, or waits for the client.
     pub(crate) activity: Activity,
     pub(crate) authenticated: Arc<AuthenticatedConnection>,
-    /// Set if it belongs to a linked mesh.
+    /// Set if the client belongs to a linked mesh.
     pub(crate) foreign: Option<Arc<ForeignCall>>,
 }
 
-/// What the gateway of a linked mesh has sent with a call.
+/// The context that the gateway of a linked mesh has sent with a call.
 #[derive(Debug)]
 pub(crate) struct ForeignCall {
     /// The span of that gateway.

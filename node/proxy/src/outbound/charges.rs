@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use starling_proto::ErrorCode;
 use starling_proto::error_code::Processed;
 
-/// The number of attempts that a quota may have charged. One whose fate is unknown counts.
+/// The number of attempts that a quota may have charged. An attempt with an unknown result counts.
 #[derive(Debug, Default)]
 pub(super) struct Charges(AtomicU32);
 

@@ -56,8 +56,11 @@ pub(super) async fn dispatch(
     if is_external { response.without_details(&head.headers) } else { response }
 }
 
-/// For all but the plain requests to the listener of a service. Also changes the head as its way into the mesh requires.
-/// It returns the ingress too if a [second service](site::first_choice) may take the request. The error is the response of this node.
+/// Finds the destination of every request except a plain one to the listener of a service. Also adapts the head to
+/// the ingress or proxy that received it.
+///
+/// Returns the ingress too if a [second service](site::first_choice) may take the request. The error is a response
+/// of this node.
 #[inline(never)]
 fn find_destination<'r>(
     context: &Context,
@@ -138,7 +141,7 @@ async fn connect(context: &Arc<Context>, caller: &Caller, to: Destination) -> Pr
 /// Only the HTTP proxy that a client has chosen (`http_proxy`) does this. All other ways into the mesh are transparent.
 pub(super) fn prepare_proxy_request(head: &mut RequestHead) -> Option<ClientResponse> {
     let is_counted = [Method::OPTIONS, Method::TRACE].contains(&head.method);
-    let forwards = head.headers.get(MAX_FORWARDS).filter(|_| is_counted);
+    let forwards = if is_counted { head.headers.get(MAX_FORWARDS) } else { None };
     match forwards.and_then(|value| str::from_utf8(value).ok()?.parse::<u64>().ok()) {
         Some(0) => {
             // A reflected request could show credentials to a script.
@@ -149,6 +152,7 @@ pub(super) fn prepare_proxy_request(head: &mut RequestHead) -> Option<ClientResp
         Some(forwards) => head.headers.set(MAX_FORWARDS, (forwards - 1).to_string()),
         None => {}
     }
+
     // The credentials were for this proxy.
     head.headers.remove("proxy-authorization");
     None

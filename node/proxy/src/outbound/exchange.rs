@@ -36,7 +36,7 @@ type ResponseHead = Head<v1::ResponseHead>;
 pub(super) struct Attempt {
     /// 0 is the first.
     pub(super) number: u32,
-    /// It runs beside another attempt.
+    /// The attempt runs beside another one.
     pub(super) is_hedge: bool,
     /// Another endpoint can be tried if this one cannot be reached.
     pub(super) has_alternative: bool,
@@ -82,7 +82,7 @@ struct Sent<'r> {
     lost: Option<BoxFuture<'r, CloseReason>>,
 }
 
-/// What ends the wait of a request.
+/// An event that ends the wait of a request.
 #[allow(clippy::large_enum_variant, reason = "nearly always the large variant")]
 enum Event {
     Head(Result<ResponseHead, StreamError>),
@@ -249,7 +249,7 @@ impl<'r> Exchange<'r> {
 }
 
 impl Link {
-    /// `None` if that needs a wait, or fails.
+    /// Opens a stream without waiting; `None` if that is not possible.
     fn at_once(request: &OutboundRequest<'_>, endpoint: &Arc<Endpoint>, now: Instant) -> Option<Self> {
         let connection = select::ready_connection(request.context, endpoint, request.size.prefers_tcp(), now)?;
         let caller_pod =
@@ -314,8 +314,12 @@ impl Sent<'_> {
             request.on_sent();
         }
 
+        if is_upgrade {
+            sent.send = Some(Box::new(send));
+            return sent;
+        }
+
         match written {
-            _ if is_upgrade => sent.send = Some(Box::new(send)),
             Some(Ok(())) if is_all => {}
             Some(Err(_)) => {}
             Some(Ok(())) | None => sent.body_transfer = Some(out_of_line(|| send_body(body.unwrap_or_default(), send))),
@@ -364,12 +368,14 @@ impl Sent<'_> {
     fn deadline(&self, request: &OutboundRequest<'_>) -> Option<Instant> {
         let deadline = request.time_limits.deadline();
         let is_uploading = self.body_transfer.is_some() && !deadline.is_declared() && !request.is_fully_sent();
-        deadline.at().filter(|_| !is_uploading)
+        if is_uploading { None } else { deadline.at() }
     }
 
     /// When the attempt times out. Its own timeout starts at the end of the body.
     fn expiry(&mut self, request: &OutboundRequest<'_>) -> Option<Instant> {
-        if let Some(timeout) = request.time_limits.attempt_timeout.filter(|_| request.is_fully_sent()) {
+        if let Some(timeout) = request.time_limits.attempt_timeout
+            && request.is_fully_sent()
+        {
             self.attempt_end.get_or_insert_with(|| Instant::now() + timeout);
         }
         earliest(self.deadline(request), self.attempt_end)
@@ -394,11 +400,11 @@ fn on_interim(request: &OutboundRequest<'_>, head: ResponseHead) {
     }
 }
 
-/// `None` stands for never.
-pub(super) fn earliest(one: Option<Instant>, other: Option<Instant>) -> Option<Instant> {
-    match (one, other) {
-        (Some(one), Some(other)) => Some(one.min(other)),
-        _ => one.or(other),
+/// The earlier of two times. `None` stands for never.
+pub(super) fn earliest(first: Option<Instant>, second: Option<Instant>) -> Option<Instant> {
+    match (first, second) {
+        (Some(first), Some(second)) => Some(first.min(second)),
+        _ => first.or(second),
     }
 }
 
@@ -406,7 +412,7 @@ pub(super) fn earliest(one: Option<Instant>, other: Option<Instant>) -> Option<I
 pub(super) struct AttemptError {
     pub(super) endpoint: EndpointKey,
     pub(super) failure: Failure,
-    /// Its node was unreachable, and may still process the request.
+    /// The endpoint's node was unreachable, and may still process the request.
     pub(super) may_resume: bool,
 }
 

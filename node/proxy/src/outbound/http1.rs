@@ -49,9 +49,9 @@ const MIN_SILENT_CLIENT_WAIT: Duration = Duration::from_secs(3);
 /// Maximum time that a client may go on sending after the last response (`lingering_time` in nginx). Many clients read
 /// no response before they have sent the whole request.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum pause in its data meanwhile (`lingering_timeout` in nginx).
+/// Maximum pause in the client's data while lingering (`lingering_timeout` in nginx).
 const LINGER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time for this when the node stops.
+/// Maximum lingering time when the node stops.
 const LINGER_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Response to CONNECT.
@@ -65,7 +65,7 @@ struct Connection {
     reader: Reader,
 }
 
-/// What follows a request on its connection.
+/// The step that follows a request on its connection.
 enum NextStep {
     /// The next request.
     Request,
@@ -182,7 +182,7 @@ impl Connection {
                     .clusters
                     .load()
                     .cluster(service)
-                    .is_some_and(|it| it.budget().is_used(std::time::Instant::now()));
+                    .is_some_and(|cluster| cluster.budget().is_used(std::time::Instant::now()));
                 if !is_used {
                     state.non_http_clients.on_client(service, NonHttpBehavior::WaitedForServer);
                 }
@@ -325,7 +325,7 @@ impl Connection {
         }
     }
 
-    /// Returns whether 100 (Continue) is among them; `None` if the client has disconnected.
+    /// Sends interim responses. Returns whether 100 (Continue) is among them; `None` if the client has disconnected.
     async fn send_interim(&self, responses: Vec<InterimResponse>) -> Option<bool> {
         for interim in &responses {
             self.writer().send_interim(interim).await.ok()?;
@@ -399,21 +399,25 @@ impl Connection {
                 NextStep::Gone
             };
         }
+
         if let Some(response) = dispatch::prepare_proxy_request(request) {
             return self.send_last_response(response, options).await;
         }
+
         let is_upgrade = self.requested_protocol(request, body.as_ref()).is_some();
         if dialed.stream.write_all(&external::request_head(request, is_upgrade)).await.is_err() {
             return self
                 .fail(&Failure::new(ErrorCode::ConnectionLost, "the host closed the connection"), options)
                 .await;
         }
+
         // The host may respond before it has read the whole body, whose rest would then pass for the next request.
         let keeps_alive = options.keeps_alive
             && options.version == Version::HTTP_11
             && body.is_none()
             && !request.headers.has_member(Known::ProxyConnection, "close");
         let options = ResponseOptions { keeps_alive, ..options };
+
         let (read, write) = dialed.stream.split();
         let mut sending = Box::pin(external::send_body(body, write));
         if is_upgrade {
@@ -426,6 +430,7 @@ impl Connection {
             }
             std::future::pending::<()>().await;
         };
+
         let after = tokio::select! {
             after = external::forward_response(self.writer(), read, is_upgrade, options) => after,
             () = self.reader.client_closed() => return NextStep::Gone,

@@ -113,7 +113,8 @@ impl Reader {
             bytes_read: 0,
             body_waker: None,
         };
-        let (released, cancelled) = (Notify::new(), Notify::new());
+        let released = Notify::new();
+        let cancelled = Notify::new();
         Self(Arc::new(Shared { stream, netns, state: Mutex::new(state), released, cancelled }))
     }
 
@@ -138,7 +139,8 @@ impl Reader {
                 state.is_first = false;
                 state.payload = head.payload;
                 state.is_last = head.request.is_last;
-                (state.body_use, state.bytes_read) = (BodyUse::Active, 0);
+                state.body_use = BodyUse::Active;
+                state.bytes_read = 0;
                 return Poll::Ready(Ok(head));
             }
             if state.is_first && is_other_protocol(&state.read) {
@@ -161,7 +163,8 @@ impl Reader {
             Payload::Length(length) => Some(length),
             Payload::Chunked(_) | Payload::UntilClose => None,
         };
-        let (reader, telemetry) = (self.clone(), Arc::clone(telemetry));
+        let reader = self.clone();
+        let telemetry = Arc::clone(telemetry);
         Some(Http1Body::new(reader, remaining, timeout, telemetry))
     }
 
@@ -245,6 +248,8 @@ impl Reader {
                 return;
             }
         }
+
+        // Read ahead until the client's data ends, or the connection fails.
         let is_broken = poll_fn(|cx| {
             let state = &mut *self.lock();
             while !state.has_ended && state.read.len() < MAX_READ_AHEAD {
@@ -259,6 +264,7 @@ impl Reader {
                 // The client sends so much that the end of its data cannot be seen. A failed write will show it.
                 return std::future::pending().await;
             }
+
             // The kernel does not notify when a half-closed socket is closed completely.
             let Stream::Plain(stream) = &*self.0.stream else { return };
             let mut check_interval = MIN_CLOSE_CHECK_INTERVAL;
@@ -361,7 +367,7 @@ impl State {
 #[derive(Debug)]
 pub(crate) struct Http1Body {
     reader: Reader,
-    /// What remains of a declared length, in bytes.
+    /// Remaining bytes of a declared length.
     remaining: Option<u64>,
     has_ended: bool,
     timeout: Duration,
@@ -410,6 +416,7 @@ impl Http1Body {
             if state.body_use == BodyUse::Cancelled {
                 return Poll::Ready(Err(RequestBodyError::Truncated));
             }
+
             match reader.poll_more(state, cx) {
                 Poll::Ready(Ok(0)) => state.payload.on_close()?,
                 Poll::Ready(Ok(_)) => {}

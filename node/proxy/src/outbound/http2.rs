@@ -43,8 +43,8 @@ const HEADER_LIST_LIMIT_FACTOR: usize = 4;
 const STREAM_WINDOW: u32 = 256 * 1024;
 /// Default of `limits.streams` at an ingress. RFC 9113 recommends at least 100.
 const EXTERNAL_STREAMS: u32 = 256;
-/// The same for local programs. A gRPC client has one connection for all its long polls and watches, and most servers allow any
-/// number.
+/// Default of `limits.streams` for local programs. A gRPC client has one connection for all its long polls and watches,
+/// and most servers allow any number.
 const LOCAL_STREAMS: u32 = 4096;
 /// Maximum window of a connection, in bytes (RFC 9113, section 6.9.1).
 const MAX_CONNECTION_WINDOW: u32 = (1 << 31) - 1;
@@ -152,12 +152,16 @@ where
     let mut drain = shared.context.state.drain.clone();
     let mut closing = pin!(drain.closing());
     let mut removed = pin!(shared.route.removed());
-    let (mut is_draining, mut idle) = (false, Duration::ZERO);
-    let (mut written, mut is_flushing) = (0, false);
+
+    let mut is_draining = false;
+    let mut idle = Duration::ZERO;
+    let mut written = 0;
+    let mut is_flushing = false;
     let mut opened = 0;
     let period = limits.header_timeout;
     let mut check_interval = tokio::time::interval_at(Instant::now() + period, period);
     let mut closing_hold = None;
+
     loop {
         tokio::select! {
             biased;
@@ -177,9 +181,11 @@ where
                         }
                         ResetAction::Drain | ResetAction::Keep => {}
                     }
+
                     let needs_turn = shared.streams.fetch_add(1, Relaxed) >= TURNS && limits.streams.is_none();
                     shared.caller.activity.busy();
-                    let (shared, drain_hold) = (Arc::clone(shared), shared.context.state.drain.hold());
+                    let shared = Arc::clone(shared);
+                    let drain_hold = shared.context.state.drain.hold();
                     // Boxed, because the runtime copies a spawned future about ten times.
                     tokio::spawn(crate::pin_in_place(|| async move {
                         let started = Instant::now();
@@ -218,6 +224,7 @@ where
                     // The client received GOAWAY and did not disconnect.
                     return;
                 }
+
                 idle = if shared.streams.load(Relaxed) == 0 { idle + period } else { Duration::ZERO };
                 // Not earlier: the end of the last response may still wait for the client.
                 if !idle.is_zero() {
@@ -472,12 +479,14 @@ async fn send(
     let deadline = body.deadline();
     let is_external = body.is_external();
     let is_empty = body.is_end_stream();
+
     let sent = respond.send_response(new_head(head.status, &head.headers, head.content_length), is_empty);
     drop(head);
     let mut stream = sent.map_err(|_| StreamReset::BeforeResponse)?;
     if is_empty {
         return Ok(());
     }
+
     loop {
         let frame = tokio::select! {
             biased;
@@ -549,7 +558,7 @@ fn abort(
 #[derive(Debug, Default)]
 struct ResetCounter(AtomicUsize);
 
-/// What to do with the connection.
+/// The action to take on the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ResetAction {
     Keep,
@@ -569,10 +578,13 @@ impl ResetCounter {
 
     /// `streams`: number of streams that were opened on the connection so far.
     fn action(&self, streams: usize) -> ResetAction {
-        match self.0.load(Relaxed) {
-            resets if resets <= MAX_PREMATURE_RESETS || resets <= streams / STREAMS_PER_RESET => ResetAction::Keep,
-            resets if resets <= 2 * MAX_PREMATURE_RESETS => ResetAction::Drain,
-            _ => ResetAction::Close,
+        let resets = self.0.load(Relaxed);
+        if resets <= MAX_PREMATURE_RESETS || resets <= streams / STREAMS_PER_RESET {
+            ResetAction::Keep
+        } else if resets <= 2 * MAX_PREMATURE_RESETS {
+            ResetAction::Drain
+        } else {
+            ResetAction::Close
         }
     }
 }

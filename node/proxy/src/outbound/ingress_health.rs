@@ -22,7 +22,8 @@ pub(super) fn response(context: &Context, services: &[ServiceName]) -> Response<
 
     let is_reachable =
         |endpoint: &Endpoint| endpoint.is_restarting() || !context.pool.status(&endpoint.spiffe, now).is_unreachable();
-    let reaches = |service: &ServiceName| catalog.get(service).is_some_and(|all| all.iter().any(is_reachable));
+    let reaches =
+        |service: &ServiceName| catalog.get(service).is_some_and(|endpoints| endpoints.iter().any(is_reachable));
     let reaches_backend = |service: &ServiceName| {
         let rules = routes.service(service).into_iter().flat_map(ServiceRoutes::rules);
         rules.flat_map(|(_, _, rule)| &rule.backends).any(|backend| reaches(&backend.service))

@@ -220,7 +220,9 @@ async fn serve_address(
             let caller = Caller::from_stream(&context, &stream, listener, activity);
             return serve_route(context, stream, ListenerRoute::Service { destination, protocol: None }, caller).await;
         }
-        Target::Probe => drop(capture::answer_probe(stream).await),
+        Target::Probe => {
+            let _ = capture::answer_probe(stream).await;
+        }
         Target::UnassignedVip => {}
         Target::External(_) if matches!(listener.kind, ListenerKind::Container { .. }) => passthrough::reset(&stream),
         Target::External(address) => {
@@ -262,7 +264,7 @@ async fn tunnel_protocol(context: &Context, to: &Destination, configured: Option
     }
 }
 
-/// A pod's port has its protocol from a name, which nothing else enforces. Many a port named `http` carries TLS.
+/// A pod's port has its protocol from a name, which nothing else enforces. Many ports named `http` carry TLS.
 fn is_served_by_pods(context: &Context, to: &Destination) -> bool {
     let clusters = context.state.discovery.clusters.load();
     let first = to.pool(&clusters).and_then(|pool| pool.entries().first());

@@ -46,9 +46,10 @@ pub enum ListenerKind {
     Socks5,
     /// Any protocol: connections redirected by traffic capture. The kernel knows their original destination.
     Captured,
-    /// The same from a container. Nothing passes through, because the node would connect from outside the container's network.
+    /// Like `Captured`, from a container. Nothing passes through, because the node would connect from outside the
+    /// container's network.
     Container {
-        /// It may call only its own namespace, and the services whose Allow rules match it.
+        /// The container may call only its own namespace, and the services whose Allow rules match it.
         is_confined: bool,
     },
 }

@@ -1,4 +1,4 @@
-//! What load balancing learns from an attempt that is given up.
+//! Reports the outcome of an abandoned attempt to load balancing.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

@@ -31,7 +31,8 @@ pub(super) struct OutboundRequest<'c> {
     /// `None`: the request has no body.
     pub(super) body: Option<ReplayBody<RequestBody>>,
     pub(super) time_limits: TimeLimits,
-    /// Its rule has `retry.attempts`, so an attempt that exceeds `backendRequest` is repeated even at the same endpoint.
+    /// The request's rule has `retry.attempts`, so an attempt that exceeds `backendRequest` is repeated even at the
+    /// same endpoint.
     pub(super) retries_timeouts: bool,
     pub(super) interim_responses: &'c InterimResponses,
     pub(super) observer: Mutex<RequestObserver>,

@@ -49,7 +49,7 @@ pub(crate) enum RequestBody {
     Link(Box<HopBody<()>>),
     /// The body of a client, of which mirrors get a copy.
     Mirrored(Box<MirroredBody>),
-    /// Such a copy.
+    /// The copy of a body that a mirror gets.
     Copy(Box<std::vec::IntoIter<Piece>>),
     /// The body of a client whose request may be sent to a second service.
     Replayed(Box<ReplayedBody>),
@@ -70,15 +70,17 @@ impl RequestBody {
     /// body is larger than [`MAX_REPLAY_BYTES`], or was not read completely.
     pub(super) fn copy(&mut self) -> impl Future<Output = Option<Self>> + use<> {
         let (sender, copy) = oneshot::channel();
-        match self {
-            _ if self.is_end_stream() => drop(sender.send(Vec::new())),
-            _ if self.size_hint().lower() > MAX_REPLAY_BYTES as u64 => {}
-            Self::Mirrored(mirrored) => mirrored.mirrors.push(sender),
-            _ => {
+        if self.is_end_stream() {
+            let _ = sender.send(Vec::new());
+        } else if self.size_hint().lower() <= MAX_REPLAY_BYTES as u64 {
+            if let Self::Mirrored(mirrored) = self {
+                mirrored.mirrors.push(sender);
+            } else {
                 let body = std::mem::replace(self, Self::None);
                 *self = Self::Mirrored(Box::new(MirroredBody { body, data: Vec::new(), mirrors: vec![sender] }));
             }
         }
+
         copy.map(|pieces| Some(Self::Copy(Box::new(pieces.ok()?.into_iter()))))
     }
 }
@@ -128,6 +130,7 @@ impl MirroredBody {
             self.data = Vec::new();
             return self.mirrors.clear();
         }
+
         self.data.extend_from_slice(data);
         if frame.is_none_or(Frame::is_trailers) || self.body.is_end_stream() {
             let data = Some(Bytes::from(std::mem::take(&mut self.data))).filter(|data| !data.is_empty());
@@ -346,8 +349,8 @@ struct State<B> {
 
 /// A request body that several attempts can read, one after the other. Each attempt has its own [`Cursor`].
 ///
-/// It is streamed, and buffered for retries up to [`MAX_REPLAY_BYTES`]. Until the remote node has reached its program, all
-/// that was sent is kept, up to a higher limit: the request was not processed, so it can be retried.
+/// The body is streamed, and buffered for retries up to [`MAX_REPLAY_BYTES`]. Until the remote node has reached its
+/// program, all that was sent is kept, up to a higher limit: the request was not processed, so it can be retried.
 #[derive(Debug)]
 pub(crate) struct ReplayBody<B> {
     state: Arc<Shared<B>>,
@@ -442,6 +445,7 @@ impl<B: Body<Data = Bytes, Error = RequestBodyError> + Unpin> ReplayBody<B> {
             cursor.next += 1;
             return Poll::Ready(Some(Ok(piece.clone())));
         }
+
         state.drop_if_accepted();
         if let Some(error) = &state.failed {
             return Poll::Ready(Some(Err(error.clone())));
@@ -449,6 +453,7 @@ impl<B: Body<Data = Bytes, Error = RequestBodyError> + Unpin> ReplayBody<B> {
         if state.has_ended {
             return Poll::Ready(None);
         }
+
         match std::pin::Pin::new(&mut state.body).poll_frame(cx) {
             Poll::Pending => Poll::Pending,
             Poll::Ready(None) => {
@@ -499,10 +504,12 @@ impl<B: Body> State<B> {
         if !self.is_complete {
             return;
         }
+
         let is_within_limit = self.buffered_bytes <= MAX_REPLAY_BYTES && self.buffered.len() < MAX_REPLAY_PIECES;
         if !is_within_limit && !self.may_exceed_limit() {
             return self.drop_buffer();
         }
+
         self.buffered.push(match piece {
             Piece::Data(data) if !is_within_limit && data.len() < MAX_COPIED_PIECE => {
                 Piece::Data(Bytes::copy_from_slice(data))
@@ -632,6 +639,7 @@ pub(super) async fn send_body(mut body: OutgoingBody, mut send: SendHalf) -> Res
         }
     };
     let mut cancelled = pin!(cancelled);
+
     // Empty: completes the write for which the stream had no capacity before.
     let mut piece: Next = Some(Ok(Piece::Data(Bytes::new())));
     loop {
@@ -670,6 +678,7 @@ pub(super) async fn send_body(mut body: OutgoingBody, mut send: SendHalf) -> Res
                 return Ok(());
             }
         }
+
         piece = match body.ready.take() {
             Some(ready) => ready,
             None => body.next().await,
@@ -744,7 +753,8 @@ mod tests {
         assert!(request_body.is_replayable());
         // The application accepts the body after the second attempt has read a part of it: that attempt still gets the
         // rest.
-        let (mut second, mut cx) = (Cursor::default(), Context::from_waker(std::task::Waker::noop()));
+        let mut second = Cursor::default();
+        let mut cx = Context::from_waker(std::task::Waker::noop());
         assert!(matches!(request_body.poll_next(&mut second, &mut cx), Poll::Ready(Some(Ok(_)))));
         request_body.on_accepted();
         let mut left = 0;
@@ -764,7 +774,8 @@ mod tests {
             assert!(request_body.lock().buffered.is_empty());
         }
         let request_body = ReplayBody::new(body(&[10, 20, 30]));
-        let (mut cursor, mut cx) = (Cursor::default(), Context::from_waker(std::task::Waker::noop()));
+        let mut cursor = Cursor::default();
+        let mut cx = Context::from_waker(std::task::Waker::noop());
         assert!(request_body.poll_next(&mut cursor, &mut cx).is_ready());
         request_body.on_response(false);
         while let Poll::Ready(Some(_)) = request_body.poll_next(&mut cursor, &mut cx) {

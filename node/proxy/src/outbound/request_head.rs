@@ -127,13 +127,13 @@ impl<'r> RequestHeadBuilder<'r> {
         self.request.upgrade.as_ref().map_or_else(Bytes::new, |upgrade| upgrade.body.clone())
     }
 
-    /// Do the target and the forwarded headers exceed [`headers::MAX_HEADER_BYTES`], as encoded in HTTP/1.1?
+    /// Whether the target and the forwarded headers exceed [`headers::MAX_HEADER_BYTES`], as encoded in HTTP/1.1.
     pub(super) fn is_too_large(&self) -> bool {
         let exceeds = |lines: usize| self.target.len() + self.parent_target().len() + lines > headers::MAX_HEADER_BYTES;
         exceeds(self.request.headers.max_encoded_length()) && exceeds(headers::encoded_len(self.header_lines()))
     }
 
-    /// What the records of an upgraded connection need after a pause.
+    /// The fields that the records of an upgraded connection need after a pause.
     pub(super) fn summary(&self) -> StreamHeader {
         StreamHeader {
             protocol: Protocol::Http.into(),

@@ -245,7 +245,7 @@ impl Body for ResponseBody {
 
     fn size_hint(&self) -> SizeHint {
         match self {
-            Self::Generated(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |b| b.len() as u64)),
+            Self::Generated(bytes) => SizeHint::with_exact(bytes.as_ref().map_or(0, |bytes| bytes.len() as u64)),
             Self::Hop(body) | Self::Timed(body, _) => body.size_hint(),
         }
     }
@@ -280,7 +280,8 @@ impl InterimResponses {
     pub(super) fn send(&self, mut head: Head<v1::ResponseHead>) {
         let status = u16::try_from(head.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
         let mut waiting = self.waiting.lock();
-        if let (Some(status), None) = (status, head.invalid_header)
+        if let Some(status) = status
+            && head.invalid_header.is_none()
             && self.is_enabled
             && waiting.len() < MAX_QUEUED_INTERIM
         {

@@ -68,7 +68,7 @@ pub(super) struct PausedClient {
     pub(super) paused: Paused,
     pub(super) end: Box<v1::ClientEnd>,
     pub(super) ticket: Ticket,
-    /// The connection on which it has paused.
+    /// The connection on which the tunnel has paused.
     pub(super) previous: Option<Connection>,
 }
 
@@ -266,7 +266,7 @@ impl<'c> ResumedTunnel<'c> {
 
     fn observe(&self, stream: &Stream) -> RequestObserver {
         let protocol = if self.is_upgrade() { Protocol::Http } else { Protocol::Tcp };
-        let source = self.source.clone().filter(|_| !self.end.anonymous);
+        let source = if self.end.anonymous { None } else { self.source.clone() };
         let record = RequestRecord {
             peer: stream.plain().and_then(|socket| socket.peer_addr().ok()).map_or(Peer::Unknown, Peer::Local),
             method: Method::from_bytes(&self.head.method).ok(),

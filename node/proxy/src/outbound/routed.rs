@@ -40,7 +40,7 @@ pub(super) enum Decision<'r> {
     /// The rule has no filters and the service no faults, so the backend is already chosen.
     FastPath(RoutedRequest<'r>, Result<Choice, ChoiceError>),
     SlowPath(SlowPath<'r>),
-    /// The policies of the called service deny it.
+    /// The policies of the called service deny the request.
     Denied(starling_policy::Decision),
 }
 
@@ -184,7 +184,7 @@ pub(super) struct RoutedRequest<'r> {
     table: &'r RouteTable,
     route: &'r Route,
     rule: &'r Rule,
-    /// The key of its user, unless the request has one.
+    /// A new key for the user, used if the request carries none.
     new_key: Option<u128>,
 }
 
@@ -234,7 +234,7 @@ impl<'r> RoutedRequest<'r> {
                 Filter::Redirect(redirect) => return Break(self.redirect(redirect, head)),
                 Filter::Mirror(mirror) => self.mirror(mirror, head, body.as_deref_mut()),
                 Filter::Fault(name) => {
-                    // One that also names the service would hit twice.
+                    // A fault that also names the service would hit twice.
                     let fault = self.table.fault(&self.route.name.namespace, name);
                     if let Some(fault) = fault.filter(|fault| !fault.services.contains(&self.call.to.service)) {
                         fault::inject(self.call, fault, || self.deadline(head)).await?;
@@ -264,7 +264,8 @@ impl<'r> RoutedRequest<'r> {
 
     /// The deadline, by the first backend that has instances.
     fn deadline(&self, head: &RequestHead) -> Option<Instant> {
-        let (clusters, now) = (self.call.context.state.discovery.clusters.load(), Instant::now());
+        let clusters = self.call.context.state.discovery.clusters.load();
+        let now = Instant::now();
         let parent = self.call.to.pool(&clusters);
         let cluster =
             (0..self.rule.backends.len()).find_map(|index| self.rule.cluster_of(index, parent, &clusters, now))?;
@@ -305,8 +306,9 @@ impl<'r> RoutedRequest<'r> {
 
         let affinity = self.route.affinity.as_ref();
         // Several calls that an entry service makes for one request get the same version.
-        let trace =
-            affinity.and(hop.parent).filter(|_| user.is_none()).map(|_| KeyHash::of(&hop.context.trace_id().text()));
+        let follows_trace = affinity.is_some() && hop.parent.is_some() && user.is_none();
+        let trace = follows_trace.then(|| KeyHash::of(&hop.context.trace_id().text()));
+
         let options = ChoiceOptions {
             parent: &to.service,
             caller: caller.source.as_ref(),
@@ -376,7 +378,9 @@ impl<'r> RoutedRequest<'r> {
                 let detail = format!("the rule of {name} has no backend with a weight above 0");
                 return Err(Failure::new(ErrorCode::NoBackend, detail));
             }
-            ChoiceError::Forbidden if self.rule.backends.iter().any(|one| self.call.is_transit(&one.service)) => {
+            ChoiceError::Forbidden
+                if self.rule.backends.iter().any(|backend| self.call.is_transit(&backend.service)) =>
+            {
                 return Err(Failure::new(ErrorCode::NoEndpoint, format!("{name} leads only to linked meshes")));
             }
             ChoiceError::Forbidden => {
@@ -384,10 +388,12 @@ impl<'r> RoutedRequest<'r> {
                 return Err(Failure::new(ErrorCode::Denied, detail));
             }
         };
+
         let choose = || self.choose(head, failed).ok();
         if let Some(choice) = state.discovery.wait_for_endpoint(until, choose).await {
             return Ok(choice);
         }
+
         let parent = &self.call.to.service;
         let is_version =
             backend.version_label(parent).is_some() && state.discovery.clusters.load().cluster(parent).is_some();
@@ -416,7 +422,7 @@ impl<'r> RoutedRequest<'r> {
         mut chosen: Result<Choice, ChoiceError>,
     ) -> ProxyResponse {
         let Self { call, rule, .. } = *self;
-        let mut unread = Some(body);
+        let mut unread_body = Some(body);
         let mut body = None;
         let mut failed = None;
 
@@ -432,33 +438,39 @@ impl<'r> RoutedRequest<'r> {
                     }
                 },
             };
+
             let Choice { index, cluster, is_probe, may_fail_over, .. } = choice;
             let backend = &rule.backends[index];
             if let Some(failed) = failed.filter(|failed| *failed != index) {
                 rule.backends[failed].counts.add(RouteResult::Failover);
             }
+
             // A version has the name of its parent. The copy in the call compares faster.
             let service = if cluster.version().is_some() { &call.to.service } else { cluster.service() };
             let to = Destination::new(service.clone(), backend.port.unwrap_or(0));
             observer.on_backend(&backend.counts, &to.service);
+
             // The original stays as it is, for a failover.
             let mut changed = self.with_version(backend, head);
             if !backend.filters.is_empty() {
                 let changed = changed.get_or_insert_with(|| Box::new(head.clone()));
-                if let Break(end) = out_of_line(|| self.apply(&backend.filters, changed, unread.as_mut())).await {
+                if let Break(end) = out_of_line(|| self.apply(&backend.filters, changed, unread_body.as_mut())).await {
                     let mut response = end.respond(call, observer);
                     modify_response(&backend.filters, &mut response);
                     return response;
                 }
             }
-            if let Some(unread) = unread.take() {
-                body = replayable(unread, &mut observer);
+
+            if let Some(unread_body) = unread_body.take() {
+                body = replayable(unread_body, &mut observer);
             }
+
             let other_backend = || self.other_backend(head, index);
             let failover = may_fail_over.then_some(Failover { is_probe });
             let settings = (rule.has_settings || to.service != call.to.service).then_some(&rule.settings);
             let target =
                 Target { to: &to, cluster, settings, failover, other_backend: &other_backend, is_mirrored: false };
+
             match call.forward(target, changed.as_deref().unwrap_or(head), body.clone(), observer).await {
                 Forwarded::Response(mut response) => {
                     if let Some(new_key) = self.new_key {
@@ -468,8 +480,12 @@ impl<'r> RoutedRequest<'r> {
                     modify_response(&backend.filters, &mut response);
                     return response;
                 }
-                Forwarded::FailOver(returned) => (observer, failed) = (returned, Some(index)),
+                Forwarded::FailOver(returned) => {
+                    observer = returned;
+                    failed = Some(index);
+                }
             }
+
             chosen = self.choose(head, failed);
         }
     }

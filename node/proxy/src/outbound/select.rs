@@ -71,6 +71,7 @@ pub(super) async fn connect(
         }
         ready => ready,
     };
+
     let connected = if let Some(connected) = ready {
         connected
     } else {
@@ -82,6 +83,7 @@ pub(super) async fn connect(
     if may_run(&connection) {
         return Ok(connection);
     }
+
     let detail = format!("the certificate of {} does not name {}", endpoint.spiffe, endpoint.key.service);
     // Not `ErrorCode::Refused`, which is never retried: a node that falsely claims a service must not keep others from
     // serving it.
@@ -98,6 +100,7 @@ pub(super) async fn open(
     if let Some(stream) = connection.open().now_or_never() {
         return Ok(stream?);
     }
+
     let opening = async {
         let target = PoolTarget { spiffe: endpoint.spiffe.clone(), address: endpoint.address };
         loop {
@@ -162,6 +165,7 @@ pub(super) fn record_load(
     } else if head.error == ErrorCode::Overloaded.as_str() {
         pick.on_rejected(load, now);
     }
+
     cluster
         .budget()
         .on_downstream_report(DownstreamRetryRate { permille: load.retry_permille, tiers: load.retry_tiers }, now);

@@ -51,7 +51,7 @@ impl AuthenticatedConnection {
     }
 }
 
-/// What binds a request to an endpoint; `None`: nothing.
+/// The session that binds a request to an endpoint, if any.
 pub(super) fn of_request(
     context: &Context,
     caller: &Caller,

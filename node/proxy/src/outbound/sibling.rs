@@ -13,9 +13,10 @@ use crate::outbound::{Caller, Context, Destination, request_head, routed};
 #[inline(never)]
 pub(super) fn follows_split(context: &Context, caller: &Caller, to: &Destination, head: &RequestHead) -> bool {
     let discovery = &context.state.discovery;
-    let Some(sibling) = to.called_address.as_ref().and_then(|_| discovery.siblings.get(&to.name())) else {
+    if to.called_address.is_none() {
         return false;
-    };
+    }
+    let Some(sibling) = discovery.siblings.get(&to.name()) else { return false };
 
     if sibling.is_meant_by(&String::from_utf8_lossy(&request_head::authority(context, to, head))) {
         return false;

@@ -1,4 +1,4 @@
-//! Which service takes the requests for a public name while that changes hands, as when a service is renamed (decision 96).
+//! Chooses the service for a public name while the name changes owners, as when a service is renamed (decision 96).
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ use crate::Site;
 use crate::outbound::response::ProxyResponse;
 use crate::outbound::{Context, Destination};
 
-/// Where a request goes first, and whether another service may take it if it reaches no program there.
+/// The first destination of a request, and whether another service may take it if it reaches no program there.
 pub(super) fn first_choice(context: &Context, site: &Site) -> (Destination, bool) {
     let is_running = is_running(context, &site.owner);
     match ready_successor(context, site) {
@@ -19,7 +19,7 @@ pub(super) fn first_choice(context: &Context, site: &Site) -> (Destination, bool
     }
 }
 
-/// Where it goes after it has reached no program of `failed`.
+/// The destination of a request that has reached no program of `failed`.
 pub(super) fn second_choice(context: &Context, site: &Site, failed: &ServiceName) -> Option<Destination> {
     let service = if site.owner == *failed { ready_successor(context, site)? } else { &site.owner };
     Some(Destination::new(service.clone(), 0))

@@ -25,6 +25,7 @@ pub(super) async fn serve(context: Arc<Context>, mut stream: TcpStream, caller: 
     caller.activity.silent();
     let request = tokio::time::timeout(HANDSHAKE_TIMEOUT, read_request(&mut stream)).await;
     caller.activity.busy();
+
     let request = match request {
         Ok(Ok(request)) => request,
         Ok(Err(HandshakeError::Io(error))) => {
@@ -33,6 +34,7 @@ pub(super) async fn serve(context: Arc<Context>, mut stream: TcpStream, caller: 
         Ok(Err(HandshakeError::Malformed)) | Err(_) => return context.state.telemetry.on_rejected(Rejected::Socks),
         Ok(Err(HandshakeError::Rejected(reply))) => return reject(&mut stream, reply).await,
     };
+
     let host = match request.host {
         Host::Name(name) => name,
         Host::Address(ip) => ip.to_string(),
@@ -60,6 +62,7 @@ async fn to_service(context: Arc<Context>, mut stream: TcpStream, to: Destinatio
     if !offered && !context.state.discovery.is_only_routed(&to.service) {
         return reject(&mut stream, Reply::HostUnreachable).await;
     }
+
     let protocol = context.state.discovery.protocol(&to).await.unwrap_or(Protocol::Detect);
     if protocol.may_be_http() {
         // Later failures get an HTTP error response.
@@ -68,6 +71,7 @@ async fn to_service(context: Arc<Context>, mut stream: TcpStream, to: Destinatio
         }
         return;
     }
+
     match Box::pin(tcp::open(&context, &caller, &to, Protocol::Tcp)).await {
         Ok(tunnel) => {
             if send_reply(&mut stream, Reply::Succeeded, UNSPECIFIED_ADDRESS).await.is_ok() {

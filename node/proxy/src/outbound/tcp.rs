@@ -52,7 +52,8 @@ pub(super) async fn open_with(
     is_speculative: bool,
 ) -> Opened {
     let drain_hold = context.state.drain.hold();
-    let (started, telemetry) = (Instant::now(), &context.state.telemetry);
+    let started = Instant::now();
+    let telemetry = &context.state.telemetry;
     let record = caller.record(&to.service, protocol);
 
     let cluster = async {
@@ -68,9 +69,11 @@ pub(super) async fn open_with(
             return Err((RequestObserver::new(telemetry, record, started), failure));
         }
     };
+
     let observe = if is_speculative { RequestObserver::tentative } else { RequestObserver::new };
     let mut observer = observe(telemetry, record, started);
     let mut opener = Opener { is_speculative, ..Opener::new(context, caller, to, &cluster, protocol, started) };
+
     match opener.open(cluster, &mut observer).await {
         Ok(stream) => {
             let may_replay = opener.recovery.retries().policy().repeatable && caller.foreign.is_none();
@@ -95,7 +98,7 @@ pub(super) struct OpenStream {
     pub(super) hop: Hop,
     pub(super) pick: Pick,
     pub(super) primary: Option<Box<PrimaryWatch>>,
-    /// What is needed to resume it after a pause.
+    /// The state that is needed to resume the stream after a pause.
     pub(super) end: Box<v1::ClientEnd>,
 }
 
@@ -108,7 +111,7 @@ pub(super) struct Opener {
     is_speculative: bool,
     /// A quota may have charged an earlier attempt.
     is_charged: bool,
-    /// By the timeout of the route.
+    /// The deadline that follows from the timeout of the route.
     deadline: Deadline,
     recovery: Recovery,
 }
@@ -506,6 +509,7 @@ impl Tunnel {
 
         let is_repeatable = opener.is_some() && counts.total() == 0;
         let mut client = Replay::new((source, sink), is_repeatable.then_some(&buffered));
+
         loop {
             let OpenStream { hop, pick, mut primary, mut end } = stream;
             let connection = hop.recv.connection().clone();
@@ -537,19 +541,24 @@ impl Tunnel {
 
             // A reset by the program is its response, and reaches the client.
             let is_lost = failure.code == ErrorCode::ConnectionLost && counts.received.load(Ordering::Relaxed) == 0;
-            let recorded = client.recorded().filter(|_| is_lost);
+            let recorded = if is_lost { client.recorded() } else { None };
             let Some((opener, recorded)) = opener.as_mut().zip(recorded) else {
                 record_failure(pick, failure, &mut observer);
                 break;
             };
+
             match Box::pin(opener.reopen(pick, failure, &mut observer)).await {
-                Ok(reopened) => (stream, buffered) = (reopened, recorded),
+                Ok(reopened) => {
+                    stream = reopened;
+                    buffered = recorded;
+                }
                 Err(failure) => {
                     observer.fail(failure.code, &failure);
                     break;
                 }
             }
         }
+
         client.abort();
         None
     }

@@ -1,4 +1,4 @@
-//! Fault injection for TCP services: delays what a client sends, so that each round trip takes longer.
+//! Fault injection for TCP services: delays a client's data, so that each round trip takes longer.
 
 use std::collections::VecDeque;
 use std::io;
@@ -56,7 +56,7 @@ pub(super) struct Delayed<S, D> {
     /// In order. The end of the connection, or its error, is last.
     reads: VecDeque<DelayedRead>,
     bytes: usize,
-    /// That of the last read that was returned.
+    /// The delay of the last read that was returned.
     last_delay: Duration,
 }
 
@@ -105,7 +105,10 @@ impl<S: Source, D: Delays> Delayed<S, D> {
 
             tokio::select! {
                 () = tokio::time::sleep_until(due.min(Instant::now() + FAULT_CHECK_INTERVAL)) => {}
-                read = self.source.next(), if is_open && has_room => drop(self.delay(read)),
+                read = self.source.next(), if is_open && has_room => {
+                    // Other reads are waiting, so this one is always queued.
+                    let _ = self.delay(read);
+                }
             }
         }
 

@@ -115,6 +115,7 @@ fn queue_datagram(context: &Arc<Context>, listener: &Arc<UdpListener>, peer: Soc
         }
         flows.remove(&peer);
     }
+
     if !container_bridge::admits(listener.dialed.ip(), peer.ip()) {
         return context.state.telemetry.on_rejected(Rejected::OutsideBridge);
     }
@@ -122,18 +123,22 @@ fn queue_datagram(context: &Arc<Context>, listener: &Arc<UdpListener>, peer: Soc
         end_idle_flows(&mut flows);
         context.state.telemetry.on_dropped(DroppedDatagram::TooManyFlows, 1);
     }
+
+    // Open a new flow, with this datagram as its first.
     let (queue, receiver) = mpsc::channel(MAX_QUEUED_DATAGRAMS);
     let _ = queue.try_send(datagram);
     let (source, attested) = listener.attest(context, peer);
     let last_used = Arc::new(LastUsed::default());
     last_used.set();
     flows.insert(peer, Flow { queue, last_used: Arc::clone(&last_used), source: source.clone(), attested });
-    let (context, listener) = (Arc::clone(context), Arc::clone(listener));
+
+    let context = Arc::clone(context);
+    let listener = Arc::clone(listener);
     tokio::spawn(async move {
         let socket = ClientSocket { socket: &listener.socket, peer, last_used };
         listener.stop.run_until_cancelled(serve_flow(&context, &listener, socket, source, receiver)).await;
         let mut flows = listener.flows.lock();
-        // Not the flow of another program that has taken its place.
+        // The flow of another program may have replaced this one, and must stay.
         if flows.get(&peer).is_some_and(|flow| flow.queue.is_closed()) {
             flows.remove(&peer);
         }

@@ -85,11 +85,13 @@ impl<'r, D: Fn() -> Deadline> Recovering<'r, D> {
 
 /// Takes a place unless the call has one. False if none is free.
 fn keep<T>(place: &mut Option<T>, take: impl FnOnce() -> Option<T>) -> bool {
-    *place = place.take().or_else(take);
+    if place.is_none() {
+        *place = take();
+    }
     place.is_some()
 }
 
-/// The error for the client. `last`: that of the last attempt, if there was one.
+/// The error for the client. `last`: the error of the last attempt, if there was one.
 pub(super) fn final_failure(error: FinalError, last: Option<Failure>) -> Failure {
     match (error, last) {
         (FinalError::LastFailure, Some(last)) => last,
@@ -124,9 +126,11 @@ pub(super) async fn wait_out_outage(
         let mut changes = Changes::new(mesh.context);
 
         while let Some((endpoint, deadline)) = awaited() {
-            let until =
-                outage_wait(&endpoint, mesh.call_started, deadline, &mesh, Instant::now()).filter(|_| place.is_ok());
-            changes.next(Some(until.ok_or_else(|| unreachable(endpoint.address))?)).await;
+            let until = match outage_wait(&endpoint, mesh.call_started, deadline, &mesh, Instant::now()) {
+                Some(until) if place.is_ok() => until,
+                _ => return Err(unreachable(endpoint.address)),
+            };
+            changes.next(Some(until)).await;
         }
         Ok(true)
     })

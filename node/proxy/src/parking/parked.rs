@@ -22,13 +22,13 @@ pub(crate) struct LocalSocket {
 }
 
 impl LocalSocket {
-    /// `None` unless `stream` is plain TCP. `unwritten`: what the program has yet to get.
+    /// `None` unless `stream` is plain TCP. `unwritten`: bytes not yet written to the program.
     pub(crate) fn new(stream: Stream, unwritten: Bytes) -> Option<Self> {
         let Stream::Plain(socket) = stream else { return None };
         Some(Self { socket: socket.into_std().ok()?, unwritten })
     }
 
-    /// Moves it to the current runtime.
+    /// Moves the socket to the current runtime.
     pub(crate) fn open(self) -> io::Result<(Stream, Bytes)> {
         Ok((tokio::net::TcpStream::from_std(self.socket)?.into(), self.unwritten))
     }
@@ -40,7 +40,7 @@ pub(crate) enum Parked {
     Server(LocalSocket, Box<ServerEnd>),
     /// A client, and its server outside the mesh.
     Direct([LocalSocket; 2]),
-    /// Only its last bytes remain to be written.
+    /// A connection whose last bytes remain to be written.
     Ending(LocalSocket),
 }
 

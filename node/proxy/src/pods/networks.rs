@@ -33,7 +33,8 @@ pub struct PodNetworkTable {
 /// The state of one pod.
 #[derive(Debug, Clone)]
 pub enum PodNetwork {
-    /// Its rules are being installed. A replica that connected now would be known by the wrong address until it reconnects.
+    /// The pod's rules are being installed. A replica that connected now would be known by the wrong address until it
+    /// reconnects.
     Pending,
     /// The agent can connect from any address there.
     Ready(Arc<Netns>),

@@ -14,7 +14,7 @@ use crate::destination::Destination;
 /// Time for the pod's node to probe the port, and for gossip to report it as closed.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Each with the time of its last refusal.
+/// The time of the last refusal at each pod port.
 #[derive(Debug, Default)]
 pub(crate) struct RefusedPodPorts(Mutex<BTreeMap<SocketAddrV4, Instant>>);
 
@@ -48,7 +48,8 @@ impl Discovery {
         // An earlier pod with this address may still be listed.
         let clusters = self.clusters.load();
         let mut endpoints = clusters.at_address(address.into()).into_iter();
-        let is_closed = endpoints.any(|one| one.closed && one.key.node == pod.key.node && one.instance == pod.instance);
+        let is_closed = endpoints
+            .any(|endpoint| endpoint.closed && endpoint.key.node == pod.key.node && endpoint.instance == pod.instance);
         is_closed.then_some(pod.key.node)
     }
 }

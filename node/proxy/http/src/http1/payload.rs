@@ -115,7 +115,7 @@ enum Step {
     Data(BytesMut),
     /// Trailers, or the end.
     End(Piece),
-    /// `NeedInput` input is needed.
+    /// More input is needed.
     NeedInput,
 }
 
@@ -209,11 +209,13 @@ fn take_size(read: &mut BytesMut) -> Result<Option<u64>, InvalidFraming> {
     if line.len() > MAX_SIZE_LINE || line.contains(&b'\r') {
         return Err(InvalidFraming::Chunk("a line with a size is too long or holds a CR"));
     }
+
     let digits = line.iter().take_while(|byte| byte.is_ascii_hexdigit()).count();
     let rest = line[digits..].trim_ascii_start();
     if digits == 0 || digits > MAX_DIGITS || !(rest.is_empty() || rest[0] == b';') {
         return Err(InvalidFraming::Chunk("a size is no hexadecimal number"));
     }
+
     let digit = |byte: &u8| u64::from(char::from(*byte).to_digit(16).unwrap_or(0));
     let size = line[..digits].iter().fold(0, |size, byte| size * 16 + digit(byte));
     read.advance(end + 1);
@@ -234,6 +236,7 @@ fn take_trailers(read: &mut BytesMut) -> Result<Option<Piece>, InvalidFraming> {
     if !http1::has_only_crlf_line_endings(&read[..len]) {
         return Err(InvalidFraming::Chunk("a line of the trailers ends without CR or LF, or holds a NUL"));
     }
+
     match parsed {
         httparse::Status::Partial if read.len() > MAX_HEADER_BYTES => {
             Err(InvalidFraming::Chunk("the trailers are too long"))
@@ -282,7 +285,8 @@ mod tests {
 
     #[test]
     fn bytes_after_the_body_are_not_consumed() {
-        let (mut payload, mut read) = (Payload::with_length(2), BytesMut::from("okHTTP"));
+        let mut payload = Payload::with_length(2);
+        let mut read = BytesMut::from("okHTTP");
         assert_eq!(payload.take(&mut read), Ok(Some(data("ok"))));
         assert!(payload.is_done(&mut read));
         assert_eq!(&read[..], b"HTTP");
@@ -293,7 +297,9 @@ mod tests {
     fn read_all<'a>(
         pieces: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<(Vec<u8>, Option<Vec<String>>), InvalidFraming> {
-        let (mut state, mut read, mut data) = (Chunked::Size, BytesMut::new(), Vec::new());
+        let mut state = Chunked::Size;
+        let mut read = BytesMut::new();
+        let mut data = Vec::new();
         for piece in pieces {
             read.extend_from_slice(piece);
             while let Some(piece) = state.take(&mut read)? {
@@ -376,7 +382,8 @@ mod tests {
                 text.extend_from_slice(b"\r\n");
             }
             text.extend_from_slice(b"0\r\nx: 1\r\n\r\n");
-            let (mut rest, mut pieces) = (&text[..], Vec::new());
+            let mut rest = &text[..];
+            let mut pieces = Vec::new();
             for cut in cuts {
                 let (piece, after) = rest.split_at(cut.min(rest.len()));
                 pieces.push(piece);

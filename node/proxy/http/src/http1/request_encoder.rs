@@ -42,7 +42,7 @@ pub enum InvalidRequest {
     /// A malformed header.
     #[error(transparent)]
     Header(#[from] InvalidField),
-    /// Nodes never send them, and two parsers could interpret them differently.
+    /// The head has framing headers. Nodes never send them, and two parsers could interpret them differently.
     #[error("framing headers are not allowed on the hop")]
     Framing,
 }

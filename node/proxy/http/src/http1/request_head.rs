@@ -43,6 +43,7 @@ impl HeadScan {
             self.empty_lines += 1;
             read.advance(2);
         }
+
         let end = self.find_end(read)?;
         if end.unwrap_or(read.len()) > limits.header_bytes {
             return Err(Rejected::HeadTooLarge);
@@ -87,6 +88,7 @@ fn parse(block: &Bytes, limits: &Limits) -> Result<Head, Rejected> {
         Err(httparse::Error::Token) => return parse_latin1(block, limits),
         Ok(httparse::Status::Partial) | Err(_) => return Err(Rejected::BadHead),
     }
+
     let (Some(method), Some(path), Some(minor)) = (parsed.method, parsed.path, parsed.version) else {
         return Err(Rejected::BadHead);
     };
@@ -152,6 +154,7 @@ fn parse_target(method: &Method, bytes: Bytes) -> Result<Uri, Rejected> {
     if uri.authority().is_some_and(|authority| !is_host_and_port(authority)) {
         return Err(Rejected::BadTarget);
     }
+
     let is_authority = uri.scheme().is_none() && uri.authority().is_some();
     let is_absolute = uri.scheme().is_some_and(|scheme| ["http", "https"].contains(&scheme.as_str()));
     let is_allowed = if *method == Method::CONNECT {
@@ -165,7 +168,11 @@ fn parse_target(method: &Method, bytes: Bytes) -> Result<Uri, Rejected> {
 /// Parses a target with characters that should be percent-encoded. The original is kept, to be forwarded unchanged.
 #[cold]
 fn parse_raw_target(method: &Method, bytes: &Bytes) -> Result<(Uri, Bytes), Rejected> {
-    let path = path_start(bytes).filter(|_| *method != Method::CONNECT).ok_or(Rejected::BadTarget)?;
+    if *method == Method::CONNECT {
+        return Err(Rejected::BadTarget);
+    }
+
+    let path = path_start(bytes).ok_or(Rejected::BadTarget)?;
     let uri = parse_target(method, [&bytes[..path], &encode_target(&bytes[path..])].concat().into())?;
     let end = bytes.iter().position(|byte| *byte == b'#').unwrap_or(bytes.len());
     let raw = &bytes[path..end];
@@ -425,7 +432,9 @@ mod tests {
         #[test]
         fn head_can_arrive_in_pieces(cuts in prop::collection::vec(1_usize..9, 1..20)) {
             let text = b"\r\nPOST /x HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\n\r\nok";
-            let (mut scan, mut read, mut rest) = (HeadScan::default(), BytesMut::new(), &text[..]);
+            let mut scan = HeadScan::default();
+            let mut read = BytesMut::new();
+            let mut rest = &text[..];
             let mut cuts = cuts.iter().cycle();
             let head = loop {
                 let (piece, after) = rest.split_at((*cuts.next().unwrap()).min(rest.len()));

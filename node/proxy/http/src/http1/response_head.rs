@@ -113,9 +113,11 @@ fn parse_head(read: &mut BytesMut, to_head_request: bool) -> Result<Option<Respo
     let Some(Parsed { len, status, has_usual_reason, mut framing, mut fields, is_folded }) = parsed else {
         return Ok(None);
     };
+
     let payload = framing.payload(status, to_head_request);
     let has_unsupported_coding = framing.has_unsupported_coding && payload != Payload::Done;
     let Framing { length, keeps_alive, must_close, connection_specific, .. } = framing;
+
     let mut block = read.split_to(len);
     for field in &fields {
         block[field.name.clone()].make_ascii_lowercase();
@@ -126,6 +128,7 @@ fn parse_head(read: &mut BytesMut, to_head_request: bool) -> Result<Option<Respo
     if !connection_specific.is_empty() {
         fields.retain(|field| !connection_specific.iter().any(|name| block[field.name.clone()] == name[..]));
     }
+
     let keeps_alive = keeps_alive && !must_close && payload != Payload::UntilClose;
     Ok(Some(ResponseHead {
         status,

@@ -62,7 +62,8 @@ pub enum InvalidFields {
 impl InvalidFields {
     const ALL: [Self; 5] = [Self::Name, Self::Value, Self::ConnectionSpecific, Self::PseudoHeader, Self::TooLarge];
 
-    /// Call it for all headers and trailers that `h2` has read through a [`FrameFilter`](super::FrameFilter).
+    /// Finds the reason of a refusal. Must be called for all headers and trailers that `h2` has read through a
+    /// [`FrameFilter`](super::FrameFilter).
     pub fn check(fields: &HeaderMap) -> Result<(), Self> {
         let Some(marker) = fields.get(&MARKER) else { return Ok(()) };
         Err(Self::ALL.into_iter().find(|reason| marker.as_bytes() == reason.marker_value()).unwrap_or(Self::Name))

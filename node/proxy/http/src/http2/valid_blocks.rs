@@ -9,7 +9,7 @@ const MAX_LIST_SIZE: usize = 1024;
 /// The last valid blocks since the compression table has changed.
 #[derive(Debug, Default)]
 pub(super) struct ValidBlocks {
-    /// Each with the size of its header list.
+    /// Each block with the size of its header list.
     blocks: [(Vec<u8>, usize); BLOCKS],
     oldest: usize,
 }
@@ -24,7 +24,7 @@ impl ValidBlocks {
         }
     }
 
-    /// The size of its header list, if this block is one of them.
+    /// The size of the block's header list, if the block is known to be valid.
     pub(super) fn find(&self, block: &[u8]) -> Option<usize> {
         self.blocks.iter().find(|(bytes, _)| !bytes.is_empty() && bytes == block).map(|(_, list_size)| *list_size)
     }

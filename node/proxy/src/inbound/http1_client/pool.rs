@@ -17,8 +17,8 @@ const MAX_IDLE_CONNECTIONS: usize = 1024;
 /// Time after which an idle connection is closed. It is below the keep-alive timeout of common servers (Node.js: 5 s),
 /// so that a request rarely meets a connection that its server closes at that moment.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
-/// The same for a connection that the application has authenticated: its client would have to log in again. IIS keeps them
-/// for two minutes.
+/// Idle timeout of a connection that the application has authenticated: its client would have to log in again. IIS
+/// keeps such connections for two minutes.
 const AUTHENTICATED_IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 /// Time for which observations of an application's keep-alive timeout count. A closed connection may have been a restart.
 const KEEP_ALIVE_TTL: Duration = Duration::from_mins(1);
@@ -96,10 +96,12 @@ impl Http1Pool {
             if age >= user.idle_timeout() || connection.has_expired(now) {
                 continue;
             }
+
             let is_ready = connection.is_ready();
             if is_ready && (is_repeatable || user != ConnectionUser::Anybody) {
                 return Some(connection);
             }
+
             let mut keep_alive = self.keep_alive.lock();
             let keep_alive = keep_alive.entry(application.id()).or_insert_with(|| KeepAlive::new(application, now));
             if is_ready {
@@ -137,9 +139,8 @@ impl Http1Pool {
         let key = |caller_ip| PoolKey { application: application.id(), user: ConnectionUser::Anybody, caller_ip };
         let mut idle = self.idle.lock();
 
-        let of_callers = idle.range_mut(key(None)..=key(Some(Ipv4Addr::BROADCAST)));
-        let by_age =
-            of_callers.filter_map(|(_, connections)| Some((connections.first()?.since.elapsed(), connections)));
+        let pools = idle.range_mut(key(None)..=key(Some(Ipv4Addr::BROADCAST)));
+        let by_age = pools.filter_map(|(_, connections)| Some((connections.first()?.since.elapsed(), connections)));
         match by_age.max_by_key(|(age, _)| *age) {
             Some((age, connections)) if age >= min_idle => {
                 connections.remove(0);
@@ -168,7 +169,7 @@ struct Idle {
     since: Instant,
 }
 
-/// Who may use the connections to an application.
+/// The clients that may use the connections to an application.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ConnectionUser {
     Anybody,

@@ -94,6 +94,7 @@ async fn send_all(Upload { mut body, mut stream, stalled, sharing, offers_upgrad
                 _ = poll_fn(|cx| stream.poll_reset(cx)) => return,
             }
         };
+
         let sent = match frame.transpose().map(|frame| frame.map(Frame::into_data)) {
             Ok(Some(Ok(data))) => {
                 let is_complete = offers_upgrade && body.size_hint().exact() == Some(0);
@@ -124,9 +125,13 @@ async fn send_all(Upload { mut body, mut stream, stalled, sharing, offers_upgrad
                 if !sharing.allows_trailers(&trailers) {
                     return stream.send_reset(TRAILERS_TOO_LARGE);
                 }
-                return drop(stream.send_trailers(trailers));
+                let _ = stream.send_trailers(trailers);
+                return;
             }
-            Ok(None) => return drop(stream.send_data(Bytes::new(), true)),
+            Ok(None) => {
+                let _ = stream.send_data(Bytes::new(), true);
+                return;
+            }
             Err(_) => return stream.send_reset(Reason::CANCEL),
         };
         if sent.is_err() {

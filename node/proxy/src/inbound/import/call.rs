@@ -23,7 +23,7 @@ pub(in crate::inbound) struct ImportCall {
 }
 
 impl ImportCall {
-    /// Opens its stream. Nothing is sent yet.
+    /// Opens the call's stream. Nothing is sent yet.
     pub(super) async fn open(inbound: &InboundRequest, import: &Import, caller: &SendHalf) -> Result<Self, Failure> {
         let links = &inbound.context.state.links;
         let source = inbound.permit.source();
@@ -33,6 +33,7 @@ impl ImportCall {
 
         let link = links.served.load().get(&import.link).cloned();
         let link = link.ok_or_else(|| failure(import, ErrorCode::NotServedHere, "this node is not its gateway"))?;
+
         let opened = tokio::select! {
             biased;
             _ = caller.stopped() => return Err(caller_has_left()),
@@ -121,7 +122,7 @@ pub(super) async fn denied(inbound: &InboundRequest, link: &Link) -> Failure {
     failure(import, ErrorCode::Denied, "it no longer allows this call")
 }
 
-/// Stands for the calling host or pod, and is the same at all gateways.
+/// A key that identifies the calling host or pod. All gateways compute the same key.
 pub(super) fn caller_key(inbound: &InboundRequest) -> String {
     let caller = format!("{} {} {}", inbound.peer.spiffe, inbound.head.source, inbound.head.caller_ip);
     format!("{:x}", KeyHash::of(caller.as_bytes()).0)
@@ -136,7 +137,7 @@ pub(super) fn lost(import: &Import, code: ErrorCode) -> Failure {
     failure(import, code, "the call was sent to the other mesh, and its response was lost")
 }
 
-/// Takes no text from the other mesh.
+/// Translates an error response of the other mesh, without copying any of its text.
 pub(super) fn remote_failure(import: &Import, head: v1::ResponseHead, if_lost: ErrorCode) -> Failure {
     let Failure { code, retry_after, grpc_status, .. } = Failure::from_head(head);
     let translated = errors::before_response(code, if_lost);

@@ -63,7 +63,7 @@ struct Exchange<'e> {
     /// The code for the caller if the response is lost.
     if_lost: ErrorCode,
     in_flight: InFlight,
-    /// To the calling node.
+    /// The stream to the calling node.
     send: SendHalf,
     observer: RequestObserver,
 }
@@ -176,11 +176,10 @@ impl Exchange<'_> {
 
             let status = u16::try_from(head.status).ok().and_then(|status| StatusCode::from_u16(status).ok());
             let is_switch = status == Some(StatusCode::SWITCHING_PROTOCOLS);
-            let (Some(status), None, false) =
-                (status, head.invalid_header, is_switch && inbound.head.upgrade.is_empty())
-            else {
+            let Some(status) = status else { return Err(lost(import, if_lost)) };
+            if head.invalid_header.is_some() || (is_switch && inbound.head.upgrade.is_empty()) {
                 return Err(lost(import, if_lost));
-            };
+            }
             if is_switch || !status.is_informational() {
                 self.on_response(status, &head);
                 return Ok(self.for_caller(&head));

@@ -19,7 +19,7 @@ const MAX_MATCH: usize = "\nstarling-source:".len();
 /// both versions of the PROXY protocol.
 const PRELUDES: [&[u8]; 3] = [b"GET", b"PROXY", b"QUIT"];
 
-/// What happens if the first line resembles a request line.
+/// The action to take if the first line resembles a request line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::outbound) enum OnRequestLine {
     Reset,
@@ -27,7 +27,7 @@ pub(in crate::outbound) enum OnRequestLine {
     Watch,
 }
 
-/// What is known about the bytes of a client.
+/// The state of the inspection of a client's bytes.
 pub(in crate::outbound) enum Guard {
     /// The first line so far.
     Undecided(Vec<u8>, OnRequestLine),
@@ -37,12 +37,15 @@ pub(in crate::outbound) enum Guard {
     Opaque,
 }
 
-struct Guarded<'g, S>(S, &'g mut Guard);
+struct Guarded<'g, S> {
+    source: S,
+    guard: &'g mut Guard,
+}
 
 impl<S: Source> Source for Guarded<'_, S> {
     async fn next_within(&mut self, limit: usize) -> io::Result<Bytes> {
-        let bytes = self.0.next_within(limit).await?;
-        self.1.inspect(&bytes).map_err(|cause| io::Error::new(io::ErrorKind::InvalidData, cause))?;
+        let bytes = self.source.next_within(limit).await?;
+        self.guard.inspect(&bytes).map_err(|cause| io::Error::new(io::ErrorKind::InvalidData, cause))?;
         Ok(bytes)
     }
 }
@@ -50,7 +53,7 @@ impl<S: Source> Source for Guarded<'_, S> {
 impl Guard {
     /// A source that fails in place of returning the bytes that complete a forgery.
     pub(in crate::outbound) fn watch(&mut self, source: impl Source) -> impl Source {
-        Guarded(source, self)
+        Guarded { source, guard: self }
     }
 
     pub(in crate::outbound) fn save(self) -> Option<Saved> {

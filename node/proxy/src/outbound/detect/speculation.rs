@@ -17,7 +17,7 @@ const HTTP_SILENCE: Duration = Duration::from_millis(500);
 /// Time for the client's first bytes after the connection to the service failed: an HTTP client gets an error response.
 const MAX_ERROR_DELAY: Duration = Duration::from_secs(1);
 
-/// What the server did before the client's protocol was known.
+/// The server's behavior before the client's protocol was known.
 pub(super) enum Greeting {
     Http,
     Opaque,

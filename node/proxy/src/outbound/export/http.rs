@@ -69,7 +69,9 @@ pub(super) async fn serve(
             let _streaming = response.head.content_length.is_none().then(|| drain_hold.streaming());
             match respond(response, over_quota, retries(context, caller), send).await {
                 // This node may be about to end.
-                Ok(()) => drop(send.stopped().await),
+                Ok(()) => {
+                    let _ = send.stopped().await;
+                }
                 Err(code) => send.reset(errors::during_response(code)),
             }
         }

@@ -35,7 +35,7 @@ pub(super) enum ExternalRoute {
     Failed(Failure),
 }
 
-/// What follows the response of a host on the client's connection.
+/// The step that follows the response of a host on the client's connection.
 pub(super) enum AfterExternal {
     /// The protocol of an upgrade.
     Tunnel,
@@ -54,9 +54,11 @@ pub(super) async fn route(context: &Context, caller: &Caller, parts: &mut Reques
     if !is_passthrough || Destination::from_authority(authority, &state.suffix).is_ok() {
         return ExternalRoute::Mesh;
     }
+
     // Requests that need TLS use CONNECT.
     let port = authority.port_u16().or_else(|| (parts.uri.scheme_str() == Some("http")).then_some(80));
     let Some(port) = port else { return ExternalRoute::Mesh };
+
     let host = authority.host().trim_matches(['[', ']']);
     match destination::resolve_host(context, host, port).await {
         Some(ProxyTarget::Service(to)) => {
@@ -87,6 +89,8 @@ pub(super) async fn forward_response(
     options: ResponseOptions,
 ) -> io::Result<AfterExternal> {
     let mut received = BytesMut::new();
+
+    // Forward heads until the final one.
     let (mut payload, keeps_alive) = loop {
         let unparsed = Bytes::copy_from_slice(&received);
         let Some(head) = ResponseHead::take(&mut received, options.is_head).map_err(io::Error::other)? else {
@@ -102,6 +106,7 @@ pub(super) async fn forward_response(
             writer.send_raw(unparsed).await?;
             return Ok(AfterExternal::Tunnel);
         }
+
         let original = unparsed.slice(..unparsed.len() - received.len());
         if head.status.is_informational() {
             writer.send_raw(original).await?;
@@ -112,6 +117,8 @@ pub(super) async fn forward_response(
         writer.send_raw(response_head(&original, keeps_alive)).await?;
         break (head.payload, keeps_alive);
     };
+
+    // Forward the body with its original framing. It is parsed only to find its end.
     loop {
         let unparsed = Bytes::copy_from_slice(&received);
         let is_complete = loop {
@@ -176,6 +183,7 @@ pub(super) fn request_head(parts: &RequestHead, is_upgrade: bool) -> Bytes {
     for part in [parts.method.as_str().as_bytes(), b" ", &target, b" HTTP/", version.as_bytes(), b"\r\n"] {
         head.put_slice(part);
     }
+
     let mut line = |name: &str, value: &[u8]| put_header(&mut head, name.as_bytes(), value);
     // The target takes precedence over `Host` (section 3.2.2).
     line("host", parts.uri.authority().map_or("", |authority| authority.as_str()).as_bytes());
@@ -187,12 +195,12 @@ pub(super) fn request_head(parts: &RequestHead, is_upgrade: bool) -> Bytes {
     if let Some(coding) = parts.headers.get(Known::TransferEncoding) {
         line("transfer-encoding", coding);
     }
-    match parts.headers.get(Known::Upgrade).filter(|_| is_upgrade) {
-        Some(protocol) => {
+    match parts.headers.get(Known::Upgrade) {
+        Some(protocol) if is_upgrade => {
             line("connection", b"upgrade");
             line("upgrade", protocol);
         }
-        None => line("connection", b"close"),
+        _ => line("connection", b"close"),
     }
     head.put_slice(b"\r\n");
     head.freeze()

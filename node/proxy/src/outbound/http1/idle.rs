@@ -1,4 +1,4 @@
-//! What ends a connection between two requests: a timeout, the stop of the node, or an outdated address.
+//! The events that end a connection between two requests: a timeout, the stop of the node, or an outdated address.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -18,7 +18,8 @@ use crate::state::ProxyState;
 /// Time that a stopping node waits for another request on an open connection. The next response announces the close; to
 /// close at once could lose a request that is on its way.
 const DRAIN_GRACE_PERIOD: Duration = Duration::from_millis(250);
-/// The same for an outdated address whose pods keep running. It ends before their nodes stop serving them.
+/// Like [`DRAIN_GRACE_PERIOD`], for an outdated address whose pods keep running. It ends before their nodes stop
+/// serving them.
 const OUTDATED_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// Time that a stopping node waits for the first request of a new connection, since it was accepted. A client on a busy
 /// host may be slow to send it.
@@ -53,7 +54,7 @@ impl<'c> IdleWatch<'c> {
 
     /// Yields once: when the connection is to be closed, or its head is too slow. Poll it only between requests.
     ///
-    /// It lasts for all requests, and the set polls its future only after a wake-up. So a request pays for none of these waits.
+    /// The set lasts for all requests, and polls its future only after a wake-up. So a request pays for none of these waits.
     pub(super) fn end(&self) -> FuturesUnordered<BoxFuture<'_, Result<(), Rejected>>> {
         let end = async {
             tokio::select! {
@@ -134,7 +135,7 @@ impl<'c> IdleWatch<'c> {
     }
 }
 
-/// What the checks have seen of the wait for one head.
+/// The observations of the periodic checks during the wait for one head.
 #[derive(Default)]
 struct HeadWait {
     heads_before: u64,

@@ -40,7 +40,7 @@ pub(super) struct ResponseOptions {
     pub(super) keeps_alive: bool,
 }
 
-/// What follows a response on its connection.
+/// The step that follows a response on its connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AfterResponse {
     /// Another request may follow.
@@ -128,10 +128,12 @@ impl<'s> Writer<'s> {
     ) -> Result<AfterResponse, SendError> {
         let framing = body_framing(&response, response_options);
         let keeps_alive = response_options.keeps_alive && framing != BodyFraming::UntilClose;
-        let after = match framing {
-            _ if keeps_alive => AfterResponse::Request,
-            BodyFraming::UntilClose => AfterResponse::End,
-            _ => AfterResponse::Close,
+        let after = if keeps_alive {
+            AfterResponse::Request
+        } else if framing == BodyFraming::UntilClose {
+            AfterResponse::End
+        } else {
+            AfterResponse::Close
         };
         let mut head = encode_head(&response, framing, response_options.version, keeps_alive);
         let mut body = response.into_body();
@@ -140,10 +142,13 @@ impl<'s> Writer<'s> {
         let mut next = if framing == BodyFraming::None { None } else { poll_ready_frame(Pin::new(&mut body)) };
         let is_whole = match &mut next {
             // Short data goes into the same piece, since one piece is cheaper to write than two.
-            Some(Some(Ok(frame))) if framing == BodyFraming::Length => {
-                let data = frame.data_mut().filter(|data| data.len() <= MAX_COPIED_BODY);
-                data.map(|data| head.extend_from_slice(&std::mem::take(data))).is_some() && body.is_end_stream()
-            }
+            Some(Some(Ok(frame))) if framing == BodyFraming::Length => match frame.data_mut() {
+                Some(data) if data.len() <= MAX_COPIED_BODY => {
+                    head.extend_from_slice(&std::mem::take(data));
+                    body.is_end_stream()
+                }
+                _ => false,
+            },
             Some(None) => framing == BodyFraming::Length,
             _ => framing == BodyFraming::None,
         };
@@ -153,7 +158,7 @@ impl<'s> Writer<'s> {
             out_of_line(|| self.send_body(Pin::new(&mut body), next, framing, reader, drain_hold)).await?;
         } else if !self.write_at_once(&mut head)? {
             self.queue.push(head.freeze());
-            out_of_line(|| self.flush_until(body.deadline().filter(|_| framing != BodyFraming::None))).await?;
+            out_of_line(|| self.flush_until(if framing == BodyFraming::None { None } else { body.deadline() })).await?;
         }
         Ok(after)
     }
@@ -277,9 +282,9 @@ impl<'s> Writer<'s> {
 
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> io::Result<Poll<()>> {
         loop {
-            let all = self.queue.is_empty();
+            let is_all_written = self.queue.is_empty();
             match self.poll_flush_some(cx) {
-                Poll::Ready(Ok(())) if all => return Ok(Poll::Ready(())),
+                Poll::Ready(Ok(())) if is_all_written => return Ok(Poll::Ready(())),
                 Poll::Ready(result) => result?,
                 Poll::Pending => return Ok(Poll::Pending),
             }

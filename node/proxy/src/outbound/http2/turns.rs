@@ -15,8 +15,8 @@ pub(super) const TURNS: usize = 256;
 const LONG_POLL_AGE: Duration = Duration::from_millis(500);
 const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// While all are taken, each one that ends without having waited for the client adds another. So their number doubles with each
-/// round, until it meets the demand of a client that reads.
+/// The turns of one connection. While all turns are taken, each turn that ends without having waited for the client
+/// adds another. So their number doubles with each round, until it meets the demand of a client that reads.
 #[derive(Debug)]
 pub(super) struct Turns(Semaphore);
 

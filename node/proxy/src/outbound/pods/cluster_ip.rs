@@ -80,7 +80,9 @@ fn pick<'p>(
 
 /// Sends the client's later connections to the same endpoint, if the port has an affinity.
 fn keep(context: &Context, known: &KnownPort, client: Option<IpAddr>, endpoint: SocketAddrV4) {
-    if let Some(client) = client.filter(|_| known.port.affinity.is_some()) {
+    if let Some(client) = client
+        && known.port.affinity.is_some()
+    {
         let affinity = Affinity { client, service: known.address, endpoint };
         context.state.discovery.cluster_ips.affinities.record(affinity, Instant::now());
     }

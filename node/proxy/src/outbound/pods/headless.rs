@@ -71,7 +71,8 @@ impl<'c> HeadlessCall<'c> {
             tried.push(current.address);
             let next = if tried.len() < MAX_PODS { self.other_pod(&tried) } else { None };
 
-            // It does not leave a pod that hangs: that has accepted the connection, so the client would have stayed.
+            // The request does not leave a pod that hangs: that pod has accepted the connection, so the client would
+            // have stayed.
             let failover = next.is_some().then_some(Failover { is_probe: false });
             let target = Target { failover, ..Target::service(&current.to, current.cluster) };
             match (self.call.forward(target, head, body.clone(), observer).await, next) {
@@ -93,7 +94,7 @@ impl<'c> HeadlessCall<'c> {
         let clusters = state.discovery.clusters.load();
 
         let ready = clusters.cluster(self.service)?.entries().iter().map(Entry::endpoint);
-        let pods = ready.filter(|endpoint| endpoint.takes_calls()).filter_map(|one| one.pod_address());
+        let pods = ready.filter(|endpoint| endpoint.takes_calls()).filter_map(|endpoint| endpoint.pod_address());
         let addresses = pods.map(|pod| SocketAddr::new(pod.ip(), self.called.port()));
         let address = addresses.filter(|address| !tried.contains(address)).choose(&mut *self.call.context.rng())?;
 

@@ -62,7 +62,8 @@ fn port_of_pod(state: &ProxyState, known: KnownPod, port: u16, source: Option<&S
     Destination { called_address: Some(CalledAddress::of_pod(known, port)), ..destination }
 }
 
-/// Of several names, a default of Deny lets only those with policies pass. Of several copies, one listens on that very port.
+/// Chooses among the endpoints at one address. Prefers a service name with policies, because a default of Deny lets
+/// only such names pass. Among several copies, prefers the one that listens on this very port.
 fn choose<'e>(
     state: &ProxyState,
     endpoints: &[&'e Endpoint],

@@ -32,7 +32,7 @@ pub(super) fn send(call: &Call<'_>, backend: &Backend, request: &RequestHead, bo
     let cluster = backend.cluster(call.to.pool(&clusters), &clusters, Instant::now()).cloned();
     let Some(cluster) = cluster else { return counts.add(RouteResult::Failure) };
 
-    let body = body.filter(|_| request.upgrade.is_none());
+    let body = if request.upgrade.is_none() { body } else { None };
     let (Some(body), Ok(permit)) = (body, Arc::clone(&context.mirrors).try_acquire_owned()) else {
         return counts.add(RouteResult::Dropped);
     };

@@ -44,8 +44,8 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, head: &Request
 fn awaited_backend(call: &Call<'_>, rule: &Rule) -> Option<Endpoint> {
     let mut awaited = None;
 
-    for backend in rule.backends.iter().filter(|one| one.weight > 0 && call.may_use(one)) {
-        // Its name stands for a service, or for a version of the called one.
+    for backend in rule.backends.iter().filter(|backend| backend.weight > 0 && call.may_use(backend)) {
+        // The backend's name stands for a service, or for a version of the called one.
         let imported = call.context.state.discovery.clusters.load().imported(&backend.service).cloned();
         let service = Destination::new(imported.unwrap_or_else(|| backend.service.clone()), backend.port.unwrap_or(0));
         let as_version = backend.version_label(&call.to.service).map(|version| (call.to, Some(version)));
