@@ -27,10 +27,13 @@ pub(crate) async fn serve(worker: &Arc<Worker>, listener: &mut Listener) {
             }
         };
 
-        match places.try_enter(connection.remote_address().ip().to_canonical()) {
-            _ if worker.shared.proxy.drain.is_started() => connection.close(ErrorCode::Draining, ""),
-            Some(place) => drop(tokio::spawn(admit(Arc::clone(worker), connection, place))),
-            None => connection.close(ErrorCode::Overloaded, ""),
+        let place = places.try_enter(connection.remote_address().ip().to_canonical());
+        if worker.shared.proxy.drain.is_started() {
+            connection.close(ErrorCode::Draining, "");
+        } else if let Some(place) = place {
+            tokio::spawn(admit(Arc::clone(worker), connection, place));
+        } else {
+            connection.close(ErrorCode::Overloaded, "");
         }
     }
 }

@@ -26,7 +26,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 /// Maximum pause while an address has no session.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum pause while all have one. A name may still get further addresses.
+/// Maximum pause while all addresses have a session. A name may still get further addresses.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// For this long after the sessions have changed, a shard redials quickly while it has not reached all gateways. The
 /// search is limited, because a gateway may have no address in `dial`.
@@ -137,7 +137,7 @@ async fn open_session(worker: &Arc<Worker>, link: &Arc<ServedLink>, address: Soc
     }
 
     let result = try_session(worker, link, address).await;
-    let is_of_trust = matches!(
+    let is_trust_error = matches!(
         result,
         Err(LinkError::Untrusted(_)
             | LinkError::Refused
@@ -145,7 +145,7 @@ async fn open_session(worker: &Arc<Worker>, link: &Arc<ServedLink>, address: Soc
                 ConnectError::Untrusted(_) | ConnectError::CertificateRefused(_) | ConnectError::Revoked
             ))
     );
-    if !is_of_trust {
+    if !is_trust_error {
         return result;
     }
 

@@ -16,7 +16,11 @@ use crate::worker::Shared;
 pub(crate) fn offers(terms: &Terms, shared: &Shared) -> Offers {
     let proxy = &shared.proxy;
     let mut offers = Offers::new();
-    let Some(partner) = terms.partner.as_ref().filter(|_| !proxy.drain.is_started()) else { return offers };
+    let Some(partner) = &terms.partner else { return offers };
+    if proxy.drain.is_started() {
+        return offers;
+    }
+
     let clusters = proxy.discovery.clusters.load();
     let table = proxy.discovery.routes.load();
     let is_local = |service: &ServiceName| !proxy.links.is_foreign(service);
@@ -79,7 +83,10 @@ fn ports(
     }
 
     // Only its routes define the service. Without a healthy backend, its own instances may just be gone.
-    if let Some(routes) = routes.filter(|_| ports.is_empty() && has_healthy_backend) {
+    if let Some(routes) = routes
+        && ports.is_empty()
+        && has_healthy_backend
+    {
         let port = |number| OfferedPort {
             name: String::new(),
             number,

@@ -73,7 +73,8 @@ impl Control {
             return Err(LinkError::WrongFingerprint);
         }
 
-        let is_claimed = |link: &&Arc<ServedLink>| hello.fingerprints.iter().any(|one| one[..] == link.fingerprint.0);
+        let is_claimed =
+            |link: &&Arc<ServedLink>| hello.fingerprints.iter().any(|claimed| claimed[..] == link.fingerprint.0);
         let link = shared.links.borrow().values().find(is_claimed).cloned().ok_or(LinkError::NoCounterpart)?;
         // Silence would hold a handshake slot that other links need.
         if link.link.partitions.hit() {

@@ -10,11 +10,11 @@ use starling_proxy::links::Terms;
 pub struct ImportedService {
     /// The link.
     pub link: LinkName,
-    /// Its name in the other mesh.
+    /// The service's name in the other mesh.
     pub foreign: ServiceName,
-    /// Its name in this mesh.
+    /// The service's name in this mesh.
     pub local: ServiceName,
-    /// Its ports, without their health.
+    /// The service's ports, without their health.
     pub offer: Offer,
 }
 

@@ -21,7 +21,7 @@ const MAX_MESH_DOCUMENTS: usize = 64;
 /// Maximum number of certificates in a chain.
 const MAX_CHAIN: usize = 4;
 
-/// What a gateway knows of a linked mesh. All of it is signed, and leads back to the fingerprint.
+/// The documents of a linked mesh that a gateway has. All are signed, and lead back to the fingerprint.
 #[derive(Debug, Clone)]
 pub struct Partner {
     fingerprint: Hash,
@@ -30,7 +30,7 @@ pub struct Partner {
     /// The same documents as a file.
     pub(crate) text: String,
     pub(crate) trust: Option<Trust>,
-    /// Its `MeshLink` for this mesh.
+    /// The partner's `MeshLink` for this mesh.
     pub(crate) link: Option<MeshLink>,
 }
 

@@ -37,9 +37,9 @@ const INVALID_OFFERS: LinkError = LinkError::Protocol("its offers are invalid");
 /// The two nodes of an instance. Their IDs are the same in all sessions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Side {
-    /// It has opened the connection.
+    /// The gateway that opened the connection.
     Dialer = 1,
-    /// It has accepted the connection.
+    /// The gateway that accepted the connection.
     Listener = 2,
 }
 
@@ -76,7 +76,7 @@ pub async fn run(
 ) -> Result<Infallible, LinkError> {
     let peer = side.other().id();
     let transport = SingleSocket(Some(ChannelSocket { peer: side.other(), inbox, outbox }).into());
-    // Its task ends when this handle is dropped.
+    // The chitchat task ends when this handle is dropped.
     let handle = spawn_chitchat(config(side), Vec::new(), &transport).await.map_err(|_| LinkError::Closed)?;
 
     let changed = Arc::new(Notify::new());

@@ -22,11 +22,11 @@ const MAX_ERRORS: usize = 32;
 
 /// A link for which this node is a gateway.
 pub struct ServedLink {
-    /// Its name in this mesh.
+    /// The link's name in this mesh.
     pub name: LinkName,
-    /// Its terms and sessions.
+    /// The link's terms and sessions.
     pub link: Arc<Link>,
-    /// What this gateway offers to the other mesh.
+    /// The offers of this gateway to the other mesh.
     pub exports: watch::Sender<Offers>,
     /// The last offer of each import, without its health.
     pub imports: Mutex<Offers>,
@@ -45,7 +45,7 @@ pub struct ServedLink {
 }
 
 impl ServedLink {
-    /// Reads its files, which blocks.
+    /// Reads the link's files, which blocks.
     pub(crate) fn open(own: MeshLink, store: &Store, files: Files, discovery: Arc<Discovery>) -> Self {
         let unknown = Partner::new(own.fingerprint);
         let partner =

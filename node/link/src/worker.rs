@@ -1,4 +1,4 @@
-//! What the tasks of all links share: on the whole node, and on one shard.
+//! State that the tasks of all links share: on the whole node, and on one shard.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
