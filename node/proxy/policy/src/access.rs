@@ -10,7 +10,7 @@ use crate::authorize::{Action, Mode};
 use crate::conditions::Match;
 use crate::service_policy::Policies;
 
-/// Who may call a service, from nobody to everybody.
+/// The callers that a service admits, from nobody to everybody.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
     /// Nobody.
@@ -24,7 +24,8 @@ pub enum Access {
 }
 
 impl Policies {
-    /// The services that `after` closes, or opens to callers that no rule names. Considers `offered` ones, and those that a policy names.
+    /// The services that `after` closes, or opens to callers that no rule names. Considers the `offered` services and
+    /// the services that a policy names.
     pub fn access_changes(
         &self,
         after: &Self,
@@ -37,7 +38,8 @@ impl Policies {
             let old = self.access(&service);
             let new = after.access(&service);
             let is_opened = new > old && new >= Access::DenyList;
-            (is_opened || (new < old && new == Access::Closed)).then_some((service, new))
+            let is_closed = new < old && new == Access::Closed;
+            (is_opened || is_closed).then_some((service, new))
         };
         services.into_iter().filter_map(change).collect()
     }

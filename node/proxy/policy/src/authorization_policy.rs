@@ -1,5 +1,5 @@
-//! The document `AuthorizationPolicy` and its parser. What cannot be read becomes a condition that cannot be decided, and a
-//! [`PolicyDefect`].
+//! The document `AuthorizationPolicy` and its parser. An unreadable part becomes a condition that cannot be decided,
+//! and a [`PolicyDefect`].
 
 use std::fmt::{self, Write as _};
 
@@ -30,7 +30,7 @@ const MAX_SHOWN: usize = 60;
 
 /// A policy, ready for decisions.
 ///
-/// Reading never fails, because a node must not lose a policy that a later version wrote. What cannot be read becomes a
+/// Reading never fails, because a node must not lose a policy that a later version wrote. An unreadable part becomes a
 /// condition that cannot be decided: a Deny policy then refuses, and an Allow policy does not allow.
 #[derive(Debug, Clone)]
 pub struct AuthorizationPolicy {
@@ -40,14 +40,14 @@ pub struct AuthorizationPolicy {
     pub name: String,
     /// Public key of the signer; empty for a draft.
     pub signer: String,
-    /// What a matching rule does.
+    /// Effect of a matching rule.
     pub action: Action,
-    /// Whether it counts yet.
+    /// Whether the policy is enforced or only audited.
     pub mode: Mode,
     /// Name of the policy of this namespace that an audited policy would replace.
     pub replaces: Option<String>,
     services: AnyOf<ServicePattern>,
-    /// Any of them may match. An Allow policy without rules allows nothing.
+    /// One matching rule is enough. An Allow policy without rules allows nothing.
     pub(crate) rules: Vec<Conditions>,
     pub(crate) tests: Vec<Test>,
     problems: Vec<PolicyDefect>,
@@ -60,6 +60,7 @@ impl AuthorizationPolicy {
         let mut reader =
             Reader { namespace, path: vec![Step::Key("spec")], unread: Effect::Undecided, problems: vec![] };
         let (fields, is_known) = reader.object(spec, &SPEC, "");
+
         let services = if let Some(services) = fields.and_then(|fields| fields.get("services")) {
             reader.at("services", |reader| reader.any_of(services, Reader::own_service))
         } else {
@@ -73,8 +74,10 @@ impl AuthorizationPolicy {
             }
             AnyOf::unknown()
         };
+
         let action = reader.word(fields, "action", &[("Allow", Action::Allow), ("Deny", Action::Deny)]);
         let mode = reader.word(fields, "mode", &[("Enforce", Mode::Enforce), ("Audit", Mode::Audit)]);
+
         let replaces = fields.and_then(|fields| fields.get("replaces"));
         let replaces = replaces.map(|name| reader.at("replaces", |reader| reader.text(name).map(str::to_owned)));
         if matches!(replaces, Some(Some(_))) && mode != Some(Mode::Audit) {
@@ -82,6 +85,7 @@ impl AuthorizationPolicy {
             reader
                 .at("replaces", |reader| reader.problem(Effect::Useless, cause, "add mode: Audit, or remove this key"));
         }
+
         let rules = fields.and_then(|fields| fields.get("rules"));
         let mut rules = rules.map_or_else(Vec::new, |rules| reader.at("rules", |reader| reader.rules(rules, action)));
         if action == Some(Action::Deny) && rules.is_empty() {
@@ -96,12 +100,14 @@ impl AuthorizationPolicy {
                 rules.push(Conditions::unknown());
             }
         }
+
         if action.is_none() {
             rules = vec![Conditions::unknown()];
         }
         for rule in &mut rules {
             rule.has_unknown |= !is_known || mode.is_none() || replaces == Some(None);
         }
+
         let tests = reader.tests(fields, services.known.first());
         Self {
             namespace: namespace.to_owned(),
@@ -126,18 +132,18 @@ impl AuthorizationPolicy {
         Some(Self::new(&name.namespace, &name.name, &document.signer().to_string(), &spec))
     }
 
-    /// All that does not say what it seems to.
+    /// All parts that are unreadable, have no effect, or are suspicious.
     #[must_use]
     pub fn problems(&self) -> &[PolicyDefect] {
         &self.problems
     }
 
-    /// What this version cannot read.
+    /// The parts that this version cannot read.
     pub fn unreadable(&self) -> impl Iterator<Item = &PolicyDefect> {
         self.problems.iter().filter(|problem| problem.effect == Effect::Undecided)
     }
 
-    /// The services that it selects, with their keys.
+    /// The selected services, with their keys.
     pub fn services(&self) -> impl Iterator<Item = (String, &ServicePattern)> {
         let all = self.services.known.iter().enumerate();
         all.map(|(index, service)| (format!("spec.services[{index}]"), service))
@@ -177,17 +183,17 @@ impl AuthorizationPolicy {
         format!("{}/{}", self.namespace, self.name)
     }
 
-    /// Whether it selects `service` by a name or pattern that leaves out `other`.
+    /// Whether the policy selects `service` by a name or pattern that leaves out `other`.
     pub(crate) fn singles_out(&self, service: &ServiceName, other: &ServiceName) -> bool {
         self.services.known.iter().any(|pattern| pattern.matches(service) && !pattern.matches(other))
     }
 
-    /// The services that it selects without a `*`.
+    /// The services that the policy selects without a `*`.
     pub(crate) fn named_services(&self) -> impl Iterator<Item = ServiceName> {
         self.services.known.iter().filter_map(ServicePattern::service)
     }
 
-    /// Does it concern this service? Unknown if some of its services cannot be read.
+    /// Whether the policy selects this service. Unknown if some of its services cannot be read.
     pub(crate) fn selects(&self, service: &ServiceName) -> Match {
         if self.namespace != service.namespace() {
             return Match::No;
@@ -206,10 +212,10 @@ pub fn read_selector(namespace: &str, rule: &Value) -> (RequestSelector, Vec<Pol
 /// A request with its expected result.
 #[derive(Debug, Clone)]
 pub(crate) struct Test {
-    /// From 1.
+    /// Position in `spec.tests`, from 1.
     pub(crate) number: usize,
     pub(crate) from: ServiceName,
-    /// Of the policy's own namespace.
+    /// The called service, in the policy's own namespace.
     pub(crate) to: ServiceName,
     /// Method and path; `None` for a TCP connection.
     pub(crate) http: Option<(String, String)>,
@@ -218,7 +224,7 @@ pub(crate) struct Test {
     pub(crate) is_allowed: bool,
 }
 
-/// A part of a policy that does not say what it seems to.
+/// A part of a policy that is unreadable, has no effect, or is suspicious.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyDefect {
     /// Path of the key, such as `spec.rules[0].to[1].ports`.
@@ -234,11 +240,11 @@ pub struct PolicyDefect {
 /// Consequence of a [`PolicyDefect`] for decisions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// This version cannot read it: a condition that cannot be decided.
+    /// This version cannot read the part, which becomes a condition that cannot be decided.
     Undecided,
-    /// It has no effect.
+    /// The part has no effect.
     Useless,
-    /// It is valid, and probably means something else.
+    /// The part is valid, but its author probably meant something else.
     Suspicious,
 }
 
@@ -271,7 +277,7 @@ pub fn key_hint(key: &str, known: &[&str]) -> String {
 struct Reader<'p> {
     namespace: &'p str,
     path: Vec<Step>,
-    /// Consequence of what cannot be read.
+    /// The effect that is reported for an unreadable value.
     unread: Effect,
     problems: Vec<PolicyDefect>,
 }
@@ -291,9 +297,9 @@ impl Reader<'_> {
 
     fn within<T>(&mut self, step: Step, read: impl FnOnce(&mut Self) -> T) -> T {
         self.path.push(step);
-        let read = read(self);
+        let value = read(self);
         self.path.pop();
-        read
+        value
     }
 
     fn place(&self) -> String {
@@ -325,6 +331,7 @@ impl Reader<'_> {
             self.problem(self.unread, format!("{} is no object with keys", shown(value)), hint);
             return (None, false);
         };
+
         let unknown: Vec<_> = fields.keys().filter(|key| !level.keys.contains(&key.as_str())).collect();
         for key in &unknown {
             self.problems.push(PolicyDefect {
@@ -349,21 +356,23 @@ impl Reader<'_> {
             }
             return AnyOf::unknown();
         };
+
         let entry = |(index, entry)| self.within(Step::Index(index), |reader| read(reader, entry));
         let read: Vec<Option<T>> = list.iter().enumerate().map(entry).collect();
         AnyOf { has_unknown: read.iter().any(Option::is_none), known: read.into_iter().flatten().collect() }
     }
 
-    /// One of some words, the first one by default.
+    /// Reads a key whose value is one of `words`. The first word is the default.
     fn word<T: Copy>(&mut self, fields: Fields<'_>, key: &'static str, words: &[(&str, T)]) -> Option<T> {
         let Some(value) = fields.and_then(|fields| fields.get(key)) else { return Some(words[0].1) };
         let text = value.as_str().unwrap_or_default();
         if let Some((_, found)) = words.iter().find(|(word, _)| *word == text) {
             return Some(*found);
         }
+
         let all = || words.iter().map(|(word, _)| *word);
-        let begins = |word: &str| text.get(..3).is_some_and(|start| word[..3].eq_ignore_ascii_case(start));
-        let meant = all().find(|word| begins(word)).or_else(|| nearest(text, all()));
+        let has_same_start = |word: &str| text.get(..3).is_some_and(|start| word[..3].eq_ignore_ascii_case(start));
+        let meant = all().find(|word| has_same_start(word)).or_else(|| nearest(text, all()));
         let hint = match meant {
             Some(meant) => format!("did you mean {meant}?"),
             None => format!("write {}", all().collect::<Vec<_>>().join(" or ")),
@@ -387,6 +396,7 @@ impl Reader<'_> {
                 self.within(Step::Index(index + 1), |reader| reader.problem(Effect::Suspicious, cause, hint));
             }
         }
+
         if read.has_unknown { vec![Conditions::unknown()] } else { read.known }
     }
 
@@ -406,8 +416,10 @@ impl Reader<'_> {
         let Some(service) = fields?.get("service") else {
             return if is_known { self.unread("it names no service", "write { service: NAME }") } else { None };
         };
-        let read = self.at("service", |reader| reader.service(service));
-        read.filter(|_| is_known)
+
+        // The service is read even beside an unknown key, so that its problems are reported too.
+        let pattern = self.at("service", |reader| reader.service(service));
+        if is_known { pattern } else { None }
     }
 
     fn operation(&mut self, to: &Value, action: Action) -> Option<Operation> {
@@ -432,6 +444,7 @@ impl Reader<'_> {
             return self
                 .unread(format!("'{method}' is no method"), if method == "*" { any } else { "write [GET, POST]" });
         }
+
         let capitals = method.to_ascii_uppercase();
         let cause = format!("'{method}' is no HTTP method");
         if ["ANY", "ALL"].contains(&&*capitals) {
@@ -464,6 +477,7 @@ impl Reader<'_> {
         if port.is_some() {
             return port;
         }
+
         let meant = value.as_str().and_then(|text| text.trim().parse::<u16>().ok()).filter(|port| *port != 0);
         let hint =
             meant.map_or_else(|| "write a number from 1 to 65535".to_owned(), |port| format!("did you mean {port}?"));
@@ -485,13 +499,14 @@ impl Reader<'_> {
         self.pattern(&format!("{}/{text}", self.namespace), text)
     }
 
-    /// A caller. Without a namespace, one of the document's.
+    /// A caller. A name without a namespace is in the document's namespace.
     fn service(&mut self, value: &Value) -> Option<ServicePattern> {
         let text = self.text(value)?;
         let whole = if text.contains(['/', '.']) { text.to_owned() } else { format!("{}/{text}", self.namespace) };
         let Some(name) = text.strip_suffix(DNS_SUFFIX).and_then(|name| name.strip_suffix('.')) else {
             return self.pattern(&whole, text);
         };
+
         let hint = format!("did you mean {name}? For a namespace called {DNS_SUFFIX}, write {DNS_SUFFIX}/{name}");
         let cause = format!("'{text}': callers append .{DNS_SUFFIX}, it is no part of the name");
         let pattern = whole.parse().ok();
@@ -504,6 +519,7 @@ impl Reader<'_> {
             Ok(pattern) => return Some(pattern),
             Err(error) => error.to_string(),
         };
+
         let meant = text.trim().to_ascii_lowercase().replace(['_', ' '], "-");
         let is_valid = meant != text && meant.parse::<ServicePattern>().is_ok();
         self.unread(error, if is_valid { format!("did you mean {meant}?") } else { String::new() })
@@ -525,6 +541,7 @@ impl Reader<'_> {
         if tests.as_array().is_some_and(Vec::is_empty) {
             return Vec::new();
         }
+
         self.unread = Effect::Useless;
         let selected = selected.and_then(ServicePattern::service);
         let mut number = 0;
@@ -539,7 +556,11 @@ impl Reader<'_> {
 
     fn test(&mut self, test: &Value, number: usize, selected: Option<&ServiceName>) -> Option<Test> {
         let (fields, is_known) = self.object(test, &TEST, "{ from: NAME, request: GET /items, expect: allowed }");
-        let fields = fields.filter(|_| is_known)?;
+        if !is_known {
+            return None;
+        }
+        let fields = fields?;
+
         let Some(from) = fields.get("from") else { return self.unread("it names no caller", "write from: NAME") };
         let from = self.at("from", |reader| reader.one_service(from))?;
         let to = match (fields.get("to"), selected) {
@@ -551,6 +572,7 @@ impl Reader<'_> {
             (None, Some(selected)) => selected.clone(),
             (None, None) => return self.unread("it names no called service", "write to: NAME"),
         };
+
         let http = match fields.get("request") {
             None => None,
             Some(request) => Some(self.at("request", |reader| reader.request(request))?),
@@ -559,6 +581,7 @@ impl Reader<'_> {
             None => 0,
             Some(port) => self.at("port", |reader| reader.port(port))?,
         };
+
         if !fields.contains_key("expect") {
             return self.unread("it expects nothing", "write expect: allowed, or denied");
         }

@@ -92,11 +92,11 @@ fn check(
 /// Whether a request is served, and why.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Decision {
-    /// Is it served?
+    /// Whether the request is served.
     pub allowed: bool,
-    /// Why.
+    /// The rule or default that decided.
     pub reason: Reason,
-    /// The other result that documents with the mode Audit, or the default Audit, would give.
+    /// The reason for the opposite result, if documents with the mode Audit, or the default Audit, would give that result.
     pub audited: Option<Reason>,
 }
 
@@ -126,12 +126,13 @@ impl Decision {
     #[must_use]
     pub fn at_private(decision: Option<Self>, service: &ServiceName, caller: Option<&ServiceName>) -> Option<Self> {
         let is_neighbour = caller.is_some_and(|caller| caller.namespace() == service.namespace());
-        let is_decided = decision.as_ref().is_some_and(|one| !one.allowed || one.reason != Reason::Default);
+        let is_decided =
+            decision.as_ref().is_some_and(|decision| !decision.allowed || decision.reason != Reason::Default);
         if is_neighbour || is_decided {
             return decision;
         }
 
-        let audited = decision.and_then(|one| match one.with_audited() {
+        let audited = decision.and_then(|decision| match decision.with_audited() {
             (true, reason @ Reason::Rule(_)) => Some(reason.clone()),
             _ => None,
         });
@@ -144,7 +145,7 @@ impl Decision {
     }
 }
 
-/// What decided about a request.
+/// The rule or default that decided on a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reason {
     /// This rule matches.
@@ -177,7 +178,7 @@ pub struct RuleName {
     pub document: String,
     /// Number of the rule, from 1.
     pub rule: usize,
-    /// What it does.
+    /// Effect of the rule.
     pub action: Action,
     /// Public key of the document's signer.
     pub signer: String,
@@ -198,7 +199,7 @@ impl fmt::Display for Reason {
     }
 }
 
-/// What a matching rule does.
+/// Effect of a matching rule.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub enum Action {
     /// The request is served, unless a Deny rule matches.
@@ -208,13 +209,13 @@ pub enum Action {
     Deny,
 }
 
-/// Whether a document counts.
+/// Whether a document is enforced or only audited.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub enum Mode {
-    /// It counts.
+    /// The document is enforced.
     #[default]
     Enforce,
-    /// It does not: what it would change is counted and logged.
+    /// The document is not enforced. Decisions that it would change are counted and logged.
     Audit,
 }
 
@@ -236,7 +237,8 @@ mod tests {
         let [db, neighbour, stranger] = ["db.shop", "web.shop", "web.blog"].map(|name| name.parse().unwrap());
         let rule = RuleName { document: "db".to_owned(), rule: 1, action: Action::Allow, signer: String::new() };
         let by_rule = Decision { reason: Reason::Rule(rule.into()), ..Decision::UNRESTRICTED };
-        let is_allowed = |decision, caller| Decision::at_private(decision, &db, caller).is_none_or(|one| one.allowed);
+        let is_allowed =
+            |decision, caller| Decision::at_private(decision, &db, caller).is_none_or(|result| result.allowed);
 
         assert!(is_allowed(None, Some(&neighbour)) && is_allowed(Some(by_rule), Some(&stranger)));
         for caller in [None, Some(&stranger)] {

@@ -12,22 +12,22 @@ use crate::readings::readings;
 /// Result of a condition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Match {
-    /// It does not hold.
+    /// The condition does not hold.
     No,
-    /// It cannot be decided: a path on a TCP stream, an ambiguous path, an unnamed caller, or a condition that this
-    /// version cannot read. It counts as met in a Deny rule, and as not met in an Allow rule.
+    /// The condition cannot be decided: a path on a TCP stream, an ambiguous path, an unnamed caller, or a condition
+    /// that this version cannot read. It counts as met in a Deny rule, and as not met in an Allow rule.
     Unknown,
-    /// It holds.
+    /// The condition holds.
     Yes,
 }
 
 impl Match {
-    /// All of them hold.
+    /// Both conditions hold.
     fn and(self, other: Self) -> Self {
         self.min(other)
     }
 
-    /// One of them holds.
+    /// At least one of the two conditions holds.
     fn or(self, other: Self) -> Self {
         self.max(other)
     }
@@ -39,7 +39,7 @@ impl From<bool> for Match {
     }
 }
 
-/// Who calls.
+/// The identity of a caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller<'r> {
     /// This service, which the certificate of its node names.
@@ -51,7 +51,7 @@ pub enum Caller<'r> {
 /// A request or connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Request<'r> {
-    /// Who calls.
+    /// The identity of the caller.
     pub caller: Caller<'r>,
     /// Method and path of an HTTP request; `None` for TCP and UDP. The method is empty if it is unknown.
     pub http: Option<(&'r str, ComparablePath<'r>)>,
@@ -77,7 +77,7 @@ impl<'r> Request<'r> {
 #[derive(Debug)]
 pub(crate) struct Compared<'r> {
     method: Option<&'r str>,
-    /// `None` if it cannot be compared.
+    /// `None` if the path cannot be compared.
     path: Option<Cow<'r, str>>,
     port: u16,
     action: Action,
@@ -102,8 +102,8 @@ impl<'r> Compared<'r> {
         Self { port, has_no_requests, ..self }
     }
 
-    /// The least that `find` finds for the path, or for Deny rules for one that programs may treat alike; `otherwise` if the
-    /// path cannot be compared.
+    /// The smallest result of `find` for the path. For Deny rules, paths that programs may treat alike count too.
+    /// Returns the result of `otherwise` if the path cannot be compared.
     pub(crate) fn least_of_paths<T: Ord>(
         &self,
         find: impl Fn(&str) -> Option<T>,
@@ -111,7 +111,7 @@ impl<'r> Compared<'r> {
     ) -> Option<T> {
         let Some(path) = self.path.as_deref() else { return otherwise() };
         let found = find(path);
-        // Most rules allow: they do without the iterators.
+        // Most rules are Allow rules, which skip the cost of the iterators.
         match self.action {
             Action::Allow => found,
             Action::Deny => alike(path).filter_map(find).chain(found).min(),
@@ -120,9 +120,16 @@ impl<'r> Compared<'r> {
 
     fn has_method(&self, known: &str) -> Match {
         let Some(method) = self.method else { return Match::Unknown };
+        if method == known {
+            return Match::Yes;
+        }
+        if self.action != Action::Deny {
+            return Match::No;
+        }
+
         // Some programs turn methods into capitals, and most answer HEAD with the code for GET.
-        let is_alike = || method.eq_ignore_ascii_case(known) || (known == "GET" && method.eq_ignore_ascii_case("HEAD"));
-        (method == known || (self.action == Action::Deny && is_alike())).into()
+        let is_alike = method.eq_ignore_ascii_case(known) || (known == "GET" && method.eq_ignore_ascii_case("HEAD"));
+        is_alike.into()
     }
 }
 
@@ -130,19 +137,19 @@ impl<'r> Compared<'r> {
 #[derive(Debug, Clone)]
 pub(crate) struct AnyOf<T> {
     pub(crate) known: Vec<T>,
-    /// One of them cannot be read: it may match anything.
+    /// A value cannot be read, so it may match anything.
     pub(crate) has_unknown: bool,
 }
 
 impl<T> AnyOf<T> {
-    /// Nothing of it can be read.
+    /// A list that cannot be read at all.
     pub(crate) const fn unknown() -> Self {
         Self { known: Vec::new(), has_unknown: true }
     }
 
-    pub(crate) fn matches(&self, is_it: impl Fn(&T) -> Match) -> Match {
-        let none = if self.has_unknown { Match::Unknown } else { Match::No };
-        self.known.iter().map(is_it).fold(none, Match::or)
+    pub(crate) fn matches(&self, match_value: impl Fn(&T) -> Match) -> Match {
+        let without_match = if self.has_unknown { Match::Unknown } else { Match::No };
+        self.known.iter().map(match_value).fold(without_match, Match::or)
     }
 
     pub(crate) fn flat_map<U, I: IntoIterator<Item = U>>(self, map: impl FnMut(T) -> I) -> AnyOf<U> {
@@ -172,7 +179,7 @@ pub(crate) struct Conditions {
 }
 
 impl Conditions {
-    /// Nothing of the rule can be read.
+    /// A rule that cannot be read at all.
     pub(crate) const fn unknown() -> Self {
         Self { sources: None, operations: None, has_unknown: true }
     }
@@ -192,12 +199,12 @@ impl Conditions {
     /// Does the caller meet the rule?
     pub(crate) fn match_caller(&self, caller: Caller<'_>) -> Match {
         let known = if self.has_unknown { Match::Unknown } else { Match::Yes };
-        let is_it = |pattern: &ServicePattern| match caller {
+        let match_pattern = |pattern: &ServicePattern| match caller {
             Caller::Service(service) => pattern.matches(service).into(),
             Caller::AnyOf(services) if services.iter().any(|service| pattern.overlaps(service)) => Match::Unknown,
             Caller::AnyOf(_) => Match::No,
         };
-        known.and(self.sources.as_ref().map_or(Match::Yes, |sources| sources.matches(is_it)))
+        known.and(self.sources.as_ref().map_or(Match::Yes, |sources| sources.matches(match_pattern)))
     }
 
     /// Does the request meet the rule, apart from the caller?
@@ -212,19 +219,20 @@ impl Conditions {
 pub struct RequestSelector(pub(crate) Conditions);
 
 impl RequestSelector {
-    /// Does it have a condition for method, path or port?
+    /// Whether the selector has a condition for method, path or port.
     #[must_use]
     pub const fn has_operations(&self) -> bool {
         self.0.operations.is_some()
     }
 
-    /// May this caller meet it?
+    /// Whether this caller may meet the selector.
     #[must_use]
     pub fn matches_caller(&self, caller: Caller<'_>) -> bool {
         self.0.match_caller(caller) != Match::No
     }
 
-    /// May this request meet it, apart from its caller? An ambiguous path does if one reading of its `target` does.
+    /// Whether this request may meet the selector, apart from its caller. An ambiguous path does if one reading of its
+    /// `target` does.
     #[must_use]
     pub fn matches_operation(&self, request: &Request<'_>, target: &[u8]) -> bool {
         let compared = Compared::new(request, Action::Deny);
@@ -277,8 +285,8 @@ impl Operation {
         let method = method.map_or(Match::Yes, |methods| methods.matches(|known| request.has_method(known)));
         let path = self.paths.as_ref().map_or(Match::Yes, |patterns| {
             patterns.matches(|pattern| {
-                let is_it = |path: &str| pattern.matches(path).then_some(Match::Yes);
-                request.least_of_paths(is_it, || Some(Match::Unknown)).unwrap_or(Match::No)
+                let match_path = |path: &str| pattern.matches(path).then_some(Match::Yes);
+                request.least_of_paths(match_path, || Some(Match::Unknown)).unwrap_or(Match::No)
             })
         });
         known.and(port).and(method).and(path)

@@ -22,7 +22,7 @@ use crate::authorize::Action;
 pub struct Conversion {
     /// Documents without a [`PolicyDefect`](crate::PolicyDefect).
     pub documents: Vec<Converted>,
-    /// All that has no counterpart.
+    /// All parts of the input that have no counterpart.
     pub notes: Vec<Note>,
     /// Namespaces and names of the documents.
     names: BTreeSet<(String, String)>,
@@ -55,7 +55,7 @@ pub struct Note {
 /// Consequence of a missing counterpart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// None on who may call whom.
+    /// The same calls are allowed.
     None,
     /// The part is left out, so less is allowed.
     AllowsLess,
@@ -89,19 +89,31 @@ impl Conversion {
 
     /// Adds the document made of `original`, unless it would allow more or refuse less than that.
     fn add(&mut self, original: &Resource<'_>, converted: Result<PolicySpec, Gap>, mut gaps: Vec<Gap>) {
-        let spec = converted.map_err(|gap| gaps.push(gap)).ok();
-        let spec = spec.filter(|spec| spec.action == Action::Allow || gaps.is_empty());
-        let spec = spec.filter(|spec| self.check(original, spec).map_err(|gap| gaps.push(gap)).is_ok());
+        let checked = match converted {
+            // A Deny policy with gaps would refuse less than the original.
+            Ok(spec) if spec.action != Action::Allow && !gaps.is_empty() => Ok(None),
+            Ok(spec) => self.check(original, &spec).map(|()| Some(spec)),
+            Err(gap) => Err(gap),
+        };
+        let spec = checked.unwrap_or_else(|gap| {
+            gaps.push(gap);
+            None
+        });
+
         let effect = if spec.is_some() { Effect::AllowsLess } else { Effect::NotConverted };
         let mut noted = BTreeSet::new();
-        for gap in gaps.into_iter().filter(|gap| noted.insert(gap.clone())) {
-            self.note(original, gap, effect);
+        for gap in gaps {
+            if noted.insert(gap.clone()) {
+                self.note(original, gap, effect);
+            }
         }
-        let (namespace, name) = (original.namespace.to_owned(), original.name.to_owned());
-        if spec.is_some() {
+
+        if let Some(spec) = spec {
+            let namespace = original.namespace.to_owned();
+            let name = original.name.to_owned();
             self.names.insert((namespace.clone(), name.clone()));
+            self.documents.push(Converted { namespace, name, spec });
         }
-        self.documents.extend(spec.map(|spec| Converted { namespace, name, spec }));
     }
 
     fn check(&self, original: &Resource<'_>, spec: &PolicySpec) -> Result<(), Gap> {
@@ -110,6 +122,7 @@ impl Conversion {
         if self.names.contains(&((*namespace).to_owned(), (*name).to_owned())) {
             return Err(Gap::new("metadata.name", "another policy of the input has this name"));
         }
+
         let body = serde_json::to_value(spec).map_err(|error| Gap::new("spec", error.to_string()))?;
         let policy = AuthorizationPolicy::new(namespace, name, "", &body);
         let problem = policy.problems().iter().find(|problem| problem.effect != ProblemEffect::Suspicious);
@@ -125,6 +138,7 @@ pub fn convert(manifests: &[Value]) -> Conversion {
     for (index, manifest) in manifests.iter().enumerate() {
         read(manifest, None, &format!("document {}", index + 1), &mut resources, &mut conversion);
     }
+
     for resource in &resources {
         convert_one(resource, &mut conversion);
     }
@@ -144,7 +158,9 @@ fn read<'v>(
     if manifest.is_null() {
         return;
     }
-    let (api_version, kind) = (manifest["apiVersion"].as_str(), manifest["kind"].as_str());
+
+    let api_version = manifest["apiVersion"].as_str();
+    let kind = manifest["kind"].as_str();
     let Some(item_kind) = kind.and_then(|kind| kind.strip_suffix("List")) else {
         match Resource::read(manifest, listed_as) {
             Ok(resource) => resources.push(resource),
@@ -152,6 +168,7 @@ fn read<'v>(
         }
         return;
     };
+
     let listed_as = api_version.zip(Some(item_kind)).filter(|(_, kind)| !kind.is_empty());
     match list(&manifest["items"], "items") {
         Ok(items) => {
@@ -166,32 +183,42 @@ fn read<'v>(
 /// Converts a policy of Istio, and reports what is neither that nor a resource of Linkerd.
 fn convert_one(resource: &Resource<'_>, conversion: &mut Conversion) {
     let Resource { group, version, kind, .. } = resource;
-    match (*group, *kind) {
-        ("security.istio.io", "AuthorizationPolicy") if matches!(*version, "v1" | "v1beta1") => {
-            if istio::is_audit(resource) {
-                let gap = Gap::new("spec.action", "AUDIT only marks requests for the log");
-                return conversion.note(resource, gap, Effect::None);
-            }
-            if istio::denies_nothing(resource) {
-                let gap = Gap::new("spec.rules", "a DENY policy without rules refuses nothing; ignored");
-                return conversion.note(resource, gap, Effect::None);
-            }
-            let mut gaps = Vec::new();
-            let converted = istio::convert(resource, &mut gaps);
-            conversion.add(resource, converted, gaps);
-        }
-        _ if linkerd::is_route(resource) && linkerd::servers(resource).next().is_none() => {
-            conversion.note(resource, Gap::new("spec.parentRefs", "it belongs to no Server; ignored"), Effect::None);
-        }
-        _ if linkerd::is_known(resource) => {}
-        ("starling", _) => {
-            let gap = Gap::new("apiVersion", "this is a document of Starling already");
-            conversion.note(resource, gap, Effect::NotConverted);
-        }
-        _ if is_policy(group, kind) => {
-            let reason = format!("{group}/{version} {kind} has no counterpart");
-            conversion.note(resource, Gap::new("apiVersion", reason), Effect::NotConverted);
-        }
-        _ => conversion.note(resource, Gap::new("kind", "no policy; ignored"), Effect::None),
+    let is_istio_policy = (*group, *kind) == ("security.istio.io", "AuthorizationPolicy");
+    if is_istio_policy && matches!(*version, "v1" | "v1beta1") {
+        return convert_istio_policy(resource, conversion);
     }
+
+    if linkerd::is_route(resource) && linkerd::servers(resource).next().is_none() {
+        let gap = Gap::new("spec.parentRefs", "it belongs to no Server; ignored");
+        return conversion.note(resource, gap, Effect::None);
+    }
+    // Linkerd's resources refer to each other, so they are converted together afterwards.
+    if linkerd::is_known(resource) {
+        return;
+    }
+
+    if *group == "starling" {
+        let gap = Gap::new("apiVersion", "this is a document of Starling already");
+        conversion.note(resource, gap, Effect::NotConverted);
+    } else if is_policy(group, kind) {
+        let reason = format!("{group}/{version} {kind} has no counterpart");
+        conversion.note(resource, Gap::new("apiVersion", reason), Effect::NotConverted);
+    } else {
+        conversion.note(resource, Gap::new("kind", "no policy; ignored"), Effect::None);
+    }
+}
+
+fn convert_istio_policy(policy: &Resource<'_>, conversion: &mut Conversion) {
+    if istio::is_audit(policy) {
+        let gap = Gap::new("spec.action", "AUDIT only marks requests for the log");
+        return conversion.note(policy, gap, Effect::None);
+    }
+    if istio::denies_nothing(policy) {
+        let gap = Gap::new("spec.rules", "a DENY policy without rules refuses nothing; ignored");
+        return conversion.note(policy, gap, Effect::None);
+    }
+
+    let mut gaps = Vec::new();
+    let converted = istio::convert(policy, &mut gaps);
+    conversion.add(policy, converted, gaps);
 }

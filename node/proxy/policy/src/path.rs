@@ -15,6 +15,7 @@ pub fn folded(path: &str) -> Option<Cow<'_, str>> {
     if lower.contains(';') {
         return None;
     }
+
     let length = without_end(&lower).len();
     Some(match lower {
         Cow::Borrowed(lower) => Cow::Borrowed(&lower[..length]),
@@ -25,8 +26,8 @@ pub fn folded(path: &str) -> Option<Cow<'_, str>> {
     })
 }
 
-/// Other paths that a program may answer as it does `path`, which is folded: that without the extension (`/report.json`), and
-/// that of a script which gets the rest of the path as input (`/report.php/1`, `PATH_INFO` of RFC 3875).
+/// Other paths that a program may treat like the folded `path`: the path without its extension (`/report.json`), and
+/// the path of a script that gets the rest as input (`/report.php/1`, `PATH_INFO` of RFC 3875).
 pub(crate) fn alike(path: &str) -> impl Iterator<Item = &str> + Clone {
     let extension = |path: &str| {
         let name = path.rfind('/').map_or(0, |slash| slash + 1);
@@ -40,6 +41,7 @@ fn lower_case(path: &str) -> Cow<'_, str> {
     if !path.bytes().any(|byte| byte == b'%' || byte.is_ascii_uppercase()) {
         return Cow::Borrowed(path);
     }
+
     let mut parts = path.split('%');
     let mut bytes = parts.next().unwrap_or_default().as_bytes().to_vec();
     for part in parts {
@@ -55,19 +57,19 @@ pub(crate) fn without_end(path: &str) -> &str {
     if rest.is_empty() { &path[..path.len().min(1)] } else { rest }
 }
 
-/// A condition for paths: a whole path, `/items/*` for all that begin so, or `*.js` for all that end so.
+/// A condition for paths: a whole path, a prefix such as `/items/*`, or a suffix such as `*.js`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PathPattern {
-    /// This path.
+    /// Exactly this path.
     Exact(String),
-    /// All that begin so.
+    /// All paths with this prefix.
     Prefix(String),
-    /// All that end so.
+    /// All paths with this suffix.
     Suffix(String),
 }
 
 impl PathPattern {
-    /// Does it match a comparable path?
+    /// Whether the pattern matches a comparable path.
     #[must_use]
     pub fn matches(&self, path: &str) -> bool {
         match self {
@@ -107,21 +109,24 @@ impl FromStr for PathPattern {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (start, end) = (text.strip_suffix('*'), text.strip_prefix('*'));
-        let fixed = start.or(end).unwrap_or(text);
+        let prefix = text.strip_suffix('*');
+        let suffix = text.strip_prefix('*');
+        let fixed = prefix.or(suffix).unwrap_or(text);
+
         if let Some(at) = text.find('{') {
             return Err(format!("'{text}': a path has no parameters; write '{}*' for all that begin so", &text[..at]));
         }
         if fixed.contains('*') {
             return Err(format!("'{text}': a path has one '*', at its beginning or end"));
         }
-        if end.is_none() && !text.starts_with('/') {
+        if suffix.is_none() && !text.starts_with('/') {
             return Err(format!("'{text}': a path begins with '/'"));
         }
+
         // A pattern that no comparable path can match would silently do nothing. `~` stands for what `*` matches: `/.` is
         // ambiguous, but `/.git` is not.
         let before = if fixed.starts_with('/') { "" } else { "/~" };
-        let after = if start.is_some() { "~" } else { "" };
+        let after = if prefix.is_some() { "~" } else { "" };
         let whole = format!("{before}{fixed}{after}");
         match comparable(whole.as_bytes()) {
             Some(same) if same == whole => {}
@@ -132,7 +137,8 @@ impl FromStr for PathPattern {
             }
             None => return Err(format!("'{text}': servers may read this path differently, so it matches nothing")),
         }
-        Ok(match (start, end) {
+
+        Ok(match (prefix, suffix) {
             (Some(prefix), _) => Self::Prefix(prefix.to_owned()),
             (None, Some(suffix)) => Self::Suffix(suffix.to_owned()),
             (None, None) => Self::Exact(text.to_owned()),

@@ -42,7 +42,7 @@ pub struct TestFailure {
     pub document: String,
     /// Number of the test, from 1.
     pub test: usize,
-    /// What was found.
+    /// The request, its actual result and the reason.
     pub found: String,
 }
 
@@ -67,7 +67,7 @@ pub fn run_tests(
     (policy.tests.len(), failures.collect())
 }
 
-/// What is wrong; `None` if the result is as expected.
+/// Describes the unexpected result; `None` if the result is as expected.
 fn run(test: &Test, mode: Mode, decide: impl Fn(&Call<'_>) -> Vec<Decision>) -> Option<String> {
     let (method, path) = test.http.clone().unwrap_or_default();
     let call = Call { from: Some(&test.from), to: &test.to, method: &method, target: path.as_bytes(), port: test.port };
@@ -84,6 +84,6 @@ fn run(test: &Test, mode: Mode, decide: impl Fn(&Call<'_>) -> Vec<Decision>) -> 
     let (allowed, reason) = results.find(|(allowed, _)| *allowed != test.is_allowed)?;
 
     let found = if allowed { "allowed" } else { "denied" };
-    let what = if method.is_empty() { "a connection".to_owned() } else { format!("{method} {path}") };
-    Some(format!("{what} from {} is {found}: {reason}", test.from))
+    let request = if method.is_empty() { "a connection".to_owned() } else { format!("{method} {path}") };
+    Some(format!("{request} from {} is {found}: {reason}", test.from))
 }

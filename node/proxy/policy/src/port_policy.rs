@@ -15,7 +15,7 @@ use crate::service_policy::{Policies, Scope, ServicePolicy, Terms};
 #[derive(Debug, Default)]
 pub struct PortPolicy {
     enforced: Vec<Check>,
-    /// The checks if all that is audited were enforced; `None` if nothing is audited.
+    /// The checks that would apply if all audited policies were enforced; `None` if nothing is audited.
     audited: Option<Vec<Check>>,
     /// The services whose policies count here, or would if they had any.
     sources: BTreeSet<ServiceName>,
@@ -166,7 +166,7 @@ impl PolicyIndex {
         !self.has_allow_policy(service, false)
     }
 
-    /// Whether this is a protected further port to which the other ways are only audited.
+    /// Whether this is a protected further port whose other access paths are only audited.
     pub fn is_only_audited(&self, port: &ServedPort, siblings: &[ServedPort]) -> bool {
         self.policies.audits_ports()
             && !port.is_default()

@@ -12,7 +12,7 @@ const MAX_READINGS: usize = 128;
 
 type Step = fn(&[u8]) -> Vec<u8>;
 
-/// What some servers, frameworks and proxies do to a path. A request may pass several of them, in any order.
+/// Transformations that some servers, frameworks and proxies apply to a path. A request may pass several, in any order.
 const STEPS: [Step; 9] = [
     |path| percent_decode(path).collect(),
     |path| path.iter().map(|byte| if *byte == b'\\' { b'/' } else { *byte }).collect(),
@@ -41,7 +41,12 @@ pub(crate) fn readings(target: &[u8]) -> Option<Vec<String>> {
         if found.len() > MAX_READINGS || is_exotic(&path) {
             return None;
         }
-        waiting.extend(STEPS.iter().map(|step| step(&path)).filter(|next| found.insert(next.clone())));
+        for step in &STEPS {
+            let next = step(&path);
+            if found.insert(next.clone()) {
+                waiting.push(next);
+            }
+        }
     }
 
     Some(found.iter().map(|path| without_end(&String::from_utf8_lossy(path).to_lowercase()).to_owned()).collect())
@@ -67,7 +72,9 @@ fn resolve_dots(path: &[u8]) -> Vec<u8> {
     for segment in segments(path).skip(1) {
         match segment {
             b"." => {}
-            b".." => drop(kept.pop()),
+            b".." => {
+                kept.pop();
+            }
             _ => kept.push(segment),
         }
     }

@@ -13,7 +13,7 @@ use crate::authorize::{Action, Decision, Mode, Reason, RuleName};
 use crate::conditions::{Caller, Compared, Conditions, Match, Operation, Request};
 use crate::path::PathPattern;
 
-/// Maximum number of callers whose rules are kept. They are computed again for more.
+/// Maximum number of callers whose indexed rules are cached. A full cache is cleared.
 const MAX_CALLERS: usize = 1_024;
 
 /// The policies that select one service. Decisions take the same time however many rules there are, unless many rules
@@ -21,12 +21,12 @@ const MAX_CALLERS: usize = 1_024;
 #[derive(Debug)]
 pub struct ServicePolicy {
     rules: Vec<ServiceRule>,
-    /// Names of the Allow documents: those that count, and all.
+    /// Names of the Allow documents that count, indexed like [`Counts`].
     allowing: [Option<Arc<str>>; 2],
     has_audited: bool,
     default: DefaultAction,
     callers: RwLock<BTreeMap<ServiceName, Arc<CallerRules>>>,
-    /// Nodes that cannot tell which of their services calls.
+    /// Indexed rules for nodes that cannot tell which of their services calls.
     unnamed: RwLock<Vec<(ServicePatterns, Arc<CallerRules>)>>,
 }
 
@@ -37,7 +37,7 @@ struct ServiceRule {
     counts: Counts,
 }
 
-/// Whether a policy counts now, and if audited ones were enforced.
+/// Whether a policy counts: now (index 0), and if the audited policies were enforced (index 1).
 type Counts = [bool; 2];
 
 /// The steps of a decision that count.
@@ -78,7 +78,8 @@ impl ServicePolicy {
         policies: impl IntoIterator<Item = &'p AuthorizationPolicy>,
         default: DefaultAction,
     ) -> Option<Self> {
-        let (mut selecting, mut replaced) = (Vec::new(), BTreeSet::new());
+        let mut selecting = Vec::new();
+        let mut replaced = BTreeSet::new();
         for policy in policies {
             if policy.mode == Mode::Audit {
                 replaced.extend(policy.replaces.as_ref().map(|name| (&policy.namespace, name)));
@@ -91,15 +92,17 @@ impl ServicePolicy {
         if selecting.is_empty() && default == DefaultAction::Allow {
             return None;
         }
+
         let counts = |policy: &AuthorizationPolicy| {
             [policy.mode == Mode::Enforce, !replaced.contains(&(&policy.namespace, &policy.name))]
         };
         let allowing = |with_audited: bool| {
             let allow = selecting.iter().map(|(policy, _)| policy).filter(|policy| policy.action == Action::Allow);
             let names: Vec<_> =
-                allow.filter(|policy| counts(policy)[usize::from(with_audited)]).map(|one| one.label()).collect();
+                allow.filter(|policy| counts(policy)[usize::from(with_audited)]).map(|policy| policy.label()).collect();
             (!names.is_empty()).then(|| names.join(", ").into())
         };
+
         Some(Self {
             allowing: [allowing(false), allowing(true)],
             has_audited: selecting.iter().any(|(policy, _)| counts(policy) != [true; 2]),
@@ -158,6 +161,7 @@ impl ServicePolicy {
             })
         };
         let reason = |number: u32| Reason::Rule(Arc::clone(&self.rules[number as usize].name));
+
         let denied = if rules.deny.is_empty() { None } else { find(&rules.deny, Action::Deny, Match::Unknown) };
         if let Some(number) = denied {
             return (false, reason(number));
@@ -203,6 +207,7 @@ impl ServicePolicy {
             deny: RuleIndex::new(of(Action::Deny), caller, Match::Unknown),
             allow: RuleIndex::new(of(Action::Allow), caller, Match::Yes),
         });
+
         match caller {
             Caller::Service(service) => {
                 let mut callers = self.callers.write();
@@ -269,6 +274,7 @@ impl RuleIndex {
         let operations = conditions.operations.as_ref().filter(|operations| !operations.has_unknown);
         let paths = operations.and_then(|all| all.known.iter().map(indexed).collect::<Option<Vec<_>>>());
         let Some(paths) = paths else { return self.always.push(number) };
+
         self.with_path.push(number);
         for path in paths.into_iter().flatten() {
             let list = match path {
@@ -347,18 +353,19 @@ impl Policies {
         self
     }
 
-    /// Whether the other ways to a further port are only audited.
+    /// Whether the other access paths to a further port are only audited.
     pub(crate) const fn audits_ports(&self) -> bool {
         self.audits_ports
     }
 
-    /// What happens to calls that no policy decides.
+    /// The action for calls that no policy decides.
     #[must_use]
     pub const fn default_action(&self) -> DefaultAction {
         self.default
     }
 
-    /// Whether a port of a service must be shut to traffic around the mesh. `further_port`: its protocol, unless it is the default port.
+    /// Whether a port of a service must block traffic that bypasses the mesh. `further_port`: its protocol, unless it
+    /// is the default port.
     #[must_use]
     pub fn protects(&self, service: &ServiceName, further_port: Option<Protocol>) -> bool {
         if self.default == DefaultAction::Deny {
@@ -425,7 +432,7 @@ impl Policies {
             .any(|policy| if with_audited { !is_replaced(policy) } else { policy.mode == Mode::Enforce })
     }
 
-    /// What concerns a service; `None` if everybody may call it.
+    /// The policies that select a service; `None` if everybody may call it.
     #[must_use]
     pub fn for_service(&self, service: &ServiceName) -> Option<ServicePolicy> {
         ServicePolicy::new(service, self.iter(), self.default)
@@ -466,7 +473,7 @@ impl Policies {
         self.all.iter().map(|policy| &**policy)
     }
 
-    /// What this version cannot read, with the policy.
+    /// The parts that this version cannot read, each with its policy.
     pub fn unreadable(&self) -> impl Iterator<Item = (&AuthorizationPolicy, &PolicyDefect)> {
         self.iter().flat_map(|policy| policy.unreadable().map(move |problem| (policy, problem)))
     }
@@ -529,7 +536,8 @@ mod tests {
     fn deny_comes_before_allow_and_allow_before_the_default() {
         let allow = |rules: Value| policy("allow", &json!({ "services": ["orders"], "rules": rules }));
         let deny = |rules: Value| policy("deny", &json!({ "services": ["orders"], "action": "Deny", "rules": rules }));
-        let (web, all) = (json!([{ "from": [{ "service": "web" }] }]), json!([{}]));
+        let web = json!([{ "from": [{ "service": "web" }] }]);
+        let all = json!([{}]);
         for (name, policies, default, expected, reason) in [
             ("nothing selects it", vec![], DefaultAction::Allow, true, BY_DEFAULT),
             ("denied by default", vec![], DefaultAction::Deny, false, BY_DEFAULT),
@@ -649,7 +657,7 @@ mod tests {
         assert_eq!(decide(&[audited("Allow")], DefaultAction::Allow, "web.shop", "GET /").audited, None);
         let decision = decide(&[], DefaultAction::Audit, "web.shop", "GET /");
         assert_eq!((decision.allowed, decision.audited), (true, Some(Reason::Default)));
-        // What an audited document allows would be allowed, even if nothing else decides.
+        // A call that an audited document allows would be allowed, even if nothing else decides.
         assert_eq!(decide(&[audited("Allow")], DefaultAction::Audit, "web.shop", "GET /").audited, None);
     }
 

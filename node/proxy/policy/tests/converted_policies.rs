@@ -18,7 +18,8 @@ fn policies(conversion: &Conversion) -> Policies {
 fn is_allowed(policies: &Policies, flow: &str) -> bool {
     let words: Vec<&str> = flow.split(' ').collect();
     let (to, port) = words[2].split_once(':').unwrap_or((words[2], "8080"));
-    let (caller, to) = (words[0].parse().unwrap(), to.parse().unwrap());
+    let caller = words[0].parse().unwrap();
+    let to = to.parse().unwrap();
     let http = words.get(3).map(|method| (*method, comparable(words[4].as_bytes())));
     let request = Request { caller: Caller::Service(&caller), http, port: port.parse().unwrap() };
     policies.for_service(&to).is_none_or(|policy| policy.decide(&request).allowed)
@@ -56,7 +57,8 @@ const WEB: &str = "cluster.local/ns/shop/sa/web";
 fn istio_actions_and_empty_policies() {
     let from_web = json!([{ "from": [{ "source": { "principals": [WEB] } }] }]);
     let get = json!([{ "to": [{ "operation": { "methods": ["GET"] } }] }]);
-    let (web, api) = ("web.shop > orders.shop GET /", "api.shop > orders.shop GET /");
+    let web = "web.shop > orders.shop GET /";
+    let api = "api.shop > orders.shop GET /";
     let stock = "api.shop > stock.shop GET /";
     check(
         "a missing spec denies all of the namespace",
@@ -95,8 +97,10 @@ fn istio_sources() {
     let callers = |name: &str, source: Value, allowed: &[&str], denied: &[&str]| {
         let flows =
             |callers: &[&str]| callers.iter().map(|caller| format!("{caller} > orders.shop GET /")).collect::<Vec<_>>();
-        let (yes, no) = (flows(allowed), flows(denied));
-        let (yes, no): (Vec<&str>, Vec<&str>) = (yes.iter().map(|f| &**f).collect(), no.iter().map(|f| &**f).collect());
+        let yes = flows(allowed);
+        let no = flows(denied);
+        let yes: Vec<&str> = yes.iter().map(|f| &**f).collect();
+        let no: Vec<&str> = no.iter().map(|f| &**f).collect();
         let rules = json!([{ "from": [{ "source": source }] }]);
         check(name, &[orders("a", "ALLOW", &rules)], &yes, &no);
         check(name, &[orders("a", "DENY", &rules)], &no, &yes);
@@ -136,16 +140,18 @@ fn istio_operations() {
         ("all fields", json!({ "paths": ["/a"], "methods": ["PUT"] }), vec!["PUT /a"], vec!["GET /a", "PUT /b"]),
         ("normalized", json!({ "paths": ["/a~b"] }), vec!["GET /a%7Eb"], vec!["GET /a%2Fb"]),
     ] {
-        let flow =
-            |requests: &[&str]| requests.iter().map(|one| format!("web.shop > orders.shop {one}")).collect::<Vec<_>>();
-        let (yes, no) = (flow(&matching), flow(&others));
-        let (yes, mut no): (Vec<&str>, Vec<&str>) =
-            (yes.iter().map(|f| &**f).collect(), no.iter().map(|f| &**f).collect());
+        let flow = |requests: &[&str]| {
+            requests.iter().map(|request| format!("web.shop > orders.shop {request}")).collect::<Vec<_>>()
+        };
+        let yes = flow(&matching);
+        let no = flow(&others);
+        let yes: Vec<&str> = yes.iter().map(|f| &**f).collect();
+        let mut no: Vec<&str> = no.iter().map(|f| &**f).collect();
         no.push("web.shop > orders.shop");
         check(name, &[orders("a", "ALLOW", &rule(operation.clone()))], &yes, &no);
         // A condition on HTTP counts as met by a TCP connection in a Deny rule, and an encoded slash is ambiguous.
         let denied: Vec<_> = yes.iter().copied().chain(["web.shop > orders.shop"]).collect();
-        // It also matches what programs treat alike.
+        // The rule also matches requests that programs treat alike.
         let is_alike = |flow: &str| ["/a%2Fb", " /a/", " /b", ".js/b"].iter().any(|end| flow.ends_with(end));
         let allowed: Vec<_> = no.iter().copied().filter(|flow| flow.contains(" /") && !is_alike(flow)).collect();
         check(name, &[orders("a", "DENY", &rule(operation))], &allowed, &denied);
@@ -247,7 +253,8 @@ fn account(name: &str) -> Value {
 
 #[test]
 fn linkerd_server_denies_what_no_authorization_allows() {
-    let (web, api) = ("web.shop > orders.shop GET /", "api.shop > orders.shop GET /");
+    let web = "web.shop > orders.shop GET /";
+    let api = "api.shop > orders.shop GET /";
     let orders = target("Server", "orders");
     check(
         "without authorization",
@@ -255,8 +262,8 @@ fn linkerd_server_denies_what_no_authorization_allows() {
         &["web.shop > stock.shop GET /"],
         &[web, api, "web.shop > orders.shop"],
     );
-    let one = [server(), authorization("web", &orders, &account("web"))];
-    check("one service account", &one, &[web, "web.shop > orders.shop"], &[api, "web > orders.shop GET /"]);
+    let manifests = [server(), authorization("web", &orders, &account("web"))];
+    check("one service account", &manifests, &[web, "web.shop > orders.shop"], &[api, "web > orders.shop GET /"]);
     let two =
         [authorization("api", &orders, &account("api")), authorization("web", &orders, &account("web")), server()];
     check("several authorizations", &two, &[web, api], &["b.shop > orders.shop GET /"]);

@@ -18,7 +18,7 @@ pub(super) fn is_audit(policy: &Resource<'_>) -> bool {
     policy.spec["action"] == "AUDIT"
 }
 
-/// Is it a policy without effect?
+/// Whether this is a DENY policy without rules, which has no effect.
 pub(super) fn denies_nothing(policy: &Resource<'_>) -> bool {
     let rules = &policy.spec["rules"];
     let is_empty = rules.is_null() || rules.as_array().is_some_and(Vec::is_empty);
@@ -36,6 +36,7 @@ pub(super) fn convert(policy: &Resource<'_>, gaps: &mut Vec<Gap>) -> Result<Poli
                       `starling policy default deny` instead of an empty one";
         return Err(Gap::new("metadata.namespace", reason));
     }
+
     let action = match &spec["action"] {
         Value::Null => Action::Allow,
         action if action == "ALLOW" => Action::Allow,
@@ -45,6 +46,7 @@ pub(super) fn convert(policy: &Resource<'_>, gaps: &mut Vec<Gap>) -> Result<Poli
     if !spec.is_null() {
         only(spec, &SPEC, "spec")?;
     }
+
     let rules = list(&spec["rules"], "spec.rules")?.iter().enumerate();
     let rules = rules.filter_map(|(index, written)| {
         let converted = rule(policy.namespace, written, &format!("spec.rules[{index}]"), gaps);
@@ -66,13 +68,17 @@ fn is_dry_run(policy: &Resource<'_>) -> bool {
 fn services(policy: &Resource<'_>) -> Result<Vec<String>, Gap> {
     let spec = policy.spec;
     let mut targets: Vec<_> = list(&spec["targetRefs"], "spec.targetRefs")?.iter().collect();
-    targets.extend(Some(&spec["targetRef"]).filter(|target| !target.is_null()));
+    if !spec["targetRef"].is_null() {
+        targets.push(&spec["targetRef"]);
+    }
+
     if targets.is_empty() {
         return selected_services(policy.namespace, &spec["selector"], "spec.selector");
     }
     if !spec["selector"].is_null() {
         return Err(Gap::new("spec.selector", "Istio refuses a selector beside targetRefs"));
     }
+
     let of_target = |target: &Value| {
         let place = "spec.targetRefs";
         only(target, &["group", "kind", "name", "namespace"], place)?;
@@ -93,7 +99,7 @@ fn rule(namespace: &str, written: &Value, place: &str, gaps: &mut Vec<Gap>) -> R
         match field {
             "from" => {
                 let sources =
-                    alternatives(value, &place, gaps, |one, place, gaps| callers(namespace, one, place, gaps))?;
+                    alternatives(value, &place, gaps, |entry, place, gaps| callers(namespace, entry, place, gaps))?;
                 converted.from = sources.concat();
             }
             "to" => converted.to = alternatives(value, &place, gaps, operation)?,
@@ -122,20 +128,22 @@ fn callers(namespace: &str, entry: &Value, place: &str, gaps: &mut Vec<Gap>) -> 
             _ if field.starts_with("not") => Err("exceptions have no counterpart: name the callers".to_owned()),
             _ => Err("this field has no counterpart".to_owned()),
         };
-        let found = alternatives(value, &place, gaps, |one, place, _| {
-            let accounts = text(one, place).and_then(|text| parse(text).map_err(|reason| Gap::new(place, reason)))?;
+        let found = alternatives(value, &place, gaps, |item, place, _| {
+            let accounts = text(item, place).and_then(|text| parse(text).map_err(|reason| Gap::new(place, reason)))?;
             accounts.condition(namespace).map_err(|reason| Gap::new(place, reason))?;
             Ok(accounts)
         })?;
+
         accounts = Some(match accounts {
             None => found,
             Some(before) => {
-                let pairs = before.iter().flat_map(|one| found.iter().map(|other| one.and(other)));
+                let pairs = before.iter().flat_map(|earlier| found.iter().map(|other| earlier.and(other)));
                 let common = pairs.filter_map(Result::transpose).collect::<Result<_, _>>();
                 common.map_err(|reason| Gap::new(place, reason))?
             }
         });
     }
+
     let conditions = accounts.iter().flatten().map(|accounts| accounts.condition(namespace));
     let conditions: Vec<_> = conditions.collect::<Result<_, _>>().map_err(|reason| Gap::new(place, reason))?;
     if conditions.is_empty() { Err(Gap::new(place, "it matches no caller")) } else { Ok(conditions) }
@@ -145,17 +153,19 @@ fn callers(namespace: &str, entry: &Value, place: &str, gaps: &mut Vec<Gap>) -> 
 fn operation(entry: &Value, place: &str, gaps: &mut Vec<Gap>) -> Result<Operation, Gap> {
     only(entry, &["operation"], place)?;
     let place = &format!("{place}.operation");
-    let (mut converted, mut is_http) = (Operation::default(), false);
+    let mut converted = Operation::default();
+    let mut is_http = false;
     let set = filled(&entry["operation"], place)?;
     if set.is_empty() {
         return Err(Gap::new(place, "Istio refuses an empty operation"));
     }
+
     for (field, value) in set {
         let place = format!("{place}.{field}");
         match field {
             "methods" if list(value, &place)?.iter().any(|method| method == "*") => is_http = true,
-            "methods" => converted.methods = alternatives(value, &place, gaps, |one, place, _| method(one, place))?,
-            "paths" => converted.paths = alternatives(value, &place, gaps, |one, place, _| path(one, place))?,
+            "methods" => converted.methods = alternatives(value, &place, gaps, |item, place, _| method(item, place))?,
+            "paths" => converted.paths = alternatives(value, &place, gaps, |item, place, _| path(item, place))?,
             "ports" => {
                 let reason =
                     "this is a port of the pods, and `ports` here is the one that callers use: write the rule by hand";
@@ -168,6 +178,7 @@ fn operation(entry: &Value, place: &str, gaps: &mut Vec<Gap>) -> Result<Operatio
             _ => return Err(Gap::new(place, "this field has no counterpart")),
         }
     }
+
     if is_http && converted.paths.is_empty() {
         converted.paths = vec!["*".to_owned()];
     }

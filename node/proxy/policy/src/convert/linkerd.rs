@@ -15,13 +15,13 @@ const VERSIONS: [&str; 4] = ["v1alpha1", "v1beta1", "v1beta2", "v1beta3"];
 const KINDS: [&str; 5] =
     ["Server", "AuthorizationPolicy", "ServerAuthorization", "MeshTLSAuthentication", "NetworkAuthentication"];
 
-/// Is it considered by [`convert`]?
+/// Whether [`convert`] considers this resource.
 pub(super) fn is_known(resource: &Resource<'_>) -> bool {
     let Resource { group, version, kind, .. } = resource;
     is_route(resource) || (*group == GROUP && VERSIONS.contains(version) && KINDS.contains(kind))
 }
 
-/// What became of a server, or of an authorization without one.
+/// The result of converting a server, or an authorization without a server.
 pub(super) struct Outcome<'v> {
     pub(super) original: Resource<'v>,
     pub(super) converted: Result<PolicySpec, Gap>,
@@ -33,12 +33,13 @@ pub(super) fn convert<'v>(resources: &[Resource<'v>]) -> Vec<Outcome<'v>> {
     let known: Vec<_> = resources.iter().copied().filter(is_known).collect();
     let mut used = vec![false; known.len()];
     let mut outcomes = Vec::new();
-    for server in known.iter().filter(|one| one.kind == "Server") {
+    for server in known.iter().filter(|resource| resource.kind == "Server") {
         let mut gaps = Vec::new();
         let converted = policy(server, &known, &mut used, &mut gaps);
         outcomes.push(Outcome { original: *server, converted, gaps });
     }
-    let unused = known.iter().zip(used).filter(|(one, is_used)| !is_used && is_authorization(one));
+
+    let unused = known.iter().zip(used).filter(|(resource, is_used)| !is_used && is_authorization(resource));
     outcomes.extend(unused.map(|(authorization, _)| {
         let gap = Gap::new("spec", "it names no Server or route of the input");
         Outcome { original: *authorization, converted: Err(gap), gaps: Vec::new() }
@@ -60,7 +61,7 @@ fn policy(
     let services = services(server);
     let routes = Routes::new(server, known);
     let mut rules = Vec::new();
-    for (authorization, is_used) in known.iter().zip(used).filter(|(one, _)| is_authorization(one)) {
+    for (authorization, is_used) in known.iter().zip(used).filter(|(resource, _)| is_authorization(resource)) {
         let Some(requests) = target(authorization, server, &routes, gaps) else { continue };
         *is_used = true;
         let rule = requests.and_then(|to| Ok(Rule { from: callers(authorization, known, gaps)?, to }));
@@ -69,9 +70,11 @@ fn policy(
             Err(gap) => gaps.push(Gap::new(format!("{authorization}: {}", gap.field), gap.reason)),
         }
     }
+
     only(server.spec, &["podSelector", "port", "proxyProtocol", "accessPolicy"], "spec")?;
     let services = services?;
     check_ports(server, &services, known)?;
+
     let mut mode = Mode::Enforce;
     let any = || Source { service: "*/*".to_owned() };
     match server.spec["accessPolicy"].as_str() {
@@ -101,8 +104,8 @@ fn check_ports(server: &Resource<'_>, selected: &[String], known: &[Resource<'_>
         let others = services(other).unwrap_or_else(|_| vec!["*".to_owned()]);
         is_all(selected) || is_all(&others) || others.iter().any(|service| selected.contains(service))
     };
-    let others = known.iter().filter(|one| one.kind == "Server" && one.namespace == server.namespace);
-    match others.filter(|one| one.name != server.name).find(may_overlap) {
+    let others = known.iter().filter(|resource| resource.kind == "Server" && resource.namespace == server.namespace);
+    match others.filter(|resource| resource.name != server.name).find(may_overlap) {
         Some(other) => Err(Gap::new(
             "spec.port",
             format!("{other} is for another port of the same pods: leave out the one that is no service of the mesh"),
@@ -124,8 +127,10 @@ fn target(
     if authorization.kind == "ServerAuthorization" {
         return (authorization.spec["server"]["name"] == server.name).then(|| routes.all(gaps));
     }
+
     let target = &authorization.spec["targetRef"];
-    let (group, name) = (target["group"].as_str().unwrap_or(""), target["name"].as_str()?);
+    let group = target["group"].as_str().unwrap_or("");
+    let name = target["name"].as_str()?;
     match target["kind"].as_str()? {
         "Server" if name == server.name => Some(routes.all(gaps)),
         "Namespace" if name == server.namespace => Some(routes.all(gaps)),
@@ -136,13 +141,15 @@ fn target(
 
 /// Callers that an authorization allows; any if the list is empty.
 fn callers(authorization: &Resource<'_>, known: &[Resource<'_>], gaps: &mut Vec<Gap>) -> Result<Vec<Source>, Gap> {
-    let (own, spec) = (authorization.namespace, authorization.spec);
+    let own = authorization.namespace;
+    let spec = authorization.spec;
     if authorization.kind == "ServerAuthorization" {
         only(spec, &["server", "client"], "spec")?;
         let place = "spec.client";
         only(&spec["client"], &["meshTLS"], place)?;
         return identities(own, own, &spec["client"]["meshTLS"], place, gaps);
     }
+
     only(spec, &["targetRef", "requiredAuthenticationRefs"], "spec")?;
     let place = "spec.requiredAuthenticationRefs";
     let mut callers = None;
@@ -166,17 +173,18 @@ fn callers(authorization: &Resource<'_>, known: &[Resource<'_>], gaps: &mut Vec<
             return Err(Gap::new(place, "several required identities have no counterpart"));
         }
     }
+
     if refs.is_empty() { Err(Gap::new(place, "it names no caller")) } else { Ok(callers.unwrap_or_default()) }
 }
 
 fn find<'r, 'v>(known: &'r [Resource<'v>], required: &Value, own: &str, place: &str) -> Result<&'r Resource<'v>, Gap> {
     let namespace = text_or(&required["namespace"], own, place)?;
-    let is_it = |one: &&Resource<'_>| {
-        required["kind"] == one.kind && required["name"] == one.name && one.namespace == namespace
+    let is_required = |resource: &&Resource<'_>| {
+        required["kind"] == resource.kind && required["name"] == resource.name && resource.namespace == namespace
     };
     let missing =
         || Gap::new(place, format!("{} {namespace}/{} is not in the input", required["kind"], required["name"]));
-    known.iter().find(is_it).ok_or_else(missing)
+    known.iter().find(is_required).ok_or_else(missing)
 }
 
 /// Does a `NetworkAuthentication` contain all addresses?
@@ -193,11 +201,11 @@ fn identities(own: &str, home: &str, spec: &Value, place: &str, gaps: &mut Vec<G
     only(spec, &["identities", "identityRefs", "serviceAccounts"], place)?;
     let mut callers = Vec::new();
     for field in ["identities", "identityRefs", "serviceAccounts"] {
-        let found = alternatives(&spec[field], &format!("{place}.{field}"), gaps, |one, place, _| {
+        let found = alternatives(&spec[field], &format!("{place}.{field}"), gaps, |entry, place, _| {
             if field != "identities" {
-                return account(own, home, one, place);
+                return account(own, home, entry, place);
             }
-            let accounts = text(one, place).map(Accounts::of_identity)?;
+            let accounts = text(entry, place).map(Accounts::of_identity)?;
             accounts.and_then(|accounts| accounts.condition(own)).map_err(|reason| Gap::new(place, reason))
         });
         match found {
@@ -208,7 +216,7 @@ fn identities(own: &str, home: &str, spec: &Value, place: &str, gaps: &mut Vec<G
     if callers.is_empty() { Err(Gap::new(place, "it matches no caller")) } else { Ok(callers) }
 }
 
-/// A reference to a service account, or to the namespace of all that are meant.
+/// A reference to a service account, or to a namespace, which stands for all its accounts.
 fn account(own: &str, home: &str, reference: &Value, place: &str) -> Result<Source, Gap> {
     let name = text(&reference["name"], place)?;
     let accounts = match reference["kind"].as_str() {
@@ -235,7 +243,7 @@ struct RouteMatch<'v> {
     gap: Option<Gap>,
 }
 
-/// A prefix is without its last slash, and ends at a slash or the end of the path.
+/// The path of a route. A prefix is stored without its last slash, and ends at a slash or the end of the path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RoutePath<'v> {
     Exact(&'v str),
@@ -250,9 +258,9 @@ impl<'v> Routes<'v> {
         Self { matches: attached.flat_map(matches_of).collect() }
     }
 
-    /// Is this route one of them?
+    /// Whether the server has this route.
     fn contain(&self, group: &str, name: &str) -> bool {
-        self.matches.iter().any(|one| one.route.group == group && one.route.name == name)
+        self.matches.iter().any(|route_match| route_match.route.group == group && route_match.route.name == name)
     }
 
     /// All requests that the server accepts; any if the list is empty.
@@ -265,18 +273,21 @@ impl<'v> Routes<'v> {
 
     /// Requests of one route.
     fn of(&self, group: &str, name: &str, gaps: &mut Vec<Gap>) -> Result<Vec<Operation>, Gap> {
-        let is_it = |one: &&RouteMatch<'_>| one.route.group == group && one.route.name == name;
-        let (own, others): (Vec<_>, Vec<_>) = self.matches.iter().partition(is_it);
-        let (mut conditions, mut taken) = (Vec::new(), Vec::new());
-        for one in own {
-            match others.iter().find(|other| other.may_take_from(one)) {
+        let is_of_route =
+            |route_match: &&RouteMatch<'_>| route_match.route.group == group && route_match.route.name == name;
+        let (own, others): (Vec<_>, Vec<_>) = self.matches.iter().partition(is_of_route);
+        let mut conditions = Vec::new();
+        let mut taken = Vec::new();
+        for route_match in own {
+            match others.iter().find(|other| other.may_take_from(route_match)) {
                 Some(other) => {
                     let reason = format!("{} may match the same requests and has other rules", other.route);
-                    taken.push(Gap::new(format!("{}: spec.rules", one.route), reason));
+                    taken.push(Gap::new(format!("{}: spec.rules", route_match.route), reason));
                 }
-                None => conditions.push(one),
+                None => conditions.push(route_match),
             }
         }
+
         match taken.pop() {
             Some(gap) if conditions.is_empty() => return Err(gap),
             last => gaps.extend(taken.into_iter().chain(last)),
@@ -285,9 +296,9 @@ impl<'v> Routes<'v> {
     }
 
     fn conditions(matches: &[&RouteMatch<'_>], gaps: &mut Vec<Gap>) -> Result<Vec<Operation>, Gap> {
-        gaps.extend(matches.iter().filter_map(|one| one.gap.clone()));
-        let known = matches.iter().filter(|one| one.gap.is_none());
-        let conditions: Vec<_> = known.map(|one| one.condition()).collect();
+        gaps.extend(matches.iter().filter_map(|route_match| route_match.gap.clone()));
+        let known = matches.iter().filter(|route_match| route_match.gap.is_none());
+        let conditions: Vec<_> = known.map(|route_match| route_match.condition()).collect();
         if conditions.is_empty() { Err(Gap::new("spec", "no request is left")) } else { Ok(conditions) }
     }
 }
@@ -319,6 +330,7 @@ fn matches_of<'v>(route: &Resource<'v>) -> Vec<RouteMatch<'v>> {
         Ok(_) => return vec![unknown(Gap::new("spec.rules", "only an HTTPRoute with rules has a counterpart"))],
         Err(gap) => return vec![unknown(gap)],
     };
+
     let has_hosts = !route.spec["hostnames"].is_null();
     let mut found = Vec::new();
     for (index, rule) in rules.iter().enumerate() {
@@ -331,8 +343,8 @@ fn matches_of<'v>(route: &Resource<'v>) -> Vec<RouteMatch<'v>> {
                 continue;
             }
         };
-        for one in matches {
-            let mut read = RouteMatch::read(*route, one, &place).unwrap_or_else(unknown);
+        for written in matches {
+            let mut read = RouteMatch::read(*route, written, &place).unwrap_or_else(unknown);
             if has_hosts || rule["filters"].as_array().is_some_and(|filters| !filters.is_empty()) {
                 let reason = "hostnames and filters of a route have no counterpart";
                 read.gap.get_or_insert_with(|| Gap::new(format!("{route}: {place}"), reason));
@@ -349,6 +361,7 @@ impl<'v> RouteMatch<'v> {
         if written.is_null() {
             return Ok(read);
         }
+
         for (field, value) in fields(written, place)? {
             match field {
                 "method" => read.method = Some(text(value, place)?),
@@ -387,7 +400,7 @@ impl<'v> RouteMatch<'v> {
     /// May a request that matches both belong to this route instead of that of `other`? The most specific path wins, then
     /// a method (Gateway API, `HTTPRouteRule`).
     fn may_take_from(&self, other: &Self) -> bool {
-        let is_other_method = self.method.zip(other.method).is_some_and(|(one, other)| one != other);
+        let is_other_method = self.method.zip(other.method).is_some_and(|(own, other)| own != other);
         if is_other_method || !self.path.overlaps(other.path) {
             return false;
         }
@@ -403,18 +416,18 @@ impl RoutePath<'_> {
         };
         match (self, other) {
             (Self::Unknown, _) | (_, Self::Unknown) => true,
-            (Self::Exact(one), Self::Exact(other)) => one == other,
+            (Self::Exact(own), Self::Exact(other)) => own == other,
             (Self::Prefix(prefix), Self::Exact(path)) | (Self::Exact(path), Self::Prefix(prefix)) => {
                 contains(prefix, path)
             }
-            (Self::Prefix(one), Self::Prefix(other)) => contains(one, other) || contains(other, one),
+            (Self::Prefix(own), Self::Prefix(other)) => contains(own, other) || contains(other, own),
         }
     }
 
     fn is_less_specific(self, other: Self) -> bool {
         match (self, other) {
             (Self::Prefix(_), Self::Exact(_)) => true,
-            (Self::Prefix(one), Self::Prefix(other)) => one.len() < other.len(),
+            (Self::Prefix(own), Self::Prefix(other)) => own.len() < other.len(),
             _ => false,
         }
     }

@@ -34,11 +34,15 @@ impl<'v> Resource<'v> {
         let api_version = or_listed("apiVersion", listed_as.map(|listed| listed.0))?;
         let kind = or_listed("kind", listed_as.map(|listed| listed.1))?;
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
+
         let known = ["apiVersion", "kind", "metadata", "spec", "status"];
         let misplaced = value.as_object().into_iter().flatten().find(|(field, _)| !known.contains(&field.as_str()));
-        if let Some((field, _)) = misplaced.filter(|_| is_policy(group, kind)) {
+        if let Some((field, _)) = misplaced
+            && is_policy(group, kind)
+        {
             return Err(Gap::new(field, "this field has no place beside spec"));
         }
+
         let metadata = &value["metadata"];
         let name = text(&metadata["name"], "metadata.name")?;
         let namespace = text_or(&metadata["namespace"], "default", "metadata.namespace")?;
@@ -62,7 +66,7 @@ impl fmt::Display for Resource<'_> {
     }
 }
 
-/// May it limit who calls whom?
+/// Whether a resource of this kind may restrict calls.
 pub(super) fn is_policy(group: &str, kind: &str) -> bool {
     let is_of_mesh = matches!(group, "security.istio.io" | "policy.linkerd.io");
     is_of_mesh || ["Policy", "Permission", "Intentions"].iter().any(|end| kind.ends_with(end))
@@ -131,14 +135,16 @@ pub(super) fn alternatives<'v, T>(
     gaps: &mut Vec<Gap>,
     mut convert: impl FnMut(&'v Value, &str, &mut Vec<Gap>) -> Result<T, Gap>,
 ) -> Result<Vec<T>, Gap> {
-    let (mut converted, mut last) = (Vec::new(), None);
+    let mut converted = Vec::new();
+    let mut last_gap = None;
     for (index, entry) in list(value, place)?.iter().enumerate() {
         match convert(entry, &format!("{place}[{index}]"), gaps) {
-            Ok(one) => converted.push(one),
-            Err(gap) => gaps.extend(last.replace(gap)),
+            Ok(alternative) => converted.push(alternative),
+            Err(gap) => gaps.extend(last_gap.replace(gap)),
         }
     }
-    match last {
+
+    match last_gap {
         Some(gap) if converted.is_empty() => Err(gap),
         last => {
             gaps.extend(last);
@@ -153,19 +159,22 @@ pub(super) fn selected_services(namespace: &str, selector: &Value, place: &str) 
         return Ok(vec!["*".to_owned()]);
     }
     only(selector, &["matchLabels", "matchExpressions"], place)?;
+
     let mut selected: Option<Vec<String>> = None;
-    let mut and = |names: Vec<String>| {
+    let mut intersect = |names: Vec<String>| {
         let both = |before: Vec<String>| before.into_iter().filter(|name| names.contains(name)).collect();
         selected = Some(selected.take().map_or_else(|| names.clone(), both));
     };
+
     if !selector["matchLabels"].is_null() {
         let place = format!("{place}.matchLabels");
         let labels = selector["matchLabels"].as_object().ok_or_else(|| Gap::new(&place, "an object is expected"))?;
         for (label, value) in labels {
             let place = format!("{place}.{label}");
-            and(vec![named_by(namespace, label, value, &place)?]);
+            intersect(vec![named_by(namespace, label, value, &place)?]);
         }
     }
+
     let place = format!("{place}.matchExpressions");
     for (index, expression) in list(&selector["matchExpressions"], &place)?.iter().enumerate() {
         let place = format!("{place}[{index}]");
@@ -174,8 +183,9 @@ pub(super) fn selected_services(namespace: &str, selector: &Value, place: &str) 
         }
         let label = text(&expression["key"], &place)?;
         let values = list(&expression["values"], &place)?.iter();
-        and(values.map(|value| named_by(namespace, label, value, &place)).collect::<Result<_, _>>()?);
+        intersect(values.map(|value| named_by(namespace, label, value, &place)).collect::<Result<_, _>>()?);
     }
+
     match selected {
         Some(names) if names.is_empty() => Err(Gap::new(place, "it selects nothing")),
         selected => Ok(selected.unwrap_or_else(|| vec!["*".to_owned()])),
@@ -268,7 +278,7 @@ impl Accounts {
 
     /// All accounts of a namespace.
     pub(super) fn of_namespace(namespace: &str) -> Result<Self, String> {
-        Self::exact(namespace, "any").map(|one| Self::new(one.namespace, "*"))
+        Self::exact(namespace, "any").map(|accounts| Self::new(accounts.namespace, "*"))
     }
 
     /// Istio's `namespaces`: exact, `PREFIX*`, `*SUFFIX` or `*`.
@@ -291,6 +301,7 @@ impl Accounts {
         if let Some(suffix) = text.strip_prefix('*') {
             return Self::ending(suffix).ok_or_else(|| pattern(text));
         }
+
         let Some(rest) = text.strip_prefix(OWN_DOMAIN).and_then(|rest| rest.strip_prefix('/')) else {
             return Err(format!("'{text}': only callers of {OWN_DOMAIN}, the own mesh, have a counterpart"));
         };
@@ -302,7 +313,7 @@ impl Accounts {
         Self::exact(namespace, name)
     }
 
-    /// Principals of the own domain that begin so.
+    /// Principals of the mesh's own trust domain that begin with `prefix`.
     fn beginning(prefix: &str) -> Option<Self> {
         if prefix.contains('*') {
             return None;
@@ -318,7 +329,7 @@ impl Accounts {
         }
     }
 
-    /// Principals that end so.
+    /// Principals that end with `suffix`.
     fn ending(suffix: &str) -> Option<Self> {
         if suffix.contains('*') {
             return None;
@@ -376,19 +387,19 @@ fn pattern(text: &str) -> String {
     format!("'{text}': this pattern has no counterpart")
 }
 
-/// What two patterns have in common; `None` if it is nothing.
-fn both<'t>(one: &'t str, other: &'t str) -> Result<Option<&'t str>, String> {
+/// The intersection of two patterns; `None` if it is empty.
+fn both<'t>(first: &'t str, second: &'t str) -> Result<Option<&'t str>, String> {
     let covers = |pattern: &str, text: &str| match (pattern.strip_suffix('*'), pattern.strip_prefix('*')) {
         (Some(prefix), _) => prefix.is_empty() || text.starts_with(prefix),
         (None, Some(suffix)) => text.ends_with(suffix),
         (None, None) => pattern == text,
     };
-    if covers(one, other) {
-        Ok(Some(other))
-    } else if covers(other, one) {
-        Ok(Some(one))
-    } else if one.contains('*') && other.contains('*') {
-        Err(format!("'{one}' and '{other}' together have no counterpart"))
+    if covers(first, second) {
+        Ok(Some(second))
+    } else if covers(second, first) {
+        Ok(Some(first))
+    } else if first.contains('*') && second.contains('*') {
+        Err(format!("'{first}' and '{second}' together have no counterpart"))
     } else {
         Ok(None)
     }
