@@ -6,7 +6,7 @@ use starling_proto::mesh::v1::QuotaCount;
 use crate::meter::Meter;
 
 /// A key may have this many free retries for each of its requests in a window, and [`FIRST_FREE_RETRIES`] more. The calling
-/// node says what is a retry, and it could lie.
+/// node marks a request as a retry, and it could lie.
 const FREE_RETRIES_PER_REQUEST: u64 = 4;
 const FIRST_FREE_RETRIES: u64 = 16;
 
@@ -24,11 +24,11 @@ impl From<Count> for QuotaCount {
     }
 }
 
-/// A limit has up to 100,000 of these, so they are kept small.
+/// The state of one key. A limit has up to 100,000 counters, so this type is kept small.
 #[derive(Debug, Default)]
 pub(crate) struct Counter {
     pub(crate) meter: Option<Box<Meter>>,
-    /// Counts of this window, and those of the next one from nodes whose clock is ahead. Sorted, and without `unreported`.
+    /// Counts of this window, and of the next window from nodes whose clock is ahead. Sorted, and without `unreported`.
     pub(crate) counts: Box<[Count]>,
     /// Requests of this node since its count was last updated.
     pub(crate) unreported: u64,
@@ -57,8 +57,8 @@ impl Counter {
     /// All counts, with the current one of this node.
     pub(crate) fn current_counts(&self, this: NodeId, window_end: u64) -> impl Iterator<Item = Count> {
         let is_own = move |count: &Count| (count.node, count.window_end) == (this, window_end);
-        let own = self.counts.iter().copied().find(is_own).map_or(0, |count| count.used) + self.unreported;
-        let own = (own > 0).then_some(Count { node: this, window_end, used: own });
+        let used = self.counts.iter().copied().find(is_own).map_or(0, |count| count.used) + self.unreported;
+        let own = (used > 0).then_some(Count { node: this, window_end, used });
         self.counts.iter().copied().filter(move |count| !is_own(count)).chain(own)
     }
 

@@ -15,13 +15,13 @@ use crate::key::{self, ALL, MISSING};
 use crate::meter::{Meter, Remote, STEPS_PER_SECOND, Source};
 use crate::terms::{Terms, is_urgent, reported_demand};
 
-/// Maximum number of keys of one limit on a node. Beyond it, those that have used the least are forgotten.
+/// Maximum number of keys of one limit on a node. Beyond it, the least used keys are forgotten.
 pub const MAX_COUNTERS: usize = 100_000;
-/// Number of keys that then stay, so that the search for the least used ones is rare.
+/// Number of keys that are kept after [`MAX_COUNTERS`] was exceeded, so that the search for the least used keys is rare.
 const KEPT_COUNTERS: usize = MAX_COUNTERS / 10 * 9;
 /// Maximum number of counts of one limit: keys times nodes, 32 bytes each. Further ones of other nodes are dropped.
 const MAX_COUNTS: usize = 1_000_000;
-/// The same for one key: the nodes that have served it in one window.
+/// Maximum number of counts of one key: the nodes that have served it in one window.
 const MAX_COUNTS_PER_KEY: usize = 10_000;
 /// Maximum number of counts in one entry of a report, about 35 bytes each.
 const MAX_COUNTS_PER_PART: usize = 512;
@@ -74,11 +74,11 @@ impl Group {
     }
 }
 
-/// What a limit says about a request.
+/// The decision of one limit on a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Admit(Source),
-    /// The amount has a rest, but this node has used its share of it until the next reports.
+    /// Part of the amount is left, but this node has used its share of it until the next reports.
     Wait,
     Refuse,
 }
@@ -98,7 +98,7 @@ pub(crate) struct Counters {
     by_service: IndexMap<ServiceName, Slot>,
     /// The keys that have a meter.
     active: Vec<u64>,
-    /// Number of entries in all `Counter::counts`, about.
+    /// Approximate number of entries in all `Counter::counts`.
     counts: usize,
     /// Time of the last search for keys to forget, in Unix seconds.
     last_sweep: u64,
@@ -131,7 +131,7 @@ impl Counters {
         &self.terms.limit
     }
 
-    /// Takes a new version of the same limit. It applies at once to what was used.
+    /// Takes a new version of the same limit. It applies at once, and earlier requests still count.
     pub(crate) fn set_limit(&mut self, limit: Arc<Limit>, group: &Group) {
         self.terms.limit = limit;
         self.by_key.iter_mut().for_each(|(key, counter)| self.terms.plan(*key, counter, group));
@@ -151,7 +151,7 @@ impl Counters {
         Slot(self.by_key.insert_full(key, Counter::default()).0)
     }
 
-    /// The same for a calling service, in a limit that counts by caller alone.
+    /// Finds or adds the counter of a calling service, in a limit that counts by caller alone.
     #[inline]
     pub(crate) fn slot_of_service(&mut self, service: &ServiceName) -> Slot {
         self.by_service.get(service).copied().unwrap_or_else(|| self.add_service(service))
@@ -184,7 +184,7 @@ impl Counters {
         }
     }
 
-    /// Counts a request as demand, and decides on it. `can_wait`: it will be offered again after [`Verdict::Wait`].
+    /// Counts a request as demand, and decides on it. `can_wait`: the request is offered again after [`Verdict::Wait`].
     #[inline]
     pub(crate) fn offer(&mut self, slot: Slot, hits: u64, can_wait: bool, group: &Group) -> Verdict {
         if self.by_key[slot.0].meter.is_none() {
@@ -294,11 +294,13 @@ impl Counters {
     /// Begins the step of `group`, `steps` after the last one. Returns whether a report is urgent.
     pub(crate) fn advance(&mut self, steps: u64, group: &Group) -> bool {
         self.follow_window(group);
+
         let part = self.terms.limit.partition.part(group.reachable, group.all);
         if part < 1.0 && self.terms.part >= 1.0 {
             self.by_key.values_mut().for_each(|counter| counter.used_before_partition = counter.used);
         }
         self.terms.part = part;
+
         let max_age = 2 * QUIET_ROUNDS * group.round_steps + 3 * STEPS_PER_SECOND;
         let mut has_urgent = false;
         self.active.retain(|key| {
@@ -309,6 +311,7 @@ impl Counters {
             if meter.is_idle() && counter.unreported == 0 {
                 return false;
             }
+
             let budget = self.terms.budget(*key, counter);
             meter.plan(budget, group.reachable, group.report_delay);
             has_urgent |= is_urgent(budget, &meter, group);
@@ -368,7 +371,9 @@ impl Counters {
         let mut stays = stays.into_iter();
         self.by_key.retain(|_, _| stays.next() == Some(true));
         self.active.retain(|key| self.by_key.contains_key(key));
-        self.forgotten += if self.terms.limit.is_amount() { excess } else { 0 };
+        if self.terms.limit.is_amount() {
+            self.forgotten += excess;
+        }
     }
 
     /// Drops the rates of nodes that are unreachable or have restarted. Their counts stay.
@@ -411,6 +416,7 @@ impl Counters {
             *own += added;
             counts.push(QuotaCount { node: Bytes::new(), window_end, used: *own });
         }
+
         let meter = counter.meter.as_mut()?;
         meter.on_reported(demand, group.step);
         let admitted = meter.rates()[1] as f32;
@@ -445,9 +451,11 @@ impl Counters {
     /// Merges the report of a node, or saved counts. Returns false if something was dropped for lack of room.
     pub(crate) fn merge(&mut self, from: NodeId, sequence: u64, report: CounterReport, group: &Group) -> bool {
         let CounterReport { key, caller, demand, admitted, counts, last_second } = report;
-        let (current, per) = (self.terms.window_end, self.terms.limit.per);
+        let current = self.terms.window_end;
+        let per = self.terms.limit.per;
         let is_kept = |end: u64| current > 0 && (end == current || end == per.window_end(current));
         let counts: Vec<_> = counts.into_iter().filter(|count| is_kept(count.window_end) && count.used > 0).collect();
+
         // `min` and `max` ignore NaN.
         let rate = |rate: f32| f64::from(rate.max(0.0)).min(MAX_REPORTED as f64);
         let remote = demand.map(|demand| Remote {
@@ -461,11 +469,12 @@ impl Counters {
         if counts.is_empty() && remote.is_none_or(|remote| remote.demand == 0.0) && !self.by_key.contains_key(&key) {
             return true;
         }
+
         let mut room = MAX_COUNTS.saturating_sub(self.counts);
-        let caller = || if caller.len() <= MAX_CALLER_BYTES { caller } else { String::new() };
-        let slot = self.slot(key, caller);
+        let slot = self.slot(key, || if caller.len() <= MAX_CALLER_BYTES { caller } else { String::new() });
         let counter = &mut self.by_key[slot.0];
-        let (before, mut is_complete) = (counter.counts.len(), true);
+        let before = counter.counts.len();
+        let mut is_complete = true;
         for QuotaCount { node, window_end, used } in counts {
             let Ok(node) = (if node.is_empty() { Ok(from) } else { NodeId::try_from(&node[..]) }) else { continue };
             if (room == 0 || counter.counts.len() >= MAX_COUNTS_PER_KEY) && counter.position(node, window_end).is_err()
@@ -473,18 +482,21 @@ impl Counters {
                 is_complete = false;
                 continue;
             }
+
             let known = counter.count_mut(node, window_end);
             let added = used.min(MAX_REPORTED).saturating_sub(*known);
             room = room.saturating_sub((*known == 0).into());
             *known += added;
-            counter.used += if window_end == current { added } else { 0 };
+            if window_end == current {
+                counter.used += added;
+            }
         }
         self.counts += counter.counts.len() - before;
 
         // The demand for an amount matters only where it is being used, and the meters of all other keys would fill the memory.
         let needs_meter =
             !self.terms.limit.is_amount() || self.by_key[slot.0].meter.is_some() || self.active.len() < MAX_WATCHED;
-        if let Some(remote) = remote.filter(|_| needs_meter) {
+        if needs_meter && let Some(remote) = remote {
             self.activate(slot, group);
             if let Some(meter) = &mut self.by_key[slot.0].meter {
                 meter.on_report(remote);
@@ -498,17 +510,20 @@ impl Counters {
         self.by_key.values_mut().for_each(|counter| counter.used_before_partition = counter.used);
     }
 
-    /// The busiest keys of those with these names, or of all, and the figures of each node.
+    /// The busiest keys, and the usage of each node. `names` restricts the keys, unless it is empty.
     #[allow(clippy::cast_possible_truncation, reason = "24 bits are enough for a rate")]
     pub(crate) fn usage(&self, names: &[String], name_of: impl Fn(NodeId) -> String, group: &Group) -> LimitUsage {
-        let (Terms { limit, part, window_end }, mut nodes) = (&self.terms, BTreeMap::<NodeId, (f64, u64)>::new());
+        let Terms { limit, part, window_end } = &self.terms;
+        let mut nodes = BTreeMap::<NodeId, (f64, u64)>::new();
         let mut counters = Vec::new();
         for (key, counter) in self.by_key.iter().filter(|(_, counter)| counter.meter.is_some() || counter.used > 0) {
             if !names.is_empty() && *key != ALL && !names.contains(&key::name(*key, self.caller(*key))) {
                 continue;
             }
+
             let [demand, admitted, refused] = counter.meter.as_ref().map_or([0.0; 3], |meter| meter.rates());
-            let remotes = counter.meter.iter().flat_map(|meter| meter.remotes()).map(|one| (one.node, one.demand));
+            let remotes =
+                counter.meter.iter().flat_map(|meter| meter.remotes()).map(|remote| (remote.node, remote.demand));
             for (node, demand) in remotes.chain((demand > 0.0).then_some((group.this, demand))) {
                 nodes.entry(node).or_default().0 += demand;
             }
@@ -516,7 +531,9 @@ impl Counters {
             {
                 nodes.entry(count.node).or_default().1 += count.used;
             }
-            let (admitted, refused) = (admitted as f32, refused as f32);
+
+            let admitted = admitted as f32;
+            let refused = refused as f32;
             let requests = limit.has_override(*key).then(|| limit.allotment(*key).requests);
             counters.push(CounterUsage {
                 key: *key,
@@ -527,6 +544,7 @@ impl Counters {
                 requests,
             });
         }
+
         let all_counters = counters.len() as u64;
         counters
             .sort_by(|a, b| b.used.cmp(&a.used).then((b.admitted + b.refused).total_cmp(&(a.admitted + a.refused))));
@@ -534,6 +552,7 @@ impl Counters {
         for counter in &mut counters {
             counter.name = key::name(counter.key, self.caller(counter.key));
         }
+
         let node = |(node, (demand, used)): (NodeId, (f64, u64))| NodeUsage {
             name: name_of(node),
             demand: demand as f32,

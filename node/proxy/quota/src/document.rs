@@ -32,7 +32,7 @@ const MAX_NAME: usize = 120;
 pub struct QuotaBody {
     /// Version of the format.
     pub api_version: String,
-    /// Random key of the hash that turns values into keys. All versions of a document have the same.
+    /// Random key of the hash that turns values into keys. All versions of a document have the same secret.
     pub secret: [u8; 16],
     /// As the administrator wrote it.
     pub spec: Value,
@@ -120,11 +120,11 @@ pub struct Quota {
     pub limits: Vec<Arc<Limit>>,
     /// Valid values that probably mean something else.
     pub warnings: Vec<Finding>,
-    /// It has `overrides`, `burst` or `headers`, which earlier versions cannot read.
+    /// The document has `overrides`, `burst` or `headers`, which earlier versions cannot read.
     pub has_plans: bool,
 }
 
-/// What a limit allows one key.
+/// The requests that a limit allows one key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Allotment {
     /// Number of requests in each period.
@@ -134,7 +134,7 @@ pub struct Allotment {
 }
 
 impl Allotment {
-    /// That of an exempt key.
+    /// The allotment of an exempt key.
     pub const UNLIMITED: Self = Self { requests: u64::MAX, burst: u64::MAX };
 }
 
@@ -149,7 +149,7 @@ pub struct Limit {
     pub name: String,
     /// Number of requests in each period, for a key without an override.
     pub requests: u64,
-    /// The burst of such a key.
+    /// The burst of a key without an override.
     pub burst: u64,
     /// The period.
     pub per: Per,
@@ -189,7 +189,10 @@ impl Quota {
                 "write limits: [{ requests: 100, per: second }]",
             )]);
         }
-        let (mut limits, mut errors, mut warnings) = (Vec::<Arc<Limit>>::new(), Vec::new(), Vec::new());
+
+        let mut limits = Vec::<Arc<Limit>>::new();
+        let mut errors = Vec::new();
+        let mut warnings = Vec::new();
         for (index, written) in spec.limits.iter().enumerate() {
             let mut reader = LimitReader { index, errors: &mut errors, warnings: &mut warnings };
             let Allotment { requests, burst } =
@@ -229,12 +232,12 @@ impl Quota {
 }
 
 impl Limit {
-    /// Is it no rate?
+    /// Whether the limit is an amount per window, and not a rate per second.
     pub fn is_amount(&self) -> bool {
         self.per != Per::Second
     }
 
-    /// What it allows a key.
+    /// The override of a key, or else the numbers of the limit itself.
     #[inline]
     pub(crate) fn allotment(&self, key: u64) -> Allotment {
         self.overrides.get(&key).copied().unwrap_or(Allotment { requests: self.requests, burst: self.burst })
@@ -252,19 +255,19 @@ impl Limit {
         self.overrides.contains_key(&key)
     }
 
-    /// Does it count by the caller alone?
+    /// Whether the limit counts by the caller alone.
     pub(crate) fn is_by_caller(&self) -> bool {
         matches!(self.by[..], [Attribute::Caller])
     }
 
-    /// Does it count by something that only gateways send?
+    /// Whether the limit counts by an attribute that only gateways send.
     pub fn is_for_gateways(&self) -> bool {
         self.by.iter().any(|attribute| matches!(attribute, Attribute::Descriptor(_)))
     }
 
     /// The name of a value in `starling usage`; `None` unless the limit counts by one attribute that is not the caller.
     pub fn key_name(&self, value: &str) -> Option<String> {
-        let is_single = matches!(&self.by[..], [one] if *one != Attribute::Caller);
+        let is_single = matches!(&self.by[..], [attribute] if *attribute != Attribute::Caller);
         is_single.then(|| key::name(self.key(|_| value.as_bytes()), ""))
     }
 
@@ -358,6 +361,7 @@ fn describe(limit: &LimitSpec, requests: u64, by: &[Attribute]) -> String {
             _ => vec![value.as_str().map_or_else(|| value.to_string(), str::to_owned)],
         }
     }
+
     let mut name = format!("{requests} per {}", limit.per);
     let conditions = |value: &Option<Value>| value.iter().flat_map(values).collect();
     let by: Vec<String> = by.iter().map(ToString::to_string).collect();
@@ -422,12 +426,13 @@ impl LimitReader<'_> {
         let entries = match value {
             None => return Vec::new(),
             Some(Value::Array(entries)) => &entries[..],
-            Some(one) => std::slice::from_ref(one),
+            Some(entry) => std::slice::from_ref(entry),
         };
         if !(1..=MAX_ATTRIBUTES).contains(&entries.len()) {
             self.error("by", format!("it has {} entries, not 1 to {MAX_ATTRIBUTES}", entries.len()), "");
             return Vec::new();
         }
+
         let no_text = || ("this is no text".to_owned(), "write caller, or \"header:NAME\" in quotes".to_owned());
         let mut attributes = Vec::new();
         for entry in entries {
@@ -436,6 +441,7 @@ impl LimitReader<'_> {
                 Err((cause, hint)) => self.error("by", cause, hint),
             }
         }
+
         if let Some(key) = attributes.iter().find(|attribute| matches!(attribute, Attribute::Descriptor(_))) {
             let cause = format!("only gateways send '{key}', so requests in the mesh do not count");
             self.warning("by", cause, format!("for a header, write \"header:{key}\""));
@@ -446,7 +452,11 @@ impl LimitReader<'_> {
     fn selector(&mut self, namespace: &str, limit: &LimitSpec) -> Option<RequestSelector> {
         let conditions = [("from", &limit.from), ("to", &limit.to)].into_iter();
         let rule: Map<_, _> = conditions.filter_map(|(key, value)| Some((key.to_owned(), value.clone()?))).collect();
-        let (selector, problems) = (!rule.is_empty()).then(|| read_selector(namespace, &rule.into()))?;
+        if rule.is_empty() {
+            return None;
+        }
+
+        let (selector, problems) = read_selector(namespace, &rule.into());
         for found in problems {
             if found.effect == Effect::Suspicious {
                 self.warning(&found.key, found.cause, found.hint);

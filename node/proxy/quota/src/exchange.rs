@@ -1,4 +1,4 @@
-//! The exchange of reports between the nodes that enforce a quota or keep its counts: what each gets, and when.
+//! The exchange of reports between the nodes that enforce a quota or keep its counts: their content and timing.
 
 mod circle;
 mod reports;
@@ -32,11 +32,11 @@ const MAX_IN_FLIGHT: usize = 32;
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 /// A node that enforces a quota without offering the service sends a report at least this often.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// Such a node no longer counts if it is reachable and has sent no report for this long.
+/// A node that does not offer the service no longer counts if it is reachable and has sent no report for this long.
 const UNLISTED_TIMEOUT: Duration = Duration::from_secs(15);
 /// Interval at which a node that serves a gateway looks for others that do. Multiplied by the size factor.
 const ANNOUNCE_INTERVAL: Duration = Duration::from_mins(1);
-/// Maximum number of those announcements in one round. Each may need a new connection.
+/// Maximum number of gateway announcements in one round. Each may need a new connection.
 const MAX_ANNOUNCEMENTS: usize = 8;
 const MAX_REPORT_DELAY: Duration = Duration::from_secs(1);
 
@@ -49,7 +49,7 @@ pub struct Member {
     pub generation: Generation,
     /// The services that its certificate names.
     pub may_run: ServicePatterns,
-    /// The services with a quota that it offers, or whose routes lead to it.
+    /// The services with a quota that the member offers, or whose routes lead to the member.
     pub offers: BTreeSet<ServiceName>,
 }
 
@@ -128,7 +128,7 @@ impl Exchange {
         self.roles.clear();
     }
 
-    /// Does this node enforce a quota, or have counts to send? If not, it needs no tick at each step.
+    /// Whether this node enforces a quota or has counts to send. If not, it needs no tick at each step.
     pub fn is_active(&self) -> bool {
         self.circles.values().any(|circle| circle.enforcing_since.is_some() || circle.has_news())
     }
@@ -192,7 +192,7 @@ impl Exchange {
         self.members.get(&node).filter(|member| member.is_up && !is_silent)
     }
 
-    /// Finds the nodes that this one exchanges with, and tells `state` of them.
+    /// Finds the nodes that this one exchanges with, and records their number and delay in `state`.
     fn update_circle(
         &self,
         service: &ServiceName,
@@ -217,7 +217,7 @@ impl Exchange {
 
         if !lost.is_empty() {
             state.limits.iter_mut().for_each(|counters| counters.forget_rates(&lost));
-            // The last counts of a lost node may not have reached them.
+            // The last counts of a lost node may not have reached the holders.
             circle.holders.values_mut().for_each(|holder| holder.must_tell = true);
         }
 
@@ -229,7 +229,7 @@ impl Exchange {
         state.awaits_counts = circle.awaits_counts(now);
     }
 
-    /// Finds the other nodes that enforce the quota. Returns those that this one has lost.
+    /// Finds the other nodes that enforce the quota. Returns the peers that this node has lost.
     fn update_peers(
         &self,
         service: &ServiceName,
@@ -249,7 +249,7 @@ impl Exchange {
             // A node that is down keeps its part, until it has left or has returned without the service.
             let stays = self.members.contains_key(node) && reachable.is_none_or(is_enforcing);
 
-            let generation = reachable.filter(|_| stays).map(|member| member.generation);
+            let generation = if stays { reachable.map(|member| member.generation) } else { None };
             if peer.follow(generation, is_outdated, now) {
                 lost.push(*node);
             }
@@ -258,7 +258,7 @@ impl Exchange {
         lost
     }
 
-    /// A node with a part in an amount exchanges counts with its keepers, and with those that offer the service.
+    /// A node that takes part in an amount exchanges counts with the keepers, and with the nodes that offer the service.
     fn update_holders(
         &self,
         service: &ServiceName,
@@ -273,9 +273,11 @@ impl Exchange {
         let takes_part = state.has_amounts() && self.may_run(this, service) && (needs_counts || state.has_counts());
 
         let is_listed = |node: &NodeId| takes_part && (roles.keepers.contains(node) || roles.offering.contains(node));
-        for node in roles.keepers.iter().chain(&roles.offering).filter(|_| takes_part) {
-            if *node != this && !circle.peers.contains_key(node) {
-                circle.holders.entry(*node).or_default();
+        if takes_part {
+            for node in roles.keepers.iter().chain(&roles.offering) {
+                if *node != this && !circle.peers.contains_key(node) {
+                    circle.holders.entry(*node).or_default();
+                }
             }
         }
 
@@ -294,7 +296,7 @@ impl Exchange {
         self.members.get(&node).is_some_and(|member| member.may_run.matches(service))
     }
 
-    /// Adds the report that all partners get, and the counts that single ones need.
+    /// Adds the report that all partners get, and the counts that individual partners need.
     fn report(
         &self,
         header: &QuotaReport,
@@ -305,7 +307,8 @@ impl Exchange {
         outbox: &mut Outbox,
     ) {
         let report = due_counters(header, state, is_regular);
-        let has_counts = report.limits.iter().flat_map(|limit| &limit.counters).any(|one| !one.counts.is_empty());
+        let has_counts =
+            report.limits.iter().flat_map(|limit| &limit.counters).any(|counter| !counter.counts.is_empty());
         let needs_keep_alive =
             header.is_unlisted && circle.last_report.is_none_or(|last| now >= last + KEEP_ALIVE_INTERVAL);
         let report = (!report.limits.is_empty() || needs_keep_alive).then(|| Bytes::from(report.encode_to_vec()));
@@ -322,7 +325,10 @@ impl Exchange {
         for (node, partner, gets_report) in peers.chain(holders) {
             if partner.is_reachable() {
                 let counts = partner.next_counts(header, state, |of| of == node || !reachable.contains(&of));
-                for report in report.clone().filter(|_| gets_report).into_iter().chain(counts) {
+                if gets_report && let Some(report) = &report {
+                    outbox.entry(node).or_default().push(report.clone());
+                }
+                for report in counts {
                     outbox.entry(node).or_default().push(report);
                 }
             } else if is_regular && self.may_probe(node) {
@@ -337,7 +343,7 @@ impl Exchange {
             && self.links.get(&node).is_some_and(|link| link.in_flight == 0)
     }
 
-    /// Nodes that only serve gateways are not in the catalog. Each tells all members that may be such a node.
+    /// Nodes that only serve gateways are not in the catalog. Each announces itself to all members that may be such a node.
     fn announce(
         &self,
         service: &ServiceName,
@@ -350,6 +356,7 @@ impl Exchange {
         let interval = ANNOUNCE_INTERVAL
             * starling_proto::size_factor(self.members.values().filter(|member| member.is_up).count());
         circle.announced.retain(|node, at| now < *at + interval && is_up(node));
+
         let is_new = |node: &NodeId| {
             *node != self.quotas.this() && !circle.peers.contains_key(node) && !circle.announced.contains_key(node)
         };
@@ -376,10 +383,11 @@ impl Exchange {
                     size <= MAX_MESSAGE_BYTES
                 };
                 let count = waiting.iter().take_while(fits).count().max(1);
-                messages
-                    .push((node, QuotaReports { reports: waiting.drain(..count).collect() }.encode_to_vec().into()));
+                let message = QuotaReports { reports: waiting.drain(..count).collect() };
+                messages.push((node, message.encode_to_vec().into()));
                 link.in_flight += 1;
             }
+
             if !waiting.is_empty() {
                 self.on_lost(node);
             }
@@ -392,12 +400,15 @@ impl Exchange {
         let Some(link) = self.links.get_mut(&node) else { return };
         link.in_flight = link.in_flight.saturating_sub(1);
         match round_trip {
-            Some(time) => (link.silent_since, link.round_trip) = (None, time.max((7 * link.round_trip + time) / 8)),
+            Some(time) => {
+                link.silent_since = None;
+                link.round_trip = time.max((7 * link.round_trip + time) / 8);
+            }
             None => self.on_lost(node),
         }
     }
 
-    /// A count is sent only when it changes, so all are sent again.
+    /// A count is sent only when it changes, so after a lost message all counts are sent again.
     fn on_lost(&mut self, node: NodeId) {
         for circle in self.circles.values_mut() {
             circle.announced.remove(&node);
@@ -419,8 +430,12 @@ impl Exchange {
     fn merge(&mut self, from: NodeId, report: Bytes, now: Instant) -> Result<(), RejectedReport> {
         let report = QuotaReport::decode(report).map_err(|_| RejectedReport::Malformed)?;
         let service = ServiceName::from_path(&report.service).map_err(|_| RejectedReport::Malformed)?;
+
         // The sender gets a request for its counts when it becomes a peer.
-        let Some(member) = self.members.get(&from).filter(|_| from != self.quotas.this()) else { return Ok(()) };
+        let Some(member) = self.members.get(&from) else { return Ok(()) };
+        if from == self.quotas.this() {
+            return Ok(());
+        }
         if !member.may_run.matches(&service) {
             return Err(RejectedReport::NotAllowed);
         }
@@ -435,7 +450,9 @@ impl Exchange {
         }
         if let Some(partner) = circle.partner(from) {
             partner.must_tell |= report.wants_counts;
-            partner.asked.take_if(|_| report.ends_counts);
+            if report.ends_counts {
+                partner.asked = None;
+            }
         }
 
         let state = &mut *quota.lock();
@@ -445,7 +462,8 @@ impl Exchange {
                 continue;
             };
             for counter in reported {
-                let counter = CounterReport { demand: counter.demand.filter(|_| is_enforcing), ..counter };
+                let demand = if is_enforcing { counter.demand } else { None };
+                let counter = CounterReport { demand, ..counter };
                 is_complete &= counters.merge(from, report.sequence, counter, &state.group);
             }
         }
@@ -453,7 +471,7 @@ impl Exchange {
     }
 }
 
-/// Has a node that the catalog does not list reported lately?
+/// Whether a node that the catalog does not list has reported within [`UNLISTED_TIMEOUT`].
 fn was_heard(partner: &Partner, now: Instant) -> bool {
     partner.unlisted.is_some_and(|heard| now < heard + UNLISTED_TIMEOUT)
 }

@@ -71,7 +71,7 @@ impl State {
         claims
     }
 
-    /// Counts what a gateway has already served, whatever is left. Returns a refusal if it was too much.
+    /// Counts requests that a gateway has already served, even beyond the limit. Returns a refusal if they exceeded it.
     fn charge_report<'c>(&mut self, claim: &'c Claim) -> Option<(&'c Claim, Status)> {
         let Claim { limit, slot, hits, .. } = *claim;
         let counters = &mut self.limits[limit];
@@ -119,26 +119,34 @@ fn gateway_keys(limit: &Limit, descriptors: &[Descriptor<'_>]) -> Vec<GatewayKey
         let entries = descriptors.iter().flat_map(|descriptor| &descriptor.entries);
         let value =
             |attribute: Attribute| entries.clone().find(|(key, _)| attribute.is_named(key)).map(|entry| entry.1);
-        let (service, nobody) = (value(Attribute::Caller).and_then(service_of), ServicePatterns::default());
+        let service = value(Attribute::Caller).and_then(service_of);
+        let nobody = ServicePatterns::default();
         let caller = service.as_ref().map_or(Caller::AnyOf(&nobody), Caller::Service);
         let method = value(Attribute::Method).and_then(|method| str::from_utf8(method).ok()).unwrap_or_default();
         let target = value(Attribute::Path);
         let request = starling_policy::Request { caller, http: Some((method, target.and_then(comparable))), port: 0 };
         selector.matches_caller(caller) && selector.matches_operation(&request, target.unwrap_or_default())
     });
+    if !is_selected {
+        return Vec::new();
+    }
+
     let mut keys: Vec<GatewayKey> = Vec::new();
-    for (position, Descriptor { entries, hits }) in descriptors.iter().enumerate().filter(|_| is_selected) {
+    for (position, Descriptor { entries, hits }) in descriptors.iter().enumerate() {
         let value =
             |attribute: &Attribute| entries.iter().find(|(key, _)| attribute.is_named(key)).map(|entry| entry.1);
-        let has_same_keys = entries.len() == limit.by.len() && limit.by.iter().all(|one| value(one).is_some());
+        let has_same_keys =
+            entries.len() == limit.by.len() && limit.by.iter().all(|attribute| value(attribute).is_some());
         if !has_same_keys && !limit.by.is_empty() {
             continue;
         }
+
         let service = value(&Attribute::Caller).and_then(service_of);
         let key = limit.key(|attribute| match (attribute, &service) {
             (Attribute::Caller, Some(service)) => service.path().as_bytes(),
             _ => value(attribute).unwrap_or_default(),
         });
+
         let index = keys.iter().position(|known| known.key == key).unwrap_or_else(|| {
             let caller = service.as_ref().map(ToString::to_string).unwrap_or_default();
             keys.push(GatewayKey { key, hits: 0, caller, positions: Vec::new() });

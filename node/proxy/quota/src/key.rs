@@ -45,24 +45,31 @@ impl Attribute {
     pub(crate) fn parse(text: &str) -> Result<Self, (String, String)> {
         let unknown = |hint: String| Err((format!("{} is nothing to count by", shown(text)), hint));
         let is_word = |byte: u8| byte.is_ascii_alphanumeric() || b"_-.".contains(&byte);
-        match (text, text.strip_prefix("header:")) {
-            _ if text.len() > MAX_NAME_BYTES => unknown(format!("the limit is {MAX_NAME_BYTES} bytes")),
-            ("caller", _) => Ok(Self::Caller),
-            ("method", _) => Ok(Self::Method),
-            ("path", _) => Ok(Self::Path),
-            ("remote_address", _) => Ok(Self::RemoteAddress),
-            (_, Some(name)) => match HeaderName::try_from(name.trim()) {
+        if text.len() > MAX_NAME_BYTES {
+            return unknown(format!("the limit is {MAX_NAME_BYTES} bytes"));
+        }
+
+        match text {
+            "caller" => return Ok(Self::Caller),
+            "method" => return Ok(Self::Method),
+            "path" => return Ok(Self::Path),
+            "remote_address" => return Ok(Self::RemoteAddress),
+            _ => {}
+        }
+        if let Some(name) = text.strip_prefix("header:") {
+            return match HeaderName::try_from(name.trim()) {
                 Ok(name) => Ok(Self::Header(name.as_str().to_owned())),
                 Err(_) => unknown("write \"header:NAME\"".to_owned()),
-            },
-            _ if let Some(meant) = nearest(&text.to_ascii_lowercase(), BUILT_IN) => {
-                unknown(format!("did you mean {meant}?"))
-            }
-            _ if text.is_empty() || !text.bytes().all(is_word) => {
-                unknown(format!("write \"header:NAME\" or one of {}", BUILT_IN.join(", ")))
-            }
-            _ => Ok(Self::Descriptor(text.to_owned())),
+            };
         }
+
+        if let Some(meant) = nearest(&text.to_ascii_lowercase(), BUILT_IN) {
+            return unknown(format!("did you mean {meant}?"));
+        }
+        if text.is_empty() || !text.bytes().all(is_word) {
+            return unknown(format!("write \"header:NAME\" or one of {}", BUILT_IN.join(", ")));
+        }
+        Ok(Self::Descriptor(text.to_owned()))
     }
 
     /// Is this the key of an entry in a descriptor?
@@ -124,7 +131,7 @@ fn host(authority: &[u8]) -> &[u8] {
 /// An IPv4 address, or the /64 of an IPv6 address: a client can choose any address in it.
 fn network(text: &[u8]) -> Option<Vec<u8>> {
     let text = str::from_utf8(text).ok()?;
-    let address = text.trim_matches(['[', ']']).parse().or_else(|_| text.parse().map(|with: SocketAddr| with.ip()));
+    let address = text.trim_matches(['[', ']']).parse().or_else(|_| text.parse().map(|socket: SocketAddr| socket.ip()));
     Some(match IpAddr::to_canonical(&address.ok()?) {
         IpAddr::V4(address) => address.octets().to_vec(),
         IpAddr::V6(address) => address.octets()[..8].to_vec(),
@@ -161,8 +168,8 @@ pub(crate) struct RepeatedHeader;
 
 /// The value of a header; empty if it is missing. All spellings that a server may read as `name` count.
 pub(crate) fn header<'h>(headers: &'h HeaderList, name: &str) -> Result<&'h [u8], RepeatedHeader> {
-    let is_it = |field: &Field<'_>| header_name::is_alike(field.name(), name.as_bytes());
-    let mut values = headers.iter().filter(is_it).map(Field::value);
+    let has_name = |field: &Field<'_>| header_name::is_alike(field.name(), name.as_bytes());
+    let mut values = headers.iter().filter(has_name).map(Field::value);
     let first = values.next().unwrap_or_default();
     if values.all(|value| value == first) { Ok(first) } else { Err(RepeatedHeader) }
 }

@@ -1,4 +1,4 @@
-//! Quotas: one rate limit or amount for all instances of a service. Each node decides alone, from its own figures and the
+//! Quotas: one rate limit or amount for all instances of a service. Each node decides alone, from its own counts and the
 //! last reports of the others. No I/O and no clock: times and the random seed are parameters.
 //!
 //! - [`Quota`]: the signed document, with its [`Limit`]s

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use starling_proto::NodeId;
 
-/// Interval at which a node computes its odds and its allowance.
+/// Interval at which a node computes its admission probability (`odds`) and its allowance.
 pub const STEP: Duration = Duration::from_millis(50);
 pub(crate) const STEPS_PER_SECOND: u64 = 20;
 const STEP_SECONDS: f64 = 0.05;
@@ -20,7 +20,7 @@ const HALF_SECOND: usize = 10;
 /// Weight of the difference between the limit and the admitted rate in the odds. It makes up for what the guard of some
 /// nodes refuses while a load balancer moves the demand.
 const MAX_GAIN: f64 = 3.0;
-/// With slower reports than this, in seconds, the gain falls towards 1: old figures would make it overshoot.
+/// With slower reports than this, in seconds, the gain falls towards 1: old reports would make it overshoot.
 const FULL_GAIN_DELAY: f64 = 0.2;
 /// Steps after which all nodes know a demand, however slow the network is: 0.7 s.
 const MAX_NEWS_STEPS: usize = 14;
@@ -32,12 +32,13 @@ const PAST_STEPS: usize = 2 * HALF_SECOND - 1;
 const IDLE_STEPS: u64 = 8 * STEPS_PER_SECOND;
 /// A few nodes admit at most this much more than a rate limit, on average over a minute.
 const MAX_MINUTE_FACTOR: f64 = 1.03;
-/// The same for many nodes, without the excess of their worst second.
+/// Many nodes admit at most this much more than a rate limit, without the excess of their worst second.
 const STEADY_FACTOR: f64 = 1.01;
 
 /// Maximum number of requests that `nodes` nodes admit in a second, at a rate limit of `limit`.
 pub fn max_per_second(limit: u64, nodes: usize) -> f64 {
-    let (limit, nodes) = (limit as f64, nodes as f64);
+    let limit = limit as f64;
+    let nodes = nodes as f64;
     (limit + 6.0 * (nodes * limit / 2.0).sqrt() + 2.0 * nodes).min(nodes * limit)
 }
 
@@ -81,11 +82,11 @@ pub(crate) struct Remote {
     pub(crate) node: NodeId,
     pub(crate) demand: f64,
     pub(crate) admitted: f64,
-    /// Its requests in the last second, refused ones included.
+    /// The node's requests in the last second, refused ones included.
     pub(crate) last_second: f64,
     /// Orders the reports of one node: they can overtake each other.
     pub(crate) sequence: u64,
-    /// The step in which it arrived.
+    /// The step in which the report arrived.
     pub(crate) step: u64,
 }
 
@@ -103,17 +104,19 @@ pub(crate) struct Meter {
     past_reported: [f32; MAX_NEWS_STEPS],
     idle_steps: u64,
     remotes: Vec<Remote>,
+    /// Probability that a request is admitted.
     odds: f64,
-    /// Each request adds the odds, and passes if that makes 1.
+    /// Each request adds `odds` to the credit, and passes if the credit reaches 1.
     credit: f64,
     /// Requests that may still be admitted in this step.
     allowance: u64,
     /// Further requests of an amount that may be admitted in this step because they cannot wait.
     margin: u64,
-    /// This node's part of the reserve for a burst, and what is used of it.
+    /// This node's part of the reserve for a burst, in requests.
     reserve: f64,
+    /// The used part of `reserve`.
     spent: f64,
-    /// The part of that use that each step gives back.
+    /// The amount by which each step lowers `spent`.
     refill: f64,
     /// The demand has risen or fallen suddenly, and the others do not know it.
     has_jumped: bool,
@@ -121,7 +124,7 @@ pub(crate) struct Meter {
     reported_step: u64,
 }
 
-/// What an admitted request is taken from.
+/// The budget that an admitted request is charged to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Source {
     Allowance,
@@ -182,10 +185,12 @@ impl Meter {
         let StepCounts { arrived, admitted, refused } = std::mem::take(&mut self.current);
         self.idle_steps = if arrived == 0 { self.idle_steps.saturating_add(steps) } else { 0 };
         self.spent = (self.spent - self.refill * steps as f64).max(0.0);
+
         let [arrived, admitted, refused] = [arrived, admitted, refused].map(|count| count as f64 / steps as f64);
         for _ in 0..steps.min(IDLE_STEPS) {
             push(&mut self.past_arrived, arrived as f32);
             push(&mut self.past_admitted, admitted as f32);
+
             // Requests that catch up after a pause fill the short period, but not the long one.
             let periods = [JUMP_STEPS, HALF_SECOND];
             if periods.iter().all(|steps| self.exceeds_usual(*steps))
@@ -194,23 +199,27 @@ impl Meter {
                 self.demand = sum(&self.past_arrived[..JUMP_STEPS]) / (JUMP_STEPS as f64 * STEP_SECONDS);
                 self.has_jumped = true;
             }
+
             self.demand += arrived - self.demand * STEP_SECONDS;
             self.admitted += (admitted - self.admitted * STEP_SECONDS) / AVERAGE_SECONDS;
             self.refused += (refused - self.refused * STEP_SECONDS) / AVERAGE_SECONDS;
             push(&mut self.past_reported, self.reported_demand as f32);
         }
+
         if self.idle_steps >= IDLE_STEPS {
-            (self.demand, self.admitted, self.refused) = (0.0, 0.0, 0.0);
+            self.demand = 0.0;
+            self.admitted = 0.0;
+            self.refused = 0.0;
         }
     }
 
-    /// Had the last steps more requests than chance explains?
+    /// Whether the last steps had more requests than chance explains.
     fn exceeds_usual(&self, steps: usize) -> bool {
         let usual = self.demand * steps as f64 * STEP_SECONDS;
         sum(&self.past_arrived[..steps]) > usual + 4.0 * usual.sqrt() + 3.0
     }
 
-    /// Had the last steps a small part of the usual requests, and fewer than chance explains?
+    /// Whether the last steps had a small part of the usual requests, and fewer than chance explains.
     fn falls_short_of_usual(&self, steps: usize) -> bool {
         let usual = self.demand * steps as f64 * STEP_SECONDS;
         sum(&self.past_arrived[..steps]) < (usual - 4.0 * usual.sqrt() - 3.0).min(usual * DROP_PART)
@@ -280,7 +289,8 @@ impl Meter {
         sum(&self.past_arrived)
     }
 
-    /// The same for all nodes. A batch looks like a rush until it ends, so only this shows that a rate is exceeded.
+    /// Requests at all nodes in the last second. A batch looks like a rush until it ends, so only this shows that a
+    /// rate is exceeded.
     pub(crate) fn total_last_second(&self) -> f64 {
         self.last_second() + self.remotes.iter().map(|remote| remote.last_second).sum::<f64>()
     }
@@ -294,7 +304,7 @@ impl Meter {
         self.demand + self.remote_rates().0
     }
 
-    /// Requests that all nodes have admitted in the last second, about.
+    /// Approximate number of requests that all nodes have admitted in the last second.
     pub(crate) fn total_admitted(&self) -> f64 {
         sum(&self.past_admitted) + self.current.admitted as f64 + self.remote_rates().1
     }
@@ -314,7 +324,9 @@ impl Meter {
             (Ok(index), _) if report.sequence < self.remotes[index].sequence => {}
             (Ok(index), true) => self.remotes[index] = report,
             (Err(index), true) => self.remotes.insert(index, report),
-            (Ok(index), false) => drop(self.remotes.remove(index)),
+            (Ok(index), false) => {
+                self.remotes.remove(index);
+            }
             (Err(_), false) => {}
         }
     }
@@ -323,7 +335,7 @@ impl Meter {
         self.remotes.retain(keep);
     }
 
-    /// What is left of this node's part of the burst.
+    /// Requests left in this node's part of the burst.
     pub(crate) fn reserve_left(&self) -> u64 {
         whole(self.reserve - self.spent)
     }
@@ -338,7 +350,9 @@ impl Meter {
     }
 
     pub(crate) const fn on_reported(&mut self, demand: f64, step: u64) {
-        (self.reported_demand, self.reported_step, self.has_jumped) = (demand, step, false);
+        self.reported_demand = demand;
+        self.reported_step = step;
+        self.has_jumped = false;
     }
 
     /// No node has had a request for some seconds, and the reserve is full.

@@ -56,7 +56,7 @@ pub struct LimitMetrics {
 }
 
 impl LimitMetrics {
-    /// Has this node had requests or reports for it?
+    /// Whether this node has had requests or reports for the limit.
     pub fn is_used(&self) -> bool {
         self.counters > 0 || self.results.iter().any(|(_, count)| *count > 0)
     }
@@ -93,7 +93,10 @@ impl Quotas {
     }
 
     fn entry(&self, inner: &mut Inner, service: &ServiceName) -> Arc<ServiceQuota> {
-        let (this, seed, clock, time) = (self.this, self.seed, inner.clock, inner.clock.time(self.started).as_secs());
+        let this = self.this;
+        let seed = self.seed;
+        let clock = inner.clock;
+        let time = inner.clock.time(self.started).as_secs();
         let group = Group { this, seed, step: 0, time, reachable: 1, all: 1, round_steps: 1, report_delay: 0.0 };
         let new = || Arc::new(ServiceQuota::new(group, clock, self.started));
         Arc::clone(inner.services.entry(service.clone()).or_insert_with(new))
@@ -110,7 +113,7 @@ impl Quotas {
         services
             .iter()
             .filter(|(_, quota)| quota.has_limits())
-            .map(|(name, one)| (name.clone(), Arc::clone(one)))
+            .map(|(name, quota)| (name.clone(), Arc::clone(quota)))
             .collect()
     }
 
@@ -126,18 +129,30 @@ impl Quotas {
         let mut before = std::mem::take(&mut inner.documents);
         inner.unreadable.clear();
         for (name, read) in documents {
-            let quota = read.map_err(|problem| inner.unreadable.insert(name.clone(), problem)).ok();
-            inner.documents.extend(quota.or_else(|| before.remove(&name)).map(|quota| (name, quota)));
+            let quota = match read {
+                Ok(quota) => Some(quota),
+                Err(problem) => {
+                    inner.unreadable.insert(name.clone(), problem);
+                    before.remove(&name)
+                }
+            };
+            if let Some(quota) = quota {
+                inner.documents.insert(name, quota);
+            }
         }
+
         let mut limits: BTreeMap<_, Vec<_>> = inner.services.keys().map(|name| (name.clone(), Vec::new())).collect();
         for quota in inner.documents.values() {
             limits.entry(quota.service.clone()).or_default().extend(quota.limits.iter().cloned());
         }
+
         for (service, limits) in limits {
-            let (quota, is_mirror) = (self.entry(inner, &service), !limits.is_empty() && is_mirror(&service));
+            let quota = self.entry(inner, &service);
+            let is_mirror = !limits.is_empty() && is_mirror(&service);
             quota.lock().clock = inner.clock;
             let removed = quota.set_limits(limits, is_mirror, now);
             inner.unassigned.extend(removed.into_iter().map(|limit| (limit.limit, limit.counters)));
+
             let state = &mut *quota.lock();
             for counters in &mut state.limits {
                 let Some(counts) = inner.unassigned.remove(&counters.limit().id) else { continue };
@@ -147,6 +162,7 @@ impl Quotas {
                 counters.on_restored();
             }
         }
+
         inner.services.retain(|_, quota| quota.has_limits() || Arc::strong_count(quota) > 1);
     }
 

@@ -26,16 +26,16 @@ pub struct Request<'r> {
     pub port: u16,
     /// The port that the client called, if a route has led it to another port of the same service. Limits for either apply.
     pub routed_from: Option<u16>,
-    /// The calling node has made it for a mirror.
+    /// The calling node has made the request for a mirror.
     pub is_mirrored: bool,
-    /// The calling node has sent it before, and that attempt may have been charged.
+    /// The calling node has sent the request before, and that attempt may have been charged.
     pub is_charged: bool,
-    /// It is checked again after [`Refusal::Undecided`](crate::Refusal::Undecided).
+    /// The request is checked again after [`Refusal::Undecided`](crate::Refusal::Undecided).
     pub can_wait: bool,
 }
 
 impl Limit {
-    /// Whether it counts a request of the mesh. `request` is called only if a condition needs it.
+    /// Whether the limit counts a request of the mesh. `request` is called only if a condition needs it.
     pub fn selects<'r>(
         &self,
         caller: Caller<'_>,
@@ -62,12 +62,14 @@ impl Request<'_> {
 
     /// The counter of the request in a limit. The error is the name of a repeated header.
     pub(crate) fn slot(&self, counters: &mut Counters) -> Result<Slot, String> {
-        let key = match self.caller {
-            _ if counters.limit().by.is_empty() => key::ALL,
-            Caller::Service(service) if counters.limit().is_by_caller() => {
-                return Ok(counters.slot_of_service(service));
-            }
-            _ => self.key(counters.limit())?,
+        let key = if counters.limit().by.is_empty() {
+            key::ALL
+        } else if let Caller::Service(service) = self.caller
+            && counters.limit().is_by_caller()
+        {
+            return Ok(counters.slot_of_service(service));
+        } else {
+            self.key(counters.limit())?
         };
         Ok(counters.slot(key, || self.caller_name()))
     }

@@ -58,7 +58,7 @@ pub enum Refusal {
     Undecided,
 }
 
-/// What the limits say about a request that was charged.
+/// The result of all limits for a request that was charged.
 #[derive(Debug, Clone)]
 pub struct Receipt {
     /// The audited limit that would have refused it.
@@ -114,7 +114,7 @@ pub(crate) struct State {
     gateway_until: u64,
     /// The counters of the current request.
     charges: Vec<Charge>,
-    /// Those whose limits have headers, each with the index of its limit.
+    /// The counters of the current request whose limits have headers, each with the index of its limit.
     shown: Vec<(usize, Slot)>,
 }
 
@@ -147,13 +147,13 @@ impl ServiceQuota {
         Self { has_limits: AtomicBool::new(false), is_enforced: AtomicBool::new(false), state: Mutex::new(state) }
     }
 
-    /// If not, all requests pass.
+    /// Without limits, all requests pass.
     #[inline]
     pub fn has_limits(&self) -> bool {
         self.has_limits.load(Relaxed)
     }
 
-    /// Whether it has a limit that is not only audited.
+    /// Whether the service has a limit that is not only audited.
     pub fn is_enforced(&self) -> bool {
         self.is_enforced.load(Relaxed)
     }
@@ -162,11 +162,12 @@ impl ServiceQuota {
         self.state.lock()
     }
 
-    /// Replaces the limits. Those that continue an earlier one keep its counters. Returns the counts of the removed ones.
+    /// Replaces the limits. A limit that continues an earlier one keeps its counters. Returns the counts of removed limits.
     pub(crate) fn set_limits(&self, mut limits: Vec<Arc<Limit>>, is_mirror: bool, now: Instant) -> Vec<LimitReport> {
         // A request that one limit refuses is no demand for the next: a greedy caller takes nothing from the others.
         limits
             .sort_by_key(|limit| (limit.is_audited, limit.by.is_empty(), limit.selector.is_none(), !limit.is_amount()));
+
         let state = &mut *self.state.lock();
         state.advance(now);
 
@@ -183,17 +184,25 @@ impl ServiceQuota {
 
         state.is_mirror = is_mirror;
         self.has_limits.store(!state.limits.is_empty(), Relaxed);
-        self.is_enforced.store(state.limits.iter().any(|one| !one.limit().is_audited), Relaxed);
-        let counts = |one: &Counters| one.counted_keys().filter_map(|key| one.all_counts(key, &state.group)).collect();
-        before.iter().flatten().map(|one| LimitReport { limit: one.limit().id, counters: counts(one) }).collect()
+        self.is_enforced.store(state.limits.iter().any(|counters| !counters.limit().is_audited), Relaxed);
+
+        let counts = |counters: &Counters| {
+            counters.counted_keys().filter_map(|key| counters.all_counts(key, &state.group)).collect()
+        };
+        before
+            .iter()
+            .flatten()
+            .map(|removed| LimitReport { limit: removed.limit().id, counters: counts(removed) })
+            .collect()
     }
 
     /// Appends the counts of all limits, as an encoded `SavedQuotas`. As messages, they would take several times the memory.
     pub(crate) fn encode_counts(&self, saved: &mut Vec<u8>) {
-        let ids: Vec<_> = self.state.lock().limits.iter().map(|one| one.limit().id).collect();
+        let ids: Vec<_> = self.state.lock().limits.iter().map(|counters| counters.limit().id).collect();
         for limit in ids {
-            let is_it = |one: &&Counters| one.limit().id == limit;
-            let keys: Vec<_> = self.state.lock().limits.iter().filter(is_it).flat_map(Counters::counted_keys).collect();
+            let is_of_limit = |counters: &&Counters| counters.limit().id == limit;
+            let keys: Vec<_> =
+                self.state.lock().limits.iter().filter(is_of_limit).flat_map(Counters::counted_keys).collect();
             if keys.is_empty() {
                 continue;
             }
@@ -202,7 +211,7 @@ impl ServiceQuota {
             let mut report = LimitReport { limit, counters: Vec::new() }.encode_to_vec();
             for keys in keys.chunks(KEYS_PER_LOCK) {
                 let state = self.state.lock();
-                let of_limit = state.limits.iter().find(is_it);
+                let of_limit = state.limits.iter().find(is_of_limit);
                 let counters = keys.iter().filter_map(|key| of_limit?.all_counts(*key, &state.group)).collect();
                 MutexGuard::unlock_fair(state);
 
@@ -216,7 +225,9 @@ impl ServiceQuota {
     pub fn usage(&self, keys: &[String], name_of: impl Fn(NodeId) -> String, now: Instant) -> QuotaUsage {
         let state = &mut *self.state.lock();
         state.advance(now);
-        QuotaUsage { limits: state.limits.iter().map(|one| one.usage(keys, &name_of, &state.group)).collect() }
+        QuotaUsage {
+            limits: state.limits.iter().map(|counters| counters.usage(keys, &name_of, &state.group)).collect(),
+        }
     }
 
     /// Decides on a request of the mesh.
@@ -225,6 +236,7 @@ impl ServiceQuota {
         let state = &mut *guard;
         state.begin_request(now);
         state.busy_until = state.group.step + REQUEST_STEPS;
+
         let limits = if request.is_mirrored && state.is_mirror { 0 } else { state.limits.len() };
         for index in 0..limits {
             if !request.is_selected(state.limits[index].limit()) {
@@ -264,12 +276,13 @@ impl State {
         self.overdue = self.next_step + STEP;
         self.group.step += u64::from(steps);
         self.group.time = self.clock.time(now).as_secs();
+
         for counters in &mut self.limits {
             self.is_urgent |= counters.advance(steps.into(), &self.group);
         }
     }
 
-    /// Asks one limit about a request of the mesh.
+    /// Checks a request of the mesh against one limit.
     #[inline]
     fn decide(&mut self, index: usize, request: &Request<'_>) -> Result<(), Refusal> {
         let counters = &mut self.limits[index];
@@ -354,7 +367,7 @@ impl State {
         Status { retry_after: Some(wait + (random * spread as f64) as u64), is_withheld, ..status }
     }
 
-    /// Has it a limit whose counts last?
+    /// Whether the service has an amount: a limit whose counts last for a window.
     pub(crate) fn has_amounts(&self) -> bool {
         self.limits.iter().any(|counters| counters.limit().is_amount())
     }
@@ -363,12 +376,12 @@ impl State {
         self.limits.iter().any(|counters| counters.counted_keys().next().is_some())
     }
 
-    /// Has a gateway asked in the last minute?
+    /// Whether a gateway has sent a request in the last minute.
     pub(crate) const fn serves_gateway(&self) -> bool {
         self.group.step < self.gateway_until
     }
 
-    /// Has it decided on a request lately?
+    /// Whether this node has recently decided on a request of the mesh or of a gateway.
     pub(crate) const fn is_busy(&self) -> bool {
         self.group.step < self.busy_until || self.serves_gateway()
     }

@@ -115,8 +115,11 @@ impl Mesh {
     }
 
     pub(crate) fn with_spec(nodes: usize, spec: Value, seed: u64) -> Self {
-        let (events, rng, start) = (BTreeMap::new(), SmallRng::seed_from_u64(seed), Instant::now());
-        let (delay, sent) = (1..=1, (0, 0));
+        let events = BTreeMap::new();
+        let rng = SmallRng::seed_from_u64(seed);
+        let start = Instant::now();
+        let delay = 1..=1;
+        let sent = (0, 0);
         let mut mesh =
             Self { nodes: vec![], delay, loss: 0.0, sent, largest_message: 0, spec, start, elapsed_ms: 0, events, rng };
         for number in 0..nodes {
@@ -179,7 +182,8 @@ impl Mesh {
     }
 
     fn is_connected(&self, from: usize, to: usize) -> bool {
-        let (from, to) = (&self.nodes[from], &self.nodes[to]);
+        let from = &self.nodes[from];
+        let to = &self.nodes[to];
         from.is_running && to.is_running && from.side == to.side
     }
 
@@ -221,7 +225,8 @@ impl Mesh {
             due.remove().into_iter().for_each(|event| self.handle(event));
         }
         for number in 0..self.nodes.len() {
-            let (now, node) = (self.now(), &self.nodes[number]);
+            let now = self.now();
+            let node = &self.nodes[number];
             if !node.is_running || now < node.next_step {
                 continue;
             }
@@ -286,10 +291,12 @@ impl Mesh {
 
     /// Sends requests at random times. `rate`: requests per second at a node, by second and node.
     pub(crate) fn load(&mut self, seconds: usize, rate: impl Fn(f64, usize) -> f64) -> Counts {
-        let (caller, mut counts) = ("web.shop".parse().unwrap(), Counts::default());
+        let caller = "web.shop".parse().unwrap();
+        let mut counts = Counts::default();
         for tick in 0..seconds * TICKS_PER_SECOND {
             self.tick();
-            let (mut admitted, mut refused) = (0, 0);
+            let mut admitted = 0;
+            let mut refused = 0;
             for number in 0..self.nodes.len() {
                 let mean = rate(tick as f64 / TICKS_PER_SECOND as f64, number) / TICKS_PER_SECOND as f64;
                 let mut time = 0.0;
@@ -338,9 +345,10 @@ impl Counts {
     /// The part of the limit that was not used while requests were refused.
     fn unused(&self) -> f64 {
         let seconds = |ticks: &[u32]| {
-            ticks.chunks(TICKS_PER_SECOND).map(|one| f64::from(one.iter().sum::<u32>())).collect::<Vec<_>>()
+            ticks.chunks(TICKS_PER_SECOND).map(|second| f64::from(second.iter().sum::<u32>())).collect::<Vec<_>>()
         };
-        let (admitted, refused) = (seconds(&self.admitted), seconds(&self.refused));
+        let admitted = seconds(&self.admitted);
+        let refused = seconds(&self.refused);
         let unused = admitted.iter().zip(refused).map(|(admitted, refused)| refused.min(LIMIT - admitted).max(0.0));
         unused.sum::<f64>() / LIMIT / admitted.len() as f64
     }
@@ -363,7 +371,8 @@ fn lossy_mesh(nodes: usize, delay: RangeInclusive<u64>, spec: Value, seed: u64) 
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
 fn run(scenario: &str, mesh: &mut Mesh) -> Counts {
     let nodes = mesh.nodes.len();
-    let (all, fifth) = (nodes as f64, nodes / 5);
+    let all = nodes as f64;
+    let fifth = nodes / 5;
     let harmonic: f64 = (1..=nodes).map(|rank| 1.0 / rank as f64).sum();
     let skewed = |part: f64| move |_, node: usize| part * LIMIT / (node + 1) as f64 / harmonic;
     let moving = |part: f64| {
@@ -442,7 +451,9 @@ fn check_rates(nodes: usize, delays: &[RangeInclusive<u64>], scenarios: &[&str],
             seed,
         );
         let counts = run(scenario, &mut mesh);
-        let (second, minute, unused) = (counts.peak(1), counts.peak(60), counts.unused() * 100.0);
+        let second = counts.peak(1);
+        let minute = counts.peak(60);
+        let unused = counts.unused() * 100.0;
         let [messages, bytes] = [mesh.sent.0, mesh.sent.1].map(|sum| sum * 1_000 / mesh.elapsed_ms / nodes as u64);
         let line = format!(
             "{nodes} nodes, {delay:?} ms, {scenario}, seed {seed}: second {second}, minute {minute:.0}, unused {unused:.1} %, \
@@ -561,7 +572,9 @@ fn large_amount_is_used_up_and_hardly_exceeded_by_requests_that_cannot_wait() {
 
         let line = format!("{nodes} nodes, {delay:?} ms, {scenario}: {admitted}");
         println!("{line}");
-        missed.extend((!(20_000..=20_100).contains(&admitted)).then_some(line));
+        if !(20_000..=20_100).contains(&admitted) {
+            missed.push(line);
+        }
     }
     assert!(missed.is_empty(), "{missed:#?}");
 }

@@ -1,4 +1,4 @@
-//! A limit as it applies now: what each key has left of it, and when the other nodes must hear of a key.
+//! A limit as it applies now: the remaining budget of each key, and when a key must be reported to the other nodes.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ pub(crate) struct Terms {
 }
 
 impl Terms {
-    /// The rest of the amount. Each side of a partition gets its part of what was left before.
+    /// The rest of the amount. Each side of a partition gets its part of the amount that was left before.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a part of an amount")]
     pub(crate) fn left(&self, key: u64, counter: &Counter) -> u64 {
         let requests = self.limit.allotment(key).requests;
@@ -30,15 +30,16 @@ impl Terms {
     }
 
     pub(crate) fn budget(&self, key: u64, counter: &Counter) -> Budget {
-        match self.limit.allotment(key) {
-            Allotment::UNLIMITED => Budget::Unlimited,
-            _ if self.limit.is_amount() => {
-                Budget::Amount { left: self.left(key, counter), unreported: counter.unreported }
-            }
-            Allotment { requests, burst } => {
-                Budget::Rate { limit: requests as f64 * self.part, reserve: (burst - requests) as f64 * self.part }
-            }
+        let allotment = self.limit.allotment(key);
+        if allotment == Allotment::UNLIMITED {
+            return Budget::Unlimited;
         }
+        if self.limit.is_amount() {
+            return Budget::Amount { left: self.left(key, counter), unreported: counter.unreported };
+        }
+
+        let Allotment { requests, burst } = allotment;
+        Budget::Rate { limit: requests as f64 * self.part, reserve: (burst - requests) as f64 * self.part }
     }
 
     pub(crate) fn plan(&self, key: u64, counter: &mut Counter, group: &Group) {
@@ -64,14 +65,15 @@ pub(crate) fn reported_demand(budget: Budget, meter: &Meter, group: &Group) -> (
         Budget::Rate { limit, .. } if demand < min_reported(limit, group.reachable as f64) => (0.0, false),
         Budget::Rate { limit, .. } => {
             let is_exceeded = meter.total_last_second() > limit;
-            (if is_exceeded { demand } else { demand.min(meter.last_second()) }, meter.total_demand() >= limit / 2.0)
+            let reported = if is_exceeded { demand } else { demand.min(meter.last_second()) };
+            (reported, meter.total_demand() >= limit / 2.0)
         }
         Budget::Amount { left, .. } => (demand, left > 0 && 2.0 * meter.total_demand() >= left as f64),
         Budget::Unlimited => (0.0, false),
     }
 }
 
-/// Must the others know of this key before the next regular round?
+/// Whether the key must be reported before the next regular round.
 pub(crate) fn is_urgent(budget: Budget, meter: &Meter, group: &Group) -> bool {
     match budget {
         Budget::Rate { .. } => meter.has_jumped() && reported_demand(budget, meter, group).0 > 0.0,

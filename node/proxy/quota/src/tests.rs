@@ -152,7 +152,8 @@ fn share_of_a_node_is_free_soon_after_its_requests_stop() {
 #[test]
 fn greedy_caller_takes_nothing_from_another() {
     let limits = json!([{ "requests": 500, "per": "second" }, { "requests": 200, "per": "second", "by": "caller" }]);
-    let (mut mesh, [greedy, modest]) = (Mesh::new(5, &limits), ["jobs.batch", "web.shop"].map(service));
+    let mut mesh = Mesh::new(5, &limits);
+    let [greedy, modest] = ["jobs.batch", "web.shop"].map(service);
     let mut admitted = 0;
     for tick in 0..3_000 {
         mesh.tick();
@@ -291,9 +292,11 @@ fn header_with_two_values_is_refused() {
 fn conditions_count_every_spelling_and_what_is_undecidable() {
     let to = json!([{ "methods": ["POST"], "paths": ["/users/check"] }]);
     let mesh = Mesh::new(1, &json!([{ "requests": 0, "per": "day", "from": [{ "service": "batch/*" }], "to": to }]));
-    let (jobs, web) = (service("jobs.batch"), service("web.shop"));
+    let jobs = service("jobs.batch");
+    let web = service("web.shop");
     let patterns = |text: &str| [text.parse().unwrap()].into_iter().collect::<ServicePatterns>();
-    let (any, shop) = (patterns("*/*"), patterns("shop/*"));
+    let any = patterns("*/*");
+    let shop = patterns("shop/*");
     for (caller, method, target, counts) in [
         (Caller::Service(&jobs), "POST", "/users/check?a", true),
         (Caller::Service(&jobs), "post", "/Users/%63heck/", true),
@@ -362,7 +365,8 @@ fn audited_quota_refuses_nothing_and_leaves_enforced_ones_exact() {
 
 #[test]
 fn mirrored_request_is_free_only_at_the_target_of_a_mirror() {
-    let (mesh, caller) = (Mesh::new(1, &daily(0, "caller")), service("web.shop"));
+    let mesh = Mesh::new(1, &daily(0, "caller"));
+    let caller = service("web.shop");
     let mirrored = Request { is_mirrored: true, ..request(&caller) };
     assert!(mesh.send(0, &mirrored).is_err());
     let quota = read(&json!({ "service": "orders", "limits": daily(0, "caller") })).unwrap();
@@ -374,7 +378,7 @@ fn mirrored_request_is_free_only_at_the_target_of_a_mirror() {
 fn clients_are_told_to_return_at_different_times_after_the_reset() {
     let mesh = Mesh::new(1, &json!([{ "requests": 0, "per": "month" }]));
     let waits: Vec<_> =
-        (0..100).map(|_| refusal(&mesh, 0)).map(|one| one.retry_after.unwrap() - one.resets_in).collect();
+        (0..100).map(|_| refusal(&mesh, 0)).map(|status| status.retry_after.unwrap() - status.resets_in).collect();
     assert_eq!(refusal(&mesh, 0).resets_in, 14 * 3_600 - 1);
     assert!(
         waits.iter().all(|wait| *wait <= 60)
@@ -496,7 +500,8 @@ fn message(service: &str, limit: u64, counter: CounterReport) -> Bytes {
 #[test]
 fn hostile_member_affects_only_its_services_and_is_named() {
     let mut mesh = Mesh::new(2, &json!([{ "requests": 100, "per": "second" }]));
-    let (id, now) = (usage(&mesh, 0)[0].limit, mesh.now());
+    let id = usage(&mesh, 0)[0].limit;
+    let now = mesh.now();
     let claim = |service, demand| {
         message(service, id, CounterReport { demand: Some(demand), admitted: -1e9, ..CounterReport::default() })
     };
@@ -539,7 +544,8 @@ fn descriptors_count_together_or_not_at_all() {
         { "requests": 10, "per": "day", "by": "user" },
         { "requests": 4, "per": "day", "by": ["remote_address", "path"], "to": [{ "paths": ["/login"] }] },
     ]);
-    let (mesh, user) = (Mesh::new(1, &limits), &[("user", "a")][..]);
+    let mesh = Mesh::new(1, &limits);
+    let user = &[("user", "a")][..];
     let login = &[("path", "/login?a"), ("remote_address", "1.2.3.4")][..];
     assert_eq!(ask(&mesh, 0, &[user, login, &[("user", "a"), ("plan", "b")]], 3), [Some(7), Some(1), Some(u64::MAX)]);
     assert_eq!(ask(&mesh, 0, &[user, login], 2)[1], None);
@@ -571,7 +577,8 @@ fn budget_that_a_gateway_charges_afterwards_closes() {
 
 #[test]
 fn gateways_share_a_quota_with_each_other_and_with_the_mesh() {
-    let (mut mesh, web) = (Mesh::new(3, &daily(30, "caller")), &[("caller", "web.shop")][..]);
+    let mut mesh = Mesh::new(3, &daily(30, "caller"));
+    let web = &[("caller", "web.shop")][..];
     mesh.nodes[..2].iter_mut().for_each(|node| node.offers = false);
     mesh.wait(1.0);
     for node in 0..2 {
@@ -597,7 +604,8 @@ proptest! {
         let window_end = mesh.save(0).clock / 1_000 + usage(&mesh, 0)[0].resets_in;
         let counts = vec![QuotaCount { node: node_id(is_own.into()).to_bytes(), window_end, used }];
         let counter = CounterReport { demand: Some(demand), admitted, counts, ..CounterReport::default() };
-        let (message, now) = (message("ns/shop/svc/orders", usage(&mesh, 0)[0].limit, counter), mesh.now());
+        let message = message("ns/shop/svc/orders", usage(&mesh, 0)[0].limit, counter);
+        let now = mesh.now();
         mesh.nodes[0].exchange.receive(node_id(1), message, now).unwrap();
         mesh.wait(0.2);
         prop_assert!((0..20).filter(|_| send_with(&mesh, 0, &[]).is_ok()).count() <= 5);

@@ -35,7 +35,7 @@ impl Per {
         }
     }
 
-    /// Length of a window; that of a month is 31 days.
+    /// Length of a window; a month counts as 31 days.
     pub const fn seconds(self) -> u64 {
         match self {
             Self::Second => 1,
@@ -48,14 +48,20 @@ impl Per {
 
     /// End of the window that contains `time`. Both are Unix seconds.
     pub(crate) fn window_end(self, time: u64) -> u64 {
-        let next_month = || {
-            let date = Timestamp::from_second(time.try_into().ok()?).ok()?.to_zoned(TimeZone::UTC).date();
-            let first = date.last_of_month().tomorrow().ok()?.to_zoned(TimeZone::UTC).ok()?;
-            first.timestamp().as_second().try_into().ok()
-        };
-        let month = (self == Self::Month).then(next_month).flatten();
-        month.unwrap_or_else(|| (time / self.seconds()).saturating_add(1).saturating_mul(self.seconds()))
+        if self == Self::Month
+            && let Some(end) = start_of_next_month(time)
+        {
+            return end;
+        }
+        (time / self.seconds()).saturating_add(1).saturating_mul(self.seconds())
     }
+}
+
+/// In Unix seconds, like `time`. `None` if the date is out of range.
+fn start_of_next_month(time: u64) -> Option<u64> {
+    let date = Timestamp::from_second(time.try_into().ok()?).ok()?.to_zoned(TimeZone::UTC).date();
+    let first = date.last_of_month().tomorrow().ok()?.to_zoned(TimeZone::UTC).ok()?;
+    first.timestamp().as_second().try_into().ok()
 }
 
 impl fmt::Display for Per {
@@ -122,7 +128,8 @@ mod tests {
 
     #[test]
     fn clock_ignores_a_small_setback_and_follows_a_large_one() {
-        let (start, seconds) = (Instant::now(), Duration::from_secs);
+        let start = Instant::now();
+        let seconds = Duration::from_secs;
         let mut clock = WindowClock::new(start, seconds(100_000));
         assert!(!clock.observe(start + seconds(5), seconds(99_994)));
         assert_eq!(clock.time(start + seconds(6)), seconds(100_006));

@@ -46,8 +46,12 @@ impl LimitReader<'_> {
 
             for (position, value) in written.values.iter().enumerate() {
                 let cause = match key_of(namespace, limit, by, value) {
-                    Ok(key) if allotments.insert(key, allotment).is_none() => continue,
-                    Ok(_) => "this value has an override already".to_owned(),
+                    Ok(key) => {
+                        if allotments.insert(key, allotment).is_none() {
+                            continue;
+                        }
+                        "this value has an override already".to_owned()
+                    }
                     Err(cause) => cause,
                 };
                 self.error(&format!("{prefix}values[{position}]"), cause, "");
@@ -66,7 +70,10 @@ impl LimitReader<'_> {
             return false;
         }
 
-        let is_credential = |attribute: &&Attribute| matches!(attribute, Attribute::Header(name) if CREDENTIAL_WORDS.iter().any(|word| name.contains(word)));
+        let is_credential = |attribute: &&Attribute| match attribute {
+            Attribute::Header(name) => CREDENTIAL_WORDS.iter().any(|word| name.contains(word)),
+            _ => false,
+        };
         if let Some(header) = by.iter().find(is_credential) {
             let cause = format!("every host of the mesh can read these values of {header}");
             self.warnings.push(self.problem(
@@ -110,7 +117,7 @@ fn key_of(namespace: &str, limit: &Limit, by: &[Attribute], entry: &Value) -> Re
     Ok(limit.key(|attribute| texts[attribute].as_bytes()))
 }
 
-/// A value as requests have it.
+/// A value in the form in which requests carry it.
 fn as_sent(namespace: &str, attribute: &Attribute, value: &Value) -> Result<String, String> {
     // YAML reads 007 and 1e3 as numbers, which are spelled differently afterwards.
     let text = value.as_str().ok_or("this is no text; write it in quotes")?;

@@ -1,4 +1,4 @@
-//! The nodes that this one exchanges the figures of one service with, and what it owes each of them.
+//! The nodes with which this node exchanges the reports of one service, and the counts still to be sent to each.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -17,10 +17,10 @@ use crate::service::State;
 const KEEPERS: usize = 3;
 /// For this long after it has begun to enforce a quota, a node lets requests wait for the counts of others.
 const WARM_UP: Duration = Duration::from_secs(10);
-/// The longest wait for the counts of one node. Earlier versions do not say when they have sent all.
+/// The longest wait for the counts of one node. Earlier versions do not mark the end of their counts.
 const COUNTS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The members that have a part in the quotas of a service, as far as gossip tells.
+/// The members that take part in the quotas of a service, according to gossip.
 #[derive(Debug)]
 pub(super) struct Roles {
     pub(super) offering: Vec<NodeId>,
@@ -30,14 +30,14 @@ pub(super) struct Roles {
 impl Roles {
     /// All nodes choose the same keepers by rendezvous hashing, so a change of the members replaces at most one of them.
     pub(super) fn new(service: &ServiceName, members: &BTreeMap<NodeId, Member>) -> Self {
-        let with = |is_it: &dyn Fn(&Member) -> bool| -> Vec<NodeId> {
-            members.iter().filter(|(_, member)| is_it(member)).map(|(node, _)| *node).collect()
+        let members_where = |condition: &dyn Fn(&Member) -> bool| -> Vec<NodeId> {
+            members.iter().filter(|(_, member)| condition(member)).map(|(node, _)| *node).collect()
         };
 
-        let mut keepers = with(&|member| member.is_up && member.may_run.matches(service));
+        let mut keepers = members_where(&|member| member.is_up && member.may_run.matches(service));
         keepers.sort_by_cached_key(|node| SipHasher13::new_with_key(node.as_bytes()).hash(service.path().as_bytes()));
         keepers.truncate(KEEPERS);
-        Self { offering: with(&|member| member.offers.contains(service)), keepers }
+        Self { offering: members_where(&|member| member.offers.contains(service)), keepers }
     }
 }
 
@@ -45,11 +45,11 @@ impl Roles {
 pub(super) struct Circle {
     /// `None` while this node only holds counts.
     pub(super) enforcing_since: Option<Instant>,
-    /// The other nodes that enforce the quotas, while this one does. They share the limits, and get all figures.
+    /// The other nodes that enforce the quotas, while this one does. They share the limits, and get all reports.
     pub(super) peers: BTreeMap<NodeId, Partner>,
     /// The other nodes that get counts only.
     pub(super) holders: BTreeMap<NodeId, Partner>,
-    /// Members that were told that this node serves a gateway.
+    /// Members to which this node has announced that it serves a gateway.
     pub(super) announced: BTreeMap<NodeId, Instant>,
     /// Value of `State::version` for which the counts were requested.
     pub(super) version: u64,
@@ -65,12 +65,12 @@ impl Circle {
         self.peers.values().chain(self.holders.values()).filter(|partner| partner.is_reachable())
     }
 
-    /// Does a node wait for counts, or has this one none of its counts?
+    /// Whether counts must be sent to, or requested from, a reachable partner.
     pub(super) fn has_news(&self) -> bool {
         self.reachable().any(|partner| partner.must_ask || partner.must_tell || partner.backlog.is_some())
     }
 
-    /// May others have counts that this node still lacks?
+    /// Whether other nodes may have counts that this node still lacks.
     pub(super) fn awaits_counts(&self, now: Instant) -> bool {
         let is_awaited = |partner: &Partner| partner.asked.is_some_and(|asked| now < asked + COUNTS_TIMEOUT);
         self.enforcing_since.is_none_or(|since| now < since + WARM_UP && self.reachable().any(is_awaited))
@@ -81,13 +81,13 @@ impl Circle {
 pub(super) struct Partner {
     /// Time of its last report, if only that makes it a partner.
     pub(super) unlisted: Option<Instant>,
-    /// `None` while it is not reachable.
+    /// `None` while the partner is not reachable.
     generation: Option<Generation>,
     /// Set from the request for its counts until the last of them.
     pub(super) asked: Option<Instant>,
     /// The next report requests its counts.
     pub(super) must_ask: bool,
-    /// It needs all counts, once those of `backlog` are sent.
+    /// The partner needs all counts, once the counts in `backlog` are sent.
     pub(super) must_tell: bool,
     backlog: Option<Backlog>,
 }

@@ -18,7 +18,13 @@ pub(super) struct Backlog(Vec<(u64, u64)>);
 
 impl Backlog {
     pub(super) fn of_all_keys(state: &State) -> Self {
-        Self(state.limits.iter().flat_map(|one| one.counted_keys().map(|key| (one.limit().id, key))).collect())
+        Self(
+            state
+                .limits
+                .iter()
+                .flat_map(|counters| counters.counted_keys().map(|key| (counters.limit().id, key)))
+                .collect(),
+        )
     }
 
     pub(super) const fn is_empty(&self) -> bool {
@@ -33,7 +39,7 @@ impl Backlog {
             && let Some((limit, key)) = self.0.pop()
         {
             let counters = state.limits.iter().filter(|counters| counters.limit().id == limit);
-            for part in counters.flat_map(|one| one.reported_counts(key, &of)) {
+            for part in counters.flat_map(|counters| counters.reported_counts(key, &of)) {
                 if !last.add(limit, part) {
                     full.push(std::mem::replace(&mut last, ReportBuilder::new(header.clone())).report);
                 }
@@ -52,13 +58,16 @@ pub(super) fn due_counters(header: &QuotaReport, state: &mut State, is_regular: 
         due.extend(counters.due(is_regular, &state.group).map(|(priority, key)| (priority, index, key)));
     }
     due.sort_by(|a, b| b.0.total_cmp(&a.0));
+
     let mut report = ReportBuilder::new(QuotaReport { sequence: state.group.step, ..header.clone() });
     for (_, index, key) in due {
-        let (limit, counter) = (state.limits[index].limit().id, state.limits[index].report(key, &state.group));
+        let limit = state.limits[index].limit().id;
+        let counter = state.limits[index].report(key, &state.group);
         if counter.is_some_and(|counter| !report.add(limit, counter)) {
             break;
         }
     }
+
     state.is_urgent = false;
     report.report
 }
@@ -75,7 +84,7 @@ impl ReportBuilder {
 
     /// Returns whether there is room for another counter.
     fn add(&mut self, limit: u64, counter: CounterReport) -> bool {
-        // With the tags and lengths around them.
+        // The added bytes are for the protobuf tags and lengths around a counter and a limit.
         self.size += counter.encoded_len() + 3;
         if let Some(known) = self.report.limits.iter_mut().find(|known| known.limit == limit) {
             known.counters.push(counter);

@@ -10,7 +10,7 @@ fn rush(mesh: &mut Mesh, node: usize, requests: usize) -> usize {
 /// A mesh in which only this node offers the service.
 fn served_by(node: usize, nodes: usize, limits: &Value) -> Mesh {
     let mut mesh = Mesh::with_spec(nodes, json!({ "service": "orders", "limits": limits }), 1);
-    mesh.nodes.iter_mut().enumerate().for_each(|(number, one)| one.offers = number == node);
+    mesh.nodes.iter_mut().enumerate().for_each(|(number, member)| member.offers = number == node);
     mesh.wait(1.0);
     mesh
 }
