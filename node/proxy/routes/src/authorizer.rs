@@ -29,11 +29,11 @@ pub struct Authorizer {
 pub struct Arrival {
     /// The serving service.
     pub service: ServiceName,
-    /// Its port; 0 if unknown.
+    /// Port of that service; 0 if unknown.
     pub port: u16,
-    /// Its siblings whose policies apply there.
+    /// The siblings whose policies apply at this port.
     pub inherited: BTreeSet<ServiceName>,
-    /// Its siblings whose quotas count the call, unless it enforces its own.
+    /// The siblings whose quotas count the call, unless the service enforces its own quota.
     pub quota_siblings: Vec<ServedPort>,
     /// Path and query, after the filters.
     pub target: Vec<u8>,
@@ -59,9 +59,9 @@ impl Arrival {
 pub struct Gap {
     /// The parent of a route, or a sibling.
     pub protected: ServiceName,
-    /// The service that leads around it.
+    /// The service through which traffic bypasses `protected`.
     pub bypass: ServiceName,
-    /// What escapes.
+    /// Describes the traffic that escapes or is refused.
     pub cause: String,
     /// How to close the gap.
     pub hint: String,
@@ -131,8 +131,10 @@ impl Authorizer {
 
     /// The port that the policies of a service see if a client names `called`, or none (0). Returns 0 if it is unknown.
     pub fn port(&self, service: &ServiceName, called: u16) -> u16 {
-        let of_routes = || Some(self.routes.service(service)?.routed_ports().resolve(called));
-        self.offered.resolve(service, called).or_else(of_routes).unwrap_or(called)
+        if let Some(port) = self.offered.resolve(service, called) {
+            return port;
+        }
+        self.routes.service(service).map_or(called, |routes| routes.routed_ports().resolve(called))
     }
 
     /// The rule of a service's routes for a request to a port.
@@ -260,7 +262,9 @@ impl Authorizer {
     pub fn denied_shares(&self) -> Vec<Gap> {
         let has_share = |gap: &Gap| {
             let mut rules = self.routes.service(&gap.protected).into_iter().flat_map(ServiceRoutes::rules);
-            rules.any(|(_, _, rule)| rule.backends.iter().any(|one| one.service == gap.bypass && rule.share(one) > 0.0))
+            rules.any(|(_, _, rule)| {
+                rule.backends.iter().any(|backend| backend.service == gap.bypass && rule.share(backend) > 0.0)
+            })
         };
         self.closed_backends().into_iter().filter(has_share).collect()
     }

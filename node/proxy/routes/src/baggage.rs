@@ -25,11 +25,11 @@ pub fn get<'h>(headers: &'h HeaderList, key: &[u8]) -> Option<&'h [u8]> {
     all_members(headers).map(key_and_value).find(|(name, _)| *name == key).map(|(_, value)| value)
 }
 
-/// Adds those of these members whose key is missing. The result is one field: many programs read only the first.
+/// Adds the members of `added` whose key is missing. The result is one field: many programs read only the first.
 pub fn add_missing(headers: &mut HeaderList, added: &[u8]) {
     let missing: Vec<_> = members(added).filter(|member| get(headers, key_and_value(member).0).is_none()).collect();
     if !missing.is_empty() {
-        // First, since libraries cut the header at 64 members or 8 KiB.
+        // The added members come first, since libraries cut the header at 64 members or 8 KiB.
         let all = missing.into_iter().chain(all_members(headers)).collect::<Vec<_>>().join(&b',');
         replace(headers, &all);
     }

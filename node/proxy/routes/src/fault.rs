@@ -103,7 +103,7 @@ pub struct Fault {
     pub from: Vec<ServicePattern>,
     /// Action after the delay.
     pub action: FaultAction,
-    /// Set if it concerns links instead of requests.
+    /// Set if the fault concerns links instead of requests.
     pub links: Option<Links>,
     /// Time from its signature to its end: the value of `for`, and for links [`LINK_LEAD_TIME`].
     pub duration: Option<Duration>,
@@ -138,9 +138,9 @@ impl Fault {
     pub fn period(document: &Document) -> Option<Period> {
         let fault = Self::read(document.name(), &serde_json::from_slice(document.body()?).ok()?).ok()?;
         let seconds = fault.duration?.as_millis().div_ceil(1_000).try_into().ok()?;
-        // The same if another administrator signs it again.
+        // The ID stays the same if another administrator signs the fault again.
         let id = Hash::of(&[document.name().to_string().as_bytes(), document.body()?].concat());
-        // Without an end it is over.
+        // A fault without an end time counts as over.
         Some(Period { id, until: fault.until.unwrap_or(0), seconds })
     }
 
@@ -153,7 +153,7 @@ impl Fault {
         })
     }
 
-    /// Decides whether it hits a request, and counts that. Returns the delay.
+    /// Decides whether the fault hits a request, and counts the hit. Returns the delay.
     pub fn hit(&self, caller: Option<&ServiceName>, rng: &mut impl Rng) -> Option<Duration> {
         if !self.is_for(caller) || !rng.random_bool(self.percent / 100.0) {
             return None;
@@ -169,19 +169,19 @@ impl Fault {
         if name.namespace.is_empty() { name.name.clone() } else { format!("{}/{}", name.namespace, name.name) }
     }
 
-    /// May it hit requests of this caller?
+    /// Whether the fault may hit requests of this caller.
     #[must_use]
     pub fn is_for(&self, caller: Option<&ServiceName>) -> bool {
-        self.from.is_empty() || caller.is_some_and(|caller| self.from.iter().any(|one| one.matches(caller)))
+        self.from.is_empty() || caller.is_some_and(|caller| self.from.iter().any(|pattern| pattern.matches(caller)))
     }
 
-    /// Whether it makes requests wait.
+    /// Whether the fault makes requests wait.
     #[must_use]
     pub fn delays(&self) -> bool {
         !self.delay.by.is_zero() || self.action == FaultAction::Hang
     }
 
-    /// Whether it also acts on TCP connections: it does nothing but delay.
+    /// Whether the fault also acts on TCP connections, because it only delays.
     #[must_use]
     pub fn acts_on_tcp(&self) -> bool {
         self.links.is_none() && self.action == FaultAction::Forward
@@ -220,6 +220,7 @@ impl FaultSpec {
         if !name.namespace.is_empty() {
             validation.error("between", "a fault of links has no namespace, and only the owner signs it", "");
         }
+
         let of_requests = [
             self.services.is_some(),
             self.from.is_some(),
@@ -260,23 +261,28 @@ impl FaultSpec {
             }
         }
         let services =
-            validation.list("services", self.services.unwrap_or_default(), MAX_SERVICES, |validation, one| {
-                let service =
-                    one.strip_suffix(namespace.as_str()).and_then(|one| one.strip_suffix('.')).unwrap_or(&one);
+            validation.list("services", self.services.unwrap_or_default(), MAX_SERVICES, |validation, written| {
+                let service = written
+                    .strip_suffix(namespace.as_str())
+                    .and_then(|rest| rest.strip_suffix('.'))
+                    .unwrap_or(&written);
                 if service.contains(['.', '/']) {
                     let cause = format!("a fault touches only services of its own namespace, {namespace}");
                     return validation.check("", Err(cause));
                 }
                 validation.check("", ServiceName::try_new(namespace, service))
             });
-        let from = validation.list("from", self.from.unwrap_or_default(), MAX_SERVICES, |validation, one| {
-            let pattern = match one.service.split_once('.') {
-                _ if one.service.contains('/') => one.service.clone(),
-                Some((name, namespace)) => format!("{namespace}/{name}"),
-                None => format!("{namespace}/{}", one.service),
+        let from = validation.list("from", self.from.unwrap_or_default(), MAX_SERVICES, |validation, caller| {
+            let pattern = if caller.service.contains('/') {
+                caller.service
+            } else if let Some((name, namespace)) = caller.service.split_once('.') {
+                format!("{namespace}/{name}")
+            } else {
+                format!("{namespace}/{}", caller.service)
             };
             validation.check("service", pattern.parse())
         });
+
         let duration = validation.duration("for", self.r#for.as_deref());
         if duration.is_some_and(|duration| duration.is_zero() || duration > MAX_DURATION) {
             validation.error(
@@ -287,6 +293,7 @@ impl FaultSpec {
         } else if self.r#for.is_none() && (links.is_some() || !services.is_empty()) {
             validation.error("", "a fault with services or between needs an end", "write for: 10m");
         }
+
         let percent = self.percent.unwrap_or(100.0);
         if !(percent > 0.0 && percent <= 100.0) {
             validation.error("percent", "it is above 0, and at most 100", "");
@@ -294,6 +301,7 @@ impl FaultSpec {
         if self.first == Some(0) {
             validation.error("first", "it is at least 1", "");
         }
+
         let action = match (self.abort, self.hang, self.reset) {
             (None, false, false) if self.delay.is_some() || is_of_links => Some(FaultAction::Forward),
             (Some(abort), false, false) => validation.at("abort", |validation| abort.read(validation)),
@@ -302,6 +310,7 @@ impl FaultSpec {
             _ => validation.check("", Err("a fault has delay, one of abort, hang and reset, or both")),
         };
         let delay = self.delay.map(|delay| validation.at("delay", |validation| delay.read(validation)));
+
         Fault {
             name: name.clone(),
             services,
@@ -334,6 +343,7 @@ impl AbortSpec {
         let status = Some(self.status.unwrap_or(503)).filter(|status| (400..600).contains(status));
         let status = status.and_then(|status| StatusCode::from_u16(status).ok());
         let status = validation.check("status", status.ok_or("a status is 400 to 599"))?;
+
         // As gRPC clients read a status (doc/http-grpc-status-mapping.md of gRPC).
         let grpc_status = self.grpc_status.unwrap_or(match status.as_u16() {
             400 => 13,
@@ -387,7 +397,8 @@ mod tests {
     fn share_of_hits_and_delay_are_as_stated() {
         let fault = read(json!({"delay": {"by": "200ms", "jitter": "50ms"}, "percent": 20})).unwrap();
         let mut rng = rng();
-        let delays: Vec<_> = (0..20_000).filter_map(|_| fault.hit(None, &mut rng)).map(|one| one.as_millis()).collect();
+        let delays: Vec<_> =
+            (0..20_000).filter_map(|_| fault.hit(None, &mut rng)).map(|delay| delay.as_millis()).collect();
         assert!((3_800..4_200).contains(&delays.len()), "{}", delays.len());
         assert_eq!((delays.iter().min(), delays.iter().max()), (Some(&150), Some(&249)));
         assert_eq!(fault.hits(), delays.len() as u64);

@@ -164,7 +164,8 @@ pub(crate) fn read_filters<S, B>(
     mut read_backend: impl FnMut(&mut Validation, S) -> Option<B>,
 ) -> Vec<Filter<B>> {
     let count = |kind| specs.iter().filter(|spec| spec.r#type == kind).count();
-    let (redirect, rewrite) = (FilterType::RequestRedirect, FilterType::URLRewrite);
+    let redirect = FilterType::RequestRedirect;
+    let rewrite = FilterType::URLRewrite;
     for kind in [FilterType::RequestHeaderModifier, FilterType::ResponseHeaderModifier, redirect, rewrite] {
         if count(kind) > 1 {
             validation.error("filters", format!("{kind:?} may occur once"), "join them");
@@ -173,6 +174,7 @@ pub(crate) fn read_filters<S, B>(
     if count(redirect) > 0 && count(rewrite) > 0 {
         validation.error("filters", "RequestRedirect and URLRewrite exclude each other", "");
     }
+
     validation.list("filters", specs, MAX_ENTRIES, |validation, spec| spec.read(validation, scope, &mut read_backend))
 }
 
@@ -194,12 +196,14 @@ impl<S> FilterSpec<S> {
             (FilterType::CORS, "cors", self.cors.is_some()),
             (FilterType::ExternalAuth, "externalAuth", self.external_auth.is_some()),
         ];
+
         let is_http_only = matches!(kind, FilterType::RequestRedirect | FilterType::URLRewrite);
         if matches!(kind, FilterType::CORS | FilterType::ExternalAuth) || (is_http_only && scope.is_grpc) {
             let place = if is_http_only { " in a GRPCRoute" } else { "" };
             validation.error("type", format!("the filter {kind:?} is not supported{place}"), "remove it");
             return None;
         }
+
         for (owner, key, is_present) in keys {
             if is_present && owner != kind {
                 validation.error(key, format!("this key does not belong to a filter of type {kind:?}"), "");
@@ -207,6 +211,7 @@ impl<S> FilterSpec<S> {
                 validation.error("", format!("a filter of type {kind:?} needs {key}"), "");
             }
         }
+
         validation.at(keys[kind as usize].1, |validation| match kind {
             FilterType::RequestHeaderModifier => {
                 Some(Filter::RequestHeaders(HeaderModifier::read(validation, self.request_header_modifier?)))
@@ -252,6 +257,7 @@ impl HeaderModifier {
             }
             Some(name)
         };
+
         let [set, add] = [("set", spec.set), ("add", spec.add)].map(|(key, headers)| {
             let headers = validation.list(key, headers, MAX_ENTRIES, |validation, HeaderSpec { name, value }| {
                 let value = HeaderValue::try_from(value.trim_matches([' ', '\t'])).ok();
@@ -262,8 +268,9 @@ impl HeaderModifier {
             validation.unique(key, headers.iter().map(|(name, _)| name));
             headers
         });
+
         let remove =
-            validation.list("remove", spec.remove, MAX_ENTRIES, |validation, one| read_name(validation, "", &one));
+            validation.list("remove", spec.remove, MAX_ENTRIES, |validation, name| read_name(validation, "", &name));
         validation.unique("remove", remove.iter());
         Self { set, add, remove }
     }
@@ -296,7 +303,7 @@ impl HeaderModifier {
 /// Removes `Connection` and the headers that it names. Otherwise a client could name a header that is set afterwards, and
 /// the proxy would drop it as hop-by-hop (RFC 9110, section 7.6.1).
 pub fn remove_connection_options(headers: &mut HeaderList) {
-    /// The proxy still reads these.
+    /// Headers that the proxy still reads.
     const NEEDED: KnownSet = KnownSet::of(&[Known::Host, Known::ContentLength]);
 
     if headers.contains(Known::Connection) {
@@ -341,6 +348,7 @@ impl PathChange {
             Self::Full(path) => return [path.as_bytes(), query].concat(),
             Self::Prefix { segments, replacement } => (*segments, replacement),
         };
+
         let mut slashes = path.iter().enumerate().filter(|(_, byte)| **byte == b'/');
         match slashes.nth(segments).map(|(at, _)| &path[at..]) {
             None if replacement.is_empty() => [b"/", query].concat(),
@@ -369,9 +377,9 @@ impl Rewrite {
     }
 
     /// The new path and query; `None` if they stay.
-    #[must_use]
     pub fn target(&self, target: &[u8]) -> Option<Vec<u8>> {
-        self.path.as_ref().filter(|_| target.starts_with(b"/")).map(|path| path.apply(target))
+        let path = self.path.as_ref()?;
+        target.starts_with(b"/").then(|| path.apply(target))
     }
 
     pub(crate) const fn changes_path(&self) -> bool {
@@ -404,7 +412,9 @@ impl Redirect {
             let cause = "callers in the mesh speak plain HTTP, and cannot follow a redirect to https";
             validation.warn("scheme", cause, "limit the rule to the host name of an ingress, by the header host");
         }
-        let (port, path) = (validation.port(spec.port), PathChange::read(validation, spec.path, scope));
+        let port = validation.port(spec.port);
+        let path = PathChange::read(validation, spec.path, scope);
+
         let status = Some(spec.status_code.unwrap_or(302)).filter(|status| matches!(status, 301..=303 | 307 | 308));
         let status = status.and_then(|status| StatusCode::from_u16(status).ok());
         let status = validation.check("statusCode", status.ok_or("a redirect has 301, 302, 303, 307 or 308"))?;
@@ -417,22 +427,25 @@ impl Redirect {
         let is_https = request.headers.reports_tls().unwrap_or(false);
         let is_https = self.scheme.map_or(is_https, |scheme| scheme == Scheme::Https);
         let (scheme, usual_port) = if is_https { ("https", 443) } else { ("http", 80) };
+
         let authority = http::uri::Authority::try_from(request.host()).ok();
         let host = self.hostname.as_deref().or(authority.as_ref().map(http::uri::Authority::host)).unwrap_or_default();
-        let port = self.port.or_else(|| authority.as_ref()?.port_u16().filter(|_| self.scheme.is_none()));
+        // With a new scheme, the port of the request is not kept.
+        let port = if self.scheme.is_some() { self.port } else { self.port.or_else(|| authority.as_ref()?.port_u16()) };
         let port = port.filter(|port| *port != usual_port).map(|port| format!(":{port}")).unwrap_or_default();
+
         let target = if request.target.starts_with(b"/") { request.target } else { b"/" };
         let target = self.path.as_ref().map_or_else(|| target.to_vec(), |path| path.apply(target));
         [format!("{scheme}://{host}{port}").into_bytes(), target].concat()
     }
 
-    /// Whether it keeps the host, the port and the path.
+    /// Whether the redirect sets a scheme, and keeps the host, the port and the path.
     #[must_use]
     pub const fn changes_only_scheme(&self) -> bool {
         self.scheme.is_some() && self.hostname.is_none() && self.port.is_none() && self.path.is_none()
     }
 
-    /// Does it ask for a scheme that the client already uses, and change nothing else?
+    /// Whether the redirect asks for a scheme that the client already uses, and changes nothing else.
     pub(crate) fn is_loop(&self, request: &Request<'_>) -> bool {
         self.scheme.is_some() && self.location(request) == Self::default().location(request)
     }
@@ -461,6 +474,7 @@ impl<B> Mirror<B> {
         if denominator == 0 || numerator > denominator {
             validation.error(key, "the share is 0 to 100 percent", "");
         }
+
         let backend = validation.at("backendRef", |validation| read_backend(validation, spec.backend_ref))?;
         Some(Self { backend, numerator, denominator })
     }

@@ -6,7 +6,8 @@
 //! 3. the proxy applies its [`Filter`]s, and the [`Fault`]s that hit the request
 //! 4. [`Rule::choose`] selects a [`Backend`] by weight, sticky key or version, and returns its endpoints
 //!
-//! [`baggage`] carries the version along a call chain. [`Authorizer`] tells what policies decide on a routed call.
+//! [`baggage`] carries the version along a call chain. [`Authorizer`] predicts the decision of the policies on a
+//! routed call.
 
 mod authorizer;
 pub mod baggage;

@@ -15,7 +15,7 @@ const MAX_LATENCY: Duration = Duration::from_secs(10);
 /// Units of a bandwidth, in bits per second.
 const UNITS: [(&str, u64); 3] = [("kbit", 1_000), ("mbit", 1_000_000), ("gbit", 1_000_000_000)];
 
-/// Some hosts.
+/// The hosts at one end of the affected links.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Side {
@@ -28,12 +28,12 @@ pub enum Side {
 }
 
 impl Side {
-    /// Does it include the host with this name and zone?
+    /// Whether the side includes the host with this name and zone.
     #[must_use]
     pub fn contains(&self, (name, zone): (&str, &str)) -> bool {
         match self {
             Self::Zone(own) => own == zone,
-            Self::Nodes(names) => names.iter().any(|one| one == name),
+            Self::Nodes(names) => names.iter().any(|listed| listed == name),
             Self::Link(_) => false,
         }
     }
@@ -62,7 +62,7 @@ pub(crate) struct LinkSpec {
 /// A fault of the links between two groups of hosts.
 #[derive(Debug)]
 pub struct Links {
-    /// One or two. Without a second one, all other hosts are the second side.
+    /// One or two sides. If there is only one, all other hosts are the second side.
     pub sides: Vec<Side>,
     /// Only packets from the first side to the second are affected.
     is_one_way: bool,
@@ -124,13 +124,13 @@ impl Links {
         Some(Self { sides: spec.between, is_one_way: spec.is_one_way, effect })
     }
 
-    /// The link to another mesh that it cuts. All members are then on the second side.
+    /// The link to another mesh that the fault cuts. All members are then on the second side.
     #[must_use]
     pub fn mesh_link(&self) -> Option<&LinkName> {
         if let [Side::Link(name)] = &self.sides[..] { Some(name) } else { None }
     }
 
-    /// Whether it cuts the link through which this service is imported.
+    /// Whether the fault cuts the link through which this service is imported.
     #[must_use]
     pub fn cuts_import(&self, service: &ServiceName) -> bool {
         self.mesh_link().is_some_and(|link| link.foreign_name(service).is_some())
@@ -142,7 +142,7 @@ impl Links {
         self.sides.iter().position(|side| side.contains(host)).or((self.sides.len() == 1).then_some(1))
     }
 
-    /// Whether it cuts the links, in one direction or both.
+    /// Whether the fault cuts the links, in one direction or both.
     #[must_use]
     pub fn is_partition(&self) -> bool {
         self.effect == LinkEffect::Partition
@@ -150,11 +150,11 @@ impl Links {
 
     /// Whether two hosts are on different sides.
     #[must_use]
-    pub fn separates(&self, one: (&str, &str), other: (&str, &str)) -> bool {
-        self.side_of(one).zip(self.side_of(other)).is_some_and(|(one, other)| one != other)
+    pub fn separates(&self, first: (&str, &str), second: (&str, &str)) -> bool {
+        self.side_of(first).zip(self.side_of(second)).is_some_and(|(first, second)| first != second)
     }
 
-    /// Share of the round trips that it may make fail, 0 to 1. Any bandwidth may be too low for a service.
+    /// Share of the round trips that the fault may make fail, 0 to 1. Any bandwidth may be too low for a service.
     #[must_use]
     pub fn failing_share(&self) -> f64 {
         match self.effect {
@@ -165,7 +165,7 @@ impl Links {
         }
     }
 
-    /// The effect on what one host sends to another.
+    /// The effect on the packets that one host sends to another.
     #[must_use]
     pub fn effect(&self, from: (&str, &str), to: (&str, &str)) -> Option<LinkEffect> {
         match (self.side_of(from)?, self.side_of(to)?) {
@@ -192,6 +192,7 @@ impl fmt::Display for Links {
             LinkEffect::Bandwidth(rate) => write!(f, "bandwidth {}kbit", rate.get() / 125)?,
             LinkEffect::Latency(delay) => write!(f, "latency {delay}")?,
         }
+
         let [first, second] =
             [0, 1].map(|at| self.sides.get(at).map_or_else(|| "all others".to_owned(), ToString::to_string));
         if self.mesh_link().is_some() {
@@ -215,9 +216,11 @@ mod tests {
 
     #[test]
     fn host_of_neither_side_keeps_its_links_unless_there_is_one_side() {
-        let ([a, b, c], zone) = ([("a-1", "a"), ("b-1", "b"), ("c-1", "c")], |name: &str| Side::Zone(name.to_owned()));
+        let [a, b, c] = [("a-1", "a"), ("b-1", "b"), ("c-1", "c")];
+        let zone = |name: &str| Side::Zone(name.to_owned());
         let cut = |links: &Links| [(a, b), (b, a), (a, c), (c, b), (a, a)].map(|(from, to)| links.effect(from, to));
-        let (both, back) = (Some(LinkEffect::Partition), Some(LinkEffect::NoTcpHandshake));
+        let both = Some(LinkEffect::Partition);
+        let back = Some(LinkEffect::NoTcpHandshake);
         assert_eq!(cut(&partition(vec![zone("a"), zone("b")], false)), [both, both, None, None, None]);
         assert_eq!(cut(&partition(vec![zone("a"), zone("b")], true)), [both, back, None, None, None]);
         assert_eq!(cut(&partition(vec![Side::Nodes(vec!["a-1".to_owned()])], false)), [both, both, both, None, None]);

@@ -20,7 +20,7 @@ use crate::validation::Validation;
 const MAX_PATTERN: usize = 1_024;
 /// Maximum size of one compiled regular expression, in bytes. The time of a match is linear in it and in the text.
 const MAX_REGEX_MEMORY: usize = 64 << 10;
-/// The same for all regular expressions of a route.
+/// Maximum size of all compiled regular expressions of a route, in bytes.
 const MAX_ROUTE_REGEX_MEMORY: usize = 1 << 20;
 /// Maximum number of headers, and of query parameters, in one match.
 const MAX_CONDITIONS: usize = 16;
@@ -148,6 +148,7 @@ impl Pattern {
             validation.error(key, "the regular expressions of this route are too large together", "simplify them");
             return None;
         }
+
         let regex = validation.check(key, compile(&text))?;
         validation.regex_memory += regex.memory_usage();
         Some(Self { text, regex: Some(regex) })
@@ -179,6 +180,7 @@ fn compile(pattern: &str) -> Result<Regex, String> {
         let error = error.to_string();
         format!("{} is no regular expression: {}", shown(pattern), error.rsplit("error: ").next().unwrap_or_default())
     })?;
+
     let whole = Hir::concat(vec![Hir::look(Look::Start), parsed, Hir::look(Look::End)]);
     let config = Regex::config()
         .utf8_empty(false)
@@ -220,10 +222,12 @@ impl MatchSpec for HttpMatchSpec {
             let hint = format!("known are {}", METHODS.join(", "));
             validation.error("method", format!("{} is no HTTP method", shown(method)), &hint);
         }
-        let query = validation.list("queryParams", self.query_params, MAX_CONDITIONS, |validation, one| {
-            Some((one.name, Pattern::read(validation, "value", one.r#type, one.value)?))
+
+        let query = validation.list("queryParams", self.query_params, MAX_CONDITIONS, |validation, parameter| {
+            Some((parameter.name, Pattern::read(validation, "value", parameter.r#type, parameter.value)?))
         });
         validation.unique("queryParams", query.iter().map(|(name, _)| name));
+
         let headers = read_headers(validation, self.headers);
         let path = validation.at("path", |validation| read_path(validation, self.path.unwrap_or_default()))?;
         Some(Match { path, grpc_service: None, grpc_method: None, method: self.method, headers, query })
@@ -236,17 +240,19 @@ impl MatchSpec for GrpcMatchSpec {
         if self.method.as_ref().is_some_and(|spec| spec.service.is_none() && spec.method.is_none()) {
             validation.error("method", "it names neither service nor method", "remove it to match all calls");
         }
+
         let GrpcMethodSpec { r#type: kind, service, method } = self.method.unwrap_or_default();
         let [service, grpc_method] = [("method.service", service), ("method.method", method)].map(|(key, name)| {
             let name = name?;
             let is_name =
-                !name.is_empty() && name.bytes().all(|one| one.is_ascii_alphanumeric() || b"_.".contains(&one));
+                !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.".contains(&byte));
             if kind == ValueType::Exact && !is_name {
                 let hint = "write method: { service: shop.Stock, method: Reserve }";
                 validation.error(key, format!("{} is no name of gRPC", shown(&name)), hint);
             }
             Pattern::read(validation, key, kind, name)
         });
+
         let (prefix, grpc_service) = match service {
             Some(Pattern { text, regex: None }) => (format!("/{}", text.trim_start_matches('.')), None),
             other => (String::new(), other),
@@ -256,8 +262,11 @@ impl MatchSpec for GrpcMatchSpec {
 }
 
 fn read_headers(validation: &mut Validation, headers: Vec<ValueSpec>) -> Vec<(HeaderName, Pattern)> {
-    let headers = validation.list("headers", headers, MAX_CONDITIONS, |validation, one| {
-        Some((header_name(validation, "name", &one.name)?, Pattern::read(validation, "value", one.r#type, one.value)?))
+    let headers = validation.list("headers", headers, MAX_CONDITIONS, |validation, header| {
+        Some((
+            header_name(validation, "name", &header.name)?,
+            Pattern::read(validation, "value", header.r#type, header.value)?,
+        ))
     });
     validation.unique("headers", headers.iter().map(|(name, _)| name));
     headers
@@ -273,10 +282,12 @@ fn read_path(validation: &mut Validation, PathSpec { r#type: kind, value }: Path
     if let PathType::RegularExpression = kind {
         return Pattern::read(validation, "value", ValueType::RegularExpression, value).map(PathMatch::Regex);
     }
+
     validation.check("value", check_path(&value))?;
     if value.contains('*') {
         validation.warn("value", "'*' stands for itself here", "a PathPrefix matches all paths below it");
     }
+
     let path = comparable(value.as_bytes()).unwrap_or(Cow::Borrowed(&value));
     Some(match kind {
         PathType::Exact => PathMatch::Exact(path.into_owned()),
@@ -286,11 +297,12 @@ fn read_path(validation: &mut Validation, PathSpec { r#type: kind, value }: Path
 
 /// Checks a path as Gateway API does.
 pub(crate) fn check_path(path: &str) -> Result<(), String> {
-    let is_allowed = |one: &char| one.is_ascii_alphanumeric() || "-/._~!$&'()*+,;=:@%".contains(*one);
-    let is_escape = |rest: &str| rest.get(..2).is_some_and(|digits| digits.bytes().all(|one| one.is_ascii_hexdigit()));
+    let is_allowed = |character: &char| character.is_ascii_alphanumeric() || "-/._~!$&'()*+,;=:@%".contains(*character);
+    let is_escape =
+        |rest: &str| rest.get(..2).is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));
     if !path.starts_with('/') || path.len() > MAX_PATTERN {
         Err(format!("a path begins with '/', and has at most {MAX_PATTERN} bytes"))
-    } else if let Some(other) = path.chars().find(|one| !is_allowed(one)) {
+    } else if let Some(other) = path.chars().find(|character| !is_allowed(character)) {
         Err(format!("{other:?} is not allowed in a path"))
     } else if !path.split('%').skip(1).all(is_escape) {
         Err("'%' in a path needs two hexadecimal digits".to_owned())
@@ -319,12 +331,12 @@ impl Match {
         Reverse((named, self.headers.len(), self.query.len()))
     }
 
-    /// Has it no condition?
+    /// Whether the match has no condition.
     pub(crate) fn is_empty(&self) -> bool {
         self.prefix_segments() == Some(0) && self.rank() == Reverse(([false; 3], 0, 0))
     }
 
-    /// Does it read headers or the query?
+    /// Whether the match reads headers or the query.
     pub(crate) fn needs_more_than_path(&self) -> bool {
         !self.headers.is_empty() || !self.query.is_empty()
     }
@@ -332,15 +344,19 @@ impl Match {
     /// May this match take requests of `later` only because it stands first, or because a regular expression precedes
     /// all prefixes?
     pub(crate) fn may_hide(&self, later: &Self) -> bool {
-        match (&self.path, &later.path) {
-            _ if self == later => true,
-            _ if (&self.method, &self.headers, &self.query) != (&later.method, &later.headers, &later.query) => false,
-            (PathMatch::Regex(one), PathMatch::Regex(other)) => {
-                let [one, other] = [one, other].map(|pattern| literal_start(&pattern.text));
-                one.starts_with(other) || other.starts_with(one)
-            }
-            _ => false,
+        if self == later {
+            return true;
         }
+        if (&self.method, &self.headers, &self.query) != (&later.method, &later.headers, &later.query) {
+            return false;
+        }
+        let (PathMatch::Regex(own_regex), PathMatch::Regex(later_regex)) = (&self.path, &later.path) else {
+            return false;
+        };
+
+        let own_start = literal_start(&own_regex.text);
+        let later_start = literal_start(&later_regex.text);
+        own_start.starts_with(later_start) || later_start.starts_with(own_start)
     }
 
     /// Is this a regular expression that takes requests of a prefix other than `/`?
@@ -367,6 +383,7 @@ impl Match {
         let query_matches = |(name, pattern): &(String, Pattern)| {
             request.query_parameter(name).is_some_and(|value| pattern.matches(value.as_bytes()))
         };
+
         self.method.as_ref().is_none_or(|method| method == request.method)
             && !matches!(&self.path, PathMatch::Regex(regex) if !regex.matches(path))
             && self.grpc_service.as_ref().is_none_or(|service| service.matches(grpc_part(1)))
@@ -379,7 +396,7 @@ impl Match {
 /// The text before the first special character of a regular expression.
 fn literal_start(pattern: &str) -> &str {
     let pattern = pattern.trim_start_matches('^');
-    &pattern[..pattern.find(|one| "\\.+*?()|[]{}$".contains(one)).unwrap_or(pattern.len())]
+    &pattern[..pattern.find(|character| "\\.+*?()|[]{}$".contains(character)).unwrap_or(pattern.len())]
 }
 
 impl fmt::Display for Match {
@@ -417,7 +434,8 @@ pub(crate) struct MatchIndex<T> {
 
 impl<T> Default for MatchIndex<T> {
     fn default() -> Self {
-        let (exact, prefixes) = (ByPath::default(), ByPath::default());
+        let exact = ByPath::default();
+        let prefixes = ByPath::default();
         Self { exact, regexes: vec![], prefixes, prefix_lengths: vec![], rest: vec![] }
     }
 }
@@ -435,6 +453,7 @@ impl<T> MatchIndex<T> {
                 self.prefixes.entry(prefix.as_bytes().into()).or_default()
             }
         };
+
         let at = candidates.partition_point(|(known, _)| known.rank() <= added.rank());
         candidates.insert(at, (Arc::clone(added), value));
     }
@@ -445,10 +464,13 @@ impl<T> MatchIndex<T> {
         let plain = plain_path(request.target);
         let normal = if reads_paths && plain.is_none() { comparable(request.target) } else { None };
         let path = plain.or(normal.as_deref().map(str::as_bytes)).unwrap_or_else(|| split_target(request.target).0);
+
         let mut first = |candidates: &'i Candidates<T>| {
-            let found = candidates.iter().find(|(one, value)| one.matches(request, path) && accept(value));
+            let found = candidates.iter().find(|(candidate, value)| candidate.matches(request, path) && accept(value));
             found.map(|(_, value)| value)
         };
+
+        // Precedence: an exact path, a regular expression, the longest prefix, and then the matches of all paths.
         let mut found = self.exact.get(path).and_then(&mut first);
         if found.is_none() && !self.regexes.is_empty() {
             found = first(&self.regexes);

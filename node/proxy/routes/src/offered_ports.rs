@@ -75,7 +75,7 @@ impl OfferedPorts {
         self.pods.entry(services).or_default().insert(name);
     }
 
-    /// All services of each such pod of `service`, or of one of them.
+    /// The services of each added pod of `service`, or only of the pod `name`.
     pub fn pods_of(&self, service: &ServiceName, name: Option<&InstanceName>) -> Vec<&BTreeSet<ServiceName>> {
         let named = self.pods.iter().filter(|(_, pods)| name.is_none_or(|name| pods.contains(name)));
         named.map(|(services, _)| services).filter(|services| services.contains(service)).collect()
@@ -159,7 +159,7 @@ impl OfferedPorts {
         self.services.get(service).into_iter().flat_map(BTreeMap::keys).collect()
     }
 
-    /// The endpoints for a call to a port: those that declare it, or else the default ones.
+    /// The endpoints for a call to a port: the endpoints that declare the port, or else the default ones.
     pub(crate) fn pool(&self, service: &ServiceName, called: u16) -> Vec<&PortGroup> {
         if self.is_further(service, called) {
             return self.declaring(service, called);

@@ -14,15 +14,23 @@ pub enum Rights {
 }
 
 impl Rights {
-    /// By the `Mesh` document of the store.
+    /// The rights of `signer` according to the `Mesh` document of the store.
     #[must_use]
     pub fn of(store: &Store, signer: PublicKey) -> Self {
         let mesh = store.mesh().map(|mesh| &mesh.spec);
         if mesh.is_some_and(|mesh| mesh.owner == signer) {
             return Self::Owner;
         }
-        let editors = mesh.iter().flat_map(|mesh| &mesh.administrators).filter(|one| one.role == Role::Editor);
-        Self::Editor(editors.filter(|one| one.key == signer).flat_map(|one| one.namespaces.iter().cloned()).collect())
+        let editors = mesh
+            .iter()
+            .flat_map(|mesh| &mesh.administrators)
+            .filter(|administrator| administrator.role == Role::Editor);
+        Self::Editor(
+            editors
+                .filter(|editor| editor.key == signer)
+                .flat_map(|editor| editor.namespaces.iter().cloned())
+                .collect(),
+        )
     }
 
     pub(crate) fn covers(&self, namespace: &str) -> bool {

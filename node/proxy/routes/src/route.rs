@@ -127,7 +127,9 @@ impl Route {
             let hint = format!("write {GATEWAY_API_GROUP}/v1; `starling convert` reads the HTTPRoute of Linkerd");
             validation.error("apiVersion", format!("{} is not supported", shown(&body.api_version)), &hint);
         }
-        let annotations = validation.at("metadata.annotations", |one| Annotations::read(one, name, &body.annotations));
+
+        let annotations =
+            validation.at("metadata.annotations", |validation| Annotations::read(validation, name, &body.annotations));
         let no_totals = Totals::new();
         let mut reader = RuleReader {
             label: Arc::from(format!("{}/{}", name.namespace, name.name)),
@@ -146,6 +148,7 @@ impl Route {
                 read_spec::<RouteSpec<HttpMatchSpec>>(&body.spec)?.read(validation, &mut reader)
             })
         })?;
+
         Ok(Self {
             name: name.clone(),
             created: body.created,
@@ -179,14 +182,15 @@ impl Route {
         let mut problems = Vec::new();
         for (index, rule) in self.rules.iter().enumerate() {
             let is_before = |at: usize| (other.created, &other.name, at) < (self.created, &self.name, index);
-            let hides = |&(at, one): &(usize, &Rule)| {
-                let mut pairs = one.matches.iter().flat_map(|one| rule.matches.iter().map(move |own| (one, own)));
-                !std::ptr::eq(one, rule)
-                    && pairs.any(|(one, own)| one.hides_prefix(own) || (is_before(at) && one.may_hide(own)))
+            let hides = |&(at, rival): &(usize, &Rule)| {
+                let mut pairs =
+                    rival.matches.iter().flat_map(|theirs| rule.matches.iter().map(move |own| (theirs, own)));
+                !std::ptr::eq(rival, rule)
+                    && pairs.any(|(theirs, own)| theirs.hides_prefix(own) || (is_before(at) && theirs.may_hide(own)))
             };
-            if let Some((at, one)) = other.rules.iter().enumerate().find(hides) {
+            if let Some((at, winner)) = other.rules.iter().enumerate().find(hides) {
                 let cause =
-                    format!("it overlaps with rule {} of {} ({}), which wins", at + 1, other.name, one.conditions());
+                    format!("it overlaps with rule {} of {} ({}), which wins", at + 1, other.name, winner.conditions());
                 let hint = "regular expressions precede prefixes; otherwise the older route and the first rule win";
                 problems.push(Finding::warning_at(format!("spec.rules[{index}]"), cause, hint));
             }
@@ -203,6 +207,7 @@ impl<M: MatchSpec> RouteSpec<M> {
         let parents = validation.list("parentRefs", self.parent_refs, MAX_PARENTS, |validation, parent| {
             parent.read(validation, reader.namespace)
         });
+
         if !self.hostnames.is_empty() {
             validation.warn("hostnames", "they have no effect in a mesh", "match the header host instead");
         }
@@ -210,11 +215,12 @@ impl<M: MatchSpec> RouteSpec<M> {
             validation.hostname("", &name, true);
             Some(())
         });
+
         if self.rules.is_empty() {
             self.rules.push(RuleSpec::default());
         }
         let rules =
-            validation.list("rules", self.rules, MAX_RULES, |validation, one| Some(reader.read(validation, one)));
+            validation.list("rules", self.rules, MAX_RULES, |validation, rule| Some(reader.read(validation, rule)));
         validation.unique("rules", rules.iter().filter_map(|rule| rule.name.as_ref()));
         if rules.iter().map(|rule| rule.matches.len()).sum::<usize>() > MAX_MATCHES {
             validation.error("rules", format!("a route has at most {MAX_MATCHES} matches"), "split it into several");
@@ -277,7 +283,7 @@ impl Annotations {
                     let known = [SPLIT_BY, AFFINITY, KEEP_VERSION, FAILOVER, STANDBY];
                     let hint = nearest(key, known).map_or_else(
                         || format!("known are {}", known.join(", ")),
-                        |one| format!("did you mean {one}?"),
+                        |meant| format!("did you mean {meant}?"),
                     );
                     validation.error(key, "unknown annotation", &hint);
                 }
@@ -439,7 +445,7 @@ mod tests {
             route.rules[0].backends[0].counts.add(RouteResult::Success);
         }
         assert_eq!(
-            second.totals().filter(|one| one.3 > 0).collect::<Vec<_>>(),
+            second.totals().filter(|(_, _, _, count)| *count > 0).collect::<Vec<_>>(),
             [("orders-v1", false, RouteResult::Success, 2)]
         );
         assert_eq!(second.rules[0].backends[0].counts.get(RouteResult::Success), 1);

@@ -32,7 +32,7 @@ const MAX_WEIGHT: u32 = 1_000_000;
 pub const MAX_BACKENDS: usize = 16;
 /// Minimum interval between requests that test a backend whose circuit breakers are all open.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
-/// The same for requests that cannot be repeated at another backend, and fail if the test does.
+/// Minimum interval between such probes for requests that cannot be repeated at another backend, and fail with the probe.
 const UNREPEATABLE_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Time for which requests wait when no backend has an instance: the host of the last one may just restart.
 const MISSING_TIMEOUT: Duration = Duration::from_secs(2);
@@ -107,30 +107,38 @@ impl RuleReader<'_> {
             let hint = "the annotation starling.mesh/split-by keeps users at a backend, split_by at an instance";
             validation.error("sessionPersistence", "it is not supported", hint);
         }
+
         if spec.matches.is_empty() {
             spec.matches.push(M::default());
         }
-        let matches = validation.list("matches", spec.matches, MAX_MATCHES, |validation, one| one.read(validation));
+        let matches = validation.list("matches", spec.matches, MAX_MATCHES, |validation, entry| entry.read(validation));
         let prefix_segments = if let [only] = &matches[..] { only.prefix_segments() } else { None };
         let scope = FilterScope { is_grpc: self.is_grpc, prefix_segments };
         let filters = self.filters(validation, spec.filters, scope);
+
         let other_versions = spec.backend_refs.iter().position(BackendSpec::is_other_versions);
-        let mut backends = validation.list("backendRefs", spec.backend_refs, MAX_BACKENDS, |validation, mut one| {
-            let (filters, weight) = (std::mem::take(&mut one.filters), one.weight.take().unwrap_or(1));
-            if weight > MAX_WEIGHT {
-                validation.error("weight", format!("a weight is 0 to {MAX_WEIGHT}"), "");
-            }
-            let weight = if one.is_other_versions() { 0 } else { weight };
-            let filters = self.filters(validation, filters, scope);
-            Some(Backend { weight, filters, ..self.backend(validation, &one, false)? })
-        });
+        let mut backends =
+            validation.list("backendRefs", spec.backend_refs, MAX_BACKENDS, |validation, mut backend_spec| {
+                let filters = std::mem::take(&mut backend_spec.filters);
+                let weight = backend_spec.weight.take().unwrap_or(1);
+                if weight > MAX_WEIGHT {
+                    validation.error("weight", format!("a weight is 0 to {MAX_WEIGHT}"), "");
+                }
+                let weight = if backend_spec.is_other_versions() { 0 } else { weight };
+                let filters = self.filters(validation, filters, scope);
+                Some(Backend { weight, filters, ..self.backend(validation, &backend_spec, false)? })
+            });
+
         let rewrites = |filters: &[Filter<Backend>]| {
             filters.iter().any(|filter| matches!(filter, Filter::Rewrite(rewrite) if rewrite.changes_path()))
         };
         if rewrites(&filters) && backends.iter().any(|backend| rewrites(&backend.filters)) {
             validation.error("filters", "both the rule and a backend rewrite the path", "keep one of them");
         }
-        if let Some(standby) = self.standby.clone().filter(|_| !backends.is_empty()) {
+
+        if !backends.is_empty()
+            && let Some(standby) = self.standby.clone()
+        {
             if !backends.iter().any(|backend| backend.service == standby) {
                 let key = "metadata.annotations.starling.mesh/standby".to_owned();
                 backends.push(self.new_backend(standby.clone(), key, false));
@@ -139,6 +147,7 @@ impl RuleReader<'_> {
                 backend.is_standby = backend.service == standby;
             }
         }
+
         let settings = read_settings(validation, &spec.timeouts, spec.retry);
         let rule = Rule {
             name: spec.name,
@@ -146,7 +155,7 @@ impl RuleReader<'_> {
             filters,
             common_candidates: backends
                 .iter()
-                .all(|one| one.only_for.is_none() && !one.may_be_import)
+                .all(|backend| backend.only_for.is_none() && !backend.may_be_import)
                 .then(|| candidates(&backends, None)),
             backends,
             has_settings: !settings.is_empty(),
@@ -155,6 +164,7 @@ impl RuleReader<'_> {
             has_failover: self.has_failover,
             other_versions,
         };
+
         match (rule.redirect(), rule.total_weight()) {
             (Some(_), _) if !rule.backends.is_empty() => {
                 validation.error("backendRefs", "a rule with a redirect has no backendRefs", "");
@@ -186,6 +196,7 @@ impl RuleReader<'_> {
         } else if is_service && spec.port.is_none() {
             validation.error("", "a Service as backend needs a port", "`starling services` shows it");
         }
+
         let port = validation.port(spec.port);
         let service = validation.service(spec.namespace.as_deref().unwrap_or(self.namespace), &spec.name)?;
         let backend = self.new_backend(service, validation.path(""), is_mirror);
@@ -222,9 +233,10 @@ fn read_settings(validation: &mut Validation, timeouts: &TimeoutsSpec, retry: Re
     let [timeout, try_timeout] =
         [("timeouts.request", &timeouts.request), ("timeouts.backendRequest", &timeouts.backend_request)]
             .map(|(key, text)| validation.duration(key, text.as_deref()));
-    if timeout.zip(try_timeout).is_some_and(|(whole, one)| !whole.is_zero() && one > whole) {
+    if timeout.zip(try_timeout).is_some_and(|(whole, attempt)| !whole.is_zero() && attempt > whole) {
         validation.error("timeouts.backendRequest", "it is longer than timeouts.request", "");
     }
+
     if retry.attempts.is_some_and(|attempts| attempts > RouteSettings::MAX_RETRIES) {
         let cause = format!("this counts as {}, the maximum number of retries", RouteSettings::MAX_RETRIES);
         validation.warn("retry.attempts", cause, "");
@@ -238,6 +250,7 @@ fn read_settings(validation: &mut Validation, timeouts: &TimeoutsSpec, retry: Re
         let grpc = starling_balancing::retry_on().grpc().map(u32::from).collect::<Vec<_>>();
         validation.check("retry.codes", RetryOn::try_new(codes, grpc).map_err(|_| "a code is 400 to 599"))
     });
+
     let limited =
         |time: Duration| if time.is_zero() { RouteSettings::NO_TIMEOUT } else { time.min(RouteSettings::NO_TIMEOUT) };
     RouteSettings {
@@ -303,7 +316,7 @@ pub struct ChoiceOptions<'o> {
     pub version: Option<&'o [u8]>,
     /// The method is idempotent.
     pub is_idempotent: bool,
-    /// Index of the backend at which it has failed. That one is the last resort.
+    /// Index of the backend at which the request has failed. That backend is the last resort.
     pub failed: Option<usize>,
     /// The current time.
     pub now: Instant,
@@ -342,23 +355,25 @@ impl Rule {
         self.matches.iter().map(ToString::to_string).collect::<Vec<_>>().join("; or ")
     }
 
-    /// Does it match all requests?
+    /// Whether the rule matches all requests.
     #[must_use]
     pub fn matches_all(&self) -> bool {
-        self.matches.iter().any(|one| one.is_empty())
+        self.matches.iter().any(|conditions| conditions.is_empty())
     }
 
-    /// Does a match read headers or the query?
+    /// Whether a match reads headers or the query.
     #[must_use]
     pub fn needs_more_than_path(&self) -> bool {
-        self.matches.iter().any(|one| one.needs_more_than_path())
+        self.matches.iter().any(|conditions| conditions.needs_more_than_path())
     }
 
     /// The redirect filter, if the rule has one.
     #[inline]
     #[must_use]
     pub fn redirect(&self) -> Option<&Redirect> {
-        self.filters.iter().find_map(|filter| if let Filter::Redirect(one) = filter { Some(one) } else { None })
+        self.filters
+            .iter()
+            .find_map(|filter| if let Filter::Redirect(redirect) = filter { Some(redirect) } else { None })
     }
 
     /// Filters of the rule and of its backends.
@@ -390,7 +405,10 @@ impl Rule {
     }
 
     fn total_weight(&self) -> u32 {
-        self.backends.iter().filter(|one| !one.is_standby).fold(0, |sum, one| sum.saturating_add(one.weight))
+        self.backends
+            .iter()
+            .filter(|backend| !backend.is_standby)
+            .fold(0, |sum, backend| sum.saturating_add(backend.weight))
     }
 
     /// Share of a backend while all can serve, 0 to 1.
@@ -428,20 +446,31 @@ impl Rule {
         let Some(first) = self.draw(left, options, rng) else {
             return Err(if self.total_weight() == 0 { ChoiceError::NoBackend } else { ChoiceError::Forbidden });
         };
+
         let has_alternative = self.has_failover && (left.len() > 1 || standby.is_some());
         let serving = |index: usize| {
-            let (cluster, is_probe) =
-                self.backends[index].serving(options).filter(|_| options.failed != Some(index))?;
+            // `serving` records an outage, so it also runs for the backend at which the request has failed.
+            let (cluster, is_probe) = self.backends[index].serving(options)?;
+            if options.failed == Some(index) {
+                return None;
+            }
+
             let may_fail_over =
                 options.failed.is_none() && (has_alternative || (!is_probe && self.may_fall_back(&cluster, options)));
             Some(Choice { index, cluster, is_probe, may_fail_over, is_last_resort: false })
         };
+
         let is_pinned =
             |index: &usize| Some(self.backends[*index].version(options.parent).as_bytes()) == options.version;
-        if let Some(choice) = options.version.and_then(|_| left.iter().find(is_pinned)).and_then(serving) {
+        if options.version.is_some()
+            && let Some(choice) = left.iter().find(is_pinned).and_then(serving)
+        {
             return Ok(choice);
         }
-        let (all, mut next, mut recovering) = (left, Some(first), None);
+
+        let all = left;
+        let mut next = Some(first);
+        let mut recovering = None;
         while let Some(index) = next {
             match serving(index) {
                 Some(_) if !self.has_failover && index != first => return self.last_resort([first], options),
@@ -456,11 +485,15 @@ impl Rule {
         }
 
         let fallback = self.due_fallback(options);
-        let others = all.iter().chain(fallback).chain(standby).filter(|_| self.has_failover);
-        recovering
-            .or_else(|| self.fall_back(fallback?, options))
-            .or_else(|| serving(standby?))
-            .map_or_else(|| self.last_resort([first].into_iter().chain(others), options), Ok)
+        let substitute = recovering.or_else(|| self.fall_back(fallback?, options)).or_else(|| serving(standby?));
+        if let Some(choice) = substitute {
+            return Ok(choice);
+        }
+
+        if !self.has_failover {
+            return self.last_resort([first], options);
+        }
+        self.last_resort([first].into_iter().chain(all.iter()).chain(fallback).chain(standby), options)
     }
 
     /// The [`candidates`] without those that would take a request across a second link.
@@ -471,7 +504,9 @@ impl Rule {
 
         for index in weighted.iter().filter(is_transit) {
             weighted.remove(index);
-            if let Some(standby) = standby.take_if(|_| weighted.len() == 0) {
+            if weighted.len() == 0
+                && let Some(standby) = standby.take()
+            {
                 weighted.insert(standby);
             }
         }
@@ -519,12 +554,19 @@ impl Rule {
         if among.len() <= 1 {
             return among.iter().next();
         }
+
         let Some(key) = options.key else {
             let mut point = rng.random_range(0..among.iter().map(|index| self.backends[index].weight).sum::<u32>());
-            return among
-                .iter()
-                .find(|index| point.checked_sub(self.backends[*index].weight).map(|rest| point = rest).is_none());
+            for index in among.iter() {
+                let weight = self.backends[index].weight;
+                if point < weight {
+                    return Some(index);
+                }
+                point -= weight;
+            }
+            return None;
         };
+
         let distance = |index: usize| {
             let backend = &self.backends[index];
             let (key, name) = match key {
@@ -538,13 +580,14 @@ impl Rule {
         among.iter().map(distance).min_by(|a, b| a.1.total_cmp(&b.1)).map(|(index, _)| index)
     }
 
-    /// After an outage, a backend gets its share back step by step. Not the one with most of the weight: the others would
-    /// carry its load meanwhile.
+    /// After an outage, a backend gets its share back step by step. A backend with most of the weight gets it back at
+    /// once: the others would carry its load meanwhile.
     fn is_held_back(&self, choice: &Choice, options: &ChoiceOptions<'_>, rng: &mut impl Rng) -> bool {
         let backend = &self.backends[choice.index];
         if choice.is_probe || !backend.has_outage.load(Relaxed) {
             return false;
         }
+
         let slow_start = if self.share(backend) > 0.5 { Duration::ZERO } else { choice.cluster.policy().slow_start };
         let point = match options.key {
             Some(StickyKey::User(key) | StickyKey::Release(key)) => key.unit(std::iter::empty()),
@@ -556,8 +599,11 @@ impl Rule {
 
 /// The backends that share the requests of a caller, and its standby.
 fn candidates(backends: &[Backend], caller: Option<&ServiceName>) -> (BackendSet, Option<usize>) {
-    let (mut weighted, mut standby) = (BackendSet::default(), None);
-    for (index, backend) in backends.iter().enumerate().filter(|(_, one)| one.weight > 0 && one.is_for(caller)) {
+    let mut weighted = BackendSet::default();
+    let mut standby = None;
+    for (index, backend) in
+        backends.iter().enumerate().filter(|(_, backend)| backend.weight > 0 && backend.is_for(caller))
+    {
         if backend.is_standby {
             standby = Some(index);
         } else {
@@ -602,9 +648,9 @@ pub struct Backend {
     pub key: String,
     /// Instances count only if their service has this port.
     pub port: Option<u16>,
-    /// 0: it is never used.
+    /// A backend with weight 0 is never used.
     pub weight: u32,
-    /// Applied after those of the rule.
+    /// Applied after the filters of the rule.
     pub filters: Vec<Filter<Self>>,
     /// A standby is used only while no other backend of the rule can serve.
     pub is_standby: bool,
@@ -615,9 +661,9 @@ pub struct Backend {
     pub counts: Arc<BackendCounts>,
     /// References of other kinds have no instances.
     pub is_service: bool,
-    /// Its namespace has the form `NAMESPACE-at-LINK`, so it is an import if that link exists.
+    /// The namespace has the form `NAMESPACE-at-LINK`, so the backend is an import if that link exists.
     may_be_import: bool,
-    /// Spares working backends the lock.
+    /// Whether `outage` is set. Requests to a working backend read this flag and take no lock.
     has_outage: AtomicBool,
     outage: Mutex<Option<Outage>>,
 }
@@ -688,7 +734,9 @@ impl Backend {
         };
 
         // As in a call to its cluster IP, a port that the imported service lacks leads to the default port.
-        if let Some(imported) = clusters.imported(&self.service).filter(|_| self.is_service) {
+        if self.is_service
+            && let Some(imported) = clusters.imported(&self.service)
+        {
             return at_port(imported);
         }
 
@@ -701,23 +749,29 @@ impl Backend {
     fn serving(&self, options: &ChoiceOptions<'_>) -> Option<(Arc<Cluster>, bool)> {
         let now = options.now;
         let cluster = self.cluster(options.parent_cluster, options.clusters, now);
-        let availability = cluster.map_or(Availability::None, |one| one.availability(options.is_unreachable, now));
+        let availability =
+            cluster.map_or(Availability::None, |cluster| cluster.availability(options.is_unreachable, now));
         if availability == Availability::Usable {
             return Some((Arc::clone(cluster?), false));
         }
-        Some((self.on_outage(cluster.filter(|_| availability == Availability::HalfOpen), options)?, true))
+
+        let half_open = if availability == Availability::HalfOpen { cluster } else { None };
+        Some((self.on_outage(half_open, options)?, true))
     }
 
     /// Records that the backend cannot serve. Returns the endpoints that are half open, if a probe is due.
     #[cold]
     fn on_outage(&self, half_open: Option<&Arc<Cluster>>, options: &ChoiceOptions<'_>) -> Option<Arc<Cluster>> {
-        let (mut outage, now) = (self.outage.lock(), options.now);
+        let mut outage = self.outage.lock();
+        let now = options.now;
         self.has_outage.store(true, Relaxed);
         let outage = outage.get_or_insert(Outage { since: now, until: now, probed: now });
         outage.until = now;
+
         let cluster = half_open?;
         let is_repeatable = options.is_idempotent || cluster.policy().retry.repeatable;
-        if now < outage.probed + if is_repeatable { PROBE_INTERVAL } else { UNREPEATABLE_PROBE_INTERVAL } {
+        let interval = if is_repeatable { PROBE_INTERVAL } else { UNREPEATABLE_PROBE_INTERVAL };
+        if now < outage.probed + interval {
             return None;
         }
         outage.probed = now;
@@ -728,7 +782,8 @@ impl Backend {
     fn recovered_fraction(&self, slow_start: Duration, now: Instant) -> f64 {
         let mut outage = self.outage.lock();
         if let Some(Outage { since, until, .. }) = *outage {
-            let (elapsed, length) = (now.saturating_duration_since(until), slow_start.min(until - since));
+            let elapsed = now.saturating_duration_since(until);
+            let length = slow_start.min(until - since);
             if elapsed < length {
                 return elapsed.div_duration_f64(length);
             }
@@ -799,7 +854,7 @@ pub struct BackendCounts {
     /// Empty for responses that the rule makes itself.
     pub backend: String,
     own: Counters,
-    /// Of all rules of the route, and of its earlier versions.
+    /// Counters of all rules of the route, and of its earlier versions.
     total: Arc<Counters>,
 }
 

@@ -29,7 +29,7 @@ pub struct RouteTable {
     mesh: Option<Hash>,
     /// Sorted by name.
     services: IndexMap<ServiceName, ServiceRoutes>,
-    /// With the rights of the signers of their routes.
+    /// The names of the affinities, each with the rights of the signers of its routes.
     affinities: BTreeMap<Vec<u8>, Vec<Rights>>,
 }
 
@@ -51,23 +51,40 @@ impl RouteTable {
     pub fn updated(&self, store: &Store, is_running: impl Fn(Hash) -> bool) -> Self {
         let mut table = Self { mesh: store.mesh().map(|mesh| mesh.document.hash()), ..Self::default() };
         let documents = [HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND].into_iter().flat_map(|kind| store.effective_of(kind));
-        for document in documents.map(|found| found.document).filter(|one| one.body().is_some()) {
+        for document in documents.map(|found| found.document).filter(|document| document.body().is_some()) {
             let name = document.name();
             let is_same = self.hashes.get(name) == Some(&document.hash());
             table.hashes.insert(name.clone(), document.hash());
+
             let read = if name.kind == FAULT_KIND {
-                table.ended.extend(Fault::period(document).filter(|one| !is_running(one.id)).map(|_| name.clone()));
-                let known = self.faults.get(name).filter(|_| is_same).cloned();
-                let fault = known.map_or_else(|| Fault::read(name, &body(document)?).map(Arc::new), Ok);
-                fault.map(|fault| drop(table.faults.insert(name.clone(), fault)))
+                if Fault::period(document).is_some_and(|period| !is_running(period.id)) {
+                    table.ended.insert(name.clone());
+                }
+
+                let fault = match self.faults.get(name) {
+                    Some(known) if is_same => Ok(Arc::clone(known)),
+                    _ => body(document).and_then(|body| Fault::read(name, &body)).map(Arc::new),
+                };
+                fault.map(|fault| {
+                    table.faults.insert(name.clone(), fault);
+                })
             } else {
-                let previous = self.routes.get(name);
-                let known = previous.filter(|_| is_same && table.mesh == self.mesh).cloned();
-                let rights = || Rights::of(store, document.signer());
-                let read = || Route::read(name, &body(document)?, rights(), previous.map(|one| &**one)).map(Arc::new);
-                known.map_or_else(read, Ok).map(|route| drop(table.routes.insert(name.clone(), route)))
+                let route = match self.routes.get(name) {
+                    // The `Mesh` document has the rights of the signer, so a change of it may change the route.
+                    Some(known) if is_same && table.mesh == self.mesh => Ok(Arc::clone(known)),
+                    previous => body(document).and_then(|body| {
+                        let rights = Rights::of(store, document.signer());
+                        Route::read(name, &body, rights, previous.map(Arc::as_ref)).map(Arc::new)
+                    }),
+                };
+                route.map(|route| {
+                    table.routes.insert(name.clone(), route);
+                })
             };
-            table.unreadable.extend(read.err().into_iter().flatten().take(1).map(|problem| (name.clone(), problem)));
+
+            if let Some(problem) = read.err().into_iter().flatten().next() {
+                table.unreadable.insert(name.clone(), problem);
+            }
         }
         table.indexed()
     }
@@ -95,6 +112,7 @@ impl RouteTable {
                 service.add(route, parent.service.namespace(), parent.port);
             }
         }
+
         for fault in self.faults.values().filter(|fault| !self.ended.contains(&fault.name)) {
             for service in &fault.services {
                 self.services.entry(service.clone()).or_default().faults.push(Arc::clone(fault));
@@ -147,7 +165,8 @@ impl RouteTable {
     #[must_use]
     pub fn fault(&self, namespace: &str, name: &str) -> Option<&Arc<Fault>> {
         let name = DocumentName { kind: FAULT_KIND.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() };
-        self.faults.get(&name).filter(|_| !self.ended.contains(&name))
+        let fault = self.faults.get(&name)?;
+        if self.ended.contains(&name) { None } else { Some(fault) }
     }
 
     /// The documents that this version cannot read, each with its first error.
@@ -267,9 +286,9 @@ impl ServiceRoutes {
         if !rules.ports.contains(&port) {
             rules.ports.push(port);
         }
-        for (rule, one) in route.rules.iter().enumerate() {
-            for matched in &one.matches {
-                rules.index.add(matched, IndexedRule { route: Arc::clone(route), rule, port });
+        for (index, rule) in route.rules.iter().enumerate() {
+            for matched in &rule.matches {
+                rules.index.add(matched, IndexedRule { route: Arc::clone(route), rule: index, port });
             }
         }
         if self.routes.last().is_none_or(|last| !Arc::ptr_eq(last, route)) {
@@ -277,13 +296,13 @@ impl ServiceRoutes {
         }
     }
 
-    /// Has it a route in its own namespace?
+    /// Whether the service has a route in its own namespace.
     #[must_use]
     pub fn has_own_routes(&self) -> bool {
         !self.own.http.ports.is_empty() || !self.own.grpc.ports.is_empty()
     }
 
-    /// The ports on which it is called if no node offers it: those of its parents, or else those of its backends.
+    /// The ports on which the service is called if no node offers it: those of its parents, or else those of its backends.
     #[must_use]
     pub fn ports(&self) -> BTreeSet<u16> {
         let named: BTreeSet<u16> = self.parent_ports().collect();
@@ -295,7 +314,7 @@ impl ServiceRoutes {
         self.own.http.ports.iter().chain(&self.own.grpc.ports).flatten().copied()
     }
 
-    /// The ports that policies and quotas see if no node offers it.
+    /// The ports that policies and quotas see if no node offers the service.
     #[must_use]
     pub fn routed_ports(&self) -> RoutedPorts {
         let mut ports = self.ports();
@@ -324,18 +343,18 @@ impl ServiceRoutes {
         &self.routes
     }
 
-    /// Their rules, each with its index.
+    /// The rules of all its routes, each with its index.
     pub fn rules(&self) -> impl Iterator<Item = (&Route, usize, &Rule)> {
         self.routes.iter().flat_map(|route| route.rules.iter().enumerate().map(|(index, rule)| (&**route, index, rule)))
     }
 
-    /// The running faults that name it.
+    /// The running faults that name the service.
     #[must_use]
     pub fn faults(&self) -> &[Arc<Fault>] {
         &self.faults
     }
 
-    /// Finds the rule for a request to the default port. `has_port`: whether that has a number.
+    /// Finds the rule for a request to the default port. `has_port`: whether the default port has this number.
     pub fn select(&self, request: &Request<'_>, has_port: impl Fn(u16) -> bool) -> Selection<'_> {
         self.select_by(request, |port| port.is_none_or(&has_port))
     }
@@ -352,9 +371,10 @@ impl ServiceRoutes {
     }
 
     fn select_by(&self, request: &Request<'_>, has_port: impl Fn(Option<u16>) -> bool) -> Selection<'_> {
-        let consumer = request.caller.filter(|_| !self.consumers.is_empty());
+        let consumer = if self.consumers.is_empty() { None } else { request.caller };
         let consumer = consumer.and_then(|caller| self.consumers.get(caller.namespace())?.rules(request, &has_port));
         let Some(rules) = consumer.or_else(|| self.own.rules(request, &has_port)) else { return Selection::Service };
+
         let mut unmatched = Selection::NoMatch;
         let found = rules.index.find(request, |IndexedRule { route, rule, port }| {
             if !has_port(*port) {
@@ -452,7 +472,8 @@ mod tests {
     #[test]
     fn redirect_to_https_does_not_apply_to_a_client_that_uses_it() {
         let redirect = json!({ "filters": [{ "type": "RequestRedirect", "requestRedirect": { "scheme": "https" } }] });
-        let (secure, both) = (headers(&[("x-forwarded-proto", "https")]), table(&json!([redirect, {}])));
+        let secure = headers(&[("x-forwarded-proto", "https")]);
+        let both = table(&json!([redirect, {}]));
         assert_eq!((rule(&both, "/a", &[]), rule(&both, "/a", &[("x-forwarded-proto", "https")])), (Some(0), Some(1)));
         assert!(matches!(select(&table(&json!([redirect])), &get("/a", &secure)), Selection::Service));
     }

@@ -82,7 +82,7 @@ fn split(weights: &[u32], annotations: &[(&str, &str)]) -> Route {
 }
 
 fn count(chosen: &[usize], index: usize) -> usize {
-    chosen.iter().filter(|one| **one == index).count()
+    chosen.iter().filter(|chosen_index| **chosen_index == index).count()
 }
 
 /// Nodes of all versions must agree on these.
@@ -104,7 +104,8 @@ fn no_user_leaves_a_version_whose_weight_grows() {
 
 #[test]
 fn users_of_a_dead_backend_get_their_second_choice_and_return_step_by_step() {
-    let (mut mesh, route) = (Mesh::new(&["v1", "v2", "v3"]), split(&[60, 20, 20], &[]));
+    let mut mesh = Mesh::new(&["v1", "v2", "v3"]);
+    let route = split(&[60, 20, 20], &[]);
     let usual = mesh.of_users(&route);
     mesh.set(&["v1", "v2"]);
     let during = mesh.of_users(&route);
@@ -121,7 +122,8 @@ fn users_of_a_dead_backend_get_their_second_choice_and_return_step_by_step() {
 
 #[test]
 fn main_backend_gets_its_share_back_at_once() {
-    let (mut mesh, route) = (Mesh::new(&["v2"]), split(&[95, 5], &[]));
+    let mut mesh = Mesh::new(&["v2"]);
+    let route = split(&[95, 5], &[]);
     for _ in 0..2 {
         assert_eq!(count(&mesh.of_users(&route), 1), 2_000);
         mesh.now += Duration::from_mins(1);
@@ -132,7 +134,8 @@ fn main_backend_gets_its_share_back_at_once() {
 
 #[test]
 fn backend_with_open_circuit_breakers_gets_only_probes() {
-    let (mut mesh, route) = (Mesh::new(&["v1", "v2"]), split(&[50, 50], &[]));
+    let mut mesh = Mesh::new(&["v1", "v2"]);
+    let route = split(&[50, 50], &[]);
     let finish = |mesh: &Mesh, choice: &Choice, outcome| {
         choice.cluster.pick(&[], |_| false, &mut rng(), mesh.now).unwrap().finish(outcome, mesh.now);
     };
@@ -167,14 +170,16 @@ fn weight_zero_is_never_used() {
 
 #[test]
 fn without_failover_the_share_of_a_dead_backend_fails() {
-    let (mesh, route) = (Mesh::new(&["v1", "v3"]), split(&[50, 50], &[("failover", "off"), ("standby", "orders-v3")]));
+    let mesh = Mesh::new(&["v1", "v3"]);
+    let route = split(&[50, 50], &[("failover", "off"), ("standby", "orders-v3")]);
     let alice = mesh.try_choose(&route, |options| options.key = Some(StickyKey::User(KeyHash::of(b"alice"))));
     assert!(matches!(alice, Err(ChoiceError::NoInstance(1, _))), "{alice:?}");
 }
 
 #[test]
 fn standby_is_used_only_while_all_others_are_dead() {
-    let (mut mesh, route) = (Mesh::new(&["v2", "v3"]), split(&[50, 50], &[("standby", "orders-v3")]));
+    let mut mesh = Mesh::new(&["v2", "v3"]);
+    let route = split(&[50, 50], &[("standby", "orders-v3")]);
     assert_eq!(count(&mesh.of_users(&route), 1), 2_000);
     mesh.set(&["v3"]);
     assert_eq!(count(&mesh.of_users(&route), 2), 2_000);
@@ -182,9 +187,11 @@ fn standby_is_used_only_while_all_others_are_dead() {
 
 #[test]
 fn version_of_the_call_chain_is_used_if_it_can_serve() {
-    let (mut mesh, route) = (Mesh::new(&["v1", "v2"]), split(&[999_999, 1], &[]));
-    let pinned =
-        |mesh: &Mesh, version: &'static [u8]| mesh.try_choose(&route, |one| one.version = Some(version)).unwrap().index;
+    let mut mesh = Mesh::new(&["v1", "v2"]);
+    let route = split(&[999_999, 1], &[]);
+    let pinned = |mesh: &Mesh, version: &'static [u8]| {
+        mesh.try_choose(&route, |options| options.version = Some(version)).unwrap().index
+    };
     assert_eq!((pinned(&mesh, b"v2"), pinned(&mesh, b"v9")), (1, 0));
     mesh.set(&["v1"]);
     assert_eq!(pinned(&mesh, b"v2"), 0);
@@ -196,7 +203,7 @@ fn editor_sends_only_callers_of_the_own_namespace_to_another_one() {
         read(&body(&json!([{ "backendRefs": [{ "name": "pay", "namespace": "bank", "port": 80 }] }]), &[])).unwrap();
     let backend = &route.rules[0].backends[0];
     assert_eq!(
-        [Some("web"), Some("web.bank"), None].map(|one| backend.is_for(one.map(service).as_ref())),
+        [Some("web"), Some("web.bank"), None].map(|caller| backend.is_for(caller.map(service).as_ref())),
         [true, false, false]
     );
     assert_eq!(Mesh::new(&[]).try_choose(&route, |_| {}).unwrap_err(), ChoiceError::Forbidden);
@@ -205,7 +212,9 @@ fn editor_sends_only_callers_of_the_own_namespace_to_another_one() {
 #[test]
 fn effective_shares_are_those_that_requests_get() {
     let annotations = [&[][..], &[("failover", "off")], &[("standby", "orders-v3")]];
-    for (annotations, running) in annotations.into_iter().flat_map(|one| (1..8).map(move |running| (one, running))) {
+    for (annotations, running) in
+        annotations.into_iter().flat_map(|annotation| (1..8).map(move |running| (annotation, running)))
+    {
         let is_running = |index: usize| running & (1 << index) != 0;
         let versions: Vec<_> =
             (0..3).filter(|index| is_running(*index)).map(|index| ["v1", "v2", "v3"][index]).collect();

@@ -1,4 +1,4 @@
-//! What a split means for the versions that it does not favor (decision 50).
+//! The effect of a split on the versions that it does not favor (decision 50).
 //!
 //! The backend [`OTHER_VERSIONS_KIND`] stands for the instances whose version the rule does not name. They serve while none of the
 //! weighted versions runs, so a split does not break the next deployment.
@@ -11,9 +11,10 @@ use starling_proto::version::version_name;
 
 use super::{Backend, Choice, ChoiceOptions, Rule};
 
-/// The `group` of that backend.
+/// The `group` of the backend for other versions.
 pub const OTHER_VERSIONS_GROUP: &str = "starling.mesh";
-/// Its `kind`. Released nodes ignore a backend that is no Service, but refuse an unknown annotation.
+/// The `kind` of the backend for other versions. Released nodes ignore a backend that is no Service, but refuse an
+/// unknown annotation.
 pub const OTHER_VERSIONS_KIND: &str = "OtherVersions";
 
 impl Rule {
@@ -21,10 +22,10 @@ impl Rule {
     #[inline]
     #[must_use]
     pub fn fallback(&self) -> Option<usize> {
-        self.other_versions.filter(|_| self.has_failover)
+        if self.has_failover { self.other_versions } else { None }
     }
 
-    /// The endpoints of that backend, at the port of `parent`.
+    /// The endpoints of the backend for other versions, at the port of `parent`.
     #[must_use]
     pub fn fallback_cluster(&self, parent: Option<&Arc<Cluster>>, now: Instant) -> Option<Arc<Cluster>> {
         self.fallback()?;
@@ -90,10 +91,11 @@ impl Rule {
                 && cluster.is_some_and(|cluster| cluster.entries().iter().any(is_running))
         };
 
-        self.fallback().filter(|_| !self.backends.iter().enumerate().any(runs))
+        let fallback = self.fallback()?;
+        if self.backends.iter().enumerate().any(runs) { None } else { Some(fallback) }
     }
 
-    /// The choice of that backend, if it can serve.
+    /// The choice of the backend for other versions, if it can serve.
     pub(super) fn fall_back(&self, index: usize, options: &ChoiceOptions<'_>) -> Option<Choice> {
         let backend = &self.backends[index];
         let cluster = self.fallback_cluster(options.parent_cluster, options.now);
@@ -111,5 +113,5 @@ impl Rule {
 }
 
 fn version_of<'b>(backend: &'b Backend, parent: &Cluster) -> Option<&'b str> {
-    backend.version_label(parent.service()).filter(|_| backend.is_service)
+    if backend.is_service { backend.version_label(parent.service()) } else { None }
 }
