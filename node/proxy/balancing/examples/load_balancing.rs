@@ -100,7 +100,7 @@ fn cost() {
     // One of them, to count its instructions.
     let only: Option<usize> = std::env::var("ONLY").ok().map(|n| n.parse().unwrap());
     for (balance, n) in
-        all.into_iter().enumerate().filter(|(at, _)| only.is_none_or(|only| *at == only)).map(|(_, one)| one)
+        all.into_iter().enumerate().filter(|(at, _)| only.is_none_or(|only| *at == only)).map(|(_, case)| case)
     {
         let start = epoch();
         let wishes =

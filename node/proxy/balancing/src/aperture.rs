@@ -34,7 +34,7 @@ impl Aperture {
         self.0.load(Relaxed) as usize
     }
 
-    /// Opens it to one node for each request a second. Nodes whose endpoints all fail do not count.
+    /// Sizes the subset to at least one node for each request per second. Nodes whose endpoints all fail do not count.
     pub(crate) fn resize(&self, entries: &[Entry], requests_per_second: u64) {
         if entries.len() <= MIN_SUBSET_NODES {
             return;
@@ -207,7 +207,7 @@ mod tests {
         assert!(!unreachable.contains(&picked(&unreachable)));
 
         let explained = cluster.explain(|endpoint| unreachable.contains(&endpoint.spiffe), now);
-        assert!(explained.iter().all(|one| one.chosen), "the report agrees");
+        assert!(explained.iter().all(|explanation| explanation.chosen), "the report agrees");
     }
 
     #[test]

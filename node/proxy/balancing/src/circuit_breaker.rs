@@ -23,7 +23,7 @@ pub const OUTLIER_MARGIN_PERCENT: u32 = 5;
 
 /// Consecutive failures, per five of the configured threshold, that open a circuit breaker after one remote trip.
 const FAILURES_AFTER_ONE_REMOTE_TRIP: u32 = 3;
-/// The same after two or more remote trips.
+/// Consecutive failures, per five of the configured threshold, that open it after two or more remote trips.
 const FAILURES_AFTER_REMOTE_TRIPS: u32 = 2;
 /// Minimum requests before the success rate counts after a remote trip.
 const MIN_REQUESTS_AFTER_REMOTE_TRIP: u64 = 3;
@@ -99,12 +99,12 @@ pub enum CircuitBreakerState {
     HalfOpen(bool),
 }
 
-/// A circuit breaker opened because of failures that this node observed. Other nodes are told.
+/// A circuit breaker opened because of failures that this node observed. It is reported to other nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trip {
-    /// Failed requests,
+    /// Failed requests among `observed`.
     pub failed: u32,
-    /// of these that ended in the last ten seconds. Never less than `failed`.
+    /// Requests that ended in the last ten seconds. Never less than `failed`.
     pub observed: u32,
 }
 
@@ -132,20 +132,22 @@ impl CircuitBreaker {
         self.open_until.load(SeqCst) > now
     }
 
-    /// Is it half-open without a probe in flight?
+    /// Whether the circuit breaker is half-open without a probe in flight.
     pub(crate) fn can_probe(&self, now: u64) -> bool {
         let until = self.open_until.load(SeqCst);
         until != 0 && until <= now && self.probe_until.load(SeqCst) <= now
     }
 
-    /// Is the reason for which it opened still unconfirmed? A few abandoned long polls must not cost all users their sessions.
+    /// Whether the reason for which the circuit breaker opened is still unconfirmed. A few abandoned long polls must not
+    /// cost all users their sessions.
     pub(crate) fn keeps_sessions(&self, now: u64) -> bool {
         let ejected_at = self.ejected_at.load(SeqCst);
         let has_reopened = self.opened_at.load(SeqCst) != ejected_at;
         !has_reopened && (!self.is_open(now) || now < ejected_at + SESSION_GRACE)
     }
 
-    /// Has it been half-open for as long as it was open? A gRPC service may never get a request that can be retried.
+    /// Whether the circuit breaker has been half-open for as long as it was open, or for [`MAX_REPEATABLE_PROBE_WAIT`].
+    /// A gRPC service may never get a request that can be retried.
     pub(crate) fn takes_any_probe(&self, now: u64) -> bool {
         let until = self.open_until.load(SeqCst);
         let open_time = until.saturating_sub(self.opened_at.load(SeqCst));
@@ -192,7 +194,7 @@ impl CircuitBreaker {
         let probe = Probe { until: now + lease };
         self.probe_until.fetch_update(SeqCst, SeqCst, |taken| (taken <= now).then_some(probe.until)).ok()?;
 
-        // Its state may have changed between the two reads: then this is no probe.
+        // The state may have changed between the two reads: then this is no probe.
         if self.open_until.load(SeqCst) != until {
             self.end_probe(probe);
             return None;
@@ -223,6 +225,7 @@ impl CircuitBreaker {
             self.window.add_in(now / SECOND);
             return false;
         }
+
         // Cleared before it closes, so that nothing counted afterwards is lost.
         self.window.clear_in(now / SECOND);
         self.closed_at.store(now, SeqCst);
@@ -236,14 +239,15 @@ impl CircuitBreaker {
         if until > now || started < self.opened_at.load(SeqCst) {
             return None;
         }
+
         // Bounded by the requests in flight, since each fails once.
         let streak = self.consecutive_failures.fetch_add(1, SeqCst).saturating_add(1);
         let trip = if until == 0 {
             self.window.add_in(now / SECOND);
             self.window.mark_in(now / SECOND);
             let counts = self.counts(now);
-            let accusers = self.remote.count(now);
-            let verdict = evaluate(&policy, streak, counts, peers.counts_without(counts), accusers);
+            let remote_trips = self.remote.count(now);
+            let verdict = evaluate(&policy, streak, counts, peers.counts_without(counts), remote_trips);
             if verdict == BreakerDecision::StayClosed {
                 return None;
             }
@@ -260,11 +264,13 @@ impl CircuitBreaker {
         let closed_for = if until == 0 { now - self.closed_at.load(SeqCst).min(now) } else { 0 };
         let trips = if closed_for > policy.reset_after() { 0 } else { self.trips.load(SeqCst) };
         let length = policy.open_duration(trips, jitter);
+
         // Stored first: a response to an older request that sees the new state must see this time, too.
         self.opened_at.store(now, SeqCst);
         if until == 0 {
             self.ejected_at.store(now, SeqCst);
         }
+
         let opened = self.open_until.compare_exchange(until, now + length, SeqCst, SeqCst).is_ok();
         if opened {
             self.trips.store(trips.saturating_add(1), SeqCst);
@@ -296,7 +302,8 @@ pub struct CircuitBreakerPolicy {
 impl Default for CircuitBreakerPolicy {
     /// 5 consecutive failures or a success rate below 80 %; open for 1 s to 60 s.
     fn default() -> Self {
-        let (open_min, open_max) = (Duration::from_secs(1), Duration::from_mins(1));
+        let open_min = Duration::from_secs(1);
+        let open_max = Duration::from_mins(1);
         Self { failures: 5, success_percent: 80, open_min, open_max }
     }
 }
@@ -325,8 +332,8 @@ impl CircuitBreakerPolicy {
     /// together are not probed together.
     fn open_duration(&self, trips: u32, jitter: u16) -> u64 {
         let base = nanos(self.open_min).saturating_mul(1 << trips.min(16));
-        let longer = base / 4 / u64::from(u16::MAX) * u64::from(jitter);
-        base.saturating_add(longer).min(nanos(self.open_max))
+        let added_jitter = base / 4 / u64::from(u16::MAX) * u64::from(jitter);
+        base.saturating_add(added_jitter).min(nanos(self.open_max))
     }
 
     /// Consecutive failures that open it, lowered by remote trips.
@@ -360,28 +367,31 @@ enum BreakerDecision {
 /// others.
 fn evaluate(
     policy: &CircuitBreakerPolicy,
-    row: u32,
+    streak: u32,
     own: Counts,
     others: Option<Counts>,
     remote_trips: u32,
 ) -> BreakerDecision {
-    let (all, failed) = (own.total as f64, own.marked as f64);
+    let all = own.total as f64;
+    let failed = own.marked as f64;
     // Without data, the others are assumed to fail one request in twenty.
     let rate = others.map_or(0.0, |others| (others.marked as f64 + 0.5) / (others.total as f64 + 10.0));
     let expected = all * rate;
     let expected_max = expected + MAX_DEVIATIONS * expected.sqrt();
-    if f64::from(row)
-        >= f64::from(policy.failure_threshold(remote_trips)).max(significant_streak(rate, policy.failures))
-    {
+
+    let max_streak = f64::from(policy.failure_threshold(remote_trips)).max(significant_streak(rate, policy.failures));
+    if f64::from(streak) >= max_streak {
         return BreakerDecision::ConsecutiveFailures;
     }
-    let enough = if remote_trips > 0 { MIN_REQUESTS_AFTER_REMOTE_TRIP } else { MIN_REQUESTS_FOR_SUCCESS_RATE };
+
+    let min_requests = if remote_trips > 0 { MIN_REQUESTS_AFTER_REMOTE_TRIP } else { MIN_REQUESTS_FOR_SUCCESS_RATE };
     let is_low = own.total.saturating_sub(own.marked) * 100 < own.total * u64::from(policy.success_percent);
     let doubt = if others.is_some() { 1.0 } else { 0.0 };
     // A single failure is no rate.
-    if is_low && own.total >= enough && own.marked > 1 && failed > expected_max + doubt {
+    if is_low && own.total >= min_requests && own.marked > 1 && failed > expected_max + doubt {
         return BreakerDecision::SuccessRate;
     }
+
     let comparable = others.is_some_and(|others| others.total.min(own.total) >= MIN_REQUESTS_FOR_OUTLIER);
     let margin = f64::from(OUTLIER_MARGIN_PERCENT) / 100.0;
     if comparable && failed > all * (rate + margin) && failed > expected_max + MIN_EXCESS_FAILURES {
@@ -427,19 +437,20 @@ impl RemoteTrips {
     fn count(&self, now: u64) -> u32 {
         // At most [`MAX_REMOTE_TRIPS`].
         #[allow(clippy::cast_possible_truncation)]
-        let accusers = self.expires.iter().filter(|until| until.load(SeqCst) > now).count() as u32;
-        accusers
+        let count = self.expires.iter().filter(|until| until.load(SeqCst) > now).count() as u32;
+        count
     }
 
     fn on_remote_trip(&self, by: NodeId, counts: Trip, now: u64) -> RemoteTripOutcome {
         if counts.failed == 0 || counts.failed > counts.observed {
             return RemoteTripOutcome::Implausible;
         }
-        let mut places = self.reporters.lock().unwrap_or_else(PoisonError::into_inner);
+
+        let mut reporters = self.reporters.lock().unwrap_or_else(PoisonError::into_inner);
         let is_free = |at: &usize| self.expires[*at].load(SeqCst) <= now;
-        let own = places.iter().position(|place| *place == Some(by));
+        let own = reporters.iter().position(|reporter| *reporter == Some(by));
         let Some(at) = own.or_else(|| (0..MAX_REMOTE_TRIPS).find(is_free)) else { return RemoteTripOutcome::Full };
-        places[at] = Some(by);
+        reporters[at] = Some(by);
         self.expires[at].store(now + nanos(REMOTE_TRIP_TTL), SeqCst);
         RemoteTripOutcome::Counted
     }
@@ -511,7 +522,8 @@ mod tests {
         fn open_duration_stays_within_bounds(
             trips: u32, jitter: u16, min in 1u64..100_000, more in 0u64..100_000,
         ) {
-            let (open_min, open_max) = (Duration::from_millis(min), Duration::from_millis(min + more));
+            let open_min = Duration::from_millis(min);
+            let open_max = Duration::from_millis(min + more);
             let policy = CircuitBreakerPolicy { open_min, open_max, ..CircuitBreakerPolicy::default() };
             let length = Duration::from_nanos(policy.open_duration(trips, jitter));
             prop_assert!((open_min..=open_max).contains(&length));
@@ -522,7 +534,8 @@ mod tests {
             failures in 2u32..20, row in 1u32..30, all in 1u64..200, failed in 1u64..200, remote_trips in 0u32..5,
         ) {
             let policy = CircuitBreakerPolicy { failures, ..CircuitBreakerPolicy::default() };
-            let (own, others) = (counts(all, failed.min(all)), Some(counts(1_000, 3)));
+            let own = counts(all, failed.min(all));
+            let others = Some(counts(1_000, 3));
             prop_assert_eq!(evaluate(&policy, 1, counts(all, 1), others, remote_trips), BreakerDecision::StayClosed);
             if evaluate(&policy, row, own, others, 0) != BreakerDecision::StayClosed {
                 prop_assert_ne!(evaluate(&policy, row, own, others, remote_trips), BreakerDecision::StayClosed);
@@ -538,7 +551,8 @@ mod tests {
 
     #[test]
     fn each_node_counts_once_up_to_the_limit() {
-        let (evidence, later) = (RemoteTrips::default(), nanos(REMOTE_TRIP_TTL));
+        let evidence = RemoteTrips::default();
+        let later = nanos(REMOTE_TRIP_TTL);
         assert_eq!(evidence.count(1), 0);
         for _ in 0..3 {
             assert_eq!(evidence.on_remote_trip(node(1), TRIP, 1), RemoteTripOutcome::Counted);
@@ -707,7 +721,8 @@ mod tests {
 
     #[test]
     fn open_time_doubles_and_resets_after_a_good_minute() {
-        let (breaker, peers) = (counting(), peers());
+        let breaker = counting();
+        let peers = peers();
         let mut now = 10 * S;
         for seconds in [1, 2, 4, 8, 16, 32, 60, 60] {
             assert!(breaker.on_failure(now, now, &peers, 0).is_some());
@@ -730,7 +745,8 @@ mod tests {
 
     #[test]
     fn one_of_many_concurrent_failures_opens_it() {
-        let (breaker, peers) = (closed(), peers());
+        let breaker = closed();
+        let peers = peers();
         (0..3).for_each(|_| _ = breaker.on_success(S, S));
         let trips: Vec<_> = (0..20).filter_map(|_| breaker.on_failure(S, 2 * S, &peers, 0)).collect();
         assert_eq!(trips, [Trip { failed: 2, observed: 5 }], "under 80 % of five");
@@ -748,7 +764,8 @@ mod tests {
 
     #[test]
     fn without_a_policy_it_never_opens() {
-        let (breaker, peers) = (closed(), peers());
+        let breaker = closed();
+        let peers = peers();
         peers.set_policy(None);
         (0..100).for_each(|_| assert_eq!(breaker.on_failure(S, S, &peers, 0), None));
         assert_eq!(breaker.state(S), CircuitBreakerState::Closed);
@@ -758,7 +775,8 @@ mod tests {
     fn remote_trips_lower_the_threshold_for_thirty_seconds() {
         let counts = Trip { failed: 5, observed: 5 };
         for (accusers, at, failures) in [(0, 40, 5), (1, 40, 3), (2, 40, 2), (4, 40, 2), (4, 71, 5)] {
-            let (breaker, peers) = (closed(), peers());
+            let breaker = closed();
+            let peers = peers();
             (0..95).for_each(|_| _ = breaker.on_success(at * S, at * S));
             for n in 0..accusers {
                 assert_eq!(
@@ -793,8 +811,10 @@ mod tests {
     proptest! {
         #[test]
         fn at_most_one_request_is_let_through_at_a_time_and_only_when_its_time_is_up(steps in prop::collection::vec(step(), 1..80)) {
-            let (breaker, peers) = (closed(), peers());
-            let (mut now, mut under_way) = (S, Vec::new());
+            let breaker = closed();
+            let peers = peers();
+            let mut now = S;
+            let mut under_way = Vec::new();
             for step in steps {
                 let before = breaker.state(now);
                 match step {
@@ -823,7 +843,8 @@ mod tests {
 
         #[test]
         fn fewer_than_five_failures_in_a_row_never_open_it_while_most_requests_succeed(rows in prop::collection::vec(0u64..5, 1..30)) {
-            let (breaker, peers) = (closed(), peers());
+            let breaker = closed();
+            let peers = peers();
             let mut now = S;
             for failures in rows {
                 (0..20).for_each(|_| _ = breaker.on_success(now, now));

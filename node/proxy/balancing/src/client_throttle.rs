@@ -8,15 +8,15 @@ use crate::sync::{AtomicU32, AtomicU64, Ordering::Relaxed};
 
 /// Requests are rejected only when over half of them are refused: the factor K in the book's formula.
 const ACCEPTS_MULTIPLIER: u64 = 2;
-/// Up to this many refused requests within ten seconds are ignored,
+/// Up to this many refused requests within ten seconds may wait for capacity.
 const MIN_REQUESTS: u64 = 10;
-/// or one in this many requests.
+/// One in this many requests may wait for capacity, if that is more than [`MIN_REQUESTS`].
 const MAX_WAITING_ONE_IN: u64 = 100;
 /// At least one in ten requests is sent, to detect quickly that the service accepts requests again.
 const MAX_REJECTION_PROBABILITY: f64 = 0.9;
-/// After this many sent requests without a refusal
+/// Requests that must be sent without a refusal before earlier refusals are forgotten.
 const MIN_SENT_TO_RESET: u32 = 10;
-/// within this time, earlier refusals are forgotten. The window alone would take twenty seconds.
+/// Time without a refusal before earlier refusals are forgotten. The window alone would take twenty seconds.
 const RESET_AFTER: Duration = Duration::from_secs(2);
 
 /// Client-side throttling: rejects requests that the service would shed anyway ("Site Reliability Engineering", chapter
@@ -35,7 +35,7 @@ pub struct ClientThrottle {
     timeline: Timeline,
     /// Time of the last refusal in nanoseconds; 0: never.
     refused_at: AtomicU64,
-    /// Requests sent since, while others were rejected.
+    /// Requests sent since the last refusal, while others were rejected.
     sent_since_refusal: AtomicU32,
     /// Refused requests that wait for capacity.
     waiting: AtomicU32,
@@ -56,8 +56,13 @@ impl ClientThrottle {
     /// A throttle without refusals.
     #[must_use]
     pub fn new(timeline: Timeline) -> Self {
-        let (refused, sent, waiting) = (AtomicU64::new(0), AtomicU32::new(0), AtomicU32::new(0));
-        Self { window: SlidingWindow::new(timeline), timeline, refused_at: refused, sent_since_refusal: sent, waiting }
+        Self {
+            window: SlidingWindow::new(timeline),
+            timeline,
+            refused_at: AtomicU64::new(0),
+            sent_since_refusal: AtomicU32::new(0),
+            waiting: AtomicU32::new(0),
+        }
     }
 
     /// Counts a request and decides whether to send it. A rejected one fails as
@@ -208,8 +213,11 @@ mod tests {
             steps in prop::collection::vec((0u64..3_000, 0u32..20, 0u32..20), 1..60),
         ) {
             let start = epoch();
-            let (throttle, mut rng) = (ClientThrottle::new(Timeline::starting(start)), rng(2));
-            let (mut millis, mut requests, mut refused) = (0, 0, 0);
+            let throttle = ClientThrottle::new(Timeline::starting(start));
+            let mut rng = rng(2);
+            let mut millis = 0;
+            let mut requests = 0;
+            let mut refused = 0;
             for (pause, ask, refuse) in steps {
                 millis += pause;
                 let now = start + Duration::from_millis(millis);

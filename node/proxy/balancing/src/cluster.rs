@@ -49,13 +49,13 @@ const MAX_WAIT_RATIO: f64 = 8.0;
 /// Maximum number of endpoints searched for spare capacity.
 const MAX_SCANNED: usize = 64;
 
-/// What all clusters know of this node.
+/// The facts about this node that all clusters share.
 #[derive(Debug, Clone)]
 pub(crate) struct Caller {
     pub(crate) timeline: Timeline,
     /// Empty if unknown.
     pub(crate) zone: Arc<str>,
-    /// Hash of its name.
+    /// Hash of the node's name.
     pub(crate) key: KeyHash,
     /// A circuit breaker opened since [`Clusters::take_trips`](crate::Clusters::take_trips).
     pub(crate) tripped: Arc<AtomicBool>,
@@ -100,7 +100,7 @@ pub struct Cluster {
 /// Ability of a cluster to take a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Availability {
-    /// No endpoint can.
+    /// No endpoint can take a request.
     None,
     /// Only as the probe of a half-open circuit breaker.
     HalfOpen,
@@ -119,19 +119,19 @@ impl Cluster {
         now: u64,
     ) -> Self {
         let timeline = caller.timeline;
-        let (local_route, owner_route) = (
-            local_route.cloned().unwrap_or_default(),
-            owner_route(&source, previous.map(|cluster| &cluster.owner_route)),
-        );
+        let local_route = local_route.cloned().unwrap_or_default();
+        let owner_route = owner_route(&source, previous.map(|cluster| &cluster.owner_route));
         let policy = RoutePolicy::from(&local_route.or(&owner_route));
-        let peers = match previous {
+
+        let baseline = match previous {
             Some(cluster) => Arc::clone(&cluster.baseline),
             None => Arc::new(ServiceBaseline::new(Arc::clone(&caller.tripped))),
         };
-        peers.set_policy(CircuitBreakerPolicy::from_route(policy.breaker));
+        baseline.set_policy(CircuitBreakerPolicy::from_route(policy.breaker));
+
         let known: BTreeMap<&EndpointKey, &Entry> =
             previous.iter().flat_map(|cluster| &cluster.entries).map(|entry| (&entry.endpoint().key, entry)).collect();
-        let entry = |endpoint: &Endpoint| Entry::new(endpoint, known.get(&endpoint.key).copied(), timeline, &peers);
+        let entry = |endpoint: &Endpoint| Entry::new(endpoint, known.get(&endpoint.key).copied(), timeline, &baseline);
         let mut entries: Box<[Entry]> = source.iter().map(entry).collect();
 
         // How many endpoints passed an earlier check says nothing about a new one.
@@ -149,25 +149,26 @@ impl Cluster {
         for entry in &mut entries {
             entry.update_readiness(ignores_checks);
         }
-        let places = PriorityLevels::sort(&mut entries, &caller.zone, caller.key);
+        let priority_levels = PriorityLevels::sort(&mut entries, &caller.zone, caller.key);
         let ready = entries.partition_point(Entry::is_ready);
-        let history = match previous {
+
+        let service_stats = match previous {
             Some(cluster) => Arc::clone(&cluster.service_stats),
             None => Arc::new(ServiceStats::new(timeline, policy.retry_percent)),
         };
-        history.budget.set_percent(policy.retry_percent);
-        let pulse = ClusterSummary::default();
+        service_stats.budget.set_percent(policy.retry_percent);
+
         let split_by = source.iter().find_map(|endpoint| endpoint.labels.get(SPLIT_BY_LABEL)?.parse().ok());
         Self {
             service,
             source,
             entries,
             ready,
-            priority_levels: places,
+            priority_levels,
             timeline,
-            baseline: peers,
-            summary: pulse,
-            service_stats: history,
+            baseline,
+            summary: ClusterSummary::default(),
+            service_stats,
             zone: Arc::clone(&caller.zone),
             caller: caller.key,
             local_route,
@@ -362,11 +363,10 @@ impl Cluster {
             Priority::Low | Priority::Background => Priority::Background,
         };
         let now = self.timeline.nanos(now);
-        let (before, after) = {
-            let ready = &self.entries[..self.ready];
-            let first = usize::try_from(now).unwrap_or_default().checked_rem(ready.len()).unwrap_or_default();
-            (&ready[..first], &ready[first..])
-        };
+        let ready = &self.entries[..self.ready];
+        let first = usize::try_from(now).unwrap_or_default().checked_rem(ready.len()).unwrap_or_default();
+        let (before, after) = ready.split_at(first);
+
         let untried = |entry: &&Entry| !tried.contains(&entry.endpoint().key);
         after
             .iter()
@@ -399,6 +399,7 @@ impl Cluster {
         let latency = endpoint.expected_latency(nanos).max(typical as f64);
         let is_busy =
             low > 0.0 && latency > low * BUSY_LATENCY_FACTOR && latency * MAX_WAIT_RATIO > waited.as_nanos() as f64;
+
         // Checked first: an exhausted retry budget must not use up the hedge budget.
         !is_busy
             && self.budget().remaining(now) > 0
@@ -433,8 +434,8 @@ impl Cluster {
     /// the median latency: under overload another attempt would only queue again.
     #[must_use]
     pub fn attempt_deadline(&self, deadline: Deadline, default: Option<Duration>, now: Instant) -> Option<Instant> {
-        if let Some(said) = self.policy.try_timeout {
-            return deadline.attempt_deadline(said, now);
+        if let Some(try_timeout) = self.policy.try_timeout {
+            return deadline.attempt_deadline(try_timeout, now);
         }
 
         let mut until = deadline.attempt_deadline(default?, now)?;
@@ -487,7 +488,7 @@ impl Cluster {
         self.entries.len()
     }
 
-    /// Has the service no endpoints?
+    /// Whether the service has no endpoints.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
         self.entries.is_empty()
@@ -522,8 +523,8 @@ impl Cluster {
     #[must_use]
     pub fn is_in_panic_mode(&self) -> bool {
         let ready = &self.entries[..self.ready];
-        let shut = ready.iter().filter(|entry| !entry.stats().breaker().is_closed()).count();
-        shut * 100 > ready.len() * MAX_EJECTION_PERCENT && !self.priority_levels.can_serve_all(&self.entries)
+        let ejected = ready.iter().filter(|entry| !entry.stats().breaker().is_closed()).count();
+        ejected * 100 > ready.len() * MAX_EJECTION_PERCENT && !self.priority_levels.can_serve_all(&self.entries)
     }
 
     /// Number of endpoints that are healthy, not draining, and have a closed circuit breaker.
@@ -541,9 +542,9 @@ impl Cluster {
     /// [`REMOTE_TRIP_TTL`](crate::REMOTE_TRIP_TTL) fewer failures open the one here. It never opens by that alone: the
     /// other node may be partitioned from the endpoint, or lie.
     pub fn on_remote_trip(&self, key: &EndpointKey, by: NodeId, counts: Trip, now: Instant) -> RemoteTripOutcome {
-        let accused = self.entries.iter().find(|entry| entry.endpoint().key == *key);
+        let entry = self.entries.iter().find(|entry| entry.endpoint().key == *key);
         let now = self.timeline.nanos(now);
-        accused.map_or(RemoteTripOutcome::Unknown, |entry| entry.stats().breaker().on_remote_trip(by, counts, now))
+        entry.map_or(RemoteTripOutcome::Unknown, |entry| entry.stats().breaker().on_remote_trip(by, counts, now))
     }
 }
 
@@ -569,9 +570,10 @@ impl ClusterSummary {
         if now < due && self.version.load(Relaxed) == version {
             return;
         }
+
         let next = now + SUMMARY_INTERVAL + SUMMARY_INTERVAL_PER_ENDPOINT * cluster.len() as u64;
-        let mine = self.due.compare_exchange(due, next, Relaxed, Relaxed).is_ok();
-        if mine || self.version.load(Relaxed) != version {
+        let has_claimed_refresh = self.due.compare_exchange(due, next, Relaxed, Relaxed).is_ok();
+        if has_claimed_refresh || self.version.load(Relaxed) != version {
             let requests_per_second = cluster.budget().requests(instant) / sliding_window::SECONDS;
             cluster.priority_levels.resize_subsets(&cluster.entries, requests_per_second);
             self.refresh(cluster, now);
@@ -608,12 +610,14 @@ impl ClusterSummary {
 
         let panics = cluster.is_in_panic_mode();
         self.is_in_panic_mode.store(panics, Relaxed);
+
         let share = |entry: &Entry| entry.stats().slow_start_factor(cluster.policy().slow_start, now);
         let (least, most) = ready
             .iter()
             .map(share)
             .fold((1.0, 0.0), |(least, most): (f64, f64), share| (least.min(share), most.max(share)));
         self.max_slow_start_factor.store(if least < most { most.to_bits() } else { 0 }, Relaxed);
+
         if cluster.scope.is_whole_port() {
             Self::refresh_baseline(cluster, now);
         }
@@ -631,6 +635,7 @@ impl ClusterSummary {
         let good = cluster.entries.iter().filter(|entry| entry.stats().breaker().is_closed());
         cluster.baseline.set_counts(good.map(counts).fold(Counts::default(), sum), cluster.len());
         cluster.baseline.set_median_latency(median_latency(ready, now));
+
         let reported = reported_latency(&cluster.entries[cluster.priority_levels.first()], now);
         // Hedging depends on it, and begins at the same time. Single fast responses before say nothing about low load.
         let keeps_minimum = !cluster.policy().hedge || cluster.service_stats.latency_p95.get().is_some();
@@ -644,10 +649,10 @@ impl ClusterSummary {
 
 /// Median latency in nanoseconds; 0: unknown.
 fn median_latency(ready: &[Entry], now: u64) -> u64 {
-    let middle = quantile(ready, 0.5, now, |entry| entry.stats().latency().at(now));
+    let median = quantile(ready, 0.5, now, |entry| entry.stats().latency().at(now));
     // Below 2^63 ns.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]
-    middle.map_or(0, |nanos| nanos as u64)
+    median.map_or(0, |nanos| nanos as u64)
 }
 
 /// Median of the reported latencies in nanoseconds; 0: no recent reports.

@@ -147,7 +147,7 @@ impl Clusters {
         self.rebuild_with(Arc::clone(&self.local_routes), services, now)
     }
 
-    /// The same with other route settings in this node's configuration.
+    /// Like [`Self::rebuild`], with other route settings in this node's configuration.
     #[must_use]
     pub fn reroute(
         &self,
@@ -452,7 +452,8 @@ mod tests {
         let name = service("orders");
         assert!(Arc::ptr_eq(first.cluster(&name).unwrap(), second.cluster(&name).unwrap()));
         let third = second.rebuild(&services(vec![]), epoch());
-        let (second, third) = (second.cluster(&name).unwrap(), third.cluster(&name).unwrap());
+        let second = second.cluster(&name).unwrap();
+        let third = third.cluster(&name).unwrap();
         assert!(third.is_empty());
         assert!(std::ptr::eq(second.budget(), third.budget()));
         assert!(Clusters::new(epoch()).cluster(&name).is_none());

@@ -268,7 +268,8 @@ fn one_probe_at_a_time() {
         let under_way = AtomicU32::new(0);
         let both = Arc::new((shared, under_way));
         let probed = shards(3, &both, |at, (shared, under_way)| {
-            let ((breaker, peers), now) = (&**shared, 3 * SECOND_NANOS);
+            let (breaker, peers) = &**shared;
+            let now = 3 * SECOND_NANOS;
             let Some(probe) = breaker.try_probe(now) else { return false };
             assert_eq!(under_way.fetch_add(1, SeqCst), 0, "two probes at once");
             under_way.fetch_sub(1, SeqCst);

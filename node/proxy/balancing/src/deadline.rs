@@ -65,8 +65,8 @@ impl Deadline {
     /// The earlier of the two.
     #[must_use]
     pub fn earliest(self, other: Self) -> Self {
-        let whole_by = self.response_end.into_iter().chain(other.response_end).min();
-        Self { at: self.at.into_iter().chain(other.at).min(), response_end: whole_by }
+        let response_end = self.response_end.into_iter().chain(other.response_end).min();
+        Self { at: self.at.into_iter().chain(other.at).min(), response_end }
     }
 
     /// The same deadline, but the response must begin by `limit`.
@@ -81,7 +81,7 @@ impl Deadline {
         self.at
     }
 
-    /// Did the caller declare it?
+    /// Whether the caller declared the deadline.
     #[must_use]
     pub const fn is_declared(self) -> bool {
         self.response_end.is_some()
@@ -174,6 +174,7 @@ pub fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
     if !(1..=8).contains(&digits) {
         return Err(TimeoutError::Shape);
     }
+
     let (number, unit) = value.split_at(digits);
     let number = number.iter().fold(0, |sum: u64, digit| sum * 10 + u64::from(digit - b'0'));
     let micros = number
@@ -185,6 +186,7 @@ pub fn parse_timeout(value: &[u8]) -> Result<Duration, TimeoutError> {
             b"h" => 3_600_000_000,
             _ => return Err(TimeoutError::Shape),
         };
+
     match Duration::from_micros(micros) {
         Duration::ZERO => Err(TimeoutError::Zero),
         long if long > Duration::from_hours(24) => Err(TimeoutError::TooLong),
@@ -200,6 +202,7 @@ pub fn parse_grpc_timeout(value: &[u8]) -> Option<Duration> {
     if !(1..=8).contains(&digits.len()) || !digits.iter().all(u8::is_ascii_digit) {
         return None;
     }
+
     let number = digits.iter().fold(0, |sum: u64, digit| sum * 10 + u64::from(digit - b'0'));
     let timeout = match unit {
         b'H' => Duration::from_secs(number * 3600),
@@ -297,7 +300,8 @@ mod tests {
     #[test]
     fn undeclared_deadline_does_not_limit_the_body() {
         let now = epoch();
-        let (hour, second) = (Deadline::declared(ms(3_600_000), now), Deadline::undeclared(ms(1_000), now));
+        let hour = Deadline::declared(ms(3_600_000), now);
+        let second = Deadline::undeclared(ms(1_000), now);
         let both = hour.earliest(second);
         assert_eq!((both.at(), both.response_end()), (second.at(), hour.at()));
         assert_eq!(second.earliest(hour), both);
@@ -325,7 +329,8 @@ mod tests {
         #[test]
         fn request_that_can_finish_is_never_held_back(left in 1u64..100_000, fastest in 0u64..100_000, saturating_add in 0u64..1_000) {
             let start = epoch();
-            let (deadline, now) = (Deadline::declared(ms(left), start), start + ms(saturating_add));
+            let deadline = Deadline::declared(ms(left), start);
+            let now = start + ms(saturating_add);
             if deadline.cannot_finish(Some(ms(fastest)), now) {
                 prop_assert!(Some(now + ms(fastest)) > deadline.at() || deadline.is_expired(now));
                 // Waiting does not help.

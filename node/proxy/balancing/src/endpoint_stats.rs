@@ -13,11 +13,11 @@ use crate::sync::Ordering::Relaxed;
 use crate::sync::{AtomicU32, AtomicU64};
 use crate::{Outcome, Timeline};
 
-/// An attempt without a response counts as a failure of the endpoint if it waited this many times the median latency,
+/// An attempt without a response counts as a failure of the endpoint if it waited this many times the median latency.
 const HANG_LATENCY_FACTOR: u64 = 10;
-/// and at least this long.
+/// Minimum wait without a response that counts as a failure of the endpoint.
 const MIN_HANG: Duration = Duration::from_millis(200);
-/// The same factor for a probe of a half-open circuit breaker.
+/// Replaces [`HANG_LATENCY_FACTOR`] for a probe of a half-open circuit breaker.
 const PROBE_HANG_LATENCY_FACTOR: u64 = 2;
 
 /// After a lost hedge the endpoint must be stalled for this many times the usual threshold to be avoided.
@@ -32,9 +32,9 @@ pub const LOAD_REPORT_TTL: Duration = Duration::from_millis(500);
 /// Ticks of a [`StallTimer`] are nanoseconds shifted by this: 65 us. They wrap after three days, and can be compared
 /// over half of that.
 const TICK_SHIFT: u32 = 16;
-/// An endpoint is stalled after this many times the current latency without a response,
+/// An endpoint is stalled after this many times the current latency without a response.
 const STALL_LATENCY_FACTOR: u64 = 2;
-/// and not before this time, to tolerate scheduling delays.
+/// Minimum time without a response before an endpoint is stalled, to tolerate scheduling delays.
 const MIN_STALL_TIMEOUT: Duration = Duration::from_millis(5);
 /// Time after which a stall is taken for a request that is slow by nature.
 const MAX_STALL: Duration = Duration::from_secs(2);
@@ -97,7 +97,7 @@ pub struct StatsSnapshot {
 }
 
 impl EndpointStats {
-    pub(crate) fn new(timeline: Timeline, peers: Arc<ServiceBaseline>) -> Self {
+    pub(crate) fn new(timeline: Timeline, baseline: Arc<ServiceBaseline>) -> Self {
         Self {
             reported_load: ReportedLoad::default(),
             latency: PeakEwma::default(),
@@ -112,7 +112,7 @@ impl EndpointStats {
             picks: AtomicU64::default(),
             picked_at: AtomicU64::default(),
             unreported_trip: AtomicU64::default(),
-            baseline: peers,
+            baseline,
         }
     }
 
@@ -154,7 +154,7 @@ impl EndpointStats {
         Duration::from_nanos(now.saturating_sub(self.picked_at.load(Relaxed).max(self.first_seen.load(Relaxed))))
     }
 
-    /// It has not just failed, and no response is overdue.
+    /// Whether the endpoint has not just failed, and no response is overdue.
     pub(crate) fn works(&self, now: u64) -> bool {
         !self.latency.is_penalty(now) && self.is_responsive(now)
     }
@@ -184,8 +184,8 @@ impl EndpointStats {
         self.reported_load.has_waiting() && lasts < self.baseline.stall_timeout().saturating_add(nanos(MAX_STALL))
     }
 
-    /// Has it responded since its oldest waiting request began, or is that younger than the stall timeout? True without
-    /// waiting requests.
+    /// Whether the endpoint has responded since its oldest waiting request began, or that request is younger than the
+    /// stall timeout. True without waiting requests.
     pub(crate) fn is_responsive(&self, now: u64) -> bool {
         let lasts = self.stall.elapsed(now);
         lasts == 0 || lasts < self.baseline.stall_timeout() || !self.reported_load.has_waiting()
@@ -194,7 +194,11 @@ impl EndpointStats {
     /// Time without a response in nanoseconds, if above the stall timeout.
     fn stalled_for(&self, now: u64) -> Option<u64> {
         // Usually zero, and no more is read then.
-        let lasts = Some(self.stall.elapsed(now)).filter(|lasts| *lasts > 0)?;
+        let lasts = self.stall.elapsed(now);
+        if lasts == 0 {
+            return None;
+        }
+
         let stall_timeout = self.baseline.stall_timeout();
         (stall_timeout > 0 && lasts >= stall_timeout).then_some(lasts)
     }
@@ -204,7 +208,7 @@ impl EndpointStats {
         slow_start_fraction(self.first_seen.load(Relaxed), over, now)
     }
 
-    /// Its slow start begins at its discovery.
+    /// The slow start of an endpoint begins at its discovery.
     pub(crate) fn on_discovered(&self, now: u64) {
         if self.first_seen.load(Relaxed) == NOT_SEEN {
             self.first_seen.store(now, Relaxed);
@@ -268,7 +272,7 @@ impl EndpointStats {
     }
 
     /// Records the result of a request from `started` to `now`. `answered`: the response had begun before, so the time
-    /// is no latency. `trial`: the request probes a half-open circuit breaker.
+    /// is no latency. `probe`: the request probes a half-open circuit breaker.
     pub(crate) fn on_outcome(
         &self,
         outcome: Outcome,
@@ -300,13 +304,14 @@ impl EndpointStats {
             Outcome::Abandoned if self.is_responsive(now) => None,
             Outcome::TimedOut | Outcome::LostHedge | Outcome::Abandoned => {
                 let stall_timeout = self.baseline.stall_timeout();
-                let silent_for = self.stalled_for(now).filter(|_| sample >= stall_timeout);
+                let silent_for = if sample >= stall_timeout { self.stalled_for(now) } else { None };
                 let too_long =
                     if outcome == Outcome::LostHedge { stall_timeout * LOST_HEDGE_STALL_FACTOR } else { stall_timeout };
                 match silent_for {
                     Some(silence) if silence >= too_long => self.latency.on_stall(sample, silence, now),
                     _ => self.latency.on_timeout(sample, now),
                 }
+
                 let hangs = self.is_hung(sample, probe) || silent_for.is_some_and(|lasts| lasts >= nanos(MIN_HANG));
                 if hangs { self.record_failure(started, now, jitter) } else { None }
             }
@@ -381,7 +386,7 @@ pub(crate) struct ReportedLoad {
 pub(crate) struct LoadEstimate {
     /// Requests in flight when it reported, without the one that carried the report.
     pub(crate) reported_in_flight: u32,
-    /// Those, and the requests sent since.
+    /// `reported_in_flight` plus the requests sent since the report.
     pub(crate) in_flight: u32,
     /// Latency of a request there, in microseconds; 0: none was served yet.
     pub(crate) latency_us: u32,
@@ -419,8 +424,8 @@ impl ReportedLoad {
 
     /// Records the load report of a response.
     pub(crate) fn on_load(&self, load: &v1::Load, now: u64) {
-        let told = load.in_flight.saturating_sub(1);
-        self.packed.store(u64::from(told) << 32 | u64::from(load.latency_us), Relaxed);
+        let in_flight = load.in_flight.saturating_sub(1);
+        self.packed.store(u64::from(in_flight) << 32 | u64::from(load.latency_us), Relaxed);
         self.sent_since.store(0, Relaxed);
         self.reported_at.store(now, Relaxed);
     }
@@ -431,12 +436,15 @@ impl ReportedLoad {
         if at == 0 {
             return None;
         }
-        let said = self.packed.load(Relaxed);
+
+        let packed = self.packed.load(Relaxed);
         // Both halves fit.
         #[allow(clippy::cast_possible_truncation)]
-        let (told, latency_us) = ((said >> 32) as u32, said as u32);
-        let in_flight = told.saturating_add(self.sent_since.load(Relaxed));
-        Some(LoadEstimate { reported_in_flight: told, in_flight, latency_us, age: now.saturating_sub(at) })
+        let reported_in_flight = (packed >> 32) as u32;
+        #[allow(clippy::cast_possible_truncation)]
+        let latency_us = packed as u32;
+        let in_flight = reported_in_flight.saturating_add(self.sent_since.load(Relaxed));
+        Some(LoadEstimate { reported_in_flight, in_flight, latency_us, age: now.saturating_sub(at) })
     }
 
     /// The last report, if younger than [`LOAD_REPORT_TTL`].
@@ -575,7 +583,8 @@ mod tests {
 
     #[test]
     fn fraction_rises_from_a_tenth_to_one() {
-        let (over, s) = (Duration::from_secs(30), 1_000_000_000);
+        let over = Duration::from_secs(30);
+        let s = 1_000_000_000;
         for (first_seen, now, percent) in [(5, 5, 10.0), (5, 20, 55.0), (5, 35, 100.0), (5, 99, 100.0), (9, 5, 10.0)] {
             assert!(
                 (slow_start_fraction(first_seen * s, over, now * s) * 100.0 - percent).abs() < 1e-6,
@@ -651,7 +660,8 @@ mod tests {
         for (outcome, wait, avoided) in
             [(Outcome::TimedOut, 25, true), (Outcome::LostHedge, 25, false), (Outcome::LostHedge, 45, true)]
         {
-            let (stats, end) = (stats(), S + S / 1_000 * wait);
+            let stats = stats();
+            let end = S + S / 1_000 * wait;
             stats.baseline.set_stall_timeout(S / 50);
             stats.latency.on_response(S / 50, S);
             stats.begin(S);
@@ -679,7 +689,8 @@ mod tests {
     #[test]
     fn cancelled_long_poll_fails_only_a_stalled_endpoint() {
         for (others_are_answered, failures) in [(true, 0), (false, 1)] {
-            let (stats, end) = (stats(), 31 * S);
+            let stats = stats();
+            let end = 31 * S;
             stats.baseline.set_stall_timeout(S / 50);
             stats.begin(S);
             if others_are_answered {
@@ -717,7 +728,8 @@ mod tests {
 
     #[test]
     fn restart_begins_a_new_slow_start() {
-        let (stats, over) = (stats(), Duration::from_secs(30));
+        let stats = stats();
+        let over = Duration::from_secs(30);
         let load = |epoch| v1::Load { epoch, ..v1::Load::default() };
         stats.on_discovered(S);
         for (epoch, now, fraction) in [(7, 1, 0.1), (7, 16, 0.55), (0, 31, 1.0), (8, 34, 0.1), (8, 64, 1.0)] {

@@ -21,7 +21,7 @@ pub struct Entry {
     endpoint: Arc<Endpoint>,
     /// 100 / weight: multiplies the cost.
     cost_factor: f64,
-    /// It is not draining, and it is healthy, or health checks are ignored ([`crate::MIN_HEALTHY_PERCENT`]).
+    /// The endpoint is not draining, and is healthy or has its health check ignored ([`crate::MIN_HEALTHY_PERCENT`]).
     is_ready: bool,
 }
 
@@ -64,7 +64,7 @@ impl Entry {
         &self.stats
     }
 
-    /// Is it not draining, and healthy or responding while too few are healthy?
+    /// Whether the endpoint is not draining, and is healthy or responds while too few are healthy.
     pub(crate) const fn is_ready(&self) -> bool {
         self.is_ready
     }
@@ -108,16 +108,21 @@ impl Entry {
     /// bodies are still in transfer, and is ignored.
     pub(crate) fn has_spare_capacity(&self, priority: Priority, now: u64) -> bool {
         let stats = self.stats();
-        let (limit, part) = (stats.limit(), limit_for_priority(priority, stats.limit()));
+        let limit = stats.limit();
+        let part = limit_for_priority(priority, stats.limit());
         let fails = stats.breaker().consecutive_failures() > 0 && stats.latency().is_penalty(now);
         let works = stats.breaker().is_closed() && !stats.is_stalled(now);
-        works
-            && !fails
-            && match stats.reported_load().fresh(now) {
-                _ if limit == 0 => true,
-                Some(report) => report.reported_in_flight > limit || report.in_flight < part,
-                None => stats.reported_load().waiting_count() < part,
-            }
+        if !works || fails {
+            return false;
+        }
+        if limit == 0 {
+            return true;
+        }
+
+        match stats.reported_load().fresh(now) {
+            Some(report) => report.reported_in_flight > limit || report.in_flight < part,
+            None => stats.reported_load().waiting_count() < part,
+        }
     }
 }
 
@@ -193,7 +198,7 @@ impl Pick {
         self.entry.endpoint()
     }
 
-    /// What an error says about the endpoint. A refusal by a strict health check is no failure: its role has changed.
+    /// The outcome of an error for the endpoint. A refusal by a strict health check is no failure: its role has changed.
     #[must_use]
     pub fn outcome_of(&self, error: ErrorCode) -> Outcome {
         if error == ErrorCode::NotServedHere && self.endpoint().is_strict() {
@@ -214,14 +219,16 @@ impl Pick {
         if answered || outcome.is_served() {
             self.response = ResponseState::Judged;
         }
+
         if outcome == Outcome::Neutral {
-            // It may never have reached the endpoint.
+            // The request may never have reached the endpoint.
             self.exempt_from_stall_detection();
         } else {
             self.end_wait(now);
         }
+
         // After the state change, so that no second probe starts in between.
-        self.free();
+        self.end_probe();
         trip
     }
 
@@ -274,7 +281,7 @@ impl Pick {
         }
     }
 
-    fn free(&mut self) {
+    fn end_probe(&mut self) {
         if let Some(probe) = self.probe.take() {
             self.entry.stats().breaker().end_probe(probe);
         }
@@ -283,7 +290,7 @@ impl Pick {
 
 impl Drop for Pick {
     fn drop(&mut self) {
-        self.free();
+        self.end_probe();
         self.exempt_from_stall_detection();
         self.entry.stats().end();
     }
@@ -301,6 +308,7 @@ pub(crate) fn quantile(entries: &[Entry], share: f64, now: u64, read: impl Fn(&E
         known[n] = value;
         n += 1;
     }
+
     let known = &mut known[..n];
     // Below 64.
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss)]

@@ -63,7 +63,7 @@ pub enum CheckOutcome {
     TimedOut,
 }
 
-/// What the caller must do.
+/// The action that the caller must take.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HealthAction {
     /// Nothing to do.
@@ -159,6 +159,7 @@ impl HealthChecker {
         if self.checking.is_none() || number != self.number {
             return HealthAction::Idle;
         }
+
         self.checking = None;
         self.last_result_at = Some(now);
         let passed = outcome == CheckOutcome::Passed;
@@ -174,6 +175,7 @@ impl HealthChecker {
             self.ignored_refusals = 0;
         }
         let refused = in_a_row - self.ignored_refusals;
+
         if self.state == State::Failing {
             if in_a_row == 0 && !self.policy.active {
                 self.checking = None;
@@ -184,6 +186,7 @@ impl HealthChecker {
             self.ignored_refusals = in_a_row;
             return HealthAction::Idle;
         }
+
         if refused >= MAX_REFUSED_CONNECTIONS {
             self.ignored_refusals = in_a_row;
             self.schedule_check(now + if self.policy.active { RECHECK_DELAY } else { FAILING_INTERVAL });
@@ -224,18 +227,21 @@ impl HealthChecker {
 
     /// Early, if the last result contradicted the state; else after the interval.
     fn next_check(&self, passed: bool, rng: &mut impl Rng, now: Instant) -> Option<Instant> {
-        match self.state {
-            State::Healthy | State::Unknown if !self.policy.active => None,
-            _ if self.contrary_results > 0 => Some(now + RECHECK_DELAY.min(self.policy.interval)),
-            // It has just failed, and may recover soon.
-            State::Failing if passed => Some(now + RECHECK_DELAY),
-            state => {
-                let failing = state == State::Failing;
-                let interval = if failing { self.policy.interval.min(FAILING_INTERVAL) } else { self.policy.interval };
-                let share = f64::from(rng.next_u32()) / f64::from(u32::MAX);
-                Some(now + interval.mul_f64(1.0 + JITTER * (2.0 * share - 1.0)))
-            }
+        let is_failing = self.state == State::Failing;
+        if !is_failing && !self.policy.active {
+            return None;
         }
+        if self.contrary_results > 0 {
+            return Some(now + RECHECK_DELAY.min(self.policy.interval));
+        }
+        // The instance has just failed, and may recover soon.
+        if is_failing && passed {
+            return Some(now + RECHECK_DELAY);
+        }
+
+        let interval = if is_failing { self.policy.interval.min(FAILING_INTERVAL) } else { self.policy.interval };
+        let share = f64::from(rng.next_u32()) / f64::from(u32::MAX);
+        Some(now + interval.mul_f64(1.0 + JITTER * (2.0 * share - 1.0)))
     }
 
     fn schedule_check(&mut self, at: Instant) {
@@ -441,7 +447,9 @@ mod tests {
         ) {
             let policy = if active { HealthCheckPolicy::default() } else { HealthCheckPolicy::PASSIVE };
             let mut now = epoch();
-            let (mut health, mut rng, mut number) = (HealthChecker::new(policy, now), rng(9), 0);
+            let mut health = HealthChecker::new(policy, now);
+            let mut rng = rng(9);
+            let mut number = 0;
             for (pause, input, refused) in inputs {
                 now += ms(pause);
                 let before = health.is_healthy();

@@ -59,11 +59,11 @@ impl<'a, Keys: AsRef<[EndpointKey]> + ?Sized> From<&'a Keys> for PickOptions<'a>
 /// State of the connection to an endpoint's node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reachability {
-    /// It works, or none was needed yet.
+    /// The connection works, or none was needed yet.
     Reachable,
     /// A handshake is in progress. Nothing has failed, so only equal endpoints of the same tier are preferred.
     Connecting,
-    /// It is silent or has failed: the endpoint is the last resort.
+    /// The connection is silent or has failed: the endpoint is the last resort.
     Unreachable,
 }
 
@@ -101,15 +101,16 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
     pub(crate) fn pick(&self, rng: &mut impl Rng) -> Result<Pick, PickError> {
         let random = rng.next_u64();
         let usual =
-            self.cluster.priority_levels.pick(split(random)[1]).and_then(|place| match self.cluster.policy().balance {
-                Balance::Load => self.pick_least_loaded(place, rng),
-                Balance::RoundRobin => self.pick_cheapest(place, usize::MAX, rng),
-                Balance::LeastRequest => self.pick_least_request(place, rng),
+            self.cluster.priority_levels.pick(split(random)[1]).and_then(|level| match self.cluster.policy().balance {
+                Balance::Load => self.pick_least_loaded(level, rng),
+                Balance::RoundRobin => self.pick_cheapest(level, usize::MAX, rng),
+                Balance::LeastRequest => self.pick_least_request(level, rng),
             });
         let (entry, probe) = match usual {
             Some(chosen) => chosen,
             None => self.pick_any(rng)?,
         };
+
         // The low bits of a number whose high bits were used: random enough for jitter.
         #[allow(clippy::cast_possible_truncation)]
         let jitter = random as u16;
@@ -139,9 +140,13 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
                         _ => {}
                     }
                 }
-                _ => (best, seen) = (Some((rank, entry, None)), 1),
+                _ => {
+                    best = Some((rank, entry, None));
+                    seen = 1;
+                }
             }
         }
+
         let (Preference { rank, .. }, entry) = match best {
             None if self.cluster.is_empty() => return Err(PickError::Empty),
             None if self.cluster.candidates().next().is_none() => return Err(PickError::NoneHealthy),
@@ -151,6 +156,7 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
             Some((rank, first, Some(second))) if rng.next_u32() & 1 == 0 => (rank, self.lower_cost(first, second)),
             Some((rank, first, Some(second))) => (rank, self.lower_cost(second, first)),
         };
+
         // No better endpoint is left: it is used even if another request has just started the probe.
         let probe = if rank == Rank::HalfOpen { entry.stats().breaker().try_probe(self.now) } else { None };
         Ok((entry, probe))
@@ -224,11 +230,11 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
     }
 
     /// The one of two random endpoints with the lower (in flight + 1) x latency; `None` if either cannot be used.
-    fn pick_least_request(&self, place: &PriorityLevel, rng: &mut impl Rng) -> Option<Chosen<'a>> {
-        let entries = &self.cluster.entries[place.subset()];
+    fn pick_least_request(&self, level: &PriorityLevel, rng: &mut impl Rng) -> Option<Chosen<'a>> {
+        let entries = &self.cluster.entries[level.subset()];
         let random = rng.next_u64();
         let (first, second) = match entries {
-            [] | [_] => return self.pick_cheapest(place, 1, rng),
+            [] | [_] => return self.pick_cheapest(level, 1, rng),
             _ => {
                 let [low, high] = split(random);
                 let first = random_below(low, entries.len());
@@ -236,6 +242,7 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
                 (&entries[first], &entries[if second >= first { second + 1 } else { second }])
             }
         };
+
         match self.admission(first) {
             Admission::Probe(probe) => return Some((first, Some(probe))),
             Admission::Rejected => return None,
@@ -402,9 +409,9 @@ struct Sampler {
 }
 
 impl Sampler {
-    fn new(n: usize, all: usize) -> Self {
-        let in_turn = n <= all;
-        Self { n, sequential: in_turn, remaining: if in_turn { n } else { SAMPLE_SIZE }, random: 0, last: None }
+    fn new(n: usize, max_scan: usize) -> Self {
+        let sequential = n <= max_scan;
+        Self { n, sequential, remaining: if sequential { n } else { SAMPLE_SIZE }, random: 0, last: None }
     }
 
     fn next(&mut self, rng: &mut impl Rng) -> Option<usize> {

@@ -108,14 +108,16 @@ impl LatencySums {
     }
 
     fn line(&self) -> LatencyLine {
-        let (in_flight, latency) = (self.in_flight / self.answers, self.latency / self.answers);
+        let in_flight = self.in_flight / self.answers;
+        let latency = self.latency / self.answers;
         let in_proportion = latency / in_flight;
         let spread = (self.squares - self.answers * in_flight * in_flight).max(0.0);
-        let together = self.products - self.answers * in_flight * latency;
+        let covariance = self.products - self.answers * in_flight * latency;
+
         // Latency never falls with load, and grows at most in proportion to it.
-        let step = ((together + in_proportion * MIN_SPREAD) / (spread + MIN_SPREAD)).clamp(0.0, in_proportion);
+        let slope = ((covariance + in_proportion * MIN_SPREAD) / (spread + MIN_SPREAD)).clamp(0.0, in_proportion);
         let known = (in_flight + (spread / self.answers).sqrt()).ceil().min(f64::from(u16::MAX));
-        LatencyLine::new(latency + step * (known - in_flight), step * known, known)
+        LatencyLine::new(latency + slope * (known - in_flight), slope * known, known)
     }
 }
 

@@ -19,20 +19,20 @@ const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 /// Maximum `retry-after`.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(30);
 
-/// Shorter deadlines count as this.
+/// Shorter deadlines are raised to this time.
 const MIN_QUEUE_TIME: Duration = Duration::from_millis(1);
-/// Longer deadlines count as this, which keeps sums small.
+/// Longer deadlines are capped at this time, which keeps sums small.
 const MAX_QUEUE_TIME: Duration = Duration::from_hours(1);
 
 /// Concurrency limit of one local instance.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum ConcurrencyLimit {
-    /// As many requests as it can serve in time, measured.
+    /// The measured number of requests that the instance can serve in time.
     Adaptive {
         /// Time within which requests without a deadline should get their response; `None`: they are never shed.
         queue_time: Option<Duration>,
     },
-    /// This many requests.
+    /// A fixed number of requests.
     Fixed(u32),
     /// No limit.
     #[default]
@@ -368,7 +368,9 @@ mod tests {
         let now = epoch();
         let limiter = limiter(ConcurrencyLimit::Fixed(3), now);
         let begin = || limiter.try_begin(Priority::High, SECOND, now).unwrap();
-        let (answered, cancelled, dropped) = (begin(), begin(), begin());
+        let answered = begin();
+        let cancelled = begin();
+        let dropped = begin();
         assert_eq!(limiter.in_flight(), 3);
         answered.on_response(now + ms(5));
         assert_eq!(limiter.in_flight(), 2, "the body of an answer may stream for hours");

@@ -10,9 +10,9 @@ use crate::{Entry, KeyHash};
 /// overprovisioning factor 1.4).
 const MIN_SERVING_FRACTION: f64 = 1.0 / 1.4;
 /// Utilization of the local zone, by the limits that its endpoints report, at which requests start to spill over to
-/// other zones,
+/// other zones.
 const SPILLOVER_START: f64 = 0.8;
-/// and at which zones are ignored.
+/// Utilization of the local zone at which zones are ignored.
 const SPILLOVER_FULL: f64 = 1.0;
 /// Weight factor of a half-open endpoint in panic mode.
 const HALF_OPEN_WEIGHT: f64 = 0.05;
@@ -80,6 +80,7 @@ impl PriorityLevels {
         let level = |entry: &Entry| (entry.endpoint().tier, Reverse(is_home(entry)));
         entries.sort_by_key(|entry| (!entry.is_ready(), level(entry)));
         let ready = entries.partition_point(Entry::is_ready);
+
         let mut all = Vec::new();
         let mut start = 0;
         while start < ready {
@@ -96,14 +97,17 @@ impl PriorityLevels {
         }
 
         // The first level gets everything until the first refresh.
-        let cuts = all.iter().map(|_| AtomicU32::new(u32::MAX)).collect();
-        Self { levels: all.into(), thresholds: cuts }
+        let thresholds = all.iter().map(|_| AtomicU32::new(u32::MAX)).collect();
+        Self { levels: all.into(), thresholds }
     }
 
     /// The level for a request, by a random number.
-    pub(crate) fn pick(&self, lot: u32) -> Option<&PriorityLevel> {
-        let at =
-            if self.levels.len() < 2 { 0 } else { self.thresholds.iter().position(|cut| lot <= cut.load(Relaxed))? };
+    pub(crate) fn pick(&self, random: u32) -> Option<&PriorityLevel> {
+        let at = if self.levels.len() < 2 {
+            0
+        } else {
+            self.thresholds.iter().position(|threshold| random <= threshold.load(Relaxed))?
+        };
         self.levels.get(at)
     }
 
@@ -114,8 +118,10 @@ impl PriorityLevels {
 
     /// The level of the same tier outside the local zone.
     pub(crate) fn remote_level(&self, home: &PriorityLevel) -> Option<&PriorityLevel> {
-        let beyond = self.levels.iter().find(|level| level.tier == home.tier && !level.is_local);
-        beyond.filter(|_| home.is_local)
+        if !home.is_local {
+            return None;
+        }
+        self.levels.iter().find(|level| level.tier == home.tier && !level.is_local)
     }
 
     /// Index of an entry's level; entries that are not ready come last.
@@ -162,6 +168,7 @@ impl PriorityLevels {
         if self.levels.len() < 2 {
             return;
         }
+
         let weigh = |part: &dyn Fn(&Entry) -> f64| -> Vec<f64> {
             let of = |level: &PriorityLevel| {
                 entries[level.range.clone()].iter().map(|entry| part(entry) * weight(entry)).sum()
@@ -176,6 +183,7 @@ impl PriorityLevels {
         });
         // If no endpoint can serve, all are used.
         let serves = if able.iter().any(|weight| *weight > 0.0) { &able } else { &present };
+
         let mut left = 1.0;
         let mut shares = Vec::with_capacity(self.levels.len());
         for tier in self.tiers() {
@@ -221,10 +229,13 @@ fn weight(entry: &Entry) -> f64 {
 
 /// Utilization by recently reported limits; 0 if none are known.
 fn utilization(entries: &[Entry], now: u64) -> f64 {
-    let (mut used, mut limit) = (0.0, 0.0);
+    let mut used = 0.0;
+    let mut limit = 0.0;
     for entry in entries {
         let stats = entry.stats();
-        if let Some(report) = stats.reported_load().fresh(now).filter(|_| stats.limit() > 0) {
+        if let Some(report) = stats.reported_load().fresh(now)
+            && stats.limit() > 0
+        {
             used += f64::from(report.in_flight.max(stats.in_flight()));
             limit += f64::from(stats.limit());
         }
@@ -354,7 +365,7 @@ mod tests {
         for (in_flight, stays) in [(0, 100), (8, 100), (9, 62), (10, 25), (99, 25)] {
             let full = cluster(&of, "a", now);
             for entry in full.entries().iter().filter(|entry| &*entry.endpoint().zone == "a") {
-                // What it tells counts the request that it answers.
+                // A load report includes the request that carries it.
                 let load = v1::Load { in_flight: in_flight + 1, latency_us: 5_000, limit: 10, ..v1::Load::default() };
                 entry.stats().on_load(&load, full.timeline.nanos(now));
             }
@@ -386,7 +397,10 @@ mod tests {
         ) {
             let now = epoch();
             let endpoints = (1..).zip(&of).map(|(n, (tier, zone, healthy))| Endpoint {
-                tier: *tier, zone: (*zone).into(), healthy: *healthy, ..endpoint("orders", n)
+                tier: *tier,
+                zone: (*zone).into(),
+                status: starling_proto::EndpointStatus::READY.with_health(*healthy),
+                ..endpoint("orders", n)
             });
             let cluster = &cluster_in(&Clusters::new(now).in_zone("a"), endpoints.collect(), now);
             opened.iter().filter(|n| **n <= of.len()).for_each(|n| open(cluster, *n, now));

@@ -3,11 +3,11 @@ use starling_proto::ErrorCode;
 /// Result of one attempt, as far as it concerns the endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It responded: the latency counts, and consecutive failures are reset.
+    /// The endpoint responded: the latency counts, and consecutive failures are reset.
     Success,
-    /// It rejected the request, as with 404. That is no failure, but says nothing about its speed.
+    /// The endpoint rejected the request, as with 404. That is no failure, but says nothing about its speed.
     ClientError,
-    /// It failed: counts as a penalty latency and towards ejection.
+    /// The endpoint failed: counts as a penalty latency and towards ejection.
     Failure,
     /// No response within the caller's timeout. The wait may raise the latency estimate; it counts as a failure only if
     /// it was many times the usual latency, or if the endpoint responded to no other request either.
@@ -66,8 +66,11 @@ impl Outcome {
     /// By error code of the mesh.
     #[must_use]
     pub const fn from_error(error: ErrorCode) -> Self {
+        if is_same_at_every_endpoint(error) {
+            return Self::Neutral;
+        }
+
         match error {
-            _ if is_same_at_every_endpoint(error) => Self::Neutral,
             // A busy endpoint is not failing: its load report shows the limit.
             ErrorCode::Overloaded | ErrorCode::Internal => Self::Neutral,
             ErrorCode::Deadline | ErrorCode::Cancelled => Self::TimedOut,
@@ -76,7 +79,7 @@ impl Outcome {
     }
 }
 
-/// Is it an error of the request, of its caller or of the mesh as a whole?
+/// Whether the error concerns the request, its caller or the mesh as a whole.
 pub(crate) const fn is_same_at_every_endpoint(error: ErrorCode) -> bool {
     matches!(
         error,

@@ -260,7 +260,9 @@ mod tests {
         #[test]
         fn estimate_stays_within_the_samples(samples in prop::collection::vec((1u64..10 * S, 0u64..9 * S), 1..50)) {
             let ewma = PeakEwma::default();
-            let (mut low, mut high, mut now) = (u64::MAX, 0, S);
+            let mut low = u64::MAX;
+            let mut high = 0;
+            let mut now = S;
             for (sample, pause) in samples {
                 now += pause;
                 (low, high) = (low.min(sample), high.max(sample));

@@ -54,13 +54,13 @@ pub mod limits {
     pub const START_PERIOD: Duration = Duration::from_secs(10);
     /// Minimum pause before another attempt at a node that stops or starts.
     pub const MIN_PAUSE: Duration = Duration::from_millis(50);
-    /// Interval for what can recover without an announcement: a primary, a circuit breaker, the retry budget.
+    /// Interval for checking things that recover without an announcement: a primary, a circuit breaker, the retry budget.
     pub const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
-    /// The same for capacity, which each finished request frees.
+    /// Interval for checking capacity, which each finished request frees.
     pub const CAPACITY_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 }
 
-/// What a call may repeat.
+/// Whether and when a call may be repeated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallKind {
     /// A request that may run twice at the same time, such as a GET.
@@ -108,17 +108,17 @@ impl CallKind {
 /// The properties of a call that decide how it recovers.
 #[derive(Debug)]
 pub struct CallProfile {
-    /// What it may repeat.
+    /// Whether and when the call may be repeated.
     pub kind: CallKind,
-    /// When the client made it.
+    /// When the client made the call.
     pub started: Instant,
-    /// Binds it to an endpoint.
+    /// Binds the call to an endpoint.
     pub session: Option<Session>,
-    /// It names one instance.
+    /// The call names one instance.
     pub is_pinned: bool,
-    /// Its priority under overload.
+    /// Priority under overload.
     pub priority: Priority,
-    /// `None`: no other backend could take it when this one was chosen.
+    /// `None`: no other backend could take the call when this backend was chosen.
     pub failover: Option<Failover>,
 }
 
@@ -155,7 +155,7 @@ pub struct Situation<'s, M> {
     pub now: Instant,
 }
 
-/// What a call does next.
+/// The next action of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
     /// Try the endpoint that [`Recovery::pick`] returns.
@@ -185,7 +185,7 @@ pub enum WaitFor {
     Switchover,
 }
 
-/// What the client is told.
+/// The error that the client receives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FinalError {
     /// The error or response of the last attempt.
@@ -216,7 +216,7 @@ pub struct Recovery {
     state: State,
     /// When the call got its endpoints, or its last outage ended.
     resumed: Instant,
-    /// When it first ran out of retries in a restart or switchover. All of those waits share one limit.
+    /// When the call first ran out of retries in a restart or switchover. All of those waits share one limit.
     held_since: Option<Instant>,
     restart_pause: Duration,
     outages: Outages,
@@ -225,7 +225,7 @@ pub struct Recovery {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outages {
     Awaited,
-    /// The running attempt has waited in one.
+    /// The running attempt has waited in an outage.
     Seen,
     NotAwaited,
 }
@@ -252,13 +252,13 @@ impl Recovery {
         &self.call
     }
 
-    /// Its attempts so far.
+    /// The attempts of the call so far.
     #[must_use]
     pub const fn retries(&self) -> &RetryState {
         &self.retries
     }
 
-    /// The deadline of its retries. Those of a stream always have one, which excludes the time in an outage.
+    /// The deadline for retries. A stream always has a deadline, which excludes the time in an outage.
     #[must_use]
     pub fn deadline(&self, declared: Deadline) -> Deadline {
         let needs_default = self.call.kind.is_stream() && declared.at().is_none();
@@ -303,19 +303,29 @@ impl Recovery {
         own.map_or_else(|| cluster.pick(options, |endpoint| mesh.reachability(endpoint, now), rng, now), Ok)
     }
 
-    /// What the next attempt of a request does if its node falls silent.
+    /// The behavior of the next attempt of a request if its node falls silent.
     #[inline]
     pub fn on_loss(&self, can_replay: impl FnOnce() -> bool, is_try_timeout_off: impl FnOnce() -> bool) -> OnLoss {
         let is_safe = matches!(self.call.kind, CallKind::Safe | CallKind::ForeignSafe);
-        let runs_alone = || self.call.session.is_some() || self.call.kind == CallKind::ForeignSafe;
-
-        match self.call.failover {
-            _ if !is_safe || !self.allows_retries() || !can_replay() => OnLoss::Wait,
-            None if self.retries.attempt_number() >= self.retries.policy().retries => OnLoss::Wait,
-            Some(_) if self.call.is_pinned => OnLoss::Move,
-            _ if runs_alone() && !is_try_timeout_off() => OnLoss::MoveSession,
-            _ => OnLoss::MoveIfPossible,
+        if !is_safe || !self.allows_retries() || !can_replay() {
+            return OnLoss::Wait;
         }
+
+        // A failover does not count as a retry, so the limit on retries applies only without a failover.
+        let has_failover = self.call.failover.is_some();
+        if !has_failover && self.retries.attempt_number() >= self.retries.policy().retries {
+            return OnLoss::Wait;
+        }
+        if has_failover && self.call.is_pinned {
+            return OnLoss::Move;
+        }
+
+        // No second attempt may run beside a request of a session or of a linked mesh.
+        let runs_alone = self.call.session.is_some() || self.call.kind == CallKind::ForeignSafe;
+        if runs_alone && !is_try_timeout_off() {
+            return OnLoss::MoveSession;
+        }
+        OnLoss::MoveIfPossible
     }
 
     /// The step after a failed attempt.
@@ -380,7 +390,10 @@ impl Recovery {
             State::Capacity { until } => {
                 let is_full = !at.cluster.has_spare_capacity(self.retries.excluded(), self.call.priority, now);
                 let next_check = until.min(now + limits::CAPACITY_CHECK_INTERVAL);
-                wait(WaitFor::Capacity, next_check).filter(|_| is_full).unwrap_or_else(|| self.attempt(at))
+                if is_full && let Some(step) = wait(WaitFor::Capacity, next_check) {
+                    return step;
+                }
+                self.attempt(at)
             }
 
             State::Session { not_before } => {
@@ -397,8 +410,11 @@ impl Recovery {
                 };
 
                 let other_backend = at.mesh.other_backend();
+                if other_backend == OtherBackend::Usable {
+                    return Step::FailOver;
+                }
+
                 match outage_wait(&awaited, self.call.started, at.deadline.at(), at.mesh, now) {
-                    _ if other_backend == OtherBackend::Usable => Step::FailOver,
                     None => Step::GiveUp(FinalError::Unreachable(awaited.address)),
                     Some(until) if other_backend == OtherBackend::None => Step::Wait(WaitFor::Outage, until),
                     Some(until) => Step::Wait(WaitFor::Outage, until.min(now + limits::RECHECK_INTERVAL)),
@@ -446,11 +462,12 @@ impl Recovery {
 
     /// The step in place of a wait for capacity or in an outage, if too many calls wait already.
     pub fn on_queue_full(&mut self, at: &mut Situation<'_, impl MeshView>) -> Step {
-        let is_outage = matches!(self.state, State::Outage);
-        match is_outage.then(|| at.mesh.cut_off_endpoint(at.cluster.version(), at.now)).flatten() {
-            Some(awaited) => Step::GiveUp(FinalError::Unreachable(awaited.address)),
-            None => self.attempt(at),
+        if matches!(self.state, State::Outage)
+            && let Some(awaited) = at.mesh.cut_off_endpoint(at.cluster.version(), at.now)
+        {
+            return Step::GiveUp(FinalError::Unreachable(awaited.address));
         }
+        self.attempt(at)
     }
 
     /// Another attempt starts beside the one at `running`. It counts as a retry.
@@ -557,7 +574,10 @@ impl Recovery {
     /// The wait of a call without retries left, if a switchover or a restart explains its failure.
     fn hold(&mut self, failure: AttemptFailure<'_>, at: &Situation<'_, impl MeshView>) -> Option<State> {
         let now = at.now;
-        let error = failure.cause.error().filter(|_| self.allows_retries() && failure.can_replay)?;
+        let error = failure.cause.error()?;
+        if !self.allows_retries() || !failure.can_replay {
+            return None;
+        }
 
         if at.cluster.may_be_switchover(error) {
             let until = *self.held_since.get_or_insert(now) + limits::SWITCHOVER;
@@ -581,7 +601,9 @@ impl Recovery {
     /// The end of all waits of its session, unless that has passed. Half of the time is left for another endpoint.
     fn session_limit(&self, at: &Situation<'_, impl MeshView>) -> Option<Instant> {
         let CallProfile { kind, started, ref session, is_pinned, .. } = self.call;
-        session.as_ref().filter(|_| !is_pinned && kind != CallKind::Flow)?;
+        if session.is_none() || is_pinned || kind == CallKind::Flow {
+            return None;
+        }
 
         let available = self.deadline(at.deadline).remaining(started) / 2;
         Some(started + available.min(limits::RESTART)).filter(|limit| at.now < *limit)
@@ -598,7 +620,10 @@ impl Recovery {
 
         let has_departed = restarted.iter().any(|departed| std::ptr::eq(departed, own));
         let ends = [limit, patience_end, mesh.node_started() + limits::START_PERIOD];
-        ends.into_iter().filter(|end| now < *end).min().filter(|_| has_departed || !mesh.connect(own))
+        let next_check = ends.into_iter().filter(|end| now < *end).min()?;
+
+        // `connect` requests a dial if the node is not connected.
+        if has_departed || !mesh.connect(own) { Some(next_check) } else { None }
     }
 }
 
@@ -610,46 +635,46 @@ impl<M: MeshView> Situation<'_, M> {
         }
     }
 
-    /// The current endpoints, if one that may be chosen is wanted.
+    /// The current endpoints, if `is_wanted` accepts one of their candidates.
     fn successor_with(&self, is_wanted: impl Fn(&Entry) -> bool) -> Option<Arc<Cluster>> {
         let clusters = self.mesh.clusters();
         clusters.successor(self.cluster, self.now).filter(|current| current.candidates().any(is_wanted))
     }
 }
 
-/// What a running request does while its connection is silent.
+/// The behavior of a running request while its connection is silent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OnLoss {
-    /// It must not be sent again. It fails after `mesh.outage_grace`, or once the process of its node has ended.
+    /// The request must not be sent again. It fails after `mesh.outage_grace`, or once the process of its node has ended.
     Wait,
-    /// It leaves a suspended connection once another endpoint or backend is reachable.
+    /// The request leaves a suspended connection once another endpoint or backend is reachable.
     MoveIfPossible,
     /// Like [`Self::MoveIfPossible`], but it leaves after [`limits::SESSION`] of silence, because no second attempt may
     /// run beside it.
     MoveSession,
-    /// It leaves a suspended connection, because another pod of its headless Service is ready.
+    /// The request leaves a suspended connection, because another pod of its headless Service is ready.
     Move,
 }
 
 /// A connection on which nothing arrives.
 #[derive(Debug, Clone, Copy)]
 pub struct Silence<'a> {
-    /// Its peer.
+    /// The peer of the connection.
     pub node: &'a SpiffeId,
-    /// For how long it has been silent.
+    /// Length of the silence so far.
     pub duration: Duration,
-    /// Its peer was declared down, or is reached in another way.
+    /// The peer was declared down, or is reached in another way.
     pub is_suspended: bool,
 }
 
-/// What an attempt on a silent connection does next.
+/// The next action of an attempt on a silent connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LossStep {
     /// Ask again at this time, and after each change of the connection or the [`MeshView`].
     Stay(Option<Instant>),
     /// End with `connection-lost`.
     Leave,
-    /// The same, unless the connection responds within [`limits::RESUMPTION`].
+    /// End with `connection-lost`, unless the connection responds within [`limits::RESUMPTION`].
     LeaveUnlessResumed,
 }
 
@@ -726,7 +751,7 @@ const fn is_caused_by_network(error: ErrorCode) -> bool {
 fn is_caused_by_restart(error: ErrorCode, endpoint: &EndpointKey, mesh: &impl MeshView, now: Instant) -> bool {
     let clusters = mesh.clusters();
     let Some(running) = clusters.endpoint(endpoint).filter(|known| !known.is_draining()) else {
-        // Its successor would decide the same.
+        // The endpoint drains or is gone. Its successor would also deny the call, or refuse it by quota.
         return !matches!(error, ErrorCode::Denied | ErrorCode::Quota);
     };
 

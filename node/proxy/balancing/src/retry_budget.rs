@@ -79,8 +79,8 @@ impl RetryBudget {
     }
 
     /// Records the retries that a response reports from below the service. Responses of failed attempts count, too.
-    pub fn on_downstream_report(&self, told: DownstreamRetryRate, now: Instant) {
-        self.below.on_report(told, now);
+    pub fn on_downstream_report(&self, report: DownstreamRetryRate, now: Instant) {
+        self.below.on_report(report, now);
     }
 
     /// Takes one retry out of the budget; false if it is exhausted.
@@ -89,19 +89,19 @@ impl RetryBudget {
         self.take(now, self.below.summary(now).rising)
     }
 
-    /// The same for a request that failed in transport or found no endpoint. No service below received it, so rising
-    /// downstream reports do not block this retry.
+    /// Like [`Self::withdraw`], for a request that failed in transport or found no endpoint. No service below received
+    /// it, so rising downstream reports do not block this retry.
     #[must_use]
     pub fn withdraw_for_transport_failure(&self, now: Instant) -> bool {
         self.take(now, false)
     }
 
-    fn take(&self, now: Instant, waits: bool) -> bool {
+    fn take(&self, now: Instant, defers: bool) -> bool {
         if !self.window.mark(now) {
             return false;
         }
         let counts = self.window.counts(now);
-        let granted = counts.marked <= self.allowance(counts.total, now, waits);
+        let granted = counts.marked <= self.allowance(counts.total, now, defers);
         if !granted {
             self.window.unmark(now);
         }
@@ -140,11 +140,11 @@ impl RetryBudget {
     }
 
     /// Retries allowed for this many requests; none if this node defers to the services below.
-    fn allowance(&self, requests: u64, now: Instant, waits: bool) -> u64 {
+    fn allowance(&self, requests: u64, now: Instant, defers: bool) -> u64 {
         let share = u64::from(self.percent()) * 10;
         let below = self.below.summary(now);
         // The callers above have begun to retry before they learn of it: a twentieth is reserved for them.
-        let left = if waits { 0 } else { (share - share / 20).saturating_sub(below.permille) };
+        let left = if defers { 0 } else { (share - share / 20).saturating_sub(below.permille) };
         let part = requests * left / (1_000 + below.permille);
         // The minimum for services with few requests shrinks with the remaining budget.
         let least = if share == 0 { 0 } else { (MIN_RETRIES_PER_SECOND * SECONDS * left).div_ceil(share) };
@@ -211,19 +211,21 @@ impl DownstreamReports {
         let number = self.timeline.seconds(now);
         let oldest = number.saturating_sub(SECONDS - 1);
         let recent = number.saturating_sub(RECENT_SECONDS - 1).max(oldest);
-        let before = (oldest..recent).filter_map(|number| self.mean(number)).max();
-        let now = (recent..=number).filter_map(|number| self.mean(number)).max();
-        let few = now.map(|now| now.max((self.moving_average.load(Relaxed) / AVERAGE_SIZE).into()));
-        let (before, now) = (before.unwrap_or(0), few.unwrap_or(0));
-        let permille = now.max(before);
+
+        let before = (oldest..recent).filter_map(|number| self.mean(number)).max().unwrap_or(0);
+        let recent_mean = (recent..=number).filter_map(|number| self.mean(number)).max();
+        let current = recent_mean.map_or(0, |mean| mean.max((self.moving_average.load(Relaxed) / AVERAGE_SIZE).into()));
+
+        let permille = current.max(before);
         let tiers = if permille == 0 { 0 } else { self.tiers.load(Relaxed) };
-        DownstreamSummary { permille, rising: now > before + MIN_RISE, tiers }
+        DownstreamSummary { permille, rising: current > before + MIN_RISE, tiers }
     }
 
     /// Mean of the reports in a second, rounded up; `None` without reports.
     fn mean(&self, number: u64) -> Option<u64> {
         let second = self.seconds.get(number);
-        let (sum, count) = (second >> 16, second & MAX_REPORTS);
+        let sum = second >> 16;
+        let count = second & MAX_REPORTS;
         (count > 0).then(|| sum.div_ceil(count))
     }
 }
@@ -362,7 +364,9 @@ mod tests {
             steps in prop::collection::vec((prop_oneof![Just(0u64), 0u64..500, 0u64..12_000], 0usize..40, 0usize..20), 1..60),
         ) {
             let (budget, at) = budget();
-            let (mut millis, mut requests, mut retries) = (0, Vec::new(), Vec::new());
+            let mut millis = 0;
+            let mut requests = Vec::new();
+            let mut retries = Vec::new();
             for (pause, asked, wanted) in steps {
                 millis += pause;
                 let second = millis / 1_000;
@@ -408,18 +412,18 @@ mod tests {
     fn reports_in_a_call_cycle_decay() {
         let start = epoch();
         let at = |seconds| start + Duration::from_secs(seconds);
-        let [one, other] = [(); 2].map(|()| RetryBudget::new(Timeline::starting(start), DEFAULT_RETRY_PERCENT));
-        (0..1_000).for_each(|_| one.on_request(at(0)));
-        assert_eq!(drain(&one, at(0)), 190);
+        let [first, other] = [(); 2].map(|()| RetryBudget::new(Timeline::starting(start), DEFAULT_RETRY_PERCENT));
+        (0..1_000).for_each(|_| first.on_request(at(0)));
+        assert_eq!(drain(&first, at(0)), 190);
         let mut second = 0;
-        while one.remaining(at(second)) < 10 || other.remaining(at(second)) < 10 {
+        while first.remaining(at(second)) < 10 || other.remaining(at(second)) < 10 {
             second += 1;
-            assert!(second < 30, "{:?} and {:?} go round", one.retry_load(at(second)), other.retry_load(at(second)));
+            assert!(second < 30, "{:?} and {:?} go round", first.retry_load(at(second)), other.retry_load(at(second)));
             for _ in 0..20 {
-                one.on_request(at(second));
+                first.on_request(at(second));
                 other.on_request(at(second));
-                other.on_downstream_report(one.retry_load(at(second)), at(second));
-                one.on_downstream_report(other.retry_load(at(second)), at(second));
+                other.on_downstream_report(first.retry_load(at(second)), at(second));
+                first.on_downstream_report(other.retry_load(at(second)), at(second));
             }
         }
     }
@@ -458,7 +462,8 @@ mod tests {
         ) {
             let start = epoch();
             let reports = DownstreamReports::new(Timeline::starting(start));
-            let (mut second, mut highest) = (0, 0);
+            let mut second = 0;
+            let mut highest = 0;
             for (pause, permille) in report {
                 second += pause;
                 let now = start + Duration::from_secs(second);

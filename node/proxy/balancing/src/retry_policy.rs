@@ -68,7 +68,7 @@ impl FailureCause {
         matches!(self, Self::Error(error) if matches!(error.processed(), Processed::No))
     }
 
-    /// Did it fail in transport, or find no application?
+    /// Whether the request failed in transport, or found no application.
     const fn is_transport_failure(self) -> bool {
         self.is_unprocessed() || matches!(self, Self::Error(ErrorCode::ConnectionLost | ErrorCode::ConnectionSilent))
     }
@@ -135,7 +135,7 @@ pub struct RetryContext {
     pub remaining: Duration,
 }
 
-/// What to do after a failed attempt.
+/// The decision after a failed attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetryDecision {
     /// Send the request again; the retry budget is charged.
@@ -155,10 +155,10 @@ pub enum NoRetryReason {
     /// Every endpoint would respond the same, or nobody waits for the response.
     #[error("another try would end the same")]
     NotRetryable,
-    /// It may have been processed, and its method is not idempotent.
+    /// The request may have been processed, and its method is not idempotent.
     #[error("the request may have been processed, and its method is not idempotent")]
     MaybeProcessed,
-    /// Its body was too large to buffer.
+    /// The request body was too large to buffer.
     #[error("the request's body was too large to be kept")]
     BodyNotBuffered,
     /// The maximum number of attempts was made.
@@ -225,7 +225,7 @@ impl RetryPolicy {
         self.on.has_http(status) || grpc.is_some_and(|grpc| self.on.has_grpc(grpc))
     }
 
-    /// If not, no request body needs to be buffered.
+    /// Without retries, no request body needs to be buffered.
     #[must_use]
     pub const fn allows_retries(self) -> bool {
         self.retries > 0
@@ -249,11 +249,13 @@ impl RetryPolicy {
         if let Some(why) = self.no_retry_reason(attempt) {
             return RetryDecision::GiveUp(why);
         }
+
         let first = attempt.number == 0;
         let after = if first && attempt.has_alternative { Duration::ZERO } else { backoff(attempt.backoff, rng) };
         if after >= attempt.remaining {
             return RetryDecision::GiveUp(NoRetryReason::DeadlineTooClose);
         }
+
         let granted = if attempt.cause.is_transport_failure() {
             budget.withdraw_for_transport_failure(now)
         } else {
@@ -381,7 +383,8 @@ mod tests {
         use NoRetryReason as No;
 
         let two = RetryPolicy::default();
-        let (never, one) = (two.with_retries(0), two.with_retries(1));
+        let never = two.with_retries(0);
+        let one = two.with_retries(1);
         for (name, policy, attempt, expected) in [
             ("idempotent", one, TRY, AtOnce),
             ("idempotent, second", one, RetryContext { number: 1, ..TRY }, Not(No::AttemptsExhausted)),

@@ -89,8 +89,9 @@ impl RetryState {
         default: Option<Duration>,
         now: Instant,
     ) -> Option<Instant> {
-        let may_follow = || self.has_alternative(endpoint, cluster) && cluster.budget().remaining(now) > 0;
-        cluster.attempt_deadline(deadline, default, now).filter(|_| may_follow())
+        let until = cluster.attempt_deadline(deadline, default, now)?;
+        let may_retry = self.has_alternative(endpoint, cluster) && cluster.budget().remaining(now) > 0;
+        may_retry.then_some(until)
     }
 
     /// Decides what follows a failed attempt. On [`RetryDecision::Retry`] the retry is counted, and the next

@@ -79,20 +79,23 @@ pub(crate) fn owner_route(endpoints: &[Endpoint], previous: Option<&RouteSetting
         let timeout = route.timeout.unwrap_or(Duration::MAX);
         (previous != Some(route), Reverse(timeout), format!("{route:?}"))
     };
-    let mut most: Option<(usize, &RouteSettings)> = None;
+
+    let mut best: Option<(usize, &RouteSettings)> = None;
     for endpoint in endpoints {
         let route = &*endpoint.route;
-        if most.is_some_and(|(_, known)| known == route) {
+        if best.is_some_and(|(_, known)| known == route) {
             continue;
         }
+
         let count = count_same(route);
-        let wins =
-            most.is_none_or(|(most, known)| count > most || (count == most && preference(route) < preference(known)));
+        let wins = best.is_none_or(|(best_count, known)| {
+            count > best_count || (count == best_count && preference(route) < preference(known))
+        });
         if wins {
-            most = Some((count, route));
+            best = Some((count, route));
         }
     }
-    most.map_or_else(RouteSettings::default, |(_, route)| route.clone())
+    best.map_or_else(RouteSettings::default, |(_, route)| route.clone())
 }
 
 #[cfg(test)]
@@ -125,7 +128,8 @@ mod tests {
             let route = RouteSettings { timeout: Some(Duration::from_millis(millis)), ..RouteSettings::default() };
             Endpoint { route: Arc::new(route), ..endpoint("orders", n) }
         };
-        let (usual, short) = (timeout(1, 2_000), timeout(2, 20));
+        let usual = timeout(1, 2_000);
+        let short = timeout(2, 20);
         let both = [usual.clone(), short.clone()];
         for (previous, expected) in [(None, &usual), (Some(&usual), &usual), (Some(&short), &short)] {
             assert_eq!(owner_route(&both, previous.map(|endpoint| &*endpoint.route)), *expected.route);

@@ -76,7 +76,7 @@ impl LatencyMin {
         self.get_at_second(self.timeline.seconds(now))
     }
 
-    /// The same for a second of the timeline.
+    /// Like [`Self::get`], for a second of the timeline.
     pub(crate) fn get_at_second(&self, number: u64) -> Option<Duration> {
         let (responses, micros) = self
             .seconds
@@ -185,10 +185,11 @@ impl ServiceBaseline {
     /// Updates the baseline: a minimum that rises slowly and doubles within some minutes. Without `keeps_minimum`, the
     /// latest value replaces it.
     pub(crate) fn update_baseline_latency(&self, nanos: u64, keeps_minimum: bool) {
-        let calm = self.baseline_latency();
-        let forgotten = calm + calm / 4_096;
+        let previous = self.baseline_latency();
+        let raised = previous + previous / 4_096;
         if nanos > 0 {
-            self.baseline_latency.store(if calm == 0 || !keeps_minimum { nanos } else { nanos.min(forgotten) }, SeqCst);
+            let baseline = if previous == 0 || !keeps_minimum { nanos } else { nanos.min(raised) };
+            self.baseline_latency.store(baseline, SeqCst);
         }
     }
 
@@ -313,14 +314,15 @@ mod tests {
         fn minimum_matches_the_model(steps in prop::collection::vec((0u64..3_000, 0u64..1 << 33, 0usize..60), 1..40)) {
             let start = epoch();
             let fastest = LatencyMin::new(Timeline::starting(start));
-            let (mut millis, mut all) = (0, Vec::new());
+            let mut millis = 0;
+            let mut all = Vec::new();
             for (pause, micros, times) in steps {
                 millis += pause;
                 let now = start + Duration::from_millis(millis);
                 (0..times).for_each(|_| fastest.on_response(Duration::from_micros(micros), now));
                 all.extend(std::iter::repeat_n((millis / 1_000, micros.min(u32::MAX.into())), times));
-                let recent: Vec<_> = all.iter().filter(|one| one.0 + SECONDS > millis / 1_000).map(|one| one.1).collect();
-                let expected = recent.iter().min().filter(|_| recent.len() as u64 >= MIN_RESPONSES).copied();
+                let recent: Vec<_> = all.iter().filter(|sample| sample.0 + SECONDS > millis / 1_000).map(|sample| sample.1).collect();
+                let expected = if recent.len() as u64 >= MIN_RESPONSES { recent.iter().min().copied() } else { None };
                 prop_assert_eq!(fastest.get(now), expected.map(Duration::from_micros));
             }
         }

@@ -4,10 +4,10 @@ use starling_proto::Endpoint;
 
 use crate::entry::cost_factor;
 
-/// What binds a request to an endpoint.
+/// The session that binds a request to an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Session {
-    /// It began at one endpoint.
+    /// The session began at one endpoint.
     Endpoint {
         /// The [tag](endpoint_tag) of that endpoint.
         tag: u64,
@@ -26,15 +26,17 @@ impl Session {
         endpoint: impl Fn(&T) -> &Endpoint,
     ) -> Option<&'c T> {
         let key = match self {
-            Self::Endpoint { tag, key } => match usable.clone().find(|one| endpoint_tag(endpoint(one)) == *tag) {
-                Some(own) => return Some(own),
-                None => key.as_ref()?,
-            },
+            Self::Endpoint { tag, key } => {
+                match usable.clone().find(|candidate| endpoint_tag(endpoint(candidate)) == *tag) {
+                    Some(own) => return Some(own),
+                    None => key.as_ref()?,
+                }
+            }
             Self::Key(key) => key,
         };
 
         let key = KeyHash::of(key);
-        let distance = |one: &T| key.distance(name(endpoint(one))) * cost_factor(endpoint(one));
+        let distance = |candidate: &T| key.distance(name(endpoint(candidate))) * cost_factor(endpoint(candidate));
         usable.min_by(|a, b| distance(a).total_cmp(&distance(b)))
     }
 }

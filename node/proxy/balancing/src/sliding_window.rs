@@ -107,7 +107,7 @@ impl SlidingWindow {
         self.add_in(self.timeline.seconds(now));
     }
 
-    /// The same for a second of the timeline.
+    /// Like [`Self::add`], for a second of the timeline.
     pub(crate) fn add_in(&self, second: u64) {
         self.update(second, |second| Some(second.with_total()));
     }
@@ -117,7 +117,7 @@ impl SlidingWindow {
         self.mark_in(self.timeline.seconds(now))
     }
 
-    /// The same for a second of the timeline.
+    /// Like [`Self::mark`], for a second of the timeline.
     pub(crate) fn mark_in(&self, second: u64) -> bool {
         self.update(second, Second::with_marked)
     }
@@ -146,7 +146,9 @@ impl SlidingWindow {
     }
 
     pub(crate) fn clear_in(&self, number: u64) {
-        (number.saturating_sub(SECONDS - 1)..=number).for_each(|number| _ = self.seconds.update(number, |_| Some(0)));
+        for second in number.saturating_sub(SECONDS - 1)..=number {
+            self.seconds.update(second, |_| Some(0));
+        }
     }
 
     fn update(&self, number: u64, change: impl Fn(Second) -> Option<Second>) -> bool {
@@ -221,7 +223,9 @@ mod tests {
         fn counts_match_the_model(steps in prop::collection::vec((0u64..4_000, 0usize..5, 0usize..5), 1..40)) {
             let start = epoch();
             let window = SlidingWindow::new(Timeline::starting(start));
-            let (mut all, mut some, mut millis) = (Vec::new(), Vec::new(), 0);
+            let mut all = Vec::new();
+            let mut some = Vec::new();
+            let mut millis = 0;
             for (pause, of_all, of_some) in steps {
                 millis += pause;
                 let now = start + Duration::from_millis(millis);

@@ -30,7 +30,7 @@ pub(crate) fn cluster_of(endpoints: Vec<Endpoint>, now: Instant) -> Arc<Cluster>
     cluster_in(&Clusters::new(now), endpoints, now)
 }
 
-/// The same with the zone and routes of `clusters`.
+/// Like [`cluster_of`], with the zone and routes of `clusters`.
 pub(crate) fn cluster_in(clusters: &Clusters, endpoints: Vec<Endpoint>, now: Instant) -> Arc<Cluster> {
     let name = service("orders");
     let services = BTreeMap::from([(name.clone(), endpoints.into())]);

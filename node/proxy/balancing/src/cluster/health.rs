@@ -1,4 +1,4 @@
-//! Which endpoints of a cluster may get calls although their health check fails.
+//! The endpoints of a cluster that may get calls although their health check fails.
 
 use starling_proto::ErrorCode;
 

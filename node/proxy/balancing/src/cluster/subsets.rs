@@ -92,7 +92,7 @@ impl Cluster {
         std::iter::once(self).chain(self.subsets.ports.values())
     }
 
-    /// Its port, unless it has the default ports of the instances.
+    /// The port of this cluster, unless it has the default ports of the instances.
     #[must_use]
     pub const fn further_port(&self) -> Option<Port> {
         self.scope.port
@@ -160,6 +160,7 @@ impl Cluster {
                     versions.entry(version).or_default().push(entry.clone());
                 }
             }
+
             let subset = |(version, entries): (&str, Vec<_>)| {
                 let scope = Scope { version: Some(version.into()), ..self.scope.clone() };
                 (version.into(), Arc::new(self.subset(scope, entries.into())))
@@ -188,7 +189,8 @@ impl Cluster {
         self.refresh_summary(now);
 
         let mut remainders = self.subsets.remainders.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_wanted = |one: &&Arc<Self>| one.scope.excluded.iter().flatten().map(|name| &**name).eq(names.clone());
+        let is_wanted =
+            |remainder: &&Arc<Self>| remainder.scope.excluded.iter().flatten().map(|name| &**name).eq(names.clone());
         let remainder = remainders.iter().find(is_wanted).cloned().unwrap_or_else(|| {
             let remainder = Arc::new(self.remainder(names.map(Box::from).collect()));
             remainders.truncate(MAX_REMAINDERS - 1);
@@ -255,7 +257,7 @@ mod tests {
     }
 
     fn names(cluster: &Cluster) -> Vec<String> {
-        cluster.source.iter().map(|one| format!("{}:{}", one.spiffe.node(), one.port)).collect()
+        cluster.source.iter().map(|endpoint| format!("{}:{}", endpoint.spiffe.node(), endpoint.port)).collect()
     }
 
     #[test]
@@ -277,7 +279,7 @@ mod tests {
         let pin = InstancePin { instance: "n1".parse().unwrap(), node: None };
         let twin = Endpoint { instance: pin.instance.clone(), status: UNHEALTHY, ..endpoint("db", 2) };
         let find = |endpoints: &[Endpoint], pin: &InstancePin| {
-            cluster(endpoints).of_instance(pin, epoch()).map(|one| names(one))
+            cluster(endpoints).of_instance(pin, epoch()).map(|pinned| names(pinned))
         };
 
         assert_eq!(find(&[endpoint("db", 2)], &pin), Err(PinError::Unknown));

@@ -36,7 +36,8 @@ fn half_open_endpoint_gets_one_request_at_a_time() {
     for ending in [Some(Outcome::Neutral), None, Some(Outcome::Failure), Some(Outcome::Success)] {
         let cluster = cluster(4, start);
         open(&cluster, 1, start);
-        let (mut rng, now) = (rng(5), start + 1_300 * MS);
+        let mut rng = rng(5);
+        let now = start + 1_300 * MS;
         let picks: Vec<_> = (0..50).map(|_| cluster.pick(&[], |_| false, &mut rng, now).unwrap()).collect();
         let (mut trials, others): (Vec<_>, Vec<_>) = picks.into_iter().partition(|pick| node(pick.endpoint()) == 1);
         assert_eq!((trials.len(), trials[0].is_probe()), (1, true));
@@ -69,7 +70,8 @@ fn request_that_cannot_be_retried_is_no_early_probe() {
     let start = epoch();
     let cluster = cluster(2, start);
     open(&cluster, 1, start);
-    let (mut rng, now) = (rng(5), start + 1_300 * MS);
+    let mut rng = rng(5);
+    let now = start + 1_300 * MS;
     for _ in 0..50 {
         let pick = cluster.pick(PickOptions { exclude: &[], may_probe: false }, |_| false, &mut rng, now).unwrap();
         assert_eq!(node(pick.endpoint()), 2);
@@ -99,19 +101,29 @@ fn explanation_names_a_healthy_endpoint_without_requests() {
     let _hanging = crate::testing::pick(&cluster, 1, start);
 
     let now = start + 12_100 * MS;
-    assert!(cluster.explain(|_| false, now).iter().all(|one| !one.is_passed_over), "the service is idle");
+    assert!(
+        cluster.explain(|_| false, now).iter().all(|explanation| !explanation.is_passed_over),
+        "the service is idle"
+    );
 
     (0..10).for_each(|_| cluster.budget().on_request(now));
     assert_eq!(chosen(&cluster, 10, now), [0, 10]);
-    let reasons: Vec<_> =
-        cluster.explain(|_| false, now).into_iter().filter(|one| one.is_passed_over).map(|one| one.reason).collect();
+    let reasons: Vec<_> = cluster
+        .explain(|_| false, now)
+        .into_iter()
+        .filter(|explanation| explanation.is_passed_over)
+        .map(|explanation| explanation.reason)
+        .collect();
     assert_eq!(reasons, ["no request for 12 s: busy or hanging, with 1 unanswered: others come first"]);
 }
 
 /// Simulates a thousand requests a second to `n` endpoints that fail at the given rates.
 fn play(n: u8, seconds: u64, seed: u64, fails: impl Fn(usize) -> f64) -> (Arc<Cluster>, usize, Instant) {
-    let (start, mut rng) = (epoch(), rng(seed));
-    let (cluster, mut trips, mut now) = (cluster(n, start), 0, start);
+    let start = epoch();
+    let mut rng = rng(seed);
+    let cluster = cluster(n, start);
+    let mut trips = 0;
+    let mut now = start;
     for _ in 0..seconds * 1_000 {
         now += MS;
         let pick = cluster.pick(&[], |_| false, &mut rng, now).unwrap();
@@ -147,7 +159,8 @@ fn outlier_is_ejected_most_of_the_time() {
 fn long_wait_counts_as_a_failure_and_a_short_timeout_does_not() {
     let start = epoch();
     for (wait, opens) in [(400 * MS, true), (150 * MS, false)] {
-        let (cluster, mut rng) = (cluster(4, start), rng(1));
+        let cluster = cluster(4, start);
+        let mut rng = rng(1);
         (1..=4).for_each(|n| (0..30).for_each(|_| _ = tell(&cluster, n, Outcome::Success, start)));
         let mut now = start + 60 * MS;
         for entry in cluster.entries() {
@@ -253,7 +266,8 @@ proptest! {
 #[test]
 fn busy_endpoint_gets_no_hedged_requests() {
     let mut now = epoch();
-    let (cluster, mut rng) = (cluster(4, now), rng(5));
+    let cluster = cluster(4, now);
+    let mut rng = rng(5);
     for (latency_us, is_sent) in [(10_000, true), (90_000, false), (10_000, true)] {
         for _ in 0..100 {
             now += 5 * MS;
@@ -286,7 +300,8 @@ fn slow_request_does_not_make_a_service_of_two_endpoints_busy() {
 
 #[test]
 fn fast_first_response_does_not_make_all_endpoints_busy() {
-    let (mut now, mut rng) = (epoch(), rng(5));
+    let mut now = epoch();
+    let mut rng = rng(5);
     let routes = [(service("orders"), RouteSettings { hedge: Some(true), ..RouteSettings::default() })];
     let clusters = Clusters::new(now).with_routes(routes.into());
     let cluster = cluster_in(&clusters, (1..=4).map(|n| endpoint("orders", n)).collect(), now);
@@ -329,7 +344,8 @@ fn response_without_a_result_is_no_success() {
 
 /// Number of endpoints that get requests after these phases of five endpoints: seconds, and how many fail their check.
 fn used_after(phases: &[(u64, u8)], responds: bool) -> usize {
-    let (mut now, mut clusters) = (epoch(), Clusters::new(epoch()));
+    let mut now = epoch();
+    let mut clusters = Clusters::new(epoch());
     for (seconds, failing) in phases {
         let with = |n: u8| {
             let label = (n <= *failing && responds).then_some((CHECK_FAILS_LABEL, "true"));

@@ -32,7 +32,7 @@ const MAX_LATENCY_AGE: Duration = Duration::from_secs(5);
 pub(crate) struct TypicalLoad {
     /// Requests in flight, scaled by weight.
     pub(crate) in_flight: f64,
-    /// Those of them that other nodes have sent.
+    /// The part of `in_flight` that other nodes have sent.
     pub(crate) of_others: f64,
     /// Latency of a fast endpoint, in nanoseconds; infinite if unknown.
     pub(crate) best_latency: f64,
@@ -54,16 +54,16 @@ impl TypicalLoad {
     }
 }
 
-/// What this node knows of the load of an endpoint.
+/// The load of an endpoint, as far as this node knows it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct EndpointLoad {
     /// Requests in flight, of all callers.
     pub(crate) in_flight: f64,
     /// See [`overdue_requests`](crate::EndpointStats::overdue_requests).
     pub(crate) overdue: u32,
-    /// Its latency relative to the best; at least 1.
+    /// Latency relative to the best; at least 1.
     pub(crate) slowness: f64,
-    /// Requests that were in flight when that was measured. It says nothing about a burst since then.
+    /// Requests that were in flight when the latency was measured. That latency says nothing about a burst since then.
     measured_at: f64,
     /// Lower bound for the weighted requests in flight.
     min_queue: f64,

@@ -21,21 +21,21 @@ pub struct Explanation {
     pub endpoint: Arc<Endpoint>,
     /// Measurements of this node.
     pub stats: StatsSnapshot,
-    /// Its last load report, however old.
+    /// The last load report of the endpoint, however old.
     pub last_report: Option<LastLoadReport>,
     /// Other nodes whose circuit breaker for it is open.
     pub remote_trips: u32,
     /// Fraction of its full share during slow start: 0.1 to 1.
     pub slow_start: f64,
-    /// Is it in the zone of this node? True for all if zones are ignored.
+    /// Whether the endpoint is in the zone of this node. True for all if zones are ignored.
     pub in_local_zone: bool,
     /// Fraction of all requests that its priority level gets: 0 to 1.
     pub traffic_share: f64,
-    /// It would get requests, but this node calls only a subset of a large service.
+    /// The endpoint would get requests, but this node calls only a subset of a large service.
     pub is_outside_subset: bool,
-    /// Does it get requests now?
+    /// Whether the endpoint gets requests now.
     pub chosen: bool,
-    /// It is healthy, but has got none of the recent requests for its service.
+    /// The endpoint is healthy, but has got none of the recent requests for its service.
     pub is_passed_over: bool,
     /// One short sentence.
     pub reason: String,
@@ -62,10 +62,10 @@ impl Cluster {
     pub fn explain(&self, is_silent: impl Fn(&Endpoint) -> bool, now: Instant) -> Vec<Explanation> {
         let mut all = explain(self, self.budget().requests(now), self.refresh_summary(now));
 
-        if !all.iter().any(|one| one.chosen && !is_silent(&one.endpoint)) {
-            for one in all.iter_mut().filter(|one| one.is_outside_subset) {
-                one.chosen = true;
-                "no endpoint in this node's subset of the service can serve".clone_into(&mut one.reason);
+        if !all.iter().any(|explanation| explanation.chosen && !is_silent(&explanation.endpoint)) {
+            for explanation in all.iter_mut().filter(|explanation| explanation.is_outside_subset) {
+                explanation.chosen = true;
+                "no endpoint in this node's subset of the service can serve".clone_into(&mut explanation.reason);
             }
         }
         all
@@ -94,7 +94,7 @@ fn explain(cluster: &Cluster, requests: u64, now: u64) -> Vec<Explanation> {
             why = format!("no request for {} s: {}", unused_for.as_secs(), cause.unwrap_or(&why));
         }
 
-        let told = stats.reported_load().last(now).map(|report| LastLoadReport {
+        let last_report = stats.reported_load().last(now).map(|report| LastLoadReport {
             in_flight: report.in_flight,
             latency: Duration::from_micros(report.latency_us.into()),
             limit: stats.limit(),
@@ -103,7 +103,7 @@ fn explain(cluster: &Cluster, requests: u64, now: u64) -> Vec<Explanation> {
         Explanation {
             endpoint: Arc::clone(entry.endpoint()),
             stats: stats.snapshot(now),
-            last_report: told,
+            last_report,
             remote_trips: stats.breaker().remote_trips(now),
             slow_start: cluster.slow_start_factor(entry, now),
             in_local_zone: cluster.zone.is_empty() || entry.endpoint().zone == cluster.zone,
@@ -140,8 +140,9 @@ fn reason(cluster: &Cluster, entry: &Entry, place: Option<(&PriorityLevel, f64)>
     if endpoint.is_draining() {
         return (false, "its node says that it drains".to_owned());
     }
+
     let failed = of_breaker(entry, now);
-    if let (Some(failed), false) = (&failed, panic) {
+    if !panic && let Some(failed) = &failed {
         return (false, failed.clone());
     }
     if !endpoint.is_healthy() {
@@ -152,6 +153,7 @@ fn reason(cluster: &Cluster, entry: &Entry, place: Option<(&PriorityLevel, f64)>
             ),
         );
     }
+
     let Some((place, share)) = place else { return (false, "it can't serve".to_owned()) };
     if share <= 0.0 {
         return (false, failed.unwrap_or_else(|| of_place(cluster, place)));
@@ -159,6 +161,7 @@ fn reason(cluster: &Cluster, entry: &Entry, place: Option<(&PriorityLevel, f64)>
     if let Some(failed) = failed {
         return (true, format!("{failed}; used all the same, as over {MAX_EJECTION_PERCENT} % are left out"));
     }
+
     let warmth = cluster.slow_start_factor(entry, now);
     if warmth < 1.0 {
         return (true, format!("new: gets {:.0} % of its share, and more each second", warmth * 100.0));
@@ -199,16 +202,24 @@ fn of_load(cluster: &Cluster, entry: &Entry, now: u64) -> String {
     let typical = cluster.summary.typical_load();
     let EndpointLoad { in_flight, overdue, slowness, .. } = EndpointLoad::new(entry, typical, now);
 
-    match cluster.policy().balance {
-        Balance::RoundRobin => "in rotation".to_owned(),
-        _ if entry.stats().latency().is_penalty(now) => "a request has just failed: others come first".to_owned(),
-        _ if overdue > 0 => format!("busy or hanging, with {overdue} unanswered: others come first"),
-        Balance::LeastRequest => "the better of two random ones, by requests in flight and peak latency".to_owned(),
-        Balance::Load if slowness > MAX_IDLE_SLOWNESS => {
-            format!("{in_flight:.0} in flight, and {slowness:.0} times slower than its peers: gets fewer requests")
-        }
-        Balance::Load => format!("{in_flight:.0} in flight: those with the fewest take turns"),
+    let balance = cluster.policy().balance;
+    if matches!(balance, Balance::RoundRobin) {
+        return "in rotation".to_owned();
     }
+    if entry.stats().latency().is_penalty(now) {
+        return "a request has just failed: others come first".to_owned();
+    }
+    if overdue > 0 {
+        return format!("busy or hanging, with {overdue} unanswered: others come first");
+    }
+
+    if matches!(balance, Balance::LeastRequest) {
+        return "the better of two random ones, by requests in flight and peak latency".to_owned();
+    }
+    if slowness > MAX_IDLE_SLOWNESS {
+        return format!("{in_flight:.0} in flight, and {slowness:.0} times slower than its peers: gets fewer requests");
+    }
+    format!("{in_flight:.0} in flight: those with the fewest take turns")
 }
 
 /// State of its circuit breaker, if not closed.

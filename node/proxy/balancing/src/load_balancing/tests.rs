@@ -246,7 +246,8 @@ fn failing_fast_attracts_no_load() {
     let start = epoch();
     for failing_percent in [50, 100] {
         let cluster = cluster(2, start);
-        let (mut rng, mut now) = (rng(11), start);
+        let mut rng = rng(11);
+        let mut now = start;
         let mut sent_to_failing = 0;
         for n in 0..2_000 {
             now += 5 * MS;
@@ -276,7 +277,9 @@ proptest! {
         let now = epoch();
         let cluster = cluster(n, now);
         let here = |set: &std::collections::BTreeSet<usize>| set.iter().copied().filter(|at| *at <= n.into()).collect::<Vec<_>>();
-        let (ejected, silent, tried) = (here(&ejected), here(&silent), here(&tried));
+        let ejected = here(&ejected);
+        let silent = here(&silent);
+        let tried = here(&tried);
         for at in &ejected {
             eject(&cluster, *at, now);
         }
@@ -366,7 +369,10 @@ fn requests_sent_since_the_report_are_added() {
 #[test]
 fn endpoint_that_fails_fast_attracts_no_load() {
     let start = epoch();
-    let (cluster, mut rng, mut now, mut sent) = (cluster(5, start), rng(4), start, 0);
+    let cluster = cluster(5, start);
+    let mut rng = rng(4);
+    let mut now = start;
+    let mut sent = 0;
     for n in 0..4_000 {
         now += 2 * MS;
         let pick = cluster.pick(&[], |_| false, &mut rng, now).unwrap();
@@ -408,7 +414,8 @@ fn stalled_endpoint_is_skipped() {
 #[test]
 fn backlog_after_a_pause_of_this_host_is_spread() {
     let start = epoch();
-    let (cluster, mut rng) = (cluster(5, start), rng(1));
+    let cluster = cluster(5, start);
+    let mut rng = rng(1);
     (1..=5).for_each(|n| report(&cluster, n, 1, 10, start));
     let picks: Vec<_> = (0..20).map(|_| cluster.pick(&[], |_| false, &mut rng, start + 60 * MS).unwrap()).collect();
     let now = start + 160 * MS;
@@ -489,7 +496,8 @@ proptest! {
     fn no_ready_endpoint_starves(n in 2u8..24, per_second in 2u32..200, slow in 1usize..24, seed: u64) {
         let start = epoch();
         let cluster = cluster(n, start);
-        let (mut rng, mut now) = (rng(seed), start);
+        let mut rng = rng(seed);
+        let mut now = start;
         let mut counts = vec![0; n.into()];
         let seconds = 60 + u32::from(n) * 20 / per_second;
         for _ in 0..per_second * seconds {

@@ -7,11 +7,11 @@ const MILLISECOND: u64 = 1_000_000;
 /// Minimum window, with at least [`FULL_WINDOW_RESPONSES`] responses, in nanoseconds.
 const MIN_WINDOW: u64 = 100_000_000;
 const FULL_WINDOW_RESPONSES: u32 = 20;
-/// Window with a few responses.
+/// Window with at least [`MIN_REQUESTS`] responses, in nanoseconds.
 const SPARSE_WINDOW: u64 = 1_000_000_000;
-/// Window with any number of responses while there is a limit,
+/// Window with any number of responses while there is a limit, in nanoseconds.
 const LIMITED_WINDOW: u64 = 4_000_000_000;
-/// and without one.
+/// Window with any number of responses while there is no limit, in nanoseconds.
 const MAX_WINDOW: u64 = 30_000_000_000;
 
 /// Buckets by request timeout: powers of two of a millisecond, up to a minute.
@@ -38,9 +38,10 @@ const RECOVERY_RESPONSES: u32 = 5;
 
 /// Fraction of its deadline that a request may wait when a queue begins: a burst passes by itself.
 const INITIAL_WAIT_FRACTION: f64 = 0.9;
-/// The same once the queue has lasted: throughput stays the same, and responses come sooner.
+/// Fraction of its deadline that a request may wait once the queue has lasted. Throughput stays the same, and
+/// responses come sooner.
 const FINAL_WAIT_FRACTION: f64 = 0.3;
-/// Time constant of the change between the two, in deadlines.
+/// Time constant of the change from the initial to the final wait fraction, in deadlines.
 const WAIT_FRACTION_DECAY: f64 = 4.0;
 /// Fraction of the deadline below which the mean latency leaves room for more requests.
 const HARMLESS_FRACTION: f64 = 0.7;
@@ -48,21 +49,21 @@ const HARMLESS_FRACTION: f64 = 0.7;
 const SLOW_FRACTION: f64 = 0.25;
 /// Fraction of the deadline above which every response counts as slow.
 const MAX_SLOW_FRACTION: f64 = 0.95;
-/// A response is slow above this many times the latency without a queue,
+/// A response is slow above this many times the latency without a queue, plus [`SLOW_MARGIN`].
 const SLOW_FACTOR: f64 = 1.25;
-/// plus this fraction of the deadline.
+/// Fraction of the deadline that is added to the threshold of a slow response.
 const SLOW_MARGIN: f64 = 0.125;
-/// Growth of a limit that is no longer needed: exponent for each deadline,
+/// Growth of a limit that is no longer needed: exponent for each deadline.
 const RELEASE_RATE: f64 = 4.0;
-/// maximum factor for each window,
+/// Maximum factor by which a limit grows in one window.
 const MAX_RELEASE_STEP: f64 = 1.5;
-/// total growth after which the next queue counts as a new one,
+/// Total growth of a limit after which the next queue counts as a new one.
 const RELEASE_RESET: f64 = 20.0;
-/// and total growth after which the limit ends.
+/// Total growth after which the limit ends.
 const RELEASE_END: f64 = 1_000.0;
-/// Moving averages cover about this many responses, since single ones may be slow by chance,
+/// Moving averages cover about this many responses, since single ones may be slow by chance.
 const MEAN_RESPONSES: f64 = 400.0;
-/// or this many seconds if there are fewer.
+/// Moving averages cover this many seconds if those have fewer than [`MEAN_RESPONSES`] responses.
 const MEAN_SECONDS: f64 = 5.0;
 /// Throughput before the queue counts for a quarter of a deadline, of at most this many seconds.
 const MAX_PACE_SECONDS: f64 = 4.0;
@@ -128,10 +129,7 @@ impl Published {
 
     fn store(&self, estimate: Estimate) {
         // The order matters: see [`Estimate::SECONDS_AT`].
-        self.0
-            .iter()
-            .zip(estimate.into_words())
-            .for_each(|(place, word)| place.store(word.to_bits(), Ordering::Release));
+        self.0.iter().zip(estimate.into_words()).for_each(|(slot, word)| slot.store(word.to_bits(), Ordering::Release));
     }
 }
 
@@ -228,6 +226,7 @@ impl QueueStats {
             before - before / WAIT_AVERAGE_SIZE + if slow { WAIT_SCALE / WAIT_AVERAGE_SIZE } else { 0 },
             Relaxed,
         );
+
         if end.answered {
             self.responses.fetch_add(1, Relaxed);
             self.micros.fetch_add(end.waited / 1_000, Relaxed);
@@ -237,15 +236,16 @@ impl QueueStats {
             }
             self.timeouts_ms.fetch_add(end.timeout / 1_000_000, Relaxed);
         }
+
         let finished = self.finished.fetch_add((1 << 32) | u64::from(slow), Relaxed) + (1 << 32);
         let length = now.saturating_sub(self.began.load(Relaxed));
-        let enough = match high(finished) {
+        let min_length = match high(finished) {
             FULL_WINDOW_RESPONSES.. => MIN_WINDOW,
             MIN_REQUESTS.. => SPARSE_WINDOW,
             _ if estimate.limits() => LIMITED_WINDOW,
             _ => MAX_WINDOW,
         };
-        if length >= enough {
+        if length >= min_length {
             self.close(now);
         }
     }
@@ -302,7 +302,8 @@ struct SlowResponses {
 
 impl SlowResponses {
     fn add(&self, end: &FinishedRequest) {
-        let (position, millis) = (u64::from(end.position), end.waited / MILLISECOND);
+        let position = u64::from(end.position);
+        let millis = end.waited / MILLISECOND;
         self.count.fetch_add(1, Relaxed);
         self.positions.fetch_add(position, Relaxed);
         self.squared_positions.fetch_add(position * position, Relaxed);
@@ -314,7 +315,8 @@ impl SlowResponses {
     fn take(&self) -> Correlation {
         let count = self.count.swap(0, Relaxed) as f64;
         let mean = |sum: &AtomicU64| sum.swap(0, Relaxed) as f64 / count.max(1.0);
-        let (position, latency) = (mean(&self.positions), mean(&self.millis) / 1e3);
+        let position = mean(&self.positions);
+        let latency = mean(&self.millis) / 1e3;
         Correlation {
             count,
             position,
@@ -343,9 +345,9 @@ const fn low(word: u64) -> u32 {
 /// Estimated queue of one instance. Times are seconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Estimate {
-    /// Responses while there is a queue, weighted by age,
+    /// Responses while there is a queue, weighted by age.
     responses: f64,
-    /// within this time. 0: no queue, so no limit.
+    /// The time that `responses` covers. 0: no queue, so no limit.
     seconds: f64,
     /// Fraction of the deadline that a request may wait now.
     wait_fraction: f64,
@@ -363,15 +365,15 @@ struct Estimate {
     release: f64,
     /// Responses per second, with or without a queue.
     throughput: f64,
-    /// While there is a limit: mean number of requests in flight on arrival,
+    /// While there is a limit: mean number of requests in flight on arrival.
     position: f64,
-    /// mean latency,
+    /// While there is a limit: mean latency.
     latency: f64,
-    /// and both at an earlier time, to see whether fewer requests in flight are faster.
+    /// `position` and `latency` at an earlier time, to see whether fewer requests in flight are faster.
     reference: (f64, f64),
     /// Responses per second before the queue; 0: unknown.
     calm_rate: f64,
-    /// Their mean latency.
+    /// Mean latency before the queue.
     calm_latency: f64,
     /// Time of a return to `calm_rate` that has not proved right yet; 0: none.
     recovered_at: f64,
@@ -385,15 +387,15 @@ struct WindowSample {
     length: f64,
     /// Requests that got a response, or were cancelled after a long wait.
     finished: u32,
-    /// Slow ones among them.
+    /// Slow requests among `finished`.
     slow: u32,
-    /// Requests that got a response,
+    /// Requests that got a response.
     responses: u32,
-    /// their mean latency,
+    /// Mean latency of the responses.
     latency: f64,
-    /// the mean number in flight when they arrived,
+    /// Mean number of requests in flight when the answered requests arrived.
     position: f64,
-    /// and their mean timeout.
+    /// Mean timeout of the answered requests.
     timeout: f64,
     correlation: Correlation,
     /// Requests shed.
@@ -579,21 +581,27 @@ impl Estimate {
             self.base *= 0.5;
             self.base_samples = MIN_BASE_SAMPLES;
         }
+
         // With a limit, the number in flight varies too little.
         let has_queue = has_queue(sample, limits);
         let is_work = has_queue && !limits && sample.is_independent_of_load();
         if is_work {
             self.base = self.base.max(sample.latency);
         }
-        let shows = has_queue && !is_work && (self.base_samples >= MIN_BASE_SAMPLES || sample.responses == 0);
-        self.queued_requests =
-            if shows { (self.queued_requests + f64::from(sample.finished)).min(MIN_QUEUED_REQUESTS) } else { 0.0 };
-        let waits = shows && (limits || self.queued_requests >= MIN_QUEUED_REQUESTS);
+
+        let shows_queue = has_queue && !is_work && (self.base_samples >= MIN_BASE_SAMPLES || sample.responses == 0);
+        self.queued_requests = if shows_queue {
+            (self.queued_requests + f64::from(sample.finished)).min(MIN_QUEUED_REQUESTS)
+        } else {
+            0.0
+        };
+        let waits = shows_queue && (limits || self.queued_requests >= MIN_QUEUED_REQUESTS);
         if waits {
             self.on_queue(sample);
         } else if limits {
             self.on_no_queue(sample);
         }
+
         self.throughput += (rate - self.throughput) * (sample.length / MEAN_SECONDS).min(0.5);
         if sample.responses > 0 {
             self.learn_base(sample, waits || limits);
@@ -638,8 +646,9 @@ impl Estimate {
             let reference = self.timeout.min(MAX_PACE_SECONDS) / 4.0;
             self.seconds = sample.length + reference;
             self.responses = f64::from(sample.responses) + self.throughput * reference;
-            (self.position, self.latency, self.reference) =
-                (sample.position, sample.latency, (sample.position, sample.latency));
+            self.position = sample.position;
+            self.latency = sample.latency;
+            self.reference = (sample.position, sample.latency);
         }
 
         // Slow responses that are all in time may show only the demand, not the capacity. So the limit leaves room above it.
@@ -650,8 +659,8 @@ impl Estimate {
             return;
         }
 
-        let stood = (sample.at - self.queue_since) / (self.timeout * WAIT_FRACTION_DECAY);
-        self.wait_fraction = FINAL_WAIT_FRACTION + (INITIAL_WAIT_FRACTION - FINAL_WAIT_FRACTION) * (-stood).exp();
+        let queue_age = (sample.at - self.queue_since) / (self.timeout * WAIT_FRACTION_DECAY);
+        self.wait_fraction = FINAL_WAIT_FRACTION + (INITIAL_WAIT_FRACTION - FINAL_WAIT_FRACTION) * (-queue_age).exp();
     }
 
     fn on_no_queue(&mut self, sample: &WindowSample) {
@@ -674,7 +683,7 @@ impl Estimate {
             self.base += (sample.latency - self.base) * responses / (self.base_samples + responses);
             self.base_samples = (self.base_samples + responses).min(MIN_BASE_SAMPLES);
         } else if sample.latency < self.base {
-            // A queue can only add to it.
+            // A queue can only add to the latency.
             self.base += (sample.latency - self.base) * self.weight(sample);
         } else if sample.position < 2.0 {
             self.base += (sample.latency - self.base) * self.weight(sample);
@@ -714,13 +723,13 @@ impl Estimate {
 /// Did most requests wait behind others, or were all cancelled?
 fn has_queue(sample: &WindowSample, limits: bool) -> bool {
     // With a limit, half of the requests being slow is enough to keep it.
-    let (few, part) = if limits { (1.0, 2) } else { (f64::from(MIN_LIMIT), 4) };
+    let (min_position, part) = if limits { (1.0, 2) } else { (f64::from(MIN_LIMIT), 4) };
     if !limits && sample.finished < MIN_REQUESTS {
         return false;
     }
     let slow = u64::from(sample.slow) * part >= u64::from(sample.finished) * (part - 1);
     // Without responses no position is known.
-    sample.responses == 0 || (sample.position >= few && slow)
+    sample.responses == 0 || (sample.position >= min_position && slow)
 }
 
 fn seconds(nanos: u64) -> f64 {
@@ -745,11 +754,12 @@ mod tests {
             ),
             patience in 1_000_000u64..60_000_000_000,
         ) {
-            let (mut estimate, mut at) = (Estimate::default(), 0.0);
+            let mut estimate = Estimate::default();
+            let mut at = 0.0;
             for (length, ended, slow, answered, latency, position, waited_for, shed) in windows {
                 at += length;
                 let answers = (f64::from(ended) * answered) as u32;
-                let [latency, position, waited_for] = [latency, position, waited_for].map(|one| if answers == 0 { 0.0 } else { one });
+                let [latency, position, waited_for] = [latency, position, waited_for].map(|mean| if answers == 0 { 0.0 } else { mean });
                 let slow = (f64::from(ended) * slow) as u32;
                 let correlation = Correlation { count: f64::from(answers), position, position_variance: position, latency_variance: latency, covariance: latency - 1.0 };
                 let seen = WindowSample { at, length, finished: ended, slow, responses: answers, latency, position, correlation, timeout: waited_for, shed };

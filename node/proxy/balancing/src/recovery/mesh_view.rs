@@ -12,9 +12,9 @@ use crate::{Clusters, Reachability};
 pub enum OtherBackend {
     /// The request has no rule, or its rule has no failover.
     None,
-    /// None can serve now.
+    /// No other backend can serve now.
     Unusable,
-    /// One can.
+    /// Another backend can serve.
     Usable,
 }
 

@@ -127,7 +127,7 @@ pub(super) enum End {
     FailedOver,
 }
 
-/// What has happened to a call.
+/// The history of a call.
 #[derive(Debug)]
 pub(super) struct Trace {
     pub(super) end: End,
@@ -289,10 +289,12 @@ impl World<'_> {
             self.sleep(wake_at);
         }
 
-        match next_timer {
-            time if time == end => result,
-            _ if deadline.is_expired(self.now()) => failed(ErrorCode::Deadline),
-            _ => failed(ErrorCode::TryTimeout),
+        if next_timer == end {
+            result
+        } else if deadline.is_expired(self.now()) {
+            failed(ErrorCode::Deadline)
+        } else {
+            failed(ErrorCode::TryTimeout)
         }
     }
 

@@ -17,7 +17,9 @@ fn failing(tiers: usize) -> Chain {
 
 fn check(name: &str, chain: &Chain, most: f64) -> Report {
     let report = chain.run();
-    let (whole, ten, one) = (report.whole(), report.in_any(10), report.in_any(1));
+    let whole = report.whole();
+    let ten = report.in_any(10);
+    let one = report.in_any(1);
     println!(
         "{name}: {whole:.3} in all, {ten:.3} in ten seconds, {one:.3} in one; {:.2}% failed",
         report.failed() * 100.0

@@ -78,7 +78,8 @@ fn local_zone_serves_up_to_its_capacity() {
             let each = (1..=8).map(|seed| play(&Scenario { home, seed, ..full.clone() }, Chooser::Load));
             each.map(|figures| figures.p99).sum::<f64>() / 8.0
         };
-        let (near, anywhere) = (p99(10), p99(0));
+        let near = p99(10);
+        let anywhere = p99(0);
         assert!(play(&full, Chooser::Load).beyond > 0.2, "limits: {limits}");
         assert!(near < anywhere * 3.0, "limits: {limits}, {near}, {anywhere}");
     }
@@ -91,7 +92,8 @@ fn hedging_lowers_the_p99_only_with_spare_capacity() {
             let each = (1..=10).map(|seed| play(&Scenario { seed, ..alike(n, callers, hedge) }, Chooser::Load));
             each.inspect(|figures| assert!(figures.hedged < 0.1, "{figures:?}")).map(|figures| figures.p99).sum::<f64>()
         };
-        let (without, with) = (p99(false), p99(true));
+        let without = p99(false);
+        let with = p99(true);
         assert!(with < without * bound, "{n} backends, {callers} callers: {with}, not {without}");
     }
 }

@@ -11,7 +11,7 @@ use starling_balancing::{DEFAULT_RETRY_PERCENT, DownstreamRetryRate, RetryBudget
 pub struct Fault {
     /// The service, from 1.
     pub at: usize,
-    /// So many of its requests.
+    /// The share of its requests that fail.
     pub share: f64,
 }
 
@@ -71,7 +71,7 @@ impl Report {
         got as f64 / offered as f64
     }
 
-    /// What it got, as a multiple of what was offered, from the fault on.
+    /// Requests that the failing service got, as a multiple of the offered requests, from the fault on.
     pub fn whole(&self) -> f64 {
         Self::times(&self.seconds[FAILS_FROM as usize..])
     }
@@ -109,7 +109,7 @@ enum Event {
     Arrive,
     /// A call reaches its service.
     Reach(usize),
-    /// It is answered; did it succeed, and what was told?
+    /// A call gets its response: whether it succeeded, and the reported retry rate.
     Answer(usize, bool, DownstreamRetryRate),
 }
 
@@ -117,7 +117,7 @@ struct Run<'c> {
     chain: &'c Chain,
     start: Instant,
     rng: SmallRng,
-    /// Of each tier of callers, of each node.
+    /// Indexed by tier of callers, then by node.
     budgets: Vec<Vec<RetryBudget>>,
     calls: Vec<Call>,
     events: BinaryHeap<Reverse<(u64, Event)>>,

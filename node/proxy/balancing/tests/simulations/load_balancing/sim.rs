@@ -62,7 +62,7 @@ pub(crate) struct Scenario {
     pub(crate) cores: Vec<usize>,
     pub(crate) discipline: Discipline,
     pub(crate) callers: usize,
-    /// Of the capacity that antagonists leave.
+    /// Share of the capacity that antagonists leave.
     pub(crate) load: f64,
     /// Mean work of a request,
     pub(crate) work: f64,
@@ -129,7 +129,7 @@ impl Scenario {
 pub(crate) enum Discipline {
     /// All are worked on at once, each with its share.
     Sharing,
-    /// Each core works on one; the others wait in the order in which they came.
+    /// Each core works on one request; the others wait in the order in which they came.
     Queue,
 }
 
@@ -138,7 +138,7 @@ pub(crate) enum Discipline {
 struct Backend {
     cores: usize,
     discipline: Discipline,
-    /// What antagonists leave of each core.
+    /// The share of each core that antagonists leave.
     speed: f64,
     /// Work done for each request that is being worked on since the beginning.
     done: f64,
@@ -169,7 +169,8 @@ impl Ord for Ordered {
 
 impl Backend {
     fn new(cores: usize, discipline: Discipline) -> Self {
-        let (working, waiting) = (BinaryHeap::new(), VecDeque::new());
+        let working = BinaryHeap::new();
+        let waiting = VecDeque::new();
         Self { cores, discipline, speed: 1.0, done: 0.0, at: 0.0, working, waiting, version: 0 }
     }
 
@@ -301,7 +302,7 @@ struct Run {
     /// The same for all who choose.
     weather: SmallRng,
     latencies: Vec<f64>,
-    /// Of those, how many were answered outside the callers' zone.
+    /// Number of measured requests that were served outside the callers' zone.
     beyond: usize,
     /// Requests that a second backend was asked for.
     hedged: usize,
@@ -343,7 +344,8 @@ impl Run {
     }
 
     fn play(mut self) -> Figures {
-        let (callers, slowed) = (self.scenario.callers, self.scenario.slowed);
+        let callers = self.scenario.callers;
+        let slowed = self.scenario.slowed;
         for caller in 0..callers {
             let first = self.pause();
             self.push(first, Event::Asked { caller });
@@ -387,7 +389,8 @@ impl Run {
                     return;
                 }
                 let id = self.backends[backend].end(at);
-                let (request, meter) = (&mut self.requests[id], &self.meters[backend]);
+                let request = &mut self.requests[id];
+                let meter = &self.meters[backend];
                 let found = std::mem::take(&mut request.found);
                 if found > 0 {
                     meter.on_response(found, Duration::from_secs_f64(at - request.arrived), now);
@@ -511,7 +514,8 @@ impl Run {
 
     /// Another of its kind, so that the capacity stays what it is.
     fn unslowed(&mut self, place: usize) -> usize {
-        let (n, kinds) = (self.backends.len(), self.scenario.slowed);
+        let n = self.backends.len();
+        let kinds = self.scenario.slowed;
         loop {
             let backend = self.weather.random_range(0..n.div_ceil(kinds)) * kinds + place;
             if backend < n && !self.slowed.contains(&backend) {
@@ -545,7 +549,8 @@ impl Run {
 impl Run {
     /// Looks after a request again once it takes longer than nearly all.
     fn hedge_later(&mut self, id: usize, at: f64) {
-        let (now, cluster) = (self.instant(at), &self.clusters[self.requests[id].caller]);
+        let now = self.instant(at);
+        let cluster = &self.clusters[self.requests[id].caller];
         cluster.budget().on_request(now);
         if self.scenario.hedge
             && let Some(after) = cluster.hedge_delay()
@@ -556,8 +561,14 @@ impl Run {
 
     fn ask_elsewhere(&mut self, id: usize, asked: Ordered, at: f64) {
         let request = &self.requests[id];
-        let Some(first) = request.pick.as_ref().filter(|_| Ordered(request.asked) == asked) else { return };
-        let (now, waited, caller) = (self.instant(at), at - request.asked, request.caller);
+        let Some(first) = request.pick.as_ref() else { return };
+        if Ordered(request.asked) != asked {
+            return;
+        }
+
+        let now = self.instant(at);
+        let waited = at - request.asked;
+        let caller = request.caller;
         let cluster = &self.clusters[caller];
         let second = cluster.pick(&[first.endpoint().key.clone()], |_| false, &mut self.rng, now).unwrap();
         if !cluster.try_hedge(second.entry(), Duration::from_secs_f64(waited), now) {
@@ -569,7 +580,7 @@ impl Run {
         self.requests[id].twin = Some(twin);
     }
 
-    /// It is answered: the same request elsewhere is given up.
+    /// A request gets its response. Its duplicate at another backend is cancelled.
     fn on_first_answer(&mut self, id: usize, at: f64) {
         let now = self.instant(at);
         let cluster = &self.clusters[self.requests[id].caller];
@@ -605,7 +616,8 @@ pub(crate) fn small(scenario: &Scenario) -> Scenario {
 
 /// Backends of two cores each: the fewer there are, the higher their load.
 pub(crate) fn alike(n: usize, callers: usize, hedge: bool) -> Scenario {
-    let (cores, load) = (vec![2; n], 6.0 / n as f64);
+    let cores = vec![2; n];
+    let load = 6.0 / n as f64;
     let queue = Scenario { cores, discipline: Discipline::Queue, slowed: 0, load, work: 0.02, ..short(callers) };
     Scenario { spread: Spread::LogNormal, seconds: 42.0, hedge, ..queue }
 }

@@ -10,7 +10,8 @@ const PLENTY: usize = 100_000;
 fn sheds_nothing(name: &str, scenario: &Scenario) {
     for seed in SEEDS {
         let scenario = Scenario { seed, ..scenario.clone() };
-        let (limited, open) = (run(&scenario), run_open(&scenario));
+        let limited = run(&scenario);
+        let open = run_open(&scenario);
         let lost = limited.shed + limited.given_up;
         assert!(
             lost <= open.given_up + open.given_up / 5,

@@ -13,7 +13,7 @@ fn slowed(factor: f64) -> Scenario {
 
 #[test]
 fn limit_follows_the_capacity_within_seconds() {
-    // What was let in before the fall was noticed is done for nobody: the slower, the longer.
+    // Requests admitted before the drop was noticed are wasted work. The slower the instance, the longer that lasts.
     for (factor, over_after) in [(3.0, 4), (10.0, 12)] {
         let report = run(&slowed(factor));
         let capacity = 400.0 / factor;

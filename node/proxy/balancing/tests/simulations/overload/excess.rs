@@ -5,7 +5,7 @@ use super::{BIMODAL, SEEDS, run, run_open};
 
 #[test]
 fn overloaded_instance_keeps_nine_tenths_of_its_throughput() {
-    // What is answered in time, as a part of the capacity, and the 99th percentile of that, as a part of the deadline.
+    // Timely responses as a fraction of the capacity, and their p99 latency as a fraction of the deadline.
     for (workers, work, deadline, least, p99) in [
         (1, Work::Exponential(0.001), 1.0, 0.9, 0.5),
         (1, Work::Exponential(0.01), 1.0, 0.9, 0.6),
@@ -25,7 +25,8 @@ fn overloaded_instance_keeps_nine_tenths_of_its_throughput() {
             for seed in SEEDS {
                 let mut scenario = Scenario { seed, ..Scenario::steady(workers, work, load, 30.0 * deadline) };
                 (scenario.deadline, scenario.counted_from) = (deadline, 10.0 * deadline);
-                let (limited, open) = (run(&scenario), run_open(&scenario));
+                let limited = run(&scenario);
+                let open = run_open(&scenario);
                 let capacity = workers as f64 / work.mean();
                 let name = format!("{workers} x {work:?}, deadline {deadline} s, load {load}, seed {seed}");
                 let goodput = limited.goodput() / capacity;
@@ -48,7 +49,8 @@ fn limit_is_stable_over_an_hour_of_overload() {
             let count = seconds.len() as f64;
             report.seconds[seconds].iter().map(|second| f64::from(second.1)).sum::<f64>() / count
         };
-        let (early, late) = (limit(30..330), limit(3_299..3_599));
+        let early = limit(30..330);
+        let late = limit(3_299..3_599);
         assert!((0.75..=1.25).contains(&(late / early)), "{work:?}: {early:.1}, then {late:.1}");
         let capacity = workers as f64 / work.mean();
         assert!(report.goodput() >= 0.9 * capacity, "{work:?}: {:.1} of {capacity}", report.goodput());

@@ -87,13 +87,13 @@ pub struct Scenario {
     pub is_even: bool,
     pub deadline: f64,
     pub seconds: f64,
-    /// What is counted begins here.
+    /// Start of the measurement.
     pub counted_from: f64,
     pub seed: u64,
 }
 
 impl Scenario {
-    /// So many workers, under a load that is a share of what they can do.
+    /// A number of workers, under a load that is a share of their capacity.
     pub fn steady(workers: usize, work: Work, load: f64, seconds: f64) -> Self {
         let rate = workers as f64 / work.mean() * load;
         let phases = vec![Phase { from: 0.0, rate, workers, work }];
@@ -115,7 +115,7 @@ pub struct Report {
     pub latencies: Vec<f64>,
     /// Seconds that were counted.
     pub counted: f64,
-    /// What was answered in time in each second, and the limit at its end.
+    /// Timely responses in each second, and the limit at its end.
     pub seconds: Vec<(u32, u32)>,
 }
 
