@@ -28,14 +28,14 @@ pub struct Canary {
 pub struct InstanceSet {
     /// The service that they offer.
     pub service: ServiceName,
-    /// Their label `version`; `None` for all instances.
+    /// The `version` label of the instances; `None` for all instances.
     pub version: Option<String>,
     /// The name of a further port; empty for the default port.
     pub port: String,
 }
 
 impl InstanceSet {
-    /// Its version, or else its service.
+    /// The version, or else the name of the service.
     pub fn name(&self) -> String {
         self.version.clone().unwrap_or_else(|| self.service.to_string())
     }

@@ -47,7 +47,8 @@ impl Explanation {
             (None, Some(instance)) => authorizer.decide_pinned(&call, instance),
             (None, None) => {
                 let links = links_of(store, &[]);
-                let serves_now = |name: &ServiceName| backends.iter().any(|one| one.name == *name && one.share > 0.0);
+                let serves_now =
+                    |name: &ServiceName| backends.iter().any(|report| report.name == *name && report.share > 0.0);
                 authorizer.decide_at_backends(&call, rule, |rule, backend| {
                     (rule.share(backend) > 0.0 || (backend.is_standby && serves_now(&backend.service)))
                         && !is_transit(&links, call.from, &backend.service)

@@ -41,7 +41,7 @@ pub struct BackendReport {
     pub share: f64,
     /// Why it gets no requests.
     pub left_out: Option<String>,
-    /// It stands for the versions that its rule does not name.
+    /// The backend stands for the versions that its rule does not name.
     #[serde(skip)]
     pub is_other_versions: bool,
 }
@@ -85,8 +85,8 @@ impl Instances {
 
     /// Whether a service that runs outside Kubernetes would pass its calls to pods that only pods may call.
     pub(crate) fn shuts_out_hosts(&self, parent: &ServiceName, backend: &ServiceName) -> bool {
-        let admits_only_pods = |one: &EndpointReport| one.labels.contains_key(ONLY_PODS_LABEL);
-        self.of_version(parent, None).iter().any(|one| !one.node.ends_with(POD_SUFFIX))
+        let admits_only_pods = |endpoint: &EndpointReport| endpoint.labels.contains_key(ONLY_PODS_LABEL);
+        self.of_version(parent, None).iter().any(|endpoint| !endpoint.node.ends_with(POD_SUFFIX))
             && self.endpoints.get(backend).is_some_and(|all| !all.is_empty() && all.iter().all(admits_only_pods))
     }
 
@@ -159,7 +159,7 @@ impl Instances {
         }
 
         let names: Vec<String> = self.offered.services().map(ToString::to_string).collect();
-        let namesake = self.offered.services().find(|one| one.name() == service.name()).map(ToString::to_string);
+        let namesake = self.offered.services().find(|other| other.name() == service.name()).map(ToString::to_string);
         let meant =
             namesake.or_else(|| nearest(&service.to_string(), names.iter().map(|name| &**name)).map(str::to_owned));
         meant.map_or_else(|| "`starling services` lists all".to_owned(), |meant| format!("did you mean {meant}?"))
@@ -172,7 +172,11 @@ impl Instances {
 
     /// The label `version` of each instance.
     pub(crate) fn versions(&self, service: &ServiceName) -> impl Iterator<Item = &str> + Clone + use<'_> {
-        self.endpoints.get(service).into_iter().flatten().filter_map(|one| Some(&**one.labels.get(VERSION_LABEL)?))
+        self.endpoints
+            .get(service)
+            .into_iter()
+            .flatten()
+            .filter_map(|endpoint| Some(&**endpoint.labels.get(VERSION_LABEL)?))
     }
 
     /// The name of a further port in reports of the history; empty for the default port.
@@ -187,15 +191,17 @@ impl Instances {
 
     /// Whether an instance of the service runs that has this label `version`, or any.
     pub(crate) fn runs(&self, service: &ServiceName, version: Option<&str>) -> bool {
-        let has_version =
-            |one: &&EndpointReport| version.is_none() || one.labels.get(VERSION_LABEL).map(String::as_str) == version;
+        let has_version = |endpoint: &&EndpointReport| {
+            version.is_none() || endpoint.labels.get(VERSION_LABEL).map(String::as_str) == version
+        };
         self.endpoints.get(service).into_iter().flatten().filter(has_version).any(is_running)
     }
 
     fn of_version(&self, service: &ServiceName, version: Option<&str>) -> Vec<&EndpointReport> {
         let label = version.map(|name| self.label_named(service, name).unwrap_or(name));
-        let has_version =
-            |one: &&EndpointReport| label.is_none() || one.labels.get(VERSION_LABEL).map(|one| &**one) == label;
+        let has_version = |endpoint: &&EndpointReport| {
+            label.is_none() || endpoint.labels.get(VERSION_LABEL).map(String::as_str) == label
+        };
         self.endpoints.get(service).into_iter().flatten().filter(has_version).collect()
     }
 
@@ -244,10 +250,10 @@ impl Instances {
     /// The instances of `parent` whose version the rule does not name.
     fn unnamed(&self, parent: &ServiceName, rule: &Rule) -> Vec<&EndpointReport> {
         let named: Vec<_> = rule.backends.iter().filter_map(|backend| backend.version_label(parent)).collect();
-        let is_named = |one: &&EndpointReport| {
-            one.labels.get(VERSION_LABEL).is_some_and(|label| named.contains(&&*version_name(label)))
+        let is_named = |endpoint: &&EndpointReport| {
+            endpoint.labels.get(VERSION_LABEL).is_some_and(|label| named.contains(&&*version_name(label)))
         };
-        self.endpoints.get(parent).into_iter().flatten().filter(|one| !is_named(one)).collect()
+        self.endpoints.get(parent).into_iter().flatten().filter(|endpoint| !is_named(endpoint)).collect()
     }
 
     /// The versions that serve in place of the weighted ones, because none of those has an instance.
@@ -257,7 +263,10 @@ impl Instances {
         {
             return BTreeSet::new();
         }
-        self.unnamed(parent, rule).into_iter().filter_map(|one| Some(&**one.labels.get(VERSION_LABEL)?)).collect()
+        self.unnamed(parent, rule)
+            .into_iter()
+            .filter_map(|endpoint| Some(&**endpoint.labels.get(VERSION_LABEL)?))
+            .collect()
     }
 
     fn other_versions(&self, parent: &ServiceName, rule: &Rule, backend: &Backend) -> BackendReport {
@@ -299,35 +308,41 @@ impl Instances {
     ) -> Vec<BackendReport> {
         let report = |backend: &Backend| {
             let report = self.backend(parent, called, backend, rule.share(backend));
-            let foreign = || format!("the signer has no rights in {}", backend.service.namespace());
-            if backend.is_for(caller) { report } else { BackendReport { left_out: Some(foreign()), ..report } }
+            if backend.is_for(caller) {
+                return report;
+            }
+            let left_out = Some(format!("the signer has no rights in {}", backend.service.namespace()));
+            BackendReport { left_out, ..report }
         };
         let mut all: Vec<_> = rule.backends.iter().map(report).collect();
         if let Some(index) = rule.other_versions {
             all[index] = self.other_versions(parent, rule, &rule.backends[index]);
         }
+
         let shares =
             rule.effective_shares(caller, |index| all[index].left_out.is_none() && !is_skipped(&all[index].name));
-        // Without failover, they have kept their shares.
+        // Without failover, the skipped backends have kept their shares.
         let skipped: f64 =
-            all.iter().zip(&shares).filter(|(one, _)| is_skipped(&one.name)).map(|(_, share)| share).sum();
+            all.iter().zip(&shares).filter(|(report, _)| is_skipped(&report.name)).map(|(_, share)| share).sum();
 
-        for ((one, backend), share) in all.iter_mut().zip(&rule.backends).zip(shares) {
-            one.share = if share > 0.0 { share / (1.0 - skipped) } else { 0.0 };
-            if backend.is_standby && one.left_out.is_none() && share == 0.0 {
-                one.left_out = Some("it is the standby".to_owned());
-            } else if one.is_other_versions && one.left_out.is_none() && share == 0.0 {
-                one.left_out = Some("it serves only if no weighted version runs".to_owned());
+        for ((report, backend), share) in all.iter_mut().zip(&rule.backends).zip(shares) {
+            report.share = if share > 0.0 { share / (1.0 - skipped) } else { 0.0 };
+            if backend.is_standby && report.left_out.is_none() && share == 0.0 {
+                report.left_out = Some("it is the standby".to_owned());
+            } else if report.is_other_versions && report.left_out.is_none() && share == 0.0 {
+                report.left_out = Some("it serves only if no weighted version runs".to_owned());
             }
         }
-        all.retain(|one| !is_skipped(&one.name));
+        all.retain(|report| !is_skipped(&report.name));
         all
     }
 
     /// Reports a service that no node offers.
     pub fn missing_service(&self, key: &str, service: &ServiceName) -> Option<Finding> {
-        let problem = || Finding::warning_at(key, format!("no node offers {service}"), self.nearest(service));
-        (!self.is_offered(service)).then(problem)
+        if self.is_offered(service) {
+            return None;
+        }
+        Some(Finding::warning_at(key, format!("no node offers {service}"), self.nearest(service)))
     }
 
     /// Reports a parent with a port that its service lacks.
@@ -344,10 +359,12 @@ impl Instances {
             return None;
         }
 
-        let hint = match backend.version_label(&parent.service) {
-            _ if self.is_offered(&backend.service) => "correct the port".to_owned(),
-            Some(label) => format!("instances of {} need labels = {{ version = \"{label}\" }}", parent.service),
-            None => self.nearest(&backend.service),
+        let hint = if self.is_offered(&backend.service) {
+            "correct the port".to_owned()
+        } else if let Some(label) = backend.version_label(&parent.service) {
+            format!("instances of {} need labels = {{ version = \"{label}\" }}", parent.service)
+        } else {
+            self.nearest(&backend.service)
         };
         let cause = format!("{} gets no requests: {}", backend.service, report.left_out.unwrap_or_default());
         Some(Finding::warning_at(&backend.key, cause, hint))
@@ -365,8 +382,7 @@ impl Instances {
         }
 
         for rule in &route.rules {
-            let versions =
-                || rule.backends.iter().filter(|one| self.backend(service, called, one, 0.0).version.is_some());
+            let is_version = |backend: &&Backend| self.backend(service, called, backend, 0.0).version.is_some();
             for backend in rule.destinations() {
                 found.extend(self.missing_instances(parent, backend));
 
@@ -376,7 +392,10 @@ impl Instances {
                 if self.offered.contains(name) && label.is_some() && !self.of_version(service, label).is_empty() {
                     warn(format!("{name} is a service, and also a version of {service}: the service is used"), "");
                 }
-                if let Some(other) = versions().next().filter(|_| name == service && backend.weight > 0) {
+                if name == service
+                    && backend.weight > 0
+                    && let Some(other) = rule.backends.iter().find(is_version)
+                {
                     warn(format!("{name} means all versions, also {other}"), "give the other instances a version, too");
                 }
                 if let Some(namespace) = &backend.only_for {
@@ -387,9 +406,11 @@ impl Instances {
                     );
                 }
             }
-            let smallest = rule.backends.iter().filter(|one| rule.share(one) > 0.0).min_by_key(|one| one.weight);
-            if let Some(canary) =
-                smallest.filter(|one| rule.has_failover && rule.share(one) * MIN_WARNED_LOAD_FACTOR <= 1.0)
+
+            let weighted = rule.backends.iter().filter(|backend| rule.share(backend) > 0.0);
+            if rule.has_failover
+                && let Some(canary) = weighted.min_by_key(|backend| backend.weight)
+                && rule.share(canary) * MIN_WARNED_LOAD_FACTOR <= 1.0
             {
                 let cause = format!("if the others fail, {canary} gets {:.0} times its load", 1.0 / rule.share(canary));
                 let hint =

@@ -83,7 +83,7 @@ impl LinkReview<'_> {
     fn check_room(&self, link: &MeshLink) -> Result<(), Finding> {
         for node in self.listed(link).map(|member| &member.name).chain(&link.gateways) {
             let imports: usize =
-                self.links.iter().filter(|one| one.lists_gateway(node)).map(|one| one.imports.len()).sum();
+                self.links.iter().filter(|other| other.lists_gateway(node)).map(|other| other.imports.len()).sum();
             let count = imports + self.instances.iter().filter(|(_, host)| host == node).count();
 
             if count > MAX_OFFERS {

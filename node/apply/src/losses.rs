@@ -22,8 +22,11 @@ pub fn losses(
 
     // Any further nodes are gone, such as pods that were replaced. A removal may have no room for them.
     let revoked = after.revocations();
-    let live = latest.filter(|one| one.not_after > now && !revoked.has_key(one.id)).take(MEMBER_LIMIT);
-    let ending = live.filter(|one| one.sha256.parse().is_ok_and(|hash| removal.ends_certificate(&one.issuer, hash)));
+    let live =
+        latest.filter(|certificate| certificate.not_after > now && !revoked.has_key(certificate.id)).take(MEMBER_LIMIT);
+    let ending = live.filter(|certificate| {
+        certificate.sha256.parse().is_ok_and(|hash| removal.ends_certificate(&certificate.issuer, hash))
+    });
 
     let hosts = ending.map(|certificate| format!("the certificate of {}", certificate.name));
     removal.unseen_documents().map(describe).chain(hosts).collect()
@@ -31,8 +34,11 @@ pub fn losses(
 
 fn describe(version: &Document) -> String {
     let name = version.name();
+    if version.body().is_none() {
+        return format!("the deletion of {name}");
+    }
+
     match Revocation::read(version) {
-        _ if version.body().is_none() => format!("the deletion of {name}"),
         Ok(Some(revocation)) => format!("the revocation of {} ({})", revocation.node.escape_default(), name.name),
         _ => name.to_string(),
     }

@@ -12,7 +12,8 @@ use starling_routes::{Authorizer, Fault, OfferedPorts, Route, RouteTable, Rule};
 /// The routes and faults of a store, by this machine's clock.
 pub fn table_of(store: &Store) -> RouteTable {
     let periods = store.effective_of(starling_routes::FAULT_KIND).filter_map(|found| Fault::period(found.document));
-    let running: BTreeSet<_> = periods.filter(|one| one.until > clock::now_millis()).map(|one| one.id).collect();
+    let running: BTreeSet<_> =
+        periods.filter(|period| period.until > clock::now_millis()).map(|period| period.id).collect();
     RouteTable::default().updated(store, |id| running.contains(&id))
 }
 
@@ -37,14 +38,17 @@ pub fn check_rights(present: &Store, routes: &[(&Manifest, Arc<Route>)]) -> Resu
             .rules
             .iter()
             .flat_map(Rule::destinations)
-            .filter(|one| one.only_for.is_some())
-            .map(move |one| (manifest, route, one))
+            .filter(|backend| backend.only_for.is_some())
+            .map(move |backend| (manifest, route, backend))
     });
     let table = std::cell::LazyCell::new(|| table_of(present));
     for (manifest, route, backend) in limited {
-        let mut before =
-            table.routes().filter(|one| one.name == route.name).flat_map(|one| &one.rules).flat_map(Rule::destinations);
-        if before.any(|one| one.service == backend.service && one.only_for.is_none()) {
+        let mut before = table
+            .routes()
+            .filter(|known| known.name == route.name)
+            .flat_map(|known| &known.rules)
+            .flat_map(Rule::destinations);
+        if before.any(|previous| previous.service == backend.service && previous.only_for.is_none()) {
             let cause = format!("callers of other namespaces would no longer reach {backend}");
             let hint =
                 format!("sign with a key that has rights in {}, too; --force applies it", backend.service.namespace());

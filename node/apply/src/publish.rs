@@ -73,8 +73,9 @@ pub async fn publish(
         let refused: Vec<_> =
             present.merge(signed.to_vec(), clock::now_secs()).refused.into_iter().map(|(name, _)| name).collect();
         // The end of a Mesh trial must arrive with the new version, or the old one would apply in between.
-        let may_go_first = |one: &&Document| ![MESH_KIND, TRIAL_KIND].contains(&&*one.name().kind);
-        let allowed: Vec<_> = signed.iter().filter(may_go_first).filter(|one| !refused.contains(one.name())).collect();
+        let may_go_first = |document: &&Document| ![MESH_KIND, TRIAL_KIND].contains(&&*document.name().kind);
+        let allowed: Vec<_> =
+            signed.iter().filter(may_go_first).filter(|document| !refused.contains(document.name())).collect();
         if present.mesh().is_some() && !allowed.is_empty() {
             send(client, starling_documents::to_text(allowed)).await?;
         }

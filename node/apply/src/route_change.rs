@@ -70,8 +70,8 @@ impl RouteChange {
     }
 
     fn of_stores(names: &[DocumentName], before: &Store, after: &Store) -> Self {
-        let running = after.trials().filter(|one| is_route(&one.tried) && is_running(after, one));
-        let hosts: BTreeSet<String> = running.flat_map(|one| one.trial.hosts).collect();
+        let running = after.trials().filter(|on_trial| is_route(&on_trial.tried) && is_running(after, on_trial));
+        let hosts: BTreeSet<String> = running.flat_map(|on_trial| on_trial.trial.hosts).collect();
 
         Self {
             names: names.to_vec(),
@@ -133,8 +133,8 @@ impl RouteChange {
         self.scopes().iter().any(|scope| is_unmatched(&self.after, scope) && !is_unmatched(&self.before, scope))
     }
 
-    /// What the named routes would not do as they say. A surprise that the mesh has already counts only in the rule with
-    /// the index `intended`.
+    /// The differences between what the changed routes say and what they would do. A surprise that the mesh has
+    /// already counts only in the rule with the index `intended`.
     pub async fn surprises(&self, client: &Client, intended: Option<usize>) -> Vec<Surprise<'_>> {
         let needs_members = self.routes().any(|route| self.newer_feature(route).is_some());
         let members = if needs_members { MemberVersions::load(client).await } else { None };
@@ -255,7 +255,7 @@ pub fn is_running(store: &Store, trial: &TrialDocument) -> bool {
 }
 
 fn table_with(store: &Store, is_used: impl Fn(&TrialDocument) -> bool) -> RouteTable {
-    table_of(&store.with_trials(|one| is_running(store, one) && is_used(one)))
+    table_of(&store.with_trials(|on_trial| is_running(store, on_trial) && is_used(on_trial)))
 }
 
 #[cfg(test)]

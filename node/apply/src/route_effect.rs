@@ -41,7 +41,8 @@ impl Scope {
     /// Such as `orders port 9090 from shop/*`.
     fn name(&self) -> String {
         let port = if self.port == 0 { String::new() } else { format!(" port {}", self.port) };
-        let from = self.consumer.as_ref().map(|one| format!(" from {}/*", one.namespace())).unwrap_or_default();
+        let from =
+            self.consumer.as_ref().map(|consumer| format!(" from {}/*", consumer.namespace())).unwrap_or_default();
         format!("{}{port}{from}{}", self.service, if self.is_grpc { " (gRPC)" } else { "" })
     }
 }
@@ -190,7 +191,7 @@ impl<'e> RouteEffect<'e> {
     /// The backends that get a larger share than in the previous version of the route, although none of their instances runs.
     pub(crate) fn raised_in_vain(self, route: &Route, previous: &Route) -> Vec<Finding> {
         let share_in = |rule: &Rule, backend: &Backend| -> f64 {
-            rule.backends.iter().filter(|one| one.service == backend.service).map(|one| rule.share(one)).sum()
+            rule.backends.iter().filter(|other| other.service == backend.service).map(|other| rule.share(other)).sum()
         };
 
         let mut problems = Vec::new();
@@ -238,7 +239,7 @@ impl<'e> RouteEffect<'e> {
                 scopes.any(|scope| self.hiding_rule(&scope, route, index).is_none())
             };
             let leads_there =
-                |rule: &Rule| rule.backends.iter().any(|one| rule.share(one) > 0.0 && is_all_versions(one));
+                |rule: &Rule| rule.backends.iter().any(|backend| rule.share(backend) > 0.0 && is_all_versions(backend));
             let index = (0..route.rules.len()).find(|index| leads_there(&route.rules[*index]) && is_used(*index))?;
             Some((&**route, index))
         })
@@ -269,8 +270,9 @@ pub fn destination(
     }
 
     let unusable =
-        rule.backends.iter().zip(&reports).filter(|(backend, one)| rule.share(backend) > 0.0 && one.usable == 0);
-    let reasons = unusable.map(|(backend, one)| format!("{backend}: {}", one.left_out.as_deref().unwrap_or_default()));
+        rule.backends.iter().zip(&reports).filter(|(backend, report)| rule.share(backend) > 0.0 && report.usable == 0);
+    let reasons =
+        unusable.map(|(backend, report)| format!("{backend}: {}", report.left_out.as_deref().unwrap_or_default()));
     format!("{lasting}; for now {now} ({})", joined(reasons))
 }
 

@@ -61,23 +61,24 @@ fn with_services(
     rule: Option<&Rule>,
     instances: Option<&Instances>,
 ) -> Vec<Assignment> {
-    let mut backends: Vec<_> = rule.iter().flat_map(|rule| &rule.backends).map(|one| one.service.clone()).collect();
+    let mut backends: Vec<_> =
+        rule.iter().flat_map(|rule| &rule.backends).map(|backend| backend.service.clone()).collect();
     let mut weights = weights.to_vec();
 
-    for one in weights.iter_mut().filter(|one| one.version.contains('.')) {
-        one.service = one.version.parse().ok().filter(|service: &ServiceName| {
+    for assignment in weights.iter_mut().filter(|assignment| assignment.version.contains('.')) {
+        assignment.service = assignment.version.parse().ok().filter(|service: &ServiceName| {
             let is_offered = instances.is_some_and(|instances| instances.is_offered(service));
             service.name() == parent.name() || backends.contains(service) || is_offered
         });
     }
 
-    let named: Vec<_> = weights.iter().filter_map(|one| one.service.clone()).collect();
+    let named: Vec<_> = weights.iter().filter_map(|assignment| assignment.service.clone()).collect();
     backends.extend_from_slice(&named);
-    for one in weights.iter_mut().filter(|one| one.service.is_none()) {
-        let Ok(own) = ServiceName::try_new(parent.namespace(), &one.name) else { continue };
+    for assignment in weights.iter_mut().filter(|assignment| assignment.service.is_none()) {
+        let Ok(own) = ServiceName::try_new(parent.namespace(), &assignment.name) else { continue };
         let mut namesakes = backends.iter().filter(|other| other.name() == own.name() && **other != own);
         if namesakes.any(|other| backends.contains(&own) || named.contains(other)) {
-            one.service = Some(own);
+            assignment.service = Some(own);
         }
     }
     weights
@@ -98,9 +99,9 @@ impl FromStr for Assignment {
 /// A backend whose share the weights do not decide.
 #[derive(Debug)]
 pub enum Unweighted<'r> {
-    /// It was given a weight, but a standby gets no share.
+    /// The backend was given a weight, but a standby gets no share.
     Standby(&'r Backend),
-    /// It was not named, and keeps its weight.
+    /// The backend was not named, and keeps its weight.
     Unnamed(&'r Backend),
 }
 
@@ -149,7 +150,7 @@ impl<'s> Split<'s> {
     }
 
     fn is_in_percent(&self) -> bool {
-        self.weights.iter().any(|one| one.is_percent)
+        self.weights.iter().any(|assignment| assignment.is_percent)
     }
 
     /// The rule before the change, unless it is new.
@@ -160,17 +161,17 @@ impl<'s> Split<'s> {
     /// Divides what the percentages leave among the other backends, in the ratio of their weights.
     fn share_remainder(&mut self) -> Result<(), Refusal> {
         let invalid = |message: String, hint| Err(Refusal::new(RefusalKind::Invalid, message, hint));
-        if !self.weights.iter().all(|one| one.is_percent) {
+        if !self.weights.iter().all(|assignment| assignment.is_percent) {
             return invalid("weights and percentages are mixed".to_owned(), "write % after all numbers, or after none");
         }
 
-        let named: u64 = self.weights.iter().map(|one| u64::from(one.weight)).sum();
+        let named: u64 = self.weights.iter().map(|assignment| u64::from(assignment.weight)).sum();
         let Some(remainder) = 100_u64.checked_sub(named) else {
             return invalid(format!("the percentages add up to {named}"), "");
         };
 
         let is_other = |rule: &Rule, backend: &Backend| {
-            rule.share(backend) > 0.0 && !self.weights.iter().any(|one| one.names(backend, self.service))
+            rule.share(backend) > 0.0 && !self.weights.iter().any(|assignment| assignment.names(backend, self.service))
         };
         let others: Vec<_> = self.previous_rule().map_or_else(Vec::new, |rule| {
             rule.backends.iter().enumerate().filter(|(_, backend)| is_other(rule, backend)).collect()
@@ -236,8 +237,9 @@ impl<'s> Split<'s> {
 
         // Each release leaves a backend with weight 0 behind. The oldest ones make room.
         let is_retired = |backend: &Value| {
-            let is_named = |one: &Assignment| {
-                backend["name"] == one.name || backend["name"] == format!("{}-{}", parent.name(), one.name)
+            let is_named = |assignment: &Assignment| {
+                backend["name"] == assignment.name
+                    || backend["name"] == format!("{}-{}", parent.name(), assignment.name)
             };
             backend["weight"] == 0 && !self.weights.iter().any(is_named)
         };
@@ -272,11 +274,13 @@ impl<'s> Split<'s> {
     /// `route` is the parsed [`Self::document`].
     pub fn unweighted<'r>(&self, route: &'r Route) -> Vec<Unweighted<'r>> {
         let rule = &route.rules[self.index];
-        let finding = |backend: &'r Backend| match self.weights.iter().find(|one| one.names(backend, self.service)) {
-            Some(assigned) if backend.is_standby && assigned.weight > 0 => Some(Unweighted::Standby(backend)),
-            None if rule.share(backend) > 0.0 && !self.is_in_percent() => Some(Unweighted::Unnamed(backend)),
-            _ => None,
-        };
+        let finding =
+            |backend: &'r Backend| match self.weights.iter().find(|assignment| assignment.names(backend, self.service))
+            {
+                Some(assigned) if backend.is_standby && assigned.weight > 0 => Some(Unweighted::Standby(backend)),
+                None if rule.share(backend) > 0.0 && !self.is_in_percent() => Some(Unweighted::Unnamed(backend)),
+                _ => None,
+            };
         rule.backends.iter().filter_map(finding).collect()
     }
 
@@ -323,7 +327,8 @@ impl<'s> Split<'s> {
     fn check_successors(&self, replaced: &Backend, port: u16, instances: &Instances) -> Result<(), Refusal> {
         let service = self.service;
         let successors = self.previous_rule().map(|rule| instances.successors(service, port, rule)).unwrap_or_default();
-        let is_unnamed = |version: &&str| self.weights.iter().all(|one| one.name != version_name(version));
+        let is_unnamed =
+            |version: &&str| self.weights.iter().all(|assignment| assignment.name != version_name(version));
         let Some(successor) = successors.into_iter().find(is_unnamed) else { return Ok(()) };
 
         let message = format!("{replaced} would keep a share, but version {successor} has replaced it");
@@ -336,14 +341,16 @@ impl<'s> Split<'s> {
         let Some(before) = self.previous_rule() else { return Ok(()) };
         let Self { service, weights, .. } = self;
 
-        let is_unknown = |one: &&Assignment| {
-            one.service.is_none()
-                && !before.backends.iter().any(|backend| one.names(backend, service))
-                && instances.label_named(service, &one.name).is_none()
+        let is_unknown = |assignment: &&Assignment| {
+            assignment.service.is_none()
+                && !before.backends.iter().any(|backend| assignment.names(backend, service))
+                && instances.label_named(service, &assignment.name).is_none()
         };
-        let is_unnamed = |backend: &&&Backend| !weights.iter().any(|one| one.names(backend, service));
+        let is_unnamed = |backend: &&&Backend| !weights.iter().any(|assignment| assignment.names(backend, service));
 
-        let Some(unknown) = weights.iter().filter(|one| one.weight == 0).find(is_unknown) else { return Ok(()) };
+        let Some(unknown) = weights.iter().filter(|assignment| assignment.weight == 0).find(is_unknown) else {
+            return Ok(());
+        };
         let Some(kept) = used.iter().find(is_unnamed) else { return Ok(()) };
         let message = format!("{service} has no version {}, and {kept} would keep its weight", unknown.version);
         Err(Refusal::new(RefusalKind::Denied, message, "correct the name; --force applies it"))

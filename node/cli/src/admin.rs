@@ -95,12 +95,12 @@ pub(super) struct OwnerArguments {
 
 const LISTING: Listing<Administrator> = Listing {
     columns: &[
-        column("NAME", |one| one.name.clone()),
-        column("ROLE", |one| format!("{:?}", one.role).to_lowercase()),
-        column("NAMESPACES", |one| one.namespaces.join(", ")),
-        wide_column("KEY", |one| one.key.to_string()),
+        column("NAME", |administrator| administrator.name.clone()),
+        column("ROLE", |administrator| format!("{:?}", administrator.role).to_lowercase()),
+        column("NAMESPACES", |administrator| administrator.namespaces.join(", ")),
+        wide_column("KEY", |administrator| administrator.key.to_string()),
     ],
-    name: |one| one.name.clone(),
+    name: |administrator| administrator.name.clone(),
     empty: "only the owner may sign",
 };
 
@@ -131,10 +131,10 @@ fn key(global: &Global, file: &Path) -> Result<(), Failure> {
 /// One row per administrator and role, with all its namespaces.
 fn administrator_rows(store: &Store) -> Vec<Administrator> {
     let mut rows: Vec<Administrator> = Vec::new();
-    for one in store.mesh().map(|mesh| &mesh.spec.administrators[..]).unwrap_or_default() {
-        match rows.iter_mut().find(|row| (&row.name, row.key, row.role) == (&one.name, one.key, one.role)) {
-            Some(row) => row.namespaces.extend(one.namespaces.iter().cloned()),
-            None => rows.push(one.clone()),
+    for right in store.mesh().map(|mesh| &mesh.spec.administrators[..]).unwrap_or_default() {
+        match rows.iter_mut().find(|row| (&row.name, row.key, row.role) == (&right.name, right.key, right.role)) {
+            Some(row) => row.namespaces.extend(right.namespaces.iter().cloned()),
+            None => rows.push(right.clone()),
         }
     }
     rows
@@ -153,7 +153,7 @@ async fn add(global: &Global, arguments: AddArguments) -> Result<(), Failure> {
         return Err(Failure::new(Exit::Usage, "only the rights of an editor can be limited to a namespace", hint));
     }
     if let Some(wrong) =
-        namespaces.iter().find(|one| format!("x.{one}").parse::<starling_proto::ServiceName>().is_err())
+        namespaces.iter().find(|namespace| format!("x.{namespace}").parse::<starling_proto::ServiceName>().is_err())
     {
         let hint = "one --namespace for each, such as shop: the second part of the service cart.shop";
         return Err(Failure::new(
@@ -162,30 +162,35 @@ async fn add(global: &Global, arguments: AddArguments) -> Result<(), Failure> {
             hint,
         ));
     }
+
     // One entry per namespace, so that each can be removed separately.
     let entry = |namespaces| Administrator { name: name.clone(), key, role, namespaces };
-    let mut new: Vec<Administrator> = namespaces.iter().map(|one| entry(vec![one.clone()])).collect();
+    let mut new: Vec<Administrator> = namespaces.iter().map(|namespace| entry(vec![namespace.clone()])).collect();
     if new.is_empty() {
         new.push(entry(Vec::new()));
     }
+
     let change = owner.change(global, |spec| {
         if spec.administrators.iter().any(|known| known.name == name && known.key != key) {
             return Err(CaError::Mesh(format!("'{name}' exists with another key; remove that one first")));
         }
-        let has = |one: &Administrator| {
-            let same = spec.administrators.iter().filter(|known| (&known.name, known.role) == (&one.name, one.role));
-            same.flat_map(|known| &known.namespaces).any(|known| one.namespaces.contains(known))
-                || (one.namespaces.is_empty()
-                    && spec.administrators.iter().any(|known| known.name == one.name && known.role == role))
+
+        let is_granted = |wanted: &Administrator| {
+            let same =
+                spec.administrators.iter().filter(|known| (&known.name, known.role) == (&wanted.name, wanted.role));
+            same.flat_map(|known| &known.namespaces).any(|known| wanted.namespaces.contains(known))
+                || (wanted.namespaces.is_empty()
+                    && spec.administrators.iter().any(|known| known.name == wanted.name && known.role == role))
         };
-        let missing: Vec<_> = new.iter().filter(|one| !has(one)).cloned().collect();
+        let missing: Vec<_> = new.iter().filter(|wanted| !is_granted(wanted)).cloned().collect();
         spec.administrators.extend(missing);
         Ok(())
     });
     let change = change.await?;
     let published = owner.publish_change(global, &change).await?;
-    let all = administrator_rows(&change.store).into_iter().filter(|one| one.name == name && one.role == role);
-    let all: Vec<String> = all.flat_map(|one| one.namespaces).collect();
+
+    let all = administrator_rows(&change.store).into_iter().filter(|row| row.name == name && row.role == role);
+    let all: Vec<String> = all.flat_map(|row| row.namespaces).collect();
     let mut rows = vec![("added", name.clone())];
     if !all.is_empty() {
         rows.push(("signs for", all.join(", ")));
@@ -238,10 +243,11 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     let in_mesh = present.mesh().map_or(before, |mesh| &mesh.spec);
 
     let rights: Vec<_> =
-        [before, in_mesh].iter().flat_map(|spec| &spec.administrators).filter(|one| one.name == *name).collect();
-    let keys: BTreeSet<_> = rights.iter().map(|one| one.key).collect();
-    let is_meant =
-        |right: &&Administrator| namespaces.is_empty() || right.namespaces.iter().any(|one| namespaces.contains(one));
+        [before, in_mesh].iter().flat_map(|spec| &spec.administrators).filter(|right| right.name == *name).collect();
+    let keys: BTreeSet<_> = rights.iter().map(|right| right.key).collect();
+    let is_meant = |right: &&Administrator| {
+        namespaces.is_empty() || right.namespaces.iter().any(|namespace| namespaces.contains(namespace))
+    };
     if !rights.iter().any(is_meant) {
         let what = if keys.is_empty() {
             format!("no administrator is called '{name}'")
@@ -251,7 +257,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
         return Err(Failure::new(Exit::NotFound, what, "`starling admin list` shows all"));
     }
 
-    let is_pending = |right: &&Administrator| before.administrators.iter().all(|one| one.key != right.key);
+    let is_pending = |right: &&Administrator| before.administrators.iter().all(|known| known.key != right.key);
     let earlier = in_mesh.administrators.iter().filter(is_pending).map(|right| &right.name);
     let earlier: BTreeSet<&String> = earlier.filter(|other| *other != name).collect();
 
@@ -268,9 +274,11 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
             !limited.contains(document.name())
         }
     };
-    let ending =
-        present.effective_all().map(|found| found.document).filter(|one| !after.may_sign(one.signer(), one.name()));
-    let (kept, ended): (Vec<_>, Vec<_>) = ending.partition(|one| stays(one));
+    let ending = present
+        .effective_all()
+        .map(|found| found.document)
+        .filter(|document| !after.may_sign(document.signer(), document.name()));
+    let (kept, ended): (Vec<_>, Vec<_>) = ending.partition(|document| stays(document));
     let signed = present.sign_again(&after, &administrator, stays).map_err(Failure::failed)?;
 
     let is_deliberate =
@@ -291,7 +299,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     change.signed_again = signed;
     let published = owner.publish_change(global, &change).await?;
 
-    let names = |all: &[&Document]| all.iter().map(|one| one.name().to_string()).collect::<Vec<_>>();
+    let names = |all: &[&Document]| all.iter().map(|document| document.name().to_string()).collect::<Vec<_>>();
     let kept = names(&kept);
     let ended = names(&ended);
 
@@ -329,9 +337,9 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     if *stolen {
         // The list is empty without an agent.
         let tokens = global.client().tokens().await.unwrap_or_default();
-        let is_theirs = |one: &&TokenReport| keys.iter().any(|key| key.to_string() == one.signer);
+        let is_theirs = |token: &&TokenReport| keys.iter().any(|key| key.to_string() == token.signer);
         let hosts: Vec<String> =
-            tokens.iter().filter(is_theirs).map(|one| format!("{} ({})", one.node, one.id)).collect();
+            tokens.iter().filter(is_theirs).map(|token| format!("{} ({})", token.node, token.id)).collect();
         if !hosts.is_empty() {
             let what = "joined with tokens of this key; revoke those that you do not know: `starling revoke ID`";
             rows.push(("hosts", format!("{} {what}", node_list(&hosts))));
@@ -348,14 +356,14 @@ fn without_rights(before: &MeshSpec, arguments: &RemoveArguments, keys: &BTreeSe
 
     if namespaces.is_empty() {
         // A stolen key may have several names.
-        after.administrators.retain(|one| one.name != *name && !(*stolen && keys.contains(&one.key)));
-        let gone = keys.iter().filter(|key| after.administrators.iter().all(|one| one.key != **key));
+        after.administrators.retain(|right| right.name != *name && !(*stolen && keys.contains(&right.key)));
+        let gone = keys.iter().filter(|key| after.administrators.iter().all(|right| right.key != **key));
         after.changes.extend(gone.map(|key| Change::all_rights(*key, rand::random())));
     } else {
-        for one in after.administrators.iter_mut().filter(|one| one.name == *name) {
-            one.namespaces.retain(|namespace| !namespaces.contains(namespace));
+        for right in after.administrators.iter_mut().filter(|right| right.name == *name) {
+            right.namespaces.retain(|namespace| !namespaces.contains(namespace));
         }
-        after.administrators.retain(|one| one.role != Role::Editor || !one.namespaces.is_empty());
+        after.administrators.retain(|right| right.role != Role::Editor || !right.namespaces.is_empty());
     }
 
     if *stolen {

@@ -160,7 +160,8 @@ async fn serve(
     let mut hangup = signal(SignalKind::hangup())?;
     unblock_signals();
 
-    let (name, advertised) = (prepared.loaded.config.node.name.clone(), prepared.loaded.config.mesh.advertise);
+    let name = prepared.loaded.config.node.name.clone();
+    let advertised = prepared.loaded.config.mesh.advertise;
     let identity_dir = prepared.loaded.config.identity.dir.clone();
     let key = prepared.identity.node_id();
     let (node, _log_writer) = prepared.start(programs, parked).await?;

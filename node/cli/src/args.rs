@@ -140,7 +140,7 @@ impl CaDirectory {
         Self { dir: Some(dir.to_owned()) }
     }
 
-    /// That of `--dir`, or the one whose key `--key` names.
+    /// The directory of `--dir`, or else the directory of the key that `--key` names.
     pub(super) fn path<'p>(&'p self, global: &'p Global) -> Result<&'p Path, Failure> {
         let owner_key = global.key_file.as_deref().filter(|file| file.ends_with(ca::name::ADMIN_KEY));
         self.dir.as_deref().or(owner_key.map(atomic_file::directory_of)).ok_or_else(|| {

@@ -315,7 +315,8 @@ async fn recover(global: &Global, dir: &Path) -> Result<(), Failure> {
     let line = read_secret("Recovery key: ")?;
     let key: RecoveryKey = line.parse().map_err(Failure::failed)?;
     let keys = global.client().group_keys().await?;
-    let keys = keys.iter().filter_map(|one| Some((one.epoch, hex::decode(&one.key).ok()?.try_into().ok()?))).collect();
+    let keys =
+        keys.iter().filter_map(|entry| Some((entry.epoch, hex::decode(&entry.key).ok()?.try_into().ok()?))).collect();
     let change = ca::recover(dir, &domain, verified_documents(&report, &domain)?, &key, keys)?;
     show_recovery_key(change.recovery_key.as_ref());
     publish(global, &change.store, &change.signed_again).await?;
@@ -392,8 +393,11 @@ pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Resu
     drop(signer);
     // Ignore what a stolen enroller reports about its own certificates.
     let is_stolen = |authority: &Authority| since.is_some() && authority.name == *name;
-    let stolen = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities).filter(|one| is_stolen(one));
-    let stolen = stolen.filter_map(|one| Some((one.enroller.as_ref()?.gossip_key.id(), one.name.clone()))).collect();
+    let stolen =
+        store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities).filter(|authority| is_stolen(authority));
+    let stolen = stolen
+        .filter_map(|authority| Some((authority.enroller.as_ref()?.gossip_key.id(), authority.name.clone())))
+        .collect();
     let trusted = seen.trusted(name, *since, &stolen);
     let kept = kept_certificates::select(&trusted, name, &store, Timestamp::now());
     let hashes: BTreeSet<_> = kept.keep.iter().map(Hash::to_string).collect();
@@ -402,13 +406,17 @@ pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Resu
     let change = ca::remove(owner.dir.path(global)?, &request, store.documents().cloned().collect())?;
     let published = owner.publish_change(global, &change).await?;
 
-    let valid: BTreeSet<&str> =
-        trusted.iter().filter(|one| hashes.contains(&one.sha256)).map(|one| &*one.name).collect();
+    let valid: BTreeSet<&str> = trusted
+        .iter()
+        .filter(|certificate| hashes.contains(&certificate.sha256))
+        .map(|certificate| &*certificate.name)
+        .collect();
     // A host that has renewed elsewhere needs no certificate of this authority.
     let mut nodes = BTreeSet::new();
     let all = seen.trusted(name, None, &stolen);
-    let newest = all.iter().filter(|one| nodes.insert(one.id) && one.issuer == *name);
-    let refused: BTreeSet<&str> = newest.map(|one| &*one.name).filter(|one| !valid.contains(one)).collect();
+    let newest = all.iter().filter(|certificate| nodes.insert(certificate.id) && certificate.issuer == *name);
+    let refused: BTreeSet<&str> =
+        newest.map(|certificate| &*certificate.name).filter(|node| !valid.contains(node)).collect();
     let value = json!({ "removed": name, "valid": valid, "refused": refused });
     let mut rows = vec![("removed", name.clone())];
     if !valid.is_empty() {

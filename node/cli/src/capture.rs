@@ -114,12 +114,13 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
             let selection = Selection { blocked_ports, mesh_udp_ports, ..selection };
             let remembered = Remembered { selection, configured: configured.shut.clone() };
             let mut settings = configured.select(&remembered.selection);
-            (settings.netns, settings.remembered) = (namespace.netns, Some(file));
+            settings.netns = namespace.netns;
+            settings.remembered = Some(file);
             if no_resolver {
                 settings.resolver = None;
             }
 
-            let host_config = configured.config.filter(|_| settings.netns.is_none());
+            let host_config = if settings.netns.is_none() { configured.config } else { None };
             match (dry_run, only_shut) {
                 (true, _) => Ok(write_stdout(&(capture::rules(&settings) + "\n"))?),
                 (false, true) => shut(global, &settings, &remembered, host_config),
@@ -201,7 +202,8 @@ fn install(
         ResolverKind::SystemdResolved => "systemd-resolved",
         ResolverKind::ResolvConf => "/etc/resolv.conf",
     });
-    let (range, listen) = (report.range.to_string(), settings.listen.to_string());
+    let range = report.range.to_string();
+    let listen = settings.listen.to_string();
     let shut = &settings.selection.blocked_ports;
     let captured = describe_selection(&settings.selection);
     let limits = report.skipped.get(&OptionalRules::Registrations);
@@ -424,9 +426,14 @@ fn uid(text: &str) -> Result<u32, Failure> {
 }
 
 fn gid(text: &str) -> Result<u32, Failure> {
-    let named = || unistd::Group::from_name(text).ok().flatten().map(|group| group.gid.as_raw());
-    let none = || Failure::new(Exit::NotFound, format!("this host has no group '{text}'"), "");
-    text.parse().ok().or_else(named).ok_or_else(none)
+    if let Ok(gid) = text.parse() {
+        return Ok(gid);
+    }
+
+    match unistd::Group::from_name(text) {
+        Ok(Some(group)) => Ok(group.gid.as_raw()),
+        Ok(None) | Err(_) => Err(Failure::new(Exit::NotFound, format!("this host has no group '{text}'"), "")),
+    }
 }
 
 /// Describes the traffic that is captured in addition to the virtual IPs.

@@ -264,12 +264,17 @@ impl RequestArguments {
 
 impl LinkArguments {
     async fn inject(&self, global: &Global, kind: &str, effect: Value) -> Result<(), Failure> {
-        let (target, mut between) = (Target::find(global, Some(&self.run.experiment.signer))?, self.between.clone());
-        between.extend((!self.nodes.is_empty()).then(|| json!({ "nodes": self.nodes })));
+        let target = Target::find(global, Some(&self.run.experiment.signer))?;
+        let mut between = self.between.clone();
+        if !self.nodes.is_empty() {
+            between.push(json!({ "nodes": self.nodes }));
+        }
         if !self.services.is_empty() {
             let mut nodes = std::collections::BTreeSet::new();
             for service in &self.services {
-                nodes.extend(target.global().client().endpoints(service).await?.into_iter().map(|one| one.node));
+                nodes.extend(
+                    target.global().client().endpoints(service).await?.into_iter().map(|endpoint| endpoint.node),
+                );
             }
             between.push(json!({ "nodes": nodes }));
         }
@@ -288,7 +293,9 @@ impl RunArguments {
         }
         injector.check(&spec).await?;
         let injection = injector.sign(&spec).await?;
-        let (id, effect, until) = (injection.id(), injection.fault.to_string(), injection.until());
+        let id = injection.id();
+        let effect = injection.fault.to_string();
+        let until = injection.until();
         let members = injector.publish(injection).await?.state.running_on;
         let rows = [
             ("fault", id.clone()),
@@ -301,18 +308,21 @@ impl RunArguments {
 }
 
 async fn run_scenario(global: &Global, arguments: &ScenarioArguments) -> Result<(), Failure> {
-    let (file, target) = (&arguments.file, Target::find(global, Some(&arguments.experiment.signer))?);
+    let file = &arguments.file;
+    let target = Target::find(global, Some(&arguments.experiment.signer))?;
     if let Some(hosts) = target.hosts.as_ref().filter(|hosts| hosts.current().is_none()) {
         // Probes need the network of the hosts, and without root only their own processes can enter it.
         let this = [std::env::current_exe()?.into_os_string()].into_iter().chain(std::env::args_os().skip(1));
         return replace_process(hosts, &hosts.all()[0], this);
     }
     arguments.experiment.reports.remove_old(file)?;
-    let (document, name) = (read_one(file)?, file.file_stem().unwrap_or_default().to_string_lossy());
+    let document = read_one(file)?;
+    let name = file.file_stem().unwrap_or_default().to_string_lossy();
     let refuse = |kind, problems| Failure::from(refuse_file(file, &document, kind, problems));
     let scenario =
         Scenario::read(&document.to_value(), &name).map_err(|problems| refuse(RefusalKind::Invalid, problems))?;
-    let services: Vec<_> = target.global().client().services().await?.iter().map(|one| one.name.to_string()).collect();
+    let services: Vec<_> =
+        target.global().client().services().await?.iter().map(|service| service.name.to_string()).collect();
     let unknown = scenario.unknown_names(&services, target.hosts.as_ref());
     if !unknown.is_empty() {
         return Err(refuse(RefusalKind::NotFound, unknown));

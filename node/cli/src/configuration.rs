@@ -44,8 +44,8 @@ pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<
         Ok(loaded) if is_structured => print_document(global.output, &summary(&loaded, arguments.no_files)),
         Ok(loaded) => {
             let config = &loaded.config;
-            let (services, listeners) = (config.services.len(), config.listeners.len());
-            let (services, listeners) = (counted(services, "service"), counted(listeners, "listener"));
+            let services = counted(config.services.len(), "service");
+            let listeners = counted(config.listeners.len(), "listener");
             write_stdout(&format!("ok: node {}, {services}, {listeners}\n", config.node.name))?;
             // Warnings go to stderr, so that stdout stays parseable.
             for warning in &loaded.warnings {
@@ -99,11 +99,11 @@ struct EffectiveValue {
 
 const VALUES: Listing<EffectiveValue> = Listing {
     columns: &[
-        column("KEY", |one| one.key.clone()),
-        column("VALUE", |one| unquoted(&one.value)),
-        column("FROM", |one| one.from.clone()),
+        column("KEY", |setting| setting.key.clone()),
+        column("VALUE", |setting| unquoted(&setting.value)),
+        column("FROM", |setting| setting.from.clone()),
     ],
-    name: |one| one.key.clone(),
+    name: |setting| setting.key.clone(),
     empty: "every value is the default",
 };
 

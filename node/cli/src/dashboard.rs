@@ -246,8 +246,15 @@ fn documents(store: &Store) -> Vec<Value> {
     let yaml = |document: &Document| serde_saphyr::to_string(&spec(document)).unwrap_or_default();
     let describe = |(document, conflicts): (&Document, usize)| {
         let name = document.name();
-        let versions = store.versions(name).chain(store.mesh_documents().filter(|_| name.kind == MESH_KIND));
-        let before = versions.filter(|one| one.revision() < document.revision()).max_by_key(|one| one.revision());
+        let mut versions: Vec<_> = store.versions(name).collect();
+        if name.kind == MESH_KIND {
+            versions.extend(store.mesh_documents());
+        }
+
+        let before = versions
+            .into_iter()
+            .filter(|version| version.revision() < document.revision())
+            .max_by_key(|version| version.revision());
         json!({
             "kind": name.kind,
             "name": if name.namespace.is_empty() { name.name.clone() } else { format!("{}/{}", name.namespace, name.name) },

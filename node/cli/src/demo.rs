@@ -26,9 +26,10 @@ fn seconds(text: &str) -> Result<u64, String> {
     }
     let written = suggest::duration(text).unwrap_or_else(|| text.to_owned());
     let meant = duration::parse(&written).map(|duration| duration.as_secs()).filter(|seconds| RANGE.contains(seconds));
-    Err(match meant.filter(|_| text.parse::<u64>().is_err()) {
-        Some(meant) => format!("it is a number of seconds: did you mean {meant}?"),
-        None => "write a whole number of seconds from 4 to 3600".to_owned(),
+    let is_number = text.parse::<u64>().is_ok();
+    Err(match meant {
+        Some(meant) if !is_number => format!("it is a number of seconds: did you mean {meant}?"),
+        _ => "write a whole number of seconds from 4 to 3600".to_owned(),
     })
 }
 

@@ -63,7 +63,9 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     }
 
     let before = Identity::load(&arguments.dir).ok();
-    if let Some(identity) = before.as_ref().filter(|_| arguments.start || !arguments.force) {
+    if let Some(identity) = &before
+        && (arguments.start || !arguments.force)
+    {
         refuse_other_mesh(global, &token, identity, &arguments.dir).await?;
     }
 
@@ -259,12 +261,13 @@ fn node_name(token: &JoinToken, given: Option<&str>, present: Option<&Identity>)
     let present = present.map(|identity| identity.spiffe().node().to_owned());
     let allowed = Host::detect().name.into_iter().chain(present).find(|name| grant.allows_name(name));
 
-    match (given, allowed) {
-        (Some(given), _) => given.to_owned(),
-        _ if !grant.name.contains('*') => grant.name.clone(),
-        (None, Some(allowed)) => allowed,
-        _ => grant.name.replacen('*', &format!("{:06x}", rand::random::<u32>() >> 8), 1),
+    if let Some(given) = given {
+        return given.to_owned();
     }
+    if !grant.name.contains('*') {
+        return grant.name.clone();
+    }
+    allowed.unwrap_or_else(|| grant.name.replacen('*', &format!("{:06x}", rand::random::<u32>() >> 8), 1))
 }
 
 /// IPv6 if the seeds have no other address.

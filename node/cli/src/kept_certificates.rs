@@ -19,11 +19,11 @@ const MAX_RENEWAL_DELAY: SignedDuration = SignedDuration::from_hours(360 * 24);
 enum Need {
     /// It is the newest of its node, and valid.
     InUse,
-    /// It is the newest of its node, and can only be renewed.
+    /// The newest certificate of its node has expired, and can only be renewed.
     Expired,
     /// An earlier removal lists it, and no host remembers it.
     Unknown,
-    /// Its node has a newer one, but may be restored from a backup.
+    /// The node has a newer certificate, but may be restored from a backup.
     Replaced,
     Never,
 }
@@ -37,7 +37,9 @@ pub(super) fn select(
     now: Timestamp,
 ) -> RemoveRequest {
     let authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
-    let listed = authorities.filter_map(|one| one.removed.as_ref()).flat_map(|removed| removed.valid.iter().copied());
+    let listed = authorities
+        .filter_map(|authority| authority.removed.as_ref())
+        .flat_map(|removed| removed.valid.iter().copied());
     select_beside(trusted, authority, listed.collect(), now)
 }
 
@@ -66,10 +68,11 @@ fn select_beside(
 
     let mut request = RemoveRequest { name: authority.to_owned(), ..RemoveRequest::default() };
     for (position, (need, hash, is_of_authority)) in candidates.into_iter().enumerate() {
-        match (position < MAX_LISTED && need != Need::Never, is_of_authority) {
-            (true, true) => request.keep.push(hash),
-            (false, false) => _ = request.forget.insert(hash),
-            _ => {}
+        let is_kept = position < MAX_LISTED && need != Need::Never;
+        if is_kept && is_of_authority {
+            request.keep.push(hash);
+        } else if !is_kept && !is_of_authority {
+            request.forget.insert(hash);
         }
     }
     request
@@ -107,7 +110,7 @@ mod tests {
     }
 
     fn hashes<'c>(certificates: impl IntoIterator<Item = &'c SeenCertificateReport>) -> Vec<Hash> {
-        certificates.into_iter().map(|one| one.sha256.parse().unwrap()).collect()
+        certificates.into_iter().map(|certificate| certificate.sha256.parse().unwrap()).collect()
     }
 
     fn remove(seen: &[SeenCertificateReport], authority: &str, listed: &[Hash]) -> RemoveRequest {

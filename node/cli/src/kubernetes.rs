@@ -251,7 +251,8 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
         }),
         Verb::CleanNode(dirs) => Ok(cni::clean_node(&dirs)?),
         Verb::Gateway { suffix } => block_on(async {
-            let (_log, mut signals) = (start_log(LevelFilter::INFO), ShutdownSignals::listen()?);
+            let _log = start_log(LevelFilter::INFO);
+            let mut signals = ShutdownSignals::listen()?;
             starling_host::fd_limit::raise_fd_limit();
             Ok(gateway::run(&suffix, async { _ = signals.next().await }).await?)
         }),
@@ -510,7 +511,8 @@ pub(super) async fn inject(global: &Global, arguments: InjectArguments) -> Resul
 }
 
 pub(super) async fn webhook(global: &Global, arguments: WebhookArguments) -> Result<(), Failure> {
-    let (sidecar, _log) = (arguments.sidecar.resolve(global).await?, start_log(LevelFilter::INFO));
+    let sidecar = arguments.sidecar.resolve(global).await?;
+    let _log = start_log(LevelFilter::INFO);
     starling_host::fd_limit::raise_fd_limit();
     until_terminated(Box::pin(webhook::run(sidecar, arguments.port, arguments.settings, arguments.startup_taint))).await
 }

@@ -50,7 +50,7 @@ impl Row {
 
 fn unready(status: &GatewayStatus) -> String {
     let all = status.imports.iter().chain(&status.exports);
-    node_list(all.filter_map(|one| Some(format!("{} ({})", one.service, one.problem.as_ref()?.cause))))
+    node_list(all.filter_map(|linked| Some(format!("{} ({})", linked.service, linked.problem.as_ref()?.cause))))
 }
 
 pub(super) fn state_text(state: &LinkState, problem: Option<&LinkProblem>) -> String {

@@ -65,8 +65,8 @@ const LISTING: Listing<MemberReport> = Listing {
         wide_column("GENERATION", |member| member.generation.to_string()),
         wide_column("VERSION", |member| member.version.clone()),
         wide_column("LOAD", load),
-        wide_column("CERTIFICATE", |member| certificate(member, |one| time_and_remaining(one.not_after))),
-        wide_column("ISSUER", |member| certificate(member, |one| one.issuer.clone())),
+        wide_column("CERTIFICATE", |member| certificate(member, |details| time_and_remaining(details.not_after))),
+        wide_column("ISSUER", |member| certificate(member, |details| details.issuer.clone())),
         wide_column("THIS", |member| yes_no(member.this)),
         wide_column("SERVICES", |member| certificate(member, services)),
     ],
@@ -104,7 +104,10 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         let members = filter_by_names(client.members().await?, &arguments.members, "member", is_named)?;
         return LISTING.print(global.output, &members);
     }
-    let (mut known, mut titles, mut version, mut widths) = (BTreeMap::new(), true, None, Vec::new());
+    let mut known = BTreeMap::new();
+    let mut titles = true;
+    let mut version = None;
+    let mut widths = Vec::new();
     loop {
         let report = client.members_after(version).await?;
         version = Some(report.version);

@@ -71,16 +71,16 @@ struct Change {
 
 const LISTING: Listing<Change> = Listing {
     columns: &[
-        column("NOW", |one| one.before.clone()),
-        column("THEN", |one| one.after.clone()),
+        column("NOW", |change| change.before.clone()),
+        column("THEN", |change| change.after.clone()),
         column("FROM", source),
-        column("TO", |one| one.call.dst.to_string()),
-        column("PORT", |one| one.call.port.map_or_else(|| "-".to_owned(), |port| port.to_string())),
-        column("REQUEST", |one| request(one) + if one.call.pinned { " (one instance)" } else { "" }),
-        column("LAST", |one| one.direct.as_ref().map_or_else(|| ago(one.call.last), direct::last_seen)),
-        column("BECAUSE", |one| one.reason.clone()),
+        column("TO", |change| change.call.dst.to_string()),
+        column("PORT", |change| change.call.port.map_or_else(|| "-".to_owned(), |port| port.to_string())),
+        column("REQUEST", |change| request(change) + if change.call.pinned { " (one instance)" } else { "" }),
+        column("LAST", |change| change.direct.as_ref().map_or_else(|| ago(change.call.last), direct::last_seen)),
+        column("BECAUSE", |change| change.reason.clone()),
     ],
-    name: |one| format!("{} -> {} {}", source(one), one.call.dst, request(one)),
+    name: |change| format!("{} -> {} {}", source(change), change.call.dst, request(change)),
     empty: "no call of the last hour changes",
 };
 
@@ -151,7 +151,8 @@ async fn plan_decisions(
 ) -> Result<Vec<String>, Failure> {
     let Proposal { manifests, pruned, before, after, .. } = proposal;
 
-    let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(store, None)?))).collect();
+    let routes: Vec<_> =
+        manifests.iter().filter_map(|manifest| Some((manifest, manifest.route(store, None)?))).collect();
     review(global, &store.without(pruned), manifests, &routes).await?;
     if let Some(namespaces) = global.remote_key.as_ref().and_then(|key| store.readable_namespaces(key.0.public_key()))
         && !namespaces.is_empty()
@@ -221,7 +222,8 @@ async fn plan_decisions(
 /// respond.
 async fn reports(global: &Global) -> Result<(Vec<(String, CallsReport)>, Vec<String>), Failure> {
     let local = global.client();
-    let (mut reports, mut missing) = (vec![("this node".to_owned(), local.calls().await?)], Vec::new());
+    let mut reports = vec![("this node".to_owned(), local.calls().await?)];
+    let mut missing = Vec::new();
     match &global.remote_key {
         None => eprintln!("calls to services of this node only; --key queries all nodes"),
         Some(_) if global.remote.is_some() => {}

@@ -124,8 +124,9 @@ fn redundancy(facts: &Facts) -> Steps {
 fn rights(facts: &Facts) -> Steps {
     let enrollers = facts.enrollers();
     let is_unlimited = |member: &&MemberReport| {
-        let may_run_all = member.certificate.iter().flat_map(|one| &one.services).any(ServicePattern::is_any)
-            || facts.reports().any(|(host, report)| *host == member.name && report.may_run_any_service);
+        let may_run_all =
+            member.certificate.iter().flat_map(|certificate| &certificate.services).any(ServicePattern::is_any)
+                || facts.reports().any(|(host, report)| *host == member.name && report.may_run_any_service);
         may_run_all && is_host(member) && !enrollers.contains(&member.id)
     };
 

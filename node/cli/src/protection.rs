@@ -64,7 +64,10 @@ impl<'p> Proposal<'p> {
 
     /// Also deletes documents. Prints them, and the services that the change opens or closes.
     pub(crate) fn with_pruned(self, pruned: Vec<DocumentName>) -> Self {
-        let Some(store) = self.store.filter(|_| !pruned.is_empty()) else { return self };
+        if pruned.is_empty() {
+            return self;
+        }
+        let Some(store) = self.store else { return self };
         let after = authorizer(Some(&store.without(&pruned)), self.manifests, self.after.offered().clone());
 
         for name in &pruned {

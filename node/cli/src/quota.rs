@@ -90,7 +90,8 @@ const NODES: Listing<Row<NodeView>> = Listing {
 };
 
 pub(super) async fn usage(global: &Global, arguments: &UsageArguments) -> Result<(), Failure> {
-    let (client, service) = (global.client(), &arguments.service);
+    let client = global.client();
+    let service = &arguments.service;
     let keys = match (&arguments.caller, &arguments.value) {
         (Some(caller), _) => {
             vec![caller.parse::<ServiceName>().map_or_else(|_| caller.clone(), |name| name.to_string())]
@@ -112,9 +113,11 @@ pub(super) async fn usage(global: &Global, arguments: &UsageArguments) -> Result
             }
         }
 
-        let (mut key_rows, mut node_rows) = (Vec::new(), Vec::new());
+        let mut key_rows = Vec::new();
+        let mut node_rows = Vec::new();
         for limit in &mut report.limits {
-            let (mut keys, nodes) = (std::mem::take(&mut limit.keys), std::mem::take(&mut limit.nodes));
+            let mut keys = std::mem::take(&mut limit.keys);
+            let nodes = std::mem::take(&mut limit.nodes);
             warn_of_limit(limit, keys.len(), &nodes);
             if keys.is_empty() {
                 let (used, left) = limit.resets_in.map(|_| (0, limit.requests)).unzip();
@@ -168,10 +171,14 @@ async fn override_values(client: &Client, service: &ServiceName) -> Option<BTree
     for found in store.effective_of(QUOTA_KIND) {
         let Some(Ok(quota)) = Quota::of_document(found.document) else { continue };
         let body: QuotaBody = serde_json::from_slice(found.document.body()?).ok()?;
+        if quota.service != *service {
+            continue;
+        }
 
-        for (index, limit) in quota.limits.iter().enumerate().filter(|_| quota.service == *service) {
+        for (index, limit) in quota.limits.iter().enumerate() {
             let overrides = body.spec["limits"][index]["overrides"].as_array().into_iter().flatten();
-            let listed = overrides.filter_map(|one| one["values"].as_array()).flatten().filter_map(|one| one.as_str());
+            let listed =
+                overrides.filter_map(|entry| entry["values"].as_array()).flatten().filter_map(|value| value.as_str());
             values.extend(listed.filter_map(|value| Some((limit.key_name(value)?, value.to_owned()))));
         }
     }

@@ -168,8 +168,9 @@ impl Arguments {
         let given = options.into_iter().filter(|(_, value)| !value.is_null());
         let mut keys = given.map(|(key, value)| (key.to_owned(), value)).collect();
         for (path, text) in &self.other_keys {
-            let twice = || Failure::new(Exit::Usage, format!("'{path}' is given twice"), "");
-            set_key(&mut keys, path, text).ok_or_else(twice)?;
+            if set_key(&mut keys, path, text).is_none() {
+                return Err(Failure::new(Exit::Usage, format!("'{path}' is given twice"), ""));
+            }
         }
         Ok(ServiceChange::Register(self.name.into(), Registration(keys)))
     }

@@ -139,8 +139,9 @@ pub(super) async fn unrevoke(global: &Global, arguments: &UnrevokeArguments) -> 
         deleted.push(signing.sign(document.name().clone(), None)?);
     }
     let published = signing.publish(global, out, &deleted).await?;
-    let ids = |all: &[Document]| all.iter().map(|one| one.name().name.clone()).collect::<Vec<_>>();
-    let (keys, still) = (ids(&last), ids(&others));
+    let ids = |all: &[Document]| all.iter().map(|document| document.name().name.clone()).collect::<Vec<_>>();
+    let keys = ids(&last);
+    let still = ids(&others);
     let mut rows = vec![("unrevoked", node.clone()), ("keys", keys.join(", "))];
     if !still.is_empty() {
         rows.push((

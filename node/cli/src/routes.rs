@@ -31,18 +31,18 @@ pub(super) fn limited_by_signer(store: &Store) -> BTreeSet<DocumentName> {
 
 /// Whether its signer has no rights for one of its backends.
 pub(super) fn is_limited(route: &Route) -> bool {
-    route.rules.iter().flat_map(Rule::destinations).any(|one| one.only_for.is_some())
+    route.rules.iter().flat_map(Rule::destinations).any(|backend| backend.only_for.is_some())
 }
 
 pub(super) const BACKENDS: Listing<BackendReport> = Listing {
     columns: &[
-        column("BACKEND", |one| one.name.to_string()),
-        column("SHARE", |one| share(one.share)),
-        column("USABLE", |one| format!("{}/{}", one.usable, one.instances)),
+        column("BACKEND", |backend| backend.name.to_string()),
+        column("SHARE", |backend| share(backend.share)),
+        column("USABLE", |backend| format!("{}/{}", backend.usable, backend.instances)),
         column("MEANS", BackendReport::meaning),
-        column("LEFT OUT", |one| one.left_out.clone().unwrap_or_default()),
+        column("LEFT OUT", |backend| backend.left_out.clone().unwrap_or_default()),
     ],
-    name: |one| one.name.to_string(),
+    name: |backend| backend.name.to_string(),
     empty: "no backend",
 };
 
@@ -57,14 +57,17 @@ pub(super) async fn review(
     if routes.is_empty() && manifests.iter().all(|manifest| manifest.fault().is_none()) {
         return Ok(());
     }
+
     let table = table_of(present).with(routes.iter().map(|(_, route)| Arc::clone(route)));
     let instances = Instances::load(&global.client(), routes.iter().map(|(_, route)| &**route)).await;
+
     for (manifest, fault) in manifests.iter().filter_map(|manifest| Some((manifest, manifest.fault()?))) {
         if let Some(link) = fault.links.as_ref().and_then(Links::mesh_link) {
             check_link(link, present, manifests).map_err(|problem| refusal(manifest, Exit::NotFound, &problem))?;
         } else if let (Some(links), Ok(members)) = (&fault.links, global.client().members().await) {
             check_sides(links, &members).map_err(|(exit, problem)| refusal(manifest, exit, &problem))?;
         }
+
         for (service, instances) in fault.services.iter().zip(instances.iter().cycle()) {
             let delays_tcp = fault.acts_on_tcp() && instances.offered.has_tcp_port(service);
             if !delays_tcp && !instances.offered.may_serve_http(service) {
@@ -79,6 +82,7 @@ pub(super) async fn review(
             }
         }
     }
+
     for (manifest, route) in routes {
         let mut warnings = missing_faults(route, &table, manifests);
         for parent in &route.parents {
@@ -87,8 +91,10 @@ pub(super) async fn review(
                 (&other.name.kind, &other.name.namespace) == (&route.name.kind, &route.name.namespace)
             };
             warnings.extend(others.iter().filter(is_merged).flat_map(|other| route.overlaps(other)));
+
             let Some(instances) = &instances else { continue };
             instances.check_protocols(route, parent).map_err(|problem| refusal(manifest, Exit::Failed, &problem))?;
+
             let called = parent.port.unwrap_or(0);
             let mut meanings = BTreeMap::new();
             for backend in route.rules.iter().flat_map(Rule::destinations) {
@@ -100,6 +106,7 @@ pub(super) async fn review(
             }
             warnings.extend(instances.warnings(route, parent));
         }
+
         // A backend may stand in many rules.
         let mut shown = BTreeSet::new();
         for warning in warnings.iter().filter(|warning| shown.insert(&warning.message)) {
@@ -129,21 +136,23 @@ fn check_sides(links: &Links, members: &[MemberReport]) -> Result<(), (Exit, Fin
     for side in &links.sides {
         let (what, names, known): (_, _, Vec<&str>) = match side {
             Side::Zone(zone) => {
-                ("is in the zone", std::slice::from_ref(zone), members.iter().map(|one| &*one.zone).collect())
+                ("is in the zone", std::slice::from_ref(zone), members.iter().map(|member| &*member.zone).collect())
             }
             Side::Link(_) => continue,
-            Side::Nodes(names) => ("is called", &names[..], members.iter().map(|one| &*one.name).collect()),
+            Side::Nodes(names) => ("is called", &names[..], members.iter().map(|member| &*member.name).collect()),
         };
         if let Some(name) = names.iter().find(|name| !known.contains(&name.as_str())) {
             let hint = nearest(name, known)
-                .map_or_else(|| "`starling members` lists all".to_owned(), |one| format!("did you mean {one}?"));
+                .map_or_else(|| "`starling members` lists all".to_owned(), |meant| format!("did you mean {meant}?"));
             return refuse(Exit::NotFound, format!("no host {what} '{name}'"), hint);
         }
     }
+
     let side_of = |member: &MemberReport| links.side_of((&member.name, &member.zone));
     if !members.iter().any(|member| side_of(member) == Some(1)) {
         return refuse(Exit::Usage, "no host is on the other side".to_owned(), String::new());
     }
+
     let mut by_address = BTreeMap::new();
     for member in members {
         if let Some(other) =
@@ -161,10 +170,10 @@ fn missing_faults(route: &Route, table: &RouteTable, manifests: &[Manifest]) -> 
     let is_known = |name: &String| {
         let mut new = manifests.iter().filter_map(Manifest::fault);
         table.fault(namespace, name).is_some()
-            || new.any(|one| (&one.name.namespace, &one.name.name) == (namespace, name))
+            || new.any(|fault| (&fault.name.namespace, &fault.name.name) == (namespace, name))
     };
     let filters =
-        route.rules.iter().enumerate().flat_map(|(index, rule)| rule.all_filters().map(move |one| (index, one)));
+        route.rules.iter().enumerate().flat_map(|(index, rule)| rule.all_filters().map(move |filter| (index, filter)));
     let missing = filters.filter_map(|(index, filter)| match filter {
         Filter::Fault(name) if !is_known(name) => {
             let cause = format!("no Fault {namespace}/{name} is in effect, so the filter does nothing");
@@ -225,14 +234,17 @@ impl RouteReport {
             Selection::NoMatch => return Some(Self::default()),
             Selection::Rule(route, index) => (route, index),
         };
-        let (rule, text) = (&route.rules[index], |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned());
-        let rewritten = rule
-            .all_filters()
-            .find_map(|one| if let Filter::Rewrite(one) = one { one.target(request.target) } else { None });
+
+        let rule = &route.rules[index];
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let rewritten = rule.all_filters().find_map(|filter| {
+            if let Filter::Rewrite(rewrite) = filter { rewrite.target(request.target) } else { None }
+        });
+
         let mut backends = instances
             .shares_without(service, port, rule, request.caller, |backend| is_transit(links, request.caller, backend));
         backends.retain(|backend| !backend.is_other_versions || backend.instances > 0);
-        let most = backends.iter().max_by(|a, b| a.share.total_cmp(&b.share));
+        let largest = backends.iter().max_by(|a, b| a.share.total_cmp(&b.share));
         Some(Self {
             route: Some(route.name.to_string()),
             rule: index + 1,
@@ -242,7 +254,7 @@ impl RouteReport {
             redirect: rule.redirect().map(|redirect| text(&redirect.location(request))),
             sticky_by: route.split_by.as_ref().map(ToString::to_string),
             affinity: route.affinity.clone(),
-            settings: match most {
+            settings: match largest {
                 Some(backend) => settings(global, [service, &backend.service], &rule.settings, request.headers).await,
                 None => Vec::new(),
             },
@@ -273,7 +285,9 @@ async fn settings(
     let [parent, backend] = services.map(|service| async move {
         global.client().why(service).await.map(|report| report.settings).unwrap_or_default()
     });
-    let (parent, mut settings) = (parent.await, backend.await);
+    let parent = parent.await;
+    let mut settings = backend.await;
+
     let time =
         |time| if time == RouteSettings::NO_TIMEOUT { "off".to_owned() } else { duration::format_compound(time) };
     let header = |name: &str| Some(str::from_utf8(headers.get(name)?).ok()?.to_owned());
@@ -284,15 +298,23 @@ async fn settings(
         ("retry_on", None, rule.retry_on.as_ref().map(status_codes)),
         ("repeatable", None, None),
     ];
-    settings.retain_mut(|one| {
-        let Some((_, of_header, of_rule)) = sources.iter().find(|(name, ..)| *name == one.setting) else {
+
+    settings.retain_mut(|setting| {
+        let Some((_, of_header, of_rule)) = sources.iter().find(|(name, ..)| *name == setting.setting) else {
             return false;
         };
-        let local = parent.iter().chain([&*one]).find(|other| other.setting == one.setting && other.from == "route");
-        let first =
-            [("header", of_header.clone()), ("route", local.map(|one| one.value.clone())), ("rule", of_rule.clone())];
-        if let Some((from, value)) = first.into_iter().find_map(|(from, value)| Some((from, value?))) {
-            (one.from, one.value) = (from.to_owned(), value);
+
+        let local =
+            parent.iter().chain([&*setting]).find(|other| other.setting == setting.setting && other.from == "route");
+        // In the order of precedence.
+        let candidates = [
+            ("header", of_header.clone()),
+            ("route", local.map(|local| local.value.clone())),
+            ("rule", of_rule.clone()),
+        ];
+        if let Some((from, value)) = candidates.into_iter().find_map(|(from, value)| Some((from, value?))) {
+            from.clone_into(&mut setting.from);
+            setting.value = value;
         }
         true
     });
@@ -310,12 +332,12 @@ pub(super) struct RuleReport {
 
 pub(super) const RULES: Listing<RuleReport> = Listing {
     columns: &[
-        column("ROUTE", |one| one.route.clone()),
-        column("RULE", |one| one.rule.to_string()),
-        column("MATCHES", |one| one.matches.clone()),
-        column("DESTINATION", |one| one.destination.clone()),
+        column("ROUTE", |row| row.route.clone()),
+        column("RULE", |row| row.rule.to_string()),
+        column("MATCHES", |row| row.matches.clone()),
+        column("DESTINATION", |row| row.destination.clone()),
     ],
-    name: |one| one.route.clone(),
+    name: |row| row.route.clone(),
     empty: "no routes",
 };
 
@@ -363,14 +385,17 @@ pub(super) fn rerouted(
     for call in calls.iter().filter(|call| !call.pinned) {
         let Some(method) = &call.method else { continue };
         let is_grpc = offered.protocol(&call.dst, call.port.unwrap_or(0)) == Some(Protocol::Grpc);
-        let (caller, target) = (call.src.as_ref(), call.path.as_bytes());
+        let caller = call.src.as_ref();
+        let target = call.path.as_bytes();
         let request = Request { caller, method, target, authority: None, headers: HeaderList::EMPTY, is_grpc };
         for service in parents.get(&call.dst).into_iter().flatten().copied().chain([&call.dst]) {
             let port = authorizers[0].port(service, call.port.unwrap_or(0));
             let [old, new] = [before, after].map(|table| {
-                table.service(service).map_or(Selection::Service, |one| offered.select(one, service, port, &request))
+                table
+                    .service(service)
+                    .map_or(Selection::Service, |routes| offered.select(routes, service, port, &request))
             });
-            let leads_there = matches!(old, Selection::Rule(route, index) if route.rules[index].backends.iter().any(|one| one.service == call.dst));
+            let leads_there = matches!(old, Selection::Rule(route, index) if route.rules[index].backends.iter().any(|backend| backend.service == call.dst));
             let [(before, _), (after, reason)] = [old, new].map(|selection| match selection {
                 Selection::Service => ("any instance".to_owned(), "no route applies".to_owned()),
                 Selection::NoMatch => ("404 no-route".to_owned(), "no rule matches".to_owned()),

@@ -67,7 +67,7 @@ impl SeenCertificates {
 
     /// Ids and names of all nodes that any host has seen.
     pub(super) fn nodes(&self) -> impl Iterator<Item = (NodeId, &str)> {
-        self.0.iter().flat_map(|(_, seen)| seen).map(|one| (one.id, &*one.name))
+        self.0.iter().flat_map(|(_, seen)| seen).map(|certificate| (certificate.id, &*certificate.name))
     }
 
     /// All certificates, without those of `issuer` that were first seen at or after `since`. Those of this host's members come
@@ -83,11 +83,14 @@ impl SeenCertificates {
             let trusted = self.0.iter().filter(|(host, _)| !except.values().any(|name| name == host));
             trusted.flat_map(|(_, seen)| seen)
         };
-        let is_early =
-            |one: &&SeenCertificateReport| one.issuer != issuer || since.is_none_or(|since| one.seen < since);
-        let mut early: BTreeSet<&str> = reports().filter(is_early).map(|one| &*one.sha256).collect();
+        let is_early = |certificate: &&SeenCertificateReport| {
+            certificate.issuer != issuer || since.is_none_or(|since| certificate.seen < since)
+        };
+        let mut early: BTreeSet<&str> = reports().filter(is_early).map(|certificate| &*certificate.sha256).collect();
 
-        reports().filter(|one| !except.contains_key(&one.id) && early.remove(&*one.sha256)).collect()
+        reports()
+            .filter(|certificate| !except.contains_key(&certificate.id) && early.remove(&*certificate.sha256))
+            .collect()
     }
 }
 
@@ -122,7 +125,9 @@ pub(super) async fn known_certificates(client: &Client) -> Result<Vec<SeenCertif
 
 /// Formats certificates for a file of signed documents.
 pub(super) fn certificate_lines(seen: &[SeenCertificateReport]) -> String {
-    seen.iter().filter_map(|one| Some(format!("{CERTIFICATE_PREFIX}{}\n", serde_json::to_string(one).ok()?))).collect()
+    seen.iter()
+        .filter_map(|certificate| Some(format!("{CERTIFICATE_PREFIX}{}\n", serde_json::to_string(certificate).ok()?)))
+        .collect()
 }
 
 fn parse_certificate_lines(text: &str) -> Vec<SeenCertificateReport> {

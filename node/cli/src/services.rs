@@ -111,8 +111,11 @@ pub(super) async fn endpoints(global: &Global, arguments: &EndpointsArguments) -
     let endpoints = look_up(&arguments.service, async |service| client.endpoints(service).await).await?;
     print_endpoints(global.output, &endpoints)?;
 
-    let serving = endpoints.iter().filter(|one| one.state != starling_admin::EndpointState::Draining && !one.is_held());
-    let with_volumes = serving.filter_map(|one| Some((&*one.node, &*one.instance, &**one.labels.get(VOLUMES_LABEL)?)));
+    let serving = endpoints
+        .iter()
+        .filter(|endpoint| endpoint.state != starling_admin::EndpointState::Draining && !endpoint.is_held());
+    let with_volumes = serving
+        .filter_map(|endpoint| Some((&*endpoint.node, &*endpoint.instance, &**endpoint.labels.get(VOLUMES_LABEL)?)));
     if let Some(warning) = separate_data(with_volumes) {
         output::report(&Finding::warning(warning));
         eprintln!("{}", output::hint_line(0, SEPARATE_DATA_HINT));
@@ -136,7 +139,9 @@ pub(super) async fn look_up<T>(
     service: &ServiceName,
     request: impl AsyncFn(&ServiceName) -> Result<T, ClientError>,
 ) -> Result<T, ClientError> {
-    let plain = service.name().parse::<ServiceName>().ok().filter(|_| service.namespace() == default::DNS_SUFFIX);
+    let has_dns_suffix = service.namespace() == default::DNS_SUFFIX;
+    let plain = if has_dns_suffix { service.name().parse::<ServiceName>().ok() } else { None };
+
     match (request(service).await, plain) {
         (Err(ClientError::NotFound(response)), Some(plain)) => match request(&plain).await {
             Err(ClientError::NotFound(_)) => Err(ClientError::NotFound(response)),

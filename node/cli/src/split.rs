@@ -54,9 +54,9 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         return Box::pin(canary::run(global, guard, target, commit)).await;
     }
 
-    for (at, one) in weights.iter().enumerate() {
-        if weights[..at].iter().any(|other| other.name == one.name) {
-            return Err(Failure::new(Exit::Usage, format!("{} is named twice", one.name), ""));
+    for (at, assignment) in weights.iter().enumerate() {
+        if weights[..at].iter().any(|other| other.name == assignment.name) {
+            return Err(Failure::new(Exit::Usage, format!("{} is named twice", assignment.name), ""));
         }
     }
 

@@ -33,7 +33,12 @@ fn status_rows(report: &StatusReport, wide: bool) -> Vec<(&'static str, String)>
         ("offered", list(&report.services.offered)),
         ("shards", report.shards.to_string()),
     ];
-    rows.extend(report.ways.iter().map(|one| ("listener", format!("{} {}: {}", one.name, one.address, one.state))));
+    rows.extend(
+        report
+            .ways
+            .iter()
+            .map(|listener| ("listener", format!("{} {}: {}", listener.name, listener.address, listener.state))),
+    );
     rows.push(("connections", counts(&report.hop.connections, wide)));
     if !report.hop.by_tcp.is_empty() {
         rows.push(("by TCP only", list(&report.hop.by_tcp)));

@@ -101,7 +101,8 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
         // Only the token goes to stdout, so that it can be piped.
         Format::Table | Format::Wide | Format::Name => Ok(write_stdout(&format!("{}\n", *text))?),
         Format::Json | Format::Yaml => {
-            let (id, expires) = (token.grant().id(), jiff::Timestamp::from_second(expires.cast_signed()).ok());
+            let id = token.grant().id();
+            let expires = jiff::Timestamp::from_second(expires.cast_signed()).ok();
             print_result(global.output, "", &json!({ "token": *text, "id": id, "expires": expires }), &[])
         }
     }
@@ -143,12 +144,12 @@ async fn revoke(global: &Global, token: &str, signer: &SignerArguments, out: &Ou
 
 const LISTING: Listing<TokenReport> = Listing {
     columns: &[
-        column("TOKEN", |one| one.token.to_string()),
-        column("NODE", |one| one.node.clone()),
-        wide_column("ID", |one| one.id.to_string()),
-        column("EXPIRES", |one| time_and_remaining(one.expires)),
-        wide_column("SIGNER", |one| one.signer.clone()),
+        column("TOKEN", |report| report.token.to_string()),
+        column("NODE", |report| report.node.clone()),
+        wide_column("ID", |report| report.id.to_string()),
+        column("EXPIRES", |report| time_and_remaining(report.expires)),
+        wide_column("SIGNER", |report| report.signer.clone()),
     ],
-    name: |one| one.token.to_string(),
+    name: |report| report.token.to_string(),
     empty: "no token was used",
 };

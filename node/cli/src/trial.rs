@@ -90,6 +90,7 @@ impl TrialArguments {
             let days = MAX_TRIAL.as_secs() / 86_400;
             return Err(Failure::new(Exit::Usage, format!("a trial takes at most {days} days"), ""));
         }
+
         if !self.hosts.is_empty() {
             let hosts: Vec<String> = if known.documents.is_some() {
                 let seen = SeenCertificates::of_mesh(global, &signing.signer, known, &signing.store).await?;
@@ -102,6 +103,7 @@ impl TrialArguments {
                 return Err(Failure::new(Exit::NotFound, message, "`starling members` lists all"));
             }
         }
+
         match (self.if_revision, names) {
             (None, _) => Ok(()),
             (Some(revision), [name]) => check_revision(global, signing, name, revision).await,
@@ -131,12 +133,13 @@ impl TrialArguments {
             Published::InEffect => hosts_without_trial(global, &signing.signer, &trials).await?,
             Published::File(_) => Vec::new(),
         };
-        let names: Vec<String> = trials.iter().map(|one| one.tried.to_string()).collect();
+
+        let names: Vec<String> = trials.iter().map(|on_trial| on_trial.tried.to_string()).collect();
         let until = timestamp(first.trial.until);
         let hosts = if self.hosts.is_empty() { "all".to_owned() } else { self.hosts.join(", ") };
         let mut rows: Vec<_> = names.iter().map(|name| ("trying", name.clone())).collect();
         rows.extend([("until", time_and_remaining(until)), ("hosts", hosts)]);
-        rows.extend(trials.iter().map(|one| ("next", format!("`{}` keeps it", confirm_command(&one.tried)))));
+        rows.extend(trials.iter().map(|on_trial| ("next", format!("`{}` keeps it", confirm_command(&on_trial.tried)))));
         let value = json!({ "trying": names, "until": until, "hosts": self.hosts, "missing": missing });
         published.report(global, &names.join("\n"), "trying", value, rows)?;
         if self.wait { wait(global, &trials).await } else { Ok(()) }
@@ -179,10 +182,14 @@ pub(super) fn check_unmasked(present: &Store, documents: &[Document]) -> Result<
 
     let has = |name: &DocumentName| documents.iter().any(|document| document.name() == name);
     // Every file has the Mesh document.
-    let masks = |one: &TrialDocument| one.tried.kind != MESH_KIND && has(&one.tried) && !has(one.document.name());
-    let Some(one) = after.trials().find(|one| masks(one) && is_running(&after, one)) else { return Ok(()) };
+    let masks = |on_trial: &TrialDocument| {
+        on_trial.tried.kind != MESH_KIND && has(&on_trial.tried) && !has(on_trial.document.name())
+    };
+    let Some(on_trial) = after.trials().find(|on_trial| masks(on_trial) && is_running(&after, on_trial)) else {
+        return Ok(());
+    };
 
-    let message = describe_trial(&one.tried, timestamp(one.trial.until), &one.trial.hosts);
+    let message = describe_trial(&on_trial.tried, timestamp(on_trial.trial.until), &on_trial.trial.hosts);
     Err(Failure::new(Exit::Denied, message, "`starling undo` ends the trial; --force publishes the file and leaves it"))
 }
 
@@ -194,13 +201,17 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
         Err(failure) if *force && failure.exit() == Exit::Unreachable => Vec::new(),
         hosts => hosts?,
     };
-    let chosen = arguments.choose(&signing, |one| signing.author().is_running(one) && !is_over_here(&hosts, one))?;
+    let chosen = arguments
+        .choose(&signing, |on_trial| signing.author().is_running(on_trial) && !is_over_here(&hosts, on_trial))?;
+
     let mut requests = BTreeMap::new();
-    for one in &chosen {
-        let met =
-            hosts.iter().filter_map(|host| Some((host.name.clone(), host.trial(one).filter(|one| one.here)?.requests)));
-        requests.insert(one.tried.to_string(), met.collect::<BTreeMap<String, u64>>());
+    for on_trial in &chosen {
+        let met = hosts
+            .iter()
+            .filter_map(|host| Some((host.name.clone(), host.trial(on_trial).filter(|report| report.here)?.requests)));
+        requests.insert(on_trial.tried.to_string(), met.collect::<BTreeMap<String, u64>>());
     }
+
     if !force {
         check_majority(&hosts, |host| host.trials != Err(QueryError::NoResponse), "respond")?;
         if let Some((name, met)) = requests.iter().find(|(_, met)| met.values().all(|count| *count == 0)) {
@@ -211,10 +222,10 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
         }
     }
 
-    let tried: Vec<_> = chosen.iter().map(|one| one.tried.clone()).collect();
+    let tried: Vec<_> = chosen.iter().map(|on_trial| on_trial.tried.clone()).collect();
     let mut signed = Vec::new();
-    for one in chosen {
-        signed.extend(signing.author().confirm(one)?);
+    for on_trial in chosen {
+        signed.extend(signing.author().confirm(on_trial)?);
     }
 
     let route_change = signing.route_change(global, &tried, &signed).await?;
@@ -238,9 +249,11 @@ pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), F
     let Arguments { signer, out, force, .. } = arguments;
     let signing = signer.open(global).await?;
     let names = arguments.named(&signing.present);
-    let is_confirmed = |one: &TrialDocument| one.trial.result == Some(TrialResult::Confirmed);
-    let is_revertible =
-        |one: &TrialDocument| signing.author().is_running(one) || (is_confirmed(one) && !names.is_empty());
+
+    let is_confirmed = |on_trial: &TrialDocument| on_trial.trial.result == Some(TrialResult::Confirmed);
+    let is_revertible = |on_trial: &TrialDocument| {
+        signing.author().is_running(on_trial) || (is_confirmed(on_trial) && !names.is_empty())
+    };
     let chosen = match arguments.choose(&signing, is_revertible) {
         Err(failure) if names.is_empty() && failure.exit() == Exit::NotFound => {
             vec![arguments.last_split(&signing).ok_or(failure)?]
@@ -248,16 +261,16 @@ pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), F
         chosen => chosen?,
     };
 
-    let documents: Vec<_> = chosen.iter().map(|one| one.tried.clone()).collect();
+    let documents: Vec<_> = chosen.iter().map(|on_trial| on_trial.tried.clone()).collect();
     let tried = joined(&documents);
     // A running trial would end anyway.
     let is_forced = *force || !chosen.iter().any(is_confirmed);
     let mut signed = Vec::new();
-    for one in chosen {
-        if is_confirmed(&one) && !force {
-            check_unmanaged(&signing.present, &one.tried)?;
+    for on_trial in chosen {
+        if is_confirmed(&on_trial) && !force {
+            check_unmanaged(&signing.present, &on_trial.tried)?;
         }
-        signed.extend(signing.author().undo(one, *force)?);
+        signed.extend(signing.author().undo(on_trial, *force)?);
     }
 
     let route_change = signing.route_change(global, &documents, &signed).await?;
@@ -280,16 +293,17 @@ impl Arguments {
             return self.names.iter().map(|name| document_name(word, name)).collect();
         }
 
-        let changed =
-            |route: &DocumentName| store.trial_of(route).map(|one| (is_running(store, &one), one.document.signed_at()));
+        let changed = |route: &DocumentName| {
+            store.trial_of(route).map(|on_trial| (is_running(store, &on_trial), on_trial.document.signed_at()))
+        };
         routes_of(store, word).into_iter().max_by_key(changed).into_iter().collect()
     }
 
     /// The record of a split, if that was the last change that this key has signed.
     fn last_split(&self, signing: &Signing) -> Option<TrialDocument> {
         let key = signing.signer.public_key();
-        let began = |one: &TrialDocument| one.trial.until.saturating_sub(one.trial.seconds * 1_000);
-        let last = signing.present.trials().filter(|one| one.document.signer() == key).max_by_key(began)?;
+        let began = |on_trial: &TrialDocument| on_trial.trial.until.saturating_sub(on_trial.trial.seconds * 1_000);
+        let last = signing.present.trials().filter(|on_trial| on_trial.document.signer() == key).max_by_key(began)?;
 
         let is_later = |other: &Document| other.signer() == key && other.signed_at() > last.document.signed_at();
         let is_split = last.trial.is_record() && last.trial.result == Some(TrialResult::Confirmed);
@@ -307,8 +321,9 @@ impl Arguments {
         let names = self.named(&signing.present);
         if !names.is_empty() {
             let find = |name: &DocumentName| {
-                let trial = signing.present.trial_of(name);
-                let (exit, what) = match trial.as_ref().map(|one| (one.trial.result, one.trial.is_record())) {
+                let on_trial = signing.present.trial_of(name);
+                let state = on_trial.as_ref().map(|TrialDocument { trial, .. }| (trial.result, trial.is_record()));
+                let (exit, what) = match state {
                     None => (Exit::NotFound, "is not on trial"),
                     Some((Some(TrialResult::TakenBack), true)) => (
                         Exit::Denied,
@@ -322,13 +337,15 @@ impl Arguments {
                     }
                 };
                 let hint = "`starling get Trial` lists the last trials, `starling history` the versions";
-                trial.filter(&is_selected).ok_or_else(|| Failure::new(exit, format!("{name} {what}"), hint))
+                on_trial.filter(&is_selected).ok_or_else(|| Failure::new(exit, format!("{name} {what}"), hint))
             };
             return names.iter().map(find).collect();
         }
-        let of_kind = |one: &TrialDocument| kind.is_empty() || one.tried.kind.eq_ignore_ascii_case(kind);
-        let all: Vec<TrialDocument> = signing.present.trials().filter(|one| of_kind(one) && is_selected(one)).collect();
-        let began = |one: &TrialDocument| (one.document.signer(), one.trial.until);
+
+        let of_kind = |on_trial: &TrialDocument| kind.is_empty() || on_trial.tried.kind.eq_ignore_ascii_case(kind);
+        let all: Vec<TrialDocument> =
+            signing.present.trials().filter(|on_trial| of_kind(on_trial) && is_selected(on_trial)).collect();
+        let began = |on_trial: &TrialDocument| (on_trial.document.signer(), on_trial.trial.until);
         match all.first() {
             None if kind.is_empty() => Err(Failure::new(
                 Exit::NotFound,
@@ -340,8 +357,9 @@ impl Arguments {
                 Err(Failure::new(Exit::NotFound, message, "name the document: KIND NAME"))
             }
             // Trials of several commands must be named explicitly.
-            Some(first) if all.iter().any(|one| began(one) != began(first)) => {
-                let message = format!("several changes are on trial: {}", joined(all.iter().map(|one| &one.tried)));
+            Some(first) if all.iter().any(|on_trial| began(on_trial) != began(first)) => {
+                let message =
+                    format!("several changes are on trial: {}", joined(all.iter().map(|on_trial| &on_trial.tried)));
                 Err(Failure::new(Exit::Usage, message, "name the document: KIND NAME"))
             }
             Some(_) => Ok(all),
@@ -351,21 +369,19 @@ impl Arguments {
 
 /// The name to show for a version. The end of a trial is shown under the tried document.
 pub(super) fn shown_name(signed: &Document) -> DocumentName {
-    let ended = TrialDocument::read(signed).filter(|one| one.trial.result.is_some());
-    ended.map_or_else(|| signed.name().clone(), |one| one.tried)
+    let ended = TrialDocument::read(signed).filter(|on_trial| on_trial.trial.result.is_some());
+    ended.map_or_else(|| signed.name().clone(), |on_trial| on_trial.tried)
 }
 
 /// Refuses a trial that was signed elsewhere and has expired.
 pub(super) fn check_time(signed: &[Document]) -> Result<(), Failure> {
-    let trials = signed.iter().filter_map(TrialDocument::read);
-    match trials.filter(|one| one.trial.result.is_none()).find(|one| one.trial.until <= clock::now_millis()) {
-        Some(one) => {
-            let message =
-                format!("{}: the time of the trial is over since {:.0}", one.tried, timestamp(one.trial.until));
-            Err(Failure::new(Exit::Denied, message, "sign it again, for a longer time"))
-        }
-        None => Ok(()),
-    }
+    let is_expired = |trial: &Trial| trial.result.is_none() && trial.until <= clock::now_millis();
+    let mut trials = signed.iter().filter_map(TrialDocument::read);
+    let Some(expired) = trials.find(|on_trial| is_expired(&on_trial.trial)) else { return Ok(()) };
+
+    let until = timestamp(expired.trial.until);
+    let message = format!("{}: the time of the trial is over since {until:.0}", expired.tried);
+    Err(Failure::new(Exit::Denied, message, "sign it again, for a longer time"))
 }
 
 /// Command that confirms a trial.
@@ -388,10 +404,11 @@ fn describe_trial(name: &DocumentName, until: Timestamp, hosts: &[String]) -> St
 
 /// Prints to stderr which documents are on trial, because the command's output shows their previous version.
 pub(super) fn print_trials(trials: &[TrialReport], is_shown: impl Fn(&DocumentName) -> bool) {
-    for one in trials.iter().filter(|one| one.running) {
-        let name = DocumentName { kind: one.kind.clone(), namespace: one.namespace.clone(), name: one.name.clone() };
+    for report in trials.iter().filter(|report| report.running) {
+        let name =
+            DocumentName { kind: report.kind.clone(), namespace: report.namespace.clone(), name: report.name.clone() };
         if is_shown(&name) {
-            eprintln!("{}; `{}` keeps it", describe_trial(&name, one.until, &one.hosts), confirm_command(&name));
+            eprintln!("{}; `{}` keeps it", describe_trial(&name, report.until, &report.hosts), confirm_command(&name));
         }
     }
 }
@@ -412,13 +429,13 @@ enum QueryError {
 }
 
 impl HostTrials {
-    fn trial(&self, one: &TrialDocument) -> Option<&TrialReport> {
-        self.trials.as_ref().ok()?.iter().find(|report| report.id == one.id.to_string())
+    fn trial(&self, on_trial: &TrialDocument) -> Option<&TrialReport> {
+        self.trials.as_ref().ok()?.iter().find(|report| report.id == on_trial.id.to_string())
     }
 }
 
-fn is_over_here(hosts: &[HostTrials], one: &TrialDocument) -> bool {
-    hosts.iter().filter(|host| host.is_this).filter_map(|host| host.trial(one)).any(|report| !report.running)
+fn is_over_here(hosts: &[HostTrials], on_trial: &TrialDocument) -> bool {
+    hosts.iter().filter(|host| host.is_this).filter_map(|host| host.trial(on_trial)).any(|report| !report.running)
 }
 
 async fn members(global: &Global) -> Result<Vec<MemberReport>, Failure> {
@@ -480,20 +497,25 @@ async fn hosts_without_trial(
 ) -> Result<Vec<String>, Failure> {
     let end = Instant::now() + MAX_START_TIME;
     loop {
-        let (mut missing, mut uses, mut is_starting) = (BTreeMap::<_, Vec<String>>::new(), false, false);
+        let mut missing = BTreeMap::<_, Vec<String>>::new();
+        let mut is_in_use = false;
+        let mut is_starting = false;
         for host in hosts(global, signer).await? {
-            let expected = || trials.iter().filter(|one| one.is_for(&host.name));
+            let expected = || trials.iter().filter(|on_trial| on_trial.is_for(&host.name));
+            if expected().next().is_none() {
+                continue;
+            }
+
             let reason = match &host.trials {
-                _ if expected().next().is_none() => continue,
                 Err(QueryError::NoResponse) => "no response; the trial begins there if they are back in time",
                 Err(QueryError::Unsupported) => {
                     "their version does not support trials, and keeps the previous document"
                 }
-                Ok(_) if expected().all(|one| host.trial(one).is_some_and(|report| report.running)) => {
-                    uses = true;
+                Ok(_) if expected().all(|on_trial| host.trial(on_trial).is_some_and(|report| report.running)) => {
+                    is_in_use = true;
                     continue;
                 }
-                Ok(_) if expected().all(|one| host.trial(one).is_some()) => {
+                Ok(_) if expected().all(|on_trial| host.trial(on_trial).is_some()) => {
                     "the trial is over there: a clock is wrong, or node.data_dir cannot be written"
                 }
                 Ok(_) => {
@@ -511,33 +533,39 @@ async fn hosts_without_trial(
             output::report(&Finding::warning(format!("not on trial on {}", node_list(hosts))).with_hint(*reason));
         }
         let missing = missing.into_values().flatten().collect();
-        let failure = || Failure::new(Exit::Failed, "the change is on trial nowhere", "");
-        return if uses { Ok(missing) } else { Err(failure()) };
+        if !is_in_use {
+            return Err(Failure::new(Exit::Failed, "the change is on trial nowhere", ""));
+        }
+        return Ok(missing);
     }
 }
 
 /// Waits until trials are over. Fails if one was not confirmed.
 async fn wait(global: &Global, trials: &[TrialDocument]) -> Result<(), Failure> {
     let client = global.client();
-    let is_it = |one: &TrialDocument, report: &TrialReport| {
-        (&one.tried.kind, &one.tried.namespace, &one.tried.name) == (&report.kind, &report.namespace, &report.name)
-            && one.trial.content == report.spec
+    let is_same_trial = |on_trial: &TrialDocument, report: &TrialReport| {
+        (&on_trial.tried.kind, &on_trial.tried.namespace, &on_trial.tried.name)
+            == (&report.kind, &report.namespace, &report.name)
+            && on_trial.trial.content == report.spec
     };
-    let runs =
-        |all: &[TrialReport]| all.iter().any(|report| report.running && trials.iter().any(|one| is_it(one, report)));
+    let runs = |all: &[TrialReport]| {
+        all.iter().any(|report| report.running && trials.iter().any(|on_trial| is_same_trial(on_trial, report)))
+    };
     loop {
         match client.documents_spread().await {
             Ok(report) if runs(&report.trials) => {}
             Ok(_) => break,
             // The agent may restart.
-            Err(error) if error.is_unreachable() && trials.iter().any(|one| clock::now_millis() < one.trial.until) => {}
+            Err(error)
+                if error.is_unreachable()
+                    && trials.iter().any(|on_trial| clock::now_millis() < on_trial.trial.until) => {}
             Err(error) => return Err(error.into()),
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let store = store_of(&client.signed_documents().await?)?;
-    let returned = trials.iter().filter(|one| store.ordinary(&one.tried).value() != one.trial.content);
-    let returned = joined(returned.map(|one| &one.tried));
+    let returned = trials.iter().filter(|on_trial| store.ordinary(&on_trial.tried).value() != on_trial.trial.content);
+    let returned = joined(returned.map(|on_trial| &on_trial.tried));
     if returned.is_empty() {
         return Ok(());
     }

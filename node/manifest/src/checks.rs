@@ -14,9 +14,11 @@ use crate::manifest::Manifest;
 /// A test covers services of its own namespace only. So tests of one namespace cannot block changes in another.
 pub fn test_all(before: &Authorizer, after: &Authorizer, manifests: &[Manifest]) -> Result<usize, Refusal> {
     let new: Vec<&AuthorizationPolicy> = manifests.iter().filter_map(Manifest::policy).collect();
-    let (mut count, mut failures, mut broken) = (0, Vec::new(), BTreeSet::new());
+    let mut count = 0;
+    let mut failures = Vec::new();
+    let mut broken = BTreeSet::new();
     for policy in after.policies().iter() {
-        let is_new = new.iter().any(|one| (&one.namespace, &one.name) == (&policy.namespace, &policy.name));
+        let is_new = new.iter().any(|other| (&other.namespace, &other.name) == (&policy.namespace, &policy.name));
         let (tests, failed) = run_tests(after, policy);
         count += tests;
         if is_new {
@@ -25,7 +27,9 @@ pub fn test_all(before: &Authorizer, after: &Authorizer, manifests: &[Manifest])
             let before: BTreeSet<usize> = run_tests(before, policy).1.iter().map(|failure| failure.test).collect();
             let failed = failed.iter().filter(|failure| !before.contains(&failure.test));
             let failed: Vec<String> = failed.map(ToString::to_string).collect();
-            broken.extend((!failed.is_empty()).then(|| format!("{}/{}", policy.namespace, policy.name)));
+            if !failed.is_empty() {
+                broken.insert(format!("{}/{}", policy.namespace, policy.name));
+            }
             failures.extend(failed);
         }
     }

@@ -21,8 +21,10 @@ pub fn read_yaml(file: &Path) -> Result<Vec<Node>, Refusal> {
 /// Reads a file with exactly one document.
 pub fn read_one(file: &Path) -> Result<Node, Refusal> {
     let mut all = read_yaml(file).map_err(|refusal| Refusal { kind: RefusalKind::Invalid, ..refusal })?;
-    let problem = || vec![Finding::error_at("", "the file has one document, and no list", "")];
-    all.get(1).map_or(Ok(()), |second| Err(refuse_file(file, second, RefusalKind::Invalid, problem())))?;
+    if let Some(second) = all.get(1) {
+        let error = Finding::error("the file has one document, and no list");
+        return Err(refuse_file(file, second, RefusalKind::Invalid, vec![error]));
+    }
     Ok(all.swap_remove(0))
 }
 

@@ -26,7 +26,7 @@ impl KnownNames {
         let mut found: Vec<_> =
             services.chain(policy.callers()).filter_map(|(key, name)| self.name(key, &name)).collect();
         let selected =
-            self.offered.iter().filter(|(service, _)| policy.services().any(|(_, one)| one.matches(service)));
+            self.offered.iter().filter(|(service, _)| policy.services().any(|(_, pattern)| pattern.matches(service)));
         let selected: Vec<_> = selected.collect();
         let ports =
             policy.ports().into_iter().filter(|(_, port)| selected.iter().all(|(_, known)| !known.contains(port)));
@@ -62,13 +62,14 @@ impl KnownNames {
         let is_certified = self.named.iter().any(|pattern| pattern.overlaps(name));
         let wanted = name.service();
         let meant = wanted.as_ref().and_then(|wanted| {
-            let neighbors = single.iter().filter(|one| one.namespace() == wanted.namespace()).map(ServiceName::name);
+            let neighbors =
+                single.iter().filter(|known| known.namespace() == wanted.namespace()).map(ServiceName::name);
             let similar =
                 nearest(wanted.name(), neighbors).and_then(|name| ServiceName::try_new(wanted.namespace(), name).ok());
 
             // Service accounts have the same names in many namespaces, and those that offer nothing are not listed.
             let may_lack_namespace = wanted.is_in_default_namespace() || !is_certified;
-            similar.or_else(|| single.iter().find(|one| may_lack_namespace && one.name() == wanted.name()).cloned())
+            similar.or_else(|| single.iter().find(|known| may_lack_namespace && known.name() == wanted.name()).cloned())
         });
         if meant.is_none() && is_certified {
             return None;
@@ -104,7 +105,8 @@ mod tests {
             links: Vec::new(),
         };
         let hint = |known: &KnownNames, name: &str| Some(known.name(String::new(), &name.parse().unwrap())?.hint);
-        let (exact, glob) = (known(&["shop/cart", "shop/front"]), known(&["shop/*"]));
+        let exact = known(&["shop/cart", "shop/front"]);
+        let glob = known(&["shop/*"]);
         for (name, of_exact, of_glob) in [
             ("cart.shop", None, None),
             ("front.shop", None, None),

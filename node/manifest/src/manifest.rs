@@ -75,7 +75,7 @@ pub struct Metadata {
 }
 
 impl Manifest {
-    /// Its name in the mesh. A missing namespace is `default` for the kinds that have one.
+    /// The document's name in the mesh. A missing namespace is `default` for the kinds that have one.
     pub fn document_name(&self) -> DocumentName {
         let Metadata { name, namespace } = self.metadata.clone();
         let is_of_links = self.kind == FAULT_KIND && self.spec.get("between").is_some();
@@ -239,8 +239,10 @@ pub(crate) fn read<'f>(file: &'f Path, places: &mut BTreeMap<DocumentName, &'f P
                 "remove one, or rename it",
             ));
         }
-        let document =
-            manifest.as_ref().filter(|_| is_route).map(|one| format!("{}: ", one.document_name())).unwrap_or_default();
+        let document = match &manifest {
+            Some(manifest) if is_route => format!("{}: ", manifest.document_name()),
+            _ => String::new(),
+        };
         errors.extend(problems.into_iter().map(|Finding { place, message, hint, .. }| FileError {
             line: node.line_of(&place),
             key: format!("{document}{place}"),
@@ -292,7 +294,8 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Finding>) -> Optio
         return None;
     };
     let text = |key: &str| value[key].as_str().unwrap_or_default();
-    let (api_version, kind) = (text("apiVersion"), text("kind"));
+    let api_version = text("apiVersion");
+    let kind = text("kind");
     let is_route = is_route(value);
     let is_own_version = [API_VERSION, RESOURCE_API_VERSION].contains(&api_version);
     if !is_own_version && !is_route && !api_version.starts_with(GATEWAY_API_GROUP) {
@@ -332,13 +335,15 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Finding>) -> Optio
         FAULT_KIND => {
             let body = FaultBody { api_version: API_VERSION.to_owned(), until: None, spec: manifest.spec.clone() };
             Fault::read(&name, &body)
-                .map_or_else(|problems| (Content::Other, problems), |one| (Content::Fault(Arc::new(one)), vec![]))
+                .map_or_else(|problems| (Content::Other, problems), |fault| (Content::Fault(Arc::new(fault)), vec![]))
         }
         QUOTA_KIND => {
             let body =
                 QuotaBody { api_version: API_VERSION.to_owned(), secret: rand::random(), spec: manifest.spec.clone() };
-            Quota::read(&name, &body)
-                .map_or_else(|problems| (Content::Other, problems), |one| (Content::Quota(one, body.secret), vec![]))
+            Quota::read(&name, &body).map_or_else(
+                |problems| (Content::Other, problems),
+                |quota| (Content::Quota(quota, body.secret), vec![]),
+            )
         }
         LINK_KIND => MeshLink::read(&name, &manifest.spec)
             .map_or_else(|problem| (Content::Other, vec![problem]), |link| (Content::Link(link), vec![])),
@@ -367,16 +372,18 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Finding>) -> Optio
 fn read_route_metadata(metadata: &Value, errors: &mut Vec<Finding>) -> (BTreeMap<String, String>, Option<Timestamp>) {
     let mut annotations = BTreeMap::new();
     for (key, value) in metadata["annotations"].as_object().into_iter().flatten() {
-        match value {
-            _ if !key.starts_with(ANNOTATION_PREFIX) || key == REPLACE_REVISION => {}
-            Value::String(text) => drop(annotations.insert(key.clone(), text.clone())),
-            _ => {
-                errors.push(Finding::error_at(
-                    format!("metadata.annotations.{key}"),
-                    "this is no text",
-                    "put it in quotes",
-                ));
-            }
+        if !key.starts_with(ANNOTATION_PREFIX) || key == REPLACE_REVISION {
+            continue;
+        }
+
+        if let Value::String(text) = value {
+            annotations.insert(key.clone(), text.clone());
+        } else {
+            errors.push(Finding::error_at(
+                format!("metadata.annotations.{key}"),
+                "this is no text",
+                "put it in quotes",
+            ));
         }
     }
     let written = Some(&metadata["creationTimestamp"]).filter(|time| !time.is_null());

@@ -26,8 +26,8 @@ pub(crate) fn normalize(kind: &str, spec: &Value) -> Value {
             for rule in spec.get_mut("rules").and_then(Value::as_array_mut).into_iter().flatten() {
                 rewrite_durations(rule, &["/timeouts/request", "/timeouts/backendRequest", "/retry/backoff"]);
 
-                for one in rule.get_mut("matches").and_then(Value::as_array_mut).into_iter().flatten() {
-                    if let Some(headers) = one.get_mut("headers").and_then(Value::as_array_mut) {
+                for matcher in rule.get_mut("matches").and_then(Value::as_array_mut).into_iter().flatten() {
+                    if let Some(headers) = matcher.get_mut("headers").and_then(Value::as_array_mut) {
                         drop_equivalent_headers(headers);
                     }
                 }
@@ -67,8 +67,8 @@ pub(crate) fn without_nulls(value: &Value) -> Value {
     match value {
         Value::Object(fields) => fields
             .iter()
-            .filter(|(_, one)| !one.is_null())
-            .map(|(key, one)| (key.clone(), without_nulls(one)))
+            .filter(|(_, field)| !field.is_null())
+            .map(|(key, field)| (key.clone(), without_nulls(field)))
             .collect(),
         Value::Array(entries) => entries.iter().map(without_nulls).collect(),
         _ => value.clone(),

@@ -196,7 +196,8 @@ impl<'de> Visitor<'de> for ContentVisitor {
 
 /// Cause and hint for a character that is invisible or looks like an ASCII one.
 pub(crate) fn look_alike(text: &str) -> Option<(String, String)> {
-    let (character, (name, instead)) = text.chars().find_map(|one| Some((one, suggest::look_alike(one)?)))?;
+    let (character, (name, instead)) =
+        text.chars().find_map(|character| Some((character, suggest::look_alike(character)?)))?;
     Some((format!("{name} (U+{:04X})", u32::from(character)), format!("write {instead} in its place")))
 }
 

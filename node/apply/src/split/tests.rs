@@ -47,7 +47,8 @@ fn rule_that_splits_is_changed_rather_than_the_default_rule() {
 
 #[test]
 fn other_backends_share_what_percentages_leave() {
-    let after = |weights| weights_after(&[rule("orders-v1=3 orders-v2=1")], None, weights).map_err(|one| one.message);
+    let after =
+        |weights| weights_after(&[rule("orders-v1=3 orders-v2=1")], None, weights).map_err(|refusal| refusal.message);
 
     assert_eq!(after("v2=100%").unwrap(), ["orders-v1=0, orders-v2=100"]);
     assert_eq!(after("1.5.0=20%").unwrap(), ["orders-v1=60, orders-v2=20, orders-1-5-0=20"]);

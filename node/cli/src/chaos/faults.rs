@@ -60,7 +60,7 @@ pub(super) async fn delete(
         report = target.poll(EFFECT_TIMEOUT, |report| is_complete(report) && has_ended(report)).await?;
     }
 
-    let ends: Vec<_> = faults.iter().map(|one| end_of(one)).collect();
+    let ends: Vec<_> = faults.iter().map(|fault| end_of(fault)).collect();
     let mut silent = running(&report);
     if !faults.is_empty() {
         silent.extend(missing(&report));
@@ -196,18 +196,20 @@ struct FaultRow {
 
 const FAULTS: Listing<FaultRow> = Listing {
     columns: &[
-        column("NAME", |one| one.name.clone()),
-        column("EFFECT", |one| one.effect.clone()),
-        column("SERVICES", |one| joined(&one.services)),
-        column("NODES", |one| one.state.running_on.len().to_string()),
-        column("HITS", |one| one.state.hits.to_string()),
-        wide_column("OF PROGRAMS", |one| one.state.program_hits.to_string()),
-        column("UNTIL", |one| match one.until {
-            _ if one.state.running_on.is_empty() => "ended".to_owned(),
-            until => until.map_or_else(|| "it is stopped".to_owned(), time_and_remaining),
+        column("NAME", |fault| fault.name.clone()),
+        column("EFFECT", |fault| fault.effect.clone()),
+        column("SERVICES", |fault| joined(&fault.services)),
+        column("NODES", |fault| fault.state.running_on.len().to_string()),
+        column("HITS", |fault| fault.state.hits.to_string()),
+        wide_column("OF PROGRAMS", |fault| fault.state.program_hits.to_string()),
+        column("UNTIL", |fault| {
+            if fault.state.running_on.is_empty() {
+                return "ended".to_owned();
+            }
+            fault.until.map_or_else(|| "it is stopped".to_owned(), time_and_remaining)
         }),
     ],
-    name: |one| one.name.clone(),
+    name: |fault| fault.name.clone(),
     empty: "no faults",
 };
 

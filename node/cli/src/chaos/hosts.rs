@@ -79,8 +79,10 @@ const HOSTS: Listing<HostRow> = Listing {
 };
 
 pub(super) async fn up(global: &Global, arguments: &UpArguments) -> Result<(), Failure> {
-    let (path, mut signals) = (&arguments.file, ShutdownSignals::listen_with_hangup()?);
-    let (document, base) = (read_one(path)?, directory_of(path)?);
+    let path = &arguments.file;
+    let mut signals = ShutdownSignals::listen_with_hangup()?;
+    let document = read_one(path)?;
+    let base = directory_of(path)?;
     let file = HostsFile::read(&document.to_value())
         .map_err(|problems| refuse_file(path, &document, RefusalKind::Invalid, problems))?;
     let keeper = unless_signalled(&mut signals, HostsKeeper::create(&file, &base, arguments.lifetime)).await?;
@@ -177,12 +179,14 @@ pub(super) fn exec(ExecArguments { host, command }: &ExecArguments) -> Result<()
         || Failure::new(Exit::NotFound, "this directory has no virtual hosts", "`starling chaos up FILE` starts them");
     let hosts = VirtualHosts::find()?.ok_or_else(none)?;
     let name = host.as_ref().unwrap_or(&hosts.all()[0].name);
-    let known = || format!("known: {}", joined(hosts.all().iter().map(|host| &host.name)));
-    let host =
-        hosts.host(name).ok_or_else(|| Failure::new(Exit::NotFound, format!("there is no host '{name}'"), known()))?;
-    let is_script = matches!(&command[..], [one] if one.to_string_lossy().contains(' ') && !Path::new(one).exists());
-    let shell = ["sh", "-c"].into_iter().filter(|_| is_script).map(OsString::from);
-    replace_process(&hosts, host, shell.chain(command.iter().cloned()))
+    let Some(host) = hosts.host(name) else {
+        let hint = format!("known: {}", joined(hosts.all().iter().map(|host| &host.name)));
+        return Err(Failure::new(Exit::NotFound, format!("there is no host '{name}'"), hint));
+    };
+
+    let is_script = matches!(&command[..], [word] if word.to_string_lossy().contains(' ') && !Path::new(word).exists());
+    let shell: &[&str] = if is_script { &["sh", "-c"] } else { &[] };
+    replace_process(&hosts, host, shell.iter().map(OsString::from).chain(command.iter().cloned()))
 }
 
 /// Runs a command line on a host, in place of this process.

@@ -103,7 +103,8 @@ impl<'t> Injector<'t> {
 
     /// Signs a fault, unless the key may not sign it, or it exceeds a limit.
     pub(super) async fn sign(&self, spec: &Value) -> Result<Injection<SignedFault>, Failure> {
-        let (global, fault) = (self.target.global(), validate(spec)?);
+        let global = self.target.global();
+        let fault = validate(spec)?;
         let time = active_time(&fault);
         if self.is_limited && time > MAX_UNFORCED_DURATION {
             let message = format!("a fault takes at most {}", duration::format_compound(MAX_UNFORCED_DURATION));
@@ -112,7 +113,8 @@ impl<'t> Injector<'t> {
         let signing = self.target.signer.open(&global).await?;
         let table = table_of(&signing.present);
         let manifest = manifest(spec, &table)?;
-        let (name, fault) = (manifest.document_name(), Arc::clone(manifest.fault().expect("it is a fault")));
+        let name = manifest.document_name();
+        let fault = Arc::clone(manifest.fault().expect("it is a fault"));
         merge_checked(&signing.store, &[signing.sign(name.clone(), None)?])?;
         if let Some(excess) = self.excess(&table, &[&fault]).await? {
             let hint = match fault.links.as_ref().and_then(Links::mesh_link) {
@@ -173,7 +175,7 @@ impl<'t> Injector<'t> {
 
         let absent = self.absent();
         let unreached: Vec<_> =
-            report.missing.iter().map(|one| &one.node).filter(|node| !absent.contains(node)).collect();
+            report.missing.iter().map(|missing| &missing.node).filter(|node| !absent.contains(node)).collect();
         if !unreached.is_empty() {
             output::report(&Finding::warning(format!("the fault may not have reached {}", node_list(unreached))));
         }

@@ -80,7 +80,8 @@ pub(crate) async fn sign_and_publish(
     let present = &signing.present;
     let key = signing.signer.public_key();
 
-    let routes: Vec<_> = manifests.iter().filter_map(|one| Some((one, one.route(present, Some(key))?))).collect();
+    let routes: Vec<_> =
+        manifests.iter().filter_map(|manifest| Some((manifest, manifest.route(present, Some(key))?))).collect();
     if !force {
         check_rights(present, &routes)?;
         links::check_renamed(present, &proposal.pruned, manifests)?;

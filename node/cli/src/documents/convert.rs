@@ -122,7 +122,8 @@ metadata: { resourceVersion: \"\" }
     #[test]
     fn converted_output_can_be_applied() {
         let dir = tempfile::tempdir().unwrap();
-        let (input, output) = (dir.path().join("istio.yaml"), dir.path().join("starling.yaml"));
+        let input = dir.path().join("istio.yaml");
+        let output = dir.path().join("starling.yaml");
         std::fs::write(&input, LISTED.replace('\n', "\r\n")).unwrap();
         let manifests: Vec<Value> = read_yaml(&input).unwrap().iter().map(Node::to_value).collect();
         let conversion = convert(&manifests);

@@ -100,10 +100,13 @@ fn change(present: &Store, name: &DocumentName, body: Option<&Value>, source: Op
     let before = present.ordinary(name).value().map(|body| compared_part(name, &body));
     let after = body.map(|body| compared_part(name, body));
     let old_source = present.effective(name).and_then(|found| found.document.source());
-    let new_source = source.filter(|_| before.is_some() && has_source(&name.kind) && source != old_source);
+    let changes_source = before.is_some() && has_source(&name.kind) && source != old_source;
+    let new_source = if changes_source { source } else { None };
+    if before == after && new_source.is_none() {
+        return None;
+    }
 
     let kind = match (&before, &after) {
-        _ if before == after && new_source.is_none() => return None,
         (None, _) => "added",
         (_, None) => "deleted",
         _ => "changed",

@@ -28,77 +28,96 @@ pub(crate) struct GetArguments {
 
 const DOCUMENTS: Listing<DocumentReport> = Listing {
     columns: &[
-        column("KIND", |one| one.kind.clone()),
-        column("NAMESPACE", |one| one.namespace.clone()),
-        column("NAME", |one| one.name.clone()),
-        column("REVISION", |one| one.revision.to_string()),
-        column("SIGNED", |one| ago(one.signed_at)),
-        column("CONFLICTS", |one| one.conflicts.to_string()),
-        wide_column("SIGNER", |one| one.signer.clone()),
-        wide_column("SOURCE", |one| one.source.clone().unwrap_or_default()),
+        column("KIND", |document| document.kind.clone()),
+        column("NAMESPACE", |document| document.namespace.clone()),
+        column("NAME", |document| document.name.clone()),
+        column("REVISION", |document| document.revision.to_string()),
+        column("SIGNED", |document| ago(document.signed_at)),
+        column("CONFLICTS", |document| document.conflicts.to_string()),
+        wide_column("SIGNER", |document| document.signer.clone()),
+        wide_column("SOURCE", |document| document.source.clone().unwrap_or_default()),
     ],
-    name: |one| one.name.clone(),
+    name: |document| document.name.clone(),
     empty: "no such document",
 };
 
 pub(crate) async fn get(global: &Global, arguments: &GetArguments) -> Result<(), Failure> {
     let GetArguments { kind, name, signed } = arguments;
-    let is_kind = |one: &str| kind == "all" || one.eq_ignore_ascii_case(kind_of(kind));
+    let is_kind = |other: &str| kind == "all" || other.eq_ignore_ascii_case(kind_of(kind));
     if *signed {
         let store = store_of(&global.client().signed_documents().await?)?;
-        let chosen = store.documents().filter(|one| one.name().kind == MESH_KIND || is_kind(&one.name().kind));
+        let chosen =
+            store.documents().filter(|document| document.name().kind == MESH_KIND || is_kind(&document.name().kind));
         let certificates =
             seen_certificates::certificate_lines(&seen_certificates::known_certificates(&global.client()).await?);
         return Ok(write_stdout(&(starling_documents::to_text(chosen) + &certificates))?);
     }
+
     let DocumentsReport { documents: mut found, trials, .. } = global.client().documents().await?;
-    let is_named = |one: &DocumentReport, name: &String| {
-        one.name == *name || name.split_once('/') == Some((one.namespace.as_str(), one.name.as_str()))
+    let is_named = |document: &DocumentReport, name: &String| {
+        document.name == *name || name.split_once('/') == Some((document.namespace.as_str(), document.name.as_str()))
     };
-    found.retain(|one| is_kind(&one.kind) && name.as_ref().is_none_or(|name| is_named(one, name)));
+    found.retain(|document| is_kind(&document.kind) && name.as_ref().is_none_or(|name| is_named(document, name)));
+
     // A document may exist only as a trial.
-    let is_shown = |one: &DocumentName| {
-        is_kind(&one.kind)
-            && name.as_ref().is_none_or(|name| one.name == *name || format!("{}/{}", one.namespace, one.name) == *name)
+    let is_shown = |document: &DocumentName| {
+        is_kind(&document.kind)
+            && name.as_ref().is_none_or(|name| {
+                document.name == *name || format!("{}/{}", document.namespace, document.name) == *name
+            })
     };
     print_trials(&trials, is_shown);
-    if let Some(name) = name.as_ref().filter(|_| found.is_empty()) {
+
+    if found.is_empty()
+        && let Some(name) = name.as_ref()
+    {
         return Err(Failure::new(
             Exit::NotFound,
             format!("there is no {kind} '{name}'"),
             "without a name all are listed",
         ));
     }
+
     match (global.output, &found[..]) {
-        (Format::Json | Format::Yaml, [one]) if name.is_some() => {
-            print_document(global.output, &with_status(one, &trials))
+        (Format::Json | Format::Yaml, [document]) if name.is_some() => {
+            print_document(global.output, &with_status(document, &trials))
         }
-        (Format::Json | Format::Yaml, all) => {
-            print_document(global.output, &all.iter().map(|one| with_status(one, &trials)).collect::<Vec<_>>())
-        }
+        (Format::Json | Format::Yaml, all) => print_document(
+            global.output,
+            &all.iter().map(|document| with_status(document, &trials)).collect::<Vec<_>>(),
+        ),
         _ => DOCUMENTS.print(global.output, &found),
     }
 }
 
 /// A document as a manifest. Its trial is in `status`, which `apply` ignores.
-fn with_status(one: &DocumentReport, trials: &[TrialReport]) -> Value {
+fn with_status(document: &DocumentReport, trials: &[TrialReport]) -> Value {
     let mut status = json!({
-        "revision": one.revision, "signer": one.signer, "signedAt": one.signed_at, "conflicts": one.conflicts,
+        "revision": document.revision,
+        "signer": document.signer,
+        "signedAt": document.signed_at,
+        "conflicts": document.conflicts,
     });
-    if let Some(source) = &one.source {
+    if let Some(source) = &document.source {
         status["source"] = json!(source);
     }
 
-    let is_it = |trial: &&TrialReport| {
-        trial.running && (&trial.kind, &trial.namespace, &trial.name) == (&one.kind, &one.namespace, &one.name)
+    let is_its_trial = |trial: &&TrialReport| {
+        trial.running
+            && (&trial.kind, &trial.namespace, &trial.name) == (&document.kind, &document.namespace, &document.name)
     };
-    if let Some(trial) = trials.iter().find(is_it) {
+    if let Some(trial) = trials.iter().find(is_its_trial) {
         status["trial"] = json!({
             "until": trial.until, "hosts": trial.hosts, "signer": trial.signer, "spec": trial.spec,
         });
     }
-    let name = DocumentName { kind: one.kind.clone(), namespace: one.namespace.clone(), name: one.name.clone() };
-    let mut manifest = to_manifest(&name, &one.spec);
+
+    let name = DocumentName {
+        kind: document.kind.clone(),
+        namespace: document.namespace.clone(),
+        name: document.name.clone(),
+    };
+    let mut manifest = to_manifest(&name, &document.spec);
     manifest["status"] = status;
     manifest
 }

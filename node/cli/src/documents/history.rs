@@ -21,13 +21,13 @@ struct Version {
 
 const HISTORY: Listing<Version> = Listing {
     columns: &[
-        column("REVISION", |one| one.revision.to_string()),
-        column("STATE", |one| one.state.to_owned()),
-        column("SIGNED", |one| one.signed_at.to_string()),
-        column("SIGNER", |one| one.signer_name.clone()),
-        wide_column("KEY", |one| one.signer.clone()),
+        column("REVISION", |version| version.revision.to_string()),
+        column("STATE", |version| version.state.to_owned()),
+        column("SIGNED", |version| version.signed_at.to_string()),
+        column("SIGNER", |version| version.signer_name.clone()),
+        wide_column("KEY", |version| version.signer.clone()),
     ],
-    name: |one| one.revision.to_string(),
+    name: |version| version.revision.to_string(),
     empty: "no version",
 };
 
@@ -53,10 +53,12 @@ pub(crate) async fn history(global: &Global, kind: &str, name: Option<&str>) -> 
             signer: document.signer().to_string(),
             signer_name: store.signer_name(document.signer()),
             signed_at: jiff::Timestamp::from_second(document.signed_at()).unwrap_or_default(),
-            state: match document.body() {
-                _ if Some(document.hash()) != in_effect => "replaced",
-                Some(_) => "in effect",
-                None => "deleted",
+            state: if Some(document.hash()) != in_effect {
+                "replaced"
+            } else if document.body().is_some() {
+                "in effect"
+            } else {
+                "deleted"
             },
         })
         .collect();

@@ -25,7 +25,8 @@ pub(crate) fn kind_of(word: &str) -> &str {
 
 /// As [`document_name`], but also finds a fault of links, which has no namespace.
 pub(crate) fn known_name(store: &Store, kind: &str, name: &str) -> DocumentName {
-    let (usual, of_links) = (document_name(kind, name), DocumentName::cluster_wide(FAULT_KIND, name));
+    let usual = document_name(kind, name);
+    let of_links = DocumentName::cluster_wide(FAULT_KIND, name);
     if usual.kind == FAULT_KIND && store.ordinary(&of_links).body.is_some() { of_links } else { usual }
 }
 
@@ -38,8 +39,10 @@ pub(crate) fn document_name(kind: &str, name: &str) -> DocumentName {
 
 /// The routes of a service, including those that only a trial has. Empty if the word is the name of a kind.
 pub(crate) fn routes_of(store: &Store, word: &str) -> BTreeSet<DocumentName> {
-    let is_kind = KINDS.iter().any(|kind| kind.eq_ignore_ascii_case(word));
-    let Some(service) = args::service(word).ok().filter(|_| !is_kind) else { return BTreeSet::new() };
+    if KINDS.iter().any(|kind| kind.eq_ignore_ascii_case(word)) {
+        return BTreeSet::new();
+    }
+    let Ok(service) = args::service(word) else { return BTreeSet::new() };
 
     let tables = [table_of(store), table_of(&store.with_trials(|_| true))];
     let routes = tables.iter().filter_map(|table| table.service(&service)).flat_map(ServiceRoutes::routes);

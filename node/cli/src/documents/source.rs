@@ -28,7 +28,10 @@ fn source(text: &str) -> Result<String, String> {
 impl SourceArguments {
     /// The documents to delete. `key`: the signer, if it is known.
     pub(crate) fn pruned(&self, present: &Store, manifests: &[Manifest], key: Option<PublicKey>) -> Vec<DocumentName> {
-        let Some(source) = self.source.as_deref().filter(|_| self.prune) else { return Vec::new() };
+        if !self.prune {
+            return Vec::new();
+        }
+        let Some(source) = self.source.as_deref() else { return Vec::new() };
 
         // Any editor can name any source, which must not block the pipeline of another namespace.
         let may_sign =

@@ -108,7 +108,9 @@ pub(crate) async fn logs(global: &Global, arguments: LogsArguments) -> Result<()
 
     let page = search.logs(&query, node, Some(&mut cursors)).await?;
     warnings.check(global, &page.found)?;
-    if let Some(service) = query.service.as_ref().filter(|_| page.found.items.is_empty()) {
+    if page.found.items.is_empty()
+        && let Some(service) = &query.service
+    {
         warn_of_unknown(global, service).await?;
     }
 

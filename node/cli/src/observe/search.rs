@@ -33,7 +33,7 @@ impl Warnings {
     pub(super) fn check<T>(&mut self, global: &Global, found: &MeshFound<T>) -> Result<(), Failure> {
         let refuses = |missing: &&Missing| missing.reason.as_str().starts_with("denied");
         let has_read_others = found.nodes.len() > usize::from(global.remote.is_none());
-        if let Some(Missing { node, reason }) = found.missing.iter().find(refuses).filter(|_| !has_read_others) {
+        if !has_read_others && let Some(Missing { node, reason }) = found.missing.iter().find(refuses) {
             let hint = "it needs the key of an auditor or the owner: `starling admin list` shows them";
             return Err(Failure::new(Exit::Denied, sanitize(&format!("{node}: {reason}")), hint));
         }
@@ -50,7 +50,7 @@ impl Warnings {
     }
 
     pub(super) fn print<T>(&mut self, found: &MeshFound<T>) {
-        let new: Vec<_> = found.missing.iter().filter(|one| !self.missing.contains(one)).cloned().collect();
+        let new: Vec<_> = found.missing.iter().filter(|missing| !self.missing.contains(missing)).cloned().collect();
         warn_of_missing(&new);
         self.missing.clone_from(&found.missing);
 

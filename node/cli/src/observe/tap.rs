@@ -38,7 +38,9 @@ pub(crate) struct TapArguments {
 
 pub(crate) async fn tap(global: &Global, arguments: TapArguments) -> Result<(), Failure> {
     let TapArguments { service, from, method, path, status, count } = arguments;
-    let (search, only, started) = (mesh_search(global), global.remote.as_deref(), Instant::now());
+    let search = mesh_search(global);
+    let only = global.remote.as_deref();
+    let started = Instant::now();
     warn_of_unknown(global, &service).await?;
     let query = RequestsQuery {
         service: Some(service),
@@ -51,7 +53,9 @@ pub(crate) async fn tap(global: &Global, arguments: TapArguments) -> Result<(), 
     };
     // A node that responds for the first time begins at the start of this command.
     let query = || RequestsQuery { since: Some(started.elapsed().as_secs()), ..query.clone() };
-    let (mut cursors, mut warnings, mut left) = (Cursors::default(), Warnings::default(), count.unwrap_or(usize::MAX));
+    let mut cursors = Cursors::default();
+    let mut warnings = Warnings::default();
+    let mut left = count.unwrap_or(usize::MAX);
     let first = search.requests(&query(), only, Some(&mut cursors)).await?;
     warnings.check(global, &first)?;
     eprintln!("waiting for requests on {}", counted(first.nodes.len(), "host"));
@@ -81,7 +85,8 @@ fn is_shown(span: &Span, nodes: &BTreeSet<String>) -> bool {
 fn span_line(span: &Span) -> String {
     let (caller, server) = if span.is_inbound() { (&span.peer, &span.node) } else { (&span.node, &span.peer) };
     let at = |service: &str, node: &str| if node.is_empty() { service.to_owned() } else { format!("{service}@{node}") };
-    let (source, destination) = (at(&span.source, caller), at(&span.destination, server));
+    let source = at(&span.source, caller);
+    let destination = at(&span.destination, server);
     let mut line = format!("{:.3} {source} -> {destination} {} ", span.time, span.request());
     _ = write!(line, "{} {} {}", span.verdict, span.result(), millis(Some(span.latency)));
     let attempts = (span.attempts > 1).then(|| format!(" attempts={}", span.attempts));

@@ -56,7 +56,8 @@ pub(crate) async fn top(global: &Global, arguments: &TopArguments) -> Result<(),
     let fetch = || mesh_stats(global, &arguments.services, arguments.since);
     let mut screen =
         Screen { report: fetch().await?, error: None, order: arguments.sort, table: TableState::default() };
-    let (mut signals, mut hangup) = (ShutdownSignals::listen()?, signal(SignalKind::hangup())?);
+    let mut signals = ShutdownSignals::listen()?;
+    let mut hangup = signal(SignalKind::hangup())?;
     let mut terminal = ratatui::try_init()?;
     // A panic restores the terminal, too.
     let _restore = RestoreTerminal;
@@ -144,7 +145,8 @@ impl Screen {
         let columns = fitting(widths.collect(), frame.area().width);
         let is_shown = |title: &&str| columns.iter().any(|(shown, _)| shown == title);
 
-        let (bad, bold) = (Style::new().fg(Color::Red), Style::new().bold());
+        let bad = Style::new().fg(Color::Red);
+        let bold = Style::new().bold();
         let rows = calls.iter().zip(cells).map(|(call, cells)| {
             let cells = CALLS.titles().zip(cells).filter(|(title, _)| is_shown(title)).map(|(_, cell)| cell);
             Row::new(cells).style(if failed(call) >= FAILING_SHARE || call.traffic.all_refused() > 0 {
@@ -157,15 +159,18 @@ impl Screen {
         let titles = Row::new(CALLS.titles().filter(is_shown)).style(bold);
         let table = Table::new(rows, widths).column_spacing(COLUMN_SPACING).header(titles);
 
-        let headline = match (&self.error, &self.report.headline) {
-            (Some(error), _) => Line::styled(sanitize(&format!("these figures are old: {error}")), bad.patch(bold)),
-            (_, Some(headline)) => Line::styled(sanitize(headline), bad.patch(bold)),
-            _ if calls.is_empty() => Line::styled("no calls in this time", bold),
-            _ if calls.iter().any(|call| failed(call) >= FAILING_SHARE) => {
-                Line::styled("no incident now, but not all recent calls were served", bold)
-            }
-            _ => Line::styled("all services respond", bold),
+        let headline = if let Some(error) = &self.error {
+            Line::styled(sanitize(&format!("these figures are old: {error}")), bad.patch(bold))
+        } else if let Some(headline) = &self.report.headline {
+            Line::styled(sanitize(headline), bad.patch(bold))
+        } else if calls.is_empty() {
+            Line::styled("no calls in this time", bold)
+        } else if calls.iter().any(|call| failed(call) >= FAILING_SHARE) {
+            Line::styled("no incident now, but not all recent calls were served", bold)
+        } else {
+            Line::styled("all services respond", bold)
         };
+
         let missing = node_list(self.report.missing.iter().map(|missing| &missing.node));
         let missing = if missing.is_empty() { missing } else { format!("  without {missing}") };
         let order = format!("{:?}", self.order).to_lowercase();

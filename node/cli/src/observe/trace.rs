@@ -87,7 +87,8 @@ pub(crate) async fn find_trace(
     id: &str,
     only: Option<&str>,
 ) -> Result<(MeshFound<Span>, Vec<LogLine>), ClientError> {
-    let (trace, limit) = (Some(id.to_owned()), Some(MAX_TRACE_ITEMS));
+    let trace = Some(id.to_owned());
+    let limit = Some(MAX_TRACE_ITEMS);
     let requests = RequestsQuery { trace: trace.clone(), limit, ..RequestsQuery::default() };
     let logs = LogsQuery { trace, limit, only: Some(LogKind::Program), ..LogsQuery::default() };
     let (spans, lines) = tokio::try_join!(search.requests(&requests, only, None), search.logs(&logs, only, None))?;
@@ -95,7 +96,8 @@ pub(crate) async fn find_trace(
 }
 
 pub(crate) async fn trace(global: &Global, arguments: TraceArguments) -> Result<(), Failure> {
-    let (search, only) = (mesh_search(global), global.remote.as_deref());
+    let search = mesh_search(global);
+    let only = global.remote.as_deref();
     let usage = |cause: String| {
         Failure::new(Exit::Usage, cause, "write `trace ID`, `trace SERVICE --failed` or `trace SERVICE --slow`")
     };
@@ -159,17 +161,21 @@ fn waterfall(trace: &Trace) -> String {
     let place = |seconds: f64| ((seconds / trace.duration * BAR_WIDTH as f64).round() as usize).min(BAR_WIDTH);
     for row in &trace.rows {
         let start = place(row.start).min(BAR_WIDTH - 1);
-        let mark = match row.kind {
-            _ if row.failed => "x",
-            "program" => "=",
-            _ => "-",
+        let mark = if row.failed {
+            "x"
+        } else if row.kind == "program" {
+            "="
+        } else {
+            "-"
         };
         let bar = " ".repeat(start) + &mark.repeat(place(row.start + row.duration).saturating_sub(start).max(1));
-        let (label, latency) = (label(row), millis(Some(row.duration)));
+        let label = label(row);
+        let latency = millis(Some(row.duration));
         _ = writeln!(text, "{label:width$.width$} |{bar:BAR_WIDTH$}| {latency:>9}  {}", sanitize(&row.result));
     }
     for correction in &trace.corrections {
-        let (node, moved) = (sanitize(&correction.node), millis(Some(correction.seconds)));
+        let node = sanitize(&correction.node);
+        let moved = millis(Some(correction.seconds));
         _ = writeln!(text, "the clock of host {node} differs: all its times are moved by {moved}");
     }
     text

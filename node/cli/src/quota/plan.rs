@@ -30,17 +30,17 @@ struct Exceeded {
 
 const EXCEEDED: Listing<Exceeded> = Listing {
     columns: &[
-        column("TO", |one| one.dst.to_string()),
-        column("LIMIT", |one| one.limit.clone()),
-        column("CALLER", |one| one.caller.clone()),
-        column("PEAK", |one| one.peak.to_string()),
-        column("WOULD REFUSE", |one| match one.refused {
+        column("TO", |row| row.dst.to_string()),
+        column("LIMIT", |row| row.limit.clone()),
+        column("CALLER", |row| row.caller.clone()),
+        column("PEAK", |row| row.peak.to_string()),
+        column("WOULD REFUSE", |row| match row.refused {
             0 => "if this rate lasts".to_owned(),
-            refused if one.is_exact => refused.to_string(),
+            refused if row.is_exact => refused.to_string(),
             refused => format!("up to {refused}"),
         }),
     ],
-    name: |one| one.caller.clone(),
+    name: |row| row.caller.clone(),
     empty: "no caller of the last hour would have met a limit",
 };
 
@@ -89,8 +89,12 @@ fn calls<'r>(limit: &Limit, report: &'r CallersReport) -> Calls<'r> {
     let mut is_exact = (limit.by.is_empty() || limit.by == [Attribute::Caller])
         && limit.selector.as_ref().is_none_or(|selector| !selector.has_operations());
     let mut series: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    for (name, points) in report.callers.iter().filter(|_| !limit.is_for_gateways()) {
-        let caller: Option<ServiceName> = name.parse().ok().filter(|_| name != UNKNOWN);
+    if limit.is_for_gateways() {
+        return Calls { series, is_exact };
+    }
+
+    for (name, points) in &report.callers {
+        let caller: Option<ServiceName> = if name == UNKNOWN { None } else { name.parse().ok() };
         let matched = caller.as_ref().map_or(Caller::AnyOf(&anybody), Caller::Service);
         if limit.selector.as_ref().is_none_or(|selector| selector.matches_caller(matched)) {
             is_exact &= caller.is_some() || (!is_by_caller && limit.selector.is_none());
@@ -137,7 +141,9 @@ fn exceeded(service: &ServiceName, limit: &Limit, report: &CallersReport) -> Vec
         let allowed = if limit.per == Per::Second { requests.saturating_mul(window) } else { requests };
         let refused = sums.iter().map(|sum| sum.saturating_sub(allowed)).fold(0, u64::saturating_add);
         let peak = sums.into_iter().max()?.saturating_mul(period).div_ceil(window);
-        let (dst, name, caller) = (service.clone(), limit.name.clone(), caller.to_owned());
+        let dst = service.clone();
+        let name = limit.name.clone();
+        let caller = caller.to_owned();
         (peak > requests).then_some(Exceeded { dst, limit: name, caller, peak, refused, is_exact })
     };
     series.into_iter().filter_map(row).collect()
@@ -189,7 +195,7 @@ mod tests {
         ] {
             let quota = quota_with(&limit);
             let found = exceeded(&quota.service, &quota.limits[0], &report);
-            let found: Vec<_> = found.iter().map(|one| (&*one.caller, one.peak, one.refused, one.is_exact)).collect();
+            let found: Vec<_> = found.iter().map(|row| (&*row.caller, row.peak, row.refused, row.is_exact)).collect();
             assert_eq!(found, expected, "{limit}");
         }
     }

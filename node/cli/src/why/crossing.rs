@@ -98,7 +98,7 @@ pub(super) fn denial(
         .then(|| format!("link {}: the other mesh does not export {foreign} to {caller}", link.name))
 }
 
-/// What the links do with a request that a route may send to imports.
+/// The effect of links on a request that a route may send to imports.
 #[derive(Default)]
 pub(super) struct ImportedBackends {
     /// The denial at a backend that gets requests now.

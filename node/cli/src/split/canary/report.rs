@@ -24,7 +24,7 @@ pub(super) enum Outcome {
     Aborted(Failure),
 }
 
-/// What one version has received in one step.
+/// The traffic of one version in one step.
 #[derive(Debug, Clone, Default, Serialize)]
 struct Row {
     /// The canary's share, in percent.
