@@ -34,20 +34,14 @@ pub fn authorizer(store: Option<&Store>, manifests: &[Manifest], offered: Offere
 /// Refuses a new version of a route whose signer, unlike the present one, has no rights for a backend.
 pub fn check_rights(present: &Store, routes: &[(&Manifest, Arc<Route>)]) -> Result<(), Refusal> {
     let limited = routes.iter().flat_map(|(manifest, route)| {
-        route
-            .rules
-            .iter()
-            .flat_map(Rule::destinations)
-            .filter(|backend| backend.only_for.is_some())
-            .map(move |backend| (manifest, route, backend))
+        let backends = route.rules.iter().flat_map(Rule::destinations);
+        backends.filter(|backend| backend.only_for.is_some()).map(move |backend| (manifest, route, backend))
     });
+
     let table = std::cell::LazyCell::new(|| table_of(present));
     for (manifest, route, backend) in limited {
-        let mut before = table
-            .routes()
-            .filter(|known| known.name == route.name)
-            .flat_map(|known| &known.rules)
-            .flat_map(Rule::destinations);
+        let present_rules = table.routes().filter(|known| known.name == route.name).flat_map(|known| &known.rules);
+        let mut before = present_rules.flat_map(Rule::destinations);
         if before.any(|previous| previous.service == backend.service && previous.only_for.is_none()) {
             let cause = format!("callers of other namespaces would no longer reach {backend}");
             let hint =

@@ -43,6 +43,7 @@ pub fn merge_checked(store: &Store, signed: &[Document]) -> Result<Store, Refusa
             format!("{name} would end: a key may sign {MAX_NAMES} documents, that of the owner {MAX_OWNER_NAMES}");
         return Err(Refusal::new(RefusalKind::Failed, message, "delete some first, or sign with another key"));
     }
+
     let size: usize = after.documents().map(|document| document.signed().document.len()).sum();
     let grows = size > store.documents().map(|document| document.signed().document.len()).sum();
     if size > MAX_MESH_DOCUMENTS && grows {
@@ -80,6 +81,7 @@ pub async fn publish(
             send(client, starling_documents::to_text(allowed)).await?;
         }
     }
+
     let report = send(client, starling_documents::to_text(store.mesh_documents().chain(signed))).await?;
     let present = store_of(&client.signed_documents().await?)?;
     check_effect(&present, store, signed)?;
@@ -107,6 +109,7 @@ fn check_effect(present: &Store, expected: &Store, signed: &[Document]) -> Resul
             return Err(Refusal::new(RefusalKind::Failed, message, hint));
         }
     }
+
     for document in signed.iter().filter(|document| document.name().kind != MESH_KIND) {
         let name = document.name();
         let found = present.effective(name).map(|found| found.document);

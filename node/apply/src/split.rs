@@ -250,8 +250,12 @@ impl<'s> Split<'s> {
         }
 
         if needs_fallback && backends.len() < MAX_BACKENDS {
-            let new = || json!({ "group": OTHER_VERSIONS_GROUP, "kind": OTHER_VERSIONS_KIND, "name": OTHER_VERSIONS, "weight": 0 });
-            backends.push(previous_fallback.unwrap_or_else(new));
+            let fallback = previous_fallback.unwrap_or_else(|| {
+                json!({
+                    "group": OTHER_VERSIONS_GROUP, "kind": OTHER_VERSIONS_KIND, "name": OTHER_VERSIONS, "weight": 0,
+                })
+            });
+            backends.push(fallback);
         }
     }
 
@@ -274,14 +278,15 @@ impl<'s> Split<'s> {
     /// `route` is the parsed [`Self::document`].
     pub fn unweighted<'r>(&self, route: &'r Route) -> Vec<Unweighted<'r>> {
         let rule = &route.rules[self.index];
-        let finding =
-            |backend: &'r Backend| match self.weights.iter().find(|assignment| assignment.names(backend, self.service))
-            {
+        let classify = |backend: &'r Backend| {
+            let assigned = self.weights.iter().find(|assignment| assignment.names(backend, self.service));
+            match assigned {
                 Some(assigned) if backend.is_standby && assigned.weight > 0 => Some(Unweighted::Standby(backend)),
                 None if rule.share(backend) > 0.0 && !self.is_in_percent() => Some(Unweighted::Unnamed(backend)),
                 _ => None,
-            };
-        rule.backends.iter().filter_map(finding).collect()
+            }
+        };
+        rule.backends.iter().filter_map(classify).collect()
     }
 
     /// Refuses a rule whose requests would all fail, and misspelled or ambiguous versions.

@@ -313,6 +313,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
             format!("{}, by an earlier command that the mesh had not applied", joined(earlier)),
         ));
     }
+
     if kept.is_empty() && ended.is_empty() {
         rows.push(("documents", "none".to_owned()));
     }
@@ -332,6 +333,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
             "those that this key has signed admit no more hosts; replace any that are in use".to_owned(),
         ));
     }
+
     let all: Vec<_> = kept.iter().chain(&ended).collect();
     let mut value = json!({ "removed": name, "documents": all, "kept": !stolen, "signed_again": kept, "ended": ended });
     if *stolen {

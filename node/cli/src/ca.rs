@@ -103,6 +103,7 @@ fn issue(global: &Global, request: &IssueRequest) -> Result<(), Failure> {
     let is_new = !request.out.join(ca::name::NODE_CERTIFICATE).exists();
     let issued = ca::issue(request)?;
     let not_after = timestamp(issued.not_after)?;
+
     if issued.ends_with_root {
         let message =
             format!("the certificate ends on {not_after:.0} with the root of the mesh, before the requested time");
@@ -143,6 +144,7 @@ fn issue(global: &Global, request: &IssueRequest) -> Result<(), Failure> {
     for warning in ca::check_permissions(&request.dir) {
         output::report(&warning);
     }
+
     let shown = request.out.display().to_string();
     let spiffe = issued.spiffe.to_string();
     let value = json!({
@@ -312,8 +314,10 @@ async fn recover(global: &Global, dir: &Path) -> Result<(), Failure> {
         Failure::new(Exit::Unreachable, "no agent runs here to provide the documents of the mesh", hint)
     })?;
     let domain = report.mesh.parse().map_err(Failure::failed)?;
+
     let line = read_secret("Recovery key: ")?;
     let key: RecoveryKey = line.parse().map_err(Failure::failed)?;
+
     let keys = global.client().group_keys().await?;
     let keys =
         keys.iter().filter_map(|entry| Some((entry.epoch, hex::decode(&entry.key).ok()?.try_into().ok()?))).collect();
@@ -321,6 +325,7 @@ async fn recover(global: &Global, dir: &Path) -> Result<(), Failure> {
     show_recovery_key(change.recovery_key.as_ref());
     publish(global, &change.store, &change.signed_again).await?;
     super::keyring::rotate_key(global, dir).await?;
+
     let shown = dir.display().to_string();
     let again = change.signed_again.len();
     let value = json!({ "dir": shown, "trust_domain": domain, "signed_again": again });

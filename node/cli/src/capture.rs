@@ -102,6 +102,7 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
                 Err(error) if !dry_run => return Err(block_remembered_ports(before, namespace.netns, error)),
                 configured => configured?,
             };
+
             let blocked_ports = options.shut(&before.selection.blocked_ports, &configured)?;
             // Before the network is up, some users may be unknown.
             let selection = if only_shut {
@@ -113,6 +114,7 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
             let mesh_udp_ports = configured.mesh_ports.into_iter().filter(is_blocked).collect();
             let selection = Selection { blocked_ports, mesh_udp_ports, ..selection };
             let remembered = Remembered { selection, configured: configured.shut.clone() };
+
             let mut settings = configured.select(&remembered.selection);
             settings.netns = namespace.netns;
             settings.remembered = Some(file);
@@ -212,6 +214,7 @@ fn install(
         "resolver": resolver, "netns": settings.netns, "captured": captured, "shut": shut, "limits": limits,
         "skipped": report.skipped, "forgotten": forgotten, "host": setup,
     });
+
     let mut lines = vec![
         ("redirect", format!("TCP to {range} goes to the agent")),
         ("names", format!("*.{} are resolved at {}", settings.suffix, report.nameserver)),
@@ -251,6 +254,7 @@ fn status(global: &Global, settings: &CaptureConfig) -> Result<(), Failure> {
         "redirect": redirect, "resolver": resolver, "captures": standing.captures, "active": standing.active,
         "shut": standing.blocked_ports,
     });
+
     let installed = |is_installed: bool| if is_installed { "installed" } else { "not installed" }.to_owned();
     let captured = match (standing.captures, standing.active) {
         (false, _) => "only virtual IPs".to_owned(),
@@ -289,11 +293,13 @@ impl AgentSettings {
             let mesh_ports = [default::GOSSIP_PORT, default::QUIC_PORT];
             return Ok(Self { settings, mesh_ports, shut: BTreeSet::new(), config: None });
         }
+
         let mut host = Host::detect();
         // Rules do not depend on the address of the host, which may have none yet. This one is for documentation (RFC 5737).
         host.address = host.address.or(Some(Ipv4Addr::new(192, 0, 2, 1).into()));
         let loaded = config::load(&configuration.sources(), &host)?;
         let Config { capture, dns, mesh, identity, .. } = &loaded.config;
+
         let settings = CaptureConfig {
             range: dns.vip_range,
             listen: address(&loaded, "capture.listen", capture.listen)?,

@@ -291,12 +291,14 @@ impl RunArguments {
             let name = validate(&spec)?.to_string();
             return watch_fault(&Scenario::of_fault(name, spec, self.after), &injector, &self.experiment.reports).await;
         }
+
         injector.check(&spec).await?;
         let injection = injector.sign(&spec).await?;
         let id = injection.id();
         let effect = injection.fault.to_string();
         let until = injection.until();
         let members = injector.publish(injection).await?.state.running_on;
+
         let rows = [
             ("fault", id.clone()),
             ("effect", effect),
@@ -315,12 +317,14 @@ async fn run_scenario(global: &Global, arguments: &ScenarioArguments) -> Result<
         let this = [std::env::current_exe()?.into_os_string()].into_iter().chain(std::env::args_os().skip(1));
         return replace_process(hosts, &hosts.all()[0], this);
     }
+
     arguments.experiment.reports.remove_old(file)?;
     let document = read_one(file)?;
     let name = file.file_stem().unwrap_or_default().to_string_lossy();
     let refuse = |kind, problems| Failure::from(refuse_file(file, &document, kind, problems));
     let scenario =
         Scenario::read(&document.to_value(), &name).map_err(|problems| refuse(RefusalKind::Invalid, problems))?;
+
     let services: Vec<_> =
         target.global().client().services().await?.iter().map(|service| service.name.to_string()).collect();
     let unknown = scenario.unknown_names(&services, target.hosts.as_ref());
@@ -330,6 +334,7 @@ async fn run_scenario(global: &Global, arguments: &ScenarioArguments) -> Result<
     if global.tunnel.is_some() && !scenario.probes.is_empty() {
         output::report(&Finding::note("`http` and `run` probes run on this machine, not in the cluster"));
     }
+
     let injector = Injector::new(&target, arguments.experiment.force);
     play_scenario(&scenario, &injector, &directory_of(file)?, &arguments.experiment.reports).await
 }

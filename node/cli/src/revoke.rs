@@ -52,6 +52,7 @@ pub(super) async fn revoke(global: &Global, arguments: &Arguments) -> Result<(),
     let signing = signer.open(global).await?;
     let seen = SeenCertificates::of_mesh(global, &signing.signer, &signer.known, &signing.store).await?;
     let keys = keys_of(&seen, node)?;
+
     let revoked = signing.present.revocations();
     let mut signed = Vec::new();
     for (id, name) in keys.iter().filter(|(id, _)| !revoked.has_key(**id)) {
@@ -60,10 +61,12 @@ pub(super) async fn revoke(global: &Global, arguments: &Arguments) -> Result<(),
         let body = serde_json::to_vec(&revocation).map_err(anyhow::Error::from)?;
         signed.push(signing.sign(Revocation::name(*id), Some(body))?);
     }
+
     let store = merge_checked(&signing.store, &signed)?;
     let present = signing.present.clone();
     let (store, mut rows) = remove_authorities(Signing { store, ..signing }, &seen, &keys)?;
     let published = out.publish(global, &present, &store, &signed).await?;
+
     let ids: Vec<_> = keys.keys().map(ToString::to_string).collect();
     rows.splice(0..0, [("revoked", node.clone()), ("keys", ids.join(", "))]);
     for link in links_of(Some(&store), &[]).iter().filter(|link| keys.values().any(|name| link.lists_gateway(name))) {
@@ -102,6 +105,7 @@ fn remove_authorities(
     let Signing { mut store, dir, signer, .. } = signing;
     // The directory is locked while its key is open.
     drop(signer);
+
     let mesh = store.mesh().map(|mesh| mesh.spec.clone());
     let enrollers = mesh.iter().flat_map(MeshSpec::enrollers);
     let revoked = enrollers.filter(|(_, entry)| keys.contains_key(&entry.gossip_key.id()));
@@ -112,6 +116,7 @@ fn remove_authorities(
             rows.push(("next", format!("the node issues certificates; the owner must end that: `{command}`")));
             continue;
         };
+
         let kept = kept_certificates::select(&seen.trusted(name, None, keys), name, &store, Timestamp::now());
         let valid = kept.keep.len();
         let known = store.documents().cloned().collect();
@@ -120,6 +125,7 @@ fn remove_authorities(
         let what = format!("{name} issues no certificates any more, as after `starling ca remove`; {valid} stay valid");
         rows.push(("authority", what));
     }
+
     if let Some(dir) = &dir {
         ca::write_documents(dir, &store)?;
     }
@@ -134,11 +140,13 @@ pub(super) async fn unrevoke(global: &Global, arguments: &UnrevokeArguments) -> 
         let hint = "`starling get Revocation` lists all";
         return Err(Failure::new(Exit::NotFound, format!("'{node}' is not revoked"), hint));
     }
+
     let mut deleted = Vec::new();
     for document in &last {
         deleted.push(signing.sign(document.name().clone(), None)?);
     }
     let published = signing.publish(global, out, &deleted).await?;
+
     let ids = |all: &[Document]| all.iter().map(|document| document.name().name.clone()).collect::<Vec<_>>();
     let keys = ids(&last);
     let still = ids(&others);

@@ -381,6 +381,7 @@ pub(super) fn rerouted(
             parents.entry(&backend.service).or_default().insert(parent);
         }
     }
+
     let mut found = BTreeMap::new();
     for call in calls.iter().filter(|call| !call.pinned) {
         let Some(method) = &call.method else { continue };
@@ -388,6 +389,7 @@ pub(super) fn rerouted(
         let caller = call.src.as_ref();
         let target = call.path.as_bytes();
         let request = Request { caller, method, target, authority: None, headers: HeaderList::EMPTY, is_grpc };
+
         for service in parents.get(&call.dst).into_iter().flatten().copied().chain([&call.dst]) {
             let port = authorizers[0].port(service, call.port.unwrap_or(0));
             let [old, new] = [before, after].map(|table| {

@@ -563,6 +563,7 @@ async fn wait(global: &Global, trials: &[TrialDocument]) -> Result<(), Failure> 
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+
     let store = store_of(&client.signed_documents().await?)?;
     let returned = trials.iter().filter(|on_trial| store.ordinary(&on_trial.tried).value() != on_trial.trial.content);
     let returned = joined(returned.map(|on_trial| &on_trial.tried));

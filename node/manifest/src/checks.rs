@@ -17,6 +17,7 @@ pub fn test_all(before: &Authorizer, after: &Authorizer, manifests: &[Manifest])
     let mut count = 0;
     let mut failures = Vec::new();
     let mut broken = BTreeSet::new();
+
     for policy in after.policies().iter() {
         let is_new = new.iter().any(|other| (&other.namespace, &other.name) == (&policy.namespace, &policy.name));
         let (tests, failed) = run_tests(after, policy);
@@ -33,9 +34,11 @@ pub fn test_all(before: &Authorizer, after: &Authorizer, manifests: &[Manifest])
             failures.extend(failed);
         }
     }
+
     if failures.is_empty() {
         return Ok(count);
     }
+
     let message = format!("{} of {count} tests failed\n{}", failures.len(), failures.join("\n"));
     let hint = match broken.first() {
         Some(name) => format!(

@@ -25,6 +25,7 @@ impl KnownNames {
         let services = policy.services().map(|(key, service)| (key, service.clone()));
         let mut found: Vec<_> =
             services.chain(policy.callers()).filter_map(|(key, name)| self.name(key, &name)).collect();
+
         let selected =
             self.offered.iter().filter(|(service, _)| policy.services().any(|(_, pattern)| pattern.matches(service)));
         let selected: Vec<_> = selected.collect();
@@ -34,11 +35,8 @@ impl KnownNames {
             let known = known.iter().map(u16::to_string).collect::<Vec<_>>().join(" or ");
             found.extend(ports.map(|(key, port)| {
                 let cause = format!("no selected service has port {port}");
-                Finding::warning_at(
-                    key,
-                    cause,
-                    format!("callers reach {service} at port {known}, whatever the port of its program"),
-                )
+                let hint = format!("callers reach {service} at port {known}, whatever the port of its program");
+                Finding::warning_at(key, cause, hint)
             }));
         }
         found
@@ -69,7 +67,10 @@ impl KnownNames {
 
             // Service accounts have the same names in many namespaces, and those that offer nothing are not listed.
             let may_lack_namespace = wanted.is_in_default_namespace() || !is_certified;
-            similar.or_else(|| single.iter().find(|known| may_lack_namespace && known.name() == wanted.name()).cloned())
+            if similar.is_some() || !may_lack_namespace {
+                return similar;
+            }
+            single.iter().find(|known| known.name() == wanted.name()).cloned()
         });
         if meant.is_none() && is_certified {
             return None;

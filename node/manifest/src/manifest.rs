@@ -293,6 +293,7 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Finding>) -> Optio
         add_error("", "this is not a document".to_owned(), format!("it begins with apiVersion: {API_VERSION}"));
         return None;
     };
+
     let text = |key: &str| value[key].as_str().unwrap_or_default();
     let api_version = text("apiVersion");
     let kind = text("kind");
@@ -314,12 +315,14 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Finding>) -> Optio
         add_error("kind", format!("documents of kind '{kind}' cannot be applied"), hint);
         return None;
     }
+
     for key in fields.keys().filter(|key| !KEYS.contains(&key.as_str())) {
         add_error(key, "this key is not allowed next to spec".to_owned(), key_hint(key, &KEYS));
     }
     if !fields.contains_key("spec") {
         add_error("spec", "it is missing".to_owned(), String::new());
     }
+
     let metadata = read_metadata(kind, value, &mut add_error)?;
     let spec = normalize(kind, &value["spec"]);
     let mut manifest = Manifest { kind: kind.to_owned(), metadata, spec, content: Content::Other, source: None };
@@ -360,6 +363,7 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Finding>) -> Optio
         }
         _ => (Content::Other, Vec::new()),
     };
+
     // Report each error once: a look-alike character also makes its value invalid.
     if errors.is_empty() {
         errors.extend(problems);
@@ -430,6 +434,7 @@ fn read_metadata(kind: &str, document: &Value, add_error: &mut impl FnMut(&str, 
     for key in fields.keys().filter(|key| !known.contains(&key.as_str())) {
         add_error(&format!("metadata.{key}"), "unknown key".to_owned(), key_hint(key, known));
     }
+
     // Names such as 404 are numbers in YAML.
     let mut text = |key: &str| match &value[key] {
         Value::String(text) if !text.is_empty() => Some(text.clone()),
@@ -445,6 +450,7 @@ fn read_metadata(kind: &str, document: &Value, add_error: &mut impl FnMut(&str, 
             None
         }
     };
+
     let name = text("name")?;
     let namespace = if fields.contains_key("namespace") { text("namespace")? } else { String::new() };
     if let Some(Err(error)) =

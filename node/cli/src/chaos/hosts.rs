@@ -85,6 +85,7 @@ pub(super) async fn up(global: &Global, arguments: &UpArguments) -> Result<(), F
     let base = directory_of(path)?;
     let file = HostsFile::read(&document.to_value())
         .map_err(|problems| refuse_file(path, &document, RefusalKind::Invalid, problems))?;
+
     let keeper = unless_signalled(&mut signals, HostsKeeper::create(&file, &base, arguments.lifetime)).await?;
     let started = unless_signalled(&mut signals, keeper.start(&file)).await;
     let result = match (started, &arguments.exec) {
@@ -107,6 +108,7 @@ pub(super) async fn up(global: &Global, arguments: &UpArguments) -> Result<(), F
             return Ok(());
         }
     };
+
     if let Err(failure) = copy_logs(&keeper.hosts, arguments.logs.as_deref()) {
         output::report_multiline(&Finding::warning(failure.message()));
     }
@@ -139,6 +141,7 @@ async fn execute(
     command.process_group(0).stdin(Stdio::null());
     let mut child = tokio::process::Command::from(command).spawn()?;
     let group = child.id().map(|id| Pid::from_raw(id.cast_signed())).expect("nobody has waited for it");
+
     let failure = tokio::select! {
         status = child.wait() => return Ok(status.map(|status| status.code().unwrap_or(128 + status.signal().unwrap_or(0)))?),
         signal = signals.next() => Failure::ended_by(signal, "; the virtual hosts have ended"),

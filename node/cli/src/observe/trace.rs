@@ -173,6 +173,7 @@ fn waterfall(trace: &Trace) -> String {
         let latency = millis(Some(row.duration));
         _ = writeln!(text, "{label:width$.width$} |{bar:BAR_WIDTH$}| {latency:>9}  {}", sanitize(&row.result));
     }
+
     for correction in &trace.corrections {
         let node = sanitize(&correction.node);
         let moved = millis(Some(correction.seconds));
