@@ -144,7 +144,7 @@ mod tests {
         assert!(hint(8443, io::ErrorKind::AddrNotAvailable).contains("address of this host"));
     }
 
-    mod system {
+    mod needs_ipv6 {
         use super::*;
 
         #[test]

@@ -517,7 +517,7 @@ mod tests {
         }
     }
 
-    mod system {
+    mod needs_ipv6 {
         use super::*;
 
         #[test]

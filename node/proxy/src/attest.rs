@@ -385,7 +385,7 @@ mod tests {
         assert!(!is_local_pair("10.0.0.1:80", "10.0.0.2:40000"));
     }
 
-    mod system {
+    mod needs_ipv6 {
         use super::*;
 
         #[tokio::test]

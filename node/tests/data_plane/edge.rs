@@ -276,7 +276,7 @@ async fn egress_sends_the_external_host_name_and_no_internal_headers() {
     assert_eq!(call(web.listener("untrusted"), get("/")).await.error(), (503, "upstream-connect"));
 }
 
-mod system {
+mod needs_ipv6 {
     use super::*;
 
     #[tokio::test]

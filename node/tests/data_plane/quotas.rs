@@ -438,7 +438,7 @@ async fn rate_limit_service_refuses_foreign_domains_and_malformed_calls() {
     }
 }
 
-mod system {
+mod needs_envoy {
     use super::*;
 
     const BY_ADDRESS_AND_PATH: &str = include_str!("../../../examples/quotas/envoy.yaml");

@@ -211,7 +211,7 @@ impl PodTable {
 
 #[cfg(test)]
 mod tests {
-    mod system {
+    mod needs_root {
         use std::net::{Ipv4Addr, TcpStream};
         use std::process::Command;
         use std::time::{Duration, Instant};

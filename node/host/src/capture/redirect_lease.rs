@@ -141,7 +141,7 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    mod system {
+    mod needs_root {
         use super::super::*;
         use crate::capture::{nftables, ruleset};
         use crate::netns::Netns;

@@ -724,7 +724,7 @@ mod tests {
         assert_eq!(file.read(None).unwrap().configured, [80].into());
     }
 
-    mod system {
+    mod needs_root {
         use super::*;
         use crate::netns::Netns;
 

@@ -300,7 +300,7 @@ fn damaged_authority_files_issue_no_certificate() {
     }
 }
 
-mod system {
+mod needs_root {
     use super::*;
 
     #[test]

@@ -507,7 +507,7 @@ fn only_cgroup_of_system_service_has_a_unit() {
     }
 }
 
-mod system {
+mod needs_logrotate {
     use super::*;
 
     #[test]
