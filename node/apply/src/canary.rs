@@ -15,9 +15,9 @@ use crate::split::{Assignment, Split};
 pub struct Canary {
     /// The new version.
     pub new: InstanceSet,
-    /// The backends that it replaces. Empty if it has all requests already.
+    /// The backends that the new version replaces. Empty if the new version has all requests already.
     pub old: Vec<InstanceSet>,
-    /// Its share before the release, 0 to 1.
+    /// The share of the new version before the release, 0 to 1.
     pub share: f64,
     /// The weights to make permanent first. They hold whenever no step runs.
     pub fallback: Vec<Assignment>,
@@ -26,7 +26,7 @@ pub struct Canary {
 /// The endpoints that a backend stands for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstanceSet {
-    /// The service that they offer.
+    /// The service that the endpoints offer.
     pub service: ServiceName,
     /// The `version` label of the instances; `None` for all instances.
     pub version: Option<String>,
@@ -78,13 +78,14 @@ impl Canary {
             return Self { new, old, share, fallback }.with_running_baseline(service, instances);
         }
 
+        // No weight separates the versions yet, so the fallback gives all requests to the current one.
         let old = current_version(service, &new, successors, instances)?;
         let name = old.version.as_deref().unwrap_or(service.name());
         let fallback = vec![Assignment::percent(name, 100), Assignment::percent(&assignment.version, 0)];
         Self { new, old: vec![old], share: 0.0, fallback }.with_running_baseline(service, instances)
     }
 
-    /// Otherwise nothing could be compared, and the fallback would fail all requests.
+    /// Refuses a release if no old backend runs: nothing could be compared, and the fallback would fail all requests.
     fn with_running_baseline(self, service: &ServiceName, instances: &Instances) -> Result<Self, Refusal> {
         if self.old.is_empty() || self.old.iter().any(|set| instances.runs(&set.service, set.version.as_deref())) {
             return Ok(self);

@@ -42,7 +42,10 @@ impl Explanation {
     ) -> Option<Self> {
         let call = Call { port: authorizer.port(dialed.to, dialed.port), ..*dialed };
         let mut at_pod_ip = authorizer.decide_undeclared(dialed, instance);
-        let arrivals = match (at_pod_ip.take_if(|_| !authorizer.offered().contains(call.to)), instance) {
+
+        // If no node offers the service, only the decision at the pod's IP address applies.
+        let only_at_pod_ip = if authorizer.offered().contains(call.to) { None } else { at_pod_ip.take() };
+        let arrivals = match (only_at_pod_ip, instance) {
             (Some(arrivals), _) => arrivals,
             (None, Some(instance)) => authorizer.decide_pinned(&call, instance),
             (None, None) => {
@@ -72,7 +75,7 @@ impl Explanation {
     }
 }
 
-/// A denial at any backend counts.
+/// Combines the decisions of all backends. A denial at any backend denies the call.
 fn combined(arrivals: Vec<Arrival>) -> Option<Decision> {
     arrivals.into_iter().filter_map(|arrival| arrival.decision).reduce(Decision::and)
 }

@@ -77,7 +77,7 @@ pub(crate) fn rule(weights: &str) -> Value {
     json!({"backendRefs": weights.split_whitespace().map(backend).collect::<Vec<_>>()})
 }
 
-/// The same as `starling split` writes it.
+/// Like [`rule`], with the fallback backend that `starling split` adds.
 pub(crate) fn split_rule(weights: &str) -> Value {
     let fallback = json!({"group": "starling.mesh", "kind": "OtherVersions", "name": "other-versions", "weight": 0});
 

@@ -26,9 +26,9 @@ pub struct Instances {
 pub struct BackendReport {
     /// The name in the route.
     pub name: ServiceName,
-    /// The service that they offer.
+    /// The service that the instances offer.
     pub service: ServiceName,
-    /// Their label `version`, if the backend is no service of its own.
+    /// The `version` label of the instances, if the backend is no service of its own.
     pub version: Option<String>,
     /// Number of instances.
     pub instances: usize,
@@ -39,7 +39,7 @@ pub struct BackendReport {
     pub is_running: bool,
     /// Share of the requests, 0 to 1.
     pub share: f64,
-    /// Why it gets no requests.
+    /// The reason why the backend gets no requests.
     pub left_out: Option<String>,
     /// The backend stands for the versions that its rule does not name.
     #[serde(skip)]
@@ -64,7 +64,7 @@ fn is_running(endpoint: &EndpointReport) -> bool {
 }
 
 impl Instances {
-    /// Asks the agent; `None` if none runs here.
+    /// Loads the ports and endpoints from the agent; `None` if no agent runs here.
     pub async fn load<'r>(client: &Client, routes: impl Iterator<Item = &'r Route>) -> Option<Self> {
         let mut this = Self { offered: offered_ports::load(client).await.ok()?, endpoints: BTreeMap::new() };
         for route in routes {
@@ -205,7 +205,8 @@ impl Instances {
         self.endpoints.get(service).into_iter().flatten().filter(has_version).collect()
     }
 
-    /// As [`Backend::cluster`] decides on each node, for a call to the port `called`. The share is that of the document.
+    /// Resolves a backend as [`Backend::cluster`] does on each node, for a call to the port `called`.
+    /// `share` is the share that the document gives it.
     pub fn backend(&self, parent: &ServiceName, called: u16, backend: &Backend, share: f64) -> BackendReport {
         let service = backend.serving_service(parent, |service| self.offered.contains(service));
         let version = if service == parent { backend.version_label(parent) } else { None };
@@ -223,13 +224,16 @@ impl Instances {
 
         let usable = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready).count();
         let is_running = endpoints.iter().copied().any(is_running);
-        let left_out = match (other_ports, endpoints.first()) {
-            _ if backend.weight == 0 => Some("its weight is 0".to_owned()),
-            (Some(port), _) => Some(format!("the port of {service} is {port}")),
-            (None, None) => Some("it has no instance".to_owned()),
-            (None, Some(first)) if usable == 0 => Some(format!("{} on {}: {}", first.state, first.node, first.why)),
-            (None, Some(_)) => None,
+        let left_out = if backend.weight == 0 {
+            Some("its weight is 0".to_owned())
+        } else if let Some(port) = other_ports {
+            Some(format!("the port of {service} is {port}"))
+        } else if let Some(first) = endpoints.first() {
+            (usable == 0).then(|| format!("{} on {}: {}", first.state, first.node, first.why))
+        } else {
+            Some("it has no instance".to_owned())
         };
+
         let name = backend.service.clone();
         let version = version.map(|name| self.label_named(service, name).unwrap_or(name).to_owned());
         let service = service.clone();
@@ -321,6 +325,7 @@ impl Instances {
 
         let shares =
             rule.effective_shares(caller, |index| all[index].left_out.is_none() && !is_skipped(&all[index].name));
+
         // Without failover, the skipped backends have kept their shares.
         let skipped: f64 =
             all.iter().zip(&shares).filter(|(report, _)| is_skipped(&report.name)).map(|(_, share)| share).sum();
@@ -333,6 +338,7 @@ impl Instances {
                 report.left_out = Some("it serves only if no weighted version runs".to_owned());
             }
         }
+
         all.retain(|report| !is_skipped(&report.name));
         all
     }
@@ -398,6 +404,7 @@ impl Instances {
                 {
                     warn(format!("{name} means all versions, also {other}"), "give the other instances a version, too");
                 }
+
                 if let Some(namespace) = &backend.only_for {
                     let cause = format!("only callers of {namespace} are sent to {name}");
                     warn(

@@ -54,6 +54,7 @@ impl LinkReview<'_> {
             let hint = "run `starling identity --fingerprint` in the other mesh";
             return Err(Finding::error_at("spec.fingerprint", "this is the mesh's own fingerprint", hint));
         }
+
         if let Some(other) =
             self.links.iter().find(|other| other.fingerprint == link.fingerprint && other.name != link.name)
         {
@@ -64,6 +65,7 @@ impl LinkReview<'_> {
                 "list all imports and exports in one link; to rename it, delete it first",
             ));
         }
+
         if let Some(service) = link.exports.keys().find(|service| origin(&self.links, service).is_some()) {
             let hint = "a call cannot cross a second link: link those two meshes directly";
             return Err(Finding::error_at("spec.exports", format!("{service} belongs to a linked mesh"), hint));
@@ -79,7 +81,7 @@ impl LinkReview<'_> {
         self.check_room(link)
     }
 
-    /// The patterns stand for gateways that have not joined yet.
+    /// Refuses a link that would put a gateway over [`MAX_OFFERS`]. The patterns stand for gateways that have not joined yet.
     fn check_room(&self, link: &MeshLink) -> Result<(), Finding> {
         for node in self.listed(link).map(|member| &member.name).chain(&link.gateways) {
             let imports: usize =

@@ -1,4 +1,4 @@
-//! What a removal would end in a running mesh without its signer's knowledge.
+//! Finds the documents and certificates that a removal would end without its signer's knowledge.
 
 use std::collections::BTreeSet;
 
@@ -28,8 +28,8 @@ pub fn losses(
         certificate.sha256.parse().is_ok_and(|hash| removal.ends_certificate(&certificate.issuer, hash))
     });
 
-    let hosts = ending.map(|certificate| format!("the certificate of {}", certificate.name));
-    removal.unseen_documents().map(describe).chain(hosts).collect()
+    let ending_certificates = ending.map(|certificate| format!("the certificate of {}", certificate.name));
+    removal.unseen_documents().map(describe).chain(ending_certificates).collect()
 }
 
 fn describe(version: &Document) -> String {

@@ -4,7 +4,7 @@ use starling_admin::{Client, ClientError, InstancePortReport, ServiceReport};
 use starling_policy::ServedPort;
 use starling_routes::{OfferedEndpoint, OfferedPorts};
 
-/// Also works with agents that report no ports.
+/// Loads the ports of services and pods. Also works with older agents that report no ports.
 pub async fn load(client: &Client) -> Result<OfferedPorts, ClientError> {
     let mut offered = declared_ports(client).await?;
     let pods = match client.pods().await {

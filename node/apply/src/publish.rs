@@ -38,6 +38,7 @@ pub fn merge_checked(store: &Store, signed: &[Document]) -> Result<Store, Refusa
             "`starling admin list` shows who may sign what",
         ));
     }
+
     if let Some(name) = merged.dropped.first() {
         let message =
             format!("{name} would end: a key may sign {MAX_NAMES} documents, that of the owner {MAX_OWNER_NAMES}");
@@ -61,7 +62,7 @@ pub fn merge_checked(store: &Store, signed: &[Document]) -> Result<Store, Refusa
     Ok(after)
 }
 
-/// Publishes documents, waits for the members, and returns those that still lack them. `present` has the agent's
+/// Publishes documents, waits for the members, and reports the members that still lack them. `present` has the agent's
 /// documents. `store` has the signed ones and the `Mesh` document that they need.
 pub async fn publish(
     client: &Client,
@@ -73,6 +74,7 @@ pub async fn publish(
     if present.mesh().map(|mesh| mesh.document.hash()) != store.mesh().map(|mesh| mesh.document.hash()) {
         let refused: Vec<_> =
             present.merge(signed.to_vec(), clock::now_secs()).refused.into_iter().map(|(name, _)| name).collect();
+
         // The end of a Mesh trial must arrive with the new version, or the old one would apply in between.
         let may_go_first = |document: &&Document| ![MESH_KIND, TRIAL_KIND].contains(&&*document.name().kind);
         let allowed: Vec<_> =

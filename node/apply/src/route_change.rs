@@ -21,9 +21,9 @@ pub struct RouteChange {
     /// The routes that the command names.
     names: Vec<DocumentName>,
     before: RouteTable,
-    /// Has a route whose deletion is on trial.
+    /// The previous table without trials. Includes a route whose deletion is on trial.
     before_without_trials: RouteTable,
-    /// With all running trials.
+    /// The new table, with all running trials.
     after: RouteTable,
     /// The tables of the hosts that trials name.
     by_host: BTreeMap<String, RouteTable>,
@@ -231,7 +231,7 @@ pub struct MemberVersions {
 }
 
 impl MemberVersions {
-    /// `None` without an agent.
+    /// Queries the members through the agent; `None` without an agent.
     pub async fn load(client: &Client) -> Option<Self> {
         let mut report = client.mesh_faults().await.ok()?;
         for _ in 1..MAX_MEMBER_QUERIES {

@@ -72,6 +72,7 @@ impl<'e> RouteEffect<'e> {
     /// The rule that takes the requests of a rule without conditions, if that is another one.
     fn hiding_rule(self, scope: &Scope, route: &Route, index: usize) -> Option<(&'e Route, usize)> {
         let Selection::Rule(winner, at) = self.select_other(scope) else { return None };
+
         let is_other = (&winner.name, at) != (&route.name, index);
         // Requests that already have its scheme skip such a redirect.
         let takes_all =
@@ -260,23 +261,23 @@ pub fn destination(
     rule: &Rule,
     caller: &ServiceName,
 ) -> String {
-    let lasting = describe_shares(rule, caller, |_| true);
-    let Some(instances) = instances else { return lasting };
+    let configured = describe_shares(rule, caller, |_| true);
+    let Some(instances) = instances else { return configured };
 
     let reports = instances.shares(service, port, rule, Some(caller));
     let now = describe_shares(rule, caller, |index| reports[index].usable > 0);
-    if now == lasting {
-        return lasting;
+    if now == configured {
+        return configured;
     }
 
     let unusable =
         rule.backends.iter().zip(&reports).filter(|(backend, report)| rule.share(backend) > 0.0 && report.usable == 0);
     let reasons =
         unusable.map(|(backend, report)| format!("{backend}: {}", report.left_out.as_deref().unwrap_or_default()));
-    format!("{lasting}; for now {now} ({})", joined(reasons))
+    format!("{configured}; for now {now} ({})", joined(reasons))
 }
 
-/// `can_serve` gets the index of a backend.
+/// Describes the shares and filters of a rule. `can_serve` gets the index of a backend.
 fn describe_shares(rule: &Rule, caller: &ServiceName, can_serve: impl Fn(usize) -> bool + Copy) -> String {
     let mut parts = Vec::new();
     for (index, fraction) in rule.effective_shares(Some(caller), can_serve).into_iter().enumerate() {

@@ -15,7 +15,7 @@ use starling_routes::{
 use crate::instances::Instances;
 use crate::route_effect::parent_port;
 
-/// Port of the backends if no instance tells it.
+/// Port of the backends if no instance reports one.
 const DEFAULT_PORT: u16 = 80;
 /// The name of the backend of the kind [`OTHER_VERSIONS_KIND`], as metrics show it.
 const OTHER_VERSIONS: &str = "other-versions";
@@ -72,6 +72,7 @@ fn with_services(
         });
     }
 
+    // A plain name is ambiguous if a backend in another namespace has it too.
     let named: Vec<_> = weights.iter().filter_map(|assignment| assignment.service.clone()).collect();
     backends.extend_from_slice(&named);
     for assignment in weights.iter_mut().filter(|assignment| assignment.service.is_none()) {
@@ -182,6 +183,7 @@ impl<'s> Split<'s> {
 
         let total: u64 = others.iter().map(|(_, backend)| u64::from(backend.weight)).sum();
         for (at, backend) in others {
+            // Round to the nearest percent, but keep at least 1% while there is a remainder.
             let weight = (remainder * u64::from(backend.weight) + total / 2) / total;
             self.document["spec"]["rules"][self.index]["backendRefs"][at]["weight"] =
                 json!(weight.max(remainder.min(1)));
@@ -193,11 +195,13 @@ impl<'s> Split<'s> {
         let parent = self.service;
         let called = self.previous.map_or(0, |route| parent_port(route, parent));
         let is_new_rule = self.previous_rule().is_none();
+
         let rules = list(&mut self.document["spec"]["rules"]);
         rules.resize(rules.len().max(self.index + 1), json!({}));
         let backends = list(&mut rules[self.index]["backendRefs"]);
         let previous_fallback = backends.extract_if(.., |backend| backend["kind"] == OTHER_VERSIONS_KIND).last();
-        let offered =
+
+        let offered_port =
             |name: &str| instances?.offered.resolve(&ServiceName::try_new(parent.namespace(), name).ok()?, called);
 
         for Assignment { name: version, weight, service, .. } in &self.weights {
@@ -219,7 +223,7 @@ impl<'s> Split<'s> {
             let is_whole_name =
                 version.strip_prefix(parent.name()).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'));
             let name = if is_whole_name { version } else { &of_version };
-            let port = offered(name).or_else(|| offered(parent.name())).map(|port| json!(port));
+            let port = offered_port(name).or_else(|| offered_port(parent.name())).map(|port| json!(port));
             let port = port.or_else(|| backends.first()?.get("port").cloned()).unwrap_or_else(|| json!(DEFAULT_PORT));
             backends.push(json!({ "name": name, "port": port, "weight": weight }));
         }
@@ -227,7 +231,7 @@ impl<'s> Split<'s> {
         // Without an agent, a version cannot be told from a service of that name.
         let is_version = |backend: &Value| {
             let name = backend["name"].as_str().unwrap_or_default();
-            name.strip_prefix(parent.name()).is_some_and(|rest| rest.starts_with('-')) && offered(name).is_none()
+            name.strip_prefix(parent.name()).is_some_and(|rest| rest.starts_with('-')) && offered_port(name).is_none()
         };
         let needs_fallback = match instances {
             Some(_) => backends.iter().filter(|backend| backend["weight"] != 0).all(is_version),
@@ -298,6 +302,7 @@ impl<'s> Split<'s> {
             let message = "all weights would be 0, and all requests would fail";
             return Err(Refusal::new(RefusalKind::Invalid, message, "--force applies it"));
         }
+
         let Some(instances) = instances else { return Ok(()) };
 
         for Assignment { version, name, .. } in &self.weights {
@@ -341,7 +346,7 @@ impl<'s> Split<'s> {
         Err(Refusal::new(RefusalKind::Denied, message, hint))
     }
 
-    /// Refuses weight 0 for a version that nobody knows while a backend keeps its share: that is a misspelled rollback.
+    /// Refuses weight 0 for an unknown version while a backend keeps its share: that is a misspelled rollback.
     fn check_rollback(&self, used: &[&Backend], instances: &Instances) -> Result<(), Refusal> {
         let Some(before) = self.previous_rule() else { return Ok(()) };
         let Self { service, weights, .. } = self;
@@ -357,12 +362,13 @@ impl<'s> Split<'s> {
             return Ok(());
         };
         let Some(kept) = used.iter().find(is_unnamed) else { return Ok(()) };
+
         let message = format!("{service} has no version {}, and {kept} would keep its weight", unknown.version);
         Err(Refusal::new(RefusalKind::Denied, message, "correct the name; --force applies it"))
     }
 }
 
-/// A backend that is listed twice gets the weight once.
+/// Sets the weight of a service, and adds its backend if the rule lacks it.
 fn set_service_weight(
     backends: &mut Vec<Value>,
     parent: &ServiceName,
@@ -386,7 +392,7 @@ fn set_service_weight(
     }
 }
 
-/// A backend that is listed twice gets the weight once. Returns false if it is not listed.
+/// Gives the weight to the first matching backend, and 0 to its duplicates. Returns false if none matches.
 fn assign_weight(backends: &mut [Value], is_meant: impl Fn(&Value) -> bool, weight: u32) -> bool {
     let mut unassigned = Some(weight);
     for backend in backends.iter_mut().filter(|backend| is_meant(backend)) {
@@ -404,6 +410,7 @@ fn find_rule<'r>(routes: &[&'r Route], wanted: Option<&str>) -> Result<Option<(&
     let describe = |(route, index, rule): (&Route, usize, &Rule)| {
         format!("{}/{} ({})", route.name.name, index + 1, rule.conditions())
     };
+
     let is_split = |rule: &Rule| rule.backends.iter().filter(|backend| !backend.is_standby).count() > 1;
     let is_wanted = |(route, index, rule): &(&Route, usize, &Rule)| match wanted {
         Some(wanted) => {
@@ -452,7 +459,7 @@ fn new_document(store: &Store, service: &ServiceName) -> Result<Value, Refusal> 
     }))
 }
 
-/// The list at this place, which is created if it is missing.
+/// Returns the value as a list. Any other value is replaced with an empty list.
 fn list(value: &mut Value) -> &mut Vec<Value> {
     if !value.is_array() {
         *value = json!([]);

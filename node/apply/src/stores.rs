@@ -56,6 +56,7 @@ pub fn read_signed(text: &str, file: &Path, domain: &TrustDomain) -> Result<(Sto
     if let Some((line, error)) = errors.into_iter().next() {
         return Err(not_signed(file, &format!("line {line}: {error}")));
     }
+
     let store = Store::of_trusted(domain.clone(), documents.clone(), clock::now_secs());
     if store.mesh().is_none() {
         return Err(not_signed(file, "the Mesh document is missing"));
