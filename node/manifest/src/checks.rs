@@ -9,7 +9,7 @@ use starling_routes::Authorizer;
 
 use crate::manifest::Manifest;
 
-/// Runs the tests of all policies of a file, and those in effect that the file may break. Returns their number.
+/// Runs the tests of the new policies and of the policies in effect. Returns the number of tests.
 ///
 /// A test covers services of its own namespace only. So tests of one namespace cannot block changes in another.
 pub fn test_all(before: &Authorizer, after: &Authorizer, manifests: &[Manifest]) -> Result<usize, Refusal> {
@@ -22,11 +22,14 @@ pub fn test_all(before: &Authorizer, after: &Authorizer, manifests: &[Manifest])
         let is_new = new.iter().any(|other| (&other.namespace, &other.name) == (&policy.namespace, &policy.name));
         let (tests, failed) = run_tests(after, policy);
         count += tests;
+
         if is_new {
             failures.extend(failed.iter().map(ToString::to_string));
         } else if !failed.is_empty() {
-            let before: BTreeSet<usize> = run_tests(before, policy).1.iter().map(|failure| failure.test).collect();
-            let failed = failed.iter().filter(|failure| !before.contains(&failure.test));
+            // A test that already failed before the change does not block it.
+            let (_, earlier_failures) = run_tests(before, policy);
+            let already_failing: BTreeSet<usize> = earlier_failures.iter().map(|failure| failure.test).collect();
+            let failed = failed.iter().filter(|failure| !already_failing.contains(&failure.test));
             let failed: Vec<String> = failed.map(ToString::to_string).collect();
             if !failed.is_empty() {
                 broken.insert(format!("{}/{}", policy.namespace, policy.name));
@@ -72,6 +75,7 @@ pub fn check_mode(store: &Store, manifest: &Manifest) -> Result<(), Refusal> {
     if manifest.policy().is_none() || !is_enforced || mode(&manifest.spec).as_deref() != Some("Audit") {
         return Ok(());
     }
+
     let message = format!("{name} is enforced now, and the mode Audit would end that");
     let hint = format!(
         "to audit the new version while the old one stays enforced, give it another name and `replaces: {}`; --force \
@@ -103,6 +107,7 @@ pub fn check_replaced(store: &Store, manifests: &[Manifest], manifest: &Manifest
     {
         return Ok(());
     }
+
     let message = format!("{}: spec.replaces: there is no other policy {name}", manifest.document_name());
     Err(Refusal::new(RefusalKind::NotFound, message, "`starling get AuthorizationPolicy` lists all"))
 }

@@ -23,14 +23,15 @@ pub fn read_all(paths: &[PathBuf]) -> Result<Input, Refusal> {
         files.extend(if path.is_dir() && path != Path::new("-") { files_in(path)? } else { vec![path.clone()] });
     }
 
-    let mut targets = BTreeSet::new();
-    files.retain(|file| targets.insert(file.canonicalize().unwrap_or_else(|_| file.clone())));
+    // Several paths may lead to the same file. Read it once.
+    let mut canonical_paths = BTreeSet::new();
+    files.retain(|file| canonical_paths.insert(file.canonicalize().unwrap_or_else(|_| file.clone())));
 
     let mut all = Input::default();
-    let mut places = BTreeMap::new();
+    let mut files_by_name = BTreeMap::new();
     let mut errors = Vec::new();
     for file in &files {
-        match read(file, &mut places) {
+        match read(file, &mut files_by_name) {
             Ok(input) => {
                 all.manifests.extend(input.manifests);
                 all.skipped.extend(input.skipped);
@@ -45,7 +46,7 @@ pub fn read_all(paths: &[PathBuf]) -> Result<Input, Refusal> {
     if errors.is_empty() { Ok(all) } else { Err(Refusal::new(RefusalKind::Failed, errors.join("\n"), "")) }
 }
 
-/// Sorted by name, without hidden files and directories.
+/// Lists the document files below a directory, sorted by name. Skips hidden files and directories.
 fn files_in(directory: &Path) -> Result<Vec<PathBuf>, Refusal> {
     let failed = |message: String, hint| Refusal::new(RefusalKind::Failed, sanitize_lines(&message), hint);
     let is_hidden = |path: &Path| path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."));

@@ -30,9 +30,9 @@ pub fn read_one(file: &Path) -> Result<Node, Refusal> {
 
 /// Lists the problems of a document of a file, each with its line.
 pub fn refuse_file(file: &Path, document: &Node, kind: RefusalKind, problems: Vec<Finding>) -> Refusal {
-    let error =
+    let with_line =
         |Finding { place: key, message: cause, hint, .. }| FileError { line: document.line_of(&key), key, cause, hint };
-    let errors: Vec<_> = problems.into_iter().map(error).collect();
+    let errors: Vec<_> = problems.into_iter().map(with_line).collect();
     Refusal { kind, ..refusal(file, &errors) }
 }
 
@@ -49,8 +49,9 @@ fn read_with(file: &Path, parse: fn(&str) -> Result<Vec<Node>, FileError>) -> Re
         std::fs::File::open(file).and_then(|opened| text_file::read(opened, MAX_FILE))
     };
     let text = read.map_err(|error| failed(error.to_string()))?;
-    let all = parse(&text).map_err(|error| refusal(file, &[error]))?;
-    if all.is_empty() { Err(failed("there is no document in it".to_owned())) } else { Ok(all) }
+
+    let documents = parse(&text).map_err(|error| refusal(file, &[error]))?;
+    if documents.is_empty() { Err(failed("there is no document in it".to_owned())) } else { Ok(documents) }
 }
 
 pub(crate) fn shown_name(file: &Path) -> String {

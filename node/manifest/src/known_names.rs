@@ -29,11 +29,11 @@ impl KnownNames {
         let selected =
             self.offered.iter().filter(|(service, _)| policy.services().any(|(_, pattern)| pattern.matches(service)));
         let selected: Vec<_> = selected.collect();
-        let ports =
+        let unknown_ports =
             policy.ports().into_iter().filter(|(_, port)| selected.iter().all(|(_, known)| !known.contains(port)));
         if let Some((service, known)) = selected.first() {
             let known = known.iter().map(u16::to_string).collect::<Vec<_>>().join(" or ");
-            found.extend(ports.map(|(key, port)| {
+            found.extend(unknown_ports.map(|(key, port)| {
                 let cause = format!("no selected service has port {port}");
                 let hint = format!("callers reach {service} at port {known}, whatever the port of its program");
                 Finding::warning_at(key, cause, hint)
@@ -42,12 +42,14 @@ impl KnownNames {
         found
     }
 
+    /// Warns of a name or pattern that matches no known service.
     fn name(&self, key: String, name: &ServicePattern) -> Option<Finding> {
         let certified = self.named.iter().filter_map(ServicePattern::service);
-        let single: Vec<ServiceName> = self.offered.keys().cloned().chain(certified).collect();
-        if single.iter().any(|service| name.matches(service)) {
+        let services: Vec<ServiceName> = self.offered.keys().cloned().chain(certified).collect();
+        if services.iter().any(|service| name.matches(service)) {
             return None;
         }
+
         if let Some(link) = self.links.iter().find(|link| link.name.pattern().covers(name)) {
             let foreign = link.name.foreign_name(&name.service()?)?;
             let is_listed = link.imports.contains_key(&foreign)
@@ -61,7 +63,7 @@ impl KnownNames {
         let wanted = name.service();
         let meant = wanted.as_ref().and_then(|wanted| {
             let neighbors =
-                single.iter().filter(|known| known.namespace() == wanted.namespace()).map(ServiceName::name);
+                services.iter().filter(|known| known.namespace() == wanted.namespace()).map(ServiceName::name);
             let similar =
                 nearest(wanted.name(), neighbors).and_then(|name| ServiceName::try_new(wanted.namespace(), name).ok());
 
@@ -70,11 +72,13 @@ impl KnownNames {
             if similar.is_some() || !may_lack_namespace {
                 return similar;
             }
-            single.iter().find(|known| known.name() == wanted.name()).cloned()
+            services.iter().find(|known| known.name() == wanted.name()).cloned()
         });
+
         if meant.is_none() && is_certified {
             return None;
         }
+
         let shown = wanted.map_or_else(|| name.to_string(), |service| service.to_string());
         let cause = format!("no service or certificate of the mesh has the name {shown}");
         Some(Finding::warning_at(key, cause, meant.map_or_else(String::new, |meant| format!("did you mean {meant}?"))))

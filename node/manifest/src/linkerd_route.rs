@@ -14,7 +14,7 @@ const GROUP: &str = "policy.linkerd.io/";
 pub struct LinkerdRoute(Value);
 
 impl LinkerdRoute {
-    /// The routes in a manifest or a list. Those that have only a `Server` as parent belong to a policy.
+    /// The routes in a manifest or a list. Skips routes with only `Server` parents: they belong to a policy.
     pub fn all_in(manifest: &Value) -> Vec<Self> {
         if let Some(items) = manifest["items"].as_array() {
             return items.iter().flat_map(Self::all_in).collect();
@@ -73,6 +73,7 @@ impl LinkerdRoute {
         if let Some(created) = self.0["metadata"].get("creationTimestamp") {
             metadata["creationTimestamp"] = created.clone();
         }
+
         let own = self.annotations().filter(|(key, _)| key.starts_with(ANNOTATION_PREFIX));
         let own: Map<_, _> = own.map(|(key, value)| (key.clone(), value.clone())).collect();
         if !own.is_empty() {

@@ -123,8 +123,8 @@ impl Manifest {
     /// A route keeps the time of its first version, or of its trial.
     fn route_body(&self, present: &Store) -> Option<RouteBody> {
         let Content::Route(body, created) = &self.content else { return None };
-        let known = || self.present_body(present)?["created"].as_str()?.parse().ok();
-        Some(RouteBody { created: created.or_else(known).unwrap_or(body.created), ..body.clone() })
+        let created = created.or_else(|| self.present_body(present)?["created"].as_str()?.parse().ok());
+        Some(RouteBody { created: created.unwrap_or(body.created), ..body.clone() })
     }
 
     /// The body of its signed document. The time of a fault begins now.
@@ -133,12 +133,14 @@ impl Manifest {
             let until = fault.duration.and_then(|time| (Timestamp::now() + time).as_millisecond().try_into().ok());
             return json!(FaultBody { api_version: API_VERSION.to_owned(), until, spec: self.spec.clone() });
         }
-        if let Content::Quota(_, new) = &self.content {
+
+        if let Content::Quota(_, new_secret) = &self.content {
             // With another secret, all counts would begin anew.
             let before = self.present_body(present).and_then(|body| serde_json::from_value::<QuotaBody>(body).ok());
-            let secret = before.map_or(*new, |body| body.secret);
+            let secret = before.map_or(*new_secret, |body| body.secret);
             return json!(QuotaBody { api_version: API_VERSION.to_owned(), secret, spec: self.spec.clone() });
         }
+
         self.route_body(present).map_or_else(|| self.spec.clone(), |body| json!(body))
     }
 
@@ -178,12 +180,12 @@ impl Manifest {
     }
 }
 
-/// Do documents of this kind have a namespace?
+/// Whether documents of this kind have a namespace.
 pub fn has_namespace(kind: &str) -> bool {
     [KIND, HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND, QUOTA_KIND].contains(&kind)
 }
 
-/// Can a source adopt and prune documents of this kind?
+/// Whether a source can adopt and prune documents of this kind.
 pub fn has_source(kind: &str) -> bool {
     has_namespace(kind) || kind == LINK_KIND
 }
@@ -195,8 +197,10 @@ pub fn to_manifest(name: &DocumentName, body: &Value) -> Value {
     if !name.namespace.is_empty() {
         manifest["metadata"]["namespace"] = json!(name.namespace);
     }
+
     if [HTTP_ROUTE, GRPC_ROUTE, FAULT_KIND, QUOTA_KIND].contains(&&*name.kind) {
-        (manifest["apiVersion"], manifest["spec"]) = (body["apiVersion"].clone(), body["spec"].clone());
+        manifest["apiVersion"] = body["apiVersion"].clone();
+        manifest["spec"] = body["spec"].clone();
         for (key, value) in [("creationTimestamp", &body["created"]), ("annotations", &body["annotations"])] {
             if !value.is_null() && *value != json!({}) {
                 manifest["metadata"][key] = value.clone();
@@ -239,6 +243,7 @@ pub(crate) fn read<'f>(file: &'f Path, places: &mut BTreeMap<DocumentName, &'f P
                 "remove one, or rename it",
             ));
         }
+
         let document = match &manifest {
             Some(manifest) if is_route => format!("{}: ", manifest.document_name()),
             _ => String::new(),
@@ -271,7 +276,7 @@ fn is_resource(document: &Value) -> bool {
     is_route(document) || document["apiVersion"] == RESOURCE_API_VERSION
 }
 
-/// As [`read_value`], and refuses look-alike characters.
+/// Like [`read_value`], but also refuses look-alike characters.
 pub(crate) fn read_node(node: &Node, now: Timestamp, errors: &mut Vec<Finding>) -> Option<Manifest> {
     let value = node.to_value();
     node.visit("", &mut |key, _, text, _| {
@@ -327,6 +332,7 @@ fn read_value(value: &Value, now: Timestamp, errors: &mut Vec<Finding>) -> Optio
     let spec = normalize(kind, &value["spec"]);
     let mut manifest = Manifest { kind: kind.to_owned(), metadata, spec, content: Content::Other, source: None };
     let name = manifest.document_name();
+
     let (content, problems) = match kind {
         KIND => {
             let policy = AuthorizationPolicy::new(&name.namespace, &name.name, "", &manifest.spec);
@@ -390,6 +396,7 @@ fn read_route_metadata(metadata: &Value, errors: &mut Vec<Finding>) -> (BTreeMap
             ));
         }
     }
+
     let written = Some(&metadata["creationTimestamp"]).filter(|time| !time.is_null());
     let created = written.and_then(|time| time.as_str()?.parse().ok());
     if written.is_some() && created.is_none() {
@@ -421,6 +428,7 @@ fn read_metadata(kind: &str, document: &Value, add_error: &mut impl FnMut(&str, 
         "selfLink",
         "uid",
     ];
+
     let value = &document["metadata"];
     let known = if is_resource(document) { &METADATA[..] } else { &METADATA[..2] };
     let Some(fields) = value.as_object() else {
@@ -453,8 +461,9 @@ fn read_metadata(kind: &str, document: &Value, add_error: &mut impl FnMut(&str, 
 
     let name = text("name")?;
     let namespace = if fields.contains_key("namespace") { text("namespace")? } else { String::new() };
-    if let Some(Err(error)) =
-        (has_namespace(kind) && !namespace.is_empty()).then(|| ServiceName::try_new(&namespace, "any"))
+    if has_namespace(kind)
+        && !namespace.is_empty()
+        && let Err(error) = ServiceName::try_new(&namespace, "any")
     {
         add_error("metadata.namespace", error.to_string(), String::new());
     }

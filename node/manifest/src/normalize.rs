@@ -39,7 +39,7 @@ pub(crate) fn normalize(kind: &str, spec: &Value) -> Value {
     }
 }
 
-/// Of header names that differ only in case, Gateway API considers the first. Equal names are an error.
+/// Keeps the first of the header names that differ only in case, as Gateway API does. Equal names are an error.
 fn drop_equivalent_headers(headers: &mut Vec<Value>) {
     let mut names: Vec<String> = Vec::new();
     headers.retain(|header| {

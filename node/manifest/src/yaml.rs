@@ -42,7 +42,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<Node>, FileError> {
     parse_with(text, options)
 }
 
-/// The same as kubectl reads it, by YAML 1.1: `yes` is a boolean, and `0644` is octal.
+/// Parses as kubectl does, by YAML 1.1: `yes` is a boolean, and `0644` is octal.
 pub(crate) fn parse_as_kubectl(text: &str) -> Result<Vec<Node>, FileError> {
     parse_with(text, serde_saphyr::options! { with_snippet: false, legacy_octal_numbers: true })
 }
@@ -55,6 +55,8 @@ fn parse_with(text: &str, options: serde_saphyr::Options) -> Result<Vec<Node>, F
         _ => vec![document],
     });
     let entries: Vec<Node> = entries.collect();
+
+    // Refuse the first key that has a look-alike character.
     let mut error = None;
     for entry in &entries {
         entry.visit("", &mut |key, line, text, is_key| {
@@ -95,14 +97,16 @@ impl Node {
 
     /// The line of the key with this path, or of its nearest ancestor.
     pub(crate) fn line_of(&self, path: &str) -> u32 {
-        let mut nearest = (0, self.line);
+        let mut matched_len = 0;
+        let mut nearest_line = self.line;
         self.visit("", &mut |key, line, _, _| {
             let is_part = path.strip_prefix(key).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']));
-            if is_part && key.len() > nearest.0 {
-                nearest = (key.len(), line);
+            if is_part && key.len() > matched_len {
+                matched_len = key.len();
+                nearest_line = line;
             }
         });
-        nearest.1
+        nearest_line
     }
 
     /// Passes path, line and text of each key and scalar, and whether it is a key.
@@ -205,10 +209,13 @@ pub(crate) fn look_alike(text: &str) -> Option<(String, String)> {
 fn syntax_error(text: &str, error: &serde_saphyr::Error) -> FileError {
     let found = error.location().and_then(|location| u32::try_from(location.line()).ok()).unwrap_or(0);
     let lines: Vec<&str> = text.lines().collect();
-    let at = |line: u32| Some((line, lines.get(usize::try_from(line).ok()?.checked_sub(1)?)?));
-    let numbered = (1..).zip(&lines).filter(|(_, line)| is_pasted(line));
-    let suspects = [found, found.saturating_sub(1)].into_iter().filter_map(at).chain(numbered);
+
+    // Try the reported line, then the line before it, then all lines that look pasted.
+    let numbered_line = |line: u32| Some((line, lines.get(usize::try_from(line).ok()?.checked_sub(1)?)?));
+    let pasted = (1..).zip(&lines).filter(|(_, line)| is_pasted(line));
+    let suspects = [found, found.saturating_sub(1)].into_iter().filter_map(numbered_line).chain(pasted);
     let explained = suspects.into_iter().find_map(|(line, text)| Some((line, explain(text)?)));
+
     let (line, (cause, hint)) = explained.unwrap_or_else(|| (found, (parser_message(error), String::new())));
     FileError { line, key: String::new(), cause, hint }
 }
@@ -226,11 +233,12 @@ fn is_pasted(line: &str) -> bool {
     !code.starts_with('#') && (code.trim_start().starts_with("```") || look_alike(code).is_some())
 }
 
-/// Cause and hint for a line that may be wrong.
+/// Returns cause and hint if the line has a common syntax mistake.
 fn explain(line: &str) -> Option<(String, String)> {
     let trimmed = line.trim_start();
     let indent = &line[..line.len() - trimmed.len()];
     let known = |cause: &str, hint: &str| Some((cause.to_owned(), hint.to_owned()));
+
     if trimmed.starts_with('#') {
         return None;
     }
@@ -246,10 +254,11 @@ fn explain(line: &str) -> Option<(String, String)> {
     if trimmed.starts_with("//") || trimmed.starts_with("/*") {
         return known("a comment of another language", "a comment begins with #");
     }
+
     let (key, value) = trimmed.trim_start_matches("- ").split_once(':')?;
     let is_word = !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    let is_close = !value.is_empty() && !value.starts_with([' ', '/']);
-    (is_word && is_close).then(|| ("a space is missing after ':'".to_owned(), format!("write {key}: {value}")))
+    let lacks_space = !value.is_empty() && !value.starts_with([' ', '/']);
+    (is_word && lacks_space).then(|| ("a space is missing after ':'".to_owned(), format!("write {key}: {value}")))
 }
 
 #[cfg(test)]
