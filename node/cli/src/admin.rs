@@ -233,10 +233,12 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
         let hint = "omit --namespace: a thief has all rights of the key";
         return Err(Failure::new(Exit::Usage, "a stolen key is removed as a whole", hint));
     }
+
     let administrator = ca::Administrator::open(owner.dir.path(global)?)?;
     let known = owner.known.read(global, administrator.trust_domain()).await?;
     let (store, recovery_key) = ca::open_store(&administrator, known.clone())?;
     crate::documents::sign::show_recovery_key(recovery_key.as_ref());
+
     let present = present(&store, known);
     let before = store.mesh().map_or_else(|| unreachable!("open_store makes one"), |mesh| &mesh.spec);
     // The directory may have an earlier removal that the mesh has refused.
@@ -245,10 +247,10 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     let rights: Vec<_> =
         [before, in_mesh].iter().flat_map(|spec| &spec.administrators).filter(|right| right.name == *name).collect();
     let keys: BTreeSet<_> = rights.iter().map(|right| right.key).collect();
-    let is_meant = |right: &&Administrator| {
+    let is_selected = |right: &&Administrator| {
         namespaces.is_empty() || right.namespaces.iter().any(|namespace| namespaces.contains(namespace))
     };
-    if !rights.iter().any(is_meant) {
+    if !rights.iter().any(is_selected) {
         let what = if keys.is_empty() {
             format!("no administrator is called '{name}'")
         } else {
@@ -274,6 +276,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
             !limited.contains(document.name())
         }
     };
+
     let ending = present
         .effective_all()
         .map(|found| found.document)
@@ -281,6 +284,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     let (kept, ended): (Vec<_>, Vec<_>) = ending.partition(|document| stays(document));
     let signed = present.sign_again(&after, &administrator, stays).map_err(Failure::failed)?;
 
+    // These routes would reach further with the owner's signature, so record that they end on purpose.
     let is_deliberate =
         |version: &&Document| !is_stolen(version.signer()) && !after.may_sign(version.signer(), version.name());
     let deliberate = limited.iter().filter_map(|name| Some(present.effective(name)?.document)).filter(is_deliberate);
@@ -351,7 +355,7 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     published.report(global, name, "removed", value, rows)
 }
 
-/// The `Mesh` document after a removal. `keys`: those of the administrator.
+/// The `Mesh` document after a removal. `keys` are the keys of the removed administrator.
 fn without_rights(before: &MeshSpec, arguments: &RemoveArguments, keys: &BTreeSet<PublicKey>) -> MeshSpec {
     let RemoveArguments { name, namespaces, stolen, .. } = arguments;
     let mut after = before.clone();
@@ -385,11 +389,13 @@ fn restricts_access(store: &Store, after: &MeshSpec, document: &Document) -> boo
     if name.kind != KIND || store.effective_after(name, after).is_some_and(|other| other.body().is_some()) {
         return false;
     }
+
     let Some(selected) = services_of_allow(body) else { return true };
+
     let policies = store.effective_of(KIND).map(|found| found.document.name());
     let others = policies.filter(|other| other.namespace == name.namespace && *other != name);
-    let left: Vec<String> =
+    let still_selected: Vec<String> =
         others.filter_map(|other| services_of_allow(store.effective_after(other, after)?.body()?)).flatten().collect();
-    let is_closed = |service: &String| left.iter().any(|other| other == service || other == "*");
+    let is_closed = |service: &String| still_selected.iter().any(|other| other == service || other == "*");
     after.authorization.default != DefaultAction::Deny && !selected.iter().all(is_closed)
 }

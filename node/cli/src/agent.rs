@@ -51,7 +51,8 @@ pub(super) fn run(Arguments { configuration, join, sidecar, resumes }: Arguments
 
     join::hide_token(join.as_deref());
 
-    // First, so that a failed start resets the connections. Another restart must wait until this process can pass them on.
+    // Take the parked connections first, so that a failed start resets them. SIGINT announces another restart, and stays
+    // blocked until this process can pass the connections on.
     block_interrupt();
     let parked = FdStore::take_parcel();
     if parked.is_none() {
@@ -100,9 +101,11 @@ impl Prepared {
             Ok::<_, ConfigError>((loaded, identity))
         };
         let (loaded, identity) = read(&unwritten)?;
+
         let (log_writer, set_log_level) = start_log(loaded.config.log.level);
         log_start(&loaded, &identity);
         fd_limit::raise_fd_limit();
+
         let config_source = ConfigSource { read: Box::new(read), set_log_level: Box::new(set_log_level) };
         Ok(Self { loaded, identity, unwritten, config_source, log_writer })
     }

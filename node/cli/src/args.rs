@@ -60,7 +60,7 @@ pub(super) struct Global {
 }
 
 impl Global {
-    /// Reads the file of `--key`. For reading other nodes, `--remote-key` outranks it if that `is_flag`, and not just a variable.
+    /// Reads the file of `--key`. That key also reads other nodes, unless `--remote-key` was given as a flag (`is_flag`).
     pub(super) fn read_key(&mut self, is_flag: bool) -> Result<(), Failure> {
         if let Some(file) = &self.key_file {
             self.key = Some(PrivateKey(Arc::new(SigningKey::read(file)?)));
@@ -97,7 +97,7 @@ impl Global {
         self.tunnel.is_some() || self.ssh.is_some()
     }
 
-    /// For commands that ask the whole mesh.
+    /// The client for commands that query the whole mesh. Refuses `--remote`.
     pub(super) fn local_client(&self) -> Result<Client, Failure> {
         match self.remote {
             None => Ok(self.client()),
@@ -204,9 +204,9 @@ pub(super) fn path() -> impl TypedValueParser<Value = PathBuf> {
 
 /// Parses a service name, also in the form of its DNS name: `orders.mesh`, `orders.shop.mesh`.
 pub(super) fn service(text: &str) -> Result<ServiceName, String> {
-    let known = |text: &str| text.parse::<ServiceName>();
+    let parse = |text: &str| text.parse::<ServiceName>();
     let host = text.strip_suffix(&format!(".{}", default::DNS_SUFFIX));
-    known(text).or_else(|error| host.and_then(|host| known(host).ok()).ok_or(error)).map_err(|error| {
+    parse(text).or_else(|error| host.and_then(|host| parse(host).ok()).ok_or(error)).map_err(|error| {
         match suggest::service(text) {
             Some(meant) => format!("{error}; did you mean {meant}?"),
             None => error.to_string(),

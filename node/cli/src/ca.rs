@@ -231,10 +231,12 @@ pub(super) async fn enroller(global: &Global, arguments: EnrollerArguments) -> R
         crate::removal::refuse_pending(global, &administrator, &documents).await?;
         documents
     };
+
     let request = EnrollerRequest { dir, name, services, lifetime, out, force };
     let (issued, change) = ca::enroller(&request, documents)?;
     show_recovery_key(change.recovery_key.as_ref());
-    let is_known = publish_if_running(global, &change.store).await?;
+    let is_published = publish_if_running(global, &change.store).await?;
+
     let shown = request.out.display().to_string();
     let fingerprint = change.store.fingerprint().map(|hash| hash.to_string());
     let value =
@@ -242,7 +244,7 @@ pub(super) async fn enroller(global: &Global, arguments: EnrollerArguments) -> R
     let next = format!("install {shown} on {}, then restart its agent: the mesh learns of it from there", request.name);
     let mut rows =
         vec![("enroller", issued.spiffe.to_string()), ("id", issued.node_id.to_string()), ("wrote", shown.clone())];
-    rows.push(if is_known { ("mesh", "all members accept its certificates".to_owned()) } else { ("next", next) });
+    rows.push(if is_published { ("mesh", "all members accept its certificates".to_owned()) } else { ("next", next) });
     print_result(global.output, &shown, &value, &rows)
 }
 
@@ -346,18 +348,19 @@ async fn recover(global: &Global, dir: &Path) -> Result<(), Failure> {
 /// Reads a line from stdin, without echo on a terminal.
 fn read_secret(prompt: &str) -> Result<Zeroizing<String>, Failure> {
     let stdin = std::io::stdin();
-    let shown = stdin.is_terminal().then(|| tcgetattr(&stdin).ok()).flatten();
-    if let Some(shown) = &shown {
+    let original_mode = stdin.is_terminal().then(|| tcgetattr(&stdin).ok()).flatten();
+    if let Some(original_mode) = &original_mode {
         eprint!("{prompt}");
-        let mut hidden = shown.clone();
+        let mut hidden = original_mode.clone();
         hidden.local_flags.remove(LocalFlags::ECHO);
         tcsetattr(&stdin, SetArg::TCSAFLUSH, &hidden).map_err(std::io::Error::from)?;
     }
+
     let mut line = Zeroizing::new(String::new());
     let read = stdin.lock().take(1_000).read_line(&mut line);
-    if let Some(shown) = &shown {
+    if let Some(original_mode) = &original_mode {
         eprintln!();
-        tcsetattr(&stdin, SetArg::TCSANOW, shown).map_err(std::io::Error::from)?;
+        tcsetattr(&stdin, SetArg::TCSANOW, original_mode).map_err(std::io::Error::from)?;
     }
     read?;
     Ok(line)
@@ -369,6 +372,7 @@ pub(super) async fn rotate(global: &Global, owner: &OwnerArguments) -> Result<()
         owner.known.read(global, administrator.trust_domain()).await?
     };
     let (name, change) = ca::rotate(owner.dir.path(global)?, documents)?;
+
     if !owner.out.is_given() && agent_documents(global).await?.is_none() {
         show_recovery_key(change.recovery_key.as_ref());
         let message = "no agent runs here";
@@ -377,6 +381,7 @@ pub(super) async fn rotate(global: &Global, owner: &OwnerArguments) -> Result<()
         let value = json!({ "root": name, "published": false });
         return print_result(global.output, &name, &value, &[("root", name.clone())]);
     }
+
     let published = owner.publish_change(global, &change).await?;
     let value = json!({ "root": name, "published": !owner.out.is_given() });
     let rows = vec![("root", name.clone()), ("next", "renew the identities, then remove the old root".to_owned())];
@@ -389,13 +394,16 @@ pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Resu
     let known = owner.known.read(global, administrator.trust_domain()).await?;
     let (store, recovery_key) = ca::open_store(&administrator, known.clone())?;
     show_recovery_key(recovery_key.as_ref());
+
     let is_active = |authority: &Authority| authority.name == *name && authority.removed.is_none();
     let is_active_in_mesh =
         present(&store, known).mesh().is_some_and(|mesh| mesh.spec.authorities.iter().any(is_active));
+
     let signer: SharedSigner = administrator;
     let seen = SeenCertificates::of_mesh(global, &signer, &owner.known, &store).await?;
     // Unlock the directory: `ca::remove` opens it again.
     drop(signer);
+
     // Ignore what a stolen enroller reports about its own certificates.
     let is_stolen = |authority: &Authority| since.is_some() && authority.name == *name;
     let stolen =
@@ -403,6 +411,7 @@ pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Resu
     let stolen = stolen
         .filter_map(|authority| Some((authority.enroller.as_ref()?.gossip_key.id(), authority.name.clone())))
         .collect();
+
     let trusted = seen.trusted(name, *since, &stolen);
     let kept = kept_certificates::select(&trusted, name, &store, Timestamp::now());
     let hashes: BTreeSet<_> = kept.keep.iter().map(Hash::to_string).collect();
@@ -416,12 +425,14 @@ pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Resu
         .filter(|certificate| hashes.contains(&certificate.sha256))
         .map(|certificate| &*certificate.name)
         .collect();
+
     // A host that has renewed elsewhere needs no certificate of this authority.
     let mut nodes = BTreeSet::new();
     let all = seen.trusted(name, None, &stolen);
     let newest = all.iter().filter(|certificate| nodes.insert(certificate.id) && certificate.issuer == *name);
     let refused: BTreeSet<&str> =
         newest.map(|certificate| &*certificate.name).filter(|node| !valid.contains(node)).collect();
+
     let value = json!({ "removed": name, "valid": valid, "refused": refused });
     let mut rows = vec![("removed", name.clone())];
     if !valid.is_empty() {

@@ -276,6 +276,7 @@ fn status(global: &Global, settings: &CaptureConfig) -> Result<(), Failure> {
 /// The capture settings in the configuration of this host's agent.
 struct AgentSettings {
     settings: CaptureConfig,
+    /// The gossip port and the QUIC port, in this order.
     mesh_ports: [u16; 2],
     /// `capture.shut`
     shut: BTreeSet<u16>,
@@ -295,7 +296,7 @@ impl AgentSettings {
         }
 
         let mut host = Host::detect();
-        // Rules do not depend on the address of the host, which may have none yet. This one is for documentation (RFC 5737).
+        // Rules do not depend on the address of the host, which may have none yet. The placeholder is from RFC 5737.
         host.address = host.address.or(Some(Ipv4Addr::new(192, 0, 2, 1).into()));
         let loaded = config::load(&configuration.sources(), &host)?;
         let Config { capture, dns, mesh, identity, .. } = &loaded.config;
@@ -381,11 +382,12 @@ pub(super) struct SelectionArguments {
 impl SelectionArguments {
     /// The selection of this call, or the previous one if it has no options. A namespace defaults to all traffic.
     fn selection(self, before: Selection, of_namespace: bool) -> Result<Selection, Failure> {
-        let nothing = self.port.is_empty() && self.user.is_empty() && self.group.is_empty();
-        let changes = !nothing || self.all || !self.exclude_port.is_empty() || !self.exclude_cidr.is_empty();
-        let mut selection = if changes || (of_namespace && !before.captures()) {
+        let has_no_selector = self.port.is_empty() && self.user.is_empty() && self.group.is_empty();
+        let has_options =
+            !has_no_selector || self.all || !self.exclude_port.is_empty() || !self.exclude_cidr.is_empty();
+        let mut selection = if has_options || (of_namespace && !before.captures()) {
             Selection {
-                all: self.all || (of_namespace && nothing),
+                all: self.all || (of_namespace && has_no_selector),
                 ports: self.port.into_iter().collect(),
                 users: self.user.iter().map(|name| uid(name)).collect::<Result<_, _>>()?,
                 groups: self.group.iter().map(|name| gid(name)).collect::<Result<_, _>>()?,
@@ -398,6 +400,7 @@ impl SelectionArguments {
         } else {
             before
         };
+
         if let Some(name) = &self.agent_user {
             selection.agent_users = [uid(name)?].into();
         }
@@ -450,6 +453,7 @@ fn describe_selection(selection: &Selection) -> Option<String> {
     if selection.all {
         return Some("all TCP".to_owned());
     }
+
     let mut owners = Vec::new();
     if !selection.users.is_empty() {
         owners.push(format!("user {}", joined(&selection.users)));
@@ -457,6 +461,7 @@ fn describe_selection(selection: &Selection) -> Option<String> {
     if !selection.groups.is_empty() {
         owners.push(format!("group {}", joined(&selection.groups)));
     }
+
     let ports = (!selection.ports.is_empty()).then(|| format!(" to port {}", joined(&selection.ports)));
     let owners = (!owners.is_empty()).then(|| format!(" of {}", owners.join(" or ")));
     Some(format!("TCP{}{}", ports.unwrap_or_default(), owners.unwrap_or_default()))
@@ -481,6 +486,7 @@ async fn renew_lease(settings: &CaptureConfig, lease: &RedirectLease) -> Result<
             _ = signals.next() => break,
             _ = ticks.tick() => {}
         }
+
         let done = if capture::redirect_works(settings.range).await {
             // Probe on which ports and address families the agent listens.
             let reserved = capture::reserved_port(settings.listen.port(), capture::CAPTURE_PORT);

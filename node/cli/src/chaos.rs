@@ -249,10 +249,10 @@ pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
 
 impl RequestArguments {
     async fn inject(&self, global: &Global, kind: &str, effect: Value) -> Result<(), Failure> {
-        let whole = |service: &ServiceName| format!("{}.{}", service.name(), service.namespace());
-        let from: Vec<Value> = self.from.iter().map(|caller| json!({ "service": whole(caller) })).collect();
+        let qualified_name = |service: &ServiceName| format!("{}.{}", service.name(), service.namespace());
+        let from: Vec<Value> = self.from.iter().map(|caller| json!({ "service": qualified_name(caller) })).collect();
         let spec = json!({
-            "services": self.services.iter().map(whole).collect::<Vec<_>>(),
+            "services": self.services.iter().map(qualified_name).collect::<Vec<_>>(),
             "from": (!from.is_empty()).then_some(from),
             kind: effect,
             "percent": self.percent,
@@ -283,7 +283,7 @@ impl LinkArguments {
 }
 
 impl RunArguments {
-    /// `spec`: that of the fault, without its time.
+    /// Starts a fault, and watches it unless `--detach` is given. `spec` lacks the duration, which is added here.
     async fn inject(&self, target: &Target, mut spec: Value) -> Result<(), Failure> {
         spec["for"] = json!(duration::format_compound(self.time));
         let injector = Injector::new(target, self.experiment.force);
@@ -314,8 +314,8 @@ async fn run_scenario(global: &Global, arguments: &ScenarioArguments) -> Result<
     let target = Target::find(global, Some(&arguments.experiment.signer))?;
     if let Some(hosts) = target.hosts.as_ref().filter(|hosts| hosts.current().is_none()) {
         // Probes need the network of the hosts, and without root only their own processes can enter it.
-        let this = [std::env::current_exe()?.into_os_string()].into_iter().chain(std::env::args_os().skip(1));
-        return replace_process(hosts, &hosts.all()[0], this);
+        let command_line = [std::env::current_exe()?.into_os_string()].into_iter().chain(std::env::args_os().skip(1));
+        return replace_process(hosts, &hosts.all()[0], command_line);
     }
 
     arguments.experiment.reports.remove_old(file)?;

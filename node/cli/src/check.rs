@@ -30,12 +30,13 @@ pub(super) async fn check(global: &Global, arguments: &CheckArguments) -> Result
     let reports = loop {
         let result = collect(global, arguments.production).await;
         let passed = result.as_ref().is_ok_and(|reports| count_failed(reports) == 0);
-        let again = arguments.wait && !passed && is_retryable(&result) && Instant::now() + RETRY_INTERVAL < end;
-        if !again {
+        let should_retry = arguments.wait && !passed && is_retryable(&result) && Instant::now() + RETRY_INTERVAL < end;
+        if !should_retry {
             break result.map_err(|error| check_failure(error, arguments.wait))?;
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     };
+
     match global.output {
         Format::Json | Format::Yaml => print_document(global.output, &reports)?,
         Format::Name => {
@@ -44,6 +45,7 @@ pub(super) async fn check(global: &Global, arguments: &CheckArguments) -> Result
         }
         Format::Table | Format::Wide => write_stdout(&check_lines(&reports))?,
     }
+
     let count = count_failed(&reports);
     if count == 0 {
         return Ok(());

@@ -39,6 +39,7 @@ pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<
         starling_agent::check_catalog_limits(&loaded)?;
         Ok(loaded)
     });
+
     let is_structured = matches!(global.output, Format::Json | Format::Yaml);
     match checked {
         Ok(loaded) if is_structured => print_document(global.output, &summary(&loaded, arguments.no_files)),
@@ -84,7 +85,7 @@ fn check_ports(global: &Global, loaded: &mut Loaded) -> Result<(), ConfigError> 
 
     let mut own_ports = starling_agent::listener_ports(&status.ways);
     own_ports.extend([status.node.address.port(), status.node.gossip_port]);
-    // The status does not have it.
+    // The status report lacks the admin port.
     own_ports.extend(loaded.config.admin.listen.map(|listen| listen.address.port()));
     starling_agent::check_addresses(loaded, &own_ports)
 }
@@ -126,11 +127,12 @@ fn values(loaded: &Loaded, no_files: bool) -> Vec<EffectiveValue> {
         value: value.clone(),
         from: key.location.to_string(),
     });
+
     let is_set = |path: &str| loaded.values.iter().any(|given| given.key.path == path);
     let config = &loaded.config;
-    let name = if no_files { "the host name" } else { "the certificate" };
+    let name_source = if no_files { "the host name" } else { "the certificate" };
     let found = [
-        ("node.name", config.node.name.clone(), name),
+        ("node.name", config.node.name.clone(), name_source),
         ("mesh.advertise", config.mesh.advertise.to_string(), "the default route"),
     ];
     let found = found.into_iter().filter(|(key, ..)| !is_set(key)).map(|(key, value, from)| EffectiveValue {
@@ -155,15 +157,21 @@ pub(super) fn load_identity(loaded: &mut Loaded, unwritten: &IdentityFiles) -> R
     let key = loaded.key("identity.dir");
     let warnings = ca::check_permissions(&dir).into_iter();
     loaded.warnings.extend(warnings.map(|warning| key.problem(warning.to_string(), warning.hint)));
+
     let identity = Identity::load_with(&dir, unwritten).map_err(|error| {
         // If the identity exists, the error has its own hint.
-        let is_there = dir.join("node.crt").exists();
-        let hint =
-            if is_there { "" } else { "set identity.dir to a directory that `starling ca issue --out DIR` wrote" };
+        let has_certificate = dir.join("node.crt").exists();
+        let hint = if has_certificate {
+            ""
+        } else {
+            "set identity.dir to a directory that `starling ca issue --out DIR` wrote"
+        };
         ConfigError::from(key.problem(error.to_string(), hint))
     })?;
+
     loaded.check_certificate(identity.spiffe().node(), identity.services(), identity.is_from_enroller())?;
     loaded.check_host()?;
+
     if loaded.config.mesh.seeds.is_empty() {
         loaded.config.mesh.seeds = starling_membership::stored_seeds(&dir);
     }

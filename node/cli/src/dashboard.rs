@@ -60,7 +60,9 @@ type Shared = State<Arc<Dashboard>>;
 
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let client = global.local_client()?;
+    // Fail early if the agent does not respond.
     client.mesh_events(1).await?;
+
     let port = arguments.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).await.map_err(|error| {
         Failure::new(
@@ -69,10 +71,13 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
             "without --port, a free one is used",
         )
     })?;
-    let [secret, token] = [(); 2].map(|()| hex::encode(rand::random::<[u8; 16]>()));
+
+    let secret = hex::encode(rand::random::<[u8; 16]>());
+    let token = hex::encode(rand::random::<[u8; 16]>());
     let address = format!("http://{}/#secret={secret}", listener.local_addr()?);
     let dashboard =
         Dashboard { client, search: mesh_search(global), secret, is_secret_used: AtomicBool::new(false), token };
+
     let mut signals = ShutdownSignals::listen()?;
     write_stdout(&format!("{address}\n"))?;
     eprintln!("The address works once. Ctrl-C ends the dashboard.");
@@ -97,6 +102,7 @@ fn open_browser(address: &str) -> Result<NamedTempFile, String> {
     if ["DISPLAY", "WAYLAND_DISPLAY", "BROWSER"].iter().all(|name| std::env::var_os(name).is_none()) {
         return Err("this session has no display".to_owned());
     }
+
     let write = || {
         let mut file = tempfile::Builder::new().prefix("starling-dashboard-").suffix(".html").tempfile()?;
         write!(
@@ -106,6 +112,7 @@ fn open_browser(address: &str) -> Result<NamedTempFile, String> {
         Ok(file)
     };
     let file = write().map_err(|error: std::io::Error| format!("cannot write a temporary file: {error}"))?;
+
     let opener = Command::new("xdg-open").arg(file.path()).stdin(Stdio::null()).stdout(Stdio::null()).spawn();
     let mut opener = opener.map_err(|error| format!("cannot run xdg-open: {error}"))?;
     std::thread::spawn(move || opener.wait());
@@ -127,14 +134,14 @@ fn router(dashboard: Arc<Dashboard>) -> Router {
         .with_state(dashboard)
 }
 
-/// Takes the same time wherever the texts differ.
+/// Whether the request has the expected bearer token. Compares in constant time.
 fn has_bearer(headers: &HeaderMap, expected: &str) -> bool {
     let given = headers.get(header::AUTHORIZATION).and_then(|value| value.as_bytes().strip_prefix(b"Bearer "));
     let difference = |given: &[u8]| given.iter().zip(expected.bytes()).fold(0, |bits, (a, b)| bits | (a ^ b));
     given.is_some_and(|given| given.len() == expected.len() && std::hint::black_box(difference(given)) == 0)
 }
 
-/// The token is no cookie: browsers send those to every port of a host.
+/// Exchanges the secret for the token, once. The token is not a cookie, because browsers send cookies to every port of a host.
 async fn session(State(dashboard): Shared, headers: HeaderMap) -> Response {
     if has_bearer(&headers, &dashboard.secret) && !dashboard.is_secret_used.swap(true, Ordering::Relaxed) {
         return Json(json!({ "token": dashboard.token })).into_response();
@@ -240,10 +247,12 @@ async fn policy(State(dashboard): Shared) -> Response {
 fn documents(store: &Store) -> Vec<Value> {
     let mut all: Vec<_> = store.effective_with_mesh().collect();
     all.sort_by_key(|(document, _)| std::cmp::Reverse(document.signed_at()));
+
     let spec = |document: &Document| {
         document.body().and_then(|body| serde_json::from_slice::<Value>(body).ok()).unwrap_or_default()
     };
     let yaml = |document: &Document| serde_saphyr::to_string(&spec(document)).unwrap_or_default();
+
     let describe = |(document, conflicts): (&Document, usize)| {
         let name = document.name();
         let mut versions: Vec<_> = store.versions(name).collect();

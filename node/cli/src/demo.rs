@@ -8,7 +8,7 @@ use starling_proto::duration;
 use crate::failure::Failure;
 use crate::runtime::ShutdownSignals;
 
-/// No faults, a killed backend, a killed host, and its restart.
+/// Number of phases of the demo: no faults, a killed backend, a killed host, and its restart.
 const PHASES: u32 = 4;
 
 #[derive(Debug, Args)]
@@ -24,6 +24,7 @@ fn seconds(text: &str) -> Result<u64, String> {
     if let Some(seconds) = text.parse().ok().filter(|seconds| RANGE.contains(seconds)) {
         return Ok(seconds);
     }
+
     let written = suggest::duration(text).unwrap_or_else(|| text.to_owned());
     let meant = duration::parse(&written).map(|duration| duration.as_secs()).filter(|seconds| RANGE.contains(seconds));
     let is_number = text.parse::<u64>().is_ok();

@@ -60,7 +60,7 @@ pub(crate) fn merge(reports: &[(String, CallsReport)]) -> Vec<DirectCallReport> 
     calls
 }
 
-/// Asks the members that run in a cluster; without a key, only this node.
+/// Queries the members that run in a cluster for their direct callers. Without a key, queries only this node.
 async fn query(global: &Global, key: Option<&SharedSigner>) -> Vec<DirectCallReport> {
     let client = global.agent_client();
     let mut members = client.members().await.unwrap_or_default();
@@ -101,7 +101,7 @@ pub(crate) async fn warn_of_change(global: &Global, key: &SharedSigner, before: 
     warn(&query(global, Some(key)).await, before, after);
 }
 
-/// The same for known callers.
+/// Like [`warn_of_change`], for calls that were already queried.
 pub(crate) fn warn(calls: &[DirectCallReport], before: &Policies, after: &Policies) {
     let mut groups: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
     for call in calls {

@@ -20,11 +20,13 @@ pub(super) struct IdentityArguments {
 pub(super) async fn identity(global: &Global, arguments: &IdentityArguments) -> Result<(), Failure> {
     let client = global.client();
     let report = if arguments.renew { client.renew().await? } else { client.identity().await? };
+
     if arguments.fingerprint {
         let hint = "`starling ca enroller` makes a node that admits hosts and pods";
         let missing = || Failure::new(Exit::NotFound, "a mesh without an enroller has no fingerprint", hint);
         return Ok(write_stdout(&(report.fingerprint.ok_or_else(missing)? + "\n"))?);
     }
+
     let renews =
         report.renews.map_or_else(|| "not automatically: the mesh has no enroller".to_owned(), time_and_remaining);
     let mut rows = vec![

@@ -72,12 +72,12 @@ fn create_mesh(arguments: &Arguments, name: &str) -> Result<(), Failure> {
         Some(domain) => domain.clone(),
         None => DEFAULT_TRUST_DOMAIN.parse().map_err(Failure::failed)?,
     };
-    // Before any file exists: the mesh must not be left half made.
+    // Validate the name before any file is written, so that an error leaves no incomplete mesh.
     starling_proto::SpiffeId::try_new(domain.clone(), name)
         .map_err(|error| Failure::new(Exit::Failed, error.to_string(), "choose another name with --name"))?;
 
     setup::choose_vip_range()?;
-    // An interrupted run may have created it.
+    // An interrupted run may have created the CA already.
     if !dir.join(ca::name::CA_KEY).exists() {
         ca::init(dir, &domain)?;
     }

@@ -32,7 +32,7 @@ use crate::setup;
 const MAX_TOKEN_FILE: u64 = 1 << 20;
 /// Number of stored members that are queried for enrollers if the certificate is unusable at startup.
 const MAX_KNOWN_MEMBERS: usize = 8;
-/// Other values are not secret.
+/// Prefix of every join token. Arguments without it are not secret.
 const TOKEN_PREFIX: &str = "starling-join-";
 /// Bytes that a pipe buffers (pipe(7)). A join token has about 1,000.
 const PIPE_CAPACITY: usize = 1 << 16;
@@ -280,7 +280,7 @@ fn local_address(seeds: &[String]) -> IpAddr {
     }
 }
 
-/// `is_forced`: the node may get another key.
+/// Exchanges the token for an identity in `dir`. With `is_forced`, a revoked key is replaced.
 async fn join(token: &JoinToken, name: &str, dir: &Path, is_forced: bool) -> Result<Enrolled, Failure> {
     let client = EnrollClient::new(local_address(&token.grant().seeds), TransportMode::Both);
     let client = client.map_err(|error| failed(&error))?;
@@ -321,6 +321,7 @@ pub(super) async fn join_as_pod(config: &Config, is_node_agent: bool) -> Result<
     let token_file = config.identity.token_file.as_ref().ok_or_else(|| unreadable("there is no token".to_owned()))?;
     let token = ca::read(token_file).map_err(|error| unreadable(error.to_string()))?;
     let fingerprint: Hash = config.identity.fingerprint.as_deref().unwrap_or_default().parse().map_err(unreadable)?;
+
     let client = EnrollClient::new(config.mesh.bind, config.mesh.carriers).map_err(|error| failed(&error))?;
     let request = PodJoinRequest {
         token: token.trim(),
@@ -339,6 +340,7 @@ pub(super) async fn before_start(config: &Config, token: Option<&str>) -> Result
     if let Some(unwritten) = replace_unusable(config).await {
         return Ok(unwritten);
     }
+
     let joined = match (token, &config.identity.token_file) {
         (Some(token), _) => {
             let token = read_token(token)?;
@@ -351,7 +353,7 @@ pub(super) async fn before_start(config: &Config, token: Option<&str>) -> Result
     Ok(IdentityFiles::default())
 }
 
-/// The same for the agent of a Kubernetes node.
+/// Like [`before_start`], for the agent of a Kubernetes node.
 pub(super) async fn identity_of_node_agent(config: &Config) -> Result<IdentityFiles, Failure> {
     match replace_unusable(config).await {
         Some(unwritten) => Ok(unwritten),
@@ -362,11 +364,16 @@ pub(super) async fn identity_of_node_agent(config: &Config) -> Result<IdentityFi
 /// Renews the certificate on disk if it has expired or does not match its key. `None` if there is none, or if enrollers
 /// refuse.
 async fn replace_unusable(config: &Config) -> Option<IdentityFiles> {
-    let dir = Some(&config.identity.dir).filter(|dir| dir.join(ca::name::NODE_CERTIFICATE).exists())?;
+    let dir = &config.identity.dir;
+    if !dir.join(ca::name::NODE_CERTIFICATE).exists() {
+        return None;
+    }
+
     let cause = match Identity::load(dir) {
         Err(error) if error.is_of_certificate() && dir.join(ca::name::DOCUMENTS).exists() => error,
         _ => return Some(IdentityFiles::default()),
     };
+
     match request_renewal(config).await {
         Ok(files) => {
             eprintln!("renewed the certificate of this node, because it could not be used: {}", cause.cause());
@@ -416,9 +423,12 @@ async fn request_renewal(config: &Config) -> Result<IdentityFiles, EnrollError> 
 /// Hides a token among the process arguments, which all users of the host can read. Executes this program again with
 /// the same process id and the token on stdin. Returns if there is nothing to hide, or on an error.
 pub(super) fn hide_token(token: Option<&str>) {
+    let Some(token) = token else { return };
     let mut arguments: Vec<OsString> = std::env::args_os().collect();
-    let is_hidden = |token: &&str| token.trim_start().starts_with(TOKEN_PREFIX) && replace_token(&mut arguments, token);
-    let Some(token) = token.filter(is_hidden) else { return };
+    if !token.trim_start().starts_with(TOKEN_PREFIX) || !replace_token(&mut arguments, token) {
+        return;
+    }
+
     if let Err(error) = exec_with_stdin(&arguments, token) {
         output::report_multiline(&Finding::warning(format!("other users of this host can read the token: {error}")));
     }
@@ -437,9 +447,11 @@ fn exec_with_stdin(arguments: &[OsString], token: &str) -> io::Result<()> {
     if token.len() >= PIPE_CAPACITY {
         return Err(io::Error::other("it is too long for a pipe"));
     }
+
     let (reader, mut writer) = io::pipe()?;
     writer.write_all(token.as_bytes())?;
     drop(writer);
+
     let [name, others @ ..] = arguments else { return Ok(()) };
     // The program may have been replaced on disk since its start.
     Err(Command::new("/proc/self/exe").arg0(name).args(others).stdin(reader).exec())

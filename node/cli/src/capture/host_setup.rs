@@ -1,4 +1,4 @@
-//! What the services of this host need from root, even while the agent is stopped: hosts entries and per-node source addresses.
+//! Host settings that need root, and that services use even while the agent is stopped: hosts entries and per-node source addresses.
 
 use std::{fs, io};
 
@@ -52,7 +52,7 @@ pub(super) fn install(mut config: Config) -> HostSetup {
     setup
 }
 
-/// Attempts both parts.
+/// Removes the hosts entries and the route of per-node source addresses. Attempts both, even if one fails.
 pub(super) fn remove() -> Result<(), Failure> {
     let failed =
         |what: &str, error: io::Error| Failure::new(Exit::Failed, format!("cannot remove {what}: {error}"), "");

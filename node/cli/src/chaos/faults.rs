@@ -61,13 +61,13 @@ pub(super) async fn delete(
     }
 
     let ends: Vec<_> = faults.iter().map(|fault| end_of(fault)).collect();
-    let mut silent = running(&report);
+    let mut unconfirmed = running(&report);
     if !faults.is_empty() {
-        silent.extend(missing(&report));
+        unconfirmed.extend(missing(&report));
     }
-    silent.sort();
-    silent.dedup();
-    if silent.is_empty() {
+    unconfirmed.sort();
+    unconfirmed.dedup();
+    if unconfirmed.is_empty() {
         return Ok(());
     }
 
@@ -79,7 +79,7 @@ pub(super) async fn delete(
     };
     Err(Failure::new(
         Exit::Failed,
-        format!("the fault is deleted, but {} did not report its end", node_list(silent)),
+        format!("the fault is deleted, but {} did not report its end", node_list(unconfirmed)),
         hint,
     ))
 }
@@ -112,8 +112,8 @@ pub(super) async fn stop(target: &Target, wanted: &[String]) -> Result<(), Failu
 
         let report = target.faults().await?;
         let running = report.faults.iter().filter(|(_, state)| !state.running_on.is_empty()).map(|(id, _)| id);
-        let further: Vec<_> = running.filter(|id| may_sign(&signing, &name_of(id))).collect();
-        if further.is_empty() {
+        let remaining: Vec<_> = running.filter(|id| may_sign(&signing, &name_of(id))).collect();
+        if remaining.is_empty() {
             if !forbidden.is_empty() {
                 let message = format!("this key may not stop {}", joined(forbidden.iter().map(Fault::label)));
                 output::report(&Finding::warning(message));
@@ -123,7 +123,7 @@ pub(super) async fn stop(target: &Target, wanted: &[String]) -> Result<(), Failu
         }
 
         if Instant::now() >= *deadline.get_or_insert_with(|| Instant::now() + HEALING_TIMEOUT) {
-            let message = sanitize(&format!("other members still run {}", joined(further)));
+            let message = sanitize(&format!("other members still run {}", joined(remaining)));
             return Err(Failure::new(Exit::Failed, message, "run `starling chaos stop --all` there"));
         }
         drop(signing);
@@ -187,7 +187,7 @@ async fn down_before(target: &Target, signing: &Signing, names: &[DocumentName])
 struct FaultRow {
     name: String,
     effect: String,
-    /// Empty: it concerns links, or acts where a rule refers to it.
+    /// Empty for a link fault, and for a fault that acts only where a rule refers to it.
     services: Vec<ServiceName>,
     until: Option<Timestamp>,
     #[serde(flatten)]
@@ -218,6 +218,7 @@ pub(super) async fn list(target: &Target) -> Result<(), Failure> {
     let table = table_of(&store_of(&global.local_client()?.signed_documents().await?)?);
     let mut report = target.faults().await?;
     warn_of_missing(&report.missing);
+
     let row = |fault: &Fault| FaultRow {
         name: Fault::label(&fault.name),
         effect: fault.to_string(),

@@ -23,7 +23,7 @@ use crate::runtime::ShutdownSignals;
 
 /// Time that the command of `--exec` has to write its report after a signal.
 const EXEC_STOP_TIMEOUT: Duration = Duration::from_secs(40);
-/// Interval of checking whether its processes have ended. They are no children of this one, so it cannot wait for them.
+/// Polling interval for the end of the `--exec` processes. They are not children of this process, so `wait` does not work.
 const EXEC_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Args)]
@@ -150,6 +150,7 @@ async fn execute(
             Failure::new(Exit::TimedOut, message, "raise --for")
         }
     };
+
     let _ = killpg(group, Signal::SIGTERM);
     // The shell exits at once, and its children may need longer.
     let ended = async {
@@ -178,9 +179,11 @@ pub(super) async fn down(arguments: &DownArguments) -> Result<(), Failure> {
 }
 
 pub(super) fn exec(ExecArguments { host, command }: &ExecArguments) -> Result<(), Failure> {
-    let none =
-        || Failure::new(Exit::NotFound, "this directory has no virtual hosts", "`starling chaos up FILE` starts them");
-    let hosts = VirtualHosts::find()?.ok_or_else(none)?;
+    let Some(hosts) = VirtualHosts::find()? else {
+        let hint = "`starling chaos up FILE` starts them";
+        return Err(Failure::new(Exit::NotFound, "this directory has no virtual hosts", hint));
+    };
+
     let name = host.as_ref().unwrap_or(&hosts.all()[0].name);
     let Some(host) = hosts.host(name) else {
         let hint = format!("known: {}", joined(hosts.all().iter().map(|host| &host.name)));

@@ -85,7 +85,7 @@ impl<'t> Injector<'t> {
             self.review(&spec).await.map_err(as_usage_error)?;
         }
 
-        // A host that does not exist takes nothing from a service.
+        // The placeholder host does not exist, so it does not count toward the blast radius.
         spec["between"] = json!([{ "nodes": ["$"] }]);
         self.sign(&spec).await.map_err(as_usage_error)?;
         self.check_members().await
@@ -110,12 +110,16 @@ impl<'t> Injector<'t> {
             let message = format!("a fault takes at most {}", duration::format_compound(MAX_UNFORCED_DURATION));
             return Err(Failure::new(Exit::Usage, message, "--force allows up to 24h"));
         }
+
         let signing = self.target.signer.open(&global).await?;
         let table = table_of(&signing.present);
         let manifest = manifest(spec, &table)?;
         let name = manifest.document_name();
         let fault = Arc::clone(manifest.fault().expect("it is a fault"));
+
+        // Sign a deletion that is never published, to check that the key has the right to this name.
         merge_checked(&signing.store, &[signing.sign(name.clone(), None)?])?;
+
         if let Some(excess) = self.excess(&table, &[&fault]).await? {
             let hint = match fault.links.as_ref().and_then(Links::mesh_link) {
                 Some(_) => "--force lifts the limit",
@@ -123,6 +127,7 @@ impl<'t> Injector<'t> {
             };
             return Err(Failure::new(Exit::Usage, format!("the fault exceeds the blast radius: {excess}"), hint));
         }
+
         let body = manifest.body(&signing.present);
         let until = body["until"].as_u64().unwrap_or_default();
         let document = signing.sign(name, Some(body.to_string().into_bytes()))?;
@@ -213,6 +218,7 @@ impl<'t> Injector<'t> {
             }
             output::report(&Finding::warning(message));
         }
+
         self.absent.get_or_init(|| report.missing.into_iter().map(|missing| missing.node).collect());
         Ok(())
     }
@@ -290,11 +296,13 @@ async fn check_callers(global: &Global, fault: &Fault) -> Result<(), Failure> {
     if fault.from.is_empty() {
         return Ok(());
     }
+
     let mut known: Vec<_> = global.client().services().await?.into_iter().map(|service| service.name).collect();
     known.extend(global.client().mesh_stats(HOUR).await?.calls.iter().filter_map(|call| call.source.parse().ok()));
     let Some(unknown) = fault.from.iter().find(|caller| !known.iter().any(|name| caller.matches(name))) else {
         return Ok(());
     };
+
     let path = unknown.to_string();
     let meant = nearest(path.rsplit('/').next().unwrap_or_default(), known.iter().map(ServiceName::name));
     let meant = known.iter().find(|name| Some(name.name()) == meant);
@@ -303,7 +311,7 @@ async fn check_callers(global: &Global, fault: &Fault) -> Result<(), Failure> {
     Err(Failure::new(Exit::NotFound, format!("no caller is known as {unknown}"), hint))
 }
 
-/// The fault of a spec.
+/// Validates a spec, and returns its fault.
 pub(super) fn validate(spec: &Value) -> Result<Arc<Fault>, Failure> {
     Ok(Arc::clone(manifest(spec, &RouteTable::default())?.fault().expect("it is a fault")))
 }

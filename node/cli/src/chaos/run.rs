@@ -63,7 +63,7 @@ pub(super) async fn play_scenario(
     let (outcome, result) = Box::pin(play(scenario, injector, directory, reports, Duration::ZERO)).await?;
     let printed = print_run(target.global.output, &outcome);
 
-    // The next scenario finds the hosts as this one did.
+    // Restore the hosts, so that the next scenario starts from the same state.
     if let Some(hosts) = &target.hosts
         && let Err(error) = hosts.restore(!is_interrupted(&result)).await
     {
@@ -106,7 +106,7 @@ async fn play(
         return Err(Failure::new(Exit::NotTested, "the virtual hosts end before the experiment would", hint));
     }
 
-    // A path that cannot be written shows before the experiment, and no report of an earlier run remains.
+    // Create the files first: an unwritable path fails before the experiment, and no report of an earlier run remains.
     let files = [reports.report.as_deref().map(create).transpose()?, reports.junit.as_deref().map(create).transpose()?];
 
     let (outcome, result) = Box::pin(player.run(baseline, async || signals.next().await)).await;

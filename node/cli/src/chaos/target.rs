@@ -30,6 +30,7 @@ impl Target {
         let is_own = |hosts: &VirtualHosts| {
             hosts.current().is_some() && hosts.all().iter().any(|host| host.socket() == global.admin)
         };
+
         let hosts = if global.has_tunnel() {
             None
         } else if signer.is_some() || global.is_admin_named {
@@ -37,11 +38,12 @@ impl Target {
         } else {
             VirtualHosts::find()?.inspect(|_| eprintln!("using the virtual hosts of this directory"))
         };
+
         let of_hosts = hosts.as_ref().map(|hosts| SignerArguments::of_authority(hosts.ca()));
         Ok(Self { global: global.clone(), signer: signer.cloned().or(of_hosts).unwrap_or_default(), hosts })
     }
 
-    /// A scenario may have stopped the agent that served until now.
+    /// The global options, with the socket of a running agent. A scenario may have stopped the agent that was used so far.
     pub(super) fn global(&self) -> Global {
         let admin =
             self.hosts.as_ref().map_or_else(|| self.global.admin.clone(), |hosts| hosts.socket(&self.global.admin));
@@ -66,7 +68,7 @@ impl Target {
         }
     }
 
-    /// Asks all members until the condition holds, or until the timeout.
+    /// Polls all members until the condition holds, or until the timeout.
     pub(super) async fn poll(
         &self,
         timeout: Duration,

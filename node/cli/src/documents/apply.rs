@@ -89,14 +89,17 @@ pub(crate) async fn sign_and_publish(
             proposal.check_shares()?;
         }
     }
+
     let remaining = present.without(&proposal.pruned);
     links::review(global, &remaining, manifests).await?;
     routes::review(global, &remaining, manifests, &routes).await?;
     proposal.warn_of_gaps(global).await;
+
     if !proposal.pruned.is_empty() || manifests.iter().any(|manifest| manifest.policy().is_some()) {
         direct::warn_of_change(global, &signing.signer, proposal.before.policies(), proposal.after.policies()).await;
     }
     let bounds = quota::review(global, proposal).await;
+
     let mut names: Vec<_> = manifests.iter().map(Manifest::document_name).collect();
     trial.check(global, (signing, &signer.known), &names).await?;
 
@@ -105,6 +108,8 @@ pub(crate) async fn sign_and_publish(
     let widens = |name: &DocumentName| {
         routes.iter().any(|(_, route)| route.name == *name && !routes::is_limited(route)) && limited.contains(name)
     };
+
+    // An unchanged document may still need the signature of this key or source.
     let source = signing.source.as_deref();
     let adopts = |name: &DocumentName| {
         split_rule.is_none()
@@ -134,6 +139,7 @@ pub(crate) async fn sign_and_publish(
             eprintln!("{name}: unchanged");
         }
     }
+
     for name in &proposal.pruned {
         signed.extend(sign_change(signing, name, None, &options)?);
     }
@@ -178,13 +184,13 @@ pub(crate) struct Changed {
     published: Published,
     signed: Vec<Document>,
     pruned: Vec<String>,
-    /// The most that the nodes admit, for each limit.
+    /// For each limit, the maximum that the nodes admit.
     bounds: Vec<String>,
     is_trial: bool,
 }
 
 impl Changed {
-    /// Is the change in effect, and no trial?
+    /// Whether the change is in effect and is not a trial.
     pub(crate) const fn is_permanent(&self) -> bool {
         matches!(self.published, Published::InEffect) && !self.is_trial
     }
@@ -235,6 +241,7 @@ async fn apply_signed(global: &Global, file: &Path, force: bool) -> Result<(), F
     if starling_documents::mesh_of(&text).is_none() {
         return Err(needs_key(format!("{}: these documents are not signed", file.display())));
     }
+
     let present = store_of(&global.client().signed_documents().await?)?;
     let (store, documents) = read_signed(&text, file, present.domain())?;
     let is_new = |document: &&Document| !present.documents().any(|known| known.hash() == document.hash());
@@ -242,12 +249,14 @@ async fn apply_signed(global: &Global, file: &Path, force: bool) -> Result<(), F
     if new.is_empty() {
         eprintln!("{}: unchanged", file.display());
     }
+
     check_age(&present, &documents, &new, clock::now_secs())?;
     check_time(&new)?;
     if !force {
         check_unmasked(&present, &documents)?;
     }
     links::review_signed(global, &present, &new, force).await?;
+
     publish_removal(global, &store, &new, force).await?;
     report_applied(global, &Published::InEffect, &new, &[], &[])
 }

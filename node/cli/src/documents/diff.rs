@@ -87,7 +87,7 @@ async fn changes(global: &Global, DiffArguments { file, source, .. }: &DiffArgum
     let all: Vec<_> = written.chain(pruned.iter().map(|name| (name.clone(), None))).collect();
     print_trials(&report.trials, |tried| all.iter().any(|(name, _)| name == tried));
     if !pruned.is_empty() {
-        // Only for its warnings.
+        // The proposal is built only to print its warnings.
         Proposal::try_load(global, Some(&present), &manifests).await?.with_pruned(pruned);
     }
 
@@ -95,7 +95,7 @@ async fn changes(global: &Global, DiffArguments { file, source, .. }: &DiffArgum
     Ok(all.iter().filter_map(|(name, body)| change(&present, name, body.as_ref(), source)).collect())
 }
 
-/// `body`: `None` deletes the document.
+/// Compares a document with its new `body`, which is `None` for a deletion. Returns `None` if nothing changes.
 fn change(present: &Store, name: &DocumentName, body: Option<&Value>, source: Option<&str>) -> Option<Change> {
     let before = present.ordinary(name).value().map(|body| compared_part(name, &body));
     let after = body.map(|body| compared_part(name, body));
@@ -126,6 +126,7 @@ pub(crate) fn changed_lines(before: &str, after: &str) -> String {
     // `TextDiff` would link all algorithms of the crate: 0.5 MB.
     let mut edits = Replace::new(Capture::new());
     let Ok(()) = myers::diff(&mut edits, &before, 0..before.len(), &after, 0..after.len());
+
     let mut text = String::new();
     for change in edits.into_inner().ops().iter().flat_map(|edit| edit.iter_changes(&before, &after)) {
         text.extend([&change.tag().to_string(), " ", change.value()]);

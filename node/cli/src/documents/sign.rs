@@ -83,10 +83,12 @@ impl SignerArguments {
         if let Some(dir) = &self.dir {
             return Signing::of_authority(global, dir, &self.known).await;
         }
+
         let PrivateKey(signer) = global.key.clone().ok_or_else(|| {
             let hint = "--dir DIR signs with the key of the authority, --key FILE with that of an administrator";
             Failure::new(Exit::Usage, "no signing key is given", hint)
         })?;
+
         let store = match (&self.known.documents, agent_documents(global).await?) {
             (Some(file), _) => store_of_file(&read_text(file, MAX_FILE)?, file)?,
             (None, Some(report)) => store_of(&report)?,
@@ -159,6 +161,7 @@ impl Signing {
                 opened => break opened?,
             }
         };
+
         let known = known.read(global, administrator.trust_domain()).await?;
         let (store, recovery_key) = ca::open_store(&administrator, known.clone())?;
         if let Some(key) = recovery_key {
@@ -258,8 +261,8 @@ pub(crate) async fn agent_documents(global: &Global) -> Result<Option<DocumentsR
 /// Like [`agent_documents`], for a command that has to publish.
 pub(crate) async fn required_agent_documents(global: &Global) -> Result<DocumentsReport, Failure> {
     let hint = "name an agent with --admin ssh://HOST, or write the signed documents to a file with --out FILE";
-    let missing = || Failure::new(Exit::Unreachable, "no agent runs here to publish the documents", hint);
-    agent_documents(global).await?.ok_or_else(missing)
+    let report = agent_documents(global).await?;
+    report.ok_or_else(|| Failure::new(Exit::Unreachable, "no agent runs here to publish the documents", hint))
 }
 
 /// Text of a file, or of stdin if it is `-`.
@@ -325,7 +328,8 @@ fn warn_of_outdated_members(report: &DocumentsReport) {
     }
 }
 
-/// For commands that do not set up a mesh, because their output often ends up in the log of a pipeline.
+/// Writes the recovery key to a file instead of showing it. For commands that do not set up a mesh, because their output
+/// often ends up in the log of a pipeline.
 fn save_recovery_key(key: &RecoveryKey, dir: &Path) {
     let file = dir.join("recovery.key");
     let text = Zeroizing::new(format!("{}\n", *key.to_text()));
