@@ -137,10 +137,10 @@ impl Endpoint {
         !self.is_healthy() && self.labels.contains_key(STARTING_LABEL)
     }
 
-    /// Whether its condition is [`Condition::Standby`].
+    /// Whether its program responds while its node refuses calls. That is [`Condition::Standby`], but it may also be held.
     #[must_use]
     pub fn is_standby(&self) -> bool {
-        self.condition() == Condition::Standby
+        self.is_strict() && !self.is_healthy() && self.responds()
     }
 
     /// Whether its program responds. It may be unhealthy by its own report.
@@ -209,6 +209,7 @@ mod tests {
                 assert_eq!(unhealthy.condition(), condition, "{labels:?}");
                 assert_eq!(unhealthy.responds(), responds, "{labels:?}");
                 assert_eq!(unhealthy.is_last_resort(), responds && !is_strict, "{labels:?}");
+                assert_eq!(unhealthy.is_standby(), responds && is_strict, "{labels:?}");
                 assert_eq!(unhealthy.is_starting(), labels.contains(&STARTING), "{labels:?}");
             }
         }
