@@ -76,11 +76,7 @@ impl LimitReader<'_> {
         };
         if let Some(header) = by.iter().find(is_credential) {
             let cause = format!("every host of the mesh can read these values of {header}");
-            self.warnings.push(self.problem(
-                "overrides",
-                cause,
-                "if they are secret, count by a header that names the customer",
-            ));
+            self.warning("overrides", cause, "if they are secret, count by a header that names the customer");
         }
         true
     }
