@@ -24,7 +24,7 @@ pub struct Instance {
     pub name: InstanceName,
     /// Instance number, unique within the service on this node. With `None`, the registry chooses one.
     pub number: Option<u32>,
-    /// The instance is only a second name for one port of another instance. A full node refuses aliases first. On a full node, it gives its place to any other instance.
+    /// The instance is only a second name for one port of another instance. A full node refuses aliases first.
     pub is_alias: bool,
     /// The instance is no longer offered, but the policies of its service still protect its ports.
     ///
