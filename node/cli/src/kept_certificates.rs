@@ -17,7 +17,7 @@ const MAX_RENEWAL_DELAY: SignedDuration = SignedDuration::from_hours(360 * 24);
 /// How likely a host is to need a certificate, the most likely first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Need {
-    /// It is the newest of its node, and valid.
+    /// The newest certificate of its node, still valid.
     InUse,
     /// The newest certificate of its node has expired, and can only be renewed.
     Expired,

@@ -148,6 +148,7 @@ async fn step(global: &Global, signing: &SigningArguments, step: Step, force: bo
     if let Some(out) = &signing.out {
         return write_step(global, &administrator, step, out);
     }
+
     let (report, epoch) = run_step(global, &administrator, step, force, signing.wait).await?;
     print_keyring(global, &report, Some(format!("epoch {epoch} {}", past_tense(step))))
 }
@@ -165,6 +166,7 @@ async fn rotate_all(global: &Global, signing: &SigningArguments) -> Result<Optio
         let hint = "write the steps one by one, and apply each after all members have the previous one";
         return Err(Failure::new(Exit::Failed, "a whole rotation needs an agent", hint));
     }
+
     let current = sync_statement(global, &administrator, signing.wait).await?.0;
     let mut report = None;
     for step in current.remaining_steps() {
@@ -205,6 +207,7 @@ async fn sync_statement(
             "name the mesh's agent with --admin, or its authority with --dir",
         ));
     }
+
     let signed = report
         .signed
         .as_deref()
@@ -230,9 +233,11 @@ async fn run_step(
     if step != Step::Install && !force {
         check_members(&report, step, epoch)?;
     }
+
     if matches!(step, Step::Use(_)) && current.statement.in_use == epoch {
         return Ok((report, epoch));
     }
+
     let next = current.step(administrator, step)?;
     let report = publish(global, &next.state(administrator)?, wait).await;
     // After a timeout, the step is still in effect.
@@ -253,6 +258,7 @@ fn check_members(report: &KeyringReport, step: Step, epoch: u32) -> Result<(), F
     if lacking.is_empty() {
         return Ok(());
     }
+
     let hint = "check `starling keyring list` again in a moment; --force continues anyway";
     Err(Failure::new(Exit::Failed, format!("members are {what}: {}", node_list(lacking)), hint))
 }
@@ -260,10 +266,11 @@ fn check_members(report: &KeyringReport, step: Step, epoch: u32) -> Result<(), F
 /// Sends a change to the agent, and waits until all members that are up have it.
 async fn publish(global: &Global, state: &KeyringState, wait: WaitArguments) -> Result<KeyringReport, Failure> {
     let client = global.client();
-    let end = Instant::now() + wait.wait;
+    let deadline = Instant::now() + wait.wait;
     let mut report = client.change_keyring(state.encode_to_vec().into()).await?;
+
     while !behind(&report).is_empty() {
-        if Instant::now() + POLL_INTERVAL > end {
+        if Instant::now() + POLL_INTERVAL > deadline {
             let hint = "the change is in effect, and they get it from other members later; see `starling keyring list`";
             let message = format!("revision {} is known to {}", report.revision, propagation(&report));
             return Err(Failure::new(Exit::TimedOut, message, hint));
@@ -278,15 +285,10 @@ async fn publish(global: &Global, state: &KeyringState, wait: WaitArguments) -> 
 fn write_step(global: &Global, administrator: &Administrator, step: Step, out: &Path) -> Result<(), Failure> {
     let current = SignedStatement::find(administrator, None)?;
     let next = current.step(administrator, step)?;
-    let written = || {
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(out)?;
-        file.write_all(&next.state(administrator).map_err(std::io::Error::other)?.encode_to_vec())?;
-        file.sync_all()
-    };
-    written().map_err(|error: std::io::Error| {
-        Failure::new(Exit::Failed, format!("{}: {error}", out.display()), "choose another file")
-    })?;
+    write_secret_file(out, &next, administrator)
+        .map_err(|error| Failure::new(Exit::Failed, format!("{}: {error}", out.display()), "choose another file"))?;
     next.save(administrator)?;
+
     let shown = out.display().to_string();
     let revision = next.statement.revision;
     let value = json!({ "file": shown, "revision": revision, "in_use": next.statement.in_use });
@@ -297,6 +299,12 @@ fn write_step(global: &Global, administrator: &Administrator, step: Step, out: &
         &value,
         &[("revision", revision.to_string()), ("wrote", shown.clone()), ("next", then)],
     )
+}
+
+fn write_secret_file(path: &Path, statement: &SignedStatement, administrator: &Administrator) -> std::io::Result<()> {
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    file.write_all(&statement.state(administrator).map_err(std::io::Error::other)?.encode_to_vec())?;
+    file.sync_all()
 }
 
 const fn past_tense(step: Step) -> &'static str {

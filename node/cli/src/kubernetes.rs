@@ -230,7 +230,8 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
             agent::run_in_pod(without_listeners(configuration), Box::new(|_| Ok(())))
         }
         Verb::Controller { configuration, name, .. } => block_on(async {
-            // Its agent starts only with the lease. By then a rollout has removed the controller that worked.
+            // Check the configuration now: the agent starts only once the controller has the lease, and by then a
+            // rollout has removed the working controller.
             config::load(&without_listeners(configuration), &Host::detect())?;
 
             let _log = start_log(LevelFilter::INFO);
@@ -304,7 +305,7 @@ async fn until_terminated(task: impl Future<Output = anyhow::Result<()>>) -> Res
     }
 }
 
-/// Prefers kubectl: that of a distribution such as k3s finds a kubeconfig in a place of its own.
+/// Prefers kubectl: the kubectl of a distribution such as k3s finds its kubeconfig at a non-standard path.
 fn trust(options: &AccessOptions) -> Result<ClusterTrust, Failure> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     if options.kubeconfig.is_some() || !std::env::split_paths(&path).any(|dir| dir.join("kubectl").is_file()) {
@@ -324,9 +325,11 @@ fn trust(options: &AccessOptions) -> Result<ClusterTrust, Failure> {
         }
         serde_json::from_slice::<Value>(&output.stdout).map_err(|error| failed(error.to_string()))
     };
+
     let discovery = kubectl(&["get", "--raw", "/.well-known/openid-configuration"])?;
     let keys = Some(kubectl(&["get", "--raw", "/openid/v1/jwks"])?.to_string());
     let kubeconfig = kubectl(&["config", "view", "--minify", "--flatten", "--output=json"])?;
+
     let issuer = discovery["issuer"].as_str().context("the cluster names no issuer")?.to_owned();
     let cluster = &kubeconfig["clusters"][0]["cluster"];
     let server = cluster["server"].as_str().context("the kubeconfig names no server")?.trim_end_matches('/');
@@ -349,8 +352,8 @@ fn run_node_agent(
     NodeArguments { configuration, node_name, dirs, settings, standby }: NodeArguments,
 ) -> Result<(), Failure> {
     let mut sources = configuration.sources();
-    let below = |key: &str, name: &str| format!("{key}={}", dirs.state_dir.join(name).display());
-    sources.set.extend([below("identity.dir", "identity"), below("node.data_dir", "data")]);
+    let in_state_dir = |key: &str, name: &str| format!("{key}={}", dirs.state_dir.join(name).display());
+    sources.set.extend([in_state_dir("identity.dir", "identity"), in_state_dir("node.data_dir", "data")]);
     sources.set.extend(NO_LISTENERS.map(str::to_owned));
 
     let launcher = Launcher { sources, rejoin: None };
@@ -472,7 +475,7 @@ impl SidecarArguments {
     }
 }
 
-/// A mistake would otherwise keep every new pod from starting.
+/// Validates the sidecar configuration. A mistake in it would keep every new pod from starting.
 fn check_configuration(sidecar: &Sidecar) -> Result<(), Failure> {
     // The kubelet replaces these variables.
     let text = sidecar.config.replace("$(POD_NAMESPACE)", "default").replace("$(POD_UID)", "uid");
@@ -493,6 +496,7 @@ pub(super) async fn inject(global: &Global, arguments: InjectArguments) -> Resul
     let sidecar = arguments.sidecar.resolve(global).await?;
     let mut manifests = starling_manifest::read_kubernetes(&arguments.file)?;
     let failed = |cause: &str| format!("{}: {cause}", arguments.file.display());
+
     let injected = sidecar.inject_all(&mut manifests).map_err(|cause| Failure::failed(failed(&cause)))?;
     for warning in &injected.warnings {
         output::report_multiline(&Finding::warning(warning));
@@ -501,6 +505,7 @@ pub(super) async fn inject(global: &Global, arguments: InjectArguments) -> Resul
         let hint = "pods, and all objects with a pod template, get a sidecar";
         return Err(Failure::new(Exit::Failed, failed("no object has got a sidecar"), hint));
     }
+
     if global.output == Format::Json {
         return print_document(
             Format::Json,
@@ -517,7 +522,7 @@ pub(super) async fn webhook(global: &Global, arguments: WebhookArguments) -> Res
     until_terminated(Box::pin(webhook::run(sidecar, arguments.port, arguments.settings, arguments.startup_taint))).await
 }
 
-/// The runtime reads results and errors from stdout.
+/// The container runtime reads results and errors from stdout.
 pub(super) fn cni(dirs: &NodeDirs) -> Result<(), Failure> {
     match cni::run(dirs) {
         Ok(result) => result.map_or(Ok(()), |result| print_document(Format::Json, &result)),

@@ -223,7 +223,7 @@ impl Verb {
         self.needs_host() || matches!(self, Self::Reload | Self::Register(_) | Self::Deregister(_) | Self::Drain)
     }
 
-    /// Whether it changes this host by other means than the admin API.
+    /// Whether the command changes this host by other means than the admin API.
     const fn needs_host(&self) -> bool {
         use chaos::Verb::{Down, Exec, Up};
 
@@ -270,7 +270,7 @@ pub fn run() -> ExitCode {
     }
 }
 
-/// Exits after a usage error. Only `edges` takes a graph format.
+/// Parses the command line, and exits after a usage error. Only `edges` takes a graph format.
 fn parse() -> (Cli, ArgMatches) {
     let arguments = starling_kubernetes::cni::script_arguments().unwrap_or_else(|| std::env::args_os().collect());
     let matches = help::grouped(Cli::command()).try_get_matches_from(arguments).unwrap_or_else(|error| {
@@ -283,8 +283,10 @@ fn parse() -> (Cli, ArgMatches) {
         }
         error.exit()
     });
+
     let mut cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     cli.global.is_admin_named = matches.value_source("admin") != Some(ValueSource::DefaultValue);
+
     let format = matches.get_raw("output").and_then(|mut values| values.next()?.to_str());
     cli.global.graph = format.and_then(|format| Graph::from_str(format, false).ok());
     if cli.global.graph.is_some() && !matches!(cli.verb, Verb::Edges(_)) {

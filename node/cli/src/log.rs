@@ -29,6 +29,7 @@ pub(super) fn start_log(level: LevelFilter) -> (WorkerGuard, impl Fn(LevelFilter
     let levels =
         |level: LevelFilter| Targets::new().with_default(level.min(LevelFilter::WARN)).with_target("starling", level);
     let (filter, handle) = reload::Layer::new(levels(level));
+
     let (writer, thread) =
         NonBlockingBuilder::default().buffered_lines_limit(MAX_QUEUED_LINES).thread_name("log").finish(io::stderr());
     let malformed_writer = writer.clone();
@@ -37,13 +38,15 @@ pub(super) fn start_log(level: LevelFilter) -> (WorkerGuard, impl Fn(LevelFilter
         .with_writer(writer)
         .with_ansi(colour)
         .with_target(false);
+
     // `h2` rejects malformed requests by itself, and reports the reason only here.
     let malformed = tracing_subscriber::fmt::layer()
         .fmt_fields(EscapedFields)
         .with_writer(malformed_writer)
         .with_ansi(colour)
         .with_target(false);
-    let last = AtomicU64::new(0);
+
+    let last_logged_second = AtomicU64::new(0);
     let started = Instant::now();
     // Decided once for each call site, so that other debug lines cost nothing.
     let interest = |metadata: &Metadata<'_>| {
@@ -51,11 +54,14 @@ pub(super) fn start_log(level: LevelFilter) -> (WorkerGuard, impl Fn(LevelFilter
         if is_reason { Interest::sometimes() } else { Interest::never() }
     };
     let is_due = move |metadata: &Metadata<'_>, _: &Context<'_, _>| {
+        // Counts from 1, because 0 means that no line has been logged yet.
         let second = started.elapsed().as_secs() + 1;
-        !interest(metadata).is_never() && last.swap(second, Relaxed) != second
+        !interest(metadata).is_never() && last_logged_second.swap(second, Relaxed) != second
     };
     let reasons = dynamic_filter_fn(is_due).with_callsite_filter(interest).with_max_level_hint(LevelFilter::DEBUG);
+
     tracing_subscriber::registry().with(lines.with_filter(filter)).with(malformed.with_filter(reasons)).init();
+
     let set_level = move |level| {
         if let Err(error) = handle.reload(levels(level)) {
             tracing::error!(%error, "log.level cannot be changed");

@@ -104,6 +104,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         let members = filter_by_names(client.members().await?, &arguments.members, "member", is_named)?;
         return LISTING.print(global.output, &members);
     }
+
     let mut known = BTreeMap::new();
     let mut titles = true;
     let mut version = None;
@@ -111,6 +112,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     loop {
         let report = client.members_after(version).await?;
         version = Some(report.version);
+
         let mut changed = changes(&mut known, report.members);
         let names = &arguments.members;
         changed.retain(|member| names.is_empty() || names.iter().any(|name| is_named(member, name)));
@@ -125,17 +127,18 @@ fn is_named(member: &MemberReport, name: &str) -> bool {
     member.name == name || member.id.to_string() == name
 }
 
-/// The members that are new, changed or gone. Those that are gone get the state `forgotten`.
+/// The members that are new, changed or gone. Members that are gone get the state `forgotten`.
 fn changes(known: &mut BTreeMap<NodeId, MemberReport>, members: Vec<MemberReport>) -> Vec<MemberReport> {
-    let now: BTreeMap<NodeId, MemberReport> = members.into_iter().map(|member| (member.id, member)).collect();
-    let mut changed: Vec<MemberReport> = now
+    let current: BTreeMap<NodeId, MemberReport> = members.into_iter().map(|member| (member.id, member)).collect();
+    let mut changed: Vec<MemberReport> = current
         .values()
         .filter(|member| known.get(&member.id).is_none_or(|before| !is_unchanged(before, member)))
         .cloned()
         .collect();
-    let gone = known.values().filter(|member| !now.contains_key(&member.id));
+    let gone = known.values().filter(|member| !current.contains_key(&member.id));
     changed.extend(gone.map(|member| MemberReport { state: MemberState::Forgotten, ..member.clone() }));
-    *known = now;
+
+    *known = current;
     changed
 }
 

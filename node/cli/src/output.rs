@@ -52,7 +52,8 @@ pub(super) struct Column<T> {
 
 impl<T> Column<T> {
     fn text(&self, row: &T) -> String {
-        Some(sanitize(&(self.cell)(row))).filter(|text| !text.is_empty()).unwrap_or_else(|| "-".to_owned())
+        let text = sanitize(&(self.cell)(row));
+        if text.is_empty() { "-".to_owned() } else { text }
     }
 }
 
@@ -87,8 +88,9 @@ pub(super) fn filter_by_names<T>(
             "without a name all are listed",
         ));
     }
-    let is_meant = |row: &T| names.is_empty() || names.iter().any(|name| is_named(row, name));
-    Ok(rows.into_iter().filter(is_meant).collect())
+
+    let is_selected = |row: &T| names.is_empty() || names.iter().any(|name| is_named(row, name));
+    Ok(rows.into_iter().filter(is_selected).collect())
 }
 
 impl<T: Serialize> Listing<T> {
@@ -131,10 +133,11 @@ impl<T: Serialize> Listing<T> {
         for row in rows {
             table.add_row(columns().map(|column| column.text(row)));
         }
-        let now = table.column_max_content_widths();
-        widths.resize(now.len(), 0);
-        for ((column, width), now) in table.column_iter_mut().zip(widths).zip(now) {
-            *width = now.max(*width);
+
+        let content_widths = table.column_max_content_widths();
+        widths.resize(content_widths.len(), 0);
+        for ((column, width), content_width) in table.column_iter_mut().zip(widths).zip(content_widths) {
+            *width = content_width.max(*width);
             column.set_padding((0, GAP));
             column.set_constraint(ColumnConstraint::LowerBoundary(Width::Fixed(*width + GAP)));
         }

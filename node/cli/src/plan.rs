@@ -133,6 +133,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         quota::review(global, &proposal).await;
         missing.extend(quota::plan(global, &manifests, has_others).await?);
     }
+
     if missing.is_empty() {
         return Ok(());
     }
@@ -173,6 +174,7 @@ async fn plan_decisions(
     changes.extend(direct_calls.iter().filter_map(|call| compare_direct(before.policies(), after.policies(), call)));
     let denied = changes.iter().filter(|change| change.after == "denied").count();
     let mut summary = format!("{} kinds of calls, {denied} would be denied", calls.len() + direct_calls.len());
+
     let pruned_routes = pruned.iter().filter(|name| [HTTP_ROUTE, GRPC_ROUTE].contains(&&*name.kind));
     let names: Vec<_> = routes.iter().map(|(_, route)| &route.name).chain(pruned_routes).cloned().collect();
     if !names.is_empty() {
@@ -198,6 +200,7 @@ async fn plan_decisions(
             direct: None,
         }));
     }
+
     let is_table = matches!(global.output, Format::Table | Format::Wide);
     let others = proposal.members.iter().filter(|member| !member.this && is_up(member));
     let not_asked = if global.remote_key.is_none() { others.count() } else { 0 };
@@ -206,7 +209,8 @@ async fn plan_decisions(
     }
 
     // Without the calls of all nodes, "no call changes" could be wrong.
-    if !(is_table && changes.is_empty() && (!missing.is_empty() || not_asked > 0)) {
+    let is_incomplete = !missing.is_empty() || not_asked > 0;
+    if !(is_table && changes.is_empty() && is_incomplete) {
         LISTING.print(global.output, &changes)?;
     }
     eprintln!("{summary}");
@@ -248,12 +252,12 @@ async fn reports(global: &Global) -> Result<(Vec<(String, CallsReport)>, Vec<Str
 /// Deduplicates calls, and keeps the latest time of each.
 fn merge(reports: Vec<(String, CallsReport)>) -> Vec<CallReport> {
     let mut all: BTreeMap<_, CallReport> = BTreeMap::new();
-    let hour = Timestamp::now().as_second() - 3_540;
+    let almost_an_hour_ago = Timestamp::now().as_second() - 3_540;
     for (node, report) in reports {
-        if report.since.as_second() > hour {
+        if report.since.as_second() > almost_an_hour_ago {
             eprintln!("{node} has recorded calls only since {}", ago(report.since));
         }
-        // Unlike other calls, they do not survive a restart.
+        // Unlike other calls, direct calls do not survive a restart.
         if let Some(since) = report.direct.and_then(|direct| direct.since)
             && since.as_second() > report.since.as_second() + 60
         {
@@ -262,6 +266,7 @@ fn merge(reports: Vec<(String, CallsReport)>) -> Vec<CallReport> {
         if report.incomplete {
             output::report(&Finding::warning(format!("{node} had more kinds of calls than it can store")));
         }
+
         for call in report.calls {
             let key =
                 (call.dst.clone(), call.src.clone(), call.method.clone(), call.path.clone(), call.port, call.pinned);

@@ -16,16 +16,16 @@ const MAX_NAMES: usize = 10;
 
 struct Facts {
     mesh: Option<MeshSpec>,
-    /// Without revoked ones.
+    /// The members that are not revoked.
     members: Vec<MemberReport>,
     /// The services that each node offers.
     offered: BTreeSet<(String, String)>,
     /// The report of each host that is up, or why there is none.
-    hosts: Vec<(String, Result<ExposureReport, Unknown>)>,
+    hosts: Vec<(String, Result<ExposureReport, NoReport>)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Unknown {
+enum NoReport {
     NoKey,
     TooOld,
     NoResponse,
@@ -42,30 +42,31 @@ pub(super) async fn check(global: &Global) -> Result<Vec<CheckReport>, ClientErr
         Err(ClientError::NotFound(_)) => Vec::new(),
         ports => ports?,
     };
+
     let facts = Facts {
         mesh: store.and_then(|store| Some(store.mesh()?.spec.clone())),
         offered: ports.into_iter().map(|port| (port.node, port.service.to_string())).collect(),
-        hosts: ask_hosts(global, &client, &members).await,
+        hosts: query_hosts(global, &client, &members).await,
         members,
     };
     Ok(evaluate(&facts))
 }
 
-async fn ask_hosts(
+async fn query_hosts(
     global: &Global,
     client: &Client,
     members: &[MemberReport],
-) -> Vec<(String, Result<ExposureReport, Unknown>)> {
+) -> Vec<(String, Result<ExposureReport, NoReport>)> {
     let hosts = members.iter().filter(|member| is_up(member) && is_host(member)).cloned();
     let classify = |result: Result<_, ClientError>| {
         result.map_err(
-            |error| if matches!(error, ClientError::NotFound(_)) { Unknown::TooOld } else { Unknown::NoResponse },
+            |error| if matches!(error, ClientError::NotFound(_)) { NoReport::TooOld } else { NoReport::NoResponse },
         )
     };
 
     let Some(key) = &global.remote_key else {
         let own = classify(client.exposure().await);
-        return hosts.map(|host| (host.name, if host.this { own.clone() } else { Err(Unknown::NoKey) })).collect();
+        return hosts.map(|host| (host.name, if host.this { own.clone() } else { Err(NoReport::NoKey) })).collect();
     };
     let reports = query_members(client, &key.0, hosts, |client| async move { client.exposure().await }).await;
     reports.into_iter().map(|(host, result)| (host.name, classify(result))).collect()
@@ -96,7 +97,7 @@ fn evaluate(facts: &Facts) -> Vec<CheckReport> {
     reports
 }
 
-/// What is still to do, each with its command.
+/// The remaining steps: each is a finding and the command that fixes it.
 type Steps = Vec<(String, String)>;
 
 fn ca_directory(facts: &Facts) -> Steps {
@@ -135,7 +136,7 @@ fn rights(facts: &Facts) -> Steps {
         let options: Vec<String> = own.map(|(_, service)| format!("--service {service}")).collect();
         let options = if options.is_empty() { "--service SERVICE".to_owned() } else { options.join(" ") };
         // Older versions keep their certificate.
-        let is_old = facts.hosts.iter().any(|(host, report)| host == name && *report == Err(Unknown::TooOld));
+        let is_old = facts.hosts.iter().any(|(host, report)| host == name && *report == Err(NoReport::TooOld));
         let first = if is_old { "upgrade it, then " } else { "" };
         let command = format!(
             "{first}`starling token create --name {name} {options} --dir CA | ssh {name} sudo starling join - --start`"
@@ -173,17 +174,17 @@ fn open_ports(facts: &Facts) -> Steps {
 }
 
 fn coverage(facts: &Facts) -> Steps {
-    let step = |(cause, command): (Unknown, &str)| {
+    let step = |(cause, command): (NoReport, &str)| {
         let hosts = facts.hosts.iter().filter(|(_, report)| *report == Err(cause));
         let names: Vec<&str> = hosts.map(|(host, _)| host.as_str()).collect();
         (!names.is_empty()).then(|| (format!("not checked: {}", short_list(&names, MAX_NAMES)), command.to_owned()))
     };
 
     let causes = [
-        (Unknown::NoKey, "add `--key CA/admin.key`, or the key of an auditor"),
-        (Unknown::TooOld, "upgrade them"),
+        (NoReport::NoKey, "add `--key CA/admin.key`, or the key of an auditor"),
+        (NoReport::TooOld, "upgrade them"),
         (
-            Unknown::NoResponse,
+            NoReport::NoResponse,
             "`starling --remote HOST --key FILE status` shows why; only the owner and auditors may read them",
         ),
     ];

@@ -97,6 +97,7 @@ impl<'p> Proposal<'p> {
             named: certificates.flat_map(|certificate| certificate.services).collect(),
             links: links_of(self.store, self.manifests),
         };
+
         // Older agents do not report the services of certificates.
         if known.named.is_empty() {
             return;

@@ -1,4 +1,4 @@
-//! Quotas in commands: `starling usage`, and what `apply` and `plan` say about a new quota.
+//! Quotas in commands: `starling usage`, and the checks of a new quota in `apply` and `plan`.
 
 mod plan;
 mod review;
@@ -99,10 +99,12 @@ pub(super) async fn usage(global: &Global, arguments: &UsageArguments) -> Result
         (None, Some(value)) => keys_of_value(&client, service, value).await?,
         (None, None) => Vec::new(),
     };
+
     let mut report = client.usage(service, &keys).await?;
     if report.limits.is_empty() {
         return Err(Failure::new(Exit::NotFound, format!("{service} has no quota"), "`starling get Quota` lists all"));
     }
+
     if matches!(global.output, Format::Json | Format::Yaml) {
         print_document(global.output, &report)?;
     } else {
@@ -128,6 +130,7 @@ pub(super) async fn usage(global: &Global, arguments: &UsageArguments) -> Result
         }
         if arguments.nodes { NODES.print(global.output, &node_rows) } else { KEYS.print(global.output, &key_rows) }?;
     }
+
     for Missing { node, reason } in &report.missing {
         output::report(&Finding::warning(format!("the figures of {node} are missing: {reason}")));
     }
@@ -139,6 +142,7 @@ fn warn_of_limit(limit: &LimitView, shown: usize, nodes: &[NodeView]) {
     if limit.all_keys > shown as u64 {
         eprintln!("{name}: the {shown} busiest of {} keys; --caller and --value show others", limit.all_keys);
     }
+
     let reduced = nodes.iter().filter_map(|node| Some((&node.name, node.part.filter(|part| *part < 1.0)?)));
     let reduced = node_list(reduced.map(|(node, part)| format!("{} ({:.0} %)", sanitize(node), part * 100.0)));
     if !reduced.is_empty() {

@@ -149,15 +149,21 @@ pub(super) async fn unrevoke(global: &Global, arguments: &UnrevokeArguments) -> 
 
     let ids = |all: &[Document]| all.iter().map(|document| document.name().name.clone()).collect::<Vec<_>>();
     let keys = ids(&last);
-    let still = ids(&others);
+    let still_revoked = ids(&others);
     let mut rows = vec![("unrevoked", node.clone()), ("keys", keys.join(", "))];
-    if !still.is_empty() {
+    if !still_revoked.is_empty() {
         rows.push((
             "revoked",
-            format!("{}: keys of the same name, revoked before; name one by its id", still.join(", ")),
+            format!("{}: keys of the same name, revoked before; name one by its id", still_revoked.join(", ")),
         ));
     }
-    published.report(global, node, "unrevoked", json!({ "unrevoked": node, "keys": keys, "revoked": still }), rows)
+    published.report(
+        global,
+        node,
+        "unrevoked",
+        json!({ "unrevoked": node, "keys": keys, "revoked": still_revoked }),
+        rows,
+    )
 }
 
 /// The revocation of a key or the latest ones of a node name, and the earlier ones of that name. Those may belong to a
@@ -167,6 +173,7 @@ fn revocations_of(store: &Store, node: &str) -> (Vec<Document>, Vec<Document>) {
     if let Some(found) = all().find(|document| document.name().name == node) {
         return (vec![found.clone()], Vec::new());
     }
+
     let is_named = |document: &&Document| {
         Revocation::read(document).ok().flatten().is_some_and(|revocation| revocation.node == node)
     };

@@ -29,7 +29,7 @@ pub(super) fn limited_by_signer(store: &Store) -> BTreeSet<DocumentName> {
     limited(store).into_iter().chain(trials.iter().map(TrialDocument::name)).collect()
 }
 
-/// Whether its signer has no rights for one of its backends.
+/// Whether the signer of a route has no rights for one of its backends.
 pub(super) fn is_limited(route: &Route) -> bool {
     route.rules.iter().flat_map(Rule::destinations).any(|backend| backend.only_for.is_some())
 }
@@ -107,7 +107,7 @@ pub(super) async fn review(
             warnings.extend(instances.warnings(route, parent));
         }
 
-        // A backend may stand in many rules.
+        // A backend may appear in many rules: print each warning once.
         let mut shown = BTreeSet::new();
         for warning in warnings.iter().filter(|warning| shown.insert(&warning.message)) {
             warn(manifest, warning);
@@ -172,6 +172,7 @@ fn missing_faults(route: &Route, table: &RouteTable, manifests: &[Manifest]) -> 
         table.fault(namespace, name).is_some()
             || new.any(|fault| (&fault.name.namespace, &fault.name.name) == (namespace, name))
     };
+
     let filters =
         route.rules.iter().enumerate().flat_map(|(index, rule)| rule.all_filters().map(move |filter| (index, filter)));
     let missing = filters.filter_map(|(index, filter)| match filter {
@@ -204,7 +205,7 @@ pub(super) fn warn_of_unsupported(unsupported: &[String]) {
 pub(super) struct RouteReport {
     /// Kind, namespace and name; `None` if no rule matches.
     pub(super) route: Option<String>,
-    /// From 1.
+    /// The number of the rule, counted from 1.
     rule: usize,
     matches: String,
     filters: Vec<String>,
@@ -244,6 +245,7 @@ impl RouteReport {
         let mut backends = instances
             .shares_without(service, port, rule, request.caller, |backend| is_transit(links, request.caller, backend));
         backends.retain(|backend| !backend.is_other_versions || backend.instances > 0);
+
         let largest = backends.iter().max_by(|a, b| a.share.total_cmp(&b.share));
         Some(Self {
             route: Some(route.name.to_string()),
@@ -288,12 +290,13 @@ async fn settings(
     let parent = parent.await;
     let mut settings = backend.await;
 
-    let time =
-        |time| if time == RouteSettings::NO_TIMEOUT { "off".to_owned() } else { duration::format_compound(time) };
+    let format_timeout = |timeout| {
+        if timeout == RouteSettings::NO_TIMEOUT { "off".to_owned() } else { duration::format_compound(timeout) }
+    };
     let header = |name: &str| Some(str::from_utf8(headers.get(name)?).ok()?.to_owned());
     let sources = [
-        ("timeout", header("starling-timeout").or_else(|| header("grpc-timeout")), rule.timeout.map(time)),
-        ("try_timeout", None, rule.try_timeout.map(time)),
+        ("timeout", header("starling-timeout").or_else(|| header("grpc-timeout")), rule.timeout.map(format_timeout)),
+        ("try_timeout", None, rule.try_timeout.map(format_timeout)),
         ("retries", header("starling-retries"), rule.retries.map(|retries| retries.to_string())),
         ("retry_on", None, rule.retry_on.as_ref().map(status_codes)),
         ("repeatable", None, None),
@@ -359,14 +362,14 @@ pub(super) async fn rules(global: &Global, service: &ServiceName, routes: Option
 
 /// A call of the last hour that other routes would send elsewhere.
 pub(super) struct Rerouted {
-    /// With the service that was called.
+    /// The recorded call, with `dst` set to the service that was called, not the backend.
     pub(super) call: CallReport,
     pub(super) before: String,
     pub(super) after: String,
     pub(super) reason: String,
 }
 
-/// Compares two tables on recorded calls. Those have no headers and no query, and were recorded at the backend.
+/// Compares two route tables on recorded calls. These calls have no headers and no query, and were recorded at the backend.
 pub(super) fn rerouted(
     authorizers: [&Authorizer; 2],
     instances: Option<&Instances>,
@@ -397,7 +400,13 @@ pub(super) fn rerouted(
                     .service(service)
                     .map_or(Selection::Service, |routes| offered.select(routes, service, port, &request))
             });
-            let leads_there = matches!(old, Selection::Rule(route, index) if route.rules[index].backends.iter().any(|backend| backend.service == call.dst));
+            let was_routed_to_dst = match old {
+                Selection::Rule(route, index) => {
+                    route.rules[index].backends.iter().any(|backend| backend.service == call.dst)
+                }
+                Selection::Service | Selection::NoMatch => false,
+            };
+
             let [(before, _), (after, reason)] = [old, new].map(|selection| match selection {
                 Selection::Service => ("any instance".to_owned(), "no route applies".to_owned()),
                 Selection::NoMatch => ("404 no-route".to_owned(), "no rule matches".to_owned()),
@@ -406,7 +415,7 @@ pub(super) fn rerouted(
                     format!("{} rule {}", route.name, index + 1),
                 ),
             });
-            if before != after && (leads_there || *service == call.dst) {
+            if before != after && (was_routed_to_dst || *service == call.dst) {
                 let key = (service, caller, method, &call.path, port);
                 found.insert(
                     key,

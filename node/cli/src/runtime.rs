@@ -56,6 +56,7 @@ impl ShutdownSignals {
         let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
         let ignored =
             status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+        // `SigIgn` is the mask of ignored signals. Its lowest bit is SIGHUP.
         let hangup = ignored.is_none_or(|mask| mask & 1 == 0).then(|| signal(SignalKind::hangup())).transpose()?;
         Ok(Self { hangup, ..Self::listen()? })
     }

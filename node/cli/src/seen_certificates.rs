@@ -35,6 +35,7 @@ impl SeenCertificates {
         if let Some(file) = &known.documents {
             return Ok(Self(vec![(String::new(), parse_certificate_lines(&read_text(file, MAX_FILE)?))]));
         }
+
         let client = global.client();
         let members = match client.members().await {
             Ok(members) => members,
@@ -48,6 +49,7 @@ impl SeenCertificates {
             }
             Err(error) => return Err(error.into()),
         };
+
         let mut reports = vec![(String::new(), known_certificates(&client).await?)];
         let others = witnesses(members, store);
         for (MemberReport { name, .. }, seen) in
@@ -106,7 +108,8 @@ fn witnesses(mut members: Vec<MemberReport>, store: &Store) -> Vec<MemberReport>
     members
 }
 
-/// The certificates that an agent knows: those of its members, first of those that are up. Then all that it has seen, the latest first.
+/// The certificates that an agent knows: first the current ones of its members, starting with members that are up.
+/// Then all others that it has seen, the latest first.
 pub(super) async fn known_certificates(client: &Client) -> Result<Vec<SeenCertificateReport>, ClientError> {
     let mut seen = match client.seen_certificates().await {
         // Older agents only know the certificates of current members.

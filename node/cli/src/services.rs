@@ -98,8 +98,8 @@ const ENDPOINTS: Listing<EndpointReport> = Listing {
 /// The endpoint's last load report: requests in flight, their limit, latency and age.
 fn reported_load(endpoint: &EndpointReport) -> String {
     let Some(load) = endpoint.told else { return String::new() };
-    let of = if load.limit > 0 { format!("/{}", load.limit) } else { String::new() };
-    format!("{}{of} at {}, {} ago", load.in_flight, millis(Some(load.latency)), millis(Some(load.age)))
+    let limit = if load.limit > 0 { format!("/{}", load.limit) } else { String::new() };
+    format!("{}{limit} at {}, {} ago", load.in_flight, millis(Some(load.latency)), millis(Some(load.age)))
 }
 
 fn labels(endpoint: &EndpointReport) -> String {

@@ -65,24 +65,26 @@ pub(super) fn choose_vip_range() -> Result<(), Failure> {
         return Ok(());
     }
 
+    write_vip_range(range).map_err(|error| Failure::new(Exit::Failed, format!("{RANGE_FILE}: {error}"), ""))
+}
+
+fn write_vip_range(range: VirtualIpRange) -> std::io::Result<()> {
     let file = Path::new(RANGE_FILE);
     let directory = atomic_file::directory_of(file);
+    if !directory.exists() {
+        fs::create_dir_all(directory)?;
+        fs::set_permissions(directory, Permissions::from_mode(0o755))?;
+    }
+
     let text = format!(
         "# Outside 127.0.0.0/8, so that no container takes a service for itself.\ndns.vip_range = \"{range}\"\n"
     );
-    let write = || {
-        if !directory.exists() {
-            fs::create_dir_all(directory)?;
-            fs::set_permissions(directory, Permissions::from_mode(0o755))?;
-        }
-
-        // Released versions read only the first.
-        [file, &Path::new(default::FILE).with_file_name(default::VIP_RANGE_COPY)].into_iter().try_for_each(|file| {
-            atomic_file::replace(file, text.as_bytes(), atomic_file::PUBLIC)?;
-            fs::set_permissions(file, Permissions::from_mode(atomic_file::PUBLIC))
-        })
-    };
-    write().map_err(|error| Failure::new(Exit::Failed, format!("{RANGE_FILE}: {error}"), ""))
+    // Released versions read only the first of these files.
+    for file in [file, &Path::new(default::FILE).with_file_name(default::VIP_RANGE_COPY)] {
+        atomic_file::replace(file, text.as_bytes(), atomic_file::PUBLIC)?;
+        fs::set_permissions(file, Permissions::from_mode(atomic_file::PUBLIC))?;
+    }
+    Ok(())
 }
 
 /// Starts the agent unless it runs, and waits until programs can call services. `needs_peer`: also until it has reached a member.
@@ -96,7 +98,7 @@ pub(super) async fn start_agent(
     systemctl(&[if has_other_key { "restart" } else { "start" }, "--no-block", AGENT_UNIT])?;
 
     let needs_capture = systemctl(&["is-enabled", CAPTURE_UNIT]).is_ok();
-    let try_once = async |checks: Vec<CheckReport>| {
+    let status_if_ready = async |checks: Vec<CheckReport>| {
         let status = client.status().await.map_err(|error| error.to_string())?;
         if let Some(reason) = &status.not_ready {
             return Err(reason.clone());
@@ -121,7 +123,7 @@ pub(super) async fn start_agent(
             Ok(_) if !has_new_key => Err("it still runs with its old key".to_owned()),
             Ok(checks) => {
                 refuse_shut_out(&client, identity, &checks).await?;
-                try_once(checks).await
+                status_if_ready(checks).await
             }
             Err(error) => Err(error.to_string()),
         };

@@ -54,8 +54,8 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         return Box::pin(canary::run(global, guard, target, commit)).await;
     }
 
-    for (at, assignment) in weights.iter().enumerate() {
-        if weights[..at].iter().any(|other| other.name == assignment.name) {
+    for (index, assignment) in weights.iter().enumerate() {
+        if weights[..index].iter().any(|other| other.name == assignment.name) {
             return Err(Failure::new(Exit::Usage, format!("{} is named twice", assignment.name), ""));
         }
     }
@@ -68,7 +68,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     }
     if matches!(global.output, Format::Table | Format::Wide) {
         print_document(Format::Yaml, &document)?;
-        // Only a change that is not yet final needs more words.
+        // Only a change that is not yet permanent gets a report after the document.
         if changed.is_permanent() {
             return Ok(());
         }
@@ -150,7 +150,7 @@ async fn warn_of_inner_callers(global: &Global, table: &RouteTable, service: &Se
     }
 }
 
-/// Warns otherwise: an older member would ignore a route with [`KEEP_VERSION`].
+/// Whether all members support [`KEEP_VERSION`]. Warns if not: an older member would ignore such a route.
 async fn all_members_keep_versions(global: &Global) -> bool {
     let doubt = match MemberVersions::load(&global.client()).await {
         None => "no agent tells the versions of the members".to_owned(),

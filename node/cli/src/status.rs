@@ -39,6 +39,7 @@ fn status_rows(report: &StatusReport, wide: bool) -> Vec<(&'static str, String)>
             .iter()
             .map(|listener| ("listener", format!("{} {}: {}", listener.name, listener.address, listener.state))),
     );
+
     rows.push(("connections", counts(&report.hop.connections, wide)));
     if !report.hop.by_tcp.is_empty() {
         rows.push(("by TCP only", list(&report.hop.by_tcp)));

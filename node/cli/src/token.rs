@@ -79,6 +79,7 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
         let hint = "use the directory of the authority, or the key of an administrator with the role operator";
         return Err(Failure::new(Exit::Denied, "this key may not sign join tokens", hint));
     }
+
     let mut seeds: Vec<String> = seeds.iter().map(ToString::to_string).collect();
     if seeds.is_empty() {
         let members = global.client().members().await.map_err(|error| match error {
@@ -93,9 +94,11 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
         let enrollers = mesh.into_iter().flat_map(MeshSpec::enrollers).map(|(_, entry)| entry.gossip_key.id());
         seeds = default_seeds(members, &enrollers.collect());
     }
+
     let expires = clock::now_secs() + ttl.as_secs();
     let request = TokenRequest { name, services, uses, expires, seeds };
     let token = JoinToken::create(request, &signing.store, &*signing.signer).map_err(Failure::failed)?;
+
     let text = token.to_text();
     match global.output {
         // Only the token goes to stdout, so that it can be piped.
@@ -132,11 +135,13 @@ async fn revoke(global: &Global, token: &str, signer: &SignerArguments, out: &Ou
             (id, "token".to_owned(), clock::now_secs() + 365 * 86_400)
         }
     };
+
     let signing = signer.open(global).await?;
     let revocation =
         Revocation { node: format!("token:{node}"), reason: "join token".to_owned(), expires: expires + 86_400 };
     let body = serde_json::to_vec(&revocation).map_err(anyhow::Error::from)?;
     let signed = signing.sign(Revocation::name(id), Some(body))?;
+
     let published = signing.publish(global, out, &[signed]).await?;
     let rows = vec![("revoked", format!("join token {id}"))];
     published.report(global, &id.to_string(), "revoked", json!({ "revoked": id }), rows)

@@ -140,6 +140,7 @@ impl TrialArguments {
         let mut rows: Vec<_> = names.iter().map(|name| ("trying", name.clone())).collect();
         rows.extend([("until", time_and_remaining(until)), ("hosts", hosts)]);
         rows.extend(trials.iter().map(|on_trial| ("next", format!("`{}` keeps it", confirm_command(&on_trial.tried)))));
+
         let value = json!({ "trying": names, "until": until, "hosts": self.hosts, "missing": missing });
         published.report(global, &names.join("\n"), "trying", value, rows)?;
         if self.wait { wait(global, &trials).await } else { Ok(()) }
@@ -180,10 +181,10 @@ pub(super) fn check_unmasked(present: &Store, documents: &[Document]) -> Result<
     let mut after = present.clone();
     after.merge(documents.to_vec(), clock::now_secs());
 
-    let has = |name: &DocumentName| documents.iter().any(|document| document.name() == name);
+    let is_in_file = |name: &DocumentName| documents.iter().any(|document| document.name() == name);
     // Every file has the Mesh document.
     let masks = |on_trial: &TrialDocument| {
-        on_trial.tried.kind != MESH_KIND && has(&on_trial.tried) && !has(on_trial.document.name())
+        on_trial.tried.kind != MESH_KIND && is_in_file(&on_trial.tried) && !is_in_file(on_trial.document.name())
     };
     let Some(on_trial) = after.trials().find(|on_trial| masks(on_trial) && is_running(&after, on_trial)) else {
         return Ok(());
@@ -336,6 +337,7 @@ impl Arguments {
                         (Exit::Denied, "is not on trial any more: the trial is over, or a newer version ended it")
                     }
                 };
+
                 let hint = "`starling get Trial` lists the last trials, `starling history` the versions";
                 on_trial.filter(&is_selected).ok_or_else(|| Failure::new(exit, format!("{name} {what}"), hint))
             };
@@ -345,7 +347,9 @@ impl Arguments {
         let of_kind = |on_trial: &TrialDocument| kind.is_empty() || on_trial.tried.kind.eq_ignore_ascii_case(kind);
         let all: Vec<TrialDocument> =
             signing.present.trials().filter(|on_trial| of_kind(on_trial) && is_selected(on_trial)).collect();
-        let began = |on_trial: &TrialDocument| (on_trial.document.signer(), on_trial.trial.until);
+
+        // The trials of one command have the same signer and end together.
+        let command_of = |on_trial: &TrialDocument| (on_trial.document.signer(), on_trial.trial.until);
         match all.first() {
             None if kind.is_empty() => Err(Failure::new(
                 Exit::NotFound,
@@ -357,7 +361,7 @@ impl Arguments {
                 Err(Failure::new(Exit::NotFound, message, "name the document: KIND NAME"))
             }
             // Trials of several commands must be named explicitly.
-            Some(first) if all.iter().any(|on_trial| began(on_trial) != began(first)) => {
+            Some(first) if all.iter().any(|on_trial| command_of(on_trial) != command_of(first)) => {
                 let message =
                     format!("several changes are on trial: {}", joined(all.iter().map(|on_trial| &on_trial.tried)));
                 Err(Failure::new(Exit::Usage, message, "name the document: KIND NAME"))
@@ -448,6 +452,7 @@ async fn hosts(global: &Global, signer: &SharedSigner) -> Result<Vec<HostTrials>
     let (up, down): (Vec<_>, Vec<_>) = members(global).await?.into_iter().partition(is_up);
     let silent =
         |MemberReport { name, this, .. }| HostTrials { name, is_this: this, trials: Err(QueryError::NoResponse) };
+
     let responses = query_members(&global.client(), signer, up, |client| async move { client.trials().await }).await;
     let mut hosts: Vec<HostTrials> = down.into_iter().map(silent).collect();
     hosts.extend(responses.into_iter().map(|(member, trials)| {
@@ -476,14 +481,14 @@ async fn check_revision(global: &Global, signing: &Signing, name: &DocumentName,
     starling_documents::check_revision(&store, name, revision)?;
 
     let hosts = hosts(global, &signing.signer).await?;
-    let end = Instant::now() + MAX_START_TIME * size_factor(hosts.len());
+    let deadline = Instant::now() + MAX_START_TIME * size_factor(hosts.len());
     loop {
         let spread = global.client().documents_spread().await?;
         let others = [spread.behind, spread.unsupported].concat();
         let has_same = |host: &HostTrials| host.trials != Err(QueryError::NoResponse) && !others.contains(&host.name);
         match check_majority(&hosts, has_same, "have the documents of this one") {
             // Another document may still be propagating.
-            Err(_) if Instant::now() < end && !others.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
+            Err(_) if Instant::now() < deadline && !others.is_empty() => tokio::time::sleep(POLL_INTERVAL).await,
             result => return result,
         }
     }
@@ -495,7 +500,7 @@ async fn hosts_without_trial(
     signer: &SharedSigner,
     trials: &[TrialDocument],
 ) -> Result<Vec<String>, Failure> {
-    let end = Instant::now() + MAX_START_TIME;
+    let deadline = Instant::now() + MAX_START_TIME;
     loop {
         let mut missing = BTreeMap::<_, Vec<String>>::new();
         let mut is_in_use = false;
@@ -525,10 +530,12 @@ async fn hosts_without_trial(
             };
             missing.entry(reason).or_default().push(host.name);
         }
-        if is_starting && Instant::now() < end {
+
+        if is_starting && Instant::now() < deadline {
             tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
+
         for (reason, hosts) in &missing {
             output::report(&Finding::warning(format!("not on trial on {}", node_list(hosts))).with_hint(*reason));
         }
@@ -548,12 +555,13 @@ async fn wait(global: &Global, trials: &[TrialDocument]) -> Result<(), Failure> 
             == (&report.kind, &report.namespace, &report.name)
             && on_trial.trial.content == report.spec
     };
-    let runs = |all: &[TrialReport]| {
+    let is_any_running = |all: &[TrialReport]| {
         all.iter().any(|report| report.running && trials.iter().any(|on_trial| is_same_trial(on_trial, report)))
     };
+
     loop {
         match client.documents_spread().await {
-            Ok(report) if runs(&report.trials) => {}
+            Ok(report) if is_any_running(&report.trials) => {}
             Ok(_) => break,
             // The agent may restart.
             Err(error)
@@ -565,11 +573,11 @@ async fn wait(global: &Global, trials: &[TrialDocument]) -> Result<(), Failure> 
     }
 
     let store = store_of(&client.signed_documents().await?)?;
-    let returned = trials.iter().filter(|on_trial| store.ordinary(&on_trial.tried).value() != on_trial.trial.content);
-    let returned = joined(returned.map(|on_trial| &on_trial.tried));
-    if returned.is_empty() {
+    let reverted = trials.iter().filter(|on_trial| store.ordinary(&on_trial.tried).value() != on_trial.trial.content);
+    let reverted = joined(reverted.map(|on_trial| &on_trial.tried));
+    if reverted.is_empty() {
         return Ok(());
     }
     let hint = "the previous version is in effect again; applying the same content permanently needs --force";
-    Err(Failure::new(Exit::Failed, format!("{returned}: tried and not confirmed"), hint))
+    Err(Failure::new(Exit::Failed, format!("{reverted}: tried and not confirmed"), hint))
 }

@@ -72,12 +72,14 @@ const SETTINGS: Listing<SettingReport> = Listing {
 pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
     let client = global.client();
     let documents = agent_documents(global).await;
+
     let is_request = arguments.from.is_some()
         || arguments.method.is_some()
         || arguments.port.is_some()
         || arguments.name.instance.is_some();
     // The settings can be read with fewer rights than the documents.
     let documents = if is_request { documents? } else { documents.unwrap_or_default() };
+
     let store = documents.as_ref().map(store_with_trials).transpose()?;
     let table = store.as_ref().map(table_of).unwrap_or_default();
     let links = links_of(store.as_ref(), &[]);

@@ -46,7 +46,7 @@ pub(crate) async fn edges(global: &Global, arguments: &EdgesArguments) -> Result
     Ok(write_stdout(&draw(graph, &report.calls))?)
 }
 
-/// Calls that are refused or not encrypted are dashed.
+/// Draws the calls as a graph. Refused or unencrypted calls get a dashed line.
 fn draw(graph: Graph, calls: &[CallStats]) -> String {
     // Names come from other nodes, and must not end their quotes.
     let quoted =
@@ -55,6 +55,7 @@ fn draw(graph: Graph, calls: &[CallStats]) -> String {
     let mut text =
         if graph == Graph::Dot { "digraph mesh {\n  rankdir=LR;\n  node [shape=box];\n" } else { "flowchart LR\n" }
             .to_owned();
+
     for call in calls {
         let notes = [(call.traffic.all_refused() > 0, ", refused"), (!call.encrypted, ", not encrypted")];
         let notes: String = notes.into_iter().filter_map(|(applies, note)| applies.then_some(note)).collect();
@@ -64,6 +65,7 @@ fn draw(graph: Graph, calls: &[CallStats]) -> String {
             let id = *ids.entry(name).or_insert(next);
             if graph == Graph::Dot { quoted(name) } else { format!("s{id}[{}]", quoted(name)) }
         });
+
         // Writing to a string does not fail.
         _ = match (graph, notes.is_empty()) {
             (Graph::Dot, true) => writeln!(text, "  {source} -> {destination} [label={label}];"),

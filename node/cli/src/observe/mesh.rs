@@ -1,4 +1,4 @@
-//! Parts that the commands which query all members share.
+//! Shared code of the commands that query all members.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,6 +26,7 @@ pub(crate) fn warn_of_missing(missing: &[Missing]) {
     for Missing { node, reason } in missing {
         by_reason.entry(reason.as_str()).or_default().push(node);
     }
+
     for (reason, nodes) in by_reason {
         let nodes = starling_proto::short_list(&nodes, MAX_NAMED_NODES);
         output::report(&Finding::warning(format!("without {nodes}: {reason}")));
@@ -96,6 +97,7 @@ pub(super) fn print_calls(
             "--since 1h looks further back; `starling services` lists all",
         ));
     }
+
     match format {
         Format::Json | Format::Yaml => print_document(format, report),
         _ => listing.print(format, &report.calls),

@@ -31,12 +31,13 @@ pub(super) struct Warnings {
 impl Warnings {
     /// Fails if the key is refused everywhere, or if no node was searched.
     pub(super) fn check<T>(&mut self, global: &Global, found: &MeshFound<T>) -> Result<(), Failure> {
-        let refuses = |missing: &&Missing| missing.reason.as_str().starts_with("denied");
+        let is_denied = |missing: &&Missing| missing.reason.as_str().starts_with("denied");
         let has_read_others = found.nodes.len() > usize::from(global.remote.is_none());
-        if !has_read_others && let Some(Missing { node, reason }) = found.missing.iter().find(refuses) {
+        if !has_read_others && let Some(Missing { node, reason }) = found.missing.iter().find(is_denied) {
             let hint = "it needs the key of an auditor or the owner: `starling admin list` shows them";
             return Err(Failure::new(Exit::Denied, sanitize(&format!("{node}: {reason}")), hint));
         }
+
         self.print(found);
         match (&global.remote, found.nodes.is_empty(), found.missing.is_empty()) {
             (Some(node), true, true) => Err(Failure::new(
@@ -73,7 +74,7 @@ impl Warnings {
         }
     }
 
-    /// Waits for the next poll. An agent that restarts does not end a reader that follows.
+    /// Waits for the next poll. An error is only a warning, so that `tap` and `logs -f` survive a restart of the agent.
     pub(super) async fn pause<T>(&mut self, result: Result<MeshFound<T>, ClientError>) {
         let nodes = match result {
             Ok(found) => u32::try_from(found.nodes.len()).unwrap_or(0),

@@ -62,14 +62,16 @@ pub(crate) async fn stat(global: &Global, arguments: &StatArguments) -> Result<(
     if arguments.mesh || arguments.since.is_some() {
         return stat_of_mesh(global, &arguments.services, arguments.since).await;
     }
+
     let routes = global.client().routes().await?;
-    let of = |route: &RouteStatReport, name: &str| is_named(&route.src, name) || is_named(&route.dst, name);
-    STATS.print(global.output, &filter_by_names(routes, &arguments.services, "requests to or from", of)?)
+    let involves = |route: &RouteStatReport, name: &str| is_named(&route.src, name) || is_named(&route.dst, name);
+    STATS.print(global.output, &filter_by_names(routes, &arguments.services, "requests to or from", involves)?)
 }
 
 async fn stat_of_mesh(global: &Global, services: &[String], since: Option<u64>) -> Result<(), Failure> {
     let report = mesh_stats(global, services, since.unwrap_or(LIVE_SECONDS)).await?;
     print_calls(global.output, &CALLS, &report, services)?;
+
     if let (Format::Table | Format::Wide, Some(headline)) = (global.output, &report.headline) {
         write_stdout(&format!("\n{}\n", sanitize(headline)))?;
         for problem in &report.other_problems {

@@ -39,7 +39,7 @@ pub(crate) struct TapArguments {
 pub(crate) async fn tap(global: &Global, arguments: TapArguments) -> Result<(), Failure> {
     let TapArguments { service, from, method, path, status, count } = arguments;
     let search = mesh_search(global);
-    let only = global.remote.as_deref();
+    let only_node = global.remote.as_deref();
     let started = Instant::now();
     warn_of_unknown(global, &service).await?;
     let query = RequestsQuery {
@@ -52,30 +52,35 @@ pub(crate) async fn tap(global: &Global, arguments: TapArguments) -> Result<(), 
         ..RequestsQuery::default()
     };
     // A node that responds for the first time begins at the start of this command.
-    let query = || RequestsQuery { since: Some(started.elapsed().as_secs()), ..query.clone() };
+    let query_since_start = || RequestsQuery { since: Some(started.elapsed().as_secs()), ..query.clone() };
+
     let mut cursors = Cursors::default();
     let mut warnings = Warnings::default();
-    let mut left = count.unwrap_or(usize::MAX);
-    let first = search.requests(&query(), only, Some(&mut cursors)).await?;
+    let mut remaining = count.unwrap_or(usize::MAX);
+
+    let first = search.requests(&query_since_start(), only_node, Some(&mut cursors)).await?;
     warnings.check(global, &first)?;
     eprintln!("waiting for requests on {}", counted(first.nodes.len(), "host"));
-    while left > 0 {
-        let query = RequestsQuery { since: query().since.map(|seconds| seconds + 1), ..query() };
-        let result = search.requests(&query, only, Some(&mut cursors)).await;
+
+    while remaining > 0 {
+        let query =
+            RequestsQuery { since: query_since_start().since.map(|seconds| seconds + 1), ..query_since_start() };
+        let result = search.requests(&query, only_node, Some(&mut cursors)).await;
         if let Ok(found) = &result {
             warnings.print(found);
-            let shown: Vec<_> = found.items.iter().filter(|span| is_shown(span, &found.nodes)).take(left).collect();
-            left -= shown.len();
+            let shown: Vec<_> =
+                found.items.iter().filter(|span| is_shown(span, &found.nodes)).take(remaining).collect();
+            remaining -= shown.len();
             print_stream(global.output, shown, span_line)?;
         }
-        if left > 0 {
+        if remaining > 0 {
             warnings.pause(result).await;
         }
     }
     Ok(())
 }
 
-/// Both nodes record a request. The caller's record has the result after retries; only the other one names the rule that
+/// Both nodes record a request. The caller's record has the result after retries; only the server's record names the rule that
 /// denied it.
 fn is_shown(span: &Span, nodes: &BTreeSet<String>) -> bool {
     let is_denied = span.reason.as_deref() == Some("denied");
@@ -84,11 +89,14 @@ fn is_shown(span: &Span, nodes: &BTreeSet<String>) -> bool {
 
 fn span_line(span: &Span) -> String {
     let (caller, server) = if span.is_inbound() { (&span.peer, &span.node) } else { (&span.node, &span.peer) };
-    let at = |service: &str, node: &str| if node.is_empty() { service.to_owned() } else { format!("{service}@{node}") };
-    let source = at(&span.source, caller);
-    let destination = at(&span.destination, server);
+    let on_node =
+        |service: &str, node: &str| if node.is_empty() { service.to_owned() } else { format!("{service}@{node}") };
+    let source = on_node(&span.source, caller);
+    let destination = on_node(&span.destination, server);
+
     let mut line = format!("{:.3} {source} -> {destination} {} ", span.time, span.request());
     _ = write!(line, "{} {} {}", span.verdict, span.result(), millis(Some(span.latency)));
+
     let attempts = (span.attempts > 1).then(|| format!(" attempts={}", span.attempts));
     let policy = span.policy.as_ref().map(|policy| format!(" policy={policy:?}"));
     line.extend([attempts, policy, span.trace_id.as_ref().map(|id| format!(" trace={id}"))].into_iter().flatten());

@@ -25,7 +25,7 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum width of a column, so that one long name leaves room for the figures.
 const MAX_COLUMN_WIDTH: usize = 40;
 const COLUMN_SPACING: u16 = 2;
-/// The columns that give way in a narrow terminal, the least important first.
+/// The columns that are dropped in a narrow terminal, the least important first.
 const OPTIONAL_COLUMNS: [&str; 8] = ["BYTES/S", "OPEN", "P95", "RETRIES", "P50", "ERRORS", "P99", "RPS"];
 
 #[derive(Debug, Args)]
@@ -53,15 +53,19 @@ pub(crate) async fn top(global: &Global, arguments: &TopArguments) -> Result<(),
     if !std::io::stdout().is_terminal() {
         return Err(Failure::new(Exit::Usage, "top needs a terminal", "`starling stat --mesh` prints the same once"));
     }
+
     let fetch = || mesh_stats(global, &arguments.services, arguments.since);
     let mut screen =
         Screen { report: fetch().await?, error: None, order: arguments.sort, table: TableState::default() };
+
     let mut signals = ShutdownSignals::listen()?;
     let mut hangup = signal(SignalKind::hangup())?;
+
     let mut terminal = ratatui::try_init()?;
     // A panic restores the terminal, too.
     let _restore = RestoreTerminal;
     let mut events = terminal_events();
+
     let next_report = || async {
         tokio::time::sleep(REFRESH_INTERVAL).await;
         fetch().await
@@ -94,7 +98,7 @@ impl Drop for RestoreTerminal {
     }
 }
 
-/// Keys and changes of the size, until the terminal is closed.
+/// Key presses and resize events, until the terminal is closed.
 fn terminal_events() -> mpsc::Receiver<Event> {
     let (sender, events) = mpsc::channel(16);
     std::thread::spawn(move || while event::read().is_ok_and(|event| sender.blocking_send(event).is_ok()) {});
@@ -103,7 +107,7 @@ fn terminal_events() -> mpsc::Receiver<Event> {
 
 struct Screen {
     report: StatsReport,
-    /// Why the report is old.
+    /// Error of the last refresh, which has left the report stale.
     error: Option<String>,
     order: Order,
     table: TableState,
@@ -128,15 +132,17 @@ impl Screen {
     }
 
     fn draw(&mut self, frame: &mut Frame<'_>) {
-        let failed = |call: &CallStats| 1.0 - call.traffic.success.unwrap_or(1.0);
-        let key = |call: &CallStats| match self.order {
-            Order::Failures => [failed(call), call.traffic.all_refused() as f64, call.traffic.rate],
+        let failure_rate = |call: &CallStats| 1.0 - call.traffic.success.unwrap_or(1.0);
+        let sort_key = |call: &CallStats| match self.order {
+            Order::Failures => [failure_rate(call), call.traffic.all_refused() as f64, call.traffic.rate],
             Order::Rate => [call.traffic.rate, 0.0, 0.0],
             Order::Latency => [call.traffic.p99.unwrap_or(0.0), 0.0, 0.0],
             Order::Name => [0.0; 3],
         };
         let mut calls: Vec<&CallStats> = self.report.calls.iter().collect();
-        calls.sort_by(|a, b| key(b).map(f64::to_bits).cmp(&key(a).map(f64::to_bits)));
+        // The keys are not negative, so their bit patterns have the same order as their values.
+        calls.sort_by(|a, b| sort_key(b).map(f64::to_bits).cmp(&sort_key(a).map(f64::to_bits)));
+
         let cells: Vec<Vec<String>> = calls.iter().map(|call| CALLS.cells(call).collect()).collect();
         let widths = CALLS.titles().enumerate().map(|(column, title)| {
             let widest = cells.iter().map(|row| Line::raw(&row[column]).width()).fold(title.len(), usize::max);
@@ -149,7 +155,7 @@ impl Screen {
         let bold = Style::new().bold();
         let rows = calls.iter().zip(cells).map(|(call, cells)| {
             let cells = CALLS.titles().zip(cells).filter(|(title, _)| is_shown(title)).map(|(_, cell)| cell);
-            Row::new(cells).style(if failed(call) >= FAILING_SHARE || call.traffic.all_refused() > 0 {
+            Row::new(cells).style(if failure_rate(call) >= FAILING_SHARE || call.traffic.all_refused() > 0 {
                 bad
             } else {
                 Style::new()
@@ -165,7 +171,7 @@ impl Screen {
             Line::styled(sanitize(headline), bad.patch(bold))
         } else if calls.is_empty() {
             Line::styled("no calls in this time", bold)
-        } else if calls.iter().any(|call| failed(call) >= FAILING_SHARE) {
+        } else if calls.iter().any(|call| failure_rate(call) >= FAILING_SHARE) {
             Line::styled("no incident now, but not all recent calls were served", bold)
         } else {
             Line::styled("all services respond", bold)
@@ -175,6 +181,7 @@ impl Screen {
         let missing = if missing.is_empty() { missing } else { format!("  without {missing}") };
         let order = format!("{:?}", self.order).to_lowercase();
         let footer = format!("q quit  s sort (by {order})  last {} s{missing}", self.report.seconds);
+
         let areas =
             Layout::vertical([Constraint::Length(2), Constraint::Fill(1), Constraint::Length(1)]).split(frame.area());
         frame.render_widget(headline, areas[0]);

@@ -74,6 +74,7 @@ pub(crate) async fn list_traces(
     let found = search
         .requests(&RequestsQuery { traced: true, limit: Some((limit * 4).min(MAX_FOUND)), ..query }, only, None)
         .await?;
+
     let MeshFound { items, nodes, missing, need_key, incomplete, missed, problems } = found;
     let mut items = TraceSummary::list(&items);
     let incomplete = incomplete || items.len() > limit;
@@ -117,6 +118,7 @@ pub(crate) async fn trace(global: &Global, arguments: TraceArguments) -> Result<
         Warnings::default().check(global, &found)?;
         return TRACES.print(global.output, &found.items);
     };
+
     let (found, lines) = find_trace(&search, &id, only).await?;
     Warnings::default().check(global, &found)?;
     let Some(trace) = Trace::new(found.items) else {
@@ -124,6 +126,7 @@ pub(crate) async fn trace(global: &Global, arguments: TraceArguments) -> Result<
             "nodes keep failed, slow, retried and sampled requests for an hour, and others only while there is room";
         return Err(Failure::new(Exit::NotFound, format!("no node has the trace {id}"), hint));
     };
+
     match global.output {
         Format::Json | Format::Yaml => {
             print_document(global.output, &json!({ "trace": trace, "lines": lines, "missing": found.missing }))
@@ -155,12 +158,14 @@ fn waterfall(trace: &Trace) -> String {
     let label =
         |row: &TraceRow| sanitize(&format!("{}{} {}", "  ".repeat(row.depth.min(MAX_INDENT)), row.service, row.name));
     let width = trace.rows.iter().map(|row| label(row).chars().count()).max().unwrap_or(0).min(60);
+
     let TraceSummary { id, time, source, .. } = &trace.summary;
     let mut text = sanitize(&format!("trace {id} from {source} at {time:.3}")) + "\n";
+
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
-    let place = |seconds: f64| ((seconds / trace.duration * BAR_WIDTH as f64).round() as usize).min(BAR_WIDTH);
+    let bar_offset = |seconds: f64| ((seconds / trace.duration * BAR_WIDTH as f64).round() as usize).min(BAR_WIDTH);
     for row in &trace.rows {
-        let start = place(row.start).min(BAR_WIDTH - 1);
+        let start = bar_offset(row.start).min(BAR_WIDTH - 1);
         let mark = if row.failed {
             "x"
         } else if row.kind == "program" {
@@ -168,7 +173,7 @@ fn waterfall(trace: &Trace) -> String {
         } else {
             "-"
         };
-        let bar = " ".repeat(start) + &mark.repeat(place(row.start + row.duration).saturating_sub(start).max(1));
+        let bar = " ".repeat(start) + &mark.repeat(bar_offset(row.start + row.duration).saturating_sub(start).max(1));
         let label = label(row);
         let latency = millis(Some(row.duration));
         _ = writeln!(text, "{label:width$.width$} |{bar:BAR_WIDTH$}| {latency:>9}  {}", sanitize(&row.result));

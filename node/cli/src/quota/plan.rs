@@ -20,7 +20,8 @@ struct Exceeded {
     limit: String,
     /// `all` for a limit of all callers together.
     caller: String,
-    /// The most calls in one period of the limit. Of a second: the average of ten. Of more than an hour: extrapolated.
+    /// The most calls in one period of the limit. For a second, it is the average over ten seconds. For more
+    /// than an hour, it is extrapolated.
     peak: u64,
     /// Calls of the last hour beyond the limit; 0 if the peak is extrapolated.
     refused: u64,
@@ -45,33 +46,34 @@ const EXCEEDED: Listing<Exceeded> = Listing {
 };
 
 /// Prints the callers of the last hour that would have met the limits of new quotas. Returns the nodes that did not respond.
-/// `is_second`: another table stands before it.
-pub(crate) async fn plan(global: &Global, manifests: &[Manifest], is_second: bool) -> Result<Vec<String>, Failure> {
+/// `follows_table`: another table was printed before this one.
+pub(crate) async fn plan(global: &Global, manifests: &[Manifest], follows_table: bool) -> Result<Vec<String>, Failure> {
     let mut found = Vec::new();
     let mut missing = Vec::new();
-    let mut doubts = Vec::new();
+    let mut warnings = Vec::new();
     for quota in manifests.iter().filter_map(Manifest::quota) {
         let report = global.client().callers(&quota.service).await?;
         for limit in &quota.limits {
             let rows = exceeded(&quota.service, limit, &report);
             if !rows.is_empty() && limit.by.iter().any(|attribute| *attribute != Attribute::Caller) {
-                doubts.push(format!(
+                warnings.push(format!(
                     "{}: the history lacks its values, so the figures are for all of them together",
                     limit.name
                 ));
             }
-            doubts.extend(hidden_peaks(limit, &report));
+            warnings.extend(hidden_peaks(limit, &report));
             found.extend(rows);
         }
         missing.extend(report.missing.into_iter().map(|missing| missing.node));
     }
-    if is_second && matches!(global.output, Format::Table | Format::Wide) {
+
+    if follows_table && matches!(global.output, Format::Table | Format::Wide) {
         write_stdout("\n")?;
     }
     EXCEEDED.print(global.output, &found)?;
 
-    for doubt in doubts {
-        output::report(&Finding::warning(doubt).with_hint("apply it with mode: Audit, which sees each request"));
+    for warning in warnings {
+        output::report(&Finding::warning(warning).with_hint("apply it with mode: Audit, which sees each request"));
     }
     Ok(missing)
 }
@@ -117,8 +119,8 @@ fn hidden_peaks(limit: &Limit, report: &CallersReport) -> Option<String> {
 
     let may_exceed = |(caller, points): (&str, Vec<u64>)| {
         let requests = requests_of(limit, caller);
-        let most = points.into_iter().max()?;
-        (most > requests && most <= requests.saturating_mul(report.step)).then(|| format!("{caller} ({most} calls)"))
+        let peak = points.into_iter().max()?;
+        (peak > requests && peak <= requests.saturating_mul(report.step)).then(|| format!("{caller} ({peak} calls)"))
     };
     let callers = joined(calls(limit, report).series.into_iter().filter_map(may_exceed));
     (!callers.is_empty()).then(|| {
@@ -134,6 +136,7 @@ fn exceeded(service: &ServiceName, limit: &Limit, report: &CallersReport) -> Vec
     let period = limit.per.seconds();
     let step = report.step.max(1);
     let window = period.clamp(step, HOUR.max(step));
+
     let row = |(caller, points): (&str, Vec<u64>)| {
         let windows = points.chunks(usize::try_from(window / step).unwrap_or(1));
         let sums: Vec<u64> = windows.map(|window| window.iter().copied().fold(0, u64::saturating_add)).collect();
@@ -141,6 +144,7 @@ fn exceeded(service: &ServiceName, limit: &Limit, report: &CallersReport) -> Vec
         let allowed = if limit.per == Per::Second { requests.saturating_mul(window) } else { requests };
         let refused = sums.iter().map(|sum| sum.saturating_sub(allowed)).fold(0, u64::saturating_add);
         let peak = sums.into_iter().max()?.saturating_mul(period).div_ceil(window);
+
         let dst = service.clone();
         let name = limit.name.clone();
         let caller = caller.to_owned();

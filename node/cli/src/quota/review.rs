@@ -1,4 +1,5 @@
-//! What `apply` and `plan` say about a new quota: what it will admit, and where it will not do what it says.
+//! Reviews a new quota for `apply` and `plan`: computes how many requests it admits, and warns where it is not enforced
+//! as written.
 
 use starling_apply::Instances;
 use starling_documents::Store;
@@ -127,7 +128,7 @@ fn warn_of_limit(manifest: &Manifest, index: usize, limit: &Limit, nodes: usize,
     }
 }
 
-/// The most that the nodes of the service admit for a key without an override.
+/// The maximum number of requests that the nodes of the service admit for a key without an override.
 fn bound(limit: &Limit, nodes: usize) -> Option<String> {
     if nodes == 0 || limit.requests == 0 || (limit.is_amount() && limit.is_for_gateways()) {
         return None;

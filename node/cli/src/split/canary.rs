@@ -196,7 +196,7 @@ async fn prepare<'t>(
     Ok((canary, Weights::new(global, target, route.name.clone(), split.index)))
 }
 
-/// The error is the outcome of the whole release.
+/// Runs one step until it has a verdict. An error is the outcome of the whole release.
 async fn run_step(
     percent: u32,
     weights: &mut Weights<'_>,

@@ -10,7 +10,7 @@ use starling_proto::{LinkName, ServiceName};
 use crate::args::Global;
 use crate::links::state_text;
 
-/// This agent is too old to ask the gateways, or they have never had a connection.
+/// Shown if this agent is too old to query the gateways, or the gateways have never had a connection.
 pub(super) const UNKNOWN_EXPORT: &str = "it may deny the request: this agent does not know the callers of its export";
 
 /// The link of an import, or of a foreign caller.

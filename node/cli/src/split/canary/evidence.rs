@@ -24,7 +24,7 @@ pub(super) struct Evidence<'c> {
     canary: &'c Canary,
     /// The end of the last poll. Nodes count in whole seconds, so each poll leaves a fraction out rather than count it twice.
     counted_until: Instant,
-    /// The result of that poll.
+    /// The result of the last poll.
     last: Endpoints,
 }
 

@@ -33,7 +33,7 @@ struct Row {
     version: String,
     attempts: u64,
     failed: u64,
-    /// By their callers: timeouts, and lost hedges.
+    /// Attempts that their callers cancelled: timeouts, and hedged requests that lost.
     cancelled: u64,
     client_errors: u64,
     /// In seconds.
@@ -102,7 +102,8 @@ impl Report {
         eprintln!("{}", sanitize(line.trim_end_matches([';', ' '])));
     }
 
-    /// Prints the result, and fails unless the canary has all requests. `weights`: those in effect, if the agent tells them.
+    /// Prints the result, and fails unless the canary has all requests. `weights`: the weights in effect, if the agent
+    /// reports them.
     pub(super) fn finish(&self, global: &Global, outcome: Outcome, weights: Option<String>) -> Result<(), Failure> {
         let canary = &self.versions[0];
         let failure =

@@ -28,7 +28,7 @@ pub(super) struct Weights<'t> {
     index: usize,
     /// The trials that this command has signed, whether or not they have arrived.
     own_trials: BTreeSet<Hash>,
-    /// When the last one that has arrived was signed.
+    /// Signing time of the last trial that was published successfully.
     extended: Instant,
 }
 
@@ -58,7 +58,7 @@ impl<'t> Weights<'t> {
         Ok(())
     }
 
-    /// Does nothing unless that is due. Tolerates an absent agent for as long as the trial lasts.
+    /// Extends the trial if an extension is due. Tolerates an absent agent for as long as the trial lasts.
     pub(super) async fn extend_trial(&mut self, percent: u32) -> Result<(), Failure> {
         if self.extended.elapsed() < EXTENSION_INTERVAL {
             return Ok(());
@@ -78,7 +78,7 @@ impl<'t> Weights<'t> {
         self.publish(&signing, &[version, record]).await
     }
 
-    /// Leaves a trial of somebody else alone.
+    /// Ends the running trial, unless another command has started it.
     pub(super) async fn end_trial(&self) -> Result<(), Failure> {
         let signing = self.target.change.signer.open(self.global).await?;
         match self.running_trial(&signing).filter(|trial| self.own_trials.contains(&trial.id)) {
@@ -87,7 +87,7 @@ impl<'t> Weights<'t> {
         }
     }
 
-    /// Where the rule sends requests now, as the agent tells.
+    /// The current destination of the rule, according to the agent.
     pub(super) async fn describe(&self) -> Option<String> {
         let client = self.global.client();
         let service = self.target.service;
