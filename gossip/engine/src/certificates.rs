@@ -16,7 +16,9 @@ use starling_proto::{MEMBER_LIMIT, NodeId};
 use crate::admission::Proof;
 use crate::context::Context;
 use crate::rate_limit::{RateLimit, TokenBucket};
-use crate::{CredentialVerifier, Event, Output, PublicKey, Rejection, VerifiedCredential, Violation};
+use crate::{
+    CredentialVerifier, Event, Output, PublicKey, RefusedCredential, Rejection, VerifiedCredential, Violation,
+};
 
 /// Credential checks caused by datagrams, all together: a whole mesh may start at once.
 const CHECK_RATE: RateLimit = RateLimit { burst: MEMBER_LIMIT, interval: Duration::from_millis(10) };
@@ -86,21 +88,21 @@ impl Certificates {
     }
 
     /// Verifies the credential of a node, unless it is the known one.
-    pub(crate) fn verify(&self, cx: &Context, node: NodeId, credential: &Bytes) -> Result<Proof, String> {
+    pub(crate) fn verify(&self, cx: &Context, node: NodeId, credential: &Bytes) -> Result<Proof, RefusedCredential> {
         if let Some(known) = cx.admission.get(node).filter(|peer| peer.credential == *credential) {
             if cx.has_expired(&known.verified) {
                 // The verifier knows the real reason.
                 if known.verified.not_after == REFUSED {
                     self.verifier.verify(credential)?;
                 }
-                return Err("its certificate has ended".to_owned());
+                return Err(RefusedCredential { reason: "its certificate has ended".to_owned(), is_expired: true });
             }
             return Ok(Proof { credential: known.credential.clone(), verified: known.verified.clone() });
         }
 
         let verified = self.verifier.verify(credential)?;
         if verified.node_id != node || NodeId::from_public_key(&verified.gossip_key) != node {
-            return Err("it is another node's".to_owned());
+            return Err("it is another node's".into());
         }
         // Copied, so that it does not keep the whole message alive.
         Ok(Proof { credential: Bytes::copy_from_slice(credential), verified })
@@ -214,7 +216,7 @@ impl Certificates {
             let Some(peer) = cx.admission.get_mut(node) else { continue };
             match self.verifier.verify(&peer.credential) {
                 Ok(verified) => peer.verified = verified,
-                Err(reason) => {
+                Err(RefusedCredential { reason, .. }) => {
                     peer.verified.not_after = REFUSED;
                     if peer.state.is_up() {
                         mark_down(cx, node, |name| Event::CertificateRefused { node, name, reason });

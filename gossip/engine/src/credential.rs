@@ -8,13 +8,30 @@ use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use starling_proto::{NodeId, ServiceName, ServicePatterns, SpiffeId};
 use zeroize::Zeroize;
 
+/// Why a credential is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{reason}")]
+pub struct RefusedCredential {
+    /// The reason, in a few words.
+    pub reason: String,
+    /// Whether its certificate has expired.
+    pub is_expired: bool,
+}
+
+/// A refusal for another reason than expiry.
+impl From<&str> for RefusedCredential {
+    fn from(reason: &str) -> Self {
+        Self { reason: reason.to_owned(), is_expired: false }
+    }
+}
+
 /// Verifies credentials against the roots of the mesh. `node` implements it.
 pub trait CredentialVerifier: Send {
     /// Verifies an encoded `mesh.v1.Credential`: certificate chain, trust domain, name and both signatures.
     ///
     /// # Errors
-    /// The reason, in a few words.
-    fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, String>;
+    /// If the credential is not valid now.
+    fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, RefusedCredential>;
 
     /// Verifies the signature of a packet, notice or record. Only the simulator overrides it.
     fn verify_signature(&self, public_key: &[u8; 32], message: &[u8], signature: &[u8]) -> bool {

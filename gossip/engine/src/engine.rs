@@ -975,9 +975,9 @@ mod tests {
     struct Revoked(NodeId);
 
     impl CredentialVerifier for Revoked {
-        fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, String> {
+        fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, crate::RefusedCredential> {
             let verified = Verifier.verify(credential)?;
-            if verified.node_id == self.0 { Err("revoked".to_owned()) } else { Ok(verified) }
+            if verified.node_id == self.0 { Err("revoked".into()) } else { Ok(verified) }
         }
     }
 

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use starling_proto::{Generation, NodeAddress, NodeId, ServiceName, SpiffeId};
 
-use crate::StatementError;
 use crate::catalog::wire::WireError;
+use crate::{RefusedCredential, StatementError};
 
 /// An event to log and to count. `name` is the node name.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -147,7 +147,7 @@ pub enum Refusal {
     #[error("this is the node itself")]
     Ourselves,
     #[error("credential: {0}")]
-    Credential(String),
+    Credential(RefusedCredential),
     /// The credential is valid, but its name differs from the name in the TLS certificate.
     #[error("the credential names {credential}, the connection {connection}")]
     OtherName { credential: SpiffeId, connection: SpiffeId },
@@ -165,7 +165,7 @@ pub enum Refusal {
     },
     #[error("the mesh has {limit} members, which is its limit (gossip.member_limit)")]
     MemberLimit { limit: usize },
-    /// `starling check` recognizes both texts by the words `member_limit` and `upgrade`.
+    /// The peer's `RefusalCode::of_text` recognizes this text and the next by the words `member_limit` and `upgrade`.
     #[error("the member_limit of older versions is 500; upgrade these members before adding nodes: {names}")]
     OlderMembers { names: String },
     #[error(

@@ -72,7 +72,9 @@ pub mod sim;
 pub use anti_entropy::AntiEntropyCounts;
 pub use config::{Config, Timings};
 pub use context::{Input, Output, Pull};
-pub use credential::{ConnectedPeer, CredentialVerifier, KeyError, PublicKey, SigningKey, VerifiedCredential, verify};
+pub use credential::{
+    ConnectedPeer, CredentialVerifier, KeyError, PublicKey, RefusedCredential, SigningKey, VerifiedCredential, verify,
+};
 pub use engine::Engine;
 pub use event::{Counters, Event, Liveness, Refusal, Rejection, Sizes, Violation};
 pub use keyring::exchange::{KeyReport, PeerKeys};

@@ -7,7 +7,7 @@ use std::time::Instant;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use starling_connection::DialerError;
-use starling_gossip::{ConnectedPeer, Engine, HeldKey, Input, SeedOutcome, SnapshotMember, StatementError};
+use starling_gossip::{ConnectedPeer, Engine, HeldKey, Input, Refusal, SeedOutcome, SnapshotMember, StatementError};
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeId, Seed, ServiceName};
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -213,7 +213,7 @@ pub(crate) enum Command {
 }
 
 /// This node's state if the peer requested it, or the error for the peer.
-pub(crate) type JoinReply = Result<Option<Box<v1::JoinState>>, v1::ControlError>;
+pub(crate) type JoinReply = Result<Option<Box<v1::JoinState>>, Refusal>;
 
 /// This node's observations of some members and of itself, for the connectivity check.
 pub(crate) struct Observations {

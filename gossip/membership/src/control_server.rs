@@ -236,7 +236,10 @@ impl ControlServer {
 
         Ok(match outcome {
             Ok(state) => state.map(|state| control_response::Kind::Join(*state)),
-            Err(error) => Some(control_response::Kind::Error(error)),
+            Err(refusal) => Some(control_response::Kind::Error(v1::ControlError {
+                code: refusal.code().to_owned(),
+                detail: refusal.to_string(),
+            })),
         })
     }
 

@@ -404,7 +404,7 @@ impl Driver {
         let node = state.identity.as_ref().and_then(|identity| NodeId::try_from(&identity.node_id[..]).ok());
         let is_partial = state.is_partial;
         match self.handle_input(Input::Joined { peer, state }) {
-            Some(refusal) => Err(v1::ControlError { code: refusal.code().to_owned(), detail: refusal.to_string() }),
+            Some(refusal) => Err(refusal),
             None => Ok(wants_state.then(|| Box::new(join_state(&self.engine, node, is_partial)))),
         }
     }

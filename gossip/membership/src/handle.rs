@@ -10,7 +10,7 @@ use prost::Message as _;
 use starling_connection::{Connection, Dialer, Limits};
 use starling_gossip::{
     BreakerEvent, Config, CredentialVerifier, Engine, Input, KeyReport, Keyring, Lifeguard, PreviousCatalog,
-    SigningKey, SnapshotMember, VerifiedCredential as Verified, View,
+    RefusedCredential, SigningKey, SnapshotMember, VerifiedCredential as Verified, View,
 };
 use starling_identity::{Identity, IdentityStore};
 use starling_proto::mesh::v1::{self, GroupKey, KeyringState, SignedKeyring};
@@ -417,9 +417,10 @@ impl Drop for Inner {
 struct RootVerifier(IdentityStore);
 
 impl CredentialVerifier for RootVerifier {
-    fn verify(&self, credential: &[u8]) -> Result<Verified, String> {
+    fn verify(&self, credential: &[u8]) -> Result<Verified, RefusedCredential> {
         let checked = self.0.load().trust().verify_credential(credential, SystemTime::now());
-        let checked = checked.map_err(|error| error.to_string())?;
+        let checked =
+            checked.map_err(|error| RefusedCredential { reason: error.to_string(), is_expired: error.is_expired() })?;
         Ok(Verified {
             spiffe: checked.spiffe,
             gossip_key: checked.gossip_key,

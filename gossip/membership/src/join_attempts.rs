@@ -221,7 +221,7 @@ mod tests {
         let at = SocketAddr::from(([10, 0, 0, 1], 7947));
         let refusal = |reason, has_members| {
             let join_attempts = JoinAttempts::default();
-            let refused = RefusedCertificate { reason, detail: "it is so".to_owned() };
+            let refused = RefusedCertificate::new(reason, "it is so");
             join_attempts.on_result("b".to_owned(), Some(at), Untrusted(refused), start);
             join_attempts.refusal(has_members, start)
         };
@@ -241,7 +241,7 @@ mod tests {
         let join_attempts = JoinAttempts::default();
         let start = Instant::now();
         let logged = |seconds: u64| {
-            let refused = RefusedCertificate { reason: Refusal::Expired, detail: format!("{seconds} seconds ago") };
+            let refused = RefusedCertificate::new(Refusal::Expired, format!("{seconds} seconds ago"));
             let outcome = if seconds % 7 == 2 { Unreachable("no response".to_owned()) } else { Untrusted(refused) };
             join_attempts.on_result("b".to_owned(), None, outcome, start + Duration::from_secs(seconds))
         };

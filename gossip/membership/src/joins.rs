@@ -187,7 +187,7 @@ impl Joiner {
         let outcome = commands.ask(received).await?;
 
         confirm_documents(&self.shared, at);
-        outcome.map(drop).map_err(refused_here)
+        outcome.map(drop).map_err(|refusal| refused_here(&refusal))
     }
 
     /// Returns true if this address belongs to a live member or to this node.
@@ -345,33 +345,35 @@ fn reason(error: &RequestError) -> String {
 }
 
 /// This node refuses the state of a peer that accepted it.
-fn refused_here(error: v1::ControlError) -> RequestError {
-    if error.code != "credential" {
-        return RequestError::RefusedHere(error);
-    }
+fn refused_here(refusal: &JoinRefusal) -> RequestError {
+    let detail = refusal.to_string();
+    let JoinRefusal::Credential(credential) = refusal else {
+        return RequestError::RefusedHere(v1::ControlError { code: refusal.code().to_owned(), detail });
+    };
+
     // The certificate expired after the connection was made.
-    let reason = if error.detail.contains(" ended") { Refusal::Expired } else { Refusal::BadCertificate };
-    RequestError::Connect(ConnectError::Untrusted(RefusedCertificate { reason, detail: error.detail }))
+    let reason = if credential.is_expired { Refusal::Expired } else { Refusal::BadCertificate };
+    RequestError::Connect(ConnectError::Untrusted(RefusedCertificate::new(reason, detail)))
 }
 
 #[cfg(test)]
 mod tests {
+    use starling_gossip::RefusedCredential;
+
     use super::*;
 
     #[test]
     fn certificate_that_expired_on_an_open_connection_is_an_error_of_the_peer() {
-        let error =
-            |code: &str| v1::ControlError { code: code.to_owned(), detail: "its certificate has ended".to_owned() };
-        let RequestError::Connect(ConnectError::Untrusted(refused)) = refused_here(error("credential")) else {
-            panic!()
-        };
+        let expired = RefusedCredential { reason: "its certificate has ended".to_owned(), is_expired: true };
+        let expired = JoinRefusal::Credential(expired);
+        let RequestError::Connect(ConnectError::Untrusted(refused)) = refused_here(&expired) else { panic!() };
         assert_eq!(refused.reason, Refusal::Expired);
-        assert!(matches!(refused_here(error("name-taken")), RequestError::RefusedHere(_)));
+        assert!(matches!(refused_here(&JoinRefusal::OtherKey), RequestError::RefusedHere(_)));
     }
 
     #[test]
     fn untrusted_peer_is_told_apart_from_a_peer_that_refuses_this_node() {
-        let refused = RefusedCertificate { reason: Refusal::Expired, detail: "it ended".to_owned() };
+        let refused = RefusedCertificate::new(Refusal::Expired, "it ended");
         let outcome = |error| refusal(&RequestError::Connect(error));
         let untrusted = outcome(ConnectError::Untrusted(refused.clone()));
         assert_eq!(untrusted, Some(JoinOutcome::Untrusted(refused)));

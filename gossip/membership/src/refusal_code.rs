@@ -75,7 +75,7 @@ mod tests {
     #[test]
     fn refusal_without_a_code_of_its_own_is_classified_by_its_text() {
         assert_eq!(RefusalCode::of_text("refused by the peer: CertificateExpired"), RefusalCode::CertificateExpired);
-        assert_eq!(received(&Refusal::Credential("its key is revoked".to_owned())), RefusalCode::Revoked);
+        assert_eq!(received(&Refusal::Credential("its key is revoked".into())), RefusalCode::Revoked);
         assert_eq!(received(&Refusal::OtherKey), RefusalCode::Other);
         assert_eq!(RefusalCode::of_response("of-a-later-version", "no"), RefusalCode::Other);
     }

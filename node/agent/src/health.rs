@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use starling_proto::CONTAINER_LABEL;
 use starling_proxy::ProxyState;
+use starling_proxy::inbound::health_check::HealthCheckError;
 use starling_proxy::inbound::{HealthState, LocalEndpoint, Readiness, Resolver};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -107,7 +108,8 @@ async fn publish(endpoint: &LocalEndpoint, transition: &Transition, registry: &R
 
 fn report(endpoint: &LocalEndpoint, transition: &Transition, recorder: &Recorder) {
     let LocalEndpoint { service, instance, port, application: address, .. } = endpoint;
-    let reason = transition.reason.as_str();
+    let reason = transition.error.as_ref().map(ToString::to_string).unwrap_or_default();
+    let reason = reason.as_str();
 
     let change = match transition.to {
         HealthState::Unknown | HealthState::Healthy => {
@@ -118,8 +120,11 @@ fn report(endpoint: &LocalEndpoint, transition: &Transition, recorder: &Recorder
             tracing::info!(%service, %instance, port, %address, reason, "the program behind a service stands by");
             HealthChange::Standby(reason)
         }
-        HealthState::Unhealthy { responds } => {
-            let is_refused = !responds && reason.contains("refused") && reason.contains(&address.to_string());
+        HealthState::Unhealthy { .. } => {
+            let is_refused = matches!(
+                &transition.error,
+                Some(HealthCheckError::Refused { application, .. }) if *application == address.to_string()
+            );
             let change = HealthChange::Fails(if is_refused || endpoint.health.is_none() { "" } else { reason });
 
             let reason = if reason.is_empty() { "it accepts no connections" } else { reason };

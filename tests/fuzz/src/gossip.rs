@@ -8,8 +8,8 @@ use prost::Message;
 use starling_gossip::catalog::Catalog;
 use starling_gossip::raw::{self, SwimState};
 use starling_gossip::{
-    Config, ConnectedPeer, CredentialVerifier, Engine, Input, Keyring, Output, Rejection, SigningKey, State, Timings,
-    VerifiedCredential,
+    Config, ConnectedPeer, CredentialVerifier, Engine, Input, Keyring, Output, RefusedCredential, Rejection,
+    SigningKey, State, Timings, VerifiedCredential,
 };
 use starling_proto::mesh::v1;
 use starling_proto::{Generation, MemberIdentity, NodeAddress, NodeId, SpiffeId};
@@ -55,9 +55,9 @@ pub(crate) fn credential(n: u8) -> Bytes {
 pub(crate) struct Verifier;
 
 impl CredentialVerifier for Verifier {
-    fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, String> {
+    fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, RefusedCredential> {
         let rest = credential.strip_prefix(b"good").ok_or("not of this mesh")?;
-        let [public @ .., n] = rest else { return Err("too short".to_owned()) };
+        let [public @ .., n] = rest else { return Err("too short".into()) };
         let gossip_key: [u8; 32] = public.try_into().map_err(|_| "no key")?;
         let services = vec!["*/*".parse().map_err(|_| "no pattern")?];
         let node_id = NodeId::from_public_key(&gossip_key);

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::{Instant, SystemTime};
 
 use starling_gossip::{
-    Config, CredentialVerifier, Engine, Keyring, Lifeguard, SigningKey, Timings, VerifiedCredential,
+    Config, CredentialVerifier, Engine, Keyring, Lifeguard, RefusedCredential, SigningKey, Timings, VerifiedCredential,
 };
 use starling_identity::{Identity, Trust};
 use starling_launcher::{GOSSIP_PORT, QUIC_PORT};
@@ -37,8 +37,10 @@ pub fn bare_engine(
 struct Roots(Trust);
 
 impl CredentialVerifier for Roots {
-    fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, String> {
-        let checked = self.0.verify_credential(credential, SystemTime::now()).map_err(|error| error.to_string())?;
+    fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, RefusedCredential> {
+        let checked = self.0.verify_credential(credential, SystemTime::now());
+        let checked =
+            checked.map_err(|error| RefusedCredential { reason: error.to_string(), is_expired: error.is_expired() })?;
         Ok(VerifiedCredential {
             spiffe: checked.spiffe,
             gossip_key: checked.gossip_key,

@@ -399,19 +399,24 @@ pub struct RefusedCertificate {
     pub reason: Refusal,
     /// Details.
     pub detail: String,
+    is_of_removed_authority: bool,
 }
 
 impl RefusedCertificate {
-    pub(crate) const REMOVED_AUTHORITY: &str = "it was issued by the removed authority";
-
     /// Whether it is from this mesh, but its authority was removed.
     pub fn is_of_removed_authority(&self) -> bool {
-        self.detail.starts_with(Self::REMOVED_AUTHORITY)
+        self.is_of_removed_authority
     }
 
     /// A refused certificate with this reason.
     pub fn new(reason: Refusal, detail: impl Into<String>) -> Self {
-        Self { reason, detail: detail.into() }
+        Self { reason, detail: detail.into(), is_of_removed_authority: false }
+    }
+
+    /// The certificate was issued by the removed authority with this name.
+    pub(crate) fn of_removed_authority(name: &str) -> Self {
+        let detail = format!("it was issued by the removed authority '{name}'");
+        Self { reason: Refusal::UnknownIssuer, detail, is_of_removed_authority: true }
     }
 
     /// The node's key is revoked.

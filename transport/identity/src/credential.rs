@@ -16,7 +16,7 @@ use starling_proto::mesh::v1;
 use starling_proto::{NodeId, ServicePatterns, SpiffeId, decode};
 use webpki::EndEntityCert;
 
-use crate::certificate::RefusedCertificate;
+use crate::certificate::{Refusal, RefusedCertificate};
 use crate::trust::{Role, Trust, unix_time};
 
 /// Maximum size of an encoded credential, in bytes.
@@ -81,6 +81,13 @@ pub enum CredentialError {
     GossipSignature,
     #[error("the signature by the certificate's key is wrong")]
     CertificateSignature,
+}
+
+impl CredentialError {
+    /// Whether the certificate has expired.
+    pub fn is_expired(&self) -> bool {
+        matches!(self, Self::Certificate(refused) if refused.reason == Refusal::Expired)
+    }
 }
 
 /// Content that both keys sign: the domain, the hash of the leaf certificate, the gossip key, the time of issue.

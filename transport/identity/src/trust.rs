@@ -250,7 +250,7 @@ impl Issuer {
     fn limit(&self, mut peer: PeerIdentity, is_direct: bool) -> Result<PeerIdentity, RefusedCertificate> {
         let refuse = |reason, what: &str| Err(RefusedCertificate::new(reason, format!("{what} '{}'", self.name)));
         if self.only.as_ref().is_some_and(|only| !only.contains(&peer.fingerprint)) {
-            return refuse(Refusal::UnknownIssuer, RefusedCertificate::REMOVED_AUTHORITY);
+            return Err(RefusedCertificate::of_removed_authority(&self.name));
         }
         if self.revoked_at.is_some_and(|revoked_at| peer.not_before + BACKDATE >= revoked_at) {
             return refuse(Refusal::UnknownIssuer, "it was issued after the revocation of the enroller");

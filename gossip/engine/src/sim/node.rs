@@ -15,8 +15,8 @@ use super::event::{PendingRequest, SimEvent};
 #[cfg(test)]
 use crate::admission::Proof;
 use crate::{
-    BreakerEvent, ConnectedPeer, CredentialVerifier, Engine, Event, Keyring, Refusal, Seeds, SigningKey, Snapshot,
-    VerifiedCredential,
+    BreakerEvent, ConnectedPeer, CredentialVerifier, Engine, Event, Keyring, Refusal, RefusedCredential, Seeds,
+    SigningKey, Snapshot, VerifiedCredential,
 };
 
 /// Datagrams that Linux queues for a process that does not read: 208 KiB, divided by the memory charged for a small one.
@@ -226,7 +226,7 @@ pub(crate) fn credential_for(key: &SigningKey, name: &str, services: &[&str], is
 pub(super) struct TrustingVerifier;
 
 impl CredentialVerifier for TrustingVerifier {
-    fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, String> {
+    fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, RefusedCredential> {
         Verifier.verify(credential)
     }
 
@@ -239,7 +239,7 @@ impl CredentialVerifier for TrustingVerifier {
 pub(crate) struct Verifier;
 
 impl CredentialVerifier for Verifier {
-    fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, String> {
+    fn verify(&self, credential: &[u8]) -> Result<VerifiedCredential, RefusedCredential> {
         let rest = credential.strip_prefix(b"good").ok_or("not issued by this mesh")?;
         let (key, rest) = rest.split_at_checked(32).ok_or("too short")?;
         let (issued_at, text) = rest.split_first().ok_or("too short")?;

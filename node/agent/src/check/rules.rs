@@ -654,7 +654,7 @@ mod tests {
     #[test]
     fn node_with_expired_certificate_is_reported_once_with_a_hint() {
         let at = SocketAddr::from(([10, 0, 0, 2], 7947));
-        let refused = |reason| RefusedCertificate { reason, detail: "it is so".to_owned() };
+        let refused = |reason| RefusedCertificate::new(reason, "it is so");
         let attempt =
             |seed: &str, outcome| JoinAttempt { seed: seed.to_owned(), address: Some(at), outcome, at: Instant::now() };
         let lines = |reason, down: &BTreeMap<SocketAddr, String>| {

@@ -17,8 +17,8 @@ pub(super) struct Transition {
     pub(super) status: Arc<HealthStatus>,
     pub(super) from: HealthState,
     pub(super) to: HealthState,
-    /// Why the check failed; empty if calls were refused.
-    pub(super) reason: String,
+    /// Why the check failed; `None` if it passed, or if calls were refused.
+    pub(super) error: Option<HealthCheckError>,
 }
 
 pub(super) struct Monitor {
@@ -90,7 +90,9 @@ impl Monitor {
         let outcome = match error {
             None => CheckOutcome::Passed,
             Some(HealthCheckError::TimedOut(_)) => CheckOutcome::TimedOut,
-            Some(HealthCheckError::Failed(_) | HealthCheckError::Unhealthy(_)) => CheckOutcome::Failed,
+            Some(HealthCheckError::Refused { .. } | HealthCheckError::Failed(_) | HealthCheckError::Unhealthy(_)) => {
+                CheckOutcome::Failed
+            }
         };
         let action = self.checker.handle_result(number, outcome, &mut rand::rng(), Instant::now());
 
@@ -107,9 +109,8 @@ impl Monitor {
         let Some(from) = status.update(&self.check, to) else { return };
 
         self.enforce();
-        let reason = error.map(ToString::to_string).unwrap_or_default();
         // Sending fails only if the node is stopping.
-        let _ = self.transitions.send(Transition { status, from, to, reason });
+        let _ = self.transitions.send(Transition { status, from, to, error: error.cloned() });
     }
 
     fn enforce(&self) {

@@ -1,9 +1,9 @@
 //! Health checks of local applications.
 
 use std::future::poll_fn;
-use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
@@ -16,7 +16,7 @@ use starling_host::sock_diag::{self, Transport};
 use starling_http::http1::put_header;
 use starling_proto::Protocol;
 
-use super::application::{Application, Resolver};
+use super::application::{Application, LocalError, Resolver};
 use super::http1_client::{ConnectionUser, Http1Pool, RequestWriter, ResponseExpectation};
 use super::http2_client::Http2Pool;
 use super::http2_sharing::Sharing;
@@ -46,7 +46,15 @@ const MESSAGE_PREFIX_LEN: usize = 5;
 /// Why a health check failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HealthCheckError {
-    /// The application refused the connection, or sent no response.
+    /// A TCP port refused the connection.
+    #[error("{reason}")]
+    Refused {
+        /// The address that refused. A check may use another port than the application.
+        application: String,
+        /// The whole message.
+        reason: String,
+    },
+    /// The application could not be reached for another reason, or sent no response.
     #[error("{0}")]
     Failed(String),
     /// The application responded that it is unhealthy. It may still serve requests.
@@ -55,6 +63,22 @@ pub enum HealthCheckError {
     /// The application did not respond in time.
     #[error("no answer within {0:?}")]
     TimedOut(Duration),
+}
+
+impl From<LocalError> for HealthCheckError {
+    fn from(error: LocalError) -> Self {
+        let reason = error.to_string();
+        match error {
+            LocalError::Connect { application, source } if source.kind() == io::ErrorKind::ConnectionRefused => {
+                Self::Refused { application, reason }
+            }
+            _ => Self::Failed(reason),
+        }
+    }
+}
+
+fn failed(error: impl fmt::Display) -> HealthCheckError {
+    HealthCheckError::Failed(error.to_string())
 }
 
 /// The health check of one port of an application.
@@ -175,11 +199,11 @@ async fn probe(
         }
         Probe::Http(path) => http1(health, application, resolver, &path).await.map(check_status),
     };
-    response.map_err(HealthCheckError::Failed)?.map_err(HealthCheckError::Unhealthy)
+    response?.map_err(HealthCheckError::Unhealthy)
 }
 
 async fn check_tcp(application: &Application, resolver: &Resolver) -> Result<(), HealthCheckError> {
-    application.accepts_connection(resolver).await.map_err(|error| HealthCheckError::Failed(error.to_string()))
+    application.accepts_connection(resolver).await.map_err(HealthCheckError::from)
 }
 
 /// Timeout for the ICMP message that reports a closed UDP port. On this host it arrives at once.
@@ -193,7 +217,7 @@ async fn check_udp(application: &Application) -> Result<(), HealthCheckError> {
         socket.recv(&mut [0; 1]).await
     };
     match tokio::time::timeout(UDP_CHECK_TIMEOUT, checking).await {
-        Ok(Err(error)) => Err(HealthCheckError::Failed(error.to_string())),
+        Ok(Err(error)) => Err(failed(error)),
         Ok(Ok(_)) | Err(_) => Ok(()),
     }
 }
@@ -208,7 +232,7 @@ async fn http1(
     application: &Application,
     resolver: &Resolver,
     path: &str,
-) -> Result<StatusCode, String> {
+) -> Result<StatusCode, HealthCheckError> {
     let host = host(health, application);
     let mut head = BytesMut::from(format!("GET {path} HTTP/1.1\r\nhost: {host}\r\n").as_str());
     for (name, value) in &headers(health) {
@@ -221,9 +245,9 @@ async fn http1(
     let exchange = Http1Pool::default()
         .send(application, resolver, ConnectionUser::Anybody, true, request, ResponseExpectation::default())
         .await;
-    let mut exchange = exchange.map_err(|error| error.to_string())?;
+    let mut exchange = exchange?;
     loop {
-        let head = exchange.head().await.map_err(|error| error.to_string())?;
+        let head = exchange.head().await.map_err(failed)?;
         if !head.status.is_informational() {
             return Ok(head.status);
         }
@@ -235,14 +259,12 @@ async fn http2(
     application: &Application,
     resolver: &Resolver,
     path: &str,
-) -> Result<StatusCode, String> {
+) -> Result<StatusCode, HealthCheckError> {
     let request = request(health, application, "GET", path);
-    let lease =
-        Http2Pool::default().lease(application, resolver, Sharing::Shared).await.map_err(|error| error.to_string())?;
-    let to_text = |error: h2::Error| error.to_string();
-    let mut sender = lease.sender.clone().ready().await.map_err(to_text)?;
-    let (response, _) = sender.send_request(request.map_err(|error| error.to_string())?, true).map_err(to_text)?;
-    Ok(response.await.map_err(to_text)?.status())
+    let lease = Http2Pool::default().lease(application, resolver, Sharing::Shared).await?;
+    let mut sender = lease.sender.clone().ready().await.map_err(failed)?;
+    let (response, _) = sender.send_request(request.map_err(failed)?, true).map_err(failed)?;
+    Ok(response.await.map_err(failed)?.status())
 }
 
 fn request(health: &Health, application: &Application, method: &str, path: &str) -> http::Result<Request<()>> {
@@ -268,34 +290,31 @@ async fn grpc(
     application: &Application,
     resolver: &Resolver,
     service: &str,
-) -> Result<Result<(), String>, String> {
-    let to_text = |error: h2::Error| error.to_string();
-    let lease =
-        Http2Pool::default().lease(application, resolver, Sharing::Shared).await.map_err(|error| error.to_string())?;
-    let mut sender = lease.sender.clone().ready().await.map_err(to_text)?;
+) -> Result<Result<(), String>, HealthCheckError> {
+    let lease = Http2Pool::default().lease(application, resolver, Sharing::Shared).await?;
+    let mut sender = lease.sender.clone().ready().await.map_err(failed)?;
 
-    let request =
-        request(health, application, "POST", "/grpc.health.v1.Health/Check").map_err(|error| error.to_string())?;
+    let request = request(health, application, "POST", "/grpc.health.v1.Health/Check").map_err(failed)?;
     let (mut parts, ()) = request.into_parts();
     parts.headers.insert("content-type", HeaderValue::from_static("application/grpc"));
     parts.headers.insert("te", HeaderValue::from_static("trailers"));
-    let (response, mut stream) = sender.send_request(Request::from_parts(parts, ()), false).map_err(to_text)?;
-    stream.send_data(encode_message(&HealthCheckRequest { service: service.to_owned() }), true).map_err(to_text)?;
+    let (response, mut stream) = sender.send_request(Request::from_parts(parts, ()), false).map_err(failed)?;
+    stream.send_data(encode_message(&HealthCheckRequest { service: service.to_owned() }), true).map_err(failed)?;
 
-    let (parts, mut body) = response.await.map_err(to_text)?.into_parts();
+    let (parts, mut body) = response.await.map_err(failed)?.into_parts();
     let grpc_status = |headers: &HeaderMap| headers.get("grpc-status").map(|status| status.as_bytes().to_vec());
     let mut status = grpc_status(&parts.headers);
     let mut message = BytesMut::new();
     while let Some(data) = body.data().await {
-        let data = data.map_err(to_text)?;
+        let data = data.map_err(failed)?;
         let _ = body.flow_control().release_capacity(data.len());
         if message.len() + data.len() > MAX_RESPONSE_BYTES {
-            return Err("its answer is no HealthCheckResponse".to_owned());
+            return Err(failed("its answer is no HealthCheckResponse"));
         }
         message.extend_from_slice(&data);
     }
 
-    if let Some(trailers) = poll_fn(|cx| body.poll_trailers(cx)).await.map_err(to_text)? {
+    if let Some(trailers) = poll_fn(|cx| body.poll_trailers(cx)).await.map_err(failed)? {
         status = grpc_status(&trailers).or(status);
     }
 
@@ -415,7 +434,7 @@ mod tests {
         assert_eq!(listener.accept().unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
 
         drop(listener);
-        assert!(matches!(run(health, &database, Protocol::Grpc).await, Err(HealthCheckError::Failed(_))));
+        assert!(matches!(run(health, &database, Protocol::Grpc).await, Err(HealthCheckError::Refused { .. })));
     }
 
     #[tokio::test]
