@@ -38,6 +38,8 @@ pub(crate) async fn serve(worker: &Arc<Worker>, listener: &mut Listener) {
     }
 }
 
+/// Runs the link handshake while it holds the slot `place`, and starts the session. `None` if the handshake does not
+/// complete.
 async fn admit(worker: Arc<Worker>, connection: Connection, place: Place<IpAddr>) -> Option<()> {
     let first_stream = async { connection.accept().await.ok_or(LinkError::Closed) };
     let mut control = Control::new(place.run(handshake::limited(&connection, first_stream)).await?.ok()?);

@@ -32,7 +32,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 /// search is limited, because a gateway may have no address in `dial`.
 const SEARCH_TIME: Duration = Duration::from_mins(1);
 
-/// Runs until it is dropped. Its sessions continue then.
+/// Dials the link's addresses in rounds until this future is dropped. The sessions that it has opened continue after
+/// that.
 pub(crate) async fn keep_connected(worker: Arc<Worker>, link: Arc<ServedLink>) {
     let resolver = SeedResolver::new(worker.shared.local);
     let mut resolved = BTreeMap::new();
@@ -122,6 +123,8 @@ fn lacks_gateway(sessions: &[Arc<Session>]) -> bool {
     sessions.iter().any(|session| session.status.lock().gateways as usize > reached.len())
 }
 
+/// Opens a session, and records a failure unless the address has another session. Returns `address`, to identify the
+/// finished task.
 async fn dial(worker: Arc<Worker>, link: Arc<ServedLink>, address: SocketAddr) -> SocketAddr {
     if let Err(error) = open_session(&worker, &link, address).await
         && sessions_at(&link, address).is_empty()
@@ -132,6 +135,7 @@ async fn dial(worker: Arc<Worker>, link: Arc<ServedLink>, address: SocketAddr) -
 }
 
 async fn open_session(worker: &Arc<Worker>, link: &Arc<ServedLink>, address: SocketAddr) -> Result<(), LinkError> {
+    // A fault injects a partition of this link.
     if link.link.partitions.hit() {
         return Err(LinkError::Silent);
     }
@@ -149,7 +153,9 @@ async fn open_session(worker: &Arc<Worker>, link: &Arc<ServedLink>, address: Soc
         return result;
     }
 
-    // One side may not know the other's authorities yet. A round-robin balancer may choose each connected gateway first.
+    // One side may not know the other's authorities yet, so exchange the `Mesh` documents over a connection without
+    // certificates. Repeat that once for each connected gateway, because a round-robin load balancer may choose those
+    // first.
     let connected = sessions_at(link, address).len();
     for _ in 0..=connected {
         let connection = if connected == 0 {
@@ -166,7 +172,8 @@ async fn open_session(worker: &Arc<Worker>, link: &Arc<ServedLink>, address: Soc
 async fn try_session(worker: &Arc<Worker>, link: &Arc<ServedLink>, address: SocketAddr) -> Result<(), LinkError> {
     let known = sessions_at(link, address);
 
-    // A load balancer sends all UDP packets of this dialer's port to the gateway that it has chosen before.
+    // Further sessions use TCP, because a load balancer sends all UDP packets of this dialer's port to the gateway that
+    // it has chosen before.
     let connection = if known.is_empty() {
         worker.dialer.connect(address, None, Alpn::Link, CONNECT_TIMEOUT).await?
     } else {

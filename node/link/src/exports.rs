@@ -1,4 +1,6 @@
 //! Derives the offers of a gateway from its view of the mesh.
+//!
+//! An *offer* tells the other mesh the ports of an exported service, and whether they are healthy.
 
 use prost::Message;
 use starling_balancing::{Cluster, Clusters, Entry};
@@ -12,7 +14,7 @@ use starling_routes::{Backend, ServiceRoutes};
 use crate::replication::MAX_OFFER_BYTES;
 use crate::worker::Shared;
 
-/// The offers of the services that both owners list. A draining gateway has none.
+/// The offers of the services that this mesh exports and the other mesh imports. A draining gateway has none.
 pub(crate) fn offers(terms: &Terms, shared: &Shared) -> Offers {
     let proxy = &shared.proxy;
     let mut offers = Offers::new();
@@ -82,7 +84,8 @@ fn ports(
         });
     }
 
-    // Only its routes define the service. Without a healthy backend, its own instances may just be gone.
+    // A service without endpoints is offered with the ports of its routes. That needs a healthy backend: otherwise the
+    // service's own instances may just be gone.
     if let Some(routes) = routes
         && ports.is_empty()
         && has_healthy_backend

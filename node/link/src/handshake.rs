@@ -76,7 +76,7 @@ impl Control {
         let is_claimed =
             |link: &&Arc<ServedLink>| hello.fingerprints.iter().any(|claimed| claimed[..] == link.fingerprint.0);
         let link = shared.links.borrow().values().find(is_claimed).cloned().ok_or(LinkError::NoCounterpart)?;
-        // Silence would hold a handshake slot that other links need.
+        // During an injected partition, fail at once. Staying silent would hold a handshake slot that other links need.
         if link.link.partitions.hit() {
             return Err(LinkError::Silent);
         }

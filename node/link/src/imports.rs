@@ -18,8 +18,10 @@ pub struct ImportedService {
     pub offer: Offer,
 }
 
-/// An import keeps its last offer while both owners list it, so that its name outlives an outage. If the sessions disagree, the
-/// known offer stays.
+/// The offer of each imported service, from the `known` offers and the current ones of each session.
+///
+/// An import keeps its last offer while both meshes list it, so that its name outlives an outage. If the sessions
+/// disagree, the known offer stays.
 pub(crate) fn updated(known: &Offers, terms: &Terms, sessions: &[Arc<Offers>]) -> Offers {
     let is_exported =
         |service: &&ServiceName| terms.partner.as_ref().is_some_and(|partner| partner.exports.contains_key(service));

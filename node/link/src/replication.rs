@@ -119,7 +119,8 @@ fn config(side: Side) -> ChitchatConfig {
     }
 }
 
-/// Keys are positions and are never deleted, so their number is bounded without tombstones.
+/// Stores the offers under the keys 0, 1, 2 and so on. Unused keys are emptied and never deleted, so their number is
+/// bounded without tombstones.
 fn write(state: &mut NodeState, offers: &Offers) {
     let mut values = offers.iter().map(|(service, offer)| text::encode(&offer.to_message(service).encode_to_vec()));
     for position in 0..offers.len().max(state.num_key_values()) {
@@ -152,7 +153,8 @@ fn check(mut bytes: &[u8], sender: Side) -> Option<ChitchatMessage> {
         return None;
     }
 
-    // `decode` stops reading at its own limits. These are lower, so chitchat gets no unchecked rest.
+    // `decode` stops reading at its own limits. The limits below are lower, so a message that passes them was checked
+    // completely.
     let values = || message.deltas.iter().flat_map(|delta| &delta.values);
     let is_position =
         |key: &str| key.parse().is_ok_and(|position: usize| position < MAX_OFFERS && position.to_string() == key);
@@ -183,13 +185,15 @@ struct ChannelSocket {
 #[async_trait]
 impl Socket for ChannelSocket {
     async fn send(&mut self, _: SocketAddr, message: ChitchatMessage) -> anyhow::Result<()> {
-        // Two peers that both wait for room would never read again.
+        // Drop the message if the queue is full; a later round repairs that. Two peers that both wait for room would
+        // never read again.
         let _ = self.outbox.try_send(message.serialize_to_vec().into());
         Ok(())
     }
 
     async fn recv(&mut self) -> anyhow::Result<(SocketAddr, ChitchatMessage)> {
-        // The session has ended. chitchat would log an error as a warning.
+        // The session has ended. Wait until the task is dropped, because chitchat would log a returned error as a
+        // warning.
         let Some(bytes) = self.inbox.recv().await else { return std::future::pending().await };
         Ok((self.peer.replica().address, check(&bytes, self.peer).context("a linked mesh sent an invalid message")?))
     }

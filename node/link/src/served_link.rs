@@ -32,14 +32,14 @@ pub struct ServedLink {
     pub imports: Mutex<Offers>,
     /// Why the last attempt or session has failed, by the dialed address or the peer's name.
     pub errors: Mutex<BTreeMap<String, LinkError>>,
-    /// The number of its gateways that are up in this mesh.
+    /// The number of this link's gateways that are up in this mesh.
     pub gateways_up: AtomicU32,
     pub(crate) fingerprint: Hash,
     pub(crate) partner: watch::Sender<Arc<Partner>>,
     /// This mesh's documents and this node's certificate, as the other mesh gets them.
     pub(crate) own_trust: watch::Sender<v1::LinkTrust>,
     pub(crate) files: Files,
-    /// Cancelled when this node is no longer its gateway.
+    /// Cancelled when this node is no longer a gateway of the link.
     pub(crate) ended: CancellationToken,
     merging: Arc<tokio::sync::Mutex<()>>,
 }

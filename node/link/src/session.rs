@@ -1,4 +1,8 @@
 //! Runs an admitted connection: serves its calls, keeps documents and offers current, and ends it when its peer is no longer trusted.
+//!
+//! A *session* is one connection to a gateway of the other mesh, the *peer*. A session's *successor* is another open,
+//! usable session with the same peer. A session *retires* when one side drains or has replaced the connection, and a
+//! successor exists. Both sides then finish their calls, and close it.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -33,7 +37,8 @@ const MAX_QUEUED: usize = 8;
 /// Identifies this run of the agent.
 static PROCESS: LazyLock<u64> = LazyLock::new(rand::random);
 
-/// Adds the session to its link, and runs it in a task of its own.
+/// Adds the session to its link, and runs it in a task of its own. `dialed`: the address that this side dialed; `None` if
+/// the peer connected.
 pub(crate) fn start(worker: &Arc<Worker>, link: &Arc<ServedLink>, control: Control, dialed: Option<SocketAddr>) {
     let running = Running {
         worker: Arc::clone(worker),
@@ -71,7 +76,8 @@ struct Running {
 impl Running {
     async fn run(self, mut send: SendHalf, mut recv: RecvHalf) {
         let connection = &self.session.connection;
-        // The silence of an idle link must be noticed too. The probes also hold NAT entries open.
+        // An outstanding request makes the connection send probes, so silence is noticed on an idle link too. The probes
+        // also hold NAT entries open.
         let _probed = connection.begin_request();
 
         let (received, inbox) = mpsc::channel(MAX_QUEUED);
@@ -104,7 +110,8 @@ impl Running {
         let connection = &self.session.connection;
         while let Some((send, recv)) = connection.accept().await {
             self.link.link.partitions.on_incoming_call();
-            // Packets pass for a moment if a NAT gives the peer another port.
+            // Hold the call during an injected partition. Packets pass the partition for a moment if a NAT gives the peer
+            // another port.
             while self.link.link.partitions.is_cut() {
                 tokio::time::sleep(CHECK_INTERVAL).await;
             }
@@ -153,7 +160,7 @@ impl Running {
     async fn write(&self, send: &mut SendHalf, mut chitchat: mpsc::Receiver<Bytes>) -> Result<Infallible, LinkError> {
         let mut statuses = self.own_status.subscribe();
         let mut trusts = self.link.own_trust.subscribe();
-        // It may have changed since the handshake.
+        // This mesh's documents or this node's certificate may have changed since the handshake, so send them again.
         trusts.mark_changed();
 
         loop {
@@ -172,6 +179,7 @@ impl Running {
         let Self { session, link, worker, .. } = self;
         let mut reported = None;
         loop {
+            // A fault injects a partition of this link: register the connection, so that its packets can be dropped.
             if link.link.partitions.is_announced() {
                 let link = Arc::clone(&link.link);
                 let cuts = &worker.shared.tls.link_faults().cuts;
@@ -203,7 +211,10 @@ impl Running {
         }
     }
 
-    /// A retired connection closes only after both sides have said that they start no more calls on it, and have none left.
+    /// The status that this side sends to the peer. `of_peer`: the last status that the peer has sent.
+    ///
+    /// A retired connection closes only after both sides have said that they start no more calls on it (`closing`), and
+    /// have none left (`idle`).
     fn status(&self, of_peer: v1::LinkStatus) -> v1::LinkStatus {
         let connection = &self.session.connection;
         let drain = &self.worker.shared.proxy.drain;
@@ -233,8 +244,10 @@ impl Running {
         }
     }
 
-    /// A restarted dialer has another port, so nothing resets its old connections.
+    /// Whether a successor belongs to another process of the peer. A restarted dialer has another port, so nothing resets
+    /// its old connections.
     fn has_peer_restarted(&self, of_peer: v1::LinkStatus) -> bool {
+        // 0 means that the other session has received no status yet.
         let is_other_process = |other: &Session| ![0, of_peer.process].contains(&other.status.lock().process);
         self.link.link.sessions.borrow().iter().any(|other| self.is_successor(other) && is_other_process(other))
     }
@@ -253,7 +266,7 @@ impl Running {
         other.connection.peer().spiffe == self.session.connection.peer().spiffe
     }
 
-    /// Its key in [`ServedLink::errors`].
+    /// The key of this session in [`ServedLink::errors`]: the dialed address, or else the peer's name.
     fn peer_label(&self) -> String {
         let name = || self.session.connection.peer().spiffe.node().to_owned();
         self.session.dialed.map_or_else(name, |address| address.to_string())

@@ -18,6 +18,7 @@ use tokio::sync::{Notify, watch};
 use crate::error::LinkError;
 use crate::served_link::ServedLink;
 
+/// The state that the main thread and all shards share.
 pub(crate) struct Shared {
     pub(crate) proxy: Arc<ProxyState>,
     pub(crate) documents: Documents,
@@ -63,6 +64,7 @@ impl Shared {
     }
 }
 
+/// The state of one shard, which is a worker thread.
 pub(crate) struct Worker {
     pub(crate) shared: Arc<Shared>,
     pub(crate) exporter: Exporter,

@@ -56,7 +56,8 @@ impl Aperture {
     }
 }
 
-/// The last request counts, because a light caller sends an endpoint too few to open its circuit breaker.
+/// Whether the circuit breaker is closed and the last request has not failed. The breaker alone is not enough, because a
+/// light caller sends too few requests to open it.
 fn is_working(entry: &Entry) -> bool {
     let breaker = entry.stats().breaker();
     breaker.is_closed() && breaker.consecutive_failures() == 0

@@ -1,5 +1,8 @@
 //! Circuit breaker of an endpoint: its states, when it opens (outlier detection), and the trips that other nodes
 //! report.
+//!
+//! A *trip* is the opening of a circuit breaker, and a *remote trip* is one that another node has reported. A *probe* is
+//! the single request that tests a half-open breaker. Times of type `u64` are nanoseconds on the node's `Timeline`.
 
 use std::sync::PoisonError;
 use std::time::Duration;
@@ -21,9 +24,9 @@ pub const MIN_REQUESTS_FOR_OUTLIER: u64 = 20;
 /// Margin by which the failure rate of an outlier exceeds that of the other endpoints, in percentage points.
 pub const OUTLIER_MARGIN_PERCENT: u32 = 5;
 
-/// Consecutive failures, per five of the configured threshold, that open a circuit breaker after one remote trip.
+/// Failure threshold after one remote trip, in fifths of the configured threshold.
 const FAILURES_AFTER_ONE_REMOTE_TRIP: u32 = 3;
-/// Consecutive failures, per five of the configured threshold, that open it after two or more remote trips.
+/// Failure threshold after two or more remote trips, in fifths of the configured threshold.
 const FAILURES_AFTER_REMOTE_TRIPS: u32 = 2;
 /// Minimum requests before the success rate counts after a remote trip.
 const MIN_REQUESTS_AFTER_REMOTE_TRIP: u64 = 3;
@@ -138,16 +141,19 @@ impl CircuitBreaker {
         until != 0 && until <= now && self.probe_until.load(SeqCst) <= now
     }
 
-    /// Whether the reason for which the circuit breaker opened is still unconfirmed. A few abandoned long polls must not
-    /// cost all users their sessions.
+    /// Whether sessions stay at the endpoint although its circuit breaker is not closed.
+    ///
+    /// They stay for `SESSION_GRACE` after it first opens and while it is half-open, until it opens a second time. A few
+    /// abandoned long polls must not cost all users their sessions.
     pub(crate) fn keeps_sessions(&self, now: u64) -> bool {
         let ejected_at = self.ejected_at.load(SeqCst);
         let has_reopened = self.opened_at.load(SeqCst) != ejected_at;
         !has_reopened && (!self.is_open(now) || now < ejected_at + SESSION_GRACE)
     }
 
-    /// Whether the circuit breaker has been half-open for as long as it was open, or for [`MAX_REPEATABLE_PROBE_WAIT`].
-    /// A gRPC service may never get a request that can be retried.
+    /// Whether a request that cannot be retried may be the probe. A gRPC service may never get any other kind.
+    ///
+    /// True once the breaker has been half-open for as long as it was open, or for [`MAX_REPEATABLE_PROBE_WAIT`].
     pub(crate) fn takes_any_probe(&self, now: u64) -> bool {
         let until = self.open_until.load(SeqCst);
         let open_time = until.saturating_sub(self.opened_at.load(SeqCst));
@@ -258,7 +264,7 @@ impl CircuitBreaker {
         self.open(until, &policy, now, jitter).then_some(trip)
     }
 
-    /// Returns true for one of several concurrent callers.
+    /// Opens the circuit breaker if `open_until` still equals `until`. Of several concurrent callers, only one gets true.
     fn open(&self, until: u64, policy: &CircuitBreakerPolicy, now: u64, jitter: u16) -> bool {
         // A half-open circuit breaker was not closed for any time.
         let closed_for = if until == 0 { now - self.closed_at.load(SeqCst).min(now) } else { 0 };
@@ -386,6 +392,7 @@ fn evaluate(
 
     let min_requests = if remote_trips > 0 { MIN_REQUESTS_AFTER_REMOTE_TRIP } else { MIN_REQUESTS_FOR_SUCCESS_RATE };
     let is_low = own.total.saturating_sub(own.marked) * 100 < own.total * u64::from(policy.success_percent);
+    // The failure rate of the other endpoints is only an estimate, so one more failure is required.
     let doubt = if others.is_some() { 1.0 } else { 0.0 };
     // A single failure is no rate.
     if is_low && own.total >= min_requests && own.marked > 1 && failed > expected_max + doubt {

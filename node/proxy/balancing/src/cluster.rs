@@ -1,4 +1,15 @@
 //! The cluster of a service: its endpoints, and the aggregates over them that load balancing reads.
+//!
+//! - An endpoint is *ready* if it is not draining, and is healthy or has its health check ignored.
+//! - A *tier* is an endpoint's failover rank. Lower tiers are used first.
+//! - A *priority level* is the ready endpoints of one tier, either in this node's zone or outside it.
+//! - In a large service, this node calls only a *subset* of each level, to limit its connections (`aperture.rs`).
+//! - The *scope* says which endpoints of the service a cluster has: those of one port, version or instance. The field
+//!   `subsets` holds the clusters of narrower scopes, and is unrelated to the subset of a level.
+//! - An endpoint is *ejected* while its circuit breaker is not closed. In *panic mode*, circuit breakers are ignored.
+//! - The *baseline* holds the service-wide values that a single endpoint is compared with.
+//!
+//! Times of type `u64` are nanoseconds on the node's `Timeline`.
 
 mod health;
 mod healthy_count;
@@ -57,7 +68,7 @@ pub(crate) struct Caller {
     pub(crate) zone: Arc<str>,
     /// Hash of the node's name.
     pub(crate) key: KeyHash,
-    /// A circuit breaker opened since [`Clusters::take_trips`](crate::Clusters::take_trips).
+    /// Set if a circuit breaker has opened since the last [`Clusters::take_trips`](crate::Clusters::take_trips).
     pub(crate) tripped: Arc<AtomicBool>,
 }
 
@@ -81,15 +92,17 @@ pub struct Cluster {
     pub(crate) service_stats: Arc<ServiceStats>,
     /// Zone of this node; empty if unknown.
     pub(crate) zone: Arc<str>,
-    /// Ranks the nodes of the service for this node.
+    /// Hash of this node's name. It selects the subset of a large service that this node calls.
     caller: KeyHash,
     /// Route settings of this node's configuration.
     local_route: RouteSettings,
     /// Route settings that the service's owners publish.
     owner_route: RouteSettings,
     policy: RoutePolicy,
+    /// The request keys that bind a session to an endpoint.
     split_by: Option<SplitBy>,
     healthy: HealthyCount,
+    /// An endpoint has a strict health check, so failed checks are never ignored.
     has_strict_endpoint: bool,
     /// Routes or faults apply to requests for the service.
     is_routed: AtomicBool,
@@ -200,7 +213,7 @@ impl Cluster {
         self.entries.iter().any(|entry| entry.endpoint().port == port)
     }
 
-    /// The best state of its healthy endpoints, without those that `is_excluded` names.
+    /// The best availability among the healthy endpoints. Endpoints for which `is_excluded` returns true do not count.
     pub fn availability(&self, is_excluded: impl Fn(&Endpoint) -> bool, now: Instant) -> Availability {
         let mut best = Availability::None;
         // Failed health checks count even while the service ignores them: another backend may be healthy.
@@ -249,8 +262,10 @@ impl Cluster {
     /// - `LeastRequest`: of two random endpoints, the one with the lower (in flight + 1) x latency (power of two
     ///   choices over peak EWMA).
     ///
-    /// `reachability` describes the connection to an endpoint's node; `true` stands for an unreachable one. It
-    /// is called up to twice for each endpoint, so it must be cheap.
+    /// `reachability` returns the state of the connection to an endpoint's node. A `bool` is also accepted: `true` means
+    /// unreachable.
+    ///
+    /// The closure is called up to twice for each endpoint, so it must be cheap.
     ///
     /// Endpoints that are draining, unhealthy or whose circuit breaker is not closed are skipped unless nothing better
     /// is left. If the circuit breakers of over half are not closed, circuit breakers are ignored (panic mode). A
@@ -274,7 +289,8 @@ impl Cluster {
     /// The endpoint of a session. For a key, all callers choose the same one by weighted rendezvous hashing, and few
     /// sessions move when endpoints come or go. `None` if the endpoint of the session cannot be used.
     ///
-    /// A session waits for its own endpoint until that has failed or `is_lost`. Any replacement must be reachable.
+    /// A session keeps its own endpoint until that endpoint has failed, or `is_lost` returns true for it. A replacement
+    /// must be reachable.
     pub fn pick_for_session<'a>(
         &self,
         session: &Session,
@@ -288,6 +304,7 @@ impl Cluster {
         let ready = &self.entries[..self.ready];
         let options = options.into();
         let exclude = options.exclude;
+        // The 0 is the jitter of the circuit breaker's open time: this path has no random generator.
         let pick = |entry: &Entry, probe| Pick::new(entry.clone(), self.timeline, now, 0, probe);
 
         let own = session.choose(self.session_holders(), |entry| entry.endpoint())?;
@@ -297,7 +314,8 @@ impl Cluster {
                 return Some(pick(own, None));
             }
 
-            // If all requests belong to sessions, nothing else would close its circuit breaker.
+            // The session sends the probe. If all requests belong to sessions, no other request would close this circuit
+            // breaker.
             if options.can_probe(own, now)
                 && !is_unreachable(own.endpoint())
                 && let Some(probe) = breaker.try_probe(now)
@@ -327,7 +345,7 @@ impl Cluster {
         self.entries.iter().filter(|entry| entry.holds_sessions())
     }
 
-    /// Counts a connection that is open already for the load of its endpoint.
+    /// Counts an already open connection towards the load of its endpoint. `None` if the cluster has no such endpoint.
     #[must_use]
     pub fn adopt(&self, key: &EndpointKey, now: Instant) -> Option<Pick> {
         let entry = self.entries.iter().find(|entry| entry.endpoint().key == *key)?;
@@ -364,6 +382,7 @@ impl Cluster {
         };
         let now = self.timeline.nanos(now);
         let ready = &self.entries[..self.ready];
+        // The time serves as a random start, so that the limited scan does not always see the same endpoints.
         let first = usize::try_from(now).unwrap_or_default().checked_rem(ready.len()).unwrap_or_default();
         let (before, after) = ready.split_at(first);
 
@@ -393,7 +412,7 @@ impl Cluster {
         let low = self.baseline.baseline_latency() as f64;
         let nanos = self.timeline.nanos(now);
 
-        // Of two endpoints, the median is the one with the slow request.
+        // With only two endpoints, the median would be the endpoint that has the slow request, so it is not used.
         let entries = &self.entries[self.priority_levels.first()];
         let typical = if entries.len() > 2 { reported_latency(entries, nanos) } else { 0 };
         let latency = endpoint.expected_latency(nanos).max(typical as f64);
@@ -441,7 +460,8 @@ impl Cluster {
         let mut until = deadline.attempt_deadline(default?, now)?;
         let median = Duration::from_nanos(self.baseline.median_latency());
         if now + median * MIN_ATTEMPT_LATENCIES > until {
-            // If most endpoints hang, the median is the time that earlier attempts waited there, and grows with each.
+            // If most endpoints hang, the median is the time that earlier attempts waited there, and grows with each
+            // attempt. So the latency of the working endpoints is used if it is lower.
             let usual = self.working_latency(now).map_or(median, |working| working.min(median));
             until = until.max(now + usual * MIN_ATTEMPT_LATENCIES);
         }
@@ -518,8 +538,8 @@ impl Cluster {
         entry.stats().breaker().ejected_for(self.timeline.nanos(now))
     }
 
-    /// Are the circuit breakers of over half the ready endpoints not closed? They are ignored then. Not if the
-    /// remaining tiers have the capacity for all requests.
+    /// Whether circuit breakers are ignored: over half of the ready endpoints are ejected, and the remaining endpoints of
+    /// all tiers lack the capacity for all requests.
     #[must_use]
     pub fn is_in_panic_mode(&self) -> bool {
         let ready = &self.entries[..self.ready];
@@ -553,7 +573,7 @@ impl Cluster {
 pub(crate) struct ClusterSummary {
     /// Time of the next refresh on the timeline.
     due: AtomicU64,
-    /// Circuit breaker version it is based on, plus one.
+    /// The `breaker_version` at the last refresh, plus one, so that a new summary (0) is always outdated.
     version: AtomicU64,
     /// Bits of the fields of a [`TypicalLoad`].
     typical_load: [AtomicU64; 3],
@@ -631,13 +651,15 @@ impl ClusterSummary {
             total: sum.total + counts.total,
             marked: sum.marked + counts.marked,
         };
-        // Failing endpoints are no baseline.
+        // Ejected endpoints are left out, so that their failures do not raise the failure rate that counts as normal.
         let good = cluster.entries.iter().filter(|entry| entry.stats().breaker().is_closed());
         cluster.baseline.set_counts(good.map(counts).fold(Counts::default(), sum), cluster.len());
         cluster.baseline.set_median_latency(median_latency(ready, now));
 
         let reported = reported_latency(&cluster.entries[cluster.priority_levels.first()], now);
-        // Hedging depends on it, and begins at the same time. Single fast responses before say nothing about low load.
+        // Hedging compares latencies with the baseline latency, and begins once the p95 is known. Until then, the
+        // baseline follows the latest value instead of keeping the minimum, because a few fast responses do not show the
+        // latency at low load.
         let keeps_minimum = !cluster.policy().hedge || cluster.service_stats.latency_p95.get().is_some();
         cluster.baseline.update_baseline_latency(reported, keeps_minimum);
         if reported > 0 {

@@ -134,7 +134,7 @@ impl Clusters {
         self.imports.get(name)
     }
 
-    /// Whether a backend of this name stands for a service, and not for a version of its parent.
+    /// Whether a route backend with this name is a service, and not a version of the service that the route belongs to.
     #[must_use]
     pub fn has_backend(&self, name: &ServiceName) -> bool {
         self.has_service(name) || self.imports.contains_key(name)

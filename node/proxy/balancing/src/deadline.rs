@@ -137,6 +137,8 @@ impl Deadline {
 
     /// Timeout for a connection: [`FAILOVER_CONNECT_TIMEOUT`] if another endpoint could be tried, else long enough for a
     /// dial; never past the deadline.
+    ///
+    /// `elsewhere` is true if another endpoint could be tried.
     #[must_use]
     pub fn connect_timeout(self, elsewhere: bool, max_dial_time: Duration, now: Instant) -> Duration {
         let timeout = if elsewhere { FAILOVER_CONNECT_TIMEOUT } else { max_dial_time.max(MIN_CONNECT_TIMEOUT) };

@@ -1,4 +1,8 @@
 //! Statistics of one endpoint: requests in flight, load reports, stall detection and slow start.
+//!
+//! An endpoint is *stalled*, and its responses are *overdue*, when requests wait there and it has sent no response for
+//! the service's stall timeout (`stall_timeout`). A *load report* comes with a response, and gives the endpoint's
+//! requests in flight and latency. *Slow start* raises the traffic share of a new endpoint gradually.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +27,7 @@ const PROBE_HANG_LATENCY_FACTOR: u64 = 2;
 /// After a lost hedge the endpoint must be stalled for this many times the usual threshold to be avoided.
 const LOST_HEDGE_STALL_FACTOR: u64 = 2;
 
-/// Later than any time.
+/// Value of `first_seen` before the endpoint is discovered: later than any time.
 const NOT_SEEN: u64 = u64::MAX;
 
 /// Time for which a load report counts as current.
@@ -159,7 +163,7 @@ impl EndpointStats {
         !self.latency.is_penalty(now) && self.is_responsive(now)
     }
 
-    /// Requests that were sent since its last response, if a response is overdue.
+    /// Number of unanswered requests that were sent since the last load report; 0 unless a response is overdue.
     pub(crate) fn overdue_requests(&self, now: u64) -> u32 {
         if self.is_responsive(now) {
             return 0;
@@ -229,7 +233,8 @@ impl EndpointStats {
 
     /// A request got a response or was given up.
     pub(crate) fn end_wait(&self, now: u64) {
-        // The endpoint had no time to respond.
+        // If the last waiting request ends before the stall timeout, the endpoint had no time to respond. So the timer is
+        // reset.
         if self.reported_load.on_wait_end() && self.stall.elapsed(now) < self.baseline.stall_timeout() {
             self.stall.on_response();
         }
@@ -288,7 +293,7 @@ impl EndpointStats {
                 if !answered {
                     self.on_response_start(started, now);
                 }
-                // Quick rejections must not make the other endpoints look slow.
+                // Reset the floor, so that quick rejections do not make the other endpoints look slow.
                 if outcome == Outcome::ClientError {
                     self.latency_floor.store(0, Relaxed);
                 }
@@ -319,8 +324,8 @@ impl EndpointStats {
         }
     }
 
-    /// Does this wait without a response count as a failure? For a probe sooner: without a result the next one would
-    /// start at once.
+    /// Whether `wait` nanoseconds without a response count as a failure. The threshold is lower for a probe, because
+    /// after a probe without a result the next one would start at once.
     fn is_hung(&self, wait: u64, probe: bool) -> bool {
         let usual = self.baseline.median_latency();
         let long =
@@ -330,7 +335,7 @@ impl EndpointStats {
 
     fn record_failure(&self, started: u64, now: u64, jitter: u16) -> Option<Trip> {
         let trip = self.breaker.on_failure(started, now, &self.baseline, jitter)?;
-        // After the open time its latency is unknown.
+        // The latency estimate will be outdated when the circuit breaker admits requests again.
         self.latency.forget();
         self.unreported_trip.store(u64::from(trip.failed) << 32 | u64::from(trip.observed), Relaxed);
         self.baseline.on_trip();
@@ -496,7 +501,7 @@ pub(crate) fn stall_timeout(reported: u64, fastest: u64) -> u64 {
     (reported.saturating_add(fastest)).saturating_mul(STALL_LATENCY_FACTOR).max(nanos(MIN_STALL_TIMEOUT))
 }
 
-/// Wraps, and is never 0.
+/// Converts a time to the ticks of a `StallTimer`. The result wraps, and is never 0, which means that the timer is off.
 #[allow(clippy::cast_possible_truncation)]
 fn ticks(nanos: u64) -> u32 {
     ((nanos >> TICK_SHIFT) as u32).max(1)

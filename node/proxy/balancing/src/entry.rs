@@ -25,7 +25,7 @@ pub struct Entry {
     is_ready: bool,
 }
 
-/// See [`Entry::cost_factor`].
+/// 100 / weight: the cost of a request at this endpoint, relative to an endpoint of the default weight.
 pub(crate) fn cost_factor(endpoint: &Endpoint) -> f64 {
     100.0 / f64::from(endpoint.weight.max(1))
 }
@@ -40,7 +40,8 @@ impl Entry {
         let scale = cost_factor(endpoint);
         match previous {
             Some(same) if *same.endpoint == *endpoint => same.clone(),
-            // Another version is another program. A split may send it no requests that could close an inherited breaker.
+            // Statistics are kept only within a version, because another version is another program. A traffic split may
+            // send the new version no requests that could close an inherited circuit breaker.
             Some(changed) if changed.endpoint.labels.get(VERSION_LABEL) == endpoint.labels.get(VERSION_LABEL) => {
                 let endpoint = Arc::new(endpoint.clone());
                 Self { stats: changed.stats.clone(), endpoint, cost_factor: scale, is_ready: false }
@@ -104,6 +105,8 @@ impl Entry {
         self.reported_latency(now).or_else(|| self.stats.latency().at(now)).unwrap_or(0.0)
     }
 
+    /// Whether the endpoint works and is below its concurrency limit for this priority, or reports no limit.
+    ///
     /// Without a recent report, this node's own requests are counted. A report above the limit includes responses whose
     /// bodies are still in transfer, and is ignored.
     pub(crate) fn has_spare_capacity(&self, priority: Priority, now: u64) -> bool {
@@ -149,6 +152,7 @@ enum ResponseState {
     None,
     /// Headers arrived, the result is still open.
     Begun,
+    /// The result has been recorded.
     Judged,
 }
 
@@ -296,7 +300,8 @@ impl Drop for Pick {
     }
 }
 
-/// Quantile over up to 64 entries, a different sample each time.
+/// The quantile `share` (0 to 1) of the values that `read` returns; `None` if there are none. It samples up to 64
+/// entries, different ones each time.
 pub(crate) fn quantile(entries: &[Entry], share: f64, now: u64, read: impl Fn(&Entry) -> Option<f64>) -> Option<f64> {
     let mut known = [0.0; MAX_SAMPLE];
     let mut n = 0;

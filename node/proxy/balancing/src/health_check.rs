@@ -225,7 +225,8 @@ impl HealthChecker {
         HealthAction::Publish(state != State::Failing)
     }
 
-    /// Early, if the last result contradicted the state; else after the interval.
+    /// Time of the next check: soon if the last result contradicted the state, else after the interval. `None` for a
+    /// healthy instance without active checks.
     fn next_check(&self, passed: bool, rng: &mut impl Rng, now: Instant) -> Option<Instant> {
         let is_failing = self.state == State::Failing;
         if !is_failing && !self.policy.active {

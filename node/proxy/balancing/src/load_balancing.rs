@@ -1,4 +1,8 @@
 //! Load balancing: the three values of `balance`, and the fallback over all endpoints.
+//!
+//! A request first draws a *priority level*: the ready endpoints of one failover tier, in this node's zone or outside it.
+//! `balance` then chooses within the level's *subset*, the part that this node calls. If that finds no usable endpoint,
+//! `pick_any` ranks all endpoints. A *probe* is the request that tests a half-open circuit breaker.
 
 pub(crate) mod cost;
 mod explanation;
@@ -23,7 +27,8 @@ const MAX_FULL_SCAN: usize = 20;
 /// An endpoint that has just failed, or that slow start holds back, costs this many times a typical one. It still gets the
 /// requests that would queue at the others.
 const RELUCTANCE_FACTOR: f64 = 1.25;
-/// Distance between two turns of an endpoint with the default weight.
+/// Amount by which each pick advances the `turn` counter of an endpoint with the default weight. Among equally cheap
+/// endpoints, the lowest next turn wins.
 const TURN_LENGTH: f64 = 65_536.0;
 /// A request may leave the local zone if its endpoints are this many times slower than the baseline latency,
 /// and the remote endpoint is at least [`MIN_SPILLOVER_SPEEDUP`] times faster.
@@ -97,7 +102,8 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
         }
     }
 
-    /// See [`Cluster::pick`].
+    /// Chooses the endpoint by the service's policy, or else the best of all endpoints. [`Cluster::pick`] lists the
+    /// rules.
     pub(crate) fn pick(&self, rng: &mut impl Rng) -> Result<Pick, PickError> {
         let random = rng.next_u64();
         let usual =
@@ -194,7 +200,8 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
             last_turn = last_turn.max(entry.stats().turn());
         }
 
-        // Missed turns are not made up for.
+        // The chosen endpoint moves behind all compared ones, so an endpoint that has missed turns gets no burst to catch
+        // up.
         let ((_, turn), entry) = best?;
         entry.stats().set_turn(turn.max(last_turn + 1));
         Some((entry, None))
@@ -266,7 +273,8 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
         match self.cluster.policy().balance {
             Balance::Load => {
                 let cost = EndpointLoad::new(entry, self.typical, self.now).cost(self.cost_factor(entry));
-                // An endpoint that fails quickly has nothing in flight.
+                // An endpoint that fails quickly has nothing in flight, and would look cheapest. So it costs more than a
+                // typical one.
                 if is_held_back || entry.stats().latency().is_penalty(self.now) {
                     cost.max(self.typical.in_flight + 1.0) * RELUCTANCE_FACTOR
                 } else {
@@ -349,7 +357,7 @@ impl<'a, F: Fn(&Endpoint) -> Reachability> LoadBalancer<'a, F> {
     }
 }
 
-/// The chosen endpoint, and whether the request probes its half-open circuit breaker.
+/// The chosen endpoint, and the probe if the request tests its half-open circuit breaker.
 type Chosen<'c> = (&'c Entry, Option<Probe>);
 
 /// Order of preference, field by field. Among equal endpoints, the cheaper of two random ones is used.

@@ -27,6 +27,7 @@ pub struct LoadMeter {
     timeline: Timeline,
     in_flight: AtomicU32,
     sums: Mutex<LatencySums>,
+    /// The current `LatencyLine`, as bits; 0 before the first response.
     line: AtomicU64,
 }
 
@@ -77,11 +78,14 @@ impl LoadMeter {
 struct LatencySums {
     /// Time of the last sample, in nanoseconds.
     at: u64,
+    /// Number of responses, weighted by age like all sums here.
     answers: f64,
     in_flight: f64,
     /// Microseconds, as in the fields below.
     latency: f64,
+    /// Sum of the squared numbers of requests in flight.
     squares: f64,
+    /// Sum of requests in flight times latency.
     products: f64,
 }
 

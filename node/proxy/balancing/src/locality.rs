@@ -1,3 +1,8 @@
+//! Divides the requests of a service between failover tiers and zones.
+//!
+//! A *tier* is an endpoint's failover rank: lower tiers are used first. In *panic mode*, so many circuit breakers are
+//! open that they are ignored. The *subset* of a level is the part that this node calls (`aperture.rs`).
+
 use std::cmp::Reverse;
 use std::ops::Range;
 
@@ -60,7 +65,8 @@ impl PriorityLevel {
         self.range.start..self.range.start + self.aperture.len().min(self.range.len())
     }
 
-    /// Fraction of the tier's requests that stay in the local zone, given the serving weight in it and outside.
+    /// Fraction of the tier's requests that stay in the local zone. `near` and `far` are the weights that can serve
+    /// inside and outside that zone.
     fn local_share(&self, near: f64, far: f64, entries: &[Entry], now: u64) -> f64 {
         if far <= 0.0 {
             return 1.0;

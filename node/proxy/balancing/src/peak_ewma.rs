@@ -69,12 +69,13 @@ impl PeakEwma {
     /// Is the estimate the penalty of a recent failure?
     pub(crate) fn is_penalty(&self, now: u64) -> bool {
         let until = self.valid_until.load(Relaxed);
+        // There is no flag for a penalty: only a penalty is valid for less than `LATENCY_DECAY`.
         now < until && until < self.updated_at.load(Relaxed) + nanos(LATENCY_DECAY)
     }
 
     /// Records a response after `sample` nanoseconds.
     pub(crate) fn on_response(&self, sample: u64, now: u64) {
-        // An older estimate only shows that the endpoint was not worth a probe.
+        // An estimate older than `LATENCY_DECAY` was kept only to delay the next probe, so the sample replaces it.
         let known = self.current(now).filter(|(_, age)| *age < nanos(LATENCY_DECAY));
         let next = match known {
             Some((estimate, age)) if float(sample) < estimate => {

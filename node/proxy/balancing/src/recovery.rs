@@ -13,6 +13,10 @@
 //! its node restarts                                    --> Restart ----------- new retries --------+
 //! otherwise                                            --> give up
 //! ```
+//!
+//! A *backend* is a destination of a route rule, and has its own endpoints. A *session* binds calls to one endpoint. In
+//! an *outage*, all endpoints are cut off from this node. In a *switchover*, a service with strict health checks changes
+//! its primary. A *stream* is a TCP connection or a UDP flow.
 
 mod mesh_view;
 #[cfg(test)]
@@ -224,9 +228,11 @@ pub struct Recovery {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outages {
+    /// The call waits if an outage begins.
     Awaited,
     /// The running attempt has waited in an outage.
     Seen,
+    /// The call never waits in an outage: it is a UDP flow, or a stream that was accepted.
     NotAwaited,
 }
 
@@ -304,6 +310,9 @@ impl Recovery {
     }
 
     /// The behavior of the next attempt of a request if its node falls silent.
+    ///
+    /// `can_replay` returns whether the request can be sent again. `is_try_timeout_off` returns whether attempts have no
+    /// timeout of their own.
     #[inline]
     pub fn on_loss(&self, can_replay: impl FnOnce() -> bool, is_try_timeout_off: impl FnOnce() -> bool) -> OnLoss {
         let is_safe = matches!(self.call.kind, CallKind::Safe | CallKind::ForeignSafe);
@@ -503,7 +512,8 @@ impl Recovery {
         self.enter(if lacks_primary(at.cluster) { State::NoPrimary { until } } else { State::Attempting }, at)
     }
 
-    /// Attempts that failed in an outage, a restart or a switchover do not count.
+    /// Starts an attempt with all retries restored: attempts that failed in an outage, a restart or a switchover do not
+    /// count.
     fn start_over(&mut self, at: &mut Situation<'_, impl MeshView>) -> Step {
         self.retries = RetryState::new(*self.retries.policy());
         self.attempt(at)
@@ -528,6 +538,8 @@ impl Recovery {
         }
     }
 
+    /// Whether the call may move to another backend after this failure.
+    ///
     /// A failover is not charged to the retry budget: the program had no work, or the request is one of few probes.
     fn may_fail_over(&self, failure: AttemptFailure<'_>) -> bool {
         let error = failure.cause.error();
@@ -560,7 +572,8 @@ impl Recovery {
         let decision = self.retries.on_failure(failed, at.cluster, self.deadline(at.deadline), rng, at.now);
         let RetryDecision::Retry { after, .. } = decision else { return None };
 
-        // The program may only have closed an idle connection, and no other one knows the session.
+        // The first retry of a session may use the same endpoint: its program may only have closed an idle connection,
+        // and no other endpoint knows the session.
         let was_closed = matches!(cause.error(), Some(ErrorCode::UpstreamReset | ErrorCode::UpstreamRefused));
         if is_first && was_closed && self.call.session.is_some() {
             self.retries.exclude_none();
@@ -746,6 +759,8 @@ const fn is_caused_by_network(error: ErrorCode) -> bool {
     matches!(error, ConnectFailed | ConnectTimeout | ConnectionLost | ConnectionSilent)
 }
 
+/// Whether a restart of the endpoint's node, or of this node, explains the error.
+///
 /// Gossip and connections report a restart in any order: an endpoint may be announced again before the refusal by its
 /// previous process arrives.
 fn is_caused_by_restart(error: ErrorCode, endpoint: &EndpointKey, mesh: &impl MeshView, now: Instant) -> bool {

@@ -1,4 +1,7 @@
 //! Retry budget of a service, shared along a call chain through the reports of downstream services.
+//!
+//! In a call chain, the services *below* (downstream) are those that a service calls, and the callers are *above* it. A
+//! *tier* here is one step of that chain, not a failover tier.
 
 use std::time::Instant;
 
@@ -184,7 +187,7 @@ pub(crate) struct DownstreamSummary {
     pub(crate) tiers: u32,
 }
 
-/// Adds a report to a second, unless that has 65,535.
+/// Adds a report to the packed sum and count of one second. `None` if that second already has 65,535 reports.
 fn add(second: u64, permille: u64) -> Option<u64> {
     (second & MAX_REPORTS < MAX_REPORTS).then_some(second + 1 + (permille << 16))
 }

@@ -11,7 +11,8 @@ pub enum Session {
     Endpoint {
         /// The [tag](endpoint_tag) of that endpoint.
         tag: u64,
-        /// Chooses the replacement, because the program there may adopt the session without setting its cookie again.
+        /// The key that chooses a replacement if that endpoint is gone. A stable choice is needed, because the program
+        /// there may adopt the session without setting its cookie again.
         key: Option<Vec<u8>>,
     },
     /// The value of one of its [`SplitKey`](starling_proto::SplitKey)s.
@@ -56,7 +57,7 @@ fn name(endpoint: &Endpoint) -> impl Iterator<Item = u8> {
 pub struct KeyHash(pub u64);
 
 impl KeyHash {
-    /// All machines compute the same.
+    /// Hashes a key. The result is the same on all machines.
     #[must_use]
     pub fn of(key: &[u8]) -> Self {
         Self(fnv(0xcbf2_9ce4_8422_2325, key.iter().copied().chain([0])))

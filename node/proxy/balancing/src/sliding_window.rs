@@ -29,6 +29,7 @@ impl SecondValues {
         Self(std::array::from_fn(|at| AtomicU64::new(empty(at as u64 + 1))))
     }
 
+    /// The value of the second with this number on the timeline; 0 if its slot holds another second.
     pub(crate) fn get(&self, number: u64) -> u64 {
         let word = self.slot(number).load(SeqCst);
         if word & !MAX_VALUE == empty(number) { word & MAX_VALUE } else { 0 }

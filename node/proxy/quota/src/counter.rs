@@ -34,13 +34,14 @@ pub(crate) struct Counter {
     pub(crate) unreported: u64,
     /// Sum of all counts of this window, with `unreported`.
     pub(crate) used: u64,
-    /// Value of `used` when the side of this node last had the whole limit.
+    /// Value of `used` when the current network partition began to reduce this node's part of the limit.
     pub(crate) used_before_partition: u64,
     /// Retries that this node has not charged in this window.
     pub(crate) free_retries: u64,
 }
 
 impl Counter {
+    /// Index of a node's count in `counts`, or as the error the index at which to insert it.
     pub(crate) fn position(&self, node: NodeId, window_end: u64) -> Result<usize, usize> {
         self.counts.binary_search_by_key(&(node, window_end), |count| (count.node, count.window_end))
     }

@@ -1,4 +1,9 @@
 //! The counters of one limit on one node: one for each key, with the counts of all nodes in the current window.
+//!
+//! A limit is a *rate* (per second) or an *amount* (per longer window). A *key* is the hash of the request values that
+//! the limit counts by. A key with recent requests has a *meter*, which tracks its *demand*: the request rate, refused
+//! requests included. A *step* is 50 ms, and a *round* is one sending of reports to the other nodes. `hits` is the number
+//! of requests that a request counts as.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher as _;
@@ -31,7 +36,7 @@ const MAX_CALLER_BYTES: usize = 260;
 const MAX_REPORTED: u64 = 1 << 42;
 /// Maximum number of counters of one limit in the response for `starling usage`.
 const MAX_USAGE_COUNTERS: usize = 100;
-/// Number of meters up to which the reports of other nodes start one for a key of an amount.
+/// Maximum number of meters of an amount up to which a report of another node may start a new meter.
 const MAX_WATCHED: usize = 5_000;
 /// Interval of the search for keys to forget.
 const SWEEP_SECONDS: u64 = 10;
@@ -227,7 +232,8 @@ impl Counters {
         self.results[QuotaResult::Allowed as usize] += 1;
     }
 
-    /// Lets a retry pass without a charge, unless this is a rate or the key has had too many.
+    /// Returns true, and counts a free retry, if a retry may pass without a charge. False for a rate, or if the key has
+    /// had too many.
     pub(crate) fn take_free_retry(&mut self, slot: Slot) -> bool {
         let is_free = self.terms.limit.is_amount() && self.requests(slot) > 0 && self.get(slot).1.has_free_retry();
         self.by_key[slot.0].free_retries += u64::from(is_free);
@@ -354,7 +360,8 @@ impl Counters {
         self.counts = self.by_key.values().map(|counter| counter.counts.len()).sum();
     }
 
-    /// Makes room. To reset a key in this way, a flood must use more than that key with each of 90,000 values.
+    /// Forgets the least used keys, down to `KEPT_COUNTERS`. To reset a key's count in this way, a flood must send more
+    /// requests than that key with each of 90,000 values.
     fn forget_least_used(&mut self) {
         let worth = |(key, counter): (&u64, &Counter)| {
             if *key <= MISSING || self.terms.limit.has_override(*key) { f64::MAX } else { self.terms.use_of(counter) }

@@ -402,7 +402,7 @@ impl LimitReader<'_> {
         number.unwrap_or_default()
     }
 
-    /// `prefix`: the beginning of both keys.
+    /// Reads `requests` and `burst`. Findings name these two keys with `prefix` before them.
     fn allotment(&mut self, prefix: &str, requests: &Value, burst: Option<&Value>, per: Per) -> Allotment {
         let requests = self.number(&format!("{prefix}requests"), requests);
         let Some(burst) = burst else { return Allotment { requests, burst: requests } };
@@ -472,7 +472,8 @@ impl LimitReader<'_> {
         if !written.name.as_ref().is_none_or(is_name) {
             self.error("name", format!("a name has 1 to {MAX_NAME} bytes, in one line"), "");
         } else if !self.errors.is_empty() {
-            // Invalid limits look alike.
+            // Invalid values were replaced by defaults, so different limits may look alike. Duplicates are not reported
+            // then.
         } else if let Some(other) = earlier.iter().position(|other| other.id == limit.id) {
             self.error("per", format!("limits[{other}] counts the same requests in the same period"), "remove one");
         } else if let Some(other) = earlier.iter().position(|other| other.name == limit.name) {

@@ -1,4 +1,13 @@
 //! The exchange of reports between the nodes that enforce a quota or keep its counts: their content and timing.
+//!
+//! For each service, this node has a *circle* of *partners*, which are of two kinds:
+//!
+//! - *Peers* enforce the quota too. They share its limits, and get all reports.
+//! - *Holders* get only the counts of amounts. They include the *keepers*: three members that keep the counts whether
+//!   they serve the service or not.
+//!
+//! A node is *unlisted* if it takes part although the catalog does not show it as offering the service. A *step* is 50
+//! ms, and a *round* is a step in which reports are sent.
 
 mod circle;
 mod reports;
@@ -82,12 +91,13 @@ pub struct Exchange {
     last_round: u64,
 }
 
+/// The state of the messages to one member.
 #[derive(Debug, Default)]
 struct Link {
     in_flight: usize,
     /// Time of the first message after the last sign of life.
     silent_since: Option<Instant>,
-    /// Follows a rise at once, and a fall slowly.
+    /// Estimated round-trip time. It follows a rise at once, and a fall slowly.
     round_trip: Duration,
 }
 
@@ -316,7 +326,8 @@ impl Exchange {
             circle.last_report = Some(now);
         }
 
-        // Each reachable peer sends its own counts.
+        // Each reachable peer sends its own counts, so this node passes on only the counts of the other nodes, and the
+        // partner's own.
         let reachable = circle.peers.iter().filter(|(_, peer)| peer.is_reachable());
         let reachable: BTreeSet<NodeId> = reachable.map(|(node, _)| *node).collect();
 
@@ -337,7 +348,8 @@ impl Exchange {
         }
     }
 
-    /// Only a message shows that a silent member is reachable again.
+    /// Whether to send an empty report to an unreachable member. Only a message shows that a silent member is reachable
+    /// again.
     fn may_probe(&self, node: NodeId) -> bool {
         self.members.get(&node).is_some_and(|member| member.is_up)
             && self.links.get(&node).is_some_and(|link| link.in_flight == 0)
@@ -431,7 +443,7 @@ impl Exchange {
         let report = QuotaReport::decode(report).map_err(|_| RejectedReport::Malformed)?;
         let service = ServiceName::from_path(&report.service).map_err(|_| RejectedReport::Malformed)?;
 
-        // The sender gets a request for its counts when it becomes a peer.
+        // Ignore a sender that gossip has not announced yet. It gets a request for its counts when it becomes a peer.
         let Some(member) = self.members.get(&from) else { return Ok(()) };
         if from == self.quotas.this() {
             return Ok(());

@@ -39,6 +39,7 @@ impl ServiceQuota {
         state.begin_gateway_request(now);
 
         let claims = state.claims(descriptors);
+        // A *report* is the cost of requests that the gateway has already served. It is charged even beyond the limit.
         let is_report = |claim: &&Claim| claim.hits > 1 && state.limits[claim.limit].is_postpaid;
         let (reports, requests): (Vec<_>, Vec<_>) = claims.iter().partition(is_report);
 

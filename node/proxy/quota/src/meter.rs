@@ -1,4 +1,11 @@
 //! The request rates of one key, at this node and at the others, and the rules that admit a share of the requests.
+//!
+//! *Demand* is the request rate, refused requests included. In each *step* of 50 ms, a node plans three values:
+//!
+//! - The *odds*: the probability with which a request is admitted. It falls below 1 when all nodes together exceed a
+//!   rate.
+//! - The *allowance*: the number of requests that the node may still admit of its share.
+//! - The *reserve*: the node's part of the burst, for requests that the odds or the allowance would refuse.
 
 use std::time::Duration;
 
@@ -17,8 +24,9 @@ const JUMP_STEPS: usize = 4;
 const DROP_PART: f64 = 0.25;
 /// Steps in half a second.
 const HALF_SECOND: usize = 10;
-/// Weight of the difference between the limit and the admitted rate in the odds. It makes up for what the guard of some
-/// nodes refuses while a load balancer moves the demand.
+/// Factor by which the odds correct the difference between the limit and the admitted rate.
+///
+/// The correction makes up for requests that the allowance of some nodes refuses while a load balancer moves the demand.
 const MAX_GAIN: f64 = 3.0;
 /// With slower reports than this, in seconds, the gain falls towards 1: old reports would make it overshoot.
 const FULL_GAIN_DELAY: f64 = 0.2;
@@ -60,7 +68,7 @@ pub(crate) fn min_reported(limit: f64, nodes: f64) -> f64 {
     limit / nodes / 20.0
 }
 
-/// The requests that the nodes of one side may admit.
+/// The requests that this node and the nodes that it reaches may admit together.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Budget {
     /// Requests per second, and further ones after a quiet time.
@@ -145,6 +153,8 @@ impl Meter {
     }
 
     /// Counts a request as demand, and decides on it. `hits`: its weight; 0 only asks whether one would pass.
+    ///
+    /// Returns the budget to charge, or `None` if the request is not admitted.
     pub(crate) fn offer(&mut self, hits: u64, can_wait: bool) -> Option<Source> {
         self.current.arrived = self.current.arrived.saturating_add(hits);
 
@@ -191,7 +201,8 @@ impl Meter {
             push(&mut self.past_arrived, arrived as f32);
             push(&mut self.past_admitted, admitted as f32);
 
-            // Requests that catch up after a pause fill the short period, but not the long one.
+            // A jump must show in both periods: requests that catch up after a pause fill the short period, but not the
+            // long one.
             let periods = [JUMP_STEPS, HALF_SECOND];
             if periods.iter().all(|steps| self.exceeds_usual(*steps))
                 || periods.iter().all(|steps| self.falls_short_of_usual(*steps))
@@ -278,7 +289,8 @@ impl Meter {
         }
     }
 
-    /// The demand that all others know at least: each of them has one of the reports of the last `report_delay`.
+    /// The lowest demand that this node has reported within the last `report_delay`. Each other node has one of those
+    /// reports, so all assume at least this demand.
     fn known_demand(&self, report_delay: f64) -> f64 {
         let reports = &self.past_reported[..=steps_of(report_delay).min(MAX_NEWS_STEPS - 1)];
         reports.iter().copied().fold(f32::MAX, f32::min).into()

@@ -178,7 +178,8 @@ impl Quotas {
         (*clock, went_back)
     }
 
-    /// The time and the counts of all nodes, for [`Quotas::new`] after a restart. Joined, they are an encoded [`SavedQuotas`].
+    /// The encoded clock and the encoded counts of all nodes, for [`Quotas::new`] after a restart. Concatenated, they are
+    /// an encoded [`SavedQuotas`].
     pub fn save(&self, now: Instant) -> [Vec<u8>; 2] {
         let mut counts = Vec::new();
         for (_, quota) in self.all() {

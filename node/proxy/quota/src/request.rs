@@ -78,7 +78,7 @@ impl Request<'_> {
         let mut repeated = None;
         let key = limit.key(|attribute| match (attribute, self.caller) {
             (Attribute::Caller, Caller::Service(service)) => service.path().as_bytes(),
-            // The name of a node has no slash, and the path of a service does.
+            // A node's name cannot collide with a service's path, because only the path has a slash.
             (Attribute::Caller, Caller::AnyOf(_)) => self.node.node().as_bytes(),
             (Attribute::Method, _) => self.method,
             (Attribute::Path, _) => self.target,

@@ -1,4 +1,7 @@
 //! The limits of one service on one node: decides on requests, and charges them.
+//!
+//! A limit is a *rate* (per second) or an *amount* (per longer window). An *audited* limit refuses nothing, and only
+//! counts what it would refuse. A *gateway* is a proxy that asks through Envoy's rate limit service. A *step* is 50 ms.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -108,7 +111,8 @@ pub(crate) struct State {
     /// A route sends mirrored requests to this service.
     is_mirror: bool,
     next_step: Instant,
-    /// A request begins the next step from this time on, so that a busy thread of the exchange refuses nobody.
+    /// From this time on, a request begins the next step itself. Otherwise a late tick of the exchange would cause
+    /// refusals.
     overdue: Instant,
     busy_until: u64,
     gateway_until: u64,
@@ -164,7 +168,8 @@ impl ServiceQuota {
 
     /// Replaces the limits. A limit that continues an earlier one keeps its counters. Returns the counts of removed limits.
     pub(crate) fn set_limits(&self, mut limits: Vec<Arc<Limit>>, is_mirror: bool, now: Instant) -> Vec<LimitReport> {
-        // A request that one limit refuses is no demand for the next: a greedy caller takes nothing from the others.
+        // Enforced and narrower limits decide first. A request that one limit refuses is no demand for the next limit, so
+        // a greedy caller takes nothing from the others.
         limits
             .sort_by_key(|limit| (limit.is_audited, limit.by.is_empty(), limit.selector.is_none(), !limit.is_amount()));
 
@@ -237,6 +242,7 @@ impl ServiceQuota {
         state.begin_request(now);
         state.busy_until = state.group.step + REQUEST_STEPS;
 
+        // Mirrored requests skip all limits, but only if a route really mirrors to this service.
         let limits = if request.is_mirrored && state.is_mirror { 0 } else { state.limits.len() };
         for index in 0..limits {
             if !request.is_selected(state.limits[index].limit()) {
@@ -247,6 +253,8 @@ impl ServiceQuota {
                     Refusal::Undecided => None,
                     _ => state.on_refused(index),
                 };
+                // `audited` is set only if an audited limit refused, and the request then passes. Otherwise `?` returns
+                // the refusal.
                 return Ok(Admission { audited: Some(audited.ok_or(refusal)?), state: guard });
             }
         }

@@ -7,6 +7,7 @@ use crate::counters::Group;
 use crate::document::{Allotment, Limit};
 use crate::meter::{Budget, Meter, min_reported};
 
+/// A limit, with its current window and the part of it that applies during a network partition.
 #[derive(Debug)]
 pub(crate) struct Terms {
     pub(crate) limit: Arc<Limit>,

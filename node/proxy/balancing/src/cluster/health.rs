@@ -19,7 +19,11 @@ impl Cluster {
         ready.iter().chain(others.iter().filter(|entry| self.is_candidate(entry)))
     }
 
-    /// A program that fails an active check may be a replica. One that only refused connections is harmless to try.
+    /// Whether `pick` may choose this entry, if only as a last resort. An unhealthy endpoint of a strict service never
+    /// qualifies.
+    ///
+    /// A program that fails an active check may be a replica, so it qualifies only if no endpoint is ready. A program
+    /// that only refused connections is harmless to try.
     pub(crate) fn is_candidate(&self, entry: &Entry) -> bool {
         let endpoint = entry.endpoint();
         if entry.is_ready() || endpoint.is_healthy() {

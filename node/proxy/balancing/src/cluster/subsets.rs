@@ -38,7 +38,7 @@ pub(super) struct Subsets {
     versions: OnceLock<IndexMap<Box<str>, Arc<Cluster>>>,
     /// The results of [`Cluster::without_versions`], which may be empty.
     remainders: Mutex<Vec<Arc<Cluster>>>,
-    /// One cluster for each owner of a name.
+    /// For each instance name, one cluster for each endpoint that has this name (an *owner* of the name).
     instances: OnceLock<IndexMap<InstanceName, Vec<Arc<Cluster>>>>,
 }
 
@@ -151,7 +151,8 @@ impl Cluster {
     /// The endpoints whose label `version` [has this name](label_named). They share statistics, circuit breakers and retry budget with the service.
     #[must_use]
     pub fn of_version(&self, version: &str, now: Instant) -> Option<&Arc<Self>> {
-        // Circuit breakers compare an endpoint with those of all versions.
+        // Only the cluster of the whole port refreshes the baseline. Circuit breakers need it to compare an endpoint with
+        // those of all versions.
         self.refresh_summary(now);
         let versions = self.subsets.versions.get_or_init(|| {
             let mut versions: BTreeMap<&str, Vec<Entry>> = BTreeMap::new();
@@ -167,6 +168,7 @@ impl Cluster {
             };
             let mut subsets: IndexMap<Box<str>, _> = versions.into_iter().map(subset).collect();
 
+            // Each version can also be found by the name that is derived from its label.
             let labels: Vec<Box<str>> = subsets.keys().cloned().collect();
             for name in labels.iter().map(|label| version_name(label)) {
                 if let Some(label) = label_named(&name, labels.iter().map(|label| &**label)) {

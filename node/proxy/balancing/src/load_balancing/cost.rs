@@ -1,7 +1,18 @@
 //! The cost by which `balance = "load"` compares endpoints.
 //!
-//! It is the number of requests in flight, because a latency belongs to a request as much as to its endpoint. Latency only
-//! raises the cost of an endpoint that is slower than its peers across many requests.
+//! The cost is mainly the number of requests in flight. Latency alone would mislead, because it depends on the request as
+//! much as on the endpoint. Latency only raises the cost of an endpoint that is slower than its peers across many
+//! requests.
+//!
+//! The cost of one more request at an endpoint is the sum of four terms. The first three are multiplied by the endpoint's
+//! cost factor, which is 100 / weight, and higher during slow start.
+//!
+//! - Queue: the requests in flight, of all callers.
+//! - Overdue requests: 2 for each, up to three requests. When an endpoint has sent no response for the service's stall
+//!   timeout, the unanswered requests since its last load report are *overdue*.
+//! - Slowness: `slowness - 1` for each request in flight. *Slowness* is the endpoint's latency divided by that of a fast
+//!   peer, from 1 to 10.
+//! - The new request itself: 1, or half of the slowness if that is more.
 
 use std::time::Duration;
 
@@ -10,9 +21,10 @@ use crate::peak_ewma::REPROBE_FACTOR;
 use crate::sliding_window::nanos;
 use crate::{Entry, LOAD_REPORT_TTL};
 
-/// A request counts this many times more while its endpoint responds to none: the endpoint may hang, or have no free worker.
+/// Extra cost of each overdue request. An endpoint that sends no responses may hang, or have no free worker.
 const OVERDUE_PENALTY: f64 = 2.0;
-/// In a burst, all endpoints have many overdue requests, and chance decides which one responds first.
+/// Maximum number of overdue requests that add to the cost. In a burst, all endpoints have many, and chance decides which
+/// endpoint responds first.
 const MAX_PENALIZED_OVERDUE: u32 = 3;
 /// Interval at which an endpoint with several overdue requests may get another one: they may all be long polls.
 const HANG_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -20,9 +32,9 @@ const HANG_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 const BEST_SPEED_QUANTILE: f64 = 0.9;
 /// Differences in latency that do not count, in nanoseconds.
 const LATENCY_TOLERANCE: f64 = 1e6;
-/// Limits the harm of a latency that belongs to past requests.
+/// Maximum slowness. The cap limits the harm if a high latency was caused by past requests, and not by the endpoint.
 const MAX_SLOWNESS: f64 = 10.0;
-/// Idle endpoints take turns up to this slowness.
+/// Up to this slowness, all idle endpoints have the same cost, so they take turns.
 pub(crate) const MAX_IDLE_SLOWNESS: f64 = 2.0;
 /// Maximum time for which an endpoint counts as slow without a new response.
 const MAX_LATENCY_AGE: Duration = Duration::from_secs(5);
@@ -30,7 +42,7 @@ const MAX_LATENCY_AGE: Duration = Duration::from_secs(5);
 /// The load of a typical endpoint of a cluster.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TypicalLoad {
-    /// Requests in flight, scaled by weight.
+    /// Median number of requests in flight, scaled to an endpoint of the default weight.
     pub(crate) in_flight: f64,
     /// The part of `in_flight` that other nodes have sent.
     pub(crate) of_others: f64,
@@ -46,6 +58,7 @@ impl TypicalLoad {
         let own = median(&|entry| Some(entry.stats().in_flight().into()));
         let of_others = median(&|entry| requests_of_others(entry, now));
 
+        // Speed is 1 / latency. Endpoints that have just failed or are overdue do not count as fast peers.
         let speed = |entry: &Entry| {
             if entry.stats().works(now) { lasting_latency(entry, MAX_LATENCY_AGE, now).map(f64::recip) } else { None }
         };
@@ -59,23 +72,26 @@ impl TypicalLoad {
 pub(crate) struct EndpointLoad {
     /// Requests in flight, of all callers.
     pub(crate) in_flight: f64,
-    /// See [`overdue_requests`](crate::EndpointStats::overdue_requests).
+    /// Number of overdue requests; 0 while the endpoint responds in time.
     pub(crate) overdue: u32,
-    /// Latency relative to the best; at least 1.
+    /// The endpoint's latency divided by `TypicalLoad::best_latency`; from 1 to `MAX_SLOWNESS`.
     pub(crate) slowness: f64,
-    /// Requests that were in flight when the latency was measured. That latency says nothing about a burst since then.
+    /// Number of requests in flight when the latency was measured. Slowness is charged for at most this many, because
+    /// that latency says nothing about a later burst.
     measured_at: f64,
-    /// Lower bound for the weighted requests in flight.
+    /// Lower bound for the queue term: the typical load if the endpoint may hang, otherwise 0.
     min_queue: f64,
 }
 
 impl EndpointLoad {
     pub(crate) fn new(entry: &Entry, typical: TypicalLoad, now: u64) -> Self {
-        // A worse assumption would keep an endpoint from ever reporting again.
+        // Without a recent report, assume the typical load. With a higher guess, the endpoint would get no request, and
+        // so would never report again.
         let of_others = requests_of_others(entry, now).unwrap_or_else(|| typical.of_others / entry.cost_factor());
         let latency = lasting_latency(entry, LOAD_REPORT_TTL, now).unwrap_or(0.0);
 
-        // An endpoint that hangs must not be preferred because its peers hold many streams.
+        // An endpoint that hangs may have fewer requests in flight than peers that hold many streams. `min_queue` keeps
+        // it from looking cheaper than them.
         let overdue = entry.stats().overdue_requests(now);
         let may_hang = overdue > 1 && entry.stats().unused_for(now) < HANG_RECHECK_INTERVAL;
 
@@ -89,7 +105,8 @@ impl EndpointLoad {
         }
     }
 
-    /// Cost of one more request. It is 1 at an idle endpoint of any weight, so that idle endpoints take turns.
+    /// Cost of one more request, by the formula in the module documentation. It is 1 at an idle endpoint of any weight,
+    /// so that idle endpoints take turns.
     pub(crate) fn cost(&self, cost_factor: f64) -> f64 {
         let for_overdue = f64::from(self.overdue.min(MAX_PENALIZED_OVERDUE)) * OVERDUE_PENALTY;
         let for_slowness = self.in_flight.min(self.measured_at) * (self.slowness - 1.0);
@@ -98,14 +115,16 @@ impl EndpointLoad {
     }
 }
 
-/// Requests that other nodes have in flight at an endpoint, by its recent report.
+/// Requests that other nodes have in flight at an endpoint; `None` without a recent load report.
 fn requests_of_others(entry: &Entry, now: u64) -> Option<f64> {
     let report = entry.stats().reported_load().fresh(now)?;
     Some(report.in_flight.saturating_sub(entry.stats().in_flight()).into())
 }
 
-/// Latency of an endpoint across many requests, in nanoseconds. It expires, so that a slow endpoint is tried again, but not
-/// before `min_validity`.
+/// Latency of an endpoint across many requests, in nanoseconds; `None` if it is unknown or has expired.
+///
+/// The value expires so that a slow endpoint is tried again. It is valid for `REPROBE_FACTOR` times the latency, but at
+/// least for `min_validity` and at most for `MAX_LATENCY_AGE`.
 fn lasting_latency(entry: &Entry, min_validity: Duration, now: u64) -> Option<f64> {
     let stats = entry.stats();
     let report = stats.reported_load().last(now);

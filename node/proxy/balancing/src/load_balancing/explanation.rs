@@ -117,6 +117,8 @@ fn explain(cluster: &Cluster, requests: u64, now: u64) -> Vec<Explanation> {
     cluster.entries.iter().enumerate().map(explain).collect()
 }
 
+/// Whether the endpoint can serve, and the reason for users. `place`: its priority level, and that level's share of
+/// requests.
 fn reason(cluster: &Cluster, entry: &Entry, place: Option<(&PriorityLevel, f64)>, now: u64) -> (bool, String) {
     let endpoint = entry.endpoint();
     let panic = cluster.is_in_panic_mode();
@@ -172,6 +174,7 @@ fn reason(cluster: &Cluster, entry: &Entry, place: Option<(&PriorityLevel, f64)>
     (true, of_load(cluster, entry, now))
 }
 
+/// Why a priority level gets no requests.
 fn of_place(cluster: &Cluster, place: &PriorityLevel) -> String {
     let tier = place.tier;
     match cluster.priority_levels.shares().find(|(_, share)| *share > 0.0) {

@@ -1,4 +1,9 @@
 //! Queue estimate of one instance: request counters by time window, and the adaptive limit that follows from them.
+//!
+//! A request's *position* is the number of requests in flight when it arrived, itself included. The *base* is the latency
+//! without a queue. When most responses of a window are slow compared with the base and their deadline, the instance has
+//! a queue, and a limit begins: throughput x the time that a request may wait. When the queue is gone, the factor
+//! `release` raises the limit until it ends.
 
 use crate::sync::Ordering::Relaxed;
 use crate::sync::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -84,6 +89,7 @@ const MAX_INDEPENDENT_GROWTH: f64 = 0.25;
 #[derive(Debug)]
 pub(super) struct QueueStats {
     began: AtomicU64,
+    /// Held by the thread that updates the estimate.
     closing: AtomicBool,
     /// Time of the last response, and idle time since the window began.
     last_end: AtomicU64,
@@ -99,6 +105,7 @@ pub(super) struct QueueStats {
     /// Consecutive responses towards [`RECOVERY_RESPONSES`].
     prompt_responses: AtomicU32,
     estimate: Published,
+    /// For each timeout bucket, the moving share of slow requests, in units of 1 / `WAIT_SCALE`.
     has_queue: [AtomicU32; TIMEOUT_BUCKETS],
 }
 
@@ -214,7 +221,7 @@ impl QueueStats {
             if !end.answered || !estimate.suggests_recovery(end.waited) {
                 self.prompt_responses.store(0, Relaxed);
             } else if self.prompt_responses.fetch_add(1, Relaxed) + 1 >= RECOVERY_RESPONSES {
-                // The current window still describes the pause.
+                // Discard the current window, because it still describes the time in which the instance was paused.
                 self.change(|estimate| estimate.on_recovery(self.take(now).at));
             }
         }
@@ -504,6 +511,7 @@ impl Estimate {
         if self.limits() { self.responses / self.seconds } else { 0.0 }
     }
 
+    /// Whether a limit is in force.
     const fn limits(&self) -> bool {
         self.seconds > 0.0
     }
@@ -582,7 +590,7 @@ impl Estimate {
             self.base_samples = MIN_BASE_SAMPLES;
         }
 
-        // With a limit, the number in flight varies too little.
+        // Slow work is told from a queue only without a limit. With a limit, the number in flight varies too little.
         let has_queue = has_queue(sample, limits);
         let is_work = has_queue && !limits && sample.is_independent_of_load();
         if is_work {

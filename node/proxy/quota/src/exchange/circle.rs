@@ -41,6 +41,7 @@ impl Roles {
     }
 }
 
+/// The partners of this node for one service.
 #[derive(Debug, Default)]
 pub(super) struct Circle {
     /// `None` while this node only holds counts.
@@ -77,13 +78,14 @@ impl Circle {
     }
 }
 
+/// The state of the exchange with one other node.
 #[derive(Debug, Default)]
 pub(super) struct Partner {
     /// Time of its last report, if only that makes it a partner.
     pub(super) unlisted: Option<Instant>,
     /// `None` while the partner is not reachable.
     generation: Option<Generation>,
-    /// Set from the request for its counts until the last of them.
+    /// When this node requested the partner's counts; `None` once the last of them has arrived.
     pub(super) asked: Option<Instant>,
     /// The next report requests its counts.
     pub(super) must_ask: bool,
@@ -98,6 +100,8 @@ impl Partner {
     }
 
     /// Follows gossip. Returns whether the process that this node knew is gone. `generation`: `None` if it is not reachable.
+    ///
+    /// `is_outdated`: all counts must be exchanged again, even with the same process.
     pub(super) fn follow(&mut self, generation: Option<Generation>, is_outdated: bool, now: Instant) -> bool {
         let before = std::mem::replace(&mut self.generation, generation);
         if generation.is_some() && (generation != before || is_outdated) {

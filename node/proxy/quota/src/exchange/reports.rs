@@ -12,7 +12,7 @@ const MAX_REPORT_BYTES: usize = 20 << 10;
 /// Number of full reports with counts that one node gets in a round.
 const REPORTS_PER_ROUND: usize = 6;
 
-/// The limits and keys whose counts a node is still to get.
+/// The counts that a node is still to get, as pairs of limit ID and key.
 #[derive(Debug)]
 pub(super) struct Backlog(Vec<(u64, u64)>);
 
