@@ -5,6 +5,8 @@
 //! - [`original_destination`], [`redirect_works`], [`answer_probe`]: used by the agent, without privileges
 //! - [`CapturedNamespace`]: the capture of a pod or a container
 //! - [`VirtualIpListeners`]: one listener for each virtual IP and port where the redirect is missing
+//!
+//! A port is *shut* if the rules reject connections from other hosts, so that these must use the mesh.
 
 mod conntrack;
 mod early_calls;
@@ -204,7 +206,7 @@ pub fn install(config: &CaptureConfig) -> Result<Report, CaptureError> {
     match config.resolver().map(|resolver| resolver.install(&config.suffix, nameserver)).transpose() {
         Ok(resolver) => Ok(Report { range: config.range, nameserver, resolver, skipped }),
         Err(error) => {
-            // The first error is reported.
+            // An error of the rollback is ignored, so that the caller sees why the installation failed.
             let _undone = uninstall(config, true);
             Err(error.into())
         }
@@ -216,7 +218,8 @@ pub fn shut_ports(config: &CaptureConfig) -> Result<(), CaptureError> {
     Ok(within(config, |config| ruleset::load_shut(&config.nft, config))??)
 }
 
-/// Removes everything that [`install`] created, from any state; both parts are attempted. `keep_shut`: ports stay shut.
+/// Removes everything that [`install`] created, from any state. The rules are removed even if the resolver entry cannot be.
+/// With `keep_shut`, shut ports stay shut.
 pub fn uninstall(config: &CaptureConfig, keep_shut: bool) -> Result<(), CaptureError> {
     if let Err(error) = forget(config, keep_shut) {
         tracing::warn!(%error, "the options of earlier installations are still remembered");

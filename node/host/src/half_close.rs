@@ -31,6 +31,7 @@ pub async fn keep_alive(stream: Option<&TcpStream>) -> Infallible {
         tokio::time::sleep(DELAY).await;
 
         let keepalive = TcpKeepalive::new().with_time(INTERVAL).with_interval(INTERVAL);
+        // The kernel sends the keep-alives from here on. The future never completes; the caller drops it.
         let _ = SockRef::from(stream).set_tcp_keepalive(&keepalive);
     }
     pending().await

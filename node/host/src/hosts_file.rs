@@ -84,7 +84,7 @@ pub fn update(path: &Path, entries: &[HostsEntry]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Keeps a symbolic link, the owner and the mode.
+/// Replaces the file atomically. A symbolic link, the owner and the mode are kept.
 fn replace(path: &Path, contents: &[u8]) -> io::Result<()> {
     let target = fs::canonicalize(path)?;
     let metadata = fs::metadata(&target)?;

@@ -115,7 +115,7 @@ fn read_datagram(mut bytes: &[u8], sequence: u32, on_body: &mut dyn FnMut(&[u8])
         let body = bytes.get(HEADER..length).ok_or(io::ErrorKind::InvalidData)?;
 
         match u16_at(bytes, 4) {
-            // A failed transaction leaves the responses after its first error behind.
+            // Skips responses to an earlier request. A failed transaction leaves those after its first error unread.
             _ if u32_at(bytes, 8) != Some(sequence) => {}
             Some(NLMSG_DONE | NLMSG_ERROR) => {
                 let errno = u32_at(body, 0).map_or(0, |errno| errno.cast_signed().saturating_neg());

@@ -12,7 +12,8 @@ use crate::fd_passing::{self, MAX_FDS};
 /// Requested size of the queue, in bytes. The kernel's default limit fits over 100,000 sockets.
 const QUEUE_SIZE: usize = 4 << 20;
 
-/// A Unix socket in whose queue the contents wait. Closing its last descriptor closes them.
+/// A Unix socket whose receive queue holds the message and the sockets. Closing the parcel's last descriptor closes those
+/// sockets.
 #[derive(Debug)]
 pub struct Parcel(OwnedFd);
 

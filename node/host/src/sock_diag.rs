@@ -156,6 +156,8 @@ fn connections_in_proc() -> Vec<Tuple> {
     ["tcp", "tcp6"].map(read).iter().flat_map(|table| table.lines()).filter_map(connection).collect()
 }
 
+/// Asks the kernel for the owner of a socket. The outer `None` means that netlink is unavailable, and the inner one that
+/// there is no such socket.
 fn query(tuple: Tuple, transport: Transport) -> Option<io::Result<Option<SocketOwner>>> {
     let socket = match transport {
         Transport::Tcp => &TCP_DIAG,
@@ -167,7 +169,8 @@ fn query(tuple: Tuple, transport: Transport) -> Option<io::Result<Option<SocketO
 struct SockDiag(Socket);
 
 impl SockDiag {
-    /// Without its module `tcp_diag` or `udp_diag`, the kernel finds no single socket, and refuses to list them.
+    /// `None` if the kernel refuses to list sockets. It then lacks the module `tcp_diag` or `udp_diag`, and would report
+    /// every socket as missing.
     fn open_if_it_works(transport: Transport) -> Option<Self> {
         let mut diag = Self::open().ok()?;
         diag.receivers(transport).is_ok().then_some(diag)
@@ -278,7 +281,8 @@ fn connection_in_proc(tuple: Tuple) -> io::Result<Option<SocketOwner>> {
     search_proc(["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"], |line| owner(line, tuple))
 }
 
-/// The UDP socket at `tuple.local` that sends to `tuple.remote`. Both may be unset: then it has any address.
+/// The UDP socket at `tuple.local` that sends to `tuple.remote`. A socket that is bound to all addresses, or is unconnected,
+/// also matches.
 fn datagram_socket_in_proc(tuple: Tuple) -> io::Result<Option<SocketOwner>> {
     let tables = ["/proc/thread-self/net/udp", "/proc/thread-self/net/udp6"];
     let fits = |field: &str, address: SocketAddr| {

@@ -1,5 +1,6 @@
-//! Keeps the cluster IPs and pod IPs current that pods call through the mesh (decision 69). It runs beside the agent's main
-//! loop, because its work grows with the whole cluster.
+//! Tracks the cluster IPs and pod IPs that pods call through the mesh (decision 69).
+//!
+//! This runs beside the agent's main loop, because the work grows with the whole cluster.
 
 mod affinities;
 mod offered;
@@ -123,7 +124,8 @@ impl Addresses {
         Self { workloads, table, slices, _tasks: tasks }
     }
 
-    /// Until the addresses are known, a new pod would call meshed Services directly.
+    /// Whether the API server or the disk has provided the addresses. Until then, a new pod would call meshed Services
+    /// directly.
     pub(crate) fn are_known(&self) -> bool {
         self.table.borrow().is_some()
     }

@@ -122,7 +122,8 @@ pub(crate) struct Mirror<T> {
     pub(crate) error: Option<String>,
 }
 
-/// Watches objects until the receiver is dropped. Changes of fields that `T` lacks notify nobody.
+/// Watches objects until the receiver is dropped. `fields` and `labels` are selectors, and empty ones match all. A change of
+/// a field that `T` lacks causes no notification.
 pub(crate) fn mirror<T>(api: kube::Api<DynamicObject>, fields: &str, labels: &str) -> watch::Receiver<Mirror<T>>
 where
     T: DeserializeOwned + PartialEq + Send + Sync + 'static,
@@ -171,7 +172,8 @@ where
         let mut listed = Objects::new();
         let mut failures = 0;
         loop {
-            // A watch that is established again sends no event. One that fails sends an error within this time.
+            // A watch that reconnects sends no event, and one that fails sends an error within this time. So a timeout
+            // (`None`) means that the watch works.
             let next = tokio::time::timeout(CONNECT_TIMEOUT + 2 * RETRY_DELAY, events.next());
             let event = tokio::select! {
                 event = next => event.ok().flatten(),

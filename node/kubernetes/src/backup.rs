@@ -155,7 +155,8 @@ impl Backup {
             documents.merge(unknown.iter().map(|document| document.signed().clone()).collect()).await;
         }
 
-        // A host that is down leaves the list, and may be the only link to the others.
+        // An empty list never replaces the saved one: a host that is down leaves the list, and may be the only link to the
+        // others.
         let saved_hosts = secret.get(&self.key("hosts"));
         let is_newer = (are_hosts_new || saved_hosts.is_empty()) && !own_hosts.is_empty();
         let hosts = if is_newer { own_hosts.as_bytes() } else { &saved_hosts };

@@ -1,5 +1,7 @@
 //! The settings whose default depends on the chart that an installation began with. A template cannot know that under
 //! `helm template`, so each has a `ConfigMap` that older charts lack.
+//!
+//! Such a `ConfigMap` is called a *marker*. If it is as old as the installation, the installation began with that feature.
 
 use std::time::Duration;
 

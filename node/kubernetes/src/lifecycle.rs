@@ -87,6 +87,7 @@ pub async fn run<L: NodeLauncher>(
     };
 
     let (node, _guard) = L::start(prepared, takeover.inherited.parked).await?;
+    // Never completes, so that a finished refresh does not end the `select!` below.
     let refresh = async {
         launcher.refresh_identity().await;
         std::future::pending().await
@@ -106,8 +107,10 @@ async fn stand_by(state_dir: &Path) -> anyhow::Result<Takeover> {
     Ok(takeover)
 }
 
-/// Takes a node without an agent at once, and another one after `checks`. A pod asks for the handover only once, so that
-/// a container that keeps crashing does not keep interrupting the node.
+/// Becomes the active agent: at once if the node has none, and otherwise after `checks`. Returns a probation in the second
+/// case.
+///
+/// A pod asks for the handover only once, so that a container that keeps crashing does not keep interrupting the node.
 async fn take_over(
     state_dir: &Path,
     attempted: &Path,

@@ -46,6 +46,7 @@ pub enum NetworkPolicyMode {
 }
 
 impl NetworkPolicyMode {
+    // An upgraded installation only audits, because enforcing its policies could deny all calls through the mesh.
     /// The guide of older versions recommends a policy that denies all ingress to meshed pods.
     pub(crate) const fn by_default(is_new_installation: bool) -> Self {
         if is_new_installation { Self::Enforce } else { Self::Audit }
@@ -157,6 +158,7 @@ impl NetworkPolicies {
         })
     }
 
+    // Builds the filter for this node's pods. `imports` maps each importing Service to the mesh service that it leads to.
     /// `imports`: see [`crate::plan::Plan::imports`].
     pub(crate) fn filter<'p>(
         &self,

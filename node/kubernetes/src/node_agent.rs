@@ -1,5 +1,7 @@
 //! The node agent: one node of the mesh for all labelled pods of a Kubernetes node. Watches the API server, serves the
 //! CNI plugin, and passes its pods to the next agent.
+//!
+//! A *captured* pod has rules that redirect its calls to the agent. The *plan* is the wanted state of all pods of the node.
 
 mod cni_entry;
 mod drain;
@@ -116,7 +118,7 @@ impl NodeAgent {
         self.zone.as_deref()
     }
 
-    /// See [`rollout::wait_for_turn`].
+    /// Waits until this node may be upgraded. Returns the ports that the previous agent may listen on.
     pub(crate) async fn wait_for_turn(&self) -> anyhow::Result<BTreeSet<u16>> {
         rollout::wait_for_turn(&self.cluster, &self.node_name).await
     }
@@ -269,7 +271,8 @@ struct Running {
 }
 
 impl Running {
-    /// Call this before any pod is served: connections may wait in the sockets of the previous agent.
+    /// Starts capturing cluster IPs and pod IPs. Call this before any pod is served: connections may wait in the sockets of
+    /// the previous agent.
     async fn capture_addresses(&mut self, watches: AddressWatches) {
         self.pods.update_instances(&self.plan).await;
         self.workloads.update_pod_ips(self.plan.cluster).await;
@@ -281,7 +284,7 @@ impl Running {
         self.addresses = Some(starting.await);
     }
 
-    /// Takes the current objects of the cluster.
+    /// Updates the network policies and the plan from the current objects of the cluster.
     async fn follow(&mut self, watches: &mut Watches, own_namespace: &str) {
         let has_new_rules = watches.next_rules().is_some_and(|rules| self.pods.network_policies.set_rules(rules));
 
@@ -306,7 +309,8 @@ impl Running {
 
         self.plan.clone_from(&plan);
         self.pods.find_sandboxes(&plan);
-        // A pod that terminates cannot wait for the disk.
+        // Instances are updated before the plan is saved, so that a terminating pod is withdrawn without waiting for the
+        // disk.
         self.pods.update_instances(&plan).await;
         // `on_tick` repeats a failed write.
         let _ = self.plan_file.save(&plan).await;
@@ -345,6 +349,7 @@ impl Running {
         false
     }
 
+    /// Responds to the CNI plugin for each pod whose capture has succeeded or failed, or that has waited too long.
     fn respond_to_waiting(&mut self) {
         let has_addresses = self.addresses.as_ref().is_none_or(Addresses::are_known);
         let is_known = |pod: &WaitingPod| {

@@ -72,7 +72,7 @@ pub(crate) struct Inherited {
 pub(crate) struct Client(UnixStream);
 
 impl Client {
-    /// A client that has gone asks again later.
+    /// Sends the response. A write error is ignored, because a client that has gone asks again later.
     pub(crate) fn respond(mut self, result: &Result<(), String>) {
         let _ = writeln!(self.0, "{}", serde_json::json!(result));
     }

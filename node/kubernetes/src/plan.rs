@@ -43,10 +43,12 @@ pub(crate) struct Plan {
     pub(crate) external_names: BTreeMap<ServiceName, MeshName>,
     /// The Services that are offered for routes, even if their pods are outside the mesh.
     pub(crate) route_backends: BTreeSet<ServiceName>,
-    /// See [`crate::installation::pooled_before`].
+    /// Databases whose Service is older than this may already share calls with other hosts, and keep doing so. `None` while
+    /// the time is unknown.
     pub(crate) pooled_before: Option<Timestamp>,
 }
 
+/// A pod of this node, or an exported Service without a selector.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 #[allow(clippy::struct_excessive_bools, reason = "independent facts")]
@@ -59,7 +61,8 @@ pub(crate) struct Workload {
     pub(crate) is_cluster_ip: bool,
     /// Service account of a pod that is captured.
     pub(crate) account: Option<String>,
-    /// Number of its instances. Numbers are reused, because the catalog remembers each withdrawn one.
+    /// Identifies the workload's instances on this node. Numbers are reused, because the catalog remembers each withdrawn
+    /// one.
     pub(crate) number: u32,
     pub(crate) ip: Option<IpAddr>,
     /// The workload has a network namespace of its own.
@@ -102,7 +105,7 @@ pub(crate) struct Sources<'s> {
     pub(crate) own_namespace: &'s str,
     /// Domain of the mesh.
     pub(crate) suffix: &'s str,
-    /// See [`Plan::route_backends`].
+    /// The Services that are offered for routes, even if their pods are outside the mesh.
     pub(crate) route_backends: &'s BTreeSet<ServiceName>,
     /// The default ports that node agents publish for a service.
     pub(crate) published_ports: &'s dyn Fn(&ServiceName) -> Vec<Port>,
@@ -152,7 +155,7 @@ impl Plan {
             .map(|service| (service.metadata.uid.clone(), Workload::of_service(service, sources, &default_ports)));
         let mut workloads: BTreeMap<_, _> = pods.chain(external).collect();
 
-        // A number rests for one plan, so that no caller mistakes a new pod for the previous one.
+        // A freed number stays unused for one plan, so that no caller mistakes a new pod for the previous one.
         let taken: BTreeSet<u32> = self.workloads.values().map(|workload| workload.number).collect();
         let mut free = (1..=u32::MAX).filter(|number| !taken.contains(number));
         for (uid, workload) in &mut workloads {
@@ -214,7 +217,7 @@ impl Workload {
             ..Self::default()
         };
         match offers {
-            // The status of other pods would only cause writes.
+            // The status of a pod outside the mesh is left out, because each change would rewrite the stored plan.
             Ok(offers) if offers.services.is_empty() && !is_member => return workload,
             Ok(mut offers) => {
                 offers.check_second_names(&metadata.namespace, sources.namespaces);

@@ -1,4 +1,7 @@
-//! The pods of a node as they are: their network namespaces, capture rules and service instances. Follows a [`Plan`].
+//! The actual state of a node's pods: their network namespaces, capture rules and service instances. Follows a [`Plan`].
+//!
+//! A *sandbox* is the network namespace of a pod, with its addresses. A *retired* pod has left the mesh, but keeps the rules
+//! that its open connections need.
 
 mod external_names;
 mod instances;
@@ -361,7 +364,7 @@ impl Pods {
     }
 
     async fn update_rules(&mut self, plan: &Plan) {
-        // New rules would open the ports that an earlier agent has shut.
+        // Without the mesh's policies, new rules would open the ports that an earlier agent has shut.
         self.lacks_policies = self.workloads.lacks_policies();
         if self.lacks_policies && !self.captures.is_empty() {
             return;
@@ -387,6 +390,7 @@ impl Pods {
             rules.inbound.rejects_meshed_pods = pod.is_gateway;
 
             let ips = sandbox.ips.iter().filter(|ip| !ip.is_loopback());
+            // Finds the node's source address for each pod address. The port does not matter, because no packet is sent.
             rules.inbound.node = ips.clone().filter_map(|ip| source_address((*ip, 9).into())).collect();
             node_rules.pods.extend(ips);
             node_rules.node.extend(&rules.inbound.node);

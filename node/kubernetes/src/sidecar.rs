@@ -65,7 +65,7 @@ pub(crate) struct Destination<'d> {
     pub(crate) has_claims: bool,
     /// Set if the namespace restricts users.
     pub(crate) user: Option<u32>,
-    /// See [`crate::installation::pooled_before`].
+    /// Databases whose Service is older than this may already share calls with other hosts, and keep doing so.
     pub(crate) pooled_before: Timestamp,
     /// The key with which the webhook signs network policies.
     pub(crate) rules_key: Option<PublicKey>,

@@ -43,8 +43,8 @@ pub(super) fn script(range: VirtualIpRange) -> String {
     )
 }
 
-/// Makes new redirects apply to the connections of this network namespace whose SYN has no response yet. The kernel translates
-/// addresses only for a connection that it does not know.
+/// Deletes the conntrack entries of this network namespace whose SYN has no response yet, so that new redirects apply to
+/// them. The kernel translates only new connections.
 pub(super) fn forget_unanswered() -> io::Result<()> {
     let unanswered = |body: &[u8]| {
         let entry = body.get(HEADER.len()..)?;

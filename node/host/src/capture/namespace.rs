@@ -1,4 +1,6 @@
-//! Keeps the capture of one pod or container as it is wanted: its sockets, rules and address sets.
+//! Installs and repairs the capture of one pod or container: its sockets, rules and address sets.
+//!
+//! The address sets are nftables sets with the cluster IPs and pod IPs that are redirected to the agent.
 
 use std::io;
 use std::sync::Arc;
@@ -166,7 +168,8 @@ impl PodTable {
         Ok(())
     }
 
-    /// A pod starts only after its capture.
+    /// Redirects the connections that a container began before its capture. A pod has none, because it starts only after its
+    /// capture.
     fn redirect_early_calls(&self) {
         if matches!(self.kind, NamespaceKind::Container)
             && let Err(error) = early_calls::forget_unanswered()

@@ -38,7 +38,8 @@ use crate::marks::{POD_QUERY_ZONE, SOCKET_MARK};
 const NAME_OFFSET: usize = 8 + 12;
 /// Maximum size of the labels before the suffix, in bytes: `_PORT._tcp._instances.SERVICE.NAMESPACE`.
 const MAX_PREFIX: usize = 3 * 64 + "._tcp._instances".len();
-/// Maximum size of the labels before a search domain, in bytes: `SERVICE.NAMESPACE`. Longer names resolve at the end of the search.
+/// Maximum size of `SERVICE.NAMESPACE` in a query with a search domain, in bytes. A longer name resolves only when the client
+/// tries it without a search domain.
 const MAX_SEARCHED_PREFIX: usize = 2 * 64;
 /// Connections that wait in the kernel, also while one agent replaces another.
 const BACKLOG: i32 = 4096;
@@ -124,19 +125,36 @@ impl PodRules {
         ReturnRoute::remove()
     }
 
-    /// Queries for the mesh have a conntrack zone of their own, or their redirect would apply to all later queries of the same
-    /// socket. Rewriting their port is no option: the kernel forbids that in a user namespace.
+    /// Returns the sets and chains of the pod's table, in the syntax of nft(8).
     ///
-    /// A DNS connection that finds no agent suspends its redirect. Connection tracking has seen the reset and forgotten the
-    /// connection, so the client's next SYN reaches the real server.
+    /// `tcp_dns` is the rule that redirects DNS over TCP, and is empty for a container. `admission` has the rules that accept
+    /// the agent's connections from the node, and in a pod also those of the kubelet.
+    ///
+    /// UDP queries for the mesh get a conntrack zone of their own. Otherwise their redirect would apply to all later queries
+    /// of the same socket. Rewriting the port instead is not possible: the kernel forbids that in a user namespace.
+    ///
+    /// If no agent listens, the kernel resets a redirected DNS connection. The rules drop that reset, and suspend the
+    /// redirect for three seconds. Connection tracking has seen the reset and forgotten the connection, so the client's next
+    /// SYN reaches the real server.
     fn content(&self, redirects: &Redirects, tcp_dns: &str, admission: &str) -> String {
+        // A rule compares bytes at a fixed offset, so each possible length of the labels before the suffix needs a rule. The
+        // shortest label takes two bytes: its length and one character.
         let mut names = name_rules(&format!("{}.", self.suffix), 2..=MAX_PREFIX);
         if let Some(namespace) = &self.search_namespace {
-            // The cluster's domain follows.
+            // No final dot, because the cluster's domain follows `svc` in the query.
             names += &name_rules(&format!("{}.{namespace}.svc", self.suffix), 2..=MAX_SEARCHED_PREFIX);
         }
         names.extend(self.aliases.iter().map(|alias| name_rules(alias, 0..=0)));
 
+        // The chains, in the order in which an outgoing packet passes them:
+        // - `output` sends UDP queries to `names`, which puts those for the mesh into their zone. It also drops the reset
+        //   from a closed capture port (flags RST and ACK, sequence number 0), so that the client repeats its SYN.
+        // - `redirects` sends connections to virtual IPs, and queries in that zone, to the agent's ports.
+        // - `refusals` drops the reset from a closed DNS port, and adds the address family to `no_agent`, which suspends
+        //   `tcp_dns`. It rejects UDP to virtual IPs, and connections to unready cluster IPs.
+        //
+        // For incoming packets, `input` accepts loopback traffic, responses and whatever `admission` allows. The rest goes
+        // to `direct`, which counts it and rejects it at protected ports.
         format!(
             "
   set no_agent {{ type nf_proto; flags dynamic,timeout; timeout 3s; size 16; }}
@@ -212,6 +230,7 @@ fn wire_name(domain: &str) -> Vec<u8> {
 fn bytes_at(offset: usize, bytes: &[u8]) -> String {
     bytes.chunks(8).zip((offset..).step_by(8)).fold(String::new(), |mut matches, (chunk, offset)| {
         let (mask, value) = chunk.iter().fold((0_u64, 0_u64), |(mask, value), byte| {
+            // The mask 0xdf clears the bit in which upper and lower case differ.
             let bits = if byte.is_ascii_alphabetic() { 0xdf } else { 0xff };
             (mask << 8 | u64::from(bits), value << 8 | u64::from(byte & bits))
         });
@@ -230,7 +249,7 @@ pub struct PodSockets {
 }
 
 impl PodSockets {
-    /// Call it on a thread in the pod's network namespace.
+    /// Binds the capture port and the DNS port on loopback. Call it on a thread in the pod's network namespace.
     pub fn bind() -> io::Result<Self> {
         let capture = TcpListener::bind((Ipv4Addr::LOCALHOST, CAPTURE_PORT))?;
         SockRef::from(&capture).listen(BACKLOG)?;
@@ -253,7 +272,8 @@ impl PodSockets {
         Some(Self { capture: fds.next()?.into(), dns: fds.map(Into::into).collect() })
     }
 
-    /// Sends from the DNS socket, so it also works for an agent that may not enter the network namespace.
+    /// Returns the pod's SYN filter. The filter sends from the DNS socket, so it also works for an agent that may not enter
+    /// the network namespace.
     pub fn syn_filter(&self, range: VirtualIpRange) -> io::Result<SynFilter> {
         let socket = self.dns.first().ok_or(io::ErrorKind::NotFound)?.try_clone()?;
         Ok(SynFilter { range, socket, has_pod_ips: true })
@@ -279,6 +299,7 @@ impl PodSockets {
         if !is_paused {
             return socket.detach_filter();
         }
+        // Loads the TCP flags, drops the packet if SYN is set (returns 0), and otherwise keeps all of it.
         socket.attach_filter(&[
             SockFilter::new(LOAD_BYTE, 0, 0, FLAGS),
             SockFilter::new(JUMP_IF_SET, 0, 1, SYN),

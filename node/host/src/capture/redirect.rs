@@ -62,7 +62,7 @@ pub fn original_destination(stream: &impl AsFd) -> io::Result<SocketAddr> {
                 let ip = Ipv6Addr::from(address.sin6_addr.s6_addr);
                 Ok(SocketAddrV6::new(ip, u16::from_be(address.sin6_port), 0, address.sin6_scope_id).into())
             }
-            // The first error is reported.
+            // If both lookups fail, the IPv4 error is returned.
             Err(_) => Err(error.into()),
         },
     }

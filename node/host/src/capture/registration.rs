@@ -4,6 +4,9 @@
 //! nftables adds an element to a set when a packet passes (`update @set`). The agent sends such packets, and the rules
 //! drop them, so none leaves the host. Elements expire some seconds after the agent stops; traffic then takes its
 //! normal path.
+//!
+//! The rules recognize the agent's packets by their TTL and their user. The *reserved* ports are below 1024, and the
+//! *configured* ports are those of `capture.listen` and `dns.listen`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -45,8 +48,8 @@ struct Family {
 
 /// nftables script that creates the sets and rules in the existing table.
 ///
-/// Datagrams to services and their responses are rewritten without connection tracking. It would forget a flow after half a
-/// minute without a datagram, and lead one that lasts to the port of an agent that has ended.
+/// Datagrams to services and their responses are rewritten without connection tracking. Connection tracking would forget a
+/// flow after half a minute without a datagram, and would keep sending an active flow to the port of an agent that has ended.
 pub(super) fn script(config: &CaptureConfig) -> String {
     let range = config.range;
     let listen = config.listen.port();
@@ -133,8 +136,10 @@ fn zones_of_family(table: Table, name: &str, ttl: &str) -> String {
     )
 }
 
-/// `unprivileged` has an element while an agent is registered that may not use reserved ports. It is there for the first
-/// seconds after the installation, too, so that such an agent loses no connection.
+/// Returns the sets and chains that redirect DNS queries of one address family.
+///
+/// The set `unprivileged` has an element while an agent is registered that may not use reserved ports. The element is also
+/// there for the first seconds after the installation, so that such an agent loses no connection.
 ///
 /// `responses` needs connection tracking. A query that finds the agent's port closed ends the registration at once, so that
 /// the resolver's next attempt reaches the server. Without [`zones`], a flow stays redirected after the registration has
@@ -191,8 +196,9 @@ fn agent_users(config: &CaptureConfig) -> String {
     format!("{{ {} }}", users.join(", "))
 }
 
-/// Drops what other users send from the ports that traffic is redirected to: nobody else can respond, not even in the
-/// seconds between the end of an agent and that of its registration.
+/// Returns rules that drop other users' packets from the ports that traffic is redirected to. `others` matches those users.
+///
+/// So only the agent can respond, even in the seconds between its exit and the expiry of its registration.
 fn guard(config: &CaptureConfig, others: &str) -> String {
     let ports = |dns: u16, listen: u16, condition: &str| {
         format!(
@@ -270,7 +276,8 @@ impl Registrar {
         let _dropped = self.ipv6.as_ref().map(|socket| socket.send_to(&[], (Ipv6Addr::LOCALHOST, listen)));
     }
 
-    /// Redirects queries for this DNS server to the agent for the next three seconds, or stops that.
+    /// With `stands_in`, redirects queries for this DNS server to the agent for the next three seconds. Otherwise ends that
+    /// redirect.
     pub fn set_nameserver(&self, mut server: SocketAddr, stands_in: bool) {
         server.set_port(if stands_in { REGISTER } else { WITHDRAW });
         let socket = if server.is_ipv4() { Some(&self.ipv4) } else { self.ipv6.as_ref() };

@@ -1,3 +1,5 @@
+//! Parses `resolv.conf`, and adds or removes the marked lines that name the agent as the first DNS server.
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::time::Duration;
 

@@ -169,7 +169,7 @@ impl ResolverPaths {
         SystemdResolved(self).uninstall()
     }
 
-    /// Shows the installation after a DHCP client has rewritten `resolv.conf`.
+    /// Path of a file that shows that the capture is installed, even after a DHCP client has rewritten `resolv.conf`.
     fn marker(&self) -> PathBuf {
         self.runtime.with_file_name("starling-capture.installed")
     }
@@ -226,6 +226,7 @@ fn read(path: &Path) -> Result<Option<String>, ResolverError> {
     }
 }
 
+/// Returns whether the file existed.
 fn remove(path: &Path) -> Result<bool, ResolverError> {
     match fs::remove_file(path) {
         Ok(()) => Ok(true),
@@ -372,6 +373,7 @@ impl SystemdResolved<'_> {
     fn keep_fallback(&self, ours: Ipv4Addr) -> Result<(), ResolverError> {
         let fallback = self.servers("FallbackDNS")?;
         let is_kept = self.fallback().exists();
+        // Link 0 has the global servers. Fallback servers that an earlier call has configured there do not count.
         let is_other = |(link, server): &(u32, IpAddr)| {
             *server != ours && !(is_kept && *link == 0 && fallback.iter().any(|(_, kept)| kept == server))
         };
@@ -459,7 +461,7 @@ impl Question {
         })
     }
 
-    /// Blocks until the server responds.
+    /// Returns whether the server finds the name. Blocks until the server responds, or all attempts have timed out.
     fn ask(&self, server: Ipv4Addr) -> io::Result<bool> {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
         socket.connect((server, 53))?;

@@ -2,6 +2,8 @@
 //!
 //! The rules are written as libnftables-json(5), which `--dry-run` prints. Only the optional rules are scripts: the
 //! JSON of nft 1.0.6 (Debian 12) has no statement that updates a map.
+//!
+//! A port is *shut* if the rules reject connections from other hosts, so that these must use the mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
@@ -35,7 +37,8 @@ const REDIRECTS_CHAIN: &str = "redirects";
 
 /// Chain that packets for this host pass last, which shows the ports in the output of `nft`.
 const LAST_SHUT_CHAIN: &str = "input";
-/// UDP port at which the rules drop the number of a port that is shut (port 2 was compressnet).
+/// UDP port for testing whether a port is shut: the rules drop a datagram whose payload is the number of a shut port. Port 2
+/// was compressnet.
 const QUESTION_PORT: u16 = 2;
 
 /// Rules found in a rule set.
@@ -177,7 +180,8 @@ pub(super) fn text(config: &CaptureConfig) -> String {
     format!("{:#}", json!({"nftables": commands(config, true)}))
 }
 
-/// Runs the commands for a kernel that rejects packets early, else those for older kernels.
+/// Runs `commands(true)`, which reject packets before they are redirected. If that fails, runs `commands(false)`, which drop
+/// them, for older kernels.
 fn run_for_any_kernel(nft: &Path, commands: impl Fn(bool) -> Vec<Value>) -> Result<(), NftError> {
     match run(nft, &commands(true)) {
         Err(error @ NftError::Failed(_)) => run(nft, &commands(false)).map_err(|_| error),
@@ -333,6 +337,7 @@ fn shut(selection: &Selection, rejects_early: bool) -> Vec<Value> {
         reject(&udp, &untracked, &unreachable);
     }
 
+    // Answers `is_shut`: the two bytes after the UDP header are the port in question.
     let number = one_of(&json!({"payload": {"base": "th", "offset": 64, "len": 16}}), &selection.blocked_ports);
     let to_localhost = equals(&payload("ip", "daddr"), Ipv4Addr::LOCALHOST);
     commands.push(SHUT.rule("question", &[to_localhost, equals(&port_of("udp"), QUESTION_PORT), number, drop]));
@@ -376,7 +381,7 @@ fn expressions(rule: &Value) -> impl Iterator<Item = &Value> {
     rule["expr"].as_array().into_iter().flatten()
 }
 
-/// nft prints a set with one element as that element.
+/// Returns the TCP destination ports of a match. nft prints a set with one element as that element.
 fn tcp_ports(matched: &Value) -> Vec<u16> {
     if matched["left"] != port_of("tcp") {
         return Vec::new();
@@ -516,7 +521,8 @@ fn is_missing(error: &io::Error) -> bool {
     error.kind() == io::ErrorKind::NotFound
 }
 
-/// Several namespaces may share a file system: each has its own options.
+/// Returns the key of a network namespace in the file. Several namespaces may share a file system, and each has its own
+/// options.
 fn place(netns: Option<&Path>) -> String {
     if let Some(path) = netns {
         return path.display().to_string();

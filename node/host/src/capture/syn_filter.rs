@@ -107,7 +107,8 @@ impl SynFilter {
         }
     }
 
-    /// Names the interface, because a container routes virtual IPs to its gateway, which a loopback socket cannot reach.
+    /// Sends the datagram that sets one verdict. It names the interface `lo`, because a container routes virtual IPs to its
+    /// gateway, which a loopback socket cannot reach.
     fn send(&self, address: SocketAddrV4, verdict: SynVerdict) -> io::Result<usize> {
         let localhost = libc::in_addr { s_addr: Ipv4Addr::LOCALHOST.to_bits().to_be() };
         let route = libc::in_pktinfo { ipi_ifindex: LOOPBACK_INDEX, ipi_spec_dst: localhost, ipi_addr: localhost };

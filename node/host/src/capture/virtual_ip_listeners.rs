@@ -1,3 +1,5 @@
+//! Listeners on the virtual IPs of services, for a host that lacks the redirect rules.
+
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -178,8 +180,8 @@ impl VirtualIpListeners {
     }
 }
 
-/// `before` is the previous error, so that the owner of a port is searched in `/proc` only once. `scans` counts the
-/// searches.
+/// Opens a listener. `before` is the previous error for this address, so that the owner of a port is searched in `/proc` only
+/// once. `scans` counts the searches.
 fn bind(
     address: SocketAddrV4,
     before: Option<&VirtualIpBindError>,

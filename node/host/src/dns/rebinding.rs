@@ -37,6 +37,7 @@ impl RebindingGuard {
     /// programs may read an address there. `suffix`: domain of the mesh.
     pub(super) fn filter(&self, reply: Vec<u8>, suffix: &Name) -> Option<(Vec<u8>, bool)> {
         let Ok(mut message) = Message::from_vec(&reply) else {
+            // A malformed response passes only if no byte is 127, so that it cannot hold an IPv4 loopback address.
             return (!reply.contains(&Ipv4Addr::LOCALHOST.octets()[0])).then_some((reply, false));
         };
 
@@ -72,7 +73,8 @@ impl RebindingGuard {
         }
     }
 
-    /// Browsers connect to the addresses in such a record, or to the address of its target.
+    /// Whether an SVCB or HTTPS record leads into the mesh. Browsers connect to its address hints, or to the address of its
+    /// target.
     fn points(&self, service: &SVCB, suffix: &Name) -> bool {
         let hinted = |value: &SvcParamValue| match value {
             SvcParamValue::Ipv4Hint(IpHint(hints)) => hints.iter().any(|hint| self.leads(hint.0.into())),

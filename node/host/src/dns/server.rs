@@ -91,7 +91,7 @@ impl DnsServer {
         Ok(Self { udp: Arc::new(udp), tcp, handler: Arc::new(handler) })
     }
 
-    /// Returns the virtual IP of a service only if it leads into the mesh.
+    /// Makes the server respond with a virtual IP only if connections to that address reach the agent.
     #[must_use]
     pub fn with_on_demand_listeners(mut self, openings: Arc<OnDemandListeners>) -> Self {
         // The handler is not shared before the server runs.
@@ -173,6 +173,7 @@ async fn serve_udp(socket: &Arc<UdpSocket>, handler: &Arc<QueryHandler>) {
         tokio::spawn(async move {
             let forwarded = Forwarded { query: &query, over_tcp: false, was_leaving: !is_loopback(client) };
             let is_forwarded = matches!(pending, Pending::Forward);
+            // `slot` completes if a newer query evicts this one.
             let reply = tokio::select! {
                 reply = handler.finish(pending, forwarded) => reply,
                 _ = slot => Zone::refuse(&query, ResponseCode::ServFail),
@@ -297,6 +298,7 @@ impl QueryHandler {
                 HandledQuery::Reply(reply)
             }
             ZoneResponse::Agent(reply) => HandledQuery::Reply(reply),
+            // `known` says whether the virtual IP leads into the mesh. It is `None` if listeners must be opened first.
             ZoneResponse::Address(address, name) => {
                 let known = match &self.openings {
                     Some(openings) if is_local => openings.get(&name),

@@ -63,6 +63,7 @@ pub struct SystemResolvers {
     always: bool,
     /// Our own address, to be excluded.
     own: Option<SocketAddr>,
+    /// Set while a redirect sends the queries for all servers of `resolv.conf` to the agent.
     stands_in: Arc<AtomicBool>,
     read: Mutex<Option<(Instant, Arc<ResolvConf>)>>,
     /// Time of the last query that no server answered.
@@ -187,7 +188,9 @@ impl SystemResolvers {
         }
     }
 
-    /// A local server may forward queries to remote ones. A redirected query must not return to it.
+    /// Returns the servers to query. `was_leaving` means that the query was redirected on its way to another host.
+    ///
+    /// Such a query skips local servers if there are remote ones. A local server may have sent it, so it would loop.
     pub(super) fn servers(&self, was_leaving: bool) -> Vec<SocketAddr> {
         let conf = self.current();
         // systemd-resolved forwards to the configured servers, so forwarding to it would loop.
@@ -205,7 +208,8 @@ impl SystemResolvers {
     }
 }
 
-/// Each query has a socket of its own, so that a forged response has to match its port, too (RFC 5452, section 9.2).
+/// Sends a query, and waits for its response. Each query has its own socket, so that a forged response must also match its
+/// port (RFC 5452, section 9.2).
 async fn ask_by_udp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = std::net::UdpSocket::bind((any, 0))?;
@@ -248,7 +252,7 @@ async fn ask_by_tcp(server: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
     Ok(reply)
 }
 
-/// `query` was decoded before, so it has a header.
+/// Copies a query, with a random ID. The slicing cannot panic: `query` was decoded before, so it has a header.
 fn with_new_id(query: &[u8]) -> Vec<u8> {
     let mut copy = query.to_vec();
     copy[..2].copy_from_slice(&rand::random::<[u8; 2]>());

@@ -369,6 +369,7 @@ impl Vips {
         (new, changed)
     }
 
+    /// Gives a service an address, and evicts another name if the table is full. `None` if no name can be evicted.
     fn place(&mut self, range: VirtualIpRange, max_services: usize, name: &ServiceName) -> Option<Ipv4Addr> {
         if self.of_service.len() >= max_services {
             self.evict_longest_missing()?;
@@ -379,6 +380,7 @@ impl Vips {
         self.assign(range, name.clone().into())
     }
 
+    /// Takes the first free address, starting at the hash of the name. `None` if the range is full.
     fn assign(&mut self, range: VirtualIpRange, name: MeshName) -> Option<Ipv4Addr> {
         let start = hash(&name);
         let size = range.size();

@@ -286,6 +286,7 @@ impl Zone {
         self.reverse(name, now)
     }
 
+    /// Finds the entry of a name below the suffix. This is the opposite of a reverse lookup; no query is forwarded.
     fn forward(&self, name: &Name, now: SystemTime) -> Entry {
         let depth = usize::from(name.num_labels().saturating_sub(self.suffix.num_labels()));
         let labels: Option<Vec<String>> =
@@ -450,7 +451,7 @@ enum Entry {
     Unknown,
 }
 
-/// Any protocol label is accepted, over TCP and UDP.
+/// Whether this is the protocol label of an SRV name (RFC 2782).
 fn is_transport(label: &str) -> bool {
     matches!(label, "_tcp" | "_udp")
 }

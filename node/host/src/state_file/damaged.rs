@@ -56,7 +56,8 @@ impl DamagedFiles {
         }
     }
 
-    /// Renames instead of copying, which also works for a file that cannot be read, and on a full disk.
+    /// Renames the damaged files to `NAME.damaged`. Unlike copying, that also works for an unreadable file, and on a full
+    /// disk.
     pub(super) fn move_aside(&self, path: &Path) -> io::Result<()> {
         let unmoved = self.0.lock().get(path).map(|damage| damage.unmoved.clone()).unwrap_or_default();
         if unmoved.is_empty() {
@@ -95,7 +96,7 @@ pub(super) fn copies_of(path: &Path) -> Vec<PathBuf> {
     copies
 }
 
-/// Never the name of an earlier copy, which may be the only one that is worth repairing.
+/// Returns an unused name for a copy. No earlier copy is overwritten, because it may be the only one that is worth repairing.
 fn next_copy(path: &Path) -> PathBuf {
     let first = path.with_added_extension(EXTENSION);
 

@@ -73,7 +73,7 @@ impl AgentPod {
         }
     }
 
-    /// The name that a successor has too: the node of a node agent, and otherwise the pod.
+    /// The name that stays the same when the pod is replaced: the node's name for a node agent, and otherwise the pod's name.
     pub(super) fn name(&self) -> &str {
         if self.kind == AgentKind::NodeAgent { &self.node } else { &self.pod }
     }
@@ -106,7 +106,8 @@ pub(super) async fn find(server: &ApiServer, name: Option<&str>) -> Result<Vec<A
     Err(no_installation(server).await)
 }
 
-/// `agents` is not empty.
+/// Returns the usable agents, best first: the running ones with this `name`, or else the ready ones of the best kind.
+/// `agents` must not be empty.
 fn rank(mut agents: Vec<AgentPod>, name: Option<&str>) -> Result<Vec<AgentPod>, TunnelError> {
     // During a rollout, the newest pod has the new version and will stay.
     agents.sort_by(|a, b| a.kind.cmp(&b.kind).then_with(|| b.created.cmp(&a.created)));
@@ -140,7 +141,8 @@ fn rank(mut agents: Vec<AgentPod>, name: Option<&str>) -> Result<Vec<AgentPod>, 
     Ok(agents)
 }
 
-/// Other namespaces are only suggested: whoever may create a pod can give it the labels of an agent.
+/// The error for a namespace without agents. Other namespaces are only suggested, because anyone who may create a pod can
+/// give it the labels of an agent.
 async fn no_installation(server: &ApiServer) -> TunnelError {
     let mut hint =
         "name the namespace of the Helm release, or of pods with a sidecar, with --kube-namespace".to_owned();

@@ -137,7 +137,7 @@ impl ApiServer {
         self.context.config.cluster_url.to_string().trim_end_matches('/').to_owned()
     }
 
-    /// `rights`: the hint if the request is forbidden.
+    /// Awaits a request with a timeout, and explains its error. `rights` is the hint if the request is forbidden.
     async fn call<T>(
         &self,
         action: &str,

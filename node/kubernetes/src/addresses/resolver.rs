@@ -1,5 +1,8 @@
 //! Decides which cluster IPs are captured, and where their connections go. The API server lists the endpoints of a Service,
 //! and gossip tells which of them are meshed. Either may be ahead of the other.
+//!
+//! A *backend* is an endpoint that the API server lists, and its *offer* is the matching record in the mesh's catalog. A
+//! *pinned* call goes to one given pod, instead of any instance of the mesh service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{SocketAddr, SocketAddrV4};
@@ -26,6 +29,7 @@ pub(super) struct Resolver {
 #[derive(Default)]
 struct PortHistory {
     backends: BTreeMap<SocketAddrV4, BackendHistory>,
+    /// The previous result for this port had no upstreams, so connections were refused.
     was_refused: bool,
 }
 
@@ -100,6 +104,8 @@ impl Resolver {
 }
 
 impl PortFacts<'_> {
+    /// Returns the history of the port's current backends. `before` is `None` for a new port, whose backends get no time to
+    /// be announced.
     fn updated(&self, before: Option<PortHistory>) -> PortHistory {
         let new_until = before.is_some().then(|| self.now + ANNOUNCEMENT_TIMEOUT);
         let mut before = before.unwrap_or_default();
@@ -120,12 +126,14 @@ impl PortFacts<'_> {
         PortHistory { backends, was_refused: before.was_refused }
     }
 
+    /// Keeps an offer that the catalog has lost, until its grace period ends.
     fn unless_expired(&self, mut offer: LastOffer) -> Option<LastOffer> {
         let grace = offer.grace.get_or_insert(PodGrace::start(BACKEND_TTL, self.now));
         grace.advance(self.mesh.up_nodes.contains(&offer.node), self.now).then_some(offer)
     }
 
-    /// `None` if the port is left to kube-proxy.
+    /// The upstreams of the port, by backend address, or by cluster IP if one service takes all calls. `None` if the port is
+    /// left to kube-proxy.
     fn upstreams(&self, history: &PortHistory) -> Option<BTreeMap<SocketAddrV4, Upstream>> {
         let only = |upstream| Some(BTreeMap::from([(self.address, upstream)]));
         if let Some(name) = &self.port.import {
@@ -162,6 +170,7 @@ impl PortFacts<'_> {
         Some(if active.is_empty() && !history.was_refused { unannounced } else { active })
     }
 
+    /// Chooses how to reach one backend: through a mesh service, pinned to its pod, or directly.
     fn upstream(&self, backend: &Backend, offer: Option<&LastOffer>) -> Upstream {
         let pod = self.mesh.pods.get(backend.address.ip());
         let can_pin = pod.is_some() || self.targets.contains(&backend.address.into());
@@ -207,13 +216,15 @@ impl PortFacts<'_> {
             && self.offered.pool.iter().all(|endpoint| endpoint.pod_address().is_some())
     }
 
+    /// Whether the mesh service may take the Service's connections, and has a healthy endpoint for them.
     fn can_balance(&self) -> bool {
         self.is_mesh_service()
             && !self.has_unselected_sidecars
             && self.offered.pool.iter().any(|endpoint| endpoint.is_healthy())
     }
 
-    /// Captures a Service before its first endpoint is listed, so that no connection wins a race against the agent.
+    /// Whether the Service is likely to get meshed pods. It is then captured before its first endpoint is listed, so that no
+    /// connection bypasses the agent.
     fn expects_meshed_pods(&self) -> bool {
         let is_of_cluster = |address| matches!(address, SocketAddr::V4(pod) if self.mesh.pods.contains_key(pod.ip()));
         let has_pods = self.offered.pool.iter().filter_map(|endpoint| endpoint.pod_address()).any(is_of_cluster);

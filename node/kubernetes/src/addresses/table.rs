@@ -31,7 +31,9 @@ pub(super) struct TablePort {
     pub(super) service: ServiceName,
     /// `NAME-PORTNAME`, the only name under which older agents offer a further port.
     pub(super) alias: Option<ServiceName>,
+    /// The mesh name that the Service imports.
     pub(super) import: Option<MeshName>,
+    /// This is the first port of the Service.
     pub(super) is_first: bool,
     pub(super) has_selector: bool,
     pub(super) has_affinity: bool,
@@ -45,7 +47,7 @@ pub(super) struct TablePort {
     pub(super) prefers_node: bool,
     /// The label of the Service's namespace enables the mesh.
     pub(super) is_labelled: bool,
-    /// See [`Service::is_new_database`].
+    /// The Service is a new database, whose calls stay in the cluster even before it has a pod.
     #[serde(default)]
     pub(super) is_new_database: bool,
     pub(super) backends: Vec<Backend>,
@@ -60,7 +62,7 @@ pub(super) struct TableSources<'s> {
     pub(super) zone: Option<&'s str>,
     /// Domain of the mesh.
     pub(super) suffix: &'s str,
-    /// See [`crate::installation::pooled_before`].
+    /// Databases whose Service is older than this may already share calls with other hosts, and keep doing so.
     pub(super) pooled_before: jiff::Timestamp,
 }
 

@@ -16,7 +16,8 @@ use super::status::{Assessment, Reason, describe};
 /// Maximum number of changes among which the one that breaks a test is searched.
 const MAX_SEARCHED_CHANGES: usize = 32;
 
-/// A resource that is neither signed nor rejected is in effect already.
+/// The result of checking resources: the documents to publish, and the rejections. A resource in neither is in effect
+/// already.
 #[derive(Default)]
 pub(super) struct Changes {
     pub(super) signed: Vec<Document>,
@@ -24,7 +25,8 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    /// A refused policy may be the successor of a deleted one. So deletions that would open a service wait for it.
+    /// Adds the deletions to the signed documents. A deletion that would open a service waits while a policy of its namespace
+    /// is rejected, because that may be its replacement.
     pub(super) fn add_deletions(&mut self, store: &Store, deletions: Vec<Document>) {
         for deletion in deletions {
             let name = deletion.name();
@@ -159,7 +161,8 @@ impl NamespaceEditor<'_> {
         Ok(Some(document))
     }
 
-    /// The checks that the annotation skips.
+    /// Fails if the resource would overwrite another signer's version, or fails the checks of rights and mode. The annotation
+    /// `REPLACE_REVISION` skips these checks.
     fn check_replacement(&self, manifest: &Manifest, rival: Option<&Document>) -> Result<(), String> {
         if let Some(rival) = rival {
             let mut rights = self.store.mesh().into_iter().flat_map(|mesh| &mesh.spec.administrators);
@@ -173,19 +176,22 @@ impl NamespaceEditor<'_> {
         check_mode(self.store, manifest).map_err(|refusal| refusal.message)
     }
 
-    /// Changes may depend on each other, so they are tested together first. A bad one must not hold up the rest.
+    /// Returns the changes to reject because policy tests fail. Changes may depend on each other, so they are tested together
+    /// first.
     fn failed_tests(&self, manifests: &[Manifest]) -> Vec<(DocumentName, Refusal)> {
         let with = |manifests: &[Manifest]| authorizer(Some(self.store), manifests, self.instances.offered.clone());
         let before = with(&[]);
         let test = |manifests: &[Manifest]| test_all(&before, &with(manifests), manifests);
         let Err(refusal) = test(manifests) else { return Vec::new() };
 
+        // One bad change must not hold up the rest, so look for a single change without which the tests pass.
         for (index, suspect) in manifests.iter().enumerate().take(MAX_SEARCHED_CHANGES) {
             if test(&[&manifests[..index], &manifests[index + 1..]].concat()).is_ok() {
                 return vec![(suspect.document_name(), refusal)];
             }
         }
 
+        // No single change is the cause: add them one by one, and reject each that breaks a test.
         let mut passed = Vec::new();
         let mut failed = Vec::new();
         for manifest in manifests {

@@ -19,7 +19,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which a caller is named after its last packet, as by `starling check`.
 const WINDOW: SignedDuration = SignedDuration::from_mins(10);
 
-/// A key reads only the calls to its own namespace.
+/// One node, queried for one namespace. A namespace's signing key may read only the calls to that namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Source {
     namespace: String,

@@ -11,6 +11,7 @@ use crate::api::{CONFIG_MAP, Cluster};
 
 const NAME: &str = "starling-controller";
 
+/// The UID of the CRD under which each resource was published.
 pub(super) type Inventory = BTreeMap<DocumentName, String>;
 
 pub(super) async fn load(cluster: &Cluster) -> anyhow::Result<Inventory> {

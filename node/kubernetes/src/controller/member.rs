@@ -34,8 +34,10 @@ impl Member {
         Self { command, process: None, client, verified: None }
     }
 
-    /// Starts the agent unless it runs. Fails unless half of the other live members have the same documents: a new
-    /// agent has none, and would take every name for free.
+    /// Returns the mesh's documents, and starts the agent unless it runs.
+    ///
+    /// Fails unless half of the other live members have the same documents. A new agent has no documents, so every name would
+    /// look unused.
     pub(super) async fn snapshot(&mut self) -> anyhow::Result<Snapshot> {
         if !self.process.as_mut().is_some_and(|process| matches!(process.try_wait(), Ok(None))) {
             self.process = Some(self.command.spawn().context("cannot start the controller's agent")?);

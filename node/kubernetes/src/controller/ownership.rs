@@ -19,7 +19,7 @@ impl<'s> Ownership<'s> {
         self.store.versions(self.name).find(|version| version.signer() == self.key && version.body().is_some())
     }
 
-    /// The version of another signer that `body` must not replace unasked.
+    /// The version of another signer that `body` may replace only if the resource's annotation allows it.
     pub(super) fn rival(&self, body: &Value) -> Option<&'s Document> {
         let found = self.store.effective(self.name)?;
         let is_edit = self.own().is_some_and(|own| !has_content(own, body));

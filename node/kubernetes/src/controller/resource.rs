@@ -9,7 +9,7 @@ use starling_routes::{GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE};
 
 pub(super) const POLICY: &str = "AuthorizationPolicy";
 
-/// Any object is a `Resource`, so an invalid one never looks like a deleted one.
+/// A parsed object. Parsing never fails (`manifest` holds the errors), so an invalid resource never looks like a deleted one.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(from = "Value")]
 pub(super) struct Resource {
@@ -21,7 +21,7 @@ pub(super) struct Resource {
     pub(super) status: Value,
     /// The entries of `parentRefs` that name a Service, by their index.
     pub(super) parents: Vec<(usize, Value)>,
-    /// See [`REPLACE_REVISION`].
+    /// The revision that the annotation [`REPLACE_REVISION`] allows this resource to overwrite, despite a conflict.
     pub(super) replaces: Option<u64>,
     pub(super) manifest: Result<Manifest, Vec<Finding>>,
 }

@@ -18,7 +18,7 @@ const MAX_CONNECTIONS: usize = 8192;
 /// Minimum time between two warnings of a listener about the limit.
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
 
-/// A connection takes two file descriptors.
+/// Maximum number of forwarded connections. Each takes two file descriptors.
 pub(super) fn connection_limit() -> usize {
     MAX_CONNECTIONS.min(fd_limit::connections_per_shard(1) / 2)
 }
@@ -132,7 +132,7 @@ async fn relay(client: &mut TcpStream, server: &mut TcpStream, activity: &Activi
     client.set_nodelay(true)?;
     server.set_nodelay(true)?;
 
-    // Until either side sends data, a new connection may take its slot.
+    // Until either side sends data, a new connection may evict this one.
     tokio::select! {
         result = first_byte(client) => result?,
         result = first_byte(server) => result?,

@@ -12,8 +12,8 @@ use crate::api::Objects;
 /// Below the ports that Linux gives to outgoing connections.
 const PORTS: Range<u16> = 10_000..30_000;
 
-/// An import keeps the port in its `written` slice, or else its `previous` one. If two replicas have written the same port
-/// for different imports, neither keeps it.
+/// Returns the imports by port. An import keeps the port in its `written` slice, or else its `previous` one. If two replicas
+/// have written one port for two imports, neither keeps it.
 pub(super) fn assign(
     imports: Vec<Import>,
     written: &Objects<Slice>,

@@ -117,14 +117,16 @@ impl Filter {
         description.encode_to_vec().into()
     }
 
-    /// A long name loses its namespace, but only node agents may run the gateway.
+    /// Whether the peer is a node agent of this installation. A long node name loses its namespace, so the right to run the
+    /// gateway also counts: only node agents have it.
     fn is_node_agent(&self, peer: &PeerIdentity) -> bool {
         let name = peer.spiffe.node();
         let may_run_gateway = || self.gateway_service.as_ref().is_some_and(|gateway| peer.may_run(gateway));
         name.ends_with(&self.own_suffix) || (name.ends_with(POD_SUFFIX) && may_run_gateway())
     }
 
-    /// Without the label, a pod reaches an imported service if it may connect to the gateway.
+    /// Whether the service is imported, and the caller may connect to the import gateway. A pod outside the mesh would reach
+    /// the service that way.
     fn may_import(&self, service: &ServiceName, connection: &Connection<'_>) -> bool {
         let to_gateway = Connection { to: Party::Pod(&self.gateway), port: 0, ..*connection };
         self.imported.contains(service) && self.rules.allows(Direction::Egress, &to_gateway)
@@ -134,6 +136,7 @@ impl Filter {
         if self.rules.allows(direction, connection) { Ok(()) } else { self.deny(direction, connection, is_enforced) }
     }
 
+    /// Records a forbidden call. Returns an error only if the policies are enforced.
     fn deny(&self, direction: Direction, connection: &Connection<'_>, is_enforced: bool) -> Result<(), Blocked> {
         self.denials.record(direction, connection);
 
@@ -170,6 +173,7 @@ impl PodFilter for Filter {
         };
 
         if !self.rules.allows(Direction::Egress, &connection) && !self.may_import(&endpoint.key.service, &connection) {
+            // Only the serving node agent knows the labels of the called pod, so that agent must check the egress rules.
             if sidecar.is_none() && self.is_node_agent(peer) {
                 return Ok(caller.undecided_description.clone());
             }

@@ -13,7 +13,8 @@ use crate::plan::Plan;
 pub(super) const CHECK: &str = "network-policies";
 
 impl NetworkPolicies {
-    /// `foreign_kinds`: see [`foreign::kinds_in_use`].
+    /// `foreign_kinds` names the policy resources of network plugins that the cluster uses. Calls through the mesh bypass
+    /// them.
     pub(crate) fn checks(&self, plan: &Plan, foreign_kinds: &[String]) -> Vec<CheckReport> {
         let mut checks = match (&self.rules, self.mode) {
             (_, NetworkPolicyMode::Ignore) => return vec![CheckReport::ok(CHECK, "ignored")],

@@ -15,7 +15,8 @@ pub(crate) enum Ending {
     Uninstalled,
 }
 
-/// Helm removes the rights of the agent right after its `DaemonSet`, so a refusal also means that it is uninstalled.
+/// Tells an uninstall from the termination of only this pod. Helm removes the agent's rights right after its `DaemonSet`, so
+/// a refusal also means an uninstall.
 pub(super) async fn ending_of(cluster: &Cluster, watches: &Watches) -> Ending {
     let is_gone = async |kind, namespace, name| {
         let response = tokio::time::timeout(API_TIMEOUT, cluster.api(kind, namespace).get(name)).await;

@@ -71,13 +71,15 @@ impl Running {
         self.workloads.set_status([self.reported.clone(), of_network].concat(), not_ready);
     }
 
-    /// Such a pod fails the agent's readiness probe, because the same would happen on each node of a rollout.
+    /// Describes a captured pod whose address is unknown. Such a pod fails the agent's readiness probe, because the same
+    /// would happen on each node of a rollout.
     fn pod_without_address(&self) -> Option<String> {
         let pod = self.pods.without_address(&self.plan).next()?;
         Some(format!("{}/{} is captured, but its address is unknown", pod.namespace, pod.name))
     }
 
-    /// An agent that has taken over has its predecessor as a standby. So without one, this agent is the old one.
+    /// Warns if a newer agent has not taken over this node. An agent that has taken over has its predecessor as a standby, so
+    /// an agent without a standby is the old one.
     fn upgrade_warning(&self, watches: &Watches, own_namespace: &str) -> Option<CheckReport> {
         let pod = watches.upgrading_agent(own_namespace)?;
         if has_standby(&self.dirs.state_dir) {
@@ -104,7 +106,7 @@ impl Running {
         problem
     }
 
-    /// A single pod that cannot be captured must not block an upgrade.
+    /// Returns a cause only if the capture of every running pod has failed. A single such pod must not block an upgrade.
     fn failure_of_all_pods(&self) -> Option<String> {
         let running = self.plan.workloads.iter().filter(|(_, pod)| pod.account.is_some() && pod.ip.is_some());
         let failures = running.map(|(uid, _)| self.pods.failure(uid)).collect::<Option<Vec<_>>>()?;

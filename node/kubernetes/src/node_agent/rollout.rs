@@ -3,6 +3,8 @@
 //! New agents take turns by themselves, because `maxSurge` does not count two kinds of nodes: those whose previous pod has
 //! been ready for less than `minReadySeconds`, and those whose previous pod is from an older chart. The latter becomes
 //! unready during its drain and is deleted, so there is no fallback to it.
+//!
+//! A node has a *fallback* if its previous agent outlasts the handover, and so can serve again if the new agent fails.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -124,8 +126,10 @@ impl AgentPod {
         containers.any(|container| container.readiness_probe.failure_threshold >= MIN_FAILURE_THRESHOLD)
     }
 
-    /// All numbers in its settings, which another version may spell differently. Asking the kernel for the owner of a
-    /// port would need the host's `/proc`.
+    /// The ports that the agent may listen on: all numbers in its settings, because another version may name the settings
+    /// differently.
+    ///
+    /// Asking the kernel for the owner of a port would need the host's `/proc`.
     fn ports(&self) -> BTreeSet<u16> {
         let mut ports = BTreeSet::new();
         for container in &self.spec.containers {

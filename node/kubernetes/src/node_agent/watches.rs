@@ -95,7 +95,7 @@ impl Watches {
         Some(Rules::new(policies.objects.as_ref()?, namespaces.objects.as_ref()?, sidecars.objects.as_ref()?))
     }
 
-    /// See [`foreign::kinds_in_use`].
+    /// The policy resources of network plugins that the cluster uses, as `KIND.GROUP`.
     pub(super) fn foreign_kinds(&self) -> Vec<String> {
         self.network.as_ref().map(|network| network.foreign_kinds.borrow().clone()).unwrap_or_default()
     }

@@ -63,7 +63,9 @@ impl DefaultPorts {
     }
 }
 
-/// If nodes disagree, the later port wins: a node that knows no history has chosen the first.
+/// Chooses the annotated port, else the last port that is in use, else the first port.
+///
+/// If nodes disagree, the port that is listed later wins, because a node that knows no history has chosen the first.
 fn choose<'s>(service: &'s Service, in_use: &[Port]) -> Option<&'s ServicePort> {
     annotated(service)
         .or_else(|| service.ports().rfind(|port| in_use.contains(&client_port(port))))

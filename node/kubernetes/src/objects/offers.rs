@@ -1,4 +1,6 @@
 //! The services that a pod offers: each Service that selects it, with all its ports, and the aliases `NAME-PORTNAME`.
+//!
+//! An *alias* is a further mesh service that offers one port of a Service as its default port.
 
 use std::collections::BTreeSet;
 
@@ -226,6 +228,7 @@ impl<'s> NamespaceServices<'s> {
         }
     }
 
+    /// Every port has an alias, except one that is both the first and the default port.
     fn has_alias(&self, service: &Service, port: &ServicePort) -> bool {
         service.spec.ports.first() != Some(port) || self.default_ports.of(service) != Some(port)
     }

@@ -6,7 +6,8 @@ use super::{Plan, Workload};
 use crate::objects::Offer;
 
 impl Plan {
-    /// Adds what the pods have lost since `before`. `is_protected` gets the protocol of a further port.
+    /// Keeps the protected offers and names that pods have lost since `before`. The second argument of `is_protected` is the
+    /// protocol of a further port, or `None` for the default port.
     pub(crate) fn keep_protection(
         &mut self,
         before: &Self,

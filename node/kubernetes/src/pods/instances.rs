@@ -97,7 +97,8 @@ fn labels(service: &ServiceName, pod: &Workload, offer: &Offer) -> BTreeMap<Stri
     labels.into_iter().filter_map(|(key, value)| Some((key.to_owned(), label_value(value?)))).collect()
 }
 
-/// The ports of the pod that are protected under any of its names. `is_protected` gets the protocol of a further port.
+/// The ports of the pod that are protected under any of its names. The second argument of `is_protected` is the protocol of a
+/// further port, or `None` for the default port.
 pub(super) fn shut_ports(
     pod: &Workload,
     mut is_protected: impl FnMut(&ServiceName, Option<Protocol>) -> bool,

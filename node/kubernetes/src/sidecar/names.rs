@@ -29,7 +29,7 @@ pub(super) struct ServiceNames {
     failed_at: Mutex<Option<Instant>>,
 }
 
-/// Stays in use while the webhook is down.
+/// The webhook's last response for one Service. It stays in use while the webhook is down.
 struct Cached {
     entry: Option<ServiceEntry>,
     received: Instant,
@@ -131,6 +131,8 @@ fn service_of(host: &str, webhook: &str) -> Option<ServiceName> {
     ServiceName::try_new(namespace, name).ok()
 }
 
+/// Whether the mesh reaches the same pods as kube-proxy. Also updates `meshed_pods`, the ready pods that the catalog has
+/// listed at some time.
 fn has_same_pods(entry: &ServiceEntry, offering: &BTreeSet<IpAddr>, meshed_pods: &mut BTreeSet<IpAddr>) -> bool {
     meshed_pods.extend(offering);
     meshed_pods.retain(|pod| entry.ready_pods.contains(pod));

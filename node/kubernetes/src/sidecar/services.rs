@@ -21,8 +21,9 @@ pub(super) fn is_unselected(pod: &Pod, services: &[&Service]) -> bool {
         && namesake.is_some_and(|service| !service.spec.selector.is_empty() && !service.selects(pod))
 }
 
-/// By default, enrollers grant only the name of the service account, and an agent does not start with a service that its
-/// certificate lacks.
+/// Returns the services that a sidecar offers. Without an annotation, that is only the one named after its service account.
+///
+/// By default, enrollers grant only that name, and an agent does not start with a service that its certificate lacks.
 pub(super) fn offers(pod: &Pod, services: Vec<&Service>) -> Result<Offers, String> {
     let account = pod.account();
     let mut offers = NamespaceServices::new(services, &DefaultPorts::default()).offers_of(pod)?;

@@ -76,7 +76,8 @@ fn shortage(specs: &[&Value], allocatable: &Value) -> Option<&'static str> {
     })
 }
 
-/// As the scheduler counts: init containers run one at a time, unless they keep running.
+/// The amount of a resource that a pod requests, as the scheduler counts it: init containers run one at a time, unless they
+/// keep running.
 fn request(spec: &Value, resource: &str) -> f64 {
     let of = |container: &Value| quantity(&container["resources"]["requests"][resource]);
     let containers = |key: &str| spec[key].as_array().into_iter().flatten();

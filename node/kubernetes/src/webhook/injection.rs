@@ -26,7 +26,7 @@ pub(super) struct Injector {
     pub(super) sidecar: Sidecar,
     pub(super) services: watch::Receiver<Mirror<Service>>,
     pub(super) ingress: Option<IngressSource>,
-    /// See [`crate::installation::pooled_before`].
+    /// Databases whose Service is older than this may already share calls with other hosts, and keep doing so.
     pub(super) pooled_before: Timestamp,
 }
 
@@ -47,7 +47,8 @@ impl Injector {
         unused_user(namespace.annotations().get(OPENSHIFT_USERS)?, pod)
     }
 
-    /// A pod with wrong annotations is refused: its controller then shows the cause.
+    /// Returns the admission response, with the patch that adds the sidecar. A pod with wrong annotations is refused, so that
+    /// its controller shows the cause.
     fn respond(&self, namespace: &str, mut pod: Value, user: Option<u32>) -> Value {
         if is_injected(&pod) {
             return json!({"allowed": true});

@@ -134,7 +134,8 @@ fn selection(pod: &Pod, service: &Service) -> Option<Selection> {
     (offer.is_some() || !service.selects(pod)).then(|| Selection { service: service.metadata.name.clone(), offer })
 }
 
-/// A DNS response covers all ports of a Service, so the mesh must be able to carry each of them.
+/// Describes a Service for sidecars; `None` if its calls must stay direct. A DNS response covers all ports of a Service, so
+/// the mesh must be able to carry each of them.
 fn entry(
     service: &Service,
     slices: &Objects<EndpointSlice>,

@@ -1,5 +1,7 @@
 //! Observes the traffic that reaches a pod around the mesh (decision 74). The kernel counts its packets by source, and the
 //! pod's sockets reveal idle connections.
+//!
+//! A flow is *direct* if it reaches the pod's address without passing through the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -107,6 +109,7 @@ struct CounterKey {
 
 impl CounterKey {
     fn parse(key: &[u8]) -> Option<Self> {
+        // The key is `address . protocol . port . state`, with each field padded to a multiple of four bytes.
         let (key, state) = key.split_last_chunk()?;
         let (address, &[protocol, _, _, _, high, low, _, _]) = key.split_last_chunk::<8>()?;
 
@@ -139,7 +142,7 @@ pub struct DirectMonitor {
 }
 
 impl DirectMonitor {
-    /// Call it after new rules have replaced the counters, and poll before that.
+    /// Starts counting from zero, because new rules have replaced the counters. Poll before installing those rules.
     pub fn on_installed(&mut self, rules: InboundRules) {
         *self = Self { rules: Some(rules), needs_scan: true, reading: self.take(), ..Self::default() };
     }
@@ -149,7 +152,8 @@ impl DirectMonitor {
         mem::take(&mut self.reading)
     }
 
-    /// Call it every few seconds, on a thread in the pod's network namespace.
+    /// Adds the traffic since the previous poll to the reading. Call it every few seconds, on a thread in the pod's network
+    /// namespace.
     pub fn poll(&mut self) {
         let Some(rules) = self.rules.clone() else { return };
         let mut flows = self.read_counters();
@@ -197,7 +201,8 @@ impl DirectMonitor {
         }
         self.packets = packets;
 
-        // Other ports get scans, and responses on connections that the pod opened before its capture.
+        // Only ports with a listener count. Packets to other ports are port scans, or responses on connections that the pod
+        // opened before its capture.
         if !flows.is_empty() {
             let tcp = sock_diag::open_ports(Transport::Tcp);
             let udp = sock_diag::open_ports(Transport::Udp);
@@ -211,7 +216,8 @@ impl DirectMonitor {
     }
 }
 
-/// Skips blocked ports: a socket that could not be reset stays established, although its client was rejected.
+/// Returns the direct TCP flows that have an open connection. Skips blocked ports: a socket that could not be reset stays
+/// established, although its client was rejected.
 fn open_flows(rules: &InboundRules) -> BTreeSet<DirectFlow> {
     let mut ports = sock_diag::open_ports(Transport::Tcp);
     ports.retain(|port| !rules.blocks(*port) && !rules.uncounted_ports.contains(port));

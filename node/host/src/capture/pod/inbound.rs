@@ -147,6 +147,8 @@ impl NodeRules {
         NODE.remove()
     }
 
+    /// Returns the chain that flags masqueraded packets; `None` if no address family has both pod and node addresses.
+    ///
     /// The chain runs after source NAT. It also flags the node's own calls to a cluster IP, which an exported Service causes.
     fn chain(&self) -> Option<String> {
         let mut rules = Vec::new();

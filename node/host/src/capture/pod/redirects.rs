@@ -16,7 +16,8 @@ use crate::netlink::netfilter::Netfilter;
 const SERVICES: Set = Set { table: POD, name: "services" };
 const UNREADY: Set = Set { table: POD, name: "unready" };
 const POD_IPS: Set = Set { table: POD, name: "pod_ips" };
-/// Connection tracking mistakes the next packet of a connection that is older than the rules for a new connection.
+/// Limits a rule to SYNs. Connection tracking would take any packet of a connection that is older than the rules for a new
+/// connection.
 const IS_SYN: &str = "tcp flags & (syn | ack) == syn";
 
 /// The content of the address sets. Call its methods on a thread in the pod's network namespace.
@@ -74,7 +75,7 @@ pub(super) fn redirection() -> String {
     format!("ip daddr . tcp dport @{} {action}; ip daddr @{} {action}", SERVICES.name, POD_IPS.name)
 }
 
-/// A rule that runs after NAT.
+/// The rule that resets new connections to unready ports of cluster IPs. It runs after NAT.
 pub(super) fn refusal() -> String {
     format!("{IS_SYN} ip daddr . tcp dport @{} reject with tcp reset", UNREADY.name)
 }

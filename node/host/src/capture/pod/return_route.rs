@@ -32,7 +32,7 @@ const ROUTE: LocalRoute = LocalRoute {
 pub struct ReturnRoute;
 
 impl ReturnRoute {
-    /// Adds the missing parts. Returns true if there were none.
+    /// Adds the route and the rule if they are missing. Returns true if both existed already.
     pub fn install() -> io::Result<bool> {
         let existed = |added: io::Result<()>| match added {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(true),
@@ -66,7 +66,7 @@ pub async fn connect_as(pod: &Netns, caller: Ipv4Addr, server: SocketAddr) -> io
     socket.bind(&SocketAddr::from((caller, 0)).into())?;
 
     let stream = TcpSocket::from_std_stream(socket.into()).connect(server).await?;
-    // The mark ends with the entry of connection tracking.
+    // Keep-alives preserve the conntrack entry, which holds the mark for the responses.
     dial::enable_redirect_keepalive(&stream);
     Ok(stream)
 }

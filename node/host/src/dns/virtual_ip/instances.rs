@@ -32,6 +32,7 @@ impl VirtualIpTable {
         let mut vips = Vips::clone(&before);
         for name in changed {
             if let Some(vip) = vips.get_mut(name) {
+                // Toggles the mark: a present instance has gone, or a missing one has returned.
                 vip.absent_since = vip.absent_since.is_none().then_some(unix(now));
             }
         }
@@ -82,7 +83,7 @@ impl VirtualIpTable {
             before.of_instance.len() >= budget(self.range) || before.of_address.len() >= self.range.capacity();
         match before.get(name) {
             Some(vip) if now.abs_diff(vip.last_use()) < USE_INTERVAL.as_secs() => return Some(vip.address),
-            // A client that still has the address of a live instance would reach another one.
+            // No address is taken from an instance in use: a client that still has it would reach another instance.
             None if is_full && !before.of_instance.values().any(is_idle) => return None,
             _ => {}
         }

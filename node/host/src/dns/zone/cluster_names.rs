@@ -48,6 +48,7 @@ impl Zone {
         Some(reply(&answer))
     }
 
+    /// Strips `NAMESPACE.svc.DOMAIN` from a name. `None` unless the rest is below the mesh's suffix.
     fn without_search_domain(&self, name: &Name) -> Option<Name> {
         let labels: Vec<_> = name.iter().collect();
         let markers = (2..labels.len()).rev().filter(|index| labels[*index].eq_ignore_ascii_case(b"svc"));
