@@ -13,7 +13,7 @@
 //! - [`container_bridge`]: listeners that only this host and its containers reach
 //! - [`packet_socket`]: whole Ethernet frames
 //! - [`state_file`]: JSON files that keep state across a restart
-//! - [`memory`]: the only unsafe code
+//! - [`memory`]: the memory limit, freed memory and core files
 
 pub mod accept;
 pub mod capture;

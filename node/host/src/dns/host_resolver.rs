@@ -35,7 +35,7 @@ struct Current {
     checked_at: Instant,
 }
 
-/// Identifies a version of a file: inode, size, and modification time in seconds and nanoseconds.
+/// Identifies a version of a file: inode, size, and change time (`ctime`) in seconds and nanoseconds.
 type Version = (u64, u64, i64, i64);
 
 impl Default for HostResolver {
