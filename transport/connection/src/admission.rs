@@ -27,6 +27,7 @@ struct Shared<K> {
     displaced: AtomicU64,
 }
 
+/// The slots that are taken, in total and by client.
 struct Places<K> {
     taken: usize,
     clients: BTreeMap<K, Client>,
@@ -49,6 +50,7 @@ struct Held {
 
 #[derive(Default)]
 struct Slot {
+    /// `BUSY`, `SILENT` or `SEEN_SILENT`.
     activity: AtomicU8,
     /// The slot was given to another connection.
     is_displaced: AtomicBool,
@@ -59,11 +61,11 @@ struct Slot {
 
 const BUSY: u8 = 0;
 const SILENT: u8 = 1;
-/// Silent when the admission last looked.
+/// The connection was silent at the last search for a slot, and its task has not run since.
 const SEEN_SILENT: u8 = 2;
 
-/// Minimum silence before a client loses a slot to a client that would then have as many. Its first data may be in
-/// flight.
+/// Minimum silence before a connection loses its slot, because its first data may be in flight. It does not protect a
+/// client that has at least two slots more than the new connection's client.
 const MIN_SILENCE: Duration = Duration::from_millis(50);
 /// Maximum number of clients, and of connections of each, that are examined for one new connection.
 const MAX_CLIENTS: usize = 4;
@@ -213,7 +215,7 @@ impl Client {
 }
 
 impl<K: Ord + Clone> Place<K> {
-    /// For the code that serves the connection.
+    /// The handle with which the connection's task reports whether the connection is silent or busy.
     #[must_use]
     pub fn activity(&self) -> &Activity {
         &self.activity
@@ -234,7 +236,7 @@ impl<K: Ord + Clone> Place<K> {
                 return Poll::Ready(None);
             }
 
-            // Something has happened since the admission looked.
+            // The task was woken after the last search for a slot, so the silence must be measured anew.
             if slot.activity.load(Ordering::Relaxed) == SEEN_SILENT {
                 slot.activity.store(SILENT, Ordering::Relaxed);
             }

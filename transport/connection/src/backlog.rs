@@ -7,12 +7,14 @@ use std::task::{Poll, Waker};
 
 /// Backlog that a tunnel may always have, in bytes.
 const MIN_LIMIT: u64 = 8 << 10;
-/// Sent bytes include headers, acknowledgements and retransmissions, so a write counts for one byte more in this many. The estimate
-/// thus errs upward, until [`Backlog::clear`] corrects it.
+/// Each write is counted as 1/8 larger, because the sent bytes include headers, acknowledgements and retransmissions.
+///
+/// The estimate is therefore too high, until [`Backlog::clear`] corrects it.
 const OVERHEAD_DIVISOR: u64 = 8;
-/// Maximum backlog of a stream in bytes, above any flow-control window. It bounds that error.
+/// Maximum estimated backlog of a stream in bytes, above any flow-control window. It limits how far the estimate can drift.
 const MAX_UNSENT: u64 = 2 << 20;
-/// Smaller writes are sent in their first turns, and share one entry.
+/// Minimum size of a large write, in bytes. Smaller writes are sent in their stream's first turns, so they share the
+/// counter `small`.
 const MIN_LARGE_WRITE: u64 = 4 << 10;
 
 #[derive(Debug, Default)]
@@ -57,6 +59,8 @@ impl Backlog {
         }
     }
 
+    /// Deducts a transmission of `bytes`: first from the small writes, then equally from all streams. Wakes the writers
+    /// that have room again.
     pub(crate) fn on_sent(&mut self, bytes: u64, window: u64) {
         self.window = window;
         self.sends += 1;
@@ -76,7 +80,7 @@ impl Backlog {
         });
     }
 
-    /// quinn has nothing left to send.
+    /// Resets the estimate and wakes all writers. Call it when quinn has nothing left to send.
     pub(crate) fn clear(&mut self) {
         self.small = 0;
         self.streams.drain(..).for_each(|mut stream| stream.wake());

@@ -4,9 +4,9 @@
 //! connections, and a lost packet would slow down only one of them. quinn does not tell whose packet was acknowledged or lost.
 //! But it serves the streams in turn, so their windows take turns too.
 //!
-//! **Probes of a silent connection may exceed the window.** An outage fills it. quinn then sends nothing, not even
-//! acknowledgements, until its probe timeout, which doubles without a limit. A connection would stay silent for up to twice the
-//! length of the outage.
+//! **Probes of a silent connection may exceed the window.** An outage fills the window. quinn then sends nothing, not even
+//! acknowledgements, until its probe timeout, which doubles without a limit. Without this exception, a connection would
+//! stay silent for up to twice the length of the outage.
 
 use std::any::Any;
 use std::future::poll_fn;
@@ -25,11 +25,12 @@ use crate::long_path::PathLength;
 
 /// Delay that a peer may add to an acknowledgement (RFC 9000, section 18.2: `max_ack_delay`).
 pub(crate) const MAX_ACK_DELAY: Duration = Duration::from_millis(25);
-/// Room beyond the bytes in flight, in packets. quinn sends one less: two, as for a probe timeout (RFC 9002, section 6.2.4).
+/// Room for probes beyond the bytes in flight, in packets. quinn sends one packet less than fits, so it sends two, as after
+/// a probe timeout (RFC 9002, section 6.2.4).
 const PROBE_ROOM: u64 = 3;
 /// Maximum number of windows of a connection. Further streams share them.
 const MAX_FLOWS: usize = 256;
-/// Acknowledged bytes include packet headers, so a write counts for one byte more in this many.
+/// Each write is counted as 1/16 larger, because the acknowledged bytes include packet headers.
 const OVERHEAD_DIVISOR: u64 = 16;
 /// Maximum backlog of a flow in bytes, above any window of a stream. It bounds the error of that estimate.
 const MAX_BACKLOG: u64 = 2 << 20;
@@ -50,7 +51,8 @@ pub(crate) struct Congestion {
     tracks_unsent: AtomicBool,
 }
 
-/// A stream with unacknowledged data. Without any, the flow is free for the next stream.
+/// A stream that has its own congestion window while it has unacknowledged data. With a backlog of 0, the flow is free for
+/// the next stream.
 #[derive(Debug, Clone, Copy)]
 struct Flow {
     stream: u64,
@@ -74,8 +76,10 @@ impl Congestion {
         self.is_long_path.load(Relaxed)
     }
 
-    /// Waits until the network has taken most of what a tunnel has written. Returns how long that took on a path with spare
-    /// bandwidth, where only packet loss keeps the window small.
+    /// Waits until the network has taken most of what a tunnel has written.
+    ///
+    /// Returns the waiting time if the path has spare bandwidth, because only packet loss keeps the window small there.
+    /// Returns zero on other paths.
     pub(crate) async fn wait_for_room(&self, stream: u64) -> Duration {
         if !self.tracks_unsent.load(Relaxed) || self.unsent.lock().poll_room(stream, Waker::noop()).is_ready() {
             return Duration::ZERO;
@@ -174,7 +178,7 @@ struct StreamCubic {
     mtu: u16,
     /// Bytes in flight at the last acknowledgement, plus those sent since.
     in_flight: u64,
-    /// Shared with clones, since quinn gives out only those.
+    /// Shared with the clones of this controller, because quinn gives other tasks only a clone.
     shared: Arc<Congestion>,
 }
 
@@ -272,6 +276,7 @@ impl Controller for StreamCubic {
         if self.in_flight <= self.initial_window() {
             self.unloaded_rtt = recent;
         }
+        // A round trip within 25 % of the unloaded one shows that no queue has built up.
         let has_spare_bandwidth = is_long_path && rtt.get() <= self.unloaded_rtt + self.unloaded_rtt / 4;
         self.shared.has_spare_bandwidth.store(has_spare_bandwidth, Relaxed);
 
@@ -280,6 +285,7 @@ impl Controller for StreamCubic {
             return self.windows[0].on_ack(now, sent, bytes, app_limited, rtt);
         };
         let window = &mut self.windows[index];
+        // A flow that uses less than half of its window counts as application-limited, so that the window does not grow.
         let is_unused = 2 * backlog < window.window();
         window.on_ack(now, sent, bytes, app_limited || is_unused, rtt);
     }
@@ -290,7 +296,7 @@ impl Controller for StreamCubic {
             self.shared.update_unsent(Backlog::clear);
         }
 
-        // The data of a stream that was reset is never acknowledged.
+        // The data of a reset stream is never acknowledged, so free all flows once the connection is idle.
         if in_flight == 0 && app_limited && self.shared.is_long_path() {
             self.shared.flows.lock().clear();
         }

@@ -1,4 +1,7 @@
 //! Connections to authenticated peers, and the list of those that are open.
+//!
+//! A connection is *silent* while nothing arrives although requests are outstanding. It is *suspended* once it is unlikely
+//! to recover soon (see `outage.rs`). It is *draining* when new streams should use another connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -179,6 +182,7 @@ impl Connection {
         let mut opening = pin!(self.0.raw.open_bi());
         poll_fn(|cx| {
             let opened = opening.as_mut().poll(cx);
+            // The peer's limit of open streams is reached. Draining makes the pool dial another connection.
             if opened.is_pending() && self.0.alpn != Alpn::Control && self.0.alpn != Alpn::Enroll {
                 self.on_draining();
             }
@@ -289,8 +293,8 @@ impl Connection {
         }
     }
 
-    /// Watches the connection as if a request were outstanding, until the peer responds or it is silent. How long that takes
-    /// depends on the round-trip time.
+    /// Watches the connection as if a request were outstanding. Returns true if it falls silent, and false if the peer
+    /// responds or it closes. How long that takes depends on the round-trip time.
     pub(crate) async fn falls_silent(&self) -> bool {
         let _outstanding = self.begin_request();
         tokio::select! {
@@ -339,6 +343,7 @@ impl Connection {
     /// Waits until the connection is silent, and the peer's port has been closed for some seconds: its process has ended, and no
     /// response can arrive. Only for dialed QUIC connections. The kernel closes those over TCP, and a NAT refuses unknown packets.
     pub async fn peer_gone(&self) {
+        // This function never completes for a connection that cannot be probed, or that is closed.
         let Some(local) = self.0.dialed_from.get() else { return std::future::pending().await };
 
         loop {
@@ -388,7 +393,7 @@ impl Connection {
     pub async fn responds_within(&self, timeout: Duration) -> bool {
         let Some(rtt) = self.0.observe().map(|seen| seen.path_rtt()) else { return false };
 
-        // An acknowledgement that is already on its way may be the peer's last.
+        // Let the packets in flight arrive first: the peer may have sent them just before it failed.
         tokio::time::sleep(PROBE_INTERVAL.max(IN_FLIGHT_ROUND_TRIPS * rtt)).await;
         let Some(before) = self.0.observe() else { return false };
 
@@ -501,7 +506,7 @@ impl ConnectionInner {
         self.raw.observe(self.outstanding.load(Ordering::Relaxed) > 0)
     }
 
-    /// Returns false if the connection is closed.
+    /// Sends a packet that the peer must acknowledge. Returns false if the connection is closed.
     pub(crate) fn probe(&self) -> bool {
         if let RawConnection::Quic(quic) = &self.raw
             && self.silent.load(Ordering::Relaxed)
@@ -538,7 +543,8 @@ impl ConnectionInner {
         self.outage_changed.notify_waiters();
     }
 
-    /// Ends silence detection after idle time, unless a request has just begun. Returns true in that case.
+    /// Called when the monitor wants to drop an idle connection. Returns true if a request has just begun, so that the
+    /// monitor must keep the connection.
     pub(crate) fn keep_watching(&self) -> bool {
         self.watched.store(false, Ordering::Relaxed);
         self.outstanding.load(Ordering::Relaxed) > 0 && !self.watched.swap(true, Ordering::Relaxed)

@@ -25,8 +25,9 @@ use crate::{Alpn, CloseReason, ConnectError, Connection, Dialer, PoolTarget, Tra
 const MAX_CONCURRENT_DIALS: usize = 32;
 /// Minimum interval at which all peers are probed. On an overloaded host, probes can cause further silence.
 const MIN_PROBE_ALL_INTERVAL: Duration = Duration::from_secs(2);
-/// Time in which a connection that may lead nowhere must respond, before it is closed with its tunnels. A busy thread of the peer
-/// looks the same, such as one that resumes thousands of tunnels.
+/// Time in which a connection that seems dead must respond, before it is closed with its tunnels.
+///
+/// The time is long because a busy thread of the peer also seems dead, for example while it resumes thousands of tunnels.
 const LAST_PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If TCP replaces QUIC after less silence than this, the peer was reachable all along, and UDP is blocked.
 const MAX_FALLBACK_DELAY: Duration = Duration::from_secs(1);
@@ -106,7 +107,8 @@ impl ConnectionPool {
             PoolLookup::Ready(connection) => Some(Ok(connection)),
             PoolLookup::Failed(error) => Some(Err(error)),
             PoolLookup::Wait => {
-                // Each turn of the driver wakes the callers that wait, so they would otherwise keep each other busy.
+                // Wake the driver only if it has a dial to start. Each of its turns wakes the waiting callers, so the
+                // driver and the callers would otherwise wake each other forever.
                 if state.is_dial_due(peer, now) {
                     self.0.shared.wake.notify_one();
                 }
@@ -280,6 +282,7 @@ impl Shared {
         self.extra.renew();
     }
 
+    /// Updates the set of connected peers, and wakes the callers that wait for a connection.
     fn publish(&self) {
         let connected: BTreeSet<SpiffeId> = self.state.lock().connected_peers().cloned().collect();
         self.connected_peers.send_if_modified(|known| {
@@ -347,7 +350,8 @@ impl Driver {
             let timeout = timeout.map(tokio::time::Instant::from_std);
             tokio::select! {
                 () = shared.wake.notified() => {}
-                // A caller may have seen a silence that is over before the next turn.
+                // Always announce a change: a caller may have seen a silence that ends before the next turn compares the
+                // statuses.
                 Ok(()) = silence.changed() => shared.status_changed.send_replace(()),
                 Ok(()) = paths.changed() => {
                     let by_tcp = Arc::clone(&paths.borrow_and_update());

@@ -128,12 +128,13 @@ impl DatagramRouter {
         if table.streams.is_empty()
             && let Some(reader) = table.reader.take()
         {
-            // The reader keeps the connection open.
+            // Stop the reader task, which would otherwise keep the connection open.
             reader.abort();
         }
     }
 
-    /// Datagrams of unregistered streams are dropped: the flow is over, or it is an empty probe.
+    /// Queues a received datagram for its stream. A datagram without a registered stream is dropped: its flow is over, or
+    /// it is an empty probe.
     fn handle(&self, mut datagram: Bytes) {
         let Some(index) = take_index(&mut datagram) else { return };
         if datagram.len() < MAX_COPIED_DATAGRAM {

@@ -47,7 +47,8 @@ impl<K> Default for CertificateBackoff<K> {
 }
 
 impl<K: Ord + Clone> CertificateBackoff<K> {
-    /// Starts a dial if it is due. Others then wait for its result, at most `timeout`.
+    /// Checks whether a peer may be dialed now. If the peer has a backoff, other dials are then held back until this one
+    /// reports its result, for at most `timeout`.
     ///
     /// # Errors
     /// If the next dial is not due yet.

@@ -29,10 +29,11 @@ use starling_proto::TransportMode;
 const QUIC_HEAD_START: Duration = Duration::from_millis(200);
 /// The head start of QUIC for a peer that UDP did not reach last time.
 const SHORT_QUIC_HEAD_START: Duration = Duration::from_millis(20);
-/// Minimum time for a second QUIC handshake after TCP has won. It gets three times as long as TCP needed, and at most the
-/// head start.
+/// Minimum timeout of a second QUIC handshake after TCP has won. The timeout is three times the duration of the TCP dial,
+/// and at most `QUIC_HEAD_START`.
 const MIN_QUIC_RETRY: Duration = Duration::from_millis(50);
-/// A peer whose handshake over TCP takes longer is busy. The first one over QUIC may still be in its queue.
+/// A peer counts as busy if its handshake over TCP takes longer than this. The first QUIC handshake may then still be in
+/// the peer's queue.
 const SLOW_HANDSHAKE: Duration = Duration::from_secs(1);
 /// Start of rustls' message for a received alert.
 const ALERT: &str = "received fatal alert";
@@ -262,7 +263,7 @@ impl Dialer {
         dialed.ok()?.ok()
     }
 
-    /// Boxed, so that TLS and the multiplexer are not compiled again into each calling crate.
+    /// Dials over TCP. The future is boxed, so that TLS and the multiplexer are not compiled again into each calling crate.
     fn over_tcp<'a>(
         &'a self,
         target: Target<'a>,
@@ -438,7 +439,7 @@ async fn tcp_stream(local: IpAddr, address: SocketAddr, limits: &Limits) -> io::
     Ok(stream)
 }
 
-/// `answered`: the peer had sent its certificate.
+/// Classifies a failed TLS handshake over TCP. `answered`: the peer had sent its certificate.
 fn tcp_handshake_error(error: &io::Error, answered: bool) -> ConnectError {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match (inner, error.kind()) {

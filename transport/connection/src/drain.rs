@@ -10,7 +10,9 @@
 //! meanwhile takes longer, the node reopens. If slow requests keep overlapping, it closes for good early enough for them
 //! to finish by the deadline. Busy tunnels then end between a response and the next request.
 //!
-//! If a stream has held the drain until the deadline, requests have just begun. A node with overtime serves on while they finish.
+//! *Work* is anything that has a `DrainHold`, such as a request. A *stream* here is a response of unknown length. If a
+//! stream has delayed the drain until the deadline, other requests may have only just begun. *Overtime* is extra time after
+//! the deadline, in which the node keeps serving so that those requests can finish.
 
 mod new_work;
 
@@ -182,10 +184,12 @@ impl DrainSignal {
         self.close_for_good().await
     }
 
-    /// Looks for a moment without recent requests. Begins and ends with the node paused.
+    /// Keeps serving until no recent request is running, or the overtime is used up. The node is paused before and after
+    /// the call.
     async fn serve_overtime(&self, overtime: Duration, set_paused: impl AsyncFn(bool)) {
         let end_for_streams = Instant::now() + overtime;
         let mut end = end_for_streams;
+        // Whether the overtime still lasts, and work is running whose age is between `min_age` and `overtime`.
         let mut has_requests = |min_age| {
             let now = Instant::now();
             let work = self.work.new.lock();
@@ -381,7 +385,7 @@ impl Drop for DrainHold {
     }
 }
 
-/// See [`DrainHold::streaming`].
+/// Marks work as open-ended until it is dropped. [`DrainHold::streaming`] and `DrainHold::lingering` return it.
 #[derive(Debug)]
 pub struct Streaming(Arc<Work>);
 
@@ -391,7 +395,7 @@ impl Drop for Streaming {
     }
 }
 
-/// A suspended hold.
+/// A suspended hold. Dropping this value makes the hold delay the drain again.
 #[derive(Debug)]
 pub struct Released<'h>(&'h DrainHold);
 

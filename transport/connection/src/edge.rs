@@ -242,7 +242,7 @@ impl EdgeClient {
         Ok(Self { trusting: Arc::new(ArcSwap::from_pointee(trusting)), host })
     }
 
-    /// Takes over the roots of a client for the same host that was loaded later. Returns true if they differ.
+    /// Takes over the roots of `reloaded`, a newer client for the same host. Returns true if the roots have changed.
     pub fn adopt(&self, reloaded: &Self) -> bool {
         let reloaded = reloaded.trusting.load_full();
         let differs = self.trusting.load().roots != reloaded.roots;

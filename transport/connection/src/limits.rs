@@ -86,7 +86,8 @@ impl Limits {
         MIN_IDLE_TIMEOUT.max(self.outage_grace + self.keep_alive)
     }
 
-    /// Streams that the peer may open: bidirectional, unidirectional.
+    /// The numbers of bidirectional and of unidirectional streams that the peer may open. `accepted`: the peer has dialed
+    /// this node.
     pub(crate) fn remote_stream_counts(&self, alpn: Alpn, accepted: bool) -> (u32, u32) {
         match (alpn, accepted) {
             (Alpn::Data, true) | (Alpn::Reverse, false) => (self.streams, NOTICE_STREAMS),

@@ -79,7 +79,8 @@ impl LinkFault {
         Some(rand::random_range(delay.range()))
     }
 
-    /// `None` if the data passes; otherwise the time after which TCP tries again.
+    /// Applies the fault to a packet or write of `bytes`. Returns `None` if the data passes. Otherwise a datagram is lost,
+    /// and TCP tries again after the returned time.
     fn holds(&self, bytes: usize) -> Option<Duration> {
         let wait = match self.effect? {
             LinkEffect::Partition => TCP_RETRANSMISSION,
@@ -125,7 +126,7 @@ impl Link {
 
 async fn send_in_order(mut delayed: mpsc::UnboundedReceiver<DelayedDatagram>) {
     while let Some(datagram) = delayed.recv().await {
-        // A timer would round up to the next millisecond.
+        // Skip the timer for a datagram that is due, because a timer rounds up to the next millisecond.
         if datagram.due > Instant::now() {
             tokio::time::sleep_until(datagram.due).await;
         }

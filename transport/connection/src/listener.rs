@@ -19,7 +19,8 @@ use crate::tcp::{Registry, TcpConnection, prepare, tls_stream};
 use crate::verifier::PeerVerification;
 use crate::{Admission, Alpn, BindError, Connection, Limits, Place, Port, Tls};
 
-/// Tells a client that it needs a certificate. TLS cannot: it does not know the protocol when it decides.
+/// The close reason for a client that lacks a required certificate. TLS cannot refuse that client: it checks certificates
+/// without knowing whether the connection is for enrollment.
 const NO_CERTIFICATE: &[u8] = b"certificate required";
 /// Timeout of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -276,7 +277,7 @@ async fn accept_tcp(tcp: &mut Option<TcpAcceptor>) -> (TcpStream, SocketAddr) {
     }
 }
 
-/// Result of a QUIC handshake; `None`: timeout.
+/// Turns a finished QUIC handshake into an accepted connection or a refusal. `outcome` is `None` after a timeout.
 fn admit_quic(
     outcome: Option<Result<quinn::Connection, ConnectionError>>,
     verification: &PeerVerification,
@@ -355,7 +356,8 @@ async fn admit_tcp(
     let alpn = output.alpn.as_deref().and_then(Alpn::from_bytes).ok_or(Refusal::NoProtocol)?;
     let peer = tls.accepted_peer(peer, alpn).ok_or(Refusal::NoCertificate)?;
 
-    // A peer dials across a partition only after the fault has ended there. This is how the deletion of the fault arrives.
+    // Exempt a control connection from an injected partition. The peer dials only after the fault has ended on its side,
+    // and this connection tells this node that the fault was deleted.
     let is_exempt = alpn == Alpn::Control && tls.link_faults().is_partitioned(remote.ip());
     let faults = if is_exempt { Arc::default() } else { Arc::clone(tls.link_faults()) };
 

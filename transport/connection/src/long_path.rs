@@ -5,12 +5,14 @@ use std::time::{Duration, Instant};
 /// Minimum round-trip time of a long path. On a shorter one, a stream's window of 1 MiB allows over 2 Gbit/s, and one congestion
 /// window over 30 Mbit/s even at 1 % loss.
 pub(crate) const LONG_PATH_RTT: Duration = Duration::from_millis(4);
-/// A path that was short is long while its round trips take this time. A busy host delays them by a few milliseconds.
+/// A short path counts as long while its round trips take at least this time. The limit is higher than `LONG_PATH_RTT`,
+/// because a busy host adds a few milliseconds.
 const REROUTED_RTT: Duration = Duration::from_millis(20);
 /// Time for which round trips must stay above [`REROUTED_RTT`].
 const MIN_REROUTED_TIME: Duration = Duration::from_secs(1);
 
-/// The shortest round trip tells the distance, but not that the route has changed since, as after the failover to a backup link.
+/// Tracks whether a path is long. The shortest round trip gives the distance. Recent round trips reveal a later change of
+/// the route, such as a failover to a backup link.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct PathLength {
     slow_since: Option<Instant>,
@@ -22,7 +24,7 @@ impl PathLength {
         self.is_long
     }
 
-    /// `shortest`: the minimum round-trip time of the whole connection.
+    /// Records the `recent` round-trip time. `shortest` is the minimum round-trip time of the whole connection.
     pub(crate) fn on_rtt(&mut self, shortest: Duration, recent: Duration, now: Instant) {
         self.slow_since = (recent >= REROUTED_RTT).then(|| self.slow_since.unwrap_or(now));
 

@@ -1,6 +1,10 @@
 //! Streams over one ordered connection, with the semantics of QUIC streams (RFC 9000, sections 2 to 4): bidirectional
 //! or unidirectional, with flow control, reset and stop. No I/O; `tcp` drives it. docs/decisions/0019 explains why it
 //! is not HTTP/2.
+//!
+//! *Credit* is the total number of bytes that a receiver allows its peer to send, on one stream or on all together. A
+//! *window* is how far that credit may be ahead of the bytes that were read. A *record* is one TLS record, and the *driver*
+//! is the task in `tcp` that moves records to and from the socket. Arrays of two elements are indexed by `Direction`.
 
 mod frame;
 mod stream;
@@ -19,10 +23,10 @@ use crate::error::code;
 use crate::long_path::{LONG_PATH_RTT, PathLength};
 use crate::{CloseReason, StreamError};
 
-/// Credit is returned once at least one in this many parts of the window is free.
+/// New credit is sent once at least a quarter of the window is free.
 const CREDIT_FRACTION: u64 = 4;
 const WRONG_WAY: ProtocolViolation = ProtocolViolation("a stream carries the wrong way");
-/// Records above this size are sent as they are, since more data would be split into small frames.
+/// A record with more bytes than this counts as full. Filling the rest would split data into small frames.
 const FULL: usize = RECORD / 4 * 3;
 
 /// All streams of one connection.
@@ -44,7 +48,8 @@ pub(crate) struct Mux {
     /// Total bytes written, and the limit set by the peer.
     written: u64,
     credit: u64,
-    /// Total bytes received, read or dropped, allowed.
+    /// Totals of all streams, in bytes: `received` from the peer, `released` by reading or dropping, and `allowed` as
+    /// credit.
     received: u64,
     released: u64,
     allowed: u64,
@@ -61,6 +66,7 @@ pub(crate) struct Mux {
     driver: Option<Waker>,
     /// The driver has taken all output.
     awaits_output: bool,
+    /// The number of the unanswered ping, and when it was first requested.
     ping: Option<(u64, Instant)>,
     pings: u64,
     rtt: Duration,
@@ -188,7 +194,7 @@ impl Mux {
         }
     }
 
-    /// Written bytes will not be sent.
+    /// Takes back written bytes that will not be sent, so that they use neither credit nor queue space.
     fn give_up(&mut self, bytes: usize) {
         self.written -= bytes as u64;
         self.unqueue(bytes);
@@ -249,7 +255,8 @@ impl Mux {
         let mut recv = (direction == Direction::Both)
             .then(|| MuxReceiver::new(self.bounds.first_window, self.bounds.stream_window));
 
-        // The first window would cost a large response a round trip. One stream cannot fill the memory.
+        // On a long path, grant the only stream its full window at once. The small first window would cost a large response
+        // a round trip, and one stream cannot fill the memory.
         if let Some(recv) = &mut recv {
             recv.credit_due = self.streams.is_empty() && self.is_long_path();
         }
@@ -506,7 +513,8 @@ impl Mux {
         Ok(())
     }
 
-    /// On a short path the window is not the bottleneck.
+    /// The bytes by which the stream windows may still grow in total. Zero on a short path, where the window is not the
+    /// bottleneck.
     fn remaining_growth(&self) -> u64 {
         let max_growth = if self.rtt >= LONG_PATH_RTT { self.bounds.growth } else { 0 };
         max_growth.saturating_sub(self.grown)

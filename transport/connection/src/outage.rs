@@ -28,6 +28,7 @@ pub(crate) struct OutageState {
 }
 
 impl OutageState {
+    /// Begins or ends a silence. Either change clears the suspension and the results of port probes.
     pub(crate) fn set_silent(&mut self, is_silent: bool, now: Instant) {
         *self = Self { silent_since: is_silent.then_some(now), ..Self::default() };
     }

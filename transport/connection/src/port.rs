@@ -113,7 +113,8 @@ fn bind_first(wanted: SocketAddr, mode: TransportMode) -> Result<(SocketAddr, Sh
     Err(in_use)
 }
 
-/// Listens on a port that other worker threads share. `is_bound`: one of them has it already.
+/// Listens on a TCP port that the worker threads share. `is_bound`: the socket of another thread is already bound to the
+/// port.
 fn listening(address: SocketAddr, is_bound: bool) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking(), Some(Protocol::TCP))?;
     // A restarted node must not wait for old connections in TIME_WAIT.

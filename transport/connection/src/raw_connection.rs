@@ -183,7 +183,7 @@ fn quic_halves((send, recv): (quinn::SendStream, quinn::RecvStream)) -> (SendStr
 
 #[derive(Debug)]
 pub(crate) enum SendStream {
-    /// The second field counts what is written.
+    /// The second field is the connection's congestion state, to which each write is reported.
     Quic(quinn::SendStream, Option<Arc<Congestion>>),
     Tcp(tcp::SendStream),
 }
@@ -210,7 +210,8 @@ impl SendStream {
         }
     }
 
-    /// See [`Congestion::wait_for_room`]. Over TCP, the queue of the connection is short.
+    /// Waits until the network has taken most of the written data; see [`Congestion::wait_for_room`]. Returns at once over
+    /// TCP, where the queue of the connection is short.
     pub(crate) async fn wait_for_room(&self) -> Duration {
         match self {
             Self::Quic(stream, Some(congestion)) => congestion.wait_for_room(stream.id().into()).await,

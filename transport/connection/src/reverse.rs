@@ -71,6 +71,7 @@ impl ReverseDials {
     pub(crate) fn deliver(&self, mut connection: Connection) {
         let mut waiting = self.waiting.lock();
         let Some(senders) = waiting.get_mut(&connection.peer().spiffe) else { return };
+        // Try the waiting pools in order until one takes the connection. A send fails if that pool has stopped waiting.
         while let Some(Err(unused)) = senders.pop_front().map(|sender| sender.send(connection.clone())) {
             connection = unused;
         }

@@ -30,6 +30,7 @@ const MIN_BUSY_PACKETS: u64 = 16;
 
 #[derive(Debug, Default)]
 struct SilenceDetector {
+    /// `Observation::received` at the last check; `None` before the first one. Only a change of the value matters.
     received: Option<u64>,
     packets: u64,
     /// Time without packets while some were expected.
@@ -45,7 +46,7 @@ struct SilenceDetector {
 impl SilenceDetector {
     /// Checks a connection, `elapsed` after the last check.
     fn handle(&mut self, seen: Observation, elapsed: Duration) -> SilenceAction {
-        // After a late check, packets may be waiting in our own socket.
+        // Count at most two intervals: after a late check, the peer's packets may be waiting unread in our own socket.
         let elapsed = elapsed.min(2 * CHECK_INTERVAL);
         let is_busy = seen.packets >= self.packets + MIN_BUSY_PACKETS;
         self.packets = seen.packets;

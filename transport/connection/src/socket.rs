@@ -19,7 +19,7 @@ use tokio::time::Sleep;
 
 use crate::{LinkFaults, TransportProtocol};
 
-/// Polling interval without a descriptor.
+/// Interval at which a send is retried if the buffer is full, and no file descriptor is left to wait for free space.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The only supported QUIC version (RFC 9000).
 pub(crate) const QUIC_1: u32 = 1;
@@ -168,8 +168,10 @@ impl quinn::Runtime for Runtime {
     }
 }
 
-/// Deprecated because a type may return a wrong descriptor, and its replacement is unsafe for that reason. The standard
-/// library's socket is correct.
+/// Registers a socket with tokio.
+///
+/// `with_interest` is deprecated because a type may return a wrong descriptor, and its replacement is unsafe for that
+/// reason. The standard library's socket returns the correct one.
 #[allow(deprecated)]
 fn watch(socket: UdpSocket, interest: Interest) -> io::Result<AsyncFd<UdpSocket>> {
     AsyncFd::with_interest(socket, interest)
@@ -241,6 +243,7 @@ fn count_unknown(bufs: &[IoSliceMut<'_>], filled: &[RecvMeta], refusals: &Refusa
 /// Whether this datagram cannot belong to any connection, open or new (RFC 9000, section 17).
 fn is_unknown(datagram: &[u8]) -> bool {
     match datagram {
+        // The first bit marks a long header. In such a header, the packet type 0 in the bits `0x30` means Initial.
         [first, version @ ..] if first & 0x80 != 0 => {
             let Some((version, _)) = version.split_first_chunk() else { return true };
             let initial = first & 0x30 == 0;

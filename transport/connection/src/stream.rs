@@ -79,6 +79,7 @@ impl SendHalf {
     pub fn send_head_and(&mut self, head: impl EncodeHeader, mut data: Bytes, fin: bool) -> Sent<'_> {
         let mut first = data.split_to(data.len().min(MAX_PAYLOAD));
         let start = encoded(|buffer| {
+            // A placeholder for the length, which is known only after encoding.
             buffer.put_u32(0);
             head.encode_to(buffer, &mut self.header_compression.lock());
             let len = u32::try_from(buffer.len() - LENGTH_PREFIX).expect("a head is far below 4 GiB");

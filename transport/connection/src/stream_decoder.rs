@@ -43,7 +43,7 @@ pub enum MalformedStream {
 /// State between two chunks.
 #[derive(Debug)]
 enum State {
-    /// At the start of a message or frame, with some of the four bytes of its prefix.
+    /// At the start of a message or frame. The first `filled` bytes of its four-byte prefix have arrived.
     Start { bytes: [u8; HEADER_LEN], filled: usize },
     /// Within a header message.
     Head { filled: BytesMut, len: usize },

@@ -37,7 +37,8 @@ const MAX_TOTAL_GROWTH: u64 = 16 << 20;
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum number of bytes in each direction before other tasks run, about 0.1 ms.
 const MAX_BYTES_PER_POLL: usize = 64 << 10;
-/// Minimum cost of a record, expressed in bytes.
+/// Each received record counts as at least this many bytes toward `MAX_BYTES_PER_POLL`, so that tiny records cannot block
+/// other tasks.
 const MIN_RECORD_COST: usize = 1 << 10;
 
 /// A TLS connection over TCP. Cheap to clone; closed when the last clone and the last half of its streams are dropped.
@@ -349,7 +350,7 @@ impl Driver {
         }
     }
 
-    /// Reads all available data.
+    /// Reads the available data, up to `MAX_BYTES_PER_POLL`. Ready only when the connection has ended.
     fn poll_input(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
         let mut taken = 0;
         self.has_more = false;
@@ -375,7 +376,8 @@ impl Driver {
         }
     }
 
-    /// Our nodes end each record with a complete frame, which avoids a copy here.
+    /// Passes the payload of a record to the multiplexer. Starling ends each record with a complete frame, so `input` is
+    /// usually empty and nothing is copied.
     fn handle_input(&mut self, bytes: BytesMut) {
         if self.input.is_empty() {
             self.input = bytes;
@@ -385,6 +387,8 @@ impl Driver {
         self.shared.with(|mux| mux.handle_input(&mut self.input, self.last_received));
     }
 
+    /// Encrypts and writes the multiplexer's output. Ready when none is left; yields to other tasks after
+    /// `MAX_BYTES_PER_POLL`.
     fn poll_output(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut sealed_bytes = 0;
         while sealed_bytes < MAX_BYTES_PER_POLL {

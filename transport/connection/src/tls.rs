@@ -38,7 +38,7 @@ use starling_identity::{Identity, IdentityStore};
 
 /// Transport parameter `initial_max_stream_data_bidi_local` (RFC 9000, section 18.2).
 const WINDOW_OF_OWN_STREAMS: VarInt = VarInt::from_u32(0x05);
-/// quinn sends the first credit of a stream once this part of its window was read.
+/// quinn sends the first new credit for a stream once an eighth of its window has been read.
 const CREDIT_FRACTION: u32 = 8;
 
 /// Shared by all listeners and dialers of a node: its identity, and counts of refused handshakes. Cheap to clone.
@@ -63,7 +63,7 @@ impl Tls {
     }
 
     fn new(identity: &IdentityStore, partners: Option<watch::Receiver<Arc<[Trust]>>>) -> Result<Self, TlsError> {
-        // With equal keys, one port would reveal the stateless reset tokens of the other.
+        // The link port gets its own keys. With equal keys, one port would reveal the stateless reset tokens of the other.
         let salt: &[u8] = if partners.is_some() { b"starling link v1" } else { b"starling transport v1" };
         let tls = Self(Arc::new(Shared {
             provider: Arc::new(tls13_provider()),
@@ -341,9 +341,10 @@ impl ResolvesServerCert for OwnCertificate {
     }
 }
 
-/// TLS settings of a dialed QUIC connection that announce a smaller window for the responses on its streams. A response that
-/// nobody reads then takes an eighth of the memory. quinn knows one window only, and grants that as soon as the first part
-/// was read.
+/// TLS settings of a dialed QUIC connection that announce only an eighth of the response window in the handshake.
+///
+/// A response that nobody reads then takes an eighth of the memory. quinn itself still uses the full window, and grants it
+/// as soon as the first eighth has been read.
 struct FirstWindow {
     tls: Arc<QuicClientConfig>,
     /// Window of a response that is read, in bytes.
@@ -429,6 +430,7 @@ impl ShardIds {
             self.refusals.count(Refusal::UnknownPacket);
             return false;
         }
+        // Byte 0 of the id is the thread, and byte 1 identifies the process.
         body[1] != self.boot || body[0] == self.shard
     }
 }

@@ -1,4 +1,7 @@
 //! Signs changes of documents, and moves their trials through the states running, confirmed and undone.
+//!
+//! A *trial* is a change that ends by itself unless it is confirmed. The *ordinary* version of a document is the permanent
+//! one, which applies without the trial.
 
 use std::time::Duration;
 
@@ -88,10 +91,11 @@ impl Author<'_> {
             .present
             .trial_of(name)
             .filter(|last| last.trial.result != Some(TrialResult::Confirmed) && !last.trial.is_record());
+        // Whether the new content is that of the last unconfirmed trial.
         let is_tried = last.as_ref().is_some_and(|last| last.trial.content == content);
         let running = last.as_ref().filter(|last| self.is_running(last));
 
-        // Publishing also restores the `Mesh` document that the mesh has lost, with the content that it has.
+        // A `Mesh` document that the mesh has lost is published again too, so its content must also match in `store`.
         let is_unchanged = before.value() == content
             && conflicts(self.present, name) == 0
             && (name.kind != MESH_KIND || self.store.ordinary(name).value() == content);

@@ -183,8 +183,10 @@ impl Document {
         &self.signed
     }
 
-    /// Order of concurrent versions: the highest is in effect. Revisions too high to be reached by counting rank lowest,
-    /// so that one document cannot block all later changes of its signer.
+    /// The sort key of concurrent versions: the highest is in effect.
+    ///
+    /// A revision above `MAX_REVISION` cannot result from counting, and ranks as 0. Otherwise one such document could block
+    /// all later changes of its signer.
     pub(crate) const fn order(&self) -> (u64, Hash) {
         (if self.content.revision > MAX_REVISION { 0 } else { self.content.revision }, self.hash)
     }
@@ -250,7 +252,7 @@ pub struct Draft {
     pub body: Option<Vec<u8>>,
     /// Hash of the first `Mesh` document of the mesh: two meshes may have the same name and administrator.
     pub fingerprint: Option<Hash>,
-    /// See [`Document::source`].
+    /// Name of the set of files that the document is applied from; see [`Document::source`].
     pub source: Option<String>,
 }
 
@@ -348,6 +350,7 @@ pub(crate) fn check_json(text: &[u8]) -> Result<(), String> {
     Unique.deserialize(&mut parser).and_then(|()| parser.end()).map_err(|error| error.to_string())
 }
 
+/// A serde visitor that accepts any JSON value in which no object has a duplicate key.
 #[derive(Clone, Copy)]
 struct Unique;
 

@@ -1,3 +1,5 @@
+//! Public keys, hashes, and the trait that signs documents.
+
 use std::fmt;
 use std::str::FromStr;
 

@@ -8,6 +8,9 @@
 //! - [`Author`]: signs changes, and starts, confirms and undoes their trials
 //! - [`Removal`]: the documents and certificates that end with an administrator or an authority
 //! - [`Store`]: the documents of a node, and which of them are in effect
+//!
+//! The *owner* is the one key that signs the `Mesh` document. A *term* is the period of one owner key; the recovery key
+//! begins the next term. The *fingerprint* of a mesh is the hash of the first `Mesh` version of a term.
 
 mod author;
 mod checks;

@@ -30,7 +30,7 @@ pub struct MeshLink {
     pub fingerprint: Hash,
     /// Names of this mesh's gateways, in which `*` matches any characters.
     pub gateways: Vec<String>,
-    /// Addresses of the other mesh's gateways. Empty: they dial.
+    /// Addresses of the other mesh's gateways. If the list is empty, those gateways must dial this mesh.
     pub dial: Vec<Seed>,
     /// Services of this mesh, each with the foreign callers that may use it.
     pub exports: BTreeMap<ServiceName, Vec<ServicePattern>>,
@@ -183,6 +183,7 @@ fn parse<T: FromStr<Err: Display>>(key: &str, text: &str, hint: &str) -> Result<
     text.parse().map_err(|error: T::Err| Finding::error_at(key, error.to_string(), hint))
 }
 
+/// Reads a list of at most `limit` entries. `read` gets each entry with its key path, such as `spec.dial[0]`.
 fn list<S, T, C: FromIterator<T>>(
     key: &str,
     entries: &[S],

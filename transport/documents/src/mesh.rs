@@ -1,5 +1,9 @@
 //! The documents that define trust. `Mesh`, one for each mesh and signed by its owner, says who may sign and read what.
 //! A `Revocation` shuts out one key.
+//!
+//! A *term* is the period of one owner key; the recovery key begins the next term. Two versions are *concurrent* if neither
+//! was signed with knowledge of the other. They are combined *part* by part. A part is one setting, one authority or one
+//! right of an administrator, and `Change::part` names it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -261,7 +265,9 @@ impl MeshDocument {
         (self.document.signed_at(), self.document.hash())
     }
 
-    /// Whether this version was signed with the changes of `other`. A version lists at least its most recent predecessors.
+    /// Whether this version was signed with the changes of `other`.
+    ///
+    /// A version lists only its most recent predecessors, so a version that is too old for that list counts as included.
     pub(crate) fn follows(&self, other: &Self) -> bool {
         let own = &self.document;
         let theirs = &other.document;
@@ -434,7 +440,7 @@ impl MeshHistory {
         self.current.as_ref()
     }
 
-    /// For a store that is only read.
+    /// The version in effect, for applying a trial to a read-only copy of the store.
     pub(crate) const fn current_mut(&mut self) -> Option<&mut MeshDocument> {
         self.current.as_mut()
     }

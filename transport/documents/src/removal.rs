@@ -47,7 +47,7 @@ const STOLEN: &str = "stolen";
 pub struct Removal<'s> {
     /// Versions that end with their signer's rights, and that no new version replaces.
     pub documents: Vec<&'s Document>,
-    /// The part of `documents` that the signer has kept, with replacements that have not arrived.
+    /// The versions in `documents` that the removal's signer has signed again, but whose new versions have not arrived.
     pub unreplaced: Vec<&'s Document>,
     /// Authorities that are removed, in their new state.
     pub authorities: Vec<&'s Authority>,

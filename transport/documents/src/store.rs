@@ -1,5 +1,9 @@
 //! The documents of a node: which versions it keeps, which are in effect, and their exchange with another node, in
 //! which each sends what the other lacks.
+//!
+//! A version *follows* another if its signer knew the other one, and lists its hash as `seen`. Two versions are
+//! *concurrent* if neither follows the other. In an exchange, the first 8 bytes of a version's hash, its *prefix*, stand
+//! for the version.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -175,7 +179,7 @@ impl Store {
         merged.dropped = self.enforce_limits();
         merged.changed |= !merged.dropped.is_empty();
         if merged.changed {
-            // A document beyond the limits may have come and gone.
+            // Compare the hashes, because a document may have been added and then dropped again for exceeding a limit.
             let before = std::mem::replace(&mut self.hash, 0);
             self.hash = self.compute_hash();
             merged.changed = self.hash != before;
@@ -235,7 +239,8 @@ impl Store {
         changed
     }
 
-    /// Live and deleted names are counted separately, so that a deletion always has room. Returns the dropped names.
+    /// Drops the documents beyond each signer's limit, and returns their names. Live and deleted names are counted
+    /// separately, so that a deletion always has room.
     fn enforce_limits(&mut self) -> Vec<DocumentName> {
         let owner = self.mesh().map(|mesh| mesh.spec.owner);
         let mut used: BTreeMap<(PublicKey, bool), usize> = BTreeMap::new();
@@ -334,7 +339,8 @@ impl Store {
         let own = known().find(|document| document.signer() == signer);
 
         let own_revision = own.map_or(0, |own| own.order().0);
-        // A draft need not exceed revisions that were made up: it names the versions that it follows.
+        // Ignore other signers' revisions that are too high to result from counting. The draft outranks those versions
+        // anyway, because it lists them as seen.
         let others = known().map(Document::revision).filter(|revision| *revision < MAX_REVISION / 2);
         let revision = others.fold(own_revision, u64::max) + 1;
 
@@ -378,9 +384,13 @@ impl Store {
         draft(self.mesh().map_or(0, |mesh| mesh.document.revision()).saturating_add(1), seen)
     }
 
-    /// Signs again what a change of the `Mesh` document to `after` would end, because its signers lose the right: documents
-    /// that `keeps` names, and deletions without which something would return. `signer` keeps its rights.
-    /// The time of signing stays, because what a revoked enroller has issued since then does not count.
+    /// Signs new versions of the documents whose signers lose their rights when the `Mesh` document changes to `after`.
+    ///
+    /// Only versions that `keeps` accepts are signed again. A deletion is signed again only if another signer's version
+    /// would otherwise return. `signer` must still have its rights in `after`.
+    ///
+    /// Each version keeps its signing time, because the time of a revocation decides which certificates of an enroller are
+    /// refused.
     pub fn sign_again(
         &self,
         after: &MeshSpec,
@@ -525,8 +535,8 @@ fn is_lost(known: &Document, newer: &Document, signers: usize) -> bool {
     would_be_listed && !newer.has_seen(known.hash()) && newer.body() != known.body()
 }
 
-/// A version that follows another one outranks it. Among concurrent versions, a deletion ranks lowest, and then the
-/// highest revision wins.
+/// Selects the version in effect. A version that follows another one outranks it. Among concurrent versions, a deletion
+/// ranks lowest, and then the highest revision wins.
 fn effective<'d>(versions: impl IntoIterator<Item = &'d Document, IntoIter: Clone>) -> Option<Effective<'d>> {
     let all = versions.into_iter();
     let is_followed = |version: &Document| all.clone().any(|other| other.has_seen(version.hash()));

@@ -1,5 +1,7 @@
-//! Changes on trial. A `Trial` has the new content of one document, for some hosts and for a time. Then the version that it
-//! covers holds again: each host decides that by itself, from its clocks and from what it knows by then.
+//! Changes on trial. A `Trial` holds new content for one document, for some hosts and for a limited time.
+//!
+//! The *ordinary* version is the permanent version of that document, which the trial *covers*. When the trial ends, the
+//! ordinary version applies again. Each host decides that by itself, from its clocks and the documents that it has.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -61,7 +63,7 @@ pub enum TrialResult {
     TakenBack,
 }
 
-/// An ordinary version of a document.
+/// Identifies the ordinary version that a trial covers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Covered {
     /// The revision; 0 if the document did not exist.
@@ -136,7 +138,7 @@ pub struct Ordinary {
 }
 
 impl Ordinary {
-    /// A version that follows all others.
+    /// The ordinary version once `document` is in effect. For a `Mesh` document, the body is only its `authorization`.
     #[must_use]
     pub fn of(document: &Document) -> Self {
         let mesh = MeshDocument::try_new(document.clone()).ok();
@@ -176,7 +178,8 @@ pub struct HostTime {
 }
 
 impl HostTime {
-    /// Milliseconds since `before`; more if one of the clocks is wrong. `None` if the clock was set to a time before it.
+    /// Milliseconds since `before`, by the wall clock or by the uptime, whichever shows more. `None` if the wall clock was
+    /// set back to a time earlier than `before`.
     fn since(&self, before: &Self) -> Option<u64> {
         let by_clock = self.unix.checked_sub(before.unix)?;
         let was_up = self.boot == before.boot && self.uptime >= before.uptime;
@@ -217,8 +220,8 @@ impl Arrival {
 }
 
 impl Arrivals {
-    /// Notes which trials of the store and which `others` arrived, and ends those that are gone or were ended. Returns the
-    /// new ones.
+    /// Records the arrival of the store's trials and of the periods in `others`. Marks as over those that are gone, ended
+    /// or expired. Returns the ids of the new arrivals.
     pub fn update(&mut self, store: &Store, others: &[Period], now: &HostTime) -> Vec<Hash> {
         let trials = store.trials().map(|document| {
             let period = Period { id: document.id, until: document.trial.until, seconds: document.trial.seconds };

@@ -34,7 +34,8 @@ pub use self::mesh::{
 use crate::certificate::TRACEPARENT_OFF_OID;
 use crate::group_key;
 
-/// File names in the directory of an authority, and (except the first and `ADMIN_KEY`) in that of an identity.
+/// File names in the directory of an authority or of an identity. `CA_KEY` and `ADMIN_KEY` exist only in that of an
+/// authority.
 pub mod name {
     /// Private key of the root.
     pub const CA_KEY: &str = "ca.key";
@@ -164,7 +165,8 @@ fn new_key() -> Result<KeyPair, CaError> {
     Ok(KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(der.as_ref()), &rcgen::PKCS_ED25519)?)
 }
 
-/// Parameters of an authority's certificate. `path_length`: authorities below it.
+/// Parameters of an authority's certificate. `what` begins its common name. `path_length` is the maximum number of
+/// authorities below it in a chain.
 fn root_params(trust_domain: &TrustDomain, what: &str, path_length: u8) -> Result<CertificateParams, CaError> {
     let mut params = CertificateParams::default();
     params.distinguished_name = common_name(&format!("{what} {trust_domain}"));

@@ -22,7 +22,8 @@ pub const SERVICES_OID: &[u64] = &[2, 25, 2_179_726_146_485_910_188];
 pub const GOSSIP_KEY_OID: &[u64] = &[2, 25, 1_402_738_460_172_905_331];
 /// The extension that names a pod's service account: `SEQUENCE OF UTF8String` with issuer, namespace and name.
 pub(crate) const SERVICE_ACCOUNT_OID: &[u64] = &[2, 25, 3_871_406_259_718_340_527];
-/// The extension of a root whose mesh began with `traceparent` off: `NULL`. A mesh may have no `Mesh` document to say so.
+/// The extension that marks a root whose mesh began with `traceparent` off. Its value is `NULL`. The root carries this
+/// setting, because a mesh may have no `Mesh` document.
 pub(crate) const TRACEPARENT_OFF_OID: &[u64] = &[2, 25, 2_946_113_580_427_761_903];
 /// Maximum number of services in a certificate.
 pub const MAX_SERVICES: usize = 256;
@@ -304,6 +305,7 @@ fn read_strings(der: &[u8]) -> Option<Vec<&str>> {
     Some(texts)
 }
 
+/// Splits off one DER element with this tag. Returns its content and the bytes after it.
 fn read_der(der: &[u8], tag: u8) -> Option<(&[u8], &[u8])> {
     let (len, body) = match der {
         [first, rest @ ..] if *first != tag || rest.is_empty() => return None,

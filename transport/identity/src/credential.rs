@@ -125,7 +125,8 @@ pub fn issue(
     Some(credential.encode_to_vec().into())
 }
 
-/// See [`Trust::verify_credential`].
+/// Verifies an encoded credential: its certificate, its time of issue and both signatures. Implements
+/// [`Trust::verify_credential`].
 pub(crate) fn verify(trust: &Trust, credential: &[u8], now: SystemTime) -> Result<VerifiedCredential, CredentialError> {
     let bytes = Bytes::copy_from_slice(credential);
     let credential: v1::Credential = decode::message("Credential", bytes, MAX_CREDENTIAL)?;

@@ -170,7 +170,9 @@ impl NewIdentity<'_> {
         Ok(write(&dir.join(name::GOSSIP_KEY), &key.to_pem(), Secret::Yes)?)
     }
 
-    /// The gossip key for a new name. An interrupted join may have spent its token on it, so it stays until [`Self::use_next_key`].
+    /// Reads or creates the gossip key for a join under a new name.
+    ///
+    /// An interrupted join may have spent its token on this key, so the key file stays until [`Self::use_next_key`].
     pub fn next_gossip_key(dir: &Path) -> Result<SigningKey, CaError> {
         let path = dir.join(name::NEXT_GOSSIP_KEY);
         if !path.exists() {
@@ -179,7 +181,7 @@ impl NewIdentity<'_> {
         SigningKey::read(&path)
     }
 
-    /// Writes files that belong to [`Self::next_gossip_key`].
+    /// Makes the key of [`Self::next_gossip_key`] the node's gossip key, and writes the `files` that were issued for it.
     pub fn use_next_key(dir: &Path, files: &IdentityFiles) -> Result<(), CaError> {
         Self::write_gossip_key(dir, &Self::next_gossip_key(dir)?)?;
         files.write(dir)?;
@@ -274,6 +276,7 @@ impl IdentityFiles {
         for (file, text, secret) in &self.0 {
             let path = dir.join(file);
             match *file {
+                // These two files are written below, in an order that survives a crash.
                 name::NODE_KEY | name::NODE_CERTIFICATE => {}
                 name::GOSSIP_KEY if has_gossip_key => {}
                 // An administrator may have added keys.

@@ -41,7 +41,8 @@ pub struct Grant {
     pub fingerprint: Hash,
     /// Term and revision of the `Mesh` document that the administrator knew.
     pub version: (u64, u64),
-    /// Enrollers in that document. They can be trusted although they may not know it yet.
+    /// The enrollers that this version of the `Mesh` document names. A joining node can trust them, even if they have not
+    /// received that version yet.
     pub enrollers: Vec<NodeId>,
     /// Nodes to join through: `10.0.0.1:7947` or `dns:NAME:7947`.
     pub seeds: Vec<String>,

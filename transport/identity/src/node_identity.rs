@@ -453,7 +453,7 @@ impl Loader<'_> {
         self.bad(file, &error.reason, if error.hint.is_empty() { hint } else { error.hint })
     }
 
-    /// All roots must belong to one mesh.
+    /// Builds the trust in these roots. Fails unless all belong to one mesh.
     fn trust(&self, roots: &[CertificateDer<'static>]) -> Result<Trust, IdentityError> {
         let hint = "it must hold the roots of one mesh, made by `starling ca init`";
         let bad = |reason: &str| self.bad(name::CA_CERTIFICATE, reason, hint);
@@ -475,7 +475,7 @@ impl Loader<'_> {
         let key = rustls::crypto::aws_lc_rs::sign::any_supported_type(&key)
             .map_err(|error| bad(format!("a kind of key that cannot be used ({error})")))?;
 
-        // A renewal that was interrupted leaves the old key behind the new one.
+        // An interrupted renewal leaves both the new and the old key in the file. Use the one that matches the certificate.
         let others = pem::private_keys(&text).skip(1);
         let others = others.filter_map(|key| rustls::crypto::aws_lc_rs::sign::any_supported_type(&key).ok());
         let key = std::iter::once(key.clone())
@@ -517,7 +517,8 @@ impl Loader<'_> {
         trust.check(&chain[0], &chain[1..], unix_time(now), Role::Server).map_err(bad)
     }
 
-    /// `ca.crt` may also contain an earlier root: only a root that this certificate leads to counts.
+    /// The latest expiry of the roots that `chain` leads to, or `otherwise` if there is none. Other roots in `ca.crt`, such
+    /// as earlier ones, do not count.
     fn root_end(
         &self,
         roots: &[CertificateDer<'static>],
@@ -533,7 +534,7 @@ impl Loader<'_> {
         ends.max().unwrap_or(otherwise)
     }
 
-    /// Without the file, the node works but ignores changes of the group keys.
+    /// The keys in `admin.pub`; empty without that file. The node then works, but ignores changes of the group keys.
     fn administrators(&self) -> Result<Vec<[u8; 32]>, IdentityError> {
         if !self.exists(name::ADMIN_PUBLIC) {
             return Ok(Vec::new());

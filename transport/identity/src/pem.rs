@@ -26,7 +26,7 @@ pub struct PemError {
 pub fn certificates(text: &str) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(sections(text).as_bytes()).collect();
     match found {
-        // The parser passes over a section whose first line was changed.
+        // The parser silently skips a section whose first line was changed, so compare the counts.
         Ok(found) if found.len() < begun(text) => {
             let reason = format!("{} of its {} certificates can be read", found.len(), begun(text));
             Err(PemError { reason, hint: MARKERS })

@@ -16,8 +16,8 @@ use crate::group_key;
 pub const AUDIENCE: &str = "starling";
 /// Maximum length of a node's name.
 const MAX_NODE_NAME: usize = 63;
-/// Algorithms of the API server, with [`ES512`]. Symmetric ones would accept a token that is signed with a public key as
-/// the secret.
+/// The accepted algorithms of the API server, besides [`ES512`]. Symmetric ones are excluded: they would accept a token
+/// that is signed with a public key as the secret.
 const ALGORITHMS: [Algorithm; 3] = [Algorithm::RS256, Algorithm::ES256, Algorithm::ES384];
 /// The algorithm for keys on the curve P-521, which jsonwebtoken does not know.
 const ES512: &str = "ES512";
@@ -40,7 +40,7 @@ pub struct ServiceAccount {
 /// A pod with a valid token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pod {
-    /// Identifies the UID of the pod at this issuer. A join token has its id in the same place.
+    /// A hash of the issuer and the pod's UID. It takes the place that a join token's id has for a host.
     pub id: NodeId,
     /// Name of the pod.
     pub name: String,

@@ -1,3 +1,5 @@
+//! Private keys that sign documents, tokens and enrollment requests.
+
 use std::fmt;
 use std::path::Path;
 

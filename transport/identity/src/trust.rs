@@ -39,8 +39,8 @@ impl Trust {
         )
     }
 
-    /// Trusts the authorities of a mesh within their limits, except revoked keys, and what a revoked enroller has issued
-    /// since. `None` if there is no `Mesh` document.
+    /// Trusts the authorities of a mesh within their limits. Refuses revoked keys, and certificates that an enroller has
+    /// issued after its own revocation. `None` if there is no `Mesh` document.
     pub fn from_store(store: &Store) -> Option<Result<Self, TrustError>> {
         let revoked_at = |authority: &Authority| {
             let key = authority.enroller.as_ref()?.gossip_key.id();
@@ -252,6 +252,7 @@ impl Issuer {
         if self.only.as_ref().is_some_and(|only| !only.contains(&peer.fingerprint)) {
             return Err(RefusedCertificate::of_removed_authority(&self.name));
         }
+        // Certificates are backdated, so `not_before + BACKDATE` is the time of issue.
         if self.revoked_at.is_some_and(|revoked_at| peer.not_before + BACKDATE >= revoked_at) {
             return refuse(Refusal::UnknownIssuer, "it was issued after the revocation of the enroller");
         }

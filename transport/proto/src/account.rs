@@ -9,8 +9,10 @@ const HASH_DIGITS: usize = 16;
 /// Maximum length of the readable part, so that the result is a DNS label.
 const MAX_STEM: usize = 63 - SEPARATOR.len() - HASH_DIGITS;
 
-/// The service that an account stands for, within its namespace. A name that is no DNS label gets a hash. So does a name
-/// that looks hashed, or it could take the identity of another account.
+/// The name of the service that an account stands for, within its namespace.
+///
+/// An account name that is not a DNS label is shortened and gets a hash as its suffix. A name that already looks hashed
+/// also gets one; otherwise it could take the identity of another account.
 #[must_use]
 pub fn account_label(account: &str) -> String {
     if label(account).is_ok() && !looks_hashed(account) {

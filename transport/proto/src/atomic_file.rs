@@ -66,7 +66,7 @@ impl<'t> Draft<'t> {
     fn for_single_writer(target: &'t Path, mode: u32) -> io::Result<Self> {
         let path = target.with_added_extension("new");
 
-        // A leftover would keep its old mode.
+        // Remove a draft that a crash has left behind, because reusing that file would keep its old mode.
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
             _ => Self::open(path, target, mode),

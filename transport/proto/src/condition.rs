@@ -2,6 +2,9 @@
 //!
 //! Records carry that state in flags and three labels, because released nodes read those. This file interprets them.
 //! Circuit breakers and silent connections are not part of it: they are a caller's opinion.
+//!
+//! A *strict* health check makes the endpoint's node refuse calls while the check fails. A call is *pinned* if its client
+//! has named one instance.
 
 use crate::mesh::v1;
 use crate::{Endpoint, HELD_LABEL};
@@ -69,7 +72,7 @@ impl EndpointStatus {
         Self { is_healthy, ..self }
     }
 
-    /// See [`Endpoint::is_strict`].
+    /// Sets whether the endpoint's node refuses calls while the endpoint is unhealthy; see [`Endpoint::is_strict`].
     #[must_use]
     pub const fn with_strict(self, is_strict: bool) -> Self {
         Self { is_strict, ..self }
@@ -83,7 +86,9 @@ impl EndpointStatus {
 }
 
 impl Endpoint {
-    /// Reports match on this without a wildcard, so that each of them has to handle a new variant.
+    /// Whether the endpoint can serve, and if not, why.
+    ///
+    /// Code that reports the condition matches on it without a wildcard, so that a new variant cannot be overlooked.
     #[must_use]
     pub fn condition(&self) -> Condition {
         if self.is_healthy() {

@@ -75,7 +75,8 @@ pub fn has_more_fields(bytes: &[u8], limit: usize) -> bool {
     bytes.len() > 2 * limit && fields(bytes).nth(limit).is_some()
 }
 
-/// Payloads of the fields of an encoded message, up to the first error; empty for numbers.
+/// Yields the payload of each field of an encoded message, and stops at the first error. A numeric field yields an empty
+/// slice.
 fn fields(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         let (_, kind) = decode_key(&mut bytes).ok()?;

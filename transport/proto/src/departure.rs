@@ -1,10 +1,18 @@
-//! How long an endpoint is remembered after it has left the catalog. It may be back after a restart or an outage.
+//! How long an endpoint is remembered after its *departure*, the moment at which it leaves the catalog. The endpoint may be
+//! back after a restart or an outage.
 //!
-//! The only other limit is `mesh.outage_grace`, for which calls wait for the endpoints of a node that is down.
+//! An instance is *withdrawn* when its own node removes it from the catalog. A pod is *meshed* while calls to it go through
+//! the mesh instead of directly to its address.
+//!
+//! Only one such limit is not in this file: `mesh.outage_grace`, the time for which calls wait for the endpoints of a node
+//! that is down.
 
 use std::time::{Duration, Instant};
 
-/// Calls wait for an unknown service or instance for this long after its departure, or after the start of their node.
+/// Time in which a call waits for a service or an instance that is missing from the catalog, instead of failing at once.
+///
+/// The time counts from the departure of that service or instance, or from the start of the calling node, whichever is
+/// later.
 pub const RETURN_TIMEOUT: Duration = Duration::from_secs(2);
 /// A node serves a withdrawn instance for this long, and callers still reach it by its pod's address.
 pub const INSTANCE_TTL: Duration = Duration::from_secs(10);
@@ -13,15 +21,20 @@ pub const SERVICE_TTL: Duration = Duration::from_hours(24);
 
 /// The address of a withdrawn pod stays captured for this long. The pod may return under another service.
 pub const POD_IP_TTL: Duration = Duration::from_secs(3);
-/// A withdrawn backend of a cluster IP counts as meshed for this long. Its node opens its ports meanwhile.
+/// A withdrawn pod behind a cluster IP counts as meshed for this long. Meanwhile, the pod's node opens the pod's ports.
 pub const BACKEND_TTL: Duration = Duration::from_secs(5);
 /// Replaces [`POD_IP_TTL`] and [`BACKEND_TTL`] while the pod's node agent is away. Direct calls to the pod would be
 /// plaintext, or be rejected.
 const AGENT_AWAY_TTL: Duration = Duration::from_mins(5);
 
-/// After a restart, the stored endpoints of a member are used for this long after the member is seen again.
+/// Time for which a restarted node keeps using the stored endpoints of another member, counted from when it sees that
+/// member again.
+///
+/// *Stored endpoints* are those that the node knew before its restart. They fill the gaps until the catalog has arrived.
 pub const STORED_ENDPOINT_TTL: Duration = Duration::from_secs(2);
-/// The stored endpoints of members that stay missing are used for this long after the first member is seen again.
+/// Time after which a restarted node drops all stored endpoints, even those of members that it has not seen again.
+///
+/// The time counts from when the node first sees any other member.
 pub const STORED_MEMBER_TTL: Duration = Duration::from_secs(10);
 
 // Callers must switch to direct connections while the pod is still served.
@@ -35,7 +48,8 @@ pub struct PodGrace {
 }
 
 impl PodGrace {
-    /// `ttl` counts from the moment at which the pod's node agent is up without the pod.
+    /// Starts the grace period. It ends `ttl` after the pod's node agent is first seen up without the pod, and after
+    /// `AGENT_AWAY_TTL` at the latest.
     pub fn start(ttl: Duration, now: Instant) -> Self {
         Self { ttl, end: now + AGENT_AWAY_TTL }
     }

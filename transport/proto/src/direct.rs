@@ -1,4 +1,5 @@
-//! Policies for direct connections, which reach a pod around the mesh and have no identity.
+//! Policies for direct connections. A direct connection bypasses the mesh on its way to a pod, so its client has no
+//! identity.
 
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,7 @@ use crate::{Protocol, ServiceName};
 pub struct PortGuard {
     /// The service.
     pub service: ServiceName,
-    /// Protocol of the port, unless it is the service's default port.
+    /// The protocol of the port; `None` if the port is the service's default port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub further_port: Option<Protocol>,
 }

@@ -31,7 +31,7 @@ const MILLISECOND: Unit = Unit { symbol: "ms", name: "millisecond", millis: 1 };
 const UNITS: [Unit; 5] = [DAY, HOUR, MINUTE, SECOND, MILLISECOND];
 const GATEWAY_API_UNITS: [Unit; 4] = [HOUR, MINUTE, SECOND, MILLISECOND];
 
-/// Rounds down, and saturates.
+/// The duration in milliseconds, rounded down and capped at `u64::MAX`.
 pub fn whole_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -123,6 +123,7 @@ fn terms(mut text: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
+/// Writes `millis` as a sum of `units`, such as `1m30s`. The largest unit must come first; a remainder is dropped.
 fn join_units(mut millis: u64, units: impl IntoIterator<Item = Unit>) -> String {
     let mut text = String::new();
 

@@ -1,4 +1,7 @@
 //! The mesh as the data plane sees it: endpoints, their protocols, and the directory of all nodes.
+//!
+//! An *instance* is one running copy of a service. It has a *default port* and may have *further ports*. Each of these
+//! ports is one *endpoint*.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -25,7 +28,7 @@ pub type Services = BTreeMap<ServiceName, Arc<[Endpoint]>>;
 /// In a mesh with more instances, a node has load balancing state, virtual IPs and gauges only for the services that it uses.
 pub const LARGE_MESH_INSTANCES: usize = 5_000;
 
-/// Whether there are more than [`LARGE_MESH_INSTANCES`].
+/// Whether the services have more than [`LARGE_MESH_INSTANCES`] instances in total.
 #[must_use]
 pub fn is_large_mesh(services: &Services) -> bool {
     services.values().map(|endpoints| endpoints.len()).sum::<usize>() > LARGE_MESH_INSTANCES
@@ -119,7 +122,7 @@ impl From<SocketAddr> for v1::Target {
 }
 
 impl v1::Target {
-    /// `None` if it is malformed.
+    /// The target as a socket address; `None` if its IP address or port is malformed.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         let v4 = <[u8; 4]>::try_from(&self.ip[..]).map(IpAddr::from);

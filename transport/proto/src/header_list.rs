@@ -21,12 +21,14 @@ const USUAL_FIELDS: usize = 16;
 /// Valid headers in their order. Names are in lower case, and values have no whitespace around them.
 #[derive(Clone, Default)]
 pub struct HeaderList {
-    /// Also holds the lines of removed fields.
+    /// All fields as `name: value` lines with CR LF. The line of a removed field stays here, and only leaves `index`.
     lines: Vec<u8>,
     index: Vec<Entry>,
+    /// The known names that occur in `index`.
     present: KnownSet,
 }
 
+/// The position of one field's line in `HeaderList::lines`.
 #[derive(Clone, Copy)]
 struct Entry {
     start: u32,
@@ -52,7 +54,7 @@ pub(crate) struct OwnedField {
 }
 
 impl OwnedField {
-    /// `None` if it is invalid.
+    /// Validates and copies a field; `None` if its name or value is invalid.
     pub(crate) fn new(name: &[u8], value: &[u8]) -> Option<Self> {
         let mut list = HeaderList::default();
         list.try_append(name, value).ok()?;
@@ -82,7 +84,7 @@ pub trait Name: Copy {
     /// The name in lower case.
     fn text(&self) -> &str;
 
-    /// The same name, if it is known without a comparison.
+    /// The name as a `Known` value. Always `None` for text, which is compared byte by byte instead.
     fn known(self) -> Option<Known>;
 }
 
@@ -185,7 +187,7 @@ impl HeaderList {
         Ok(())
     }
 
-    /// Adds a field that is made of valid parts.
+    /// Adds a field that the caller knows to be valid. An invalid field is left out, and panics in a debug build.
     pub fn append(&mut self, name: impl Name, value: impl AsRef<[u8]>) {
         let result = self.try_append(name.text().as_bytes(), value.as_ref());
         debug_assert_eq!(result, Ok(()), "{}", name.text());
@@ -296,7 +298,7 @@ impl HeaderList {
         if self.contains(Known::Connection) { ConnectionOptions::of(self) } else { ConnectionOptions::default() }
     }
 
-    /// Returns where the next line begins.
+    /// Makes room for a line of `length` bytes, and returns the offset at which that line will begin.
     #[inline]
     fn reserve(&mut self, length: usize) -> usize {
         if self.index.capacity() == 0 {
@@ -353,7 +355,8 @@ impl fmt::Debug for Field<'_> {
     }
 }
 
-/// See [`HeaderList::connection_options`].
+/// The names of the hop-by-hop headers that a `Connection` header lists, sorted and in lower case.
+/// [`HeaderList::connection_options`] collects them.
 #[derive(Debug, Default)]
 pub struct ConnectionOptions(Vec<Vec<u8>>);
 

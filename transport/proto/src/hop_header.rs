@@ -1,5 +1,8 @@
 //! Header messages of requests and responses between nodes (`mesh/v1/hop.proto`): encoder and decoder. HTTP headers are
 //! encoded directly from the HTTP library's data, with header compression.
+//!
+//! A *hop* is the part of a request's path between two nodes. The numbers that the encoders pass to `number`, `bytes` and
+//! `put_headers` are the field numbers of `hop.proto`.
 
 mod decoder;
 mod fields;
@@ -76,7 +79,8 @@ pub struct RequestHeaderFields<'a, F> {
 }
 
 impl<'a, F> RequestHeaderFields<'a, F> {
-    /// The fields of a call that cross a link to another mesh. The others describe nodes, pods and routes of the caller's mesh.
+    /// Copies from `head` the fields that may cross a link to another mesh. The other fields stay empty, because they
+    /// describe nodes, pods and routes of the caller's mesh.
     pub fn across_link(head: &'a v1::StreamHeader, destination: &'a str, destination_port: u16, headers: F) -> Self {
         Self {
             protocol: head.protocol(),
@@ -193,7 +197,7 @@ impl<'a, F: Iterator<Item = (&'a [u8], &'a [u8])>> EncodeHeader for ResponseHead
     }
 }
 
-/// Default values are omitted, as in proto3.
+/// Appends a varint field, unless its value is 0. Default values are omitted, as in proto3.
 #[inline]
 fn number(buffer: &mut BytesMut, tag: u32, value: u64) {
     if value != 0 {
@@ -208,7 +212,8 @@ fn bytes(buffer: &mut BytesMut, tag: u32, value: &[u8]) {
     }
 }
 
-/// Shared by all fields, so that the code of a head stays in the instruction cache.
+/// Appends a length-delimited field. Not inlined, so that the code that encodes a header message stays in the instruction
+/// cache.
 #[inline(never)]
 fn put_bytes(buffer: &mut BytesMut, tag: u32, value: &[u8]) {
     put_pair(buffer, tag, WireType::LengthDelimited, value.len() as u64);
@@ -238,6 +243,7 @@ fn put_headers<'a>(
 #[inline(never)]
 fn put_header(buffer: &mut BytesMut, key: u8, name: &[u8], value: &[u8], compression: &mut HeaderCompression) {
     let index = match compression.encoder.encode(name, value) {
+        // The `2` is the length of a `Header` that has only its index: one byte for the key, and one for the value.
         HeaderEncoding::Indexed(index) => return buffer.extend_from_slice(&[key, 2, INDEX_KEY, index]),
         HeaderEncoding::LiteralWithIndex(index) => Some(index),
         HeaderEncoding::Literal => None,
@@ -261,6 +267,7 @@ const fn short_key(tag: u32, kind: WireType) -> u8 {
     (tag << 3 | kind as u32) as u8
 }
 
+/// Appends the bit set of the table entries that this side has received, if an acknowledgement is due.
 fn put_acknowledged(buffer: &mut BytesMut, tag: u32, compression: &mut HeaderCompression) {
     if let Some(entries) = compression.decoder.take_acknowledged() {
         encode_key(tag, WireType::SixtyFourBit, buffer);

@@ -27,7 +27,8 @@ const MAX_NAME: usize = 63;
 pub struct InstanceName(Arc<str>);
 
 impl InstanceName {
-    /// Any name as one DNS label. A long one loses its beginning, because replicas differ at the end.
+    /// Converts any text to one DNS label. A long text loses its beginning, because the names of replicas differ at the
+    /// end.
     #[must_use]
     pub fn from_lossy(text: &str) -> Self {
         let fold = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
@@ -37,7 +38,8 @@ impl InstanceName {
         Self(if name.is_empty() { "unnamed" } else { name }.into())
     }
 
-    /// The name of an instance whose record has none: that of its pod, or else of its node. `pod_label`: its [`POD_LABEL`].
+    /// The name of an instance whose record has none: the name of its pod, or else of its node. `pod_label` is the value of
+    /// the instance's [`POD_LABEL`].
     #[must_use]
     pub fn default_for(node: &str, pod_label: Option<&str>) -> Self {
         let Some(pod) = node.strip_suffix(POD_SUFFIX) else { return Self::from_lossy(node) };
@@ -140,7 +142,8 @@ impl Port {
 
     /// The number of the endpoint at this further port of an instance. The default port has the instance's own number.
     ///
-    /// Released nodes know no instance with such a number, so they ignore its health notices and breaker trips.
+    /// The port number is in the upper 16 bits, bit 15 marks UDP, and the rest is `instance`. Nodes of earlier releases
+    /// know no instance with such a number, so they ignore the endpoint's health notices and breaker trips.
     #[must_use]
     pub fn endpoint_number(self, instance: u32) -> u32 {
         (u32::from(self.number) << PORT_SHIFT) | if self.is_udp { UDP_BIT } else { 0 } | instance

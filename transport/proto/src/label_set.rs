@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-/// Labels contain no control characters.
+/// Ends each key and each value in a `LabelSet`. Labels contain no control characters, so it needs no escaping.
 const TERMINATOR: char = '\0';
 
-/// Labels, sorted by key. Every node holds those of every instance, so they share one allocation: a map would take six
-/// times the memory.
+/// The labels of one endpoint, sorted by key and packed into one string. Every node holds the labels of every instance, and
+/// a map would take six times the memory.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct LabelSet(Arc<str>);
 

@@ -101,7 +101,7 @@ pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Opti
     similar.filter(|(distance, _)| word.len() <= 64 && *distance <= limit).min().map(|(_, known)| known)
 }
 
-/// `a, b, c`
+/// Joins the items with commas: `a, b, c`.
 pub fn joined<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }

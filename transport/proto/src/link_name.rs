@@ -54,7 +54,8 @@ impl LinkName {
         format!("*{SEPARATOR}{self}/*").parse().expect("a link name is a short DNS label")
     }
 
-    /// The link that would own this namespace. Unless that link exists, `work-at-home` is an ordinary namespace.
+    /// The `LINK` part of a namespace of the form `NAMESPACE-at-LINK`. The caller must check that this link exists:
+    /// otherwise a name such as `work-at-home` is an ordinary namespace.
     pub fn in_namespace(namespace: &str) -> Option<&str> {
         namespace.rsplit_once(SEPARATOR).map(|(_, link)| link).filter(|link| !link.contains('-'))
     }

@@ -21,7 +21,7 @@ pub const MAX_SHARDS: usize = 256;
 #[serde(into = "String", try_from = "String")]
 pub struct NodeId([u8; 16]);
 
-/// The order of the bytes, without a call of `memcmp`. Ids are the keys of most tables.
+/// Orders ids by their bytes. Comparing them as integers avoids a call of `memcmp`, and ids are the keys of most tables.
 impl Ord for NodeId {
     #[inline]
     fn cmp(&self, other: &Self) -> std::cmp::Ordering {

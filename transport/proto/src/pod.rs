@@ -1,4 +1,6 @@
 //! Pods that the mesh serves at their own address, at every TCP port (decision 69).
+//!
+//! An *undeclared port* is a port of the pod that none of its services declares.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
@@ -7,7 +9,8 @@ use std::sync::Arc;
 use crate::mesh::v1;
 use crate::{Endpoint, NodeId, ServiceName};
 
-/// Maximum number of other services in a record. Only commands read them: the pod's node knows all.
+/// Maximum number of a pod's other services that its catalog record lists. Only commands read this list; the pod's own node
+/// knows all its services.
 const MAX_PUBLISHED_SERVICES: usize = 8;
 
 /// The pods of each node that has any.
@@ -25,14 +28,14 @@ pub struct Pod {
 /// The address of a calling pod. It has a meaning only within its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CallerAddress {
-    /// As in [`PodInfo`].
+    /// Identifies the pod's cluster, as in [`PodInfo`].
     pub cluster: u64,
     /// The address that other pods call.
     pub ip: Ipv4Addr,
 }
 
 impl CallerAddress {
-    /// `None` if the stream names no address that a pod can have.
+    /// Reads the caller's address from a stream header; `None` if the header has no address that a pod can have.
     #[must_use]
     pub fn of_stream(head: &v1::StreamHeader) -> Option<Self> {
         let ip = Ipv4Addr::from(head.caller_ip);

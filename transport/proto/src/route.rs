@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use crate::mesh::v1;
 
-/// Milliseconds.
+/// One day in milliseconds. `HOUR` has the same unit.
 const DAY: u32 = 24 * HOUR;
 const HOUR: u32 = 3_600_000;
 
-/// Label of a service whose endpoints keep sessions: the keys that keep the requests of a user at one endpoint, as
-/// [`SplitBy`]. A label, since released nodes refuse catalog records with unknown fields.
+/// The label that turns on session affinity. Its value is a [`SplitBy`]: the keys that keep the requests of one user at one
+/// endpoint.
+///
+/// The setting is a label, because nodes of earlier releases refuse catalog records with unknown fields.
 pub const SPLIT_BY_LABEL: &str = "starling.mesh/split-by";
 
 /// Label with the version of an instance, by which routes select it.
@@ -78,7 +80,7 @@ pub enum Breaker {
         failures: Option<u32>,
         /// Minimum success rate over ten seconds, in percent: 1 to 100.
         success_percent: Option<u32>,
-        /// First open time: 1 ms to 1 h.
+        /// Time for which the breaker stays open the first time: 1 ms to 1 h.
         open: Option<Duration>,
         /// Maximum open time: 1 ms to 1 h.
         open_max: Option<Duration>,
@@ -291,7 +293,7 @@ fn time(field: &'static str, value: Option<u32>, min: u32, max: u32) -> Result<O
     Ok(millis.map(|millis| Duration::from_millis(millis.into())))
 }
 
-/// Rounded up, so that a short time does not become zero.
+/// The time in milliseconds, rounded up so that a short time does not become zero.
 fn millis(time: Duration) -> u32 {
     u32::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }

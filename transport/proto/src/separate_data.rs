@@ -59,7 +59,7 @@ impl DataSet {
         self.0 == Self::OF_HOSTS
     }
 
-    /// Whether both may be the same.
+    /// Whether both may be the same data. `DATA_OF_PODS` matches every data set whose name begins with it.
     #[must_use]
     pub fn matches(&self, other: &Self) -> bool {
         let covers =
@@ -69,7 +69,8 @@ impl DataSet {
 }
 
 impl Endpoint {
-    /// See [`may_be_database`].
+    /// Whether the instance may be a database, judged by [`may_be_database`]. Always false for an instance that a link
+    /// imports.
     #[must_use]
     pub fn may_be_database(&self) -> bool {
         // All gateways of a link lead to the same instances.

@@ -294,7 +294,7 @@ pub struct ServicePatterns {
     all: Arc<[ServicePattern]>,
     /// Number of patterns without a glob.
     plain: usize,
-    /// The services that the issuer of the certificate may grant.
+    /// The services that the issuer of the certificate may grant; `None` if the issuer has no limit.
     limit: Option<Arc<Self>>,
 }
 
@@ -318,6 +318,7 @@ impl ServicePatterns {
         Self { limit: Some(Arc::clone(limit)), ..self }
     }
 
+    /// Whether any pattern matches this service, regardless of `limit`.
     fn names(&self, service: &ServiceName) -> bool {
         let (plain, globs) = self.all.split_at(self.plain);
         plain.binary_search_by(|pattern| pattern.parts().cmp(&(service.namespace(), service.name()))).is_ok()

@@ -7,7 +7,8 @@ pub fn version_name(label: &str) -> String {
     label.chars().map(fold).collect()
 }
 
-/// The label that a name stands for: the equal one, or else the only one with that [name](version_name).
+/// Finds the version label that `name` stands for: an equal label, or else the only one with that [name](version_name).
+/// `None` if no label or several different labels have that name.
 pub fn label_named<'l>(name: &str, labels: impl Iterator<Item = &'l str> + Clone) -> Option<&'l str> {
     if let Some(equal) = labels.clone().find(|label| *label == name) {
         return Some(equal);

@@ -16,7 +16,8 @@ use crate::{Alpn, Connection, PoolTarget, TransportProtocol};
 
 /// Maximum number of connections to a peer on a long path.
 const MAX_CONNECTIONS: usize = 16;
-/// If QUIC is not available, a stream waits for a dial instead of joining this many others. It could never leave them.
+/// Without QUIC, a new stream waits for a dial instead of sharing a connection with this many streams. A stream cannot move
+/// to another connection later.
 const MAX_SHARING_STREAMS: usize = 3;
 /// Idle timeout of a connection, and delay before the next dial after a failed or lost one.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -82,7 +83,8 @@ impl ExtraConnections {
     }
 }
 
-/// See [`ConnectionPool::extra_connection`](super::ConnectionPool::extra_connection).
+/// Selects an extra connection for the next stream; `None` if the stream should use `primary`. Implements
+/// [`ConnectionPool::extra_connection`](super::ConnectionPool::extra_connection).
 pub(super) async fn connection(shared: &Arc<Shared>, target: &PoolTarget, primary: &Connection) -> Option<Connection> {
     let mut max_streams = MAX_SHARING_STREAMS;
     loop {
@@ -97,7 +99,10 @@ pub(super) async fn connection(shared: &Arc<Shared>, target: &PoolTarget, primar
     }
 }
 
-/// Pending while a dial is worth waiting for, because each connection has `max_streams`.
+/// Selects an extra connection, and starts a dial if one more would help. `Ready(None)`: use `primary`.
+///
+/// `Pending` means that a dial is worth waiting for, because each connection has at least `max_streams`. No waker is
+/// registered: the caller waits for `Shared::changed`.
 fn select(
     shared: &Arc<Shared>,
     target: &PoolTarget,
@@ -118,7 +123,7 @@ fn select(
     let best = if is_long_path { usable.min() } else { usable.min_by_key(|(_, index)| *index) };
     let best_streams = best.map_or(usize::MAX, |(streams, _)| streams);
 
-    // On a lossy path, single dials fail.
+    // A failed dial blocks further dials only if no extra connection works, because single dials fail on a lossy path.
     let is_blocked = best.is_none() && extras.iter().any(|extra| matches!(extra.state, State::Failed));
     let limit = if is_long_path { MAX_CONNECTIONS } else { 1 };
     if best_streams > 0 && extras.len() < limit && !is_blocked {
@@ -156,7 +161,8 @@ async fn keep(shared: Arc<Shared>, target: PoolTarget) {
         };
     }
 
-    // Some paths accept connections and break them later, together with all uploads.
+    // Keep the failed entry for a while, to delay the next dial. Some paths accept connections and break them later,
+    // together with all uploads.
     if has_failed {
         shared.extra.with_own(&target, |extra| extra.state = State::Failed);
         shared.changed.notify_waiters();
@@ -165,7 +171,7 @@ async fn keep(shared: Arc<Shared>, target: PoolTarget) {
     shared.extra.remove_own(&target);
 }
 
-/// Also ends for a connection that drains. Its streams continue.
+/// Waits until the connection is unused for a whole interval, or drains. The streams of a draining connection continue.
 async fn until_unused(extras: &ExtraConnections, target: &PoolTarget, connection: &Connection) {
     let was_used = || extras.with_own(target, |extra| std::mem::take(&mut extra.was_used)) == Some(true);
 

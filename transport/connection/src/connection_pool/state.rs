@@ -1,4 +1,7 @@
 //! State machine of a connection pool: decides which peers to dial. No I/O, no clock, no randomness.
+//!
+//! A peer is *warm* if the pool keeps a connection to it even without requests. A *TCP fallback* is a connection over TCP
+//! that stands in for QUIC while UDP is blocked. Fields and variables named `link` hold one connection.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -373,7 +376,7 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
         }
     }
 
-    /// Failures at another address are ignored.
+    /// Changes the peer's address. A new address resets the backoff, because the failures concerned the old one.
     fn set_address(&mut self, address: SocketAddr) {
         if self.address != address {
             self.address = address;
@@ -429,7 +432,7 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
         }
     }
 
-    /// UDP works for other peers.
+    /// Makes a scheduled dial over QUIC due at once.
     fn retry_quic_now(&mut self, now: Instant) {
         if matches!(self.quic_upgrade, QuicUpgrade::Waiting { .. }) {
             self.quic_upgrade = QuicUpgrade::Waiting { until: now };
@@ -466,7 +469,7 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
         Some((held.number, held.link))
     }
 
-    /// Silent connections that another protocol can replace, with the time to close them.
+    /// The silent connections that another protocol can replace: the index of each, and the time at which to suspend it.
     fn unreachable(&self) -> impl Iterator<Item = (usize, Instant)> {
         let alternative = self.best().map(|best| (best.link.is_tcp_fallback(), best.since + MIN_ALTERNATIVE_AGE));
         self.connections.iter().enumerate().filter_map(move |(index, held)| {
@@ -548,7 +551,8 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
         taken
     }
 
-    /// Removes a closed connection; returns whether it had been stable.
+    /// Removes a closed connection. Returns whether it had lasted for `MIN_STABLE_TIME`; `None` if the pool no longer has
+    /// it.
     fn remove(&mut self, number: u64, now: Instant) -> Option<bool> {
         let index = self.connections.iter().position(|held| held.number == number)?;
         let was_stable = now >= self.connections.remove(index).since + MIN_STABLE_TIME;
@@ -594,6 +598,7 @@ impl<L: PooledConnection, E: DialError> Peer<L, E> {
         self.dial = Dial::Dialing { address: self.address, began_before_restart: false };
     }
 
+    /// Whether the peer has neither a connection nor a dial in progress.
     fn is_blank(&self) -> bool {
         self.connections.is_empty() && !self.is_dialing()
     }

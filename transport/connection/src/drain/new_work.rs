@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Maximum duration of the work for which the last closing phase begins early. New work waits that long.
+/// Maximum duration of *short work*. The last closing phase begins early enough for short work to finish, so new work may
+/// wait this long.
 const MAX_SHORT_WORK: Duration = Duration::from_secs(5);
-/// Faster work finishes in any closing phase.
+/// Minimum duration of *slow work*. Faster work finishes within any closing phase.
 pub(super) const MIN_SLOW_WORK: Duration = Duration::from_millis(400);
 /// Only work that ends this close to the deadline says how long the last requests will take.
 const RECENT: Duration = MAX_SHORT_WORK.saturating_mul(2);
@@ -32,7 +33,7 @@ pub(super) enum WorkKind {
 pub(super) struct NewWork {
     running: BTreeMap<WorkId, WorkKind>,
     begun: u64,
-    /// The longest short work that has ended recently.
+    /// The duration of the longest short work that has ended within `RECENT` of the deadline.
     needed: Duration,
 }
 
@@ -79,8 +80,8 @@ impl NewWork {
         time_left <= self.needed
     }
 
-    /// Whether the node must close for good. Before the deadline, that takes two slow requests: one that has ended, and one
-    /// that is running.
+    /// Whether the node must close for good. That is so at the deadline, or earlier if a slow request is running and new
+    /// work would no longer finish in time.
     pub(super) fn must_close(&self, time_left: Duration, now: Instant) -> bool {
         let is_slow = |id: &WorkId| (MIN_SLOW_WORK..=MAX_SHORT_WORK).contains(&(now - id.began));
         time_left.is_zero() || (self.is_too_late(time_left) && self.running.keys().any(is_slow))

@@ -47,7 +47,8 @@ impl TcpLink {
         Poll::Ready(())
     }
 
-    /// Ready when data of this size may be written. With a time, the data must go to [`Self::delay`] instead.
+    /// Ready when `bytes` may be written. With `None`, the caller writes to the socket. With `Some(time)`, it passes the
+    /// data and that time to [`Self::delay`] instead.
     #[inline]
     pub(crate) fn poll_write(&mut self, cx: &mut Context<'_>, bytes: usize) -> Poll<Option<Instant>> {
         ready!(self.poll_uncut(cx));

@@ -8,7 +8,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-/// Kind, length, stream.
+/// Size of a frame header in bytes: kind, length and stream.
 pub(super) const HEADER: usize = 12;
 /// Maximum payload of a TLS record (RFC 8446, section 5.1).
 pub(crate) const RECORD: usize = 16 << 10;

@@ -1,4 +1,7 @@
 //! The sending and the receiving side of one stream: state, buffers and flow control.
+//!
+//! *Credit* is the total number of bytes that the receiver allows on the stream. The *window* is how far that credit may be
+//! ahead of the bytes that were read. A sender is *starved* while it has more data than credit.
 
 use std::collections::VecDeque;
 use std::task::Waker;
@@ -12,7 +15,7 @@ const SMALL: usize = 15 << 10;
 /// If a reader is this far behind, chunks of any size are copied, so that unread data takes no more memory than its
 /// length.
 const LAG: u64 = 256 << 10;
-/// Credit is returned once at least one in this many parts of the window is free.
+/// New credit is sent once at least a quarter of the window is free.
 const CREDIT_FRACTION: u64 = 4;
 
 /// State of the sending side of a stream.
@@ -222,7 +225,7 @@ pub(super) enum ReceiverState {
 pub(super) struct MuxReceiver {
     pub(super) state: ReceiverState,
     chunks: VecDeque<BytesMut>,
-    /// Total bytes: received, read or dropped, allowed.
+    /// Totals in bytes: `received` from the peer, `released` by reading or dropping, and `allowed` as credit.
     received: u64,
     released: u64,
     allowed: u64,
@@ -282,6 +285,7 @@ impl MuxReceiver {
         if self.is_stopped { Ok(self.release(len)) } else { Ok(0) }
     }
 
+    /// Keeps received data until the reader takes it.
     fn hold(&mut self, bytes: BytesMut) {
         if bytes.is_empty() {
             return;
@@ -303,7 +307,8 @@ impl MuxReceiver {
         Some(chunk.freeze())
     }
 
-    /// Bytes were read or dropped.
+    /// Counts bytes as read or dropped, and schedules new credit if enough of the window is free. Returns `bytes`
+    /// unchanged.
     fn release(&mut self, bytes: u64) -> u64 {
         self.released += bytes;
         let wants_more = self.state == ReceiverState::Open && !self.is_stopped && self.released >= self.first;

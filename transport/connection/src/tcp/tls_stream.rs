@@ -1,5 +1,7 @@
 //! TLS over a TCP socket, with the buffered API of rustls. Unlike the streams of `tokio-rustls`, it reads and writes
 //! several records per system call (docs/decisions/0019).
+//!
+//! To *seal* a record means to encrypt it and to queue it for the next write.
 
 use std::future::Future;
 use std::io::{self, BufRead, IoSlice, Write};

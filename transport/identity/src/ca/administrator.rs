@@ -1,5 +1,7 @@
 //! Administrators: their key pairs, and the authority's copy of the group keys, whose changes they sign and which `ca
 //! issue` gives to new nodes. Running nodes do not need it.
+//!
+//! Group keys encrypt gossip, and each has a number, its *epoch*. The *statement* is the last signed change of these keys.
 
 use std::fs::{File, TryLockError};
 use std::path::{Path, PathBuf};
@@ -24,7 +26,8 @@ pub struct Administrator {
 }
 
 impl Drop for Administrator {
-    /// Closing is not enough: a child process that another thread starts shares the lock until its `exec`.
+    /// Unlocks the file explicitly. Closing it is not enough: a child process that another thread starts shares the lock
+    /// until its `exec`.
     fn drop(&mut self) {
         let _ = self.lock.unlock();
     }

@@ -174,9 +174,9 @@ pub struct Promotion {
     pub certificate: Vec<u8>,
     /// Services that it may grant.
     pub services: Vec<ServicePattern>,
-    /// See [`EnrollerRequest::lifetime`].
+    /// Longest lifetime of a certificate that the enroller issues; `None` keeps the present limit, or sets 7 days.
     pub lifetime: Option<Duration>,
-    /// See [`EnrollerRequest::force`].
+    /// Allows taking rights away from an existing enroller. Certificates that need those rights are refused at once.
     pub force: bool,
 }
 
@@ -266,7 +266,9 @@ impl Rights<'_> {
         Ok(())
     }
 
-    /// The authority of an existing enroller, if it can be kept. `own`: the certificate that was found in `location`.
+    /// The active authority with this name; `None` if there is none. `own` is the certificate that was found in `location`.
+    ///
+    /// Fails if the authority is a root, has another certificate than `own`, or would lose rights without `force`.
     fn existing<'s>(
         &self,
         store: &'s Store,
@@ -342,7 +344,7 @@ impl Rights<'_> {
     }
 }
 
-/// An existing identity is renewed if it belongs to this node. Otherwise `issue` refuses to replace it.
+/// Whether `request.out` already holds a certificate of this node. Only then may `issue` replace the identity.
 fn is_same_node(request: &EnrollerRequest) -> Result<bool, CaError> {
     let path = request.out.join(name::NODE_CERTIFICATE);
     if !path.exists() {

@@ -125,7 +125,8 @@ pub fn check_permissions(dir: &Path) -> Vec<Finding> {
     let mut warnings = Vec::new();
     for path in SECRETS.map(|file| dir.join(file)) {
         let Ok(metadata) = fs::metadata(&path) else { continue };
-        // A directory of root says nothing about the agent's user: `install -D -o USER` creates one.
+        // The owners are not compared if root owns the directory. `install -D -o USER` creates such a directory, so its
+        // owner says nothing about the agent's user.
         let mode = metadata.mode() & 0o7777;
         let uid = metadata.uid();
         if mode & 0o006 != 0 {

@@ -123,8 +123,10 @@ fn life_of_root(path: &Path, root: &CertificateDer<'_>, now: SystemTime) -> Resu
     Ok(left)
 }
 
-/// Writes all files of a node and returns its gossip key. The certificate comes last: without it, the identity is
-/// incomplete.
+/// Writes all files of a node and returns its gossip key. `sign` makes the certificate from the node key and the gossip
+/// key.
+///
+/// The certificate is written last: without it, the identity is incomplete.
 fn write_files(
     request: &IssueRequest,
     root: &str,
@@ -209,7 +211,8 @@ fn authority(
     Ok((root, issuer))
 }
 
-/// `ca.key` belongs to the certificate at this index in `ca.crt`, which is not the first, or to none.
+/// The reason and the hint for a `ca.key` that does not belong to the first certificate of `ca.crt`. `index` is the
+/// position of the key's certificate, if the file has it.
 fn wrong_root(index: Option<usize>) -> (String, &'static str) {
     match index {
         Some(index) => (
@@ -308,7 +311,8 @@ pub(super) fn replaced(request: &IssueRequest) -> Result<Replaced, CaError> {
     Ok(Replaced { services, dropped, other_node: None })
 }
 
-/// Without a certificate, the owner of a gossip key is unknown. It may be in use on another host.
+/// Fails if `out` has a gossip key. Without a certificate, the owner of that key is unknown, and it may be in use on
+/// another host.
 fn check_no_gossip_key(out: &Path) -> Result<(), CaError> {
     let path = out.join(name::GOSSIP_KEY);
     if !path.exists() {

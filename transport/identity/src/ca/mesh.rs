@@ -303,6 +303,7 @@ pub fn remove(dir: &Path, request: &RemoveRequest, known: Vec<Document>) -> Resu
         if let Some(earlier) = &authority.removed
             && theft.is_in(spec)
         {
+            // After a theft, a repeated removal may keep only the certificates that the earlier removal kept.
             valid.retain(|certificate| earlier.valid.contains(certificate));
         }
         removed = Some(authority.certificate.clone());
@@ -384,7 +385,8 @@ pub fn recover(
     Ok(MeshChange { store, recovery_key: Some(next), signed_again })
 }
 
-/// New identities trust the old roots, too: other nodes still have certificates of them.
+/// Appends the active roots of the old term to `ca.crt`. New identities must trust them, because other nodes still have
+/// certificates from those roots.
 fn keep_old_roots(dir: &Path, old: &MeshSpec) -> Result<(), CaError> {
     let path = dir.join(name::CA_CERTIFICATE);
     let roots = old.authorities.iter().filter(|authority| authority.enroller.is_none() && authority.removed.is_none());

@@ -12,7 +12,7 @@ macro_rules! known {
         const _: () = assert!([$($name),*].len() <= u64::BITS as usize);
 
         impl Known {
-            /// The comparisons compile to a switch on the length.
+            /// Looks up a name in lower case. The comparisons compile to a switch on the length.
             pub(super) fn of(name: &[u8]) -> Option<Self> {
                 $(if name == $name.as_bytes() {
                     return Some(Self::$variant);
@@ -78,7 +78,7 @@ impl Known {
 pub struct KnownSet(u64);
 
 impl KnownSet {
-    /// See [`Known::HOP_BY_HOP`].
+    /// The hop-by-hop headers of [`Known::HOP_BY_HOP`], as a set.
     pub const HOP_BY_HOP: Self = Self::of(&Known::HOP_BY_HOP);
 
     /// The set of these names.

@@ -12,14 +12,15 @@ use crate::decode::{self, DecodeError};
 use crate::header_list::{Field, HeaderList, InvalidField};
 use crate::mesh::v1;
 
-/// A received [`v1::StreamHeader`] or [`v1::ResponseHead`]. Its `headers` replace those of the message, which are empty.
+/// A received [`v1::StreamHeader`] or [`v1::ResponseHead`]. The HTTP headers are in `headers`; the field of that name in
+/// `message` stays empty.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Head<M> {
     /// All other fields.
     pub message: M,
     /// The valid headers.
     pub headers: HeaderList,
-    /// Set if a header was left out. Such a message must not be forwarded.
+    /// The error of the first header that was left out as invalid. Such a message must not be forwarded.
     pub invalid_header: Option<InvalidField>,
 }
 
@@ -274,6 +275,7 @@ impl<'t> HeaderDecoder<'t> {
     #[inline]
     fn decode<'h>(&'h mut self, header: &'h [u8]) -> Result<Received<'h>, Invalid> {
         match *header {
+            // Fast path: the header consists only of a table index of one byte.
             [INDEX_KEY, index @ ..0x80] => self.look_up(index.into()),
             _ => self.decode_fields(header),
         }
@@ -295,6 +297,7 @@ impl<'t> HeaderDecoder<'t> {
         }
 
         match index {
+            // An index without a name refers to a table entry. An index with a name defines that entry.
             Some(index) if name.is_empty() => return self.look_up(index),
             Some(index) => self.table.define(index, name, value).map_err(Invalid::Malformed)?,
             None => {}

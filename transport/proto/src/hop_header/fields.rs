@@ -4,7 +4,7 @@ use prost::encoding::decode_varint;
 
 use crate::decode::{DecodeError, MAX_FIELDS};
 
-/// A [`DecodeError`] that is small enough for the result of each field.
+/// A compact form of [`DecodeError`], so that the `Result` of reading each field stays small.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Invalid {
     Malformed(&'static str),
@@ -64,6 +64,7 @@ impl<'m> Fields<'m> {
         let Ok(tag @ 1..) = u32::try_from(key).map(|key| key >> 3) else {
             return Err(Invalid::Malformed("a field has no tag"));
         };
+        // The low three bits of the key are the wire type, and the others are the tag.
         let value = match key & 7 {
             0 => Value::Varint(self.varint()?),
             1 => Value::Fixed64(u64::from_le_bytes(self.array()?)),

@@ -1,3 +1,6 @@
+//! Header compression between nodes. Each direction of a connection has a table of repeated headers, which later messages
+//! refer to by index.
+
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hasher};
 
@@ -49,7 +52,7 @@ pub(super) struct EncoderTable {
     indexes: HashMap<u64, u8, RandomState>,
     /// Hashes of recent headers without an index; empty at first.
     recent: Vec<u64>,
-    /// Index of the oldest hash.
+    /// The position in `recent` that the next hash overwrites, once `recent` is full.
     oldest: usize,
     /// Entries that the peer has acknowledged, one bit each.
     acknowledged: u64,
@@ -100,7 +103,7 @@ impl EncoderTable {
             None => return HeaderEncoding::Literal,
         };
 
-        // Two headers may have the same hash.
+        // Two headers may have the same hash, so compare the entry itself.
         let entry = &self.entries[usize::from(index)];
         if *entry.name != *name || *entry.value != *value {
             return HeaderEncoding::Literal;
