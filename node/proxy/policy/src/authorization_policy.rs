@@ -64,7 +64,8 @@ impl AuthorizationPolicy {
         let services = if let Some(services) = fields.and_then(|fields| fields.get("services")) {
             reader.at("services", |reader| reader.any_of(services, Reader::own_service))
         } else {
-            // An unknown key is a problem already, and may be a misspelled one.
+            // If there is an unknown key, it is reported already and may be a misspelled `services`. A second problem
+            // would not help.
             if is_known {
                 reader.problem(
                     Effect::Undecided,
@@ -113,7 +114,7 @@ impl AuthorizationPolicy {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             signer: signer.to_owned(),
-            // Without a known action, nothing is allowed: the policy may be either.
+            // An unreadable action may mean Allow or Deny, so fail closed.
             action: action.unwrap_or(Action::Deny),
             mode: mode.unwrap_or_default(),
             replaces: replaces.flatten(),
@@ -324,7 +325,8 @@ impl Reader<'_> {
         None
     }
 
-    /// The fields of an object, and whether all are known.
+    /// The fields of an object, and whether all its keys are known. Reports each unknown key. `example`: a valid value,
+    /// for the hint.
     fn object<'v>(&mut self, value: &'v Value, level: &Level, example: &str) -> (Fields<'v>, bool) {
         let Some(fields) = value.as_object() else {
             let hint = if example.is_empty() { String::new() } else { format!("write {example}") };
@@ -344,7 +346,8 @@ impl Reader<'_> {
         (Some(fields), unknown.is_empty())
     }
 
-    /// A list of alternatives. An empty one mostly comes from a template whose variable is empty: it does not mean "any".
+    /// Reads a list of alternatives. An empty list mostly comes from a template whose variable is empty, so it counts as
+    /// unreadable and not as "any".
     fn any_of<T>(&mut self, value: &Value, mut read: impl FnMut(&mut Self, &Value) -> Option<T>) -> AnyOf<T> {
         let Some(list) = value.as_array().filter(|list| !list.is_empty()) else {
             if value.is_array() || value.is_null() {
@@ -387,6 +390,7 @@ impl Reader<'_> {
         let action = action.unwrap_or(Action::Deny);
         let read = self.any_of(rules, |reader, rule| Some(reader.rule(rule, action)));
         if action == Action::Allow {
+            // A rule with only `from`, followed by one with only `to`, is probably one rule that a stray `-` has split.
             let has = |rule: &Conditions| (rule.sources.is_some(), rule.operations.is_some());
             let is_split = |pair: &[Conditions]| (has(&pair[0]), has(&pair[1])) == ((true, false), (false, true));
             let pairs = read.known.windows(2).enumerate().filter(|(_, pair)| is_split(pair));

@@ -113,11 +113,13 @@ impl Decision {
     #[must_use]
     pub fn and(self, other: Self) -> Self {
         let allowed = self.allowed && other.allowed;
+        // `audited` is set only if the result with audited policies differs from `allowed`.
         let audited = match (self.with_audited(), other.with_audited()) {
             ((false, reason), _) | (_, (false, reason)) => allowed.then(|| reason.clone()),
             _ => self.audited.or(other.audited),
         };
 
+        // The reason is the first denial, or else the first one that is not the default.
         let is_decisive = !self.allowed || (other.allowed && self.reason != Reason::Default);
         Self { allowed, reason: if is_decisive { self.reason } else { other.reason }, audited }
     }

@@ -73,7 +73,8 @@ impl<'r> Request<'r> {
     }
 }
 
-/// A request as rules with one action compare it. A Deny rule also matches what programs may treat alike.
+/// A request in the form in which either Allow or Deny rules compare it. A Deny rule also matches spellings that programs
+/// may treat alike.
 #[derive(Debug)]
 pub(crate) struct Compared<'r> {
     method: Option<&'r str>,
@@ -213,8 +214,8 @@ impl Conditions {
     }
 }
 
-/// The `from` and `to` of a rule in a document of another kind. They match every spelling and reading of a path, and what
-/// cannot be decided.
+/// The `from` and `to` of a rule in another kind of document, such as a `Quota`. Like a Deny rule, it matches every
+/// spelling and reading of a path, and conditions that cannot be decided.
 #[derive(Debug, Clone)]
 pub struct RequestSelector(pub(crate) Conditions);
 
@@ -231,7 +232,7 @@ impl RequestSelector {
         self.0.match_caller(caller) != Match::No
     }
 
-    /// Whether this request may meet the selector, apart from its caller. An ambiguous path does if one reading of its
+    /// Whether this request may meet the selector, apart from its caller. An ambiguous path meets it if any reading of
     /// `target` does.
     #[must_use]
     pub fn matches_operation(&self, request: &Request<'_>, target: &[u8]) -> bool {

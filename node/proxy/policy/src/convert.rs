@@ -87,7 +87,8 @@ impl Conversion {
         self.notes.push(Note { original: original.to_string(), field, reason, effect });
     }
 
-    /// Adds the document made of `original`, unless it would allow more or refuse less than that.
+    /// Adds the document converted from `original`, unless it would allow more or refuse less than the original. Each gap
+    /// becomes a note.
     fn add(&mut self, original: &Resource<'_>, converted: Result<PolicySpec, Gap>, mut gaps: Vec<Gap>) {
         let checked = match converted {
             // A Deny policy with gaps would refuse less than the original.
@@ -148,6 +149,8 @@ pub fn convert(manifests: &[Value]) -> Conversion {
     conversion
 }
 
+/// Adds a manifest, or each item of a list, to `resources`. `listed_as`: the `apiVersion` and `kind` that a typed list
+/// gives its items.
 fn read<'v>(
     manifest: &'v Value,
     listed_as: Option<(&'v str, &'v str)>,

@@ -1,4 +1,7 @@
 //! Path patterns of policies, and the looser comparison of Deny rules.
+//!
+//! A *comparable* path is one in the normal form that `comparable` returns. An ambiguous path, which servers may read
+//! differently, has no such form.
 
 use std::borrow::Cow;
 use std::fmt;

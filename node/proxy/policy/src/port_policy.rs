@@ -1,4 +1,12 @@
 //! The policies that a call to one port must pass: those of its service, its alias and its siblings (decision 39).
+//!
+//! - A *further port* is any declared port of an instance but its default one.
+//! - *Siblings* are ports of services in one namespace that lead to the same socket. A service without an Allow policy
+//!   *inherits* the rules of its siblings.
+//! - An *alias* is the sibling service `NAME-PORTNAME` for a further port of the service `NAME`.
+//! - An *opaque* port is a further port that is declared `tcp` or `udp`.
+//!
+//! The parameter `with_audited` asks for the result as if all audited policies were enforced.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -206,7 +214,9 @@ impl PolicyIndex {
         let mut steps = vec![(&port.service, Terms { is_opaque: port.is_opaque(), ..Terms::OWN })];
 
         for sibling in siblings.iter().filter(|sibling| sibling.service != port.service) {
-            // An upgrade alone neither closes an alias, nor opens a port whose alias is closed.
+            // Until the mesh enforces policies on all ports, a default port inherits from a further port only in the
+            // audit, and an alias keeps all its own rules. So an upgrade alone neither closes an alias, nor opens a port
+            // whose alias is closed.
             let is_only_audited = !covers_all_ports && port.is_default() && !sibling.is_default();
 
             if sibling.is_alias_of(port) {

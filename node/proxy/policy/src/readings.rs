@@ -66,7 +66,7 @@ fn merge_slashes(path: &[u8]) -> Vec<u8> {
     merged
 }
 
-/// RFC 3986, section 5.2.4.
+/// Removes the segments `.` and `..` (RFC 3986, section 5.2.4).
 fn resolve_dots(path: &[u8]) -> Vec<u8> {
     let mut kept = Vec::new();
     for segment in segments(path).skip(1) {

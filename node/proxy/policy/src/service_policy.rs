@@ -1,5 +1,8 @@
 //! The policies of a mesh by called service, and their decisions on requests, with an index of the rules by caller and
 //! path.
+//!
+//! An *audited* policy is not enforced. The parameter `with_audited` asks for the result as if all audited policies were
+//! enforced, and the policies that they replace were gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,12 +43,14 @@ struct ServiceRule {
 /// Whether a policy counts: now (index 0), and if the audited policies were enforced (index 1).
 type Counts = [bool; 2];
 
-/// The steps of a decision that count.
+/// The parts of a service's policies that apply to a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scope {
+    /// Only Deny rules.
     DenyRules,
     /// Deny and Allow rules.
     Rules,
+    /// Deny and Allow rules, and the default of the mesh if the service has no Allow policy.
     RulesAndDefault,
 }
 
@@ -55,7 +60,7 @@ pub(crate) struct Terms {
     pub(crate) scope: Scope,
     /// The port that the rules see; `None`: that of the request.
     pub(crate) port: Option<u16>,
-    /// Rules on methods and paths skip connections.
+    /// The port carries no HTTP, so rules with methods or paths do not match its connections.
     pub(crate) is_opaque: bool,
 }
 
@@ -113,7 +118,8 @@ impl ServicePolicy {
         })
     }
 
-    /// Whether a rule can deny a call. Audited policies cannot. `is_opaque`: see [`Terms`].
+    /// Whether a rule can deny a call. Audited policies cannot. `is_opaque`: the port carries no HTTP, so rules that need
+    /// a request do not count.
     pub(crate) fn is_enforced(&self, is_opaque: bool) -> bool {
         self.can_deny(is_opaque, false)
     }
@@ -148,8 +154,10 @@ impl ServicePolicy {
         Decision::new(self.result(request, Terms::OWN, false), audited)
     }
 
-    /// 1. A matching Deny rule refuses. 2. If Allow documents select the service, one of their rules must match.
-    /// 3. Otherwise the default decides.
+    /// Whether the request is allowed, and why.
+    ///
+    /// A matching Deny rule refuses it. Otherwise, if Allow documents select the service, one of their rules must match.
+    /// Without Allow documents, the default decides.
     pub(crate) fn result(&self, request: &Request<'_>, terms: Terms, with_audited: bool) -> (bool, Reason) {
         let rules = self.rules_of(request.caller);
         let port = terms.port.unwrap_or(request.port);
@@ -246,7 +254,7 @@ struct RuleIndex {
     always: Vec<u32>,
     /// Rules with paths, by whole path.
     exact: ByPath,
-    /// Rules with paths, by prefix. There are few different lengths.
+    /// Rules with path prefixes, grouped by the length of the prefix. There are few different lengths.
     prefixes: Vec<(usize, ByPath)>,
     /// All rules with paths, for requests whose path cannot be compared.
     with_path: Vec<u32>,
@@ -298,7 +306,7 @@ impl RuleIndex {
         self.always.is_empty() && self.with_path.is_empty()
     }
 
-    /// The first rule that matches.
+    /// The lowest index of a rule that matches. `is_met` checks the rule with a given index.
     fn find(&self, request: &Compared<'_>, is_met: impl Fn(u32) -> bool) -> Option<u32> {
         let first = |numbers: &[u32]| numbers.iter().copied().find(|number| is_met(*number));
         let of_path = |path: &str| {

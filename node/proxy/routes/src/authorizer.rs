@@ -1,4 +1,8 @@
 //! Policies and routes together, for `why`, `plan`, `check` and policy tests. The proxy calls the same functions for each step.
+//!
+//! A route's *parent* is the service that clients call, and its *backends* receive the requests. *Siblings* are ports of
+//! services in one namespace that lead to the same socket. A *pool* is the endpoints that a call to one port may reach. A
+//! *further port* is any declared port of an instance but its default one.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +18,7 @@ use crate::offered_ports::{OfferedPorts, PortGroup};
 use crate::rule::{Backend, Rule};
 use crate::table::{RouteTable, Selection, ServiceRoutes};
 
-/// Decides on calls as the nodes on their way would.
+/// Decides on calls as the calling and serving nodes would.
 #[derive(Debug)]
 pub struct Authorizer {
     index: PolicyIndex,
@@ -82,7 +86,7 @@ impl Gap {
     }
 }
 
-/// How to give a service the rules of another one. A policy selects only services of its own namespace.
+/// A hint on how to give `other` the rules of `protected`. A policy selects only services of its own namespace.
 fn same_rules(protected: &ServiceName, other: &ServiceName) -> String {
     if protected.namespace() == other.namespace() {
         format!("add {other} to spec.services of the policies of {protected}")
@@ -162,7 +166,7 @@ impl Authorizer {
         self.decide_by_rule(call, rule.filter(|rule| self.leaves(rule, call)))
     }
 
-    /// The services that a call may reach by this rule.
+    /// The decision at each service that a call may reach by this rule. `rule` is `None` if no route applies.
     pub fn decide_by_rule(&self, call: &Call<'_>, rule: Option<&Rule>) -> Vec<Arrival> {
         self.decide_at_backends(call, rule, |rule, backend| rule.share(backend) > 0.0)
     }
@@ -334,6 +338,8 @@ impl Authorizer {
         self.offered.groups(service).into_iter().all(|group| self.policy(group).guards().any(|guard| guard == sibling))
     }
 
+    /// Whether the rule may send the call to another service or port, so that the calling node applies the parent's
+    /// policies.
     fn leaves(&self, rule: &Rule, call: &Call<'_>) -> bool {
         let pool = self.offered.pool(call.to, call.port);
         let is_called_port = |port| pool.iter().any(|group| group.port.number == port);

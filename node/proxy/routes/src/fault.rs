@@ -79,12 +79,12 @@ struct AbortSpec {
     grpc_status: Option<u16>,
 }
 
-/// The end of a request that a fault hits, after its delay.
+/// The action on a request that a fault hits, after its delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FaultAction {
     /// The request is forwarded.
     Forward,
-    /// The request gets this status; a gRPC call gets the second one.
+    /// The request gets this HTTP status. A gRPC call gets the second value as its gRPC status.
     Abort(StatusCode, u16),
     /// The request waits until its deadline, or until the fault ends.
     Hang,
@@ -107,7 +107,7 @@ pub struct Fault {
     pub links: Option<Links>,
     /// Time from its signature to its end: the value of `for`, and for links [`LINK_LEAD_TIME`].
     pub duration: Option<Duration>,
-    /// See [`FaultBody::until`].
+    /// End time by the clock of the signer, in Unix milliseconds; `None` if the fault has no end.
     pub until: Option<u64>,
     delay: Delay,
     percent: f64,
@@ -153,7 +153,8 @@ impl Fault {
         })
     }
 
-    /// Decides whether the fault hits a request, and counts the hit. Returns the delay.
+    /// Decides whether the fault hits a request, and counts the hit. Returns the delay, which may be zero; `None` if the
+    /// request is not hit.
     pub fn hit(&self, caller: Option<&ServiceName>, rng: &mut impl Rng) -> Option<Duration> {
         if !self.is_for(caller) || !rng.random_bool(self.percent / 100.0) {
             return None;
@@ -207,7 +208,8 @@ impl Fault {
 }
 
 impl FaultSpec {
-    /// Only the owner can sign documents without a namespace.
+    /// Reads the keys that concern links; `None` for a fault of requests, or an invalid one. A fault of links has no
+    /// namespace, so only the owner can sign it.
     fn read_links(&mut self, validation: &mut Validation, name: &DocumentName) -> Option<Links> {
         let has_effect =
             self.one_way || self.partition || self.loss.is_some() || self.bandwidth.is_some() || self.latency.is_some();
@@ -252,7 +254,7 @@ impl FaultSpec {
         let is_of_links = self.between.is_some();
         let links = self.read_links(validation, name);
 
-        // An unset variable of a script must not select everything.
+        // An empty list is an error. It may come from an unset variable of a script, and must not select everything.
         for (key, length) in
             [("services", self.services.as_ref().map(Vec::len)), ("from", self.from.as_ref().map(Vec::len))]
         {
@@ -344,7 +346,8 @@ impl AbortSpec {
         let status = status.and_then(|status| StatusCode::from_u16(status).ok());
         let status = validation.check("status", status.ok_or("a status is 400 to 599"))?;
 
-        // As gRPC clients read a status (doc/http-grpc-status-mapping.md of gRPC).
+        // The default is the gRPC status that clients derive from the HTTP status (doc/http-grpc-status-mapping.md of
+        // gRPC).
         let grpc_status = self.grpc_status.unwrap_or(match status.as_u16() {
             400 => 13,
             401 => 16,

@@ -212,6 +212,7 @@ impl<S> FilterSpec<S> {
             }
         }
 
+        // `keys` has the same order as the variants of `FilterType`.
         validation.at(keys[kind as usize].1, |validation| match kind {
             FilterType::RequestHeaderModifier => {
                 Some(Filter::RequestHeaders(HeaderModifier::read(validation, self.request_header_modifier?)))
@@ -283,7 +284,8 @@ impl HeaderModifier {
         }
 
         for (name, value) in &self.add {
-            // Programs often read only the first field. `Set-Cookie` cannot be joined (RFC 9110, section 5.3).
+            // Values are joined, because programs often read only the first field. `Set-Cookie` cannot be joined (RFC
+            // 9110, section 5.3).
             if name == SET_COOKIE {
                 headers.append(name.as_str(), value);
             } else {

@@ -136,7 +136,8 @@ impl Links {
         self.mesh_link().is_some_and(|link| link.foreign_name(service).is_some())
     }
 
-    /// Index of the side of a host, by its name and zone. A host that both sides include is on the first.
+    /// The side of a host, 0 or 1, by its name and zone; `None` if it is on neither. A host that both sides include is on
+    /// the first.
     #[must_use]
     pub fn side_of(&self, host: (&str, &str)) -> Option<usize> {
         self.sides.iter().position(|side| side.contains(host)).or((self.sides.len() == 1).then_some(1))
@@ -171,13 +172,14 @@ impl Links {
         match (self.side_of(from)?, self.side_of(to)?) {
             (0, 1) => Some(self.effect),
             (1, 0) if !self.is_one_way => Some(self.effect),
+            // A TCP handshake needs both directions, so it also fails against the direction of a one-way partition.
             (1, 0) if self.effect == LinkEffect::Partition => Some(LinkEffect::NoTcpHandshake),
             _ => None,
         }
     }
 }
 
-/// In bytes per second.
+/// Parses a bandwidth such as `10mbit` into bytes per second.
 fn parse_bandwidth(text: &str) -> Option<NonZeroU64> {
     let lower = text.to_ascii_lowercase();
     let (number, unit) = UNITS.iter().find_map(|(name, unit)| Some((lower.strip_suffix(name)?, unit)))?;

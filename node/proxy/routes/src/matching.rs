@@ -203,7 +203,7 @@ enum PathMatch {
 #[derive(Debug, PartialEq)]
 pub(crate) struct Match {
     path: PathMatch,
-    /// Only a regular expression: an exact service is a prefix.
+    /// Set only for a regular expression. An exact gRPC service is stored in `path`, as a prefix.
     grpc_service: Option<Pattern>,
     grpc_method: Option<Pattern>,
     method: Option<String>,
@@ -341,8 +341,8 @@ impl Match {
         !self.headers.is_empty() || !self.query.is_empty()
     }
 
-    /// May this match take requests of `later` only because it stands first, or because a regular expression precedes
-    /// all prefixes?
+    /// Whether this match may take requests of `later` only because it stands first: both are equal, or differ only in
+    /// path expressions that may overlap.
     pub(crate) fn may_hide(&self, later: &Self) -> bool {
         if self == later {
             return true;
@@ -428,7 +428,7 @@ pub(crate) struct MatchIndex<T> {
     prefixes: ByPath<T>,
     /// The lengths that prefixes have, in ascending order.
     prefix_lengths: Vec<usize>,
-    /// Matches of all paths.
+    /// The matches without a path condition.
     rest: Candidates<T>,
 }
 

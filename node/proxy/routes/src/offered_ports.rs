@@ -1,4 +1,8 @@
 //! The ports of all services of a mesh, for commands that predict what the nodes do with a call.
+//!
+//! An instance has one *default port*, and may declare *further ports*. The *pool* of a call is the endpoints that it may
+//! reach: those that declare the called further port, or else all default ports. *Siblings* are ports in one namespace
+//! that lead to the same socket.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -102,7 +106,8 @@ impl OfferedPorts {
         named.map(|group| group.port.number)
     }
 
-    /// See [`resolve_port`]; `None` unless a node offers the service.
+    /// The port that the policies see for a call to `called`, as [`resolve_port`] chooses it; `None` unless a node offers
+    /// the service.
     pub fn resolve(&self, service: &ServiceName, called: u16) -> Option<u16> {
         self.contains(service)
             .then(|| resolve_port(called, self.pool(service, called).iter().map(|group| group.port.number)))

@@ -95,17 +95,17 @@ pub struct Parent {
 pub struct Route {
     /// Kind, namespace and name.
     pub name: DocumentName,
-    /// See [`RouteBody::created`].
+    /// Creation time. Of two routes with equal matches, the older one applies.
     pub created: Timestamp,
     /// Parents of the kind Service.
     pub parents: Vec<Parent>,
     /// In the order of the document.
     pub rules: Vec<Rule>,
-    /// See [`SPLIT_BY`].
+    /// The request keys that keep a user at one backend, from the annotation [`SPLIT_BY`].
     pub split_by: Option<SplitBy>,
-    /// See [`AFFINITY`].
+    /// Name of the release whose version is kept along a call chain, from the annotation [`AFFINITY`].
     pub affinity: Option<String>,
-    /// See [`KEEP_VERSION`].
+    /// Whether a user stays at one version from the first request on, from the annotation [`KEEP_VERSION`].
     pub keeps_version: bool,
     /// Valid parts that have no effect, or another one than their author may expect.
     pub warnings: Vec<Finding>,
@@ -176,7 +176,8 @@ impl Route {
         })
     }
 
-    /// Warnings of rules that may lose requests to another rule of this route, or to one of `other`, only by their order.
+    /// Warnings for the rules of this route that may lose requests to a rule of `other`, only by their order. `other` may
+    /// be this route.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> Vec<Finding> {
         let mut problems = Vec::new();

@@ -1,5 +1,9 @@
 //! A rule of a route with its backends and their counters, and the choice of a backend: by weight, sticky key or version,
 //! with failover.
+//!
+//! The *parent* is the service that the client called. A backend is another service, or one version of the parent. If no
+//! weighted backend can serve, the request goes to the *fallback*, which is the parent's versions that the rule does not
+//! name, and then to the *standby* backend. A *probe* is a request that tests whether a failed backend works again.
 
 #[cfg(test)]
 mod tests;
@@ -85,7 +89,7 @@ struct RetrySpec {
     backoff: Option<String>,
 }
 
-/// Counters of a route by backend, and whether that is a mirror.
+/// Counters of a route. The key is the backend's name, and whether that backend is a mirror.
 pub(crate) type Totals = BTreeMap<(String, bool), Arc<Counters>>;
 
 /// Reads the rules of one route.
@@ -278,7 +282,7 @@ pub struct Rule {
     pub settings: RouteSettings,
     /// At least one of the settings is set.
     pub has_settings: bool,
-    /// Counts the responses that no backend gives.
+    /// Counts the responses that the rule makes itself, without a backend.
     pub counts: Arc<BackendCounts>,
     /// Other backends take the share of one that cannot serve.
     pub has_failover: bool,
@@ -439,8 +443,10 @@ impl Rule {
         shares
     }
 
-    /// Chooses the backend for a request. If none can serve, the first choice that has instances gets it, as a service does
-    /// whose endpoints all fail. Healthy instances come first.
+    /// Chooses the backend for a request.
+    ///
+    /// If no backend can serve, the request still goes to the first one that has instances, as in a service whose
+    /// endpoints all fail. Backends with a healthy instance are preferred.
     pub fn choose(&self, options: &ChoiceOptions<'_>, rng: &mut impl Rng) -> Result<Choice, ChoiceError> {
         let (mut left, standby) = self.common_candidates.unwrap_or_else(|| self.candidates_of(options));
         let Some(first) = self.draw(left, options, rng) else {
@@ -513,6 +519,7 @@ impl Rule {
         (weighted, standby)
     }
 
+    /// The first of these backends that has a healthy instance, or else the first that has any instance.
     fn last_resort(
         &self,
         indexes: impl IntoIterator<Item = usize>,
@@ -537,7 +544,8 @@ impl Rule {
 
             let until = backend.outage.lock().map_or(options.now, |outage| outage.since) + MISSING_TIMEOUT;
             match &mut error {
-                // The weighted versions may have been gone for months.
+                // The weighted versions may have been gone for months, so the wait counts from the outage of the other
+                // versions if that is later.
                 ChoiceError::NoInstance(_, latest) if self.other_versions == Some(index) => {
                     *latest = until.max(*latest);
                 }
@@ -570,7 +578,7 @@ impl Rule {
         let distance = |index: usize| {
             let backend = &self.backends[index];
             let (key, name) = match key {
-                // The two sites of a service differ only in their namespace.
+                // A service and its import from a linked mesh have the same name, so the namespace is hashed instead.
                 StickyKey::User(key) if backend.is_other_site_of(options.parent) => (key, backend.service.namespace()),
                 StickyKey::User(key) => (key, backend.service.name()),
                 StickyKey::Release(key) => (key, backend.version(options.parent)),
@@ -580,8 +588,10 @@ impl Rule {
         among.iter().map(distance).min_by(|a, b| a.1.total_cmp(&b.1)).map(|(index, _)| index)
     }
 
-    /// After an outage, a backend gets its share back step by step. A backend with most of the weight gets it back at
-    /// once: the others would carry its load meanwhile.
+    /// Whether this request skips a backend that is recovering from an outage.
+    ///
+    /// Such a backend gets its share back step by step. A backend with most of the weight gets it back at once: the
+    /// others would carry its load meanwhile.
     fn is_held_back(&self, choice: &Choice, options: &ChoiceOptions<'_>, rng: &mut impl Rng) -> bool {
         let backend = &self.backends[choice.index];
         if choice.is_probe || !backend.has_outage.load(Relaxed) {
@@ -597,7 +607,7 @@ impl Rule {
     }
 }
 
-/// The backends that share the requests of a caller, and its standby.
+/// The weighted backends that share the requests of a caller, and the index of the standby backend.
 fn candidates(backends: &[Backend], caller: Option<&ServiceName>) -> (BackendSet, Option<usize>) {
     let mut weighted = BackendSet::default();
     let mut standby = None;
@@ -654,12 +664,12 @@ pub struct Backend {
     pub filters: Vec<Filter<Self>>,
     /// A standby is used only while no other backend of the rule can serve.
     pub is_standby: bool,
-    /// Only callers of this namespace are sent there: the signer has no rights in that of the backend, and must not act
-    /// there with the identity of others.
+    /// If set, only callers of this namespace are sent to the backend. The route's signer has no rights in the backend's
+    /// namespace, and must not act there with the identity of other callers.
     pub only_for: Option<String>,
     /// Request counters.
     pub counts: Arc<BackendCounts>,
-    /// References of other kinds have no instances.
+    /// Whether the reference is a Service. References of other kinds have no instances.
     pub is_service: bool,
     /// The namespace has the form `NAMESPACE-at-LINK`, so the backend is an import if that link exists.
     may_be_import: bool,

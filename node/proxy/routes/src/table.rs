@@ -1,4 +1,7 @@
 //! All routes and faults of a mesh, by called service.
+//!
+//! A route's *parent* is the called service. An *affinity* is the name of a release, and the `baggage` key that carries
+//! the release's version along a call chain.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -380,7 +383,8 @@ impl ServiceRoutes {
             if !has_port(*port) {
                 return false;
             }
-            // The client has done what the redirect asks for.
+            // Skip a redirect that the client has already followed. If no other rule matches, the request goes to the
+            // service.
             let is_loop = route.rules[*rule].redirect().is_some_and(|redirect| redirect.is_loop(request));
             if is_loop {
                 unmatched = Selection::Service;

@@ -57,7 +57,8 @@ fn policy(
     used: &mut [bool],
     gaps: &mut Vec<Gap>,
 ) -> Result<PolicySpec, Gap> {
-    // Errors of the server itself are returned at the end: its authorizations are reported with it.
+    // Errors of the server itself are returned only after the loop, so that its authorizations are still marked as used
+    // and reported with it.
     let services = services(server);
     let routes = Routes::new(server, known);
     let mut rules = Vec::new();
@@ -97,7 +98,8 @@ fn services(server: &Resource<'_>) -> Result<Vec<String>, Gap> {
     selected_services(server.namespace, selector, "spec.podSelector")
 }
 
-/// A service has one port, and the document is for all of it. So no other `Server` may be for the same pods.
+/// Fails if another `Server` may select the same pods. The converted document covers a whole service, and cannot tell two
+/// servers' ports apart.
 fn check_ports(server: &Resource<'_>, selected: &[String], known: &[Resource<'_>]) -> Result<(), Gap> {
     let is_all = |services: &[String]| services.iter().any(|service| service == "*");
     let may_overlap = |other: &&Resource<'_>| {
@@ -196,7 +198,8 @@ fn is_everywhere(authentication: &Resource<'_>) -> bool {
     has("0.0.0.0/0") && has("::/0")
 }
 
-/// Callers of a `MeshTLSAuthentication` in namespace `home`, or of the same part of a `ServerAuthorization`.
+/// Callers of a `MeshTLSAuthentication` in namespace `home`, or of the same part of a `ServerAuthorization`. `own`: the
+/// namespace of the converted document.
 fn identities(own: &str, home: &str, spec: &Value, place: &str, gaps: &mut Vec<Gap>) -> Result<Vec<Source>, Gap> {
     only(spec, &["identities", "identityRefs", "serviceAccounts"], place)?;
     let mut callers = Vec::new();

@@ -92,7 +92,8 @@ pub(super) fn fields<'v>(value: &'v Value, place: &str) -> Result<Vec<(&'v str, 
     Ok(object.iter().filter(|(_, value)| is_set(value)).map(|(field, value)| (field.as_str(), value)).collect())
 }
 
-/// All fields. An empty one mostly comes from a template whose variable is empty, and would match everything.
+/// All fields, or an error if one is empty. An empty field mostly comes from a template whose variable is empty, and
+/// would match everything.
 pub(super) fn filled<'v>(value: &'v Value, place: &str) -> Result<Vec<(&'v str, &'v Value)>, Gap> {
     let set = fields(value, place)?;
     let is_set = |field: &String| set.iter().any(|(known, _)| known == field);

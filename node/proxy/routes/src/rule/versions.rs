@@ -77,8 +77,10 @@ impl Rule {
             && self.fallback_cluster(options.parent_cluster, options.now).is_some()
     }
 
-    /// The index of the backend for other versions, if no weighted backend runs. One that only responds with errors still runs:
-    /// the other versions may not have been released yet.
+    /// The index of the backend for other versions, if no weighted backend runs.
+    ///
+    /// A backend that only responds with errors still counts as running, because the other versions may not have been
+    /// released yet.
     pub(super) fn due_fallback(&self, options: &ChoiceOptions<'_>) -> Option<usize> {
         let is_running = |entry: &Entry| {
             let endpoint = entry.endpoint();
