@@ -44,7 +44,8 @@ pub struct Authority {
     order_permits: Semaphore,
 }
 
-/// Stored before the certificate is requested. Authorities issue only a few for a name, so a crash must not lose one.
+/// The URL and the private key of an order, stored before the certificate is requested. Authorities issue only a few
+/// certificates for a name, so a crash must not lose one.
 #[derive(Serialize, Deserialize)]
 struct PendingOrder {
     url: String,
@@ -112,7 +113,7 @@ impl Authority {
         let request = request.serialize_request(&key)?;
 
         let pending = PendingOrder { url: order.url().to_owned(), key: key.serialize_pem() };
-        // `check` reports a disk that does not take the certificate either.
+        // Ignore a failed write. Storing the certificate will then fail too, and `starling check` reports that.
         let _ = self.store.write(&order_file(host), serde_json::to_string(&pending)?).await;
         order.finalize_csr(request.der()).await?;
         Ok(pending.key + &order.poll_certificate(&POLLING).await?)
@@ -160,7 +161,8 @@ impl Authority {
     }
 }
 
-/// Renewals that name their predecessor are exempt from the rate limits of Let's Encrypt.
+/// Creates an order, if possible as the replacement of `replaced`. Such renewals are exempt from the rate limits of Let's
+/// Encrypt.
 async fn new_order(
     account: &Account,
     host: &str,
@@ -171,7 +173,8 @@ async fn new_order(
 
     if let Some(replaced) = replaced.and_then(|replaced| CertificateIdentifier::try_from(replaced.leaf()).ok()) {
         match account.new_order(&NewOrder::new(&names).replaces(replaced)).await {
-            // The authority may lack the extension, or know the certificate under another account.
+            // Order again without a predecessor: the authority may lack the extension, or know the certificate under
+            // another account.
             Err(_) if !https.was_unavailable() => {}
             ordered => return ordered,
         }
@@ -208,7 +211,7 @@ async fn validate(order: &mut Order, host: &str, ingress: &dyn Ingress) -> anyho
     Err(anyhow!([vec![cause], refusals].concat().join("; ")))
 }
 
-/// Let's Encrypt names the cause only in the challenge.
+/// The error of the failed challenge. Let's Encrypt gives the cause only there, and not in the order.
 async fn challenge_error(order: &mut Order) -> Option<String> {
     let mut authorizations = order.authorizations();
     let mut authorization = authorizations.next().await?.ok()?;

@@ -21,7 +21,7 @@ use starling_host::dial;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum size of a response, in bytes.
 const MAX_BODY: usize = 1 << 20;
-/// The longest rate limit of Let's Encrypt.
+/// Upper limit for `Retry-After`: the period of the longest rate limit of Let's Encrypt.
 const MAX_RETRY_AFTER: Duration = Duration::from_hours(7 * 24);
 
 #[derive(Clone)]
@@ -30,7 +30,8 @@ pub(crate) struct Https {
     roots: Option<PathBuf>,
     /// `Retry-After` of the last response. The errors of `instant_acme` lack this header.
     retry_after: Arc<Mutex<Option<Duration>>>,
-    /// The errors of `instant_acme` also lack the status, unless the body repeats it.
+    /// Whether the last response had status 429 or 5xx. The errors of `instant_acme` lack the status, unless the body
+    /// repeats it.
     was_unavailable: Arc<AtomicBool>,
 }
 

@@ -13,7 +13,8 @@ use tokio::time::Instant;
 use crate::authority::{Authority, Ingress, order_file};
 use crate::https::Https;
 
-/// Each further delay is four times as long. That makes five attempts in the first half hour, as Let's Encrypt allows.
+/// Delay after the first failed order. Each further delay is four times as long, which makes five attempts in the first
+/// half hour, as Let's Encrypt allows.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_RETRY_DELAY: Duration = Duration::from_hours(3);
 /// The clock is polled, because hosts get suspended and clocks get set. Storing is repeated at the same interval.
@@ -21,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_mins(1);
 /// Limits of the interval at which the authority is asked when to renew. Let's Encrypt asks for six hours.
 const MIN_ADVICE_INTERVAL: Duration = Duration::from_mins(1);
 const MAX_ADVICE_INTERVAL: Duration = Duration::from_hours(12);
-/// The interval after an error.
+/// Time until the authority is asked again when to renew, after such a query has failed or a certificate was issued.
 const ADVICE_RETRY_INTERVAL: Duration = Duration::from_hours(6);
 
 /// The certificate of one name.
@@ -58,7 +59,7 @@ impl Renewal {
         self.status.lock().clone()
     }
 
-    /// Ends the wait after a failure, unless the authority has asked for it.
+    /// Ends the backoff after a failed order. A wait that the authority has demanded with `Retry-After` continues.
     pub fn retry_now(&self) {
         self.retry.notify_waiters();
     }
@@ -129,6 +130,7 @@ impl Renewal {
         }
     }
 
+    /// Writes the PEM text in `unstored`, if there is any, and clears it on success.
     async fn store(&self, unstored: &mut Option<String>) {
         let Some(text) = unstored.clone() else { return };
 
@@ -158,18 +160,20 @@ fn renewal_time(certificate: &CertificateFile) -> SystemTime {
     certificate.not_before + lifetime(certificate) * 2 / 3
 }
 
-/// A random point from 0 to 1 that stays the same for a certificate: the end of its signature.
+/// Chooses a point in the renewal window, from 0 to 1. It comes from the last byte of the signature, so it is random but
+/// constant for a certificate.
 fn position(certificate: &ServerCertificate) -> f64 {
     f64::from(certificate.leaf().last().copied().unwrap_or(0)) / 256.0
 }
 
-/// `None` if the window is invalid (RFC 9773, section 4.2).
+/// The time at the fraction `position` of the window; `None` if the window is invalid (RFC 9773, section 4.2).
 fn time_within(window: &Range<SystemTime>, position: f64) -> Option<SystemTime> {
     let length = window.end.duration_since(window.start).ok().filter(|length| !length.is_zero())?;
     Some(window.start + length.mul_f64(position))
 }
 
-/// A clock that is far ahead must not cause a loop of orders.
+/// When to replace a certificate that was just issued. At least a third of its lifetime passes, so that a clock that is far
+/// ahead causes no loop of orders.
 fn next_order(new: &CertificateFile, now: SystemTime) -> SystemTime {
     renewal_time(new).max(now + (lifetime(new) / 3).max(FIRST_RETRY_DELAY))
 }

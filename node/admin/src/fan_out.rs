@@ -1,4 +1,6 @@
 //! Sends a request to many members at once, with one deadline for all.
+//!
+//! A member is *late* if its last request timed out or failed slowly, and *punctual* otherwise.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +26,7 @@ pub struct FanOut {
     late: Arc<Mutex<BTreeMap<String, bool>>>,
 }
 
-/// The response of a member, and the time that it took.
+/// The name of a member, its response, and the time that the response took.
 pub type Timed<T> = (String, T, Duration);
 
 impl FanOut {

@@ -199,12 +199,12 @@ impl CheckReport {
         Self::new(check, CheckState::Ok, found, "")
     }
 
-    /// See [`CheckState::Warning`].
+    /// A result that needs attention, although the mesh works.
     pub fn warning(check: &str, found: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(check, CheckState::Warning, found, hint)
     }
 
-    /// See [`CheckState::Failed`].
+    /// A result for something that does not work.
     pub fn failed(check: &str, found: impl Into<String>, hint: impl Into<String>) -> Self {
         Self::new(check, CheckState::Failed, found, hint)
     }
@@ -513,7 +513,7 @@ pub enum RemoteError {
 }
 
 impl RemoteRequest {
-    /// Signs a request.
+    /// Signs a request. Returns `None` if the nonce is not valid Base64.
     #[must_use]
     pub fn sign(path: &str, nonce: &RemoteNonce, signer: &dyn Signer) -> Option<Self> {
         let message = read_message(&BASE64_STANDARD.decode(&nonce.nonce).ok()?, nonce.node, path);

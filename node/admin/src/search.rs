@@ -1,5 +1,8 @@
 //! Searches in the requests and log lines of nodes. They contain paths and text of programs, so only the admin socket of
 //! the same host serves them, and other hosts need the key of an auditor.
+//!
+//! A following reader polls for new results. It passes the cursor of each node's previous response, and gets only what came
+//! after it.
 
 mod continuation;
 mod log_page;
@@ -280,7 +283,8 @@ impl MeshSearch {
         only: Option<&str>,
         cursors: Option<&mut Cursors>,
     ) -> Result<MeshFound<Span>, ClientError> {
-        // The cursors pass all items, so a reader that follows gets all of them.
+        // The cursors advance past all items, so an item that the limit dropped would never be shown. A following reader
+        // therefore has no limit.
         let limit = if cursors.is_some() { usize::MAX } else { search_bounds(None, query.limit).1 };
         let target = |_: &str, after| path(REQUESTS_PATH, &RequestsQuery { after, ..query.clone() });
         let (mut found, nodes) = self.ask_nodes::<Span, _>(target, all_or(only), cursors).await?;

@@ -51,7 +51,7 @@ pub(crate) struct AdminApi {
     checker: Arc<Checker>,
     reloader: Arc<Reloader>,
     mesh_view: Arc<MeshView>,
-    /// Searches block a thread each.
+    /// Limits concurrent searches, because each blocks a thread.
     searches: Arc<Semaphore>,
     main_thread: Handle,
 }
@@ -118,7 +118,7 @@ impl AdminApi {
         reports::keyring(keys, &view, self.state.proxy.identity.load().trust_domain().as_str())
     }
 
-    /// Returns `None` if the node has stopped.
+    /// Runs a task on the node's main thread. Returns `None` if the node has stopped.
     async fn on_main_thread<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> Option<T> {
         self.main_thread.spawn(task).await.ok()
     }
@@ -477,6 +477,8 @@ impl Source for AdminApi {
         let named = || view.members.values().filter(|known| known.name == member || known.id.to_string() == member);
         let up = named().find(|known| known.state.is_up());
         let mut gone = named().filter(|known| !known.state.is_up());
+        // Several members may have had the name. Match on the first one that is not up, the number of further such members,
+        // and one that is up.
         let node = match (gone.next(), gone.count(), up) {
             (Some(former), 0, _) => former.id,
             (Some(_), others, _) => {
@@ -532,7 +534,7 @@ fn load_report(load: &v1::LoadSummary) -> LoadReport {
     LoadReport { in_flight, cpu_permille, overload, unhealthy }
 }
 
-/// Dropping it stops the thread.
+/// The thread that serves the admin API. Dropping this value stops the thread.
 pub(crate) struct AdminThread {
     stop: DropGuard,
     thread: JoinHandle<()>,

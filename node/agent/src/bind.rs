@@ -1,4 +1,7 @@
 //! Binds the sockets of a node at startup, before anything runs.
+//!
+//! A shard is one of the threads that serve requests, and has its own socket for each address. Inherited sockets are those
+//! that the previous process has left open for this one.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -164,8 +167,10 @@ impl BoundSockets {
         Ok(())
     }
 
-    /// Redirects go to a reserved port that no unprivileged program can bind, and for IPv6 to `::1`. The configured
-    /// port serves unprivileged nodes and redirects of older versions. A host without IPv6 needs no IPv6 socket.
+    /// Binds the further ports for captured connections: the reserved port, and `::1` if the host has IPv6.
+    ///
+    /// Redirects go to the reserved port, which no unprivileged program can bind. The `configured` port serves unprivileged
+    /// nodes and the redirects of older versions.
     fn bind_capture_ports(&mut self, configured: SocketAddr) {
         let reserved = capture::reserved_port(configured.port(), capture::CAPTURE_PORT);
         let is_configured = configured.is_ipv4() && self.is_bound(configured);
@@ -327,7 +332,8 @@ fn bind_port(loaded: &Loaded, address: SocketAddr, port_key: &str, address_key: 
     })
 }
 
-/// A container bridge exists only while its containers run, and must not keep the node from starting.
+/// Skips the test bind if the host lacks the address. A container bridge exists only while its containers run, and must not
+/// keep the node from starting.
 fn probe_at_startup(address: SocketAddr) -> Probe {
     if loopback::may_have_address(address.ip()) {
         return Probe::Required;

@@ -195,6 +195,7 @@ pub(crate) fn publish_expiry(certificates: &[Certificate]) {
 
 /// Logs a daily warning for each certificate that expires soon. Runs until `stop`.
 pub(crate) async fn log_warnings(state: Arc<State>, manager: Arc<IdentityManager>, stop: CancellationToken) {
+    // The path and the expiry of each certificate that was warned of, and the time of the warning.
     let mut warned: Vec<(PathBuf, SystemTime, SystemTime)> = Vec::new();
     let mut ticks = crate::ticks::every(CHECK_INTERVAL);
     let mut renewals = state.proxy.identity.subscribe();

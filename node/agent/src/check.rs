@@ -38,9 +38,11 @@ use crate::state::State;
 use crate::{bind, certificates, exposure, link_reports, node_metrics, reports, service_reports, traffic_capture};
 use rules::{ClosedPorts, Facts, MemberCounts, UnavailableService, UntrustedNode};
 
-/// Enough to find a problem, and few enough for an overloaded mesh.
+/// Maximum number of members that a requested check probes: enough to find a problem, and few enough for an overloaded
+/// mesh.
 const MAX_PROBED_MEMBERS: usize = 32;
-/// Small, so that an idle mesh stays quiet. All members are probed over some hours.
+/// Maximum number of members that a periodic check probes. It is small, so that an idle mesh stays quiet. All members are
+/// probed over some hours.
 const MAX_PERIODIC_PROBED_MEMBERS: usize = 2;
 /// Interval of the periodic check, which feeds the metrics.
 const CHECK_INTERVAL: Duration = Duration::from_mins(5);
@@ -258,7 +260,8 @@ impl Checker {
         host_setup::check(&self.state.config.load(), self.state.capture.install_command())
     }
 
-    /// Services that were registered before a start can exceed the limits. The node agent reports its pods itself.
+    /// Reports a configured or registered instance that is not offered, such as an earlier registration that now exceeds
+    /// the limits. Other sources have their own checks.
     fn unpublished_services(&self) -> Option<CheckReport> {
         let refusals = self.registry.refusals();
         let has_own_check = [InstanceSource::Kubernetes, InstanceSource::Containers, InstanceSource::Links];
@@ -336,6 +339,7 @@ impl Checker {
     /// The last join attempt at each seed, without those that the member list explains: a member that is down does not
     /// respond, and one that is up has admitted this node. The seeds of a token may be retired, and nobody maintains that list.
     fn join_attempts(&self, view: &View, missing: &[SnapshotMember]) -> Vec<JoinAttempt> {
+        // Whether the member at each address is up.
         let mut states: BTreeMap<SocketAddr, bool> =
             missing.iter().map(|member| (member.address.quic(), false)).collect();
         states.extend(view.members.values().map(|member| (member.address.quic(), member.state.is_up())));

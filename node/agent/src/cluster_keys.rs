@@ -50,6 +50,8 @@ impl ClusterKeys {
         }
     }
 
+    /// The last key set that was downloaded, after a new attempt if one is due. `is_outdated` makes it due after
+    /// `MIN_INTERVAL` instead of `MAX_AGE`.
     async fn downloaded(&self, config: &Arc<Pods>, is_outdated: bool) -> Option<String> {
         let url = config.url.as_ref()?;
         let mut last = self.download.lock().await;

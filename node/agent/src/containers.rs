@@ -1,6 +1,9 @@
 //! The labelled containers of Docker and Podman: offers them as instances, and serves their calls (decision 85).
 //!
 //! The connector reports them, and enters their network namespaces. Without it, the known containers go on until their processes end.
+//!
+//! A workload is a container whose labels put it in the mesh. A container is captured once the connector has installed the
+//! rules that redirect its calls to this agent.
 
 mod check;
 mod compose_names;
@@ -74,7 +77,7 @@ pub(crate) struct Containers {
     problems: BTreeMap<ContainerKey, String>,
     /// The Compose names of each project, by namespace.
     projects: BTreeMap<String, ComposeNames>,
-    /// The last lookups that this connector was asked to hold.
+    /// The DNS queries that the connector was last asked to drop, because their container is starting and not captured yet.
     held: HeldLookups,
     /// The last request sent to the connected connector.
     requested: Option<BTreeMap<ContainerKey, WantedCapture>>,
@@ -278,7 +281,7 @@ impl Containers {
         self.update_instances(registry, &before).await;
     }
 
-    /// Returns the previous workloads.
+    /// Rebuilds the workloads from the inventory, and returns the previous ones.
     async fn read_workloads(&mut self, config: &Config, identity: &Identity) -> BTreeMap<ContainerKey, Workload> {
         let before = std::mem::take(&mut self.workloads);
         self.problems.clear();
@@ -317,6 +320,7 @@ impl Containers {
             captured.filter_map(|key| Some((key.clone(), self.instance(key, registry)?))).unzip();
 
         self.offered = keys.iter().cloned().collect();
+        // `|_| false`: calls to a removed instance are refused at once, because another container may get its address.
         for refusal in registry.update(InstanceSource::Containers, instances, |_| false).await {
             self.offered.remove(&keys[refusal.index]);
             self.problems.insert(keys[refusal.index].clone(), format!("it is not offered: {}", refusal.cause));
@@ -546,7 +550,7 @@ impl Containers {
     }
 }
 
-/// Waits until the process of a container ends.
+/// Waits until the process of a container ends. Never returns if there are no containers.
 async fn next_end(captured: &BTreeMap<ContainerKey, Captured>) -> ContainerKey {
     let mut ends = FuturesUnordered::new();
     for (key, captured) in captured {

@@ -267,7 +267,7 @@ fn write_resolv_conf(path: &Path, server: IpAddr) -> std::io::Result<()> {
     std::fs::write(path, others.fold(format!("nameserver {server}\n"), |text, line| text + line + "\n"))
 }
 
-/// Until the node has joined, an unknown name may still be a service.
+/// Marks the table of names as complete once the node has joined. Until then, an unknown name may still be a service.
 async fn mark_complete(state: Arc<State>) {
     state.ready().await;
     if state.has_other_seeds() {

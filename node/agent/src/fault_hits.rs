@@ -67,7 +67,8 @@ impl FaultHits {
     }
 }
 
-/// The end time distinguishes a fault from an earlier one with the same name.
+/// The key of a fault in the file; `None` if the fault has no end time. The end time distinguishes it from an earlier fault
+/// with the same name.
 fn id(fault: &Fault) -> Option<String> {
     Some(format!("{} {}", Fault::label(&fault.name), fault.until?))
 }

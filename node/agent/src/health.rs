@@ -2,6 +2,9 @@
 //!
 //! Refused connections show that a program is down. Configured checks detect more failures, and sooner. Each change is
 //! published to the mesh.
+//!
+//! A strict check is one that the node enforces: an instance that fails it gets no calls. A standby is a program that
+//! responds, but fails a strict check.
 
 mod closed_port;
 mod monitor;
@@ -56,7 +59,7 @@ async fn run_monitors(
     transitions: mpsc::UnboundedSender<Transition>,
     is_restart: bool,
 ) {
-    // The previous process may have known that a port is closed.
+    // After a restart, probe the ports at once: the previous process may have known that a port is closed.
     let mut is_in_doubt = is_restart;
     let resolver = Arc::<Resolver>::default();
     let mut changes = proxy.inbound.services.subscribe();
@@ -78,7 +81,8 @@ async fn run_monitors(
                     registry.clone(),
                     service,
                     endpoint.number,
-                    // The first call of a sibling is often a probe of the port.
+                    // Also probe a container at once, because other containers often begin by testing whether its port is
+                    // open.
                     is_in_doubt || endpoint.labels.contains_key(CONTAINER_LABEL),
                 ));
             }

@@ -1,6 +1,8 @@
 //! Keeps the certificate of this node valid: renews it at an enroller, and loads replaced files from `identity.dir`.
 //!
 //! A renewed certificate is used before it is written, because the disk may be full or read-only.
+//!
+//! An enroller is a node that issues certificates to other nodes.
 
 use std::fmt::Display;
 use std::fs;
@@ -32,9 +34,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const LIFETIME_DIVISOR: u32 = 7;
 /// Other certificates are renewed this long before expiry, when `starling check` starts to warn.
 const RENEW_BEFORE: Duration = Duration::from_hours(30 * 24);
-/// Maximum delay of a renewal, so that not all nodes renew at once: this part of the time before or after it, whichever is less.
+/// Maximum delay of a renewal, so that not all nodes renew at once. It is a fraction of the certificate's age or of its
+/// remaining time when it is due, whichever is less.
 const JITTER: f64 = 0.1;
-/// Doubles with each failed attempt.
+/// Delay after the first failed renewal. It doubles with each further failure.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Maximum delay between attempts while the certificate is far from expiry.
 const MAX_RETRY_DELAY: Duration = Duration::from_hours(1);
@@ -79,7 +82,8 @@ impl IdentityManager {
         let mut backoff = RenewalBackoff::default();
         let mut clock = SteadyClock::new(SystemTime::now(), Instant::now());
         let mut ticks = crate::ticks::every(CHECK_INTERVAL);
-        // Members remember the newer certificate, so a previous one is always due for renewal.
+        // The fingerprint of the previous certificate, if the node has fallen back to it. Members remember the newer one,
+        // so this one is always due for renewal.
         let mut fallback = None;
         loop {
             tokio::select! {
@@ -369,18 +373,20 @@ fn jitter(validity: Range<SystemTime>, due: SystemTime, node: NodeId) -> Duratio
 /// Exponential backoff after failed renewals.
 #[derive(Debug, Default)]
 struct RenewalBackoff {
+    /// The time of the last failure, and the delay until the next attempt.
     failed: Option<(Instant, Duration)>,
     logged: Option<(Discriminant<EnrollError>, Instant)>,
 }
 
 impl RenewalBackoff {
-    /// `left`: time until expiry. Attempts get more frequent as it shrinks.
+    /// Whether the next attempt is due. Attempts get more frequent as `left`, the time until expiry, shrinks.
     fn is_due(&self, left: Duration, now: Instant) -> bool {
         let max_delay = (left / 8).clamp(MAX_RETRY_DELAY_WHEN_EXPIRED, MAX_RETRY_DELAY);
         self.failed.is_none_or(|(at, delay)| now.saturating_duration_since(at) >= delay.min(max_delay))
     }
 
-    /// `jitter`: 0 to 1. Returns true if the failure should be logged.
+    /// Records a failure, and returns true if it should be logged. `jitter`, from 0 to 1, shortens the delay by up to a
+    /// quarter.
     fn on_failed(&mut self, error: &EnrollError, jitter: f64, now: Instant) -> bool {
         let delay = self.failed.map_or(FIRST_RETRY_DELAY, |(_, delay)| (delay * 2).min(MAX_RETRY_DELAY));
         self.failed = Some((now, delay.mul_f64(1.0 - jitter / 4.0)));

@@ -15,7 +15,7 @@ const MAX_ENDPOINT_DELAY: Duration = Duration::from_secs(1);
 /// Maximum wait for the records of the members after joining. One faulty member must not block the discovery.
 const RECORDS_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The error says why the catalog is not complete.
+/// Lists all members and instances. The error says why the catalog is not complete.
 pub(crate) async fn read(state: &State) -> Result<Inventory, String> {
     state.is_ready()?;
 
@@ -55,6 +55,8 @@ pub(crate) async fn read(state: &State) -> Result<Inventory, String> {
     })
 }
 
+/// Whether the node has joined so recently that records of members may still be missing. An empty version shows such a
+/// member.
 fn awaits_records(view: &View, uptime: Duration) -> bool {
     let others = || view.members.values().filter(|member| member.id != view.this);
     let joined_for = others().map(|member| member.since.elapsed()).max().unwrap_or(uptime);

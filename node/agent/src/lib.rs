@@ -1,5 +1,7 @@
 //! The running agent. [`Node`] binds all sockets, starts the membership and the proxy, connects the two, and stops
 //! them.
+//!
+//! A shard is one of the threads that serve requests. A stop begins with a drain, in which open requests may finish.
 
 mod admin_api;
 mod bind;
@@ -105,9 +107,9 @@ pub use workloads::Workloads;
 pub use workloads::cluster_ips::MeshSnapshot;
 pub use workloads::direct::{DirectCaller, DirectCallers, DirectTarget};
 
-/// The age up to which a request may finish after the drain timeout.
+/// After the drain timeout, a node that restarts still waits for requests that are younger than this.
 const OVERTIME: Duration = Duration::from_secs(15);
-/// Maximum time that a node serves after the drain timeout: first for recent streams, and then for other requests.
+/// Maximum time that a node serves after the drain timeout: one `OVERTIME` for recent streams, and one for other requests.
 pub const MAX_OVERTIME: Duration = OVERTIME.saturating_mul(2);
 /// Maximum time for the shards to close their connections to peers.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -168,7 +170,8 @@ impl Node {
         drop(std::mem::take(&mut bound.inherited_fds));
         let mut containers = if programs == Programs::Host { Some(Containers::connect().await) } else { None };
 
-        // Once the membership has started, a new node looks like an upgraded one.
+        // Check this before the membership starts. Afterwards, the data directory of a new node looks used too, and the
+        // registry would take the node for an upgraded one.
         let has_run = starling_membership::has_run(&config.node.data_dir);
 
         // Join last, so that peers never see a failed start.
@@ -379,6 +382,7 @@ impl Node {
         let timeout = proxy.settings.load().defaults.drain_timeout;
         let deadline = tokio::time::Instant::now() + timeout;
         self.state.is_replaced.store(successor == Successor::Waiting, Ordering::Relaxed);
+        // To park a TCP connection is to keep its socket open for the next process.
         let parks = matches!(successor, Successor::Restart | Successor::Waiting);
         if parks {
             proxy.parking.plan();
@@ -387,9 +391,12 @@ impl Node {
         let announced = if successor == Successor::Unknown { Drain::Leaving } else { Drain::Restarting };
         let _ = membership.go_away(STOP_REASON, announced).await;
         drain.start(deadline);
+        // Give clients with idle connections time to call once more, and to get `Connection: close` in the response.
         if matches!(successor, Successor::Expected | Successor::Waiting) {
             tokio::time::sleep(MIN_RESTART_DRAIN.min(timeout)).await;
         }
+        // Wait for open requests, and for clients to use up their pooled connections. `is_settled` is false if the node
+        // must close before those requests have finished.
         let (is_settled, ()) = tokio::join!(drain.settle(), drain.exhaust_pools());
         if successor == Successor::Unknown && !is_only_instance(proxy, membership) {
             let _ = membership.leave(STOP_REASON).await;
@@ -399,7 +406,7 @@ impl Node {
         self.redirects.end();
         capture.end();
 
-        // Only systemd extends its stop timeout on request.
+        // Only `Restart` gets overtime, because only systemd extends its stop timeout on request.
         let overtime = if successor == Successor::Restart { timeout.min(OVERTIME) } else { Duration::ZERO };
         let cut = drain.finish(is_settled, overtime, set_paused).await;
 
@@ -500,9 +507,10 @@ fn membership_config(config: &Config, identity: &IdentityStore, tls: &Tls) -> Me
     }
 }
 
-/// Whether this node is the only usable instance of a service. It then does not announce that it leaves: peers would
-/// forget the service, and fail requests that the next process could serve a moment later. Without a next process,
-/// peers find the node down and treat it as left.
+/// Whether this node has the only usable instance of any of its services.
+///
+/// Such a node does not announce that it leaves: peers would forget the service, and fail requests that the next process
+/// could serve a moment later. Without a next process, peers find the node down and treat it as left.
 fn is_only_instance(proxy: &ProxyState, membership: &Membership) -> bool {
     let clusters = proxy.discovery.clusters.load();
     let this = membership.id();

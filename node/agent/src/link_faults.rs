@@ -1,4 +1,6 @@
 //! Applies link faults to the transport and to gossip.
+//!
+//! A link fault is an injected fault of the network between zones or hosts, such as a partition.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,6 +31,7 @@ pub(crate) async fn follow_link_faults(
     mut documents: watch::Receiver<Arc<Store>>,
     is_virtual: bool,
 ) {
+    // The effects in force: each has its fault, the peer's address, and the effect on packets to that address.
     let mut applied: Vec<(Arc<Fault>, IpAddr, Option<LinkEffect>)> = Vec::new();
     let mut views = membership.subscribe();
 
@@ -46,7 +49,8 @@ pub(crate) async fn follow_link_faults(
             .flat_map(|(fault, _)| effects(fault, &view).map(move |(to, effect)| (Arc::clone(fault), to, effect)))
             .collect();
 
-        // Most views change only the load of members, and must not reset the limits of bandwidth.
+        // Apply the effects only if their faults or addresses have changed. Most views change only the load of members, and
+        // must not reset the bandwidth limits.
         let key = |(fault, to, _): &(Arc<Fault>, IpAddr, Option<LinkEffect>)| (Arc::as_ptr(fault).addr(), *to);
         if !effects.iter().map(key).eq(applied.iter().map(key)) {
             let mut by_address: BTreeMap<IpAddr, Vec<LinkFault>> = BTreeMap::new();

@@ -1,4 +1,6 @@
 //! Describes the links of the mesh, and this gateway's part in them.
+//!
+//! A link connects this mesh to another one, the partner. A gateway is a node that carries the calls of a link.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -91,7 +93,7 @@ fn status(link: &ServedLink, has_port: bool, refusals: &[Refusal], caller: Optio
         errors.extend(lost.iter().map(|session| (peer(session), LinkError::Silent)));
         Some(outage(&terms, has_port, &errors))
     } else {
-        // A peer that has dialed this node may be gone for good.
+        // Report only dialed addresses that have no session. A peer that has dialed this node may be gone for good.
         let connected: Vec<_> = live.iter().filter_map(|session| Some(session.dialed?.to_string())).collect();
         errors.retain(|peer, _| is_address(peer) && !connected.contains(peer));
         main_error(&errors)
@@ -146,7 +148,8 @@ fn outage(terms: &Terms, has_port: bool, errors: &BTreeMap<String, LinkError>) -
     }
 }
 
-/// Dialed addresses come first, because their errors are current. A refusal says more than a lost connection.
+/// Picks the error to report. Errors of dialed addresses come first, because they are current. Then a refusal comes before
+/// a network error, because it says more.
 fn main_error(errors: &BTreeMap<String, LinkError>) -> Option<LinkProblem> {
     let is_network_error =
         |error: &LinkError| matches!(error, LinkError::Connect(_) | LinkError::Silent | LinkError::Closed);
@@ -169,7 +172,8 @@ fn main_error(errors: &BTreeMap<String, LinkError>) -> Option<LinkProblem> {
     Some(LinkProblem::new(format!("{subject}{peer}: {error}"), hint))
 }
 
-/// Node names have no colon.
+/// Whether a key of the errors is a dialed address, and not the name of a node that dialed this one. Node names have no
+/// colon.
 fn is_address(peer: &str) -> bool {
     peer.contains(':')
 }

@@ -196,7 +196,8 @@ impl Listeners {
         Ok(changes)
     }
 
-    /// `closing`: open listeners that the new configuration removes.
+    /// Binds the sockets of a listener, unless its open ones can stay. `closing`: open listeners that the new configuration
+    /// removes.
     fn sockets(&self, spec: &ListenerSpec, closing: &[Address]) -> io::Result<NewSockets> {
         let address = spec.listen.address;
         let shards = self.tcp.len();
@@ -442,7 +443,7 @@ fn tls_problem(key: &Key, (located_key, tls_key): (&str, &str), error: &EdgeErro
     Key { path, ..key.clone() }.problem(error.to_string(), read_error_hint(error).unwrap_or(hint)).into()
 }
 
-/// Returns `None` if the file is readable and its content is wrong.
+/// The hint for a TLS file that cannot be read. Returns `None` if the file is readable and its content is wrong.
 fn read_error_hint(error: &EdgeError) -> Option<&'static str> {
     Some(match error.unread? {
         ErrorKind::PermissionDenied => "let the user that runs the agent read it",

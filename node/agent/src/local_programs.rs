@@ -13,7 +13,7 @@ use crate::recorder::Recorder;
 pub(crate) struct LocalPrograms {
     proxy: Arc<ProxyState>,
     recorder: Arc<Recorder>,
-    /// The configured ones come first.
+    /// The definitions of all local programs: first the configured ones, then the registered ones.
     all: ArcSwap<Vec<Service>>,
 }
 
@@ -35,7 +35,7 @@ impl LocalPrograms {
         self.recorder.set_program_logs(&self.all()).await;
     }
 
-    /// The services as which their programs can call.
+    /// The services whose programs the node can identify, so that their calls carry the service's name.
     pub(crate) fn identified(&self) -> Vec<ServiceName> {
         let attestor = &self.proxy.settings.load().attestor;
         self.all().iter().map(|service| &service.name).filter(|name| attestor.can_identify(name)).cloned().collect()

@@ -14,6 +14,7 @@ const MIN_GROWTH_KB: u64 = 32 << 10;
 struct ReleaseSchedule {
     /// Minimum resident memory since the last release, in kB.
     least: Option<u64>,
+    /// Resident memory at the previous check, in kB.
     last: u64,
 }
 

@@ -60,6 +60,7 @@ impl MeshHistory {
         })
     }
 
+    /// Returns the encoded report for an encoded query. `is_own`: this node is asking, so `telemetry.share` does not apply.
     async fn respond(&self, query: Bytes, is_own: bool) -> Result<Bytes, &'static str> {
         let this = self.clone();
         let report = move || Query::parse(query).map(|query| this.report(&query, is_own).encode_to_vec().into());

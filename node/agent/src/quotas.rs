@@ -104,7 +104,7 @@ pub(crate) async fn exchange(
                 if let Err(reason) = exchange.receive(node, message, Instant::now()) {
                     membership.on_quota_report_rejected(node, reason.as_str());
                 }
-                // The sender may wait for counts.
+                // The sender may be waiting for this node's counts, so do not wait for the idle interval.
                 next_tick = next_tick.min(quotas.next_step(Instant::now()));
             }
             Ok(()) = views.changed(), if has_quotas && !has_changed => {
@@ -145,7 +145,8 @@ fn members(proxy: &ProxyState, view: &View, limited: &[ServiceName]) -> BTreeMap
     members
 }
 
-/// Lets the nodes of a route's backends share the quota of its parent. Returns the quotas that this node gains.
+/// Lets the nodes of a route's backends share the quota of its parent, the service that clients call. Returns the parents
+/// whose quota this node shares only for that reason.
 fn add_backends(
     members: &mut BTreeMap<NodeId, Member>,
     proxy: &ProxyState,
@@ -180,7 +181,8 @@ pub(crate) fn nodes_of<'v>(
     endpoints.filter_map(|endpoint| view.members.get(&endpoint.key.node))
 }
 
-/// Whether the certificate of a member names this service.
+/// Whether the certificate of a member names this service. A member without a certificate in the view is taken to be this
+/// node.
 pub(crate) fn may_run(proxy: &ProxyState, member: &starling_gossip::Member, service: &ServiceName) -> bool {
     match &member.certificate {
         Some(certificate) => certificate.services.matches(service),

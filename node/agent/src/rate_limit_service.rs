@@ -261,7 +261,8 @@ impl Shared {
 }
 
 impl RateLimitDescriptor {
-    /// Counts only grow, so a descriptor that gives hits back is a mere check.
+    /// Converts the descriptor for the quota. Counts only grow, so a descriptor that gives hits back counts as zero hits,
+    /// and only checks the limit.
     fn resolve(&self, hits_of_request: u32) -> Descriptor<'_> {
         let hits = if self.is_negative_hits { 0 } else { self.hits_addend.unwrap_or(hits_of_request.max(1).into()) };
         Descriptor { entries: self.entries.iter().map(|entry| (&*entry.key, &entry.value[..])).collect(), hits }
@@ -273,6 +274,7 @@ impl From<Option<Status>> for DescriptorStatus {
         let Some(Status { limit, requests, remaining, resets_in, retry_after, .. }) = status else {
             return Self { code: OK, ..Self::default() };
         };
+        // The values of Envoy's `RateLimit.Unit`.
         let unit = match limit.per {
             Per::Second => 1,
             Per::Minute => 2,

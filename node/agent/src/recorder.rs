@@ -178,7 +178,8 @@ impl Recorder {
         self.telemetry.history().add_event(Event::of_endpoint(self.clock.now_ms(), kind, service, id, text));
     }
 
-    /// `view`: the last one before the change, which still has the instances of the member.
+    /// Adds an event about a member and its instances. `view` is the last one before the change, which still has those
+    /// instances.
     fn add_member_event(&self, kind: EventKind, member: &Member, view: &View, text: String) {
         let mut services = BTreeSet::new();
         let mut instances = Vec::new();
@@ -251,7 +252,7 @@ impl Recorder {
             .collect()
     }
 
-    /// Call it within [`Telemetry::with`].
+    /// Publishes the size and the losses of the history and the logs. Call it within [`Telemetry::with`].
     pub(crate) fn publish_metrics(&self) {
         let logs = self.logs.status();
         let (ring_bytes, not_kept) = self.telemetry.requests().usage();
@@ -296,7 +297,8 @@ impl Recorder {
         }
     }
 
-    /// Blocks. An idle node writes nothing.
+    /// Writes the new history and traces to disk, and deletes those older than an hour. Blocks on I/O. An idle node writes
+    /// nothing.
     fn save(&self, is_last: bool) {
         let mut frames = self.telemetry.take_unsaved(is_last);
         let kept = self.telemetry.requests().take_kept(is_last);

@@ -1,5 +1,8 @@
 //! The instances that this node offers. Each source states all its instances; the registry finds the differences, and
 //! applies them to the proxy's endpoints and to the catalog.
+//!
+//! A source is an origin of instances, such as the configuration. The catalog is the set of records that gossip spreads to
+//! all nodes. Each port of an instance is one endpoint, whose number is derived from the number of the instance.
 
 mod admission;
 pub(crate) mod configured;
@@ -52,10 +55,11 @@ pub struct Registry {
     admitted: Arc<ArcSwap<Admitted>>,
     /// Locked for a whole change, so that an outdated record never follows a newer one.
     saved: Arc<Mutex<Saved>>,
-    /// When this node was upgraded from a version that held no databases.
+    /// When this node was upgraded from a version that never held back new databases (see `established`).
     pub(crate) upgraded: Option<jiff::Timestamp>,
 }
 
+/// The part of the registry that is kept on disk.
 struct Saved {
     numbers: SavedNumbers,
     holds: Holds,
@@ -103,7 +107,7 @@ impl Registry {
         entries.map(|entry| entry.instance.clone()).collect()
     }
 
-    /// The first refusal that an update would cause.
+    /// Tests an update without applying it. The error is the first refusal that the update would cause.
     pub(crate) async fn check(&self, update: &Update) -> Result<(), Refusal> {
         let saved = self.saved.lock().await;
         let next = self.admitted.load().updated(update, &saved.numbers.numbers, &self.node);
@@ -114,6 +118,7 @@ impl Registry {
     pub(crate) async fn apply(&self, update: &Update, still_runs: impl Fn(&Instance) -> bool) -> Applied {
         let mut saved = self.saved.lock().await;
         let marked = saved.holds.mark(self, update).await;
+        // No source has changed, so this call only repeats a failed write.
         if marked.is_empty() {
             saved.numbers.repair().await;
             return Applied::default();
@@ -132,6 +137,7 @@ impl Registry {
                 continue;
             }
 
+            // If another instance has taken the number, its record replaces the old one below.
             if after.is_free(&old.instance.service, old.number) {
                 // The membership fails only if the node is stopping.
                 let _ = self.membership.withdraw(&old.instance.service, old.number).await;
@@ -179,7 +185,10 @@ impl Registry {
         self.admitted.load().refusals.clone()
     }
 
-    /// The instances from which a new one would take calls. An unhealthy copy does not count: it may need the new one for a quorum.
+    /// The instances from which `new` would take calls.
+    ///
+    /// An unhealthy instance may need the new one for a quorum, so it counts only if it still responds and has the name of
+    /// `new`.
     fn serving_before(&self, new: &Instance) -> Vec<Instance> {
         let serves = |entry: &&Arc<Entry>| match self.health(&new.service, entry.number) {
             PortHealth::Healthy => true,
@@ -218,8 +227,10 @@ impl Registry {
         visible == offered
     }
 
-    /// Whether callers need to know if this port is closed: clients fail over among instance names with TCP, and among pod IPs.
-    /// Containers wait until the port of a sibling opens.
+    /// Whether this node tells callers when the port of this endpoint is closed.
+    ///
+    /// TCP clients rely on a refused connection to fail over among instance names and among pod IPs. Containers rely on it
+    /// to wait until another container opens its port.
     pub(crate) fn reports_closed_port(&self, endpoint: &LocalEndpoint) -> bool {
         let has_port = endpoint.application.address().is_some_and(|address| address.port() != 0);
         match endpoint.protocol {
@@ -255,7 +266,7 @@ impl Registry {
         for endpoint in removed {
             let proxy = Arc::clone(&self.proxy);
             tokio::spawn(async move {
-                // Callers may have an outdated view.
+                // Keep the removed endpoint for a while, because callers with an outdated view still send requests to it.
                 tokio::time::sleep(INSTANCE_TTL).await;
                 proxy.inbound.services.forget(&endpoint);
             });
@@ -281,7 +292,8 @@ impl Registry {
     }
 }
 
-/// Unchanged ports keep their endpoints, with their connections and concurrency limits.
+/// The changes that take the proxy's endpoints from `before` to `after`. Unchanged ports keep their endpoints, with their
+/// connections and concurrency limits.
 fn endpoint_changes(
     before: &Admitted,
     after: &Admitted,

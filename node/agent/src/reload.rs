@@ -225,7 +225,7 @@ impl Reloader {
 
     /// Registers or deregisters an instance, or drains all of them.
     pub(crate) async fn change_services(&self, change: ServiceChange) -> Result<ReloadReport, ReloadError> {
-        // Without the lock, so that a slow program delays no other change.
+        // Wait for the health checks before taking the lock, so that a slow program delays no other change.
         if let ServiceChange::Register(name, keys) = &change {
             registered::check_replacement(&self.registry, &self.state.config.load_full(), name, keys).await?;
         }

@@ -1,4 +1,7 @@
 //! Routes and faults on this node: applies their documents, and reports on them in metrics, `check` and the dashboard.
+//!
+//! The parent of a route is the service that clients call, and its backends are the services or versions that get the
+//! requests. A trial is a temporary version of a document.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! Searches the requests and log lines of this node. Searches block.
+//!
+//! A span is the record of one request. A following reader polls for new results, and passes the cursor of the previous
+//! response.
 
 use std::time::{Duration, Instant};
 
@@ -181,7 +184,8 @@ fn evicted_lines(service: Option<&str>, until: u64) -> ErrorResponse {
     }
 }
 
-/// An invalid trace id matches nothing.
+/// The filter for a trace id, a text and a maximum age. An invalid trace id becomes `u128::MAX`, so that it matches
+/// nothing.
 fn filter(trace: Option<&str>, text: Option<&str>, seconds: u64) -> SpanFilter {
     SpanFilter {
         trace: trace.map(|trace| u128::from_str_radix(trace, 16).ok().filter(|id| *id != 0).unwrap_or(u128::MAX)),
@@ -261,7 +265,8 @@ const fn level(is_failed: bool, is_unusual: bool) -> Level {
     }
 }
 
-/// Like other access logs, it has the time of the end of the request.
+/// Formats a request as a line of the access log. As in other access logs, the line has the time at which the request
+/// ended.
 fn access_line(position: Position, span: Span) -> LogLine {
     let mut parts =
         vec![format!("{} {} {:.1}ms from {}", span.request(), span.result(), span.latency * 1e3, span.source)];

@@ -31,11 +31,13 @@ pub(crate) fn explanations(state: &State, service: &Arc<Cluster>) -> impl Iterat
     })
 }
 
+/// Whether any shard's connection to the node of this endpoint is unresponsive.
 pub(crate) fn is_silent(state: &State, endpoint: &Endpoint) -> bool {
     state.pools.iter().any(|pool| pool.status(&endpoint.spiffe, Instant::now()).is_silent)
 }
 
-/// Gossip marks the endpoints of a flapping member as unhealthy, whatever their programs do.
+/// Whether the endpoint is unhealthy because its node is flapping. Gossip marks the endpoints of such a node as unhealthy,
+/// whatever their programs do.
 pub(crate) fn is_flapping(state: &State, endpoint: &Endpoint) -> bool {
     let view = state.membership.view().load();
     !endpoint.is_healthy()
@@ -43,7 +45,8 @@ pub(crate) fn is_flapping(state: &State, endpoint: &Endpoint) -> bool {
         && view.members.get(&endpoint.key.node).is_some_and(|member| member.flapping)
 }
 
-/// The cluster of a further port also has the default endpoints with that port number.
+/// Whether an endpoint is listed under this port. The cluster of a further port also has the default endpoints with that
+/// port number, which must not be listed twice.
 const fn belongs_to(port: &Cluster, endpoint: &Endpoint) -> bool {
     port.further_port().is_none() || !endpoint.is_default_port()
 }

@@ -1,5 +1,8 @@
 //! The public sites of an ingress: follows the claims in the catalog, and with `acme` keeps a certificate for each name
 //! (decision 96).
+//!
+//! A site is a public host name that the ingress serves. A service claims a name with a label on its instances, and one of
+//! the claimants becomes the owner.
 
 mod challenges;
 mod claims;
@@ -148,7 +151,7 @@ impl Sites {
         self.authority = Some((acme.clone(), authority));
     }
 
-    /// Returns the refused claims.
+    /// Assigns the names to their owners, and adds or removes certificate renewals to match. Returns the refused claims.
     async fn update(&mut self, config: &Config, services: &Services) -> BTreeSet<(ServiceName, String)> {
         let mut hosts = BTreeSet::new();
         let mut refused_claims = BTreeSet::new();
@@ -245,7 +248,8 @@ impl Sites {
     }
 }
 
-/// Without a stored certificate, that of the previous authority serves until the first order succeeds.
+/// Opens the renewal of a name, and serves its stored certificate. If none is stored, the certificate of the previous
+/// authority serves until the first order succeeds.
 async fn open_renewal(proxy: &ProxyState, authority: &Arc<Authority>, host: &str) -> Arc<Renewal> {
     let renewal = Renewal::open(Arc::clone(authority), host.to_owned()).await;
     if let Some(certificate) = &renewal.status().certificate {

@@ -1,4 +1,7 @@
 //! Decides when a node that has started knows enough policies to serve requests.
+//!
+//! The start gate holds requests until then. A node that joins an existing mesh and has never had its policies locks the
+//! gate: after `POLICY_TIMEOUT` it refuses requests, instead of serving them with the policies on disk.
 
 use std::fs;
 use std::path::Path;
@@ -52,7 +55,8 @@ pub(crate) fn open_when_current(state: &State, mut in_effect: watch::Receiver<Ar
     });
 }
 
-/// A certificate from another node proves that the mesh ran before. Any other node may be the first one to start.
+/// Whether the mesh certainly ran before this node, which a certificate from another node proves. Any other node may be the
+/// first one to start.
 fn joins_existing_mesh(state: &State) -> bool {
     let membership = &state.membership;
     let was_enrolled =

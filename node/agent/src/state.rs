@@ -255,6 +255,8 @@ impl State {
         let _ = self.ready.subscribe().wait_for(|ready| *ready).await;
     }
 
+    /// The part of readiness that concerns membership: the node has its address, no other node has displaced it, and it has
+    /// joined or may serve alone.
     pub(crate) fn check_ready(&self) -> Result<(), String> {
         let bind = self.config.load().mesh.bind;
         if !may_have_address(bind) {
@@ -294,7 +296,7 @@ impl State {
         self.config.load().mesh.has_other_seeds()
     }
 
-    /// See [`starling_admin_server::Source::live`].
+    /// Whether the gossip loop is running, for `/live`. The error describes what is blocked.
     pub(crate) fn is_live(&self) -> Result<(), String> {
         if let Some(late) = self.watchdog.stalled() {
             return Err(blocked_message(late));
@@ -303,7 +305,7 @@ impl State {
         if age < STATUS_TIMEOUT { Ok(()) } else { Err(format!("the membership has not responded for {age:.0?}")) }
     }
 
-    /// See [`starling_admin_server::Source::ready`].
+    /// Whether the node should get traffic, for `/ready`. The error describes what is missing.
     pub(crate) fn is_ready(&self) -> Result<(), String> {
         if self.proxy.drain.is_started() && !self.is_replaced.load(Relaxed) {
             return Err("the node is draining".to_owned());
@@ -328,6 +330,7 @@ pub(crate) struct Faults {
     /// Dropped because the socket buffer was full.
     pub(crate) datagrams_dropped: u64,
     pub(crate) writes_failed: u64,
+    /// This node's own connections that the redirect has sent back to it.
     pub(crate) looped: u64,
     pub(crate) stalls: u64,
     pub(crate) stalled_ms: u64,
@@ -401,7 +404,7 @@ impl ClockOffset {
         self.milliseconds.load(Relaxed) as f64 / 1e3
     }
 
-    /// 0 while fewer than two other members respond: it is then unknown which clock is wrong.
+    /// The offset in seconds, or 0 while fewer than two other members respond: it is then unknown which clock is wrong.
     pub(crate) fn certain_seconds(&self) -> f64 {
         if self.has_majority.load(Relaxed) { self.seconds() } else { 0.0 }
     }

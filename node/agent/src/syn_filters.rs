@@ -1,4 +1,7 @@
 //! Keeps the verdicts for unavailable instances in the rules of the host, and of all its pods and containers (decision 6).
+//!
+//! A SYN filter acts on the first packet of a TCP connection, so that `connect()` to an unavailable instance fails as it
+//! would without the mesh. A verdict says whether that packet is accepted, refused or dropped at one address and port.
 
 mod verdicts;
 
@@ -86,6 +89,7 @@ impl Filters {
     fn update(&mut self) {
         let verdicts = self.instances.verdicts();
 
+        // An address that no longer has a verdict is reset to `Accept`.
         let mut changes: Verdicts = self.verdicts.keys().map(|address| (*address, SynVerdict::Accept)).collect();
         changes.extend(&verdicts);
         changes.retain(|address, verdict| self.verdicts.get(address) != Some(&*verdict));

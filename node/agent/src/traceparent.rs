@@ -17,7 +17,8 @@ pub(crate) fn check(proxy: &ProxyState, store: &Store) -> Option<CheckReport> {
     chosen(proxy, store).is_none().then(|| CheckReport::warning("traceparent", found.to_owned(), hint))
 }
 
-/// `None`: the mesh is older than the setting, and its owner has not chosen. A mode of a later version adds nothing.
+/// The mesh's mode; `None` if the mesh is older than the setting, and its owner has not chosen one. A mode that this
+/// version does not know counts as `Off`.
 fn chosen(proxy: &ProxyState, store: &Store) -> Option<TraceparentMode> {
     match store.mesh() {
         Some(mesh) => mesh.spec.traceparent.as_ref().map(|mode| mode.parse().unwrap_or(TraceparentMode::Off)),

@@ -1,5 +1,8 @@
 //! Monitors whether the DNS queries and connections of local programs reach the agent, and keeps their redirects
 //! active.
+//!
+//! A redirect is a set of nftables rules that sends such traffic to the agent. Registrations and leases switch rules on,
+//! and expire unless the agent renews them.
 
 use std::fmt::Write;
 use std::net::{IpAddr, SocketAddr};
@@ -125,7 +128,7 @@ impl CaptureStatus {
             (state.redirected.replace(redirected), state.missed)
         };
 
-        // Back off exponentially: there may be no service that restores the rules.
+        // Request the rules after 1, 2, 4, … failed probes, because there may be no service that restores them.
         if missed.is_power_of_two() && !self.stop.is_cancelled() && capture::is_installed() {
             request_rules();
         }

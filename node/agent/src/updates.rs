@@ -1,4 +1,6 @@
 //! Tasks that pass updates between the membership and the proxy: policies, circuit breaker trips and load.
+//!
+//! A trip is the opening of a circuit breaker. A trial is a temporary version of a document, for some or all hosts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -182,7 +184,8 @@ fn log_trial_changes(before: &[DocumentName], now: &[DocumentName]) {
     }
 }
 
-/// Returns the documents that are on trial here.
+/// Puts the policies, quotas and routes of `store` into effect, with the trials that apply to this node. Returns the names
+/// of the documents on trial.
 fn apply_policies(proxy: &ProxyState, membership: &Membership, store: &Store) -> Vec<DocumentName> {
     let trials = membership.documents().trials();
     let identity = proxy.identity.load();

@@ -160,6 +160,7 @@ impl Vips {
         self.learn_ports(&used);
 
         let (redirected, udp_redirected) = self.status.redirects();
+        // The first argument of `wanted` is `is_udp`.
         let tcp = if redirected { Wanted::default() } else { self.wanted(false, MAX_LISTENERS) };
         let udp = self.wanted(true, MAX_UDP_VIPS);
 
@@ -271,7 +272,8 @@ impl Vips {
             return (redirected || self.proxy.discovery.has_all_services()).then_some(redirected);
         };
 
-        // A service that adds a metrics port must not lose the callers that use the same number themselves.
+        // Further ports are not required. Otherwise a service that adds a metrics port would become unreachable from hosts
+        // on which another program has that port.
         let mut needed = ports.iter().filter(|(_, priority)| **priority != Priority::Further);
         Some(needed.all(|(port, _)| {
             let is_redirected = if port.is_udp { udp_redirected } else { redirected };

@@ -171,7 +171,7 @@ impl Workloads {
     }
 }
 
-/// See [`Workloads::set_status`].
+/// Additional results of `starling check` about pods or containers, and the reason why `/ready` fails.
 #[derive(Debug, Default)]
 pub(crate) struct WorkloadStatus {
     pub(crate) checks: Vec<CheckReport>,

@@ -73,6 +73,8 @@ impl Capture {
         self.namespace.flush().await;
     }
 
+    /// Pauses or resumes the container's capture sockets. A pause also resets the connections that wait to be accepted.
+    ///
     /// Without an agent, a connection that the kernel has accepted would hang for ever, whereas `connect()` has a timeout.
     pub(crate) fn set_paused(&mut self, is_paused: bool) {
         let sockets = self.namespace.sockets();
@@ -92,8 +94,9 @@ impl Capture {
         Ok(())
     }
 
-    /// The direct traffic since the last call. If a program in the container has changed the rules, the next
-    /// [`Self::install`] restores them.
+    /// Returns the traffic that has reached the container around the mesh since the last call.
+    ///
+    /// Also verifies the rules. If a program in the container has changed them, the next [`Self::install`] restores them.
     pub(crate) async fn poll(&mut self) -> DirectReading {
         if !self.has_rules() {
             return DirectReading::default();

@@ -52,7 +52,8 @@ impl<In: DeserializeOwned + Send + 'static, Out: Serialize> Channel<In, Out> {
         self.incoming.recv().await
     }
 
-    /// Never waits. A message that cannot be queued ends the connection, and the next connection starts with the whole state.
+    /// Queues a message without waiting. If it cannot be queued, the connection ends, and the next connection starts with
+    /// the whole state.
     pub fn send(&self, message: &Out, fds: &[BorrowedFd<'_>]) {
         if self.try_queue(message, fds).is_none() {
             self.task.abort();

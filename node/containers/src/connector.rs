@@ -1,4 +1,8 @@
 //! The main loop of the connector: passes the engines' containers to the agent, and carries out its requests.
+//!
+//! An engine is Docker or Podman. To capture a container is to install rules in its network namespace that redirect its
+//! calls to the agent. A shut port accepts connections only from the agent. The bridge rules, on the host, keep other users
+//! from imitating the agent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
@@ -128,6 +132,7 @@ pub async fn run(sockets: Vec<EngineSocket>, user: &User, stop: impl Future) -> 
             Some((socket, snapshot)) = snapshots.recv() => connector.on_snapshot(socket, snapshot).await,
             _ = polls.tick() => connector.poll().await,
             _ = sweeps.tick() => connector.logs.sweep(connector.slots.keys()),
+            // Only wakes the loop, so that `apply` below finds the agent absent.
             Some(()) = OptionFuture::from(grace_end.map(tokio::time::sleep_until)) => {}
             _ = &mut stop => {
                 // End a running grace period now: no process is left to end it later.
@@ -151,7 +156,7 @@ pub async fn run(sockets: Vec<EngineSocket>, user: &User, stop: impl Future) -> 
     Ok(())
 }
 
-/// Installs the held DNS lookups after each change, and renews them before they expire.
+/// Installs the rules that drop the held DNS lookups, after each change and before the rules expire.
 ///
 /// Runs in its own task, so that it does not wait for the rules of containers.
 async fn keep_holding(mut lookups: watch::Receiver<HeldLookups>) {
@@ -218,7 +223,7 @@ impl Connector {
         }
     }
 
-    /// `None` means that the agent has disconnected.
+    /// Handles a request of the agent. `None` means that the agent has disconnected.
     fn on_request(&mut self, request: Option<(Request, Vec<OwnedFd>)>) {
         match request {
             Some((Request::Reuse(key), fds)) => {
@@ -255,7 +260,7 @@ impl Connector {
         self.shut_ports.update(running).await;
     }
 
-    /// The rules that the containers must have now.
+    /// The rules that the containers must have now. `is_absent`: no agent has connected within the grace period.
     fn captures(&self, inventory: &Inventory, is_absent: bool) -> BTreeMap<ContainerKey, WantedCapture> {
         let mut captures = self.wanted.clone();
 
@@ -484,7 +489,7 @@ pub async fn release(sockets: &[EngineSocket]) -> anyhow::Result<Vec<String>> {
 
         for id in engine.list().await?.keys() {
             let Some((container, _)) = engine.inspect(id).await? else { continue };
-            // The connector could not have entered it either.
+            // A container that cannot be entered was never captured, so it has no rules to remove.
             let Ok((netns, _)) = capture::enter(&container).await else { continue };
 
             netns.run_async(PodRules::remove).await?.with_context(|| container.name.clone())?;

@@ -57,7 +57,7 @@ pub struct Container {
     pub created: Timestamp,
     /// The labels of Starling and of Compose. Others may contain secrets.
     pub labels: BTreeMap<String, String>,
-    /// Such as `8080/tcp`.
+    /// The ports that the container exposes, such as `8080/tcp`.
     pub exposed_ports: Vec<String>,
     /// Whether it takes requests.
     pub lifecycle: Lifecycle,
@@ -150,7 +150,7 @@ impl Container {
         is_one_off(&self.labels)
     }
 
-    /// Shuts these ports to all but the agent.
+    /// Builds the rules that block these ports for everyone except the agent.
     pub fn inbound_rules(&self, shut_ports: BTreeSet<u16>) -> InboundRules {
         InboundRules {
             shut_ports,
@@ -160,7 +160,10 @@ impl Container {
         }
     }
 
-    /// `docker stop --signal` may send another signal than the configured one. Signals that also have other uses do not count.
+    /// Whether this signal asks the container to stop.
+    ///
+    /// `SIGTERM` and `SIGINT` always count, because `docker stop --signal` may send another signal than the configured one.
+    /// Signals that also have other uses do not count.
     pub(crate) fn is_stopped_by(&self, signal: i32) -> bool {
         [self.stop_signal, Signal::SIGTERM as i32, Signal::SIGINT as i32].contains(&signal)
     }
@@ -184,19 +187,22 @@ fn is_one_off(labels: &BTreeMap<String, String>) -> bool {
     compose_label(labels, "oneoff").is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-/// Field 22 in `proc_pid_stat(5)`. Field 2, the name, may contain spaces and parentheses.
+/// The start time of a process in clock ticks since boot: field 22 in `proc_pid_stat(5)`.
+///
+/// Field 2, the name, may contain spaces and parentheses. So the fields are counted from field 3, after the last `)`.
 fn start_ticks(pid: i32) -> Option<u64> {
     let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
     let after_name = stat.rsplit(|byte| *byte == b')').next()?;
     str::from_utf8(after_name).ok()?.split_ascii_whitespace().nth(22 - 3)?.parse().ok()
 }
 
-/// Labels such as `starling.mesh/inject` belong to Kubernetes.
+/// Whether this is a container label of Starling. Labels with a slash, such as `starling.mesh/inject`, belong to
+/// Kubernetes.
 pub(crate) fn is_own_label(key: &str) -> bool {
     key.starts_with(LABEL_PREFIX) && !key.contains('/')
 }
 
-/// Engines write `null` for an empty list or map.
+/// Deserializes `null` as the default value, because engines write `null` for an empty list or map.
 pub(crate) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(input: D) -> Result<T, D::Error> {
     Ok(Option::deserialize(input)?.unwrap_or_default())
 }
@@ -298,7 +304,8 @@ impl Inspection {
             .collect()
     }
 
-    /// `None` if it does not run, or has no label of Starling. Its networks count as internal until they are inspected.
+    /// Returns `None` if the container does not run, or has no label of Starling. Its networks count as internal until they
+    /// are inspected.
     pub(crate) fn into_container(self) -> Option<Container> {
         let Self { id, name, created, state, config, host_config, network_settings, mounts } = self;
         if state.pid <= 0 || !config.labels.keys().any(|key| is_own_label(key)) {

@@ -24,7 +24,8 @@ use crate::systemd;
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a document or an event, in bytes.
 const MAX_DOCUMENT: usize = 64 << 20;
-/// Without a limit, Docker decodes its whole log file to find the lines after a time.
+/// Maximum number of past log lines to request. Without a limit, Docker decodes its whole log file to find the lines after
+/// a time.
 const MAX_BACKFILL_LINES: usize = 10_000;
 /// The state in [`Engine::list`] of a container that has got its stop signal from Podman.
 pub(crate) const STOPPING: &str = "stopping";
@@ -34,7 +35,8 @@ const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Engine {
     socket: PathBuf,
-    /// Such as `/v1.44`: the engine's own version. No fixed one is accepted by both Docker 20.10 and Docker 29.
+    /// The prefix of request paths, such as `/v1.44`. It is the engine's own API version, because Docker 20.10 and Docker
+    /// 29 accept no common one.
     prefix: String,
     pub(crate) is_podman: bool,
 }
@@ -60,7 +62,7 @@ pub(crate) struct Summary {
 }
 
 impl Summary {
-    /// Since Podman 5.6, only this field tells a stopping container from a running one.
+    /// Returns the id and the state. Since Podman 5.6, only `status` distinguishes a stopping container from a running one.
     fn into_state(self) -> (String, String) {
         let state = if self.status.starts_with("Stopping") { STOPPING.to_owned() } else { self.state };
         (self.id, state)
@@ -108,7 +110,8 @@ struct Actor {
 }
 
 impl Event {
-    /// The actor of Docker's network events is the network.
+    /// The id of the container that the event concerns. In Docker's network events, the actor is the network, and an
+    /// attribute names the container.
     pub(crate) fn container_id(&self) -> &str {
         match self.actor.attributes.get("container") {
             Some(id) if self.action.ends_with("connect") => id,
@@ -176,7 +179,8 @@ impl Engine {
         Ok(Some((container, names)))
     }
 
-    /// Includes the containers that are stopped or have no label. Unlike an inspection, it does not wait for one that starts.
+    /// Lists all containers, including stopped and unlabelled ones. Unlike an inspection, a listing does not wait for a
+    /// container that is starting.
     pub(crate) async fn list_all(&self) -> anyhow::Result<Vec<Summary>> {
         self.document("/containers/json?all=1").await?.context("it lists no containers")
     }
@@ -208,7 +212,7 @@ impl Engine {
         serde_json::from_slice(&read_body(response).await?).with_context(|| format!("the response to {path}"))
     }
 
-    /// `None` for status 404.
+    /// Sends a GET request on a new connection. Returns `None` for status 404.
     async fn get(&self, path: &str) -> anyhow::Result<Option<Response<Incoming>>> {
         let exchange = async {
             ensure!(!systemd::would_start_docker(&self.socket).await, "docker.service is stopped");

@@ -10,6 +10,8 @@ use crate::protocol::{Inventory, WantedCapture};
 /// Time for which calls wait for an agent that may just restart.
 pub(crate) const AGENT_GRACE: Duration = Duration::from_secs(5);
 
+/// Removes the redirects to other containers from `wanted`, except those to shut ports. Also removes the aliases that a
+/// container in the same network now has as its name.
 pub(crate) fn without_agent(wanted: &mut BTreeMap<ContainerKey, WantedCapture>, inventory: &Inventory) {
     let networks =
         |key: &ContainerKey| inventory.containers.get(key).into_iter().flat_map(|container| &container.networks);

@@ -34,7 +34,8 @@ const MAX_PART: usize = 16 << 10;
 #[derive(Debug, Default)]
 pub(crate) struct LogCopies {
     copies: BTreeMap<PathBuf, AbortOnDropHandle<()>>,
-    /// The files that had no container at the last sweep. The agent has read them since.
+    /// The files that had no container at the last sweep. The next sweep removes them, which gives the agent time to read
+    /// their end.
     orphans: BTreeSet<PathBuf>,
 }
 
@@ -93,13 +94,15 @@ fn backfill_start(started: Timestamp, now: Timestamp) -> Result<Timestamp, jiff:
     Timestamp::from_second(start.as_second())
 }
 
-/// A file in the format of CRI runtimes: `TIME STREAM F|P TEXT`.
+/// A file in the format of CRI runtimes: `TIME STREAM F|P TEXT`. `F` marks the end of a line, and `P` a part that
+/// continues.
 struct LogFile {
     path: PathBuf,
     file: File,
     /// The time of the last line that an earlier stream has written.
     resume_at: Timestamp,
-    /// The lines of that time that are still to be skipped. Podman 4 counts whole seconds.
+    /// Number of lines with the time `resume_at` that are already in the file, and must be skipped. There may be many,
+    /// because Podman 4 counts whole seconds.
     repeated: usize,
 }
 

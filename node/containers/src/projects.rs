@@ -19,7 +19,8 @@ pub type Projects = BTreeMap<String, Project>;
 pub struct Project {
     /// The names of its containers and services on this host, in lower case.
     pub names: BTreeSet<String>,
-    /// Set while a labelled container of it starts: the names whose lookups the host must not hold back.
+    /// Set while a labelled container of the project starts. Has the names of existing containers, whose DNS lookups the
+    /// host must not hold back.
     pub starting: Option<BTreeSet<String>>,
     /// The project's labelled containers, whether they run or not. Only their ids, names and labels are known.
     #[serde(default)]

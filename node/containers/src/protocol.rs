@@ -45,11 +45,12 @@ pub enum Report {
 /// A message of the agent.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Carries the sockets that an earlier connector has bound. They still have the ports.
+    /// Passes back the sockets that an earlier connector bound in this container. They still occupy the ports, so new ones
+    /// could not be bound.
     Reuse(ContainerKey),
     /// Captures these containers, and removes the rules of all others.
     Capture(BTreeMap<ContainerKey, WantedCapture>),
-    /// Holds back these lookups, for the projects that start a container.
+    /// Makes the host drop these DNS queries, for the projects in which a container is starting and not captured yet.
     Hold(HeldLookups),
 }
 

@@ -1,4 +1,6 @@
 //! Remembers the shut ports of containers over a reboot, so that they are shut even if the agent does not start.
+//!
+//! A shut port is one that a policy protects, so that only the agent may connect to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -84,7 +86,8 @@ impl SavedShutPorts {
     }
 }
 
-/// Without the file, any port may be one that a policy protects.
+/// Rules that shut all ports of a container. They apply while the file is lost, because any port may then be one that a
+/// policy protects.
 fn shut_all(container: &Container) -> Option<WantedCapture> {
     // Rules in a shared network namespace would block the ports of its owner.
     let mode = &container.network_mode;

@@ -39,7 +39,7 @@ const START_PERIOD: Duration = Duration::from_secs(5);
 #[derive(Debug, Clone)]
 pub struct EngineSocket {
     path: PathBuf,
-    /// Exists if the engine has run since the boot; `None` if the user has named the socket.
+    /// A directory that exists if the engine has run since the boot; `None` if the user has named the socket.
     state_directory: Option<&'static str>,
 }
 
@@ -76,9 +76,9 @@ pub(crate) struct EngineSnapshot {
     /// The DNS names in the networks of `containers`.
     pub(crate) names: NetworkNames,
     pub(crate) projects: Projects,
-    /// See [`Inventory::addresses`](crate::Inventory::addresses).
+    /// The addresses of all containers, labelled or not, each with the id of its container.
     pub(crate) addresses: BTreeMap<Ipv4Addr, String>,
-    /// See [`Inventory::labelled`](crate::Inventory::labelled).
+    /// The ids of the containers that have a label of Starling, whether they run or not.
     pub(crate) labelled: BTreeSet<String>,
     /// Container exits since the previous snapshot.
     pub(crate) exits: Vec<Exit>,
@@ -137,7 +137,7 @@ impl Watcher {
 
     async fn follow(&mut self) -> anyhow::Result<Infallible> {
         let engine = Engine::connect(self.socket.path()).await?;
-        // Before the first listing, so that no change falls between the two.
+        // Subscribe to events before the first listing, so that no change falls between the two.
         let mut events = engine.events().await?;
         self.snapshot.engine = Some(engine.clone());
 
@@ -254,7 +254,8 @@ impl Watcher {
         }
     }
 
-    /// Only the event has the exit code of a container that is restarted or removed at once.
+    /// Records exits and out-of-memory kills from an event. Only the event has the exit code of a container that is
+    /// restarted or removed at once.
     fn note_exit(&mut self, event: &Event) {
         let id = event.container_id();
         if event.action == "oom" && event.is_labelled() {
@@ -345,7 +346,7 @@ impl Watcher {
     }
 }
 
-/// Skips the networks that `all` lacks, because their other names are unknown.
+/// Adds the names of one container to `all`. Skips the networks that `all` lacks, because their other names are unknown.
 fn add_names(all: &mut NetworkNames, of_container: &NetworkNames) {
     for (network, names) in of_container {
         if let Some(known) = all.get_mut(network) {

@@ -26,11 +26,12 @@ const MAX_CONCURRENT: usize = 64;
 const RESULT_TTL: Duration = Duration::from_secs(2);
 /// In a large mesh, dashboards share a result for this long for each member, so that their cost does not grow with it.
 const PAGE_TTL_PER_MEMBER: Duration = Duration::from_millis(20);
-/// Series have whole buckets only, and do not change.
+/// Time for which the series of charts are cached. They have whole buckets only, and do not change.
 const SERIES_TTL: Duration = Duration::from_secs(10);
 /// Time for which the charts of a view are kept, so that its next refresh asks only for the latest points.
 const SHOWN_CHARTS_TTL: Duration = Duration::from_secs(30);
-/// Only a running query is shared: commands poll until a fault has begun or ended.
+/// Route counts are not cached, because commands poll them until a fault has begun or ended. Clients only share a query
+/// that is still running.
 const ROUTE_COUNTS_TTL: Duration = Duration::ZERO;
 /// Maximum number of results of each kind that are kept.
 const MAX_RESULTS: usize = 32;

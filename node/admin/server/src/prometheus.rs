@@ -56,7 +56,8 @@ impl TargetGroup {
         group
     }
 
-    /// Prometheus 2 rejects the whole response if one label name is invalid.
+    /// Adds a label, with `_` for each invalid character of its name. Prometheus 2 rejects the whole response if one label
+    /// name is invalid.
     fn label(&mut self, name: &str, value: &dyn ToString) {
         let name = name.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
         self.labels.insert(format!("__meta_starling_{name}"), value.to_string());
@@ -70,7 +71,7 @@ pub(crate) struct NodesQuery {
     port: Option<NonZeroU16>,
 }
 
-/// An empty list matches everything.
+/// The services and ports for which targets are listed. An empty list matches everything.
 #[derive(Debug, Default)]
 pub(crate) struct InstanceFilter {
     services: Vec<ServiceName>,
@@ -153,7 +154,7 @@ impl Inventory {
         group.label("draining", &endpoint.is_draining());
         group.label("strict", &endpoint.is_strict());
 
-        // With `labelmap`, a label that follows the health would start new series.
+        // Omit the labels that change with the health. With `labelmap`, each change would start new series.
         for (key, value) in endpoint.labels.iter().filter(|(key, _)| ![CHECK_FAILS_LABEL, STARTING_LABEL].contains(key))
         {
             group.label(&format!("label_{key}"), &value);

@@ -70,7 +70,7 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
         let source = Arc::clone(&source);
         move || source.mesh_view()
     };
-    // An administrator at another node asks the mesh from there.
+    // An administrator at another node gets no mesh routes and no dashboard, because that node serves them itself.
     let api = if access == Access::Remote { api } else { api.merge(mesh_routes(view)).merge(dashboard_files()) };
 
     // Not for local programs: policies would show them which requests are allowed.
@@ -216,7 +216,7 @@ pub fn mesh_routes<S>(view: impl Fn() -> Arc<MeshView> + Send + Sync + 'static) 
         .with_state(Arc::new(view))
 }
 
-/// While gossip is blocked, the view of the mesh is outdated, and nothing can be changed.
+/// Responds with 503 while gossip is blocked: the view of the mesh is then outdated, and nothing can be changed.
 async fn require_live(State(node): State<Node>, request: Request, next: Next) -> Response {
     match node.live() {
         Ok(()) => next.run(request).await,
@@ -320,7 +320,8 @@ async fn instance_targets(State(node): State<Node>, Query(query): Query<Vec<(Str
     }
 }
 
-/// Prometheus keeps its targets after an error, but drops those that a partial list lacks.
+/// Responds with the targets, or with 503 if the catalog is incomplete. Prometheus keeps its targets after an error, but
+/// drops those that a partial list lacks.
 fn targets_response(targets: Result<Vec<TargetGroup>, String>) -> Response {
     let targets = targets.map_err(|reason| format!("the catalog is not complete: {reason}"));
     respond(targets, |_| (StatusCode::SERVICE_UNAVAILABLE, "if this lasts, run `starling check`"))

@@ -188,6 +188,7 @@ where
                 });
                 reserve.refill();
             }
+            // The process has run out of file descriptors. A reserved one is now free, so try again at once.
             Err(error) if reserve.release(&error) => {}
             Err(error) => {
                 tracing::warn!(%error, "the admin API cannot accept a connection");

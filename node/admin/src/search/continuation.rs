@@ -8,7 +8,8 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use starling_logs::Position;
 
-/// The rest of a log search, written as `POSITION[,SINCE][,NODE=OFFSET]…`. The position of a line is a valid one.
+/// The rest of a log search, written as `POSITION[,SINCE][,NODE=OFFSET]…`. The position of a line alone is also a valid
+/// continuation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Continuation {

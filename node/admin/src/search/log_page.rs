@@ -78,7 +78,8 @@ fn time_of(position: Position) -> Timestamp {
     Timestamp::from_microsecond(position.micros.try_into().unwrap_or(i64::MAX)).unwrap_or(Timestamp::MAX)
 }
 
-/// Released nodes send no positions. Their lines with the same time are numbered from the newest one down.
+/// Pairs each line with its position, newest first. Older nodes send no positions, so their lines with the same time are
+/// numbered from the newest one down.
 fn with_positions(lines: Vec<LogLine>) -> impl Iterator<Item = (Position, LogLine)> {
     let mut counted = Position::MAX;
     lines.into_iter().rev().map(move |line| {

@@ -195,7 +195,7 @@ impl SshSession {
         let pipes = tokio::io::join(output, ssh.stdin.take().expect("it is piped"));
         let logging_in = async {
             let relay = RelayClient::start(pipes).await.ok()?;
-            // A stopped agent may return, without another login.
+            // Keep the session if only the agent is unavailable: it may return, and then needs no second login.
             let responds = !matches!(relay.connect().await, Err(RelayError::Broken(_)));
             responds.then_some(relay)
         };

@@ -15,7 +15,7 @@ const WARNING_SKEW_MS: i64 = 1_000;
 const MAX_SKEW_MS: i64 = 300_000;
 const ALONE: &str = "not probed: no other member is up";
 
-/// `up`: number of other members that are up now.
+/// Returns the results of all connectivity checks. `up`: number of other members that are up now.
 pub(super) fn evaluate(connectivity: &ConnectivityReport, gossip_address: SocketAddr, up: usize) -> Vec<CheckReport> {
     let mut reports = quic(connectivity, up);
     reports.extend(tcp(connectivity));
@@ -152,7 +152,8 @@ const fn probe_hint(kind: ProbeErrorKind) -> &'static str {
     }
 }
 
-/// TCP is unused while UDP works, so a blocked port would only show when UDP fails.
+/// Warns of members that QUIC reaches and TCP does not. TCP is unused while UDP works, so a blocked port would otherwise
+/// only show when UDP fails.
 fn tcp(connectivity: &ConnectivityReport) -> Option<CheckReport> {
     let tried = stable_responses(connectivity).filter(|(member, _)| member.state.is_up()).count();
     let closed: Vec<String> = stable_responses(connectivity)
@@ -165,7 +166,8 @@ fn tcp(connectivity: &ConnectivityReport) -> Option<CheckReport> {
     (!closed.is_empty()).then(|| CheckReport::warning("carrier", found, hint))
 }
 
-/// The epochs in use that the member lacks, and that this node lacks.
+/// Returns two key epochs: this node's current one if the member lacks it, and the member's current one if this node lacks
+/// it.
 fn missing_epochs(connectivity: &ConnectivityReport, response: &ProbeResponse) -> (Option<u32>, Option<u32>) {
     let missing = |current: Option<&HeldKey>, held: &[HeldKey]| {
         current.filter(|key| !held.iter().any(|held| held.matches(key))).map(|key| key.epoch)

@@ -1,4 +1,6 @@
 //! Services whose instances may have different data: those that are held, and those that are pooled.
+//!
+//! A held instance is a new database that gets no calls to its service. Pooled instances share the calls.
 
 use starling_admin::CheckReport;
 use starling_history::EndpointId;
@@ -54,7 +56,8 @@ fn held(service: &ServiceName, instances: &[Endpoint]) -> Option<CheckReport> {
     Some(CheckReport::warning(CHECK, found, format!("remove or rename the new instance; {consent}")))
 }
 
-/// The check `containers` reports containers with separate volumes.
+/// Warns if a pod shares the calls with an instance that may have other data. The check `containers` reports containers
+/// with separate volumes.
 fn pooled(service: &ServiceName, instances: &[Endpoint]) -> Option<CheckReport> {
     let undeclared = instances.iter().filter(|instance| {
         instance.may_be_database()

@@ -19,7 +19,8 @@ pub(super) fn enrollers(store: &Store, view: &View) -> Option<CheckReport> {
     count(&valid.map(|(name, id)| (name.as_str(), is_up(id))).collect::<Vec<_>>())
 }
 
-/// Only a warning, because calls keep working for days. `enrollers`: names, and whether they are up.
+/// Reports how many enrollers are up, given the name of each and whether it is up. An outage is only a warning, because
+/// calls keep working for days.
 fn count(enrollers: &[(&str, bool)]) -> Option<CheckReport> {
     let down: Vec<String> = enrollers.iter().filter(|(_, is_up)| !is_up).map(|(name, _)| (*name).to_owned()).collect();
     let up = enrollers.len() - down.len();

@@ -18,7 +18,7 @@ pub(super) fn check(view: &View) -> Vec<CheckReport> {
     [duplicate_names(services), partly_strict(services), older_nodes(services, &older)].into_iter().flatten().collect()
 }
 
-/// A draining owner yields to its successor, so it does not count.
+/// Warns of names that several instances have. A draining instance yields its name to its successor, so it does not count.
 fn duplicate_names(services: &Services) -> Option<CheckReport> {
     let mut owners: BTreeMap<_, Vec<String>> = BTreeMap::new();
     for endpoint in instances(services).filter(|endpoint| !endpoint.is_draining()) {

@@ -55,7 +55,10 @@ fn audited_ports(authorizer: &Authorizer) -> Option<CheckReport> {
     (!services.is_empty()).then(|| CheckReport::warning("policies", found, hint))
 }
 
-/// Released nodes publish no targets, so any two services of one host or pod may be siblings.
+/// Warns of older nodes on which a policy may miss another name of the same program.
+///
+/// Those nodes do not publish the addresses of their programs, so any two services of one host or pod may lead to the same
+/// socket.
 fn older_nodes(proxy: &ProxyState, view: &View) -> Option<CheckReport> {
     let mut programs: BTreeMap<_, Vec<&ServiceName>> = BTreeMap::new();
     for Endpoint { key, instance, .. } in instances(view) {

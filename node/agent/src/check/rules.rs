@@ -221,7 +221,7 @@ fn diagnostic(diagnostic: &Diagnostic) -> CheckReport {
     CheckReport::new(check, state, found, hint)
 }
 
-/// Members that are down because of their certificates are reported separately.
+/// Reports the members that are down. Those that are down because of their certificates are reported separately.
 fn members(facts: &Facts) -> Option<CheckReport> {
     let MemberCounts { listed, down, revoked, missing, .. } = &facts.members;
     if down.is_empty() && revoked.is_empty() && missing.is_empty() {
@@ -292,7 +292,8 @@ fn access_log(facts: &Facts) -> Option<CheckReport> {
     Some(CheckReport::warning("access-log", found, hint))
 }
 
-/// Only a warning: TCP works, but costs more CPU, and gossip needs UDP anyway.
+/// Reports members that are reached over TCP only. This is only a warning: TCP works, but costs more CPU, and gossip needs
+/// UDP anyway.
 fn carrier(facts: &Facts) -> Option<CheckReport> {
     let restarts =
         |name: &String| facts.connectivity.members.iter().any(|member| member.restarts && member.name == *name);
@@ -455,7 +456,7 @@ pub(super) struct UnavailableService {
     pub(super) reason: String,
 }
 
-/// Only a warning, because the cause may be on other nodes.
+/// Reports services without a usable endpoint. This is only a warning, because the cause may be on other nodes.
 fn endpoints(unavailable: &[UnavailableService], known: usize) -> CheckReport {
     if unavailable.is_empty() {
         return CheckReport::ok("endpoints", format!("each of {known} services has a usable endpoint"));

@@ -51,6 +51,8 @@ fn many_tunnels(tunnels: usize) -> Option<CheckReport> {
     })
 }
 
+/// Warns if the members in this subnet fill over three quarters of the kernel's neighbor table.
+///
 /// A join contacts all members. When the table is full, the packets of other programs are lost too.
 fn full_neighbor_table(table: &NeighborTable, addresses: &BTreeSet<IpAddr>) -> Option<CheckReport> {
     let NeighborTable { subnet, size, setting } = table;
@@ -68,7 +70,7 @@ fn full_neighbor_table(table: &NeighborTable, addresses: &BTreeSet<IpAddr>) -> O
     })
 }
 
-/// `used` and `limit` are in bytes.
+/// Warns if a restart may exceed the memory limit. `used` and `limit` are in bytes.
 fn low_memory(used: u64, limit: u64) -> Option<CheckReport> {
     let needed = RESTART_MEMORY_FACTOR * used;
 

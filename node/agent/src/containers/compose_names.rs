@@ -22,8 +22,11 @@ pub(super) struct ComposeNames {
 }
 
 impl ComposeNames {
-    /// The names that the agent answers for a container in these networks. A sibling keeps its name while it is stopped or in
-    /// another network: its replacement on another host may have other data.
+    /// The Compose names that the agent resolves for a container in these networks; none while the names of a network are
+    /// unknown.
+    ///
+    /// A container of this host keeps its name while it is stopped or in another network, because an instance on another
+    /// host may have other data.
     pub(super) fn aliases(&self, networks: &[Network], known: &NetworkNames) -> BTreeSet<String> {
         let Some(known) = networks.iter().map(|network| known.get(&network.name)).collect::<Option<Vec<_>>>() else {
             return BTreeSet::new();

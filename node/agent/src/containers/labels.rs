@@ -41,7 +41,7 @@ pub(super) struct Labels {
     pub(super) without_ports: Option<&'static str>,
 }
 
-/// The calls that need no Allow rule.
+/// Which calls of a container need no Allow rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reach {
     Mesh,
@@ -61,7 +61,7 @@ pub(super) struct PortMapping {
 }
 
 impl Labels {
-    /// `None` if the container has opted out. The error names the label.
+    /// Reads and validates the labels. Returns `None` for `starling.enable=false`. An error names the label.
     pub(super) fn of(container: &Container) -> Result<Option<Self>, String> {
         let label = |key: &str| label(container, key);
         let invalid = |key: &str, cause: String| format!("{LABEL_PREFIX}{key}: {cause}");

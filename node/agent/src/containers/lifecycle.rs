@@ -30,7 +30,8 @@ const EXIT_TTL: Duration = Duration::from_hours(1);
 pub(super) struct Starting(BTreeMap<ContainerKey, Instant>);
 
 impl Starting {
-    /// Probes the new containers at once: most are new only to this agent, and must stay ready.
+    /// Forgets ended containers, and probes new ones at once. Most are new only because the agent has restarted, and must
+    /// stay ready.
     pub(super) async fn update(
         &mut self,
         workloads: &BTreeMap<ContainerKey, Workload>,
@@ -88,7 +89,7 @@ async fn listens(targets: &[SocketAddr]) -> bool {
 pub(super) struct Exits(BTreeMap<String, (Exit, Instant)>);
 
 impl Exits {
-    /// Returns false if it only repeats the previous exit.
+    /// Records an exit. Returns false if it only repeats the container's previous exit within `EXIT_EVENT_INTERVAL`.
     pub(super) fn add(&mut self, exit: &Exit, now: Instant) -> bool {
         self.0.retain(|_, (_, at)| now - *at < EXIT_TTL);
 

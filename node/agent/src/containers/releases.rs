@@ -1,4 +1,8 @@
 //! Compose names during a release: they follow a split that supersedes their container (decision 85).
+//!
+//! A Compose name is the name of a Compose service, such as `api`, by which the containers of a project call each other. A
+//! split is a route that divides requests among versions. A container is superseded if a split gives its version the weight
+//! 0, or gives weight to another version that has instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +32,8 @@ struct Departed {
 }
 
 impl Releases {
-    /// Takes the containers that have just ended, and those that accept connections.
+    /// Updates the departed containers and the names that follow a split. `ended` have just ended, and `listening` accept
+    /// connections.
     pub(super) fn update(
         &mut self,
         ended: Vec<Workload>,
@@ -44,7 +49,7 @@ impl Releases {
             let Workload { service, container, .. } = &departed.workload;
             departed.is_succeeded |= listening.iter().any(|other| has_same_name(container, other));
 
-            // The only host of the new version may just restart.
+            // Also keep the address while the service has no instances: the only host of the new version may be restarting.
             let is_released = !services.contains_key(service) || is_superseded(container, discovery);
             is_released && !departed.has_lost_its_address(inventory)
         });
@@ -63,7 +68,8 @@ impl Releases {
                     return None;
                 }
 
-                // At a mesh name, TCP would reach another instance too.
+                // Use the mesh name only if all ports may speak HTTP. Otherwise plain TCP connections would reach another
+                // instance too.
                 let mut ports = services.get(&service)?.iter().flat_map(Endpoint::all_ports);
                 Some((name, ports.all(|port| port.protocol.may_be_http()).then_some(service)))
             };

@@ -26,9 +26,11 @@ pub(super) struct Workload {
     pub(super) instance: Option<Instance>,
     /// The namespace of its Compose project.
     pub(super) project: Option<String>,
+    /// The container serves and calls only its own namespace, unless a policy allows more.
     pub(super) is_confined: bool,
+    /// The container has only internal networks, and would be private without `starling.port`.
     pub(super) is_opened_by_port: bool,
-    /// See [`Labels::without_ports`].
+    /// Why the container is only a client, although no label says so.
     pub(super) without_ports: Option<&'static str>,
     ports: Vec<PortMapping>,
     /// The state that the engine has reported last.
@@ -155,7 +157,8 @@ impl Workload {
 fn reachable_address(container: &Container, in_use: Option<IpAddr>) -> Option<Ipv4Addr> {
     let reachable = container.networks.iter().filter_map(|network| Some((network, network.host_address()?)));
 
-    // A host that is not the gateway may be on the same LAN as a macvlan container, which it cannot reach.
+    // Prefer the address in use, and then a network whose gateway is this host. A host that is not the gateway may be on
+    // the same LAN as a macvlan container, which it cannot reach.
     let rank = |(network, host): &(&Network, Ipv4Addr)| {
         (in_use != Some(network.address.addr().into()), network.gateway != Some(*host))
     };
@@ -189,14 +192,15 @@ fn instance(
             Lifecycle::Ready | Lifecycle::NotReady => Readiness::Ready,
             Lifecycle::Stopping => Readiness::Terminating,
         },
-        // The first check may be minutes away. Until then, the container is the last resort.
+        // The first health check may be minutes away. Until then, the container is in tier 1, which callers use only after
+        // tier 0.
         tier: container.is_unchecked.into(),
         further_ports: further.iter().map(port).collect(),
         ..Instance::new(labels.service.clone(), name, default_port)
     }))
 }
 
-/// Compose gives its containers the same names on all hosts.
+/// The container name followed by the node name, because Compose gives its containers the same names on all hosts.
 pub(super) fn instance_name(container: &Container, node: &str) -> InstanceName {
     InstanceName::from_lossy(&format!("{}-{node}", container.name))
 }
@@ -218,7 +222,7 @@ fn endpoint_labels(container: &Container, labels: &Labels, protocol: Protocol) -
     all.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?))).collect()
 }
 
-/// Has the defaults and the errors of `[service.health]`.
+/// Parses the label `starling.health`, with the defaults and the errors of `[service.health]`.
 fn health_check(
     check: &str,
     service: &ServiceName,

@@ -96,7 +96,7 @@ impl Monitor {
         };
         let action = self.checker.handle_result(number, outcome, &mut rand::rng(), Instant::now());
 
-        // An unhealthy program may begin or cease to respond.
+        // Also update after each failure, because an unhealthy program may begin or cease to respond.
         if action != HealthAction::Idle || error.is_some() {
             self.update(error);
         }
@@ -113,6 +113,7 @@ impl Monitor {
         let _ = self.transitions.send(Transition { status, from, to, error: error.cloned() });
     }
 
+    /// Ends the open calls to unhealthy endpoints, if this check is strict.
     fn enforce(&self) {
         if self.check.is_strict() {
             self.proxy.inbound.services.end_unhealthy_calls();

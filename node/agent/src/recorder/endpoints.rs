@@ -126,8 +126,9 @@ pub(super) struct EndpointWatcher {
 }
 
 impl EndpointWatcher {
-    /// `endpoints` are sorted by service.
+    /// Records restarts and changes of readiness, and advances the traffic counts. `endpoints` must be sorted by service.
     pub(super) fn tick(&mut self, endpoints: &[Arc<LocalEndpoint>], second: u64, recorder: &Recorder) {
+        // Count traffic by endpoint only for services that have several endpoints on this node.
         for endpoint in endpoints.chunk_by(|a, b| a.service == b.service).filter(|same| same.len() > 1).flatten() {
             endpoint.traffic.get_or_init(Arc::default);
         }

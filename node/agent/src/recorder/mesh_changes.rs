@@ -73,7 +73,8 @@ impl MeshWatcher {
         }
     }
 
-    /// Every member may read events, so they name a document without its content.
+    /// Returns an event text for each document that has changed since the last call. Every member may read events, so the
+    /// texts omit the content.
     fn changed_documents(&mut self, store: &Store) -> Vec<String> {
         if std::mem::replace(&mut self.documents_hash, store.hash()) == store.hash() {
             return Vec::new();
@@ -105,6 +106,7 @@ impl MeshWatcher {
         }
 
         let before = std::mem::replace(&mut self.routes, table.routes().cloned().collect());
+        // For each route name: the route, its old weights, and its new weights.
         let mut changes: BTreeMap<_, _> =
             before.iter().map(|route| (&route.name, (route, weights(route), None))).collect();
         for route in &self.routes {
@@ -133,7 +135,8 @@ impl MeshWatcher {
     }
 }
 
-/// A guarded release extends its trial every few seconds, which is no change.
+/// A hash of the document that ignores the end time of a trial. A guarded release extends its trial every few seconds,
+/// which must not count as a change.
 fn content_hash(document: &Document) -> Hash {
     match TrialDocument::read(document) {
         Some(TrialDocument { trial, .. }) => {

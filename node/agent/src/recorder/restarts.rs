@@ -68,7 +68,8 @@ impl Program {
         Self { address, is_on_host, sockets: BTreeSet::new(), restarts: 0, reported: 0, next_event: 0 }
     }
 
-    /// Workers that share a port come and go, so only the loss of all sockets counts.
+    /// Counts a restart if all listening sockets of the program were replaced. Workers that share a port come and go, so
+    /// the loss of only some does not count.
     fn update(&mut self, listeners: &[Receiver]) {
         let is_own = |listener: &&Receiver| {
             let ip = listener.address.ip().to_canonical();

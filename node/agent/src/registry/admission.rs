@@ -12,7 +12,7 @@ use starling_proxy::inbound::LocalEndpoint;
 use super::instance::Instance;
 use super::{InstanceSource, Update, record};
 
-/// One record describes the node itself.
+/// Maximum number of instances on a node. Each takes one catalog record, and one more record describes the node itself.
 const MAX_INSTANCES: usize = MAX_RECORDS - 1;
 /// Bytes for all service records. The rest is for the node's record, with its name, zone and version.
 const MAX_SERVICE_BYTES: usize = MAX_NODE - 512;
@@ -91,7 +91,8 @@ pub(super) struct Admitted {
     pub(super) entries: BTreeMap<MeshName, Arc<Entry>>,
     pub(super) by_number: BTreeMap<(ServiceName, u32), Arc<Entry>>,
     pub(super) refusals: Vec<Refusal>,
-    /// The instances of these refusals, and those that only protect their ports.
+    /// The instances that are not offered: those of `refusals`, and those with `only_protects`. Policies still protect
+    /// their ports.
     refused: Vec<Arc<Entry>>,
     bytes: usize,
 }
@@ -111,7 +112,8 @@ impl Admitted {
             candidates.extend(instances.iter().enumerate().map(|(index, instance)| (*source, index, instance)));
         }
 
-        // A newcomer never takes the slot or the number of a known instance.
+        // Admit known instances first, so that a new one never takes their slot or number. The order is: unchanged,
+        // changed, with a fixed or saved number, new.
         candidates.sort_by_cached_key(|(_, _, instance)| match self.entries.get(&instance.mesh_name()) {
             Some(entry) if entry.instance == **instance => 0,
             Some(_) => 1,
@@ -163,7 +165,7 @@ impl Admitted {
         instances.flat_map(|instance| instance.ports(0).map(|(number, port)| instance.endpoint(number, port))).collect()
     }
 
-    /// The entry with the same name and number.
+    /// Finds the entry that has the same name and number as `entry`, which is from an earlier or later state.
     pub(super) fn counterpart(&self, entry: &Entry) -> Option<&Arc<Entry>> {
         self.entries.get(&entry.instance.mesh_name()).filter(|own| own.number == entry.number)
     }

@@ -1,4 +1,8 @@
 //! Decides whether a new database may share the calls of its service (decision 97).
+//!
+//! Two databases under one service name may have different data. A data set identifies the data of an instance, and is
+//! *established* once it has served the service. A new instance with other data is *held*: it gets only the calls to its
+//! own name or address.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,6 +36,7 @@ struct Service {
     held: BTreeSet<DataSet>,
 }
 
+/// Where an established data set was last seen, and for how many hours it has not served.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Sighting {
     node: String,
@@ -50,7 +55,7 @@ enum Presence {
 }
 
 impl Established {
-    /// Takes the current state of the mesh. `is_up` gets the name of a node.
+    /// Records which data sets serve each service now. `is_up` tells whether the node with a given name is up.
     pub(super) fn observe(&mut self, mut serving: Serving, is_up: &dyn Fn(&str) -> bool) {
         for name in serving.keys() {
             self.0.entry(name.clone()).or_default();
@@ -100,6 +105,8 @@ impl Established {
             return false;
         }
 
+        // Established data holds back the new instance, unless an operator has removed it. That is the case if a configured
+        // or registered instance is missing although its node is up.
         let is_rival = |(data, sighting): (&DataSet, &Sighting)| {
             let is_deregistered = data.is_of_hosts() && sighting.presence != Presence::Serving && is_up(&sighting.node);
             !is_deregistered
@@ -120,7 +127,8 @@ impl Established {
         }
     }
 
-    /// Call it once an hour.
+    /// Counts one more hour for each data set that does not serve, and forgets it at `MAX_ABSENT_HOURS`. Call it once an
+    /// hour.
     pub(super) fn age(&mut self) {
         for service in self.0.values_mut() {
             service.established.retain(|_, sighting| {
@@ -142,7 +150,8 @@ impl Service {
             sighting.presence = Presence::Gone;
         }
 
-        // Data that was withdrawn and then replaced on purpose counts as new if it returns.
+        // Only new data serves now. Forget the old data that was withdrawn and replaced on purpose, so that it counts as
+        // new if it returns.
         if !serving.is_empty() && !serving.keys().any(|data| self.has(data)) {
             let is_intended = serving.iter().any(|(data, server)| data.is_of_hosts() || server.is_replicated);
             self.established.retain(|data, sighting| {

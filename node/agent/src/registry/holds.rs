@@ -1,4 +1,7 @@
 //! Applies the decisions of [`Established`] to the instances of this node, and keeps them over restarts.
+//!
+//! A database is *established* once its data has served the service. A new instance with other data is *held*: it gets a
+//! label that keeps the calls to the service away from it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -55,7 +58,7 @@ impl Holds {
 
         let decisions = match stored {
             Stored::Found(decisions) => decisions,
-            // A deleted file would have left its spare, so the previous agent was one that held nothing.
+            // A deleted file would have left its spare copy. So if an agent has run here, it was a version without holds.
             Stored::Missing => Decisions { upgraded: has_run.then(Timestamp::now), ..Decisions::default() },
             Stored::Damaged(_) => Decisions::default(),
         };
@@ -90,7 +93,8 @@ impl Holds {
         marked
     }
 
-    /// Returns the sources whose labels have changed.
+    /// Decides for each local database whether it is held, and sets its label. Returns the sources whose labels have
+    /// changed.
     fn decide(&mut self, registry: &Registry) -> BTreeSet<InstanceSource> {
         let node = &registry.node.name;
         let discovery = &registry.proxy.discovery;
@@ -105,7 +109,8 @@ impl Holds {
         let (new, known): (Vec<_>, Vec<_>) = databases
             .partition(|(_, data, instance)| instance.may_be_held() && !services.contains(&instance.service, data));
 
-        // The catalog lags behind this node's own instances.
+        // The catalog lags behind this node's own instances, so take only those of other nodes from it, and add the local
+        // ones.
         let mut serving = serving_elsewhere(&discovery.services(), view.this);
         let add = |serving: &mut Serving, data, instance: &Instance| {
             let server = Server { node: node.clone(), is_replicated: instance.labels.contains_key(REPLICATED_LABEL) };
@@ -149,7 +154,8 @@ impl Holds {
         held.filter(|name| !self.asked.contains(name) && !is_known(name)).cloned().collect()
     }
 
-    /// Call it before the instances are offered, so that no crash loses a decision that has had an effect.
+    /// Writes the decisions to disk. Call it before the instances are offered, so that no crash loses a decision that has
+    /// had an effect.
     async fn save(&mut self) {
         // After a restart, a file without the responses of other members would pass for complete.
         if self.is_incomplete && !self.unknown_services().is_empty() {
@@ -200,12 +206,13 @@ pub(crate) async fn follow(registry: Registry) {
     hours.reset();
 
     loop {
-        // The end of the start notifies nobody.
+        // Nothing signals that the catalog has become complete after a start, so the loop polls until then.
         let has_catalog = discovery.vips.has_all_names();
         services.mark_unchanged();
         if has_catalog {
             ask_members(&registry, &stored).await;
         }
+        // An empty update only reviews the holds, and repeats failed writes.
         registry.apply(&Update::new(), |_| true).await;
         tokio::time::sleep(REVIEW_INTERVAL).await;
 

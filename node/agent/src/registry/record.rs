@@ -18,7 +18,8 @@ pub(super) enum PortHealth {
     Down,
 }
 
-/// `health` and `is_closed` get the number of an endpoint.
+/// Builds the record of the instance with this `number`. `health` and `is_closed` return the state of a port, given its
+/// endpoint number.
 pub(super) fn build(
     instance: &Instance,
     number: u32,
@@ -28,13 +29,15 @@ pub(super) fn build(
 ) -> v1::ServiceRecord {
     let record_of = |port, number| {
         let record = port_record(port, health(number), is_closed(number));
-        // Callers never fall back to an unhealthy endpoint that is strict, and that includes released nodes.
+        // Mark a held database as strict. Callers never fall back to an unhealthy endpoint that is strict, even if they run
+        // an older version.
         v1::PortRecord { strict: record.strict || instance.is_held(), ..record }
     };
 
     let mut default = record_of(&instance.default_port, number);
     if !instance.has_ports() {
-        // Released nodes only forward a record without a protocol, but refuse one without a port.
+        // The pod declares no port. Older versions refuse a record without a port, but forward one without a protocol and
+        // do not use it. So the record gets a dummy port and no protocol.
         default.set_protocol(v1::Protocol::Unspecified);
         default.port = 1;
     }

@@ -1,4 +1,7 @@
 //! `starling register` as a source of instances.
+//!
+//! A registration has the keys of a `[[service]]` table. The registrations are saved in a file and in its spare, a second
+//! copy that is used if the file is damaged or deleted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -54,7 +57,8 @@ impl Registrations {
         update
     }
 
-    /// Offers [`Self::with_configured`]. Forgets the registrations that the configuration replaces, so that they never return.
+    /// Offers the configured and the registered instances. Deletes the registrations that the configuration replaces, so
+    /// that they never return.
     pub(crate) async fn apply_configuration(&mut self, config: &Config, configured: Vec<Instance>) -> Applied {
         let count = self.all.len();
         self.all.retain(|name, _| !is_configured(config, name));
@@ -69,6 +73,7 @@ impl Registrations {
             }
         }
 
+        // `|_| true`: the program of a removed instance is assumed to run on, so it serves until callers have switched.
         let applied = self.registry.apply(&self.with_configured(config, configured), |_| true).await;
         for refusal in &applied.refusals {
             tracing::error!(%refusal, "an instance is not offered");
@@ -76,6 +81,7 @@ impl Registrations {
         applied
     }
 
+    /// Adds or replaces a registration, saves it, and offers its instance.
     pub(crate) async fn register(
         &mut self,
         config: &Config,
@@ -93,6 +99,7 @@ impl Registrations {
         if all != self.all {
             self.store(all).await?;
         }
+        // `|_| true`: a removed instance counts as still running, and serves until callers have switched.
         let applied = self.registry.apply(&update, |_| true).await;
         match applied.refusals.first() {
             Some(refusal) => Err(refusal.clone().into()),
@@ -100,6 +107,7 @@ impl Registrations {
         }
     }
 
+    /// Deletes a registration. Its program counts as still running, and serves until callers have switched.
     pub(crate) async fn deregister(&mut self, config: &Config, name: MeshName) -> Result<Applied, ReloadError> {
         let name = without_default_instance(config, name);
         refuse_configured(config, &name)?;
@@ -119,14 +127,17 @@ impl Registrations {
         all.iter().filter_map(|(name, keys)| read(&self.registry, config, name, keys).ok()).collect()
     }
 
+    /// Builds the registry update that offers the valid registrations in `all`. Changes nothing.
     fn update(&self, config: &Config, all: &BTreeMap<MeshName, Registration>) -> Update {
         let instance = |service: &Service| Instance::of_service(service, &config.node.name);
         [(InstanceSource::Registration, self.valid(config, all).iter().map(instance).collect())].into()
     }
 
+    /// Saves `all` as the new registrations. After an error, the previous ones stay in effect.
     async fn store(&mut self, all: BTreeMap<MeshName, Registration>) -> Result<(), ReloadError> {
         if let Err(error) = self.file.save(&all).await {
-            // The file may have got the refused change, if only its spare has failed.
+            // A save writes the file and its spare copy. If only the spare failed, the file now has the refused change, so
+            // write the previous registrations back.
             let _ = self.file.save(&self.all).await;
             return Err(ReloadError::Refused(format!("{} cannot be written: {error}", self.file.path().display())));
         }
@@ -155,6 +166,8 @@ pub(crate) async fn check_replacement(
         return Ok(());
     }
 
+    // The argument of `ports` is the instance number. It only affects the endpoint numbers, which do not matter for a
+    // check, so 0 will do.
     let old_ports: Vec<_> = running.iter().filter(|old| old.name == new.name).flat_map(|old| old.ports(0)).collect();
     let is_unchanged =
         |port: &InstancePort| old_ports.iter().any(|(_, old)| old.target == port.target && old.health == port.health);
@@ -162,7 +175,8 @@ pub(crate) async fn check_replacement(
 
     let started = Instant::now();
     for (number, port) in changed {
-        // A standby never passes a strict check.
+        // Skip ports without a check. Also skip strict checks, because the new program may be a standby, which never passes
+        // one.
         let Some(check) = port.health.as_ref().filter(|check| !check.strict) else { continue };
         let remaining = Registration::MAX_CHECK_WAIT.saturating_sub(started.elapsed());
         let limit = check.timeout.max(CHECK_WAIT).min(remaining);
@@ -175,7 +189,7 @@ pub(crate) async fn check_replacement(
     Ok(())
 }
 
-/// Applies the rules of `[[service]]`.
+/// Validates a registration by the rules of `[[service]]`, and converts it into such a table.
 fn read(registry: &Registry, config: &Config, name: &MeshName, keys: &Registration) -> Result<Service, ReloadError> {
     refuse_configured(config, name)?;
     let MeshName { service, instance } = name;
@@ -201,7 +215,8 @@ fn without_default_instance(config: &Config, mut name: MeshName) -> MeshName {
     name
 }
 
-/// Only an instance with a name of its own may be registered beside configured ones.
+/// Whether the configuration already uses this name. Beside configured instances of a service, only an instance with
+/// another, explicit name may be registered.
 fn is_configured(config: &Config, name: &MeshName) -> bool {
     let mut copies = config.services.iter().filter(|service| service.name == name.service);
     copies.any(|copy| name.instance.is_none() || copy.instance == name.instance)

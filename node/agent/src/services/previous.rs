@@ -40,7 +40,7 @@ impl PreviousServices {
                 if view.is_loading && !self.has_loaded {
                     *seen = now;
                 }
-                // A member that left or is down offers nothing.
+                // A member that left or is down offers nothing. Backdate it, so that its stored endpoints expire now.
                 if !member.state.is_up() {
                     *seen = now.checked_sub(STORED_ENDPOINT_TTL).unwrap_or(now);
                 }
@@ -52,6 +52,7 @@ impl PreviousServices {
             let known = view.services.get(&endpoint.key.service);
             known.is_some_and(|known| known.binary_search_by(|other| other.key.cmp(&endpoint.key)).is_ok())
         };
+        // Once the first other member has been known for `STORED_MEMBER_TTL`, all stored endpoints are dropped.
         let has_mesh = self.seen.values().min().is_some_and(|first| now >= *first + STORED_MEMBER_TTL);
         let is_missing = |endpoint: &&Endpoint| {
             let seen = self.seen.get(&endpoint.key.node);

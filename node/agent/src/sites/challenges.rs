@@ -1,4 +1,6 @@
-//! Passes challenges between the ingresses of a name. A member that could publish one would get a public certificate.
+//! Passes ACME challenges between the ingresses of a name.
+//!
+//! Only the nodes in `acme.peers` may send one, because a member that can publish a challenge can get a public certificate.
 
 use std::sync::{Arc, Weak};
 use std::time::Instant;

@@ -1,4 +1,7 @@
 //! Decides which service owns each public name.
+//!
+//! A service claims a name with a label on its instances. The ingress serves each name for one owner, and remembers that
+//! owner while the service has no instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +14,7 @@ use starling_proxy::Site;
 use super::CHECK;
 use crate::name_list::list;
 
-/// Each site costs certificates of the domain's weekly quota.
+/// Maximum number of sites of an ingress. Each site uses up certificates of the domain's weekly quota.
 const MAX_SITES: usize = 100;
 /// Days for which a service without instances keeps its names.
 const RETENTION_DAYS: u64 = 30;
@@ -133,14 +136,16 @@ impl Claims<'_> {
         Owner { service: service.clone(), claimed_on: self.today, predecessor: predecessor.cloned().map(Box::new) }
     }
 
-    /// A service that runs without the label is no longer public.
+    /// Whether an owner that does not claim the name now may keep it. It must have no instances: a service that runs
+    /// without the label is no longer public.
     fn may_return(&self, host: &str, owner: &Owner) -> bool {
         self.may_own(host, &owner.service)
             && !self.services.contains_key(&owner.service)
             && self.today < owner.claimed_on + RETENTION_DAYS
     }
 
-    /// `claimants`: the services that claim the name now, and may.
+    /// The next owner of a name that `owner` has had; `None` if the name becomes free. `claimants`: the services that claim
+    /// the name now, and are allowed to.
     fn next_owner(&self, host: &str, owner: &Owner, claimants: &[&ServiceName]) -> Option<Owner> {
         let predecessor =
             owner.predecessor.as_deref().filter(|previous| self.today < previous.claimed_on + RETENTION_DAYS);

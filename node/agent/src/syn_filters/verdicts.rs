@@ -79,7 +79,8 @@ impl CalledInstances {
         closed.map(|endpoint| (endpoint.port, self.closed_verdict(endpoint.key.node)))
     }
 
-    /// A cluster member calls its own name as soon as it listens, before any probe has noticed that.
+    /// The verdict for a closed port on `node`. On this node, only a repeated SYN is refused: a cluster member calls its
+    /// own name as soon as it listens, before any probe has noticed that.
     fn closed_verdict(&self, node: NodeId) -> SynVerdict {
         if node == self.this_node { SynVerdict::RefuseRepeated } else { SynVerdict::Refuse }
     }
@@ -95,7 +96,8 @@ impl CalledInstances {
     }
 }
 
-/// Clients of the other ports may expect an HTTP error response.
+/// The ports that are declared as plain TCP. Clients of the other ports may expect an HTTP error response, so their
+/// connections are accepted.
 fn opaque_ports(instance: &Endpoint) -> impl Iterator<Item = &Endpoint> {
     instance.all_ports().filter(|endpoint| endpoint.protocol == Protocol::Tcp)
 }

@@ -120,6 +120,8 @@ impl UdpVips {
     }
 }
 
+/// Opens a socket on a free port, and redirects the datagrams for `address` to it. Also returns a clone, for renewing the
+/// registration.
 fn register(address: SocketAddrV4) -> io::Result<(UdpSocket, Option<UdpSocket>)> {
     let socket = capture::datagram_socket()?;
     // The redirect may still lead to a socket of the previous process.

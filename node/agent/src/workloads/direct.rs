@@ -1,4 +1,6 @@
 //! Passes the direct callers of pods and containers to the node's telemetry and reports.
+//!
+//! A direct caller connects to the address of a pod or container without going through the mesh.
 
 mod callers;
 
@@ -38,7 +40,7 @@ impl Workloads {
             });
             let Some(first) = guards.first() else { continue };
 
-            // The traffic may be older than the policy.
+            // Traffic that got through may be older than the policy, so it counts as `WouldDeny` at most.
             let result = if traffic.is_blocked { DirectResult::Denied } else { DirectResult::WouldDeny.min(*decided) };
             let target = DirectTarget {
                 service: first.service.clone(),

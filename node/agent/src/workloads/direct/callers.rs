@@ -1,4 +1,7 @@
 //! The direct callers of the last hour, in bounded memory.
+//!
+//! A direct caller connects to a pod or container without going through the mesh. The address `None` stands for all callers
+//! of a port beyond `MAX_ADDRESSES_PER_TARGET`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -59,7 +62,8 @@ impl DirectCallers {
         self.missed = Some(now);
     }
 
-    /// Returns the number of connections to count. An existing one counts again when its result changes, or an audit would miss it.
+    /// Records the traffic of one caller, and returns the number of connections to count. An existing connection counts
+    /// again when its result changes, or an audit would miss it.
     pub(super) fn record(
         &mut self,
         target: DirectTarget,
