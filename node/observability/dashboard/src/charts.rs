@@ -57,7 +57,8 @@ impl Charts {
             by_pair.entry(&series.id.pair).and_modify(|of_pair| of_pair.push(series));
         }
 
-        // All pairs are summed in the same memory, one after the other.
+        // The points of sent calls (index 0) and of received calls (index 1). All pairs reuse this memory, one after the
+        // other.
         let mut sums = [(); 2].map(|()| (0..query.points).map(|_| Counts::default()).collect::<Vec<_>>());
         let chart = |(pair, all): (&Pair, Vec<&Series>)| {
             sums.iter_mut().flatten().for_each(Counts::clear);
@@ -77,8 +78,8 @@ impl Charts {
         Self { by_pair: by_pair.into_iter().map(chart).collect(), missing, axis, reporters: mesh.reporters }
     }
 
-    /// Splits a later query: all points of the pairs that these charts lack, and the latest points of the others. `None` if
-    /// no point of these charts can be kept.
+    /// Splits a later query in two, to reuse these charts: all points of new pairs, and only the latest points of known
+    /// pairs. `None` if no point can be reused.
     pub fn split(&self, mesh: &Mesh, query: &SeriesQuery) -> Option<[SeriesQuery; 2]> {
         let Axis { start, step, points } = self.axis;
         let shift = query.start.checked_sub(start).filter(|shift| shift.is_multiple_of(step))? / step;

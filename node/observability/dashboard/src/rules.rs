@@ -37,9 +37,9 @@ pub struct BackendView {
     pub endpoints: usize,
     /// Endpoints that can serve.
     pub usable: usize,
-    /// See [`BackendCount`](starling_history::BackendCount).
+    /// Requests to this backend on all nodes, since the last change of its route.
     pub requests: u64,
-    /// See [`BackendCount`](starling_history::BackendCount).
+    /// Requests that failed at the backend, or were dropped.
     pub failed: u64,
 }
 

@@ -26,7 +26,7 @@ pub struct EndpointAttempts {
     pub name: String,
     /// Name of the endpoint's node.
     pub node: String,
-    /// See [`EndpointId::port`].
+    /// Name of a further port, or else its number. Empty for the default port.
     pub port: String,
     /// The `version` label.
     pub version: Option<String>,

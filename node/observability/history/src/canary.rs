@@ -1,4 +1,7 @@
 //! Judges the steps of a guarded release (decision 50).
+//!
+//! A release moves traffic in steps from the old version to the new one, the canary. A step passes if the canary has
+//! received enough attempts and is not worse than the old version.
 
 #[cfg(test)]
 mod tests;
@@ -186,6 +189,7 @@ impl CanaryJudge {
         let [canary, old] = &self.versions;
         let name = &canary.name;
 
+        // Compares the stops per instance of both versions, multiplied out to avoid a division.
         if canary.stops * old.size.max(1) > MAX_STOP_RATIO * old.stops * canary.size {
             let host = &canary.last_stopped;
             return Some(format!("{name} has stopped, restarted or failed its health check on host {host}"));
@@ -194,6 +198,7 @@ impl CanaryJudge {
             .then(|| format!("{name} has no ready instance"))
     }
 
+    /// The reason why the step cannot be judged yet; `None` if there is enough evidence.
     fn missing_evidence(&self, elapsed: Duration) -> Option<String> {
         let [canary, old] = &self.versions;
         if self.needs_canary() {

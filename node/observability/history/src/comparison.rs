@@ -109,7 +109,7 @@ impl Comparison {
             .fold([0, 0], |sums, [new, old]| [sums[0].saturating_add(new), sums[1].saturating_add(old)])
     }
 
-    /// In the order of [`Criterion`].
+    /// The criteria by which the new version is worse than the tolerance allows, in the order of [`Criterion`].
     pub(crate) fn regressions(&self, tolerance: &Tolerance) -> Vec<Regression> {
         let late = tolerance.limit(self.totals[1].quantile(0.95).unwrap_or_default());
 
@@ -161,7 +161,7 @@ impl Comparison {
         excess.regression(Criterion::Latency(percentile), [new, old].map(latency))
     }
 
-    /// A request that hangs has no latency yet.
+    /// Compares the shares of requests that are still open. This finds hanging requests, which have no latency yet.
     fn by_open_requests(&self, tolerance: &Tolerance) -> Option<Regression> {
         let tally = |at: usize| Tally::new(self.open[at], attempts(&self.totals[at]).saturating_add(self.open[at]));
         let [new, old] = [0, 1].map(tally);
@@ -174,12 +174,15 @@ impl Comparison {
     }
 }
 
-/// A request over its quota says nothing about a version.
+/// The attempts that are compared: all requests except those over a quota, which say nothing about a version.
 pub(crate) fn attempts(counts: &Counts) -> u64 {
     counts.requests.saturating_sub(counts.over_quota())
 }
 
-/// A serving node sees a timeout as a cancelled attempt. A lost hedge is one too, but it comes with a retry, and ends before `late`.
+/// Estimates the timeouts among the cancelled attempts.
+///
+/// The serving node sees both a timeout and a hedged request that lost as cancelled. The latter comes with a retry, and
+/// ends before the latency `late`.
 fn timeouts(counts: &Counts, late: Duration) -> u64 {
     let without_retry = counts.cancelled.saturating_sub(counts.retries);
     without_retry.max(counts.cancelled.min(counts.latencies().slower_than(late)))

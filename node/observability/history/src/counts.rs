@@ -1,6 +1,9 @@
 //! The traffic of a route in a period, and compact lists of periods, in memory and in messages.
 //!
 //! The numbers of latency buckets are stored on disk and sent to other nodes, so they never change.
+//!
+//! A route is the traffic from one service to another through one node, in one direction. Histograms and errors are stored
+//! as pairs in a flat list, `[key, count, key, count, ...]`, sorted by key.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::AtomicU64;
@@ -147,7 +150,7 @@ impl Counts {
         since
     }
 
-    /// Part `index` of `parts` nearly equal ones, whose sum is the whole.
+    /// Splits the counts into `parts` nearly equal parts that add up to the whole, and returns the part `index`.
     pub(crate) fn part(&self, index: u64, parts: u64) -> Self {
         let share = |count: u64| count / parts + u64::from(index < count % parts);
         let shares = |all: &[u64]| Self::pairs(pairs(all).map(|(key, count)| (key, share(count))));
@@ -163,7 +166,8 @@ impl Counts {
         part
     }
 
-    /// The calls that took longer than `limit`. The counters do not say which calls have failed, so the slowest stand for them.
+    /// The calls that took longer than `limit`. The counters do not say which calls failed, so the slowest are assumed to
+    /// have.
     #[must_use]
     pub fn slower_than(&self, limit: Duration) -> Self {
         let slower = |times: &[u64]| Self::pairs(pairs(times).filter(|(key, _)| *key > bucket_of(limit)));

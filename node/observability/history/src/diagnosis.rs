@@ -3,6 +3,9 @@
 //! A *symptom* is what callers notice: failures, timeouts, slow responses. A *fault* is something wrong with an endpoint.
 //! Each service has at most one current problem: its symptom, with the cause that fits it. A service that suffers from one
 //! that it calls ranks below that one.
+//!
+//! The *recent* counts cover the last 10 s, and the *window* is the period of the query. A *run* is a series of seconds
+//! with the same symptom that follow each other closely. Times are Unix seconds, except for the milliseconds of events.
 
 mod causes;
 mod dependencies;
@@ -31,7 +34,8 @@ use crate::EndpointId;
 use crate::mesh::{Call, Endpoint, Mesh};
 use crate::message::{Event, EventKind, FailedAttempts, Pair};
 
-/// Breakers are reported at once, but the failed calls that may explain them only after the next tick.
+/// Younger ejections are ignored. Breakers are reported at once, but the failed calls that explain them only after the next
+/// tick.
 const MIN_EJECTION_SECONDS: u64 = 2;
 
 /// The mesh, with the indexes that the rules need.

@@ -3,6 +3,9 @@
 //! Each node feeds its [`History`] once a second. Any node sends a [`Query`] to all members, and merges their
 //! [`Report`]s into a [`Mesh`], from which it derives statistics and [`MeshProblem`]s.
 //! [`Span`]s are single requests, of which a [`Trace`] is made.
+//!
+//! A route, in `RouteId` and `RouteReport`, is the traffic from one service to another through one node, in one direction.
+//! A released node is one that runs an earlier release, and may report fewer fields.
 
 mod attempts;
 mod breakdown;

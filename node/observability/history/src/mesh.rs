@@ -95,7 +95,7 @@ pub struct Call {
     pub(crate) protocol: String,
     pub(crate) refused_by: String,
     pub(crate) limited_by: String,
-    /// See [`RouteReport::sent_as`].
+    /// For clients of an ingress without `source`: the service whose identity their calls carry, if any.
     sent_as: String,
     pub(crate) is_ingress: bool,
     pub(crate) is_plaintext: bool,
@@ -139,7 +139,8 @@ pub struct Program {
 }
 
 impl Program {
-    /// Nodes that name no instances count no client errors either.
+    /// Whether the counts are of this endpoint alone, and complete. Nodes that name no instances do not count client
+    /// errors.
     pub(crate) const fn is_comparable(&self) -> bool {
         !self.is_shared && !self.instance.name.is_empty()
     }
@@ -340,7 +341,7 @@ impl Mesh {
         self.nodes.insert(node, NodeState { elapsed, certificate_problem, programs, attempts, ejections, tcp });
     }
 
-    /// The called nodes know the clients of an ingress only by the identity that their calls carry.
+    /// Joins both ends of the calls through an ingress. The called nodes report them under the identity in `sent_as`.
     fn join_ingress_calls(&mut self) {
         let renamed = self.calls.iter().filter(|(_, call)| !call.sent_as.is_empty());
         let pairs: Vec<_> =
@@ -359,7 +360,8 @@ impl Mesh {
         }
     }
 
-    /// `by_service`: the calls that all endpoints of a service on this node have received.
+    /// The programs of a node, by service and endpoint. An instance without its own counts gets those in `by_service`,
+    /// which are the sums for its service on this node.
     fn programs(
         &self,
         node: &str,
@@ -406,7 +408,7 @@ impl Mesh {
         self.events.drain(..self.events.len().saturating_sub(MAX_EVENTS));
     }
 
-    /// The catalog has neither the endpoints of members that are down, nor services without any endpoint.
+    /// Adds what gossip's catalog lacks: the endpoints of members that are down, and called services without any endpoint.
     fn add_lost_endpoints(&mut self) {
         let Catalog { members, services, .. } = &mut self.catalog;
         for (pair, call) in self.calls.iter().filter(|(pair, _)| pair.destination != OTHER) {

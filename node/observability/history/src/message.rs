@@ -2,6 +2,9 @@
 //!
 //! Times are Unix seconds unless stated. Those of a [`Report`] are on the clock of the node that sent the [`Query`].
 //! Every member may read a report, so it holds no path, trace or log line.
+//!
+//! A route is the traffic from one service to another through one node, in one direction; only `RouteCounts` and
+//! `routes_of` mean Gateway API routes. A run is a series of seconds with the same symptom, and each such second is a hit.
 
 use std::collections::BTreeMap;
 
@@ -376,7 +379,7 @@ pub struct TcpReport {
     /// The latest run of slow responses.
     #[prost(message, optional, tag = "2")]
     pub slow: Option<Run>,
-    /// See [`Sample::overdue`](crate::Sample::overdue).
+    /// For each TCP connection whose response is overdue: how long it has waited, in seconds.
     #[prost(uint64, repeated, tag = "3")]
     pub overdue: Vec<u64>,
     /// For how long some response has always been overdue, in seconds.
@@ -451,7 +454,7 @@ impl Run {
         self.calls = self.calls.saturating_add(calls);
     }
 
-    /// A gap that is long for this run begins a new one.
+    /// Whether a hit at `second` belongs to this run. A gap that is long compared with the run's mean gap begins a new run.
     pub(crate) fn continues_at(&self, second: u64) -> bool {
         let max_gap = if self.hits < 3 {
             MAX_RUN_GAP
@@ -461,7 +464,7 @@ impl Run {
         self.hits > 0 && second.saturating_sub(self.last) <= max_gap
     }
 
-    /// A symptom of every second is over after 3 s without it, a rarer one later.
+    /// Whether the run is still active. It ends after three times its mean gap without a hit, but after 3 to 10 s.
     pub(crate) fn goes_on(&self, now: u64) -> bool {
         self.hits > 0 && now.saturating_sub(self.last) < (3 * self.mean_gap()).clamp(3, MAX_QUIET_SECONDS)
     }
@@ -564,7 +567,7 @@ pub struct Series {
     /// The requested pair, and the direction.
     #[prost(message, required, tag = "1")]
     pub id: RouteId,
-    /// Counts by point number, in the format of `periods.rs`.
+    /// Counts by point number, in the encoding of `counts::Periods`.
     #[prost(bytes = "bytes", tag = "2")]
     pub points: Bytes,
 }

@@ -1,4 +1,7 @@
 //! The last hour of one node: the last minute by second, and the hour in buckets of ten seconds.
+//!
+//! A route is the traffic from one service to another through this node, in one direction. A frame is a record for the
+//! disk.
 
 mod clock;
 mod endpoint;
@@ -144,12 +147,13 @@ impl History {
         self.fit_budget();
     }
 
-    /// The traffic of a route in the last seconds; beyond a minute, up to ten seconds more.
+    /// The traffic of a route in the last `seconds`. A period longer than a minute is extended back to the start of a
+    /// bucket.
     pub fn window(&self, id: &RouteId, seconds: u64) -> Counts {
         self.routes.get(id).map(|route| route.window(self.second, seconds)).unwrap_or_default()
     }
 
-    /// Latency that 99 % of the requests of a route usually keep.
+    /// The usual 99th percentile of a route's latency; `None` while there are too few samples.
     pub fn usual_p99(&self, id: &RouteId) -> Option<Duration> {
         self.routes.get(id)?.usual.quantile(0.99)
     }
@@ -253,7 +257,7 @@ impl History {
         query.pairs.iter().take(MAX_PAIRS).flat_map(ids).filter_map(series).collect()
     }
 
-    /// Single seconds exist for the last minute. Before it, each second gets a tenth of its bucket.
+    /// The outbound calls of each second, and the events. Before the last minute, each second gets a tenth of its bucket.
     fn timeline(&self, query: &TimelineQuery, clock: Clock) -> Report {
         let wanted: BTreeSet<&String> = query.services.iter().collect();
         let mut by_service: BTreeMap<&String, Vec<&RouteHistory>> = BTreeMap::new();

@@ -52,7 +52,8 @@ impl PathComparison {
         paths[1].values().for_each(|counts| old.add(counts));
         let is_outage = old.requests == 0 || old.share(old.failed_or_refused()) >= OUTAGE_SHARE;
 
-        // The old version always counts: leaving out the seconds in which it fails would make it look better than it is.
+        // During an outage, skip the new version (index 0). The old version always counts: leaving out the seconds in which
+        // it fails would make it look better than it is.
         for (version, paths) in paths.iter().enumerate().skip(usize::from(is_outage)) {
             for (path, counts) in paths.iter().filter(|(path, _)| *path != OTHER) {
                 if self.0.len() < MAX_PATHS || self.0.contains_key(path) {
@@ -77,9 +78,11 @@ impl PathComparison {
         found.into_iter().flatten().collect()
     }
 
+    /// The regression on the path with the strongest evidence, if that evidence is enough.
     fn clearest(&self, criterion: Criterion, inspect: impl Fn(&[Counts; 2]) -> Finding) -> Option<Regression> {
         let findings: Vec<_> = self.0.iter().map(|(path, both)| (path, both, inspect(both))).collect();
         let suspects = findings.iter().filter(|(.., finding)| finding.bad[0].saturating_add(finding.bad[1]) >= MIN_BAD);
+        // The more paths are suspect, the likelier one stands out by chance (Bonferroni correction).
         let penalty = (suspects.count() as f64).ln();
 
         let excessive = findings.into_iter().filter(|(.., finding)| finding.bad[0] >= MIN_BAD);

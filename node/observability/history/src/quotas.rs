@@ -82,7 +82,7 @@ pub struct NodeView {
     pub part: Option<f64>,
 }
 
-/// A rate that another node has sent. NaN becomes 0.
+/// Limits a rate from another node to a sane range, and rounds it to one decimal. NaN becomes 0.
 fn rate(rate: f32) -> f64 {
     (f64::from(rate.max(0.0)).min(1e15) * 10.0).round() / 10.0
 }
@@ -108,7 +108,8 @@ impl UsageReport {
 }
 
 impl LimitView {
-    /// Each node reports its own rates, and the counts of all nodes.
+    /// Merges the usage of one limit. Rates are summed, because each node reports its own. Of the counts the highest is
+    /// taken, because each node reports those of all nodes.
     fn new<'r>(own: &LimitUsage, all: impl Iterator<Item = (&'r str, &'r LimitUsage)>) -> Self {
         let resets_in = (own.resets_in > 0).then_some(own.resets_in);
         let mut keys = BTreeMap::<u64, KeyView>::new();

@@ -17,6 +17,7 @@ pub(crate) fn hosts(names: impl Iterator<Item = impl ToString>) -> String {
     }
 }
 
+/// A share as a percentage, with one decimal below 10 %.
 pub(crate) fn percent(share: f64) -> String {
     format!("{:.*} %", usize::from(share < 0.0995), share * 100.0)
 }

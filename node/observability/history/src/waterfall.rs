@@ -215,6 +215,7 @@ fn correct_clocks(spans: &mut [Span], order: &[(usize, usize)], parents: &[Optio
                 parent.latency
             };
             let fits = (-CLOCK_TOLERANCE..=room.max(0.0) + CLOCK_TOLERANCE).contains(&start);
+            // Move a span that does not fit to the middle of its parent.
             (!fits).then(|| ((parent.latency - span.latency) / 2.0).max(0.0) - start)
         });
         shifts.entry(span.node.clone()).or_insert(shift.unwrap_or(0.0));

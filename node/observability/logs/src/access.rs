@@ -51,6 +51,8 @@ pub(crate) fn open_log(path: &Path, directory: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(OFlag::O_NONBLOCK.bits()).open(descriptor)
 }
 
+/// Whether a file may hold a private key: other users cannot read it, and it belongs to root or to the agent's user or
+/// group.
 fn may_be_key(file: &Metadata) -> bool {
     file.mode() & 0o004 == 0 && ([0, geteuid().as_raw()].contains(&file.uid()) || file.gid() == getegid().as_raw())
 }
@@ -88,6 +90,7 @@ fn sandbox_hint(path: &Path) -> Option<String> {
 fn permission_hint(path: &Path) -> String {
     let reachable = path.ancestors().find_map(|ancestor| Some((ancestor, fs::metadata(ancestor).ok()?)));
     let Some((blocked, metadata)) = reachable else { return "check the permissions of the path".into() };
+    // The group's permission bits: read, and for a directory also execute.
     let needed = if metadata.is_dir() { 0o050 } else { 0o040 };
     if metadata.gid() != 0
         && metadata.mode() & needed == needed
@@ -121,7 +124,7 @@ pub(crate) fn read_problem(path: &Path, error: &io::Error) -> Finding {
     Finding::warning(format!("cannot read {}: {error}", path.display())).with_hint(hint)
 }
 
-/// The error of a directory that cannot be entered. The expansion of a glob takes it as empty.
+/// The permission error of a directory that cannot be entered. The expansion of a glob would treat the directory as empty.
 pub(crate) fn denied(directory: &Path) -> Option<io::Error> {
     let error = io::Error::from(access(directory, AccessFlags::X_OK).err()?);
     (error.kind() == io::ErrorKind::PermissionDenied).then_some(error)

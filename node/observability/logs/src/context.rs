@@ -28,7 +28,8 @@ impl Neighbors<'_> {
         self.nearest(count, |range| (*range.end() > self.position).then_some(Reverse(*range.start())), parse)
     }
 
-    /// The lines with the highest ranks. `rank` returns the highest one that is possible within a range.
+    /// The `count` nearest lines, nearest first. `rank` returns the highest rank that a line within a range can have, where
+    /// higher means nearer, or `None` if the whole range is on the wrong side.
     fn nearest<K: Ord + Copy, T>(
         &self,
         count: usize,
@@ -39,6 +40,7 @@ impl Neighbors<'_> {
         let mut nearest = BTreeMap::new();
         let mut scan = self.snapshot.scan(Some(self.service), rank);
 
+        // Stop once `count` lines are at least as near as any line of the next block can be.
         while let Some(data) = scan.next_if(|highest| nearest.range(*highest..).count() < count) {
             let mut lines: Vec<_> = decode(&data)
                 .into_iter()

@@ -1,4 +1,7 @@
 //! Joins the lines of a stack trace to the line that reports it, and removes colors.
+//!
+//! The joined lines are an entry. A line is undecided while it may be either a part of an exception's message or the start
+//! of the next entry. Later lines settle that.
 
 use std::borrow::Cow;
 use std::sync::LazyLock;
@@ -158,7 +161,8 @@ impl Entry {
         Relation::Undecided
     }
 
-    /// An exception after a line that is no error is an entry of its own: it must not take that line's level.
+    /// Whether `line` belongs to this entry. An exception after a line that is not an error starts its own entry, so that
+    /// it does not take that line's level.
     fn is_continued_by(&mut self, line: &RawLine<'_>, pattern: Option<&Pattern>) -> bool {
         if is_indented(line.text) {
             return !INDENTED_LEVEL.is_match(line.text);

@@ -1,4 +1,7 @@
 //! Follows the files that match a glob, through rotation and restarts.
+//!
+//! A poll is one round of the thread that reads logs, every 200 ms. A fingerprint is a checksum of bytes that were already
+//! read. It shows whether a file was truncated, and finds the content again after a rotation.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File, Metadata};
@@ -41,7 +44,8 @@ const COMPRESSED_EXTENSIONS: [&str; 6] = ["gz", "zst", "xz", "bz2", "lz4", "zip"
 const COMPRESSED_MAGIC: [&[u8]; 6] =
     [b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ", b"BZh9", b"\x04\x22\x4d\x18", b"PK\x03\x04"];
 
-/// The inode, and the time of creation in nanoseconds, since inodes are reused. Without that time, the device.
+/// The inode and the creation time in nanoseconds, because inodes are reused. If that time is unknown, the device replaces
+/// it.
 type FileId = (u64, u64);
 
 fn file_id(metadata: &Metadata) -> FileId {
@@ -64,7 +68,7 @@ fn is_rotation_of(path: &Path, log: &Path) -> bool {
     suffix(path, log).is_some_and(|rest| rest.starts_with(['.', '-', '_']) && is_number(rest))
 }
 
-/// `None` if the file is shorter than `offset`.
+/// Checksum of the first bytes of a file and of the bytes before `offset`. `None` if the file is shorter than `offset`.
 fn fingerprint(file: &File, offset: u64) -> Option<u64> {
     let length = offset.min(FINGERPRINT_BYTES);
     let half = usize::try_from(length).ok()?;
@@ -74,6 +78,7 @@ fn fingerprint(file: &File, offset: u64) -> Option<u64> {
     Some(checksum(&bytes))
 }
 
+/// The point up to which a file has been read. It is saved across restarts.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Position {
     path: PathBuf,
@@ -81,7 +86,7 @@ struct Position {
     offset: u64,
     fingerprint: Option<u64>,
     modified: u64,
-    /// The time that the last lines got.
+    /// The timestamp given to the lines that were read last.
     #[serde(default)]
     last_time: u64,
     splitter: Splitter,
@@ -106,10 +111,13 @@ impl Position {
         self.offset == metadata.len() && self.modified == modified(metadata)
     }
 
+    /// Whether `file` still has the content that was read up to this position.
     fn fits(&self, file: &File) -> bool {
         self.fingerprint.is_some() && fingerprint(file, self.offset) == self.fingerprint
     }
 
+    /// The timestamp for lines that are read now: `now`, or the file's last change if that is long ago.
+    ///
     /// Lines are ordered by time, so the rest of a backlog must not get an earlier time than its start.
     fn line_time(&self, now: u64) -> u64 {
         if now.saturating_sub(self.modified) > MAX_READ_DELAY {
@@ -125,6 +133,7 @@ struct Tail {
     file: File,
     position: Position,
     idle_polls: u32,
+    /// The glob matched the file at its last expansion.
     is_matched: bool,
 }
 
@@ -143,6 +152,7 @@ impl Tail {
         if self.is_compressed() {
             self.position.offset = size;
         }
+        // Skip a hole in a sparse file.
         if let Ok(offset) = self.position.offset.try_into()
             && let Ok(Ok(data)) = lseek(&self.file, offset, Whence::SeekData).map(u64::try_from)
         {
@@ -173,6 +183,7 @@ impl Tail {
         result
     }
 
+    /// Jumps to near the end of the file if more than `MAX_BACKLOG` is unread, and counts the skipped lines as lost.
     fn skip_backlog(&mut self, size: u64, sink: &mut Sink<'_>) -> io::Result<()> {
         let start = self.position.offset;
         if size.saturating_sub(start) <= MAX_BACKLOG {
@@ -277,6 +288,7 @@ impl Files {
                 continue;
             };
             if is_changed(&metadata, &tail) {
+                // The changed files that are still to be read share the rest of this poll's budget equally.
                 let share = sink.max_cost.saturating_sub(sink.cost) / waiting;
                 waiting -= 1;
                 if let Err(error) = tail.read(&metadata, sink.cost + share.max(1), sink) {
@@ -489,6 +501,8 @@ impl Files {
         Ok(())
     }
 
+    /// Starts to follow a file that is not known yet: from its end if it is older than `skip_before`, or else from its
+    /// start.
     fn adopt(&mut self, path: &Path, sink: &mut Sink<'_>) -> io::Result<()> {
         let file = open_log(path, &self.directory)?;
         let metadata = file.metadata()?;

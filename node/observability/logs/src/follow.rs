@@ -89,6 +89,7 @@ struct Follower {
     service: String,
     key: String,
     reader: Reader,
+    /// The source used at least half of its share of work in the last poll.
     has_backlog: bool,
 }
 

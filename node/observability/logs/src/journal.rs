@@ -76,7 +76,8 @@ fn waiting_text(pipe: Option<impl Read>) -> String {
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// The last stored entry; without one, the time at which the unit was first configured.
+/// The cursor and time of the last stored entry. Before the first entry: no cursor, and the time at which the unit was
+/// configured.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct JournalPosition {
     cursor: String,
@@ -153,6 +154,7 @@ impl Export {
     }
 
     fn end_field(&mut self) {
+        // A name without `=` begins a binary field, whose length follows.
         if self.field.iter().all(|byte| matches!(byte, b'A'..=b'Z' | b'0'..=b'9' | b'_')) {
             self.field.push(b'=');
             self.state = FieldState::Length(Vec::new());
@@ -180,12 +182,14 @@ pub(crate) struct Journal {
     position: JournalPosition,
     reader: Option<(Process, Export)>,
     stderr: String,
-    /// The next entry is the first of this process. If it is not the last stored one, entries were lost for this reason.
+    /// Set until a restarted `journalctl` delivers its first entry. If that is not the last stored entry, the entries
+    /// between the two count as lost for this reason.
     gap: Option<Loss>,
     /// Time in microseconds at which the next process starts, instead of the cursor.
     skip_to: Option<u64>,
     /// Ends of `journalctl` since the last new entry.
     failures: u32,
+    /// Polls until `journalctl` is started again. While it runs: polls until the last problem is cleared.
     polls_until_start: u32,
     backlog_polls: u32,
     unit_check: Option<Process>,

@@ -218,7 +218,8 @@ fn has_stack_frames(lines: &str) -> bool {
     lines.contains("\n\tat ") || lines.contains("\n    at ")
 }
 
-/// Words in a URL or in quotes do not count: they may come from a client.
+/// The level that a word near the start of a line names; `Error` for a crash message. Words in a URL or in quotes do not
+/// count: they may come from a client.
 pub(crate) fn level_of_words(text: &str) -> Option<Level> {
     let start = &text[..text.floor_char_boundary(MAX_LEVEL_OFFSET)];
     let is_in_url = |at: usize| {
@@ -233,13 +234,13 @@ pub(crate) fn level_of_words(text: &str) -> Option<Level> {
     }
 }
 
-/// Accepts 128 bits, also as a UUID, and the 64 bits of B3.
+/// A trace id as 32 hexadecimal digits. Accepts 128 bits, also as a UUID, and the 64 bits of B3.
 pub(crate) fn trace_id(text: &str) -> Option<String> {
     let digits = text.replace('-', "");
     hex_id(&digits, 32).or_else(|| Some(format!("{:0>32}", hex_id(&digits, 16)?)))
 }
 
-/// Programs log an id of zeros outside of a trace.
+/// An id with exactly `digits` hexadecimal digits, in lower case. All zeros is no id: programs log that outside of a trace.
 fn hex_id(text: &str, digits: usize) -> Option<String> {
     (text.len() == digits && text.bytes().all(|b| b.is_ascii_hexdigit()) && text.bytes().any(|b| b != b'0'))
         .then(|| text.to_ascii_lowercase())
@@ -288,6 +289,7 @@ impl Fields {
 
     fn add_object(&mut self, object: &Object<'_>, depth: u8) {
         for (key, value) in &object.0 {
+            // `depth` counts down, so only the outermost object can set the level.
             if depth == MAX_DEPTH || !is_key(key, &LEVEL_KEYS) {
                 self.add(key, &unquote(value));
             }

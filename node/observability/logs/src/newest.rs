@@ -37,14 +37,14 @@ impl<T> Newest<T> {
         }
     }
 
-    /// Whether a match at this position would change the result.
+    /// Whether a match at this position would change the result: it must be newer than every match that was dropped.
     pub fn has_room_for(&self, position: Position) -> bool {
         Some(position) > self.highest_dropped
     }
 
     /// Whether there is time for a block with this highest position. If not, the search must end.
     pub fn has_time_for(&mut self, highest: Position) -> bool {
-        // A search gets below `until` even if it is late, or its continuation would be the same search.
+        // A late search still reads the blocks that reach `until`. Otherwise its continuation would be the same search.
         if highest < self.until && Instant::now() >= self.deadline {
             self.timed_out_at = Some(highest);
         }
@@ -83,7 +83,7 @@ impl<T> Newest<T> {
         self.highest_dropped.max(self.timed_out_at)
     }
 
-    /// Oldest first.
+    /// The matches, oldest first.
     pub fn into_matches(self) -> impl Iterator<Item = (Position, T)> {
         self.matches.into_iter().map(|(position, (item, _))| (position, item))
     }

@@ -69,6 +69,7 @@ impl<'a> Filter<'a> {
         let mut filter = Self { query, since, grep: None, trace: None, words: Vec::new(), patterns };
         if let Some(text) = &query.grep {
             filter.grep = Some(literal(text)?);
+            // Parsing changes the punctuation of JSON, so the quick test looks only for the longest word.
             filter.words.push(literal(text.split(|c: char| !c.is_alphanumeric()).max_by_key(|word| word.len())?)?);
         }
         if let Some(text) = &query.trace {
@@ -78,6 +79,7 @@ impl<'a> Filter<'a> {
         Some(filter)
     }
 
+    /// A quick test of a block or a line; false if it certainly has no match. A JSON escape may hide a word, so it passes.
     pub(crate) fn may_match(&self, raw: &[u8]) -> bool {
         self.words.iter().all(|word| word.is_match(raw)) || memchr::memmem::find(raw, b"\\u").is_some()
     }

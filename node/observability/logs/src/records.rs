@@ -18,10 +18,12 @@ pub(crate) const RETENTION: u64 = 60 * 60 * 1000;
 pub(crate) const MAX_LINE_BYTES: usize = 64 << 10;
 /// Size at which a block is compressed.
 const MAX_BLOCK_BYTES: usize = 120 << 10;
-/// Work for storing a line, and for parsing and forwarding it, as the number of bytes that take as long to store.
+/// Work for storing a line, as the number of bytes that take as long to store.
 const LINE_COST: usize = 32;
+/// Work for parsing and forwarding a line, in the same unit.
 const FORWARD_COST: usize = 1024;
 
+/// A callback that gets each new line after it is stored.
 pub(crate) type Forward = Box<dyn Fn(Line) + Send + Sync>;
 
 /// Reason for a loss before the store.
@@ -49,6 +51,7 @@ struct OpenBlocks {
 /// All stored lines. One thread at a time writes.
 pub(crate) struct Records {
     pub(crate) store: Store,
+    /// The `log_pattern` of each service, by service name.
     pub(crate) patterns: RwLock<HashMap<Vec<u8>, Pattern>>,
     forward: Option<Forward>,
     open: RwLock<OpenBlocks>,
@@ -153,6 +156,7 @@ impl<'a> Sink<'a> {
         self.cost += LINE_COST;
         let mut text = text.strip_suffix(b"\r").unwrap_or(text);
         if text.len() > MAX_LINE_BYTES {
+            // Cut before a UTF-8 character, not within one: continuation bytes are `10xxxxxx`.
             let is_boundary = |end: &usize| text[*end] & 0xC0 != 0x80;
             text = &text[..(MAX_LINE_BYTES - 3..=MAX_LINE_BYTES).rfind(is_boundary).unwrap_or(MAX_LINE_BYTES)];
             self.count(Loss::TooLong, 1);
@@ -166,6 +170,8 @@ impl<'a> Sink<'a> {
         self.join(&RawLine { at, service: self.service.as_bytes(), priority, text: &text });
     }
 
+    /// Adds a line to the current entry, or starts a new entry. An entry is a log line with its further lines, such as a
+    /// stack trace.
     fn join(&mut self, line: &RawLine<'_>) {
         let relation = self.entry.relation(line, self.records.patterns.read().get(line.service));
         match relation {
@@ -177,6 +183,7 @@ impl<'a> Sink<'a> {
             }
             Relation::Unrelated => {
                 self.store_entry();
+                // The undecided lines have started a new entry, which this line may continue.
                 self.join(line);
             }
         }

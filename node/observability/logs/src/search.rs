@@ -1,4 +1,8 @@
 //! Searches the stored lines, newest first.
+//!
+//! Each stored line has a rising number, and a cursor is the number that the next line will get. A reader follows the log
+//! by passing the cursor of its last result as `Query::after`. `Query::after_context` is unrelated: it is a number of
+//! lines.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -25,7 +29,7 @@ pub struct Found {
     pub context: BTreeMap<Position, Line>,
     /// The context of the older matches is missing, because it reached the limit of size or time.
     pub lacks_context: bool,
-    /// For [`Query::after`]. Below 2^53, so JavaScript reads it exactly.
+    /// Number of the next line, to pass as [`Query::after`] in the next search. Below 2^53, so JavaScript reads it exactly.
     pub cursor: u64,
     /// If the limit of number, size or time was reached: the [`Query::until`] that continues the search.
     pub stopped_at: Option<Position>,
@@ -35,9 +39,11 @@ pub struct Found {
     pub missed: u64,
 }
 
-/// Stops at the end of a block once `timeout` has passed.
+/// Finds the newest matches and their context. The search for matches stops at the end of a block once `timeout` has
+/// passed.
 pub(crate) fn search(records: &Records, query: &Query, now: u64, timeout: Duration) -> Found {
     let nothing = Found { cursor: records.cursor(), ..Found::default() };
+    // No line was stored since the reader's cursor. A query without a cursor goes on, because `None` is below any `Some`.
     if query.after >= Some(nothing.cursor) {
         return nothing;
     }
@@ -58,12 +64,15 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
+    /// Whether the line was stored since the reader's cursor. Without a cursor, every line is new.
     fn is_new(&self, position: Position) -> bool {
         Some(position.number) >= self.query.after
     }
 
     fn find_matches(&self, deadline: Instant) -> Found {
         let Self { query, filter, snapshot } = self;
+        // The closure gets the range of positions of a block, and returns `None` to skip the block, or else its rank. The
+        // scan visits the highest rank first, so ranking by the end of the range yields the newest block first.
         let mut scan = snapshot.scan(query.service.as_deref(), |range| {
             let overlaps = *range.start() <= query.until && *range.end() >= Position::new(query.since, 0);
             (overlaps && self.is_new(*range.end())).then_some(*range.end())
@@ -101,6 +110,7 @@ impl Search<'_> {
         }
     }
 
+    /// Time of the newest line that the disk budget has deleted, within the period that the search has covered.
     fn evicted_until(&self, stopped_at: Option<Position>) -> Option<u64> {
         let evictions = self.snapshot.store.status().evicted_until.into_iter();
         evictions
@@ -110,6 +120,7 @@ impl Search<'_> {
             .max()
     }
 
+    /// Adds the lines around each match, newest match first, until the limit of size or time is reached.
     fn add_context(&self, found: &mut Found, deadline: Instant) {
         let Self { query, filter, snapshot } = self;
         let mut bytes: usize = found.lines.values().map(size).sum();
@@ -142,7 +153,9 @@ impl Search<'_> {
         }
     }
 
-    /// A reader that follows may have received a match before the lines after it were written.
+    /// Adds the new lines that are context of a match in an earlier result.
+    ///
+    /// A reader that follows may have received that match before the lines after it were written.
     fn add_context_of_earlier_matches(&self, found: &mut Found, deadline: Instant) {
         let Self { query, filter, snapshot } = self;
 
@@ -160,6 +173,7 @@ impl Search<'_> {
     /// The first line after the cursor, by service.
     fn first_new_lines(&self, deadline: Instant) -> BTreeMap<String, Position> {
         let mut first_lines = BTreeMap::new();
+        // `Reverse` makes the scan visit the oldest block first.
         let mut scan = self
             .snapshot
             .scan(self.query.service.as_deref(), |range| self.is_new(*range.end()).then_some(Reverse(*range.start())));
@@ -176,6 +190,7 @@ impl Search<'_> {
     }
 }
 
+/// The bytes that a line counts toward `MAX_FOUND_BYTES`.
 fn size(line: &Line) -> usize {
     line.text.len() + line.service.len() + size_of::<Line>()
 }

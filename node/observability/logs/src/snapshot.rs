@@ -21,7 +21,8 @@ pub(crate) struct Snapshot<'a> {
 impl Snapshot<'_> {
     /// The blocks that may have lines of a service, by descending rank.
     ///
-    /// `rank` gets the range from the earliest time and lowest number of a block to its latest time and highest number.
+    /// `rank` gets the range from the earliest time and lowest number of a block to its latest time and highest number. It
+    /// returns the key by which the blocks are ordered, or `None` to skip the block.
     pub(crate) fn scan<K: Ord>(
         &self,
         service: Option<&str>,
@@ -49,7 +50,8 @@ impl Snapshot<'_> {
         scan
     }
 
-    /// Open blocks and later ones may reach the store during the search.
+    /// Whether a block was already in the store when the snapshot was taken. Open blocks and later ones may reach the store
+    /// during the search, and must be skipped there.
     fn was_stored(&self, summary: &Summary) -> bool {
         summary.label.is_none_or(|label| {
             let mut open_labels = self.open_blocks.iter().filter_map(|block| block.summary.label);

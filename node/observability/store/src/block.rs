@@ -127,6 +127,7 @@ fn encode_frame<const N: usize>(words: [u64; N]) -> Vec<u8> {
     bytes
 }
 
+/// `None` unless `bytes` is exactly `N` words followed by their checksum.
 fn decode_frame<const N: usize>(bytes: &[u8]) -> Option<[u64; N]> {
     let words = bytes.as_chunks().0.first_chunk::<N>()?.map(u64::from_le_bytes);
     (encode_frame(words) == bytes).then_some(words)

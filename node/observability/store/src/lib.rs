@@ -1,6 +1,9 @@
 //! Compressed blocks in rotated files, within a budget. History, traces and logs each have one store.
 //!
 //! Times are Unix milliseconds. All I/O blocks.
+//!
+//! A partition is a group of blocks with its own files, such as the logs of one service. The partition `None` has the
+//! blocks without a label. A segment is one file.
 
 mod block;
 mod scan;
@@ -76,7 +79,8 @@ struct Segment {
     number: u64,
     bytes: u64,
     summary: Summary,
-    /// End of the first block. `None` if the file could not be read at the start; nothing is appended to it then.
+    /// Latest time of the first block. `None` if the file was unreadable when the store was opened; nothing is appended
+    /// then.
     started: Option<u64>,
     is_damaged: bool,
 }
@@ -123,7 +127,7 @@ impl State {
         sizes
     }
 
-    /// Index of the oldest file of the partition that is the largest once `writer` has added `bytes`.
+    /// Index of the oldest file of the largest partition. `bytes` are first added to the size of the partition `writer`.
     fn next_to_evict(&self, writer: Option<u64>, bytes: u64) -> Option<usize> {
         let mut sizes = self.bytes_by_partition();
         sizes.entry(writer).and_modify(|size| *size += bytes);
@@ -198,6 +202,7 @@ impl Store {
         store
     }
 
+    /// Changes the state, and publishes a copy for readers.
     fn change(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state.lock();
         change(&mut state);
@@ -286,6 +291,7 @@ impl Store {
         Ok(())
     }
 
+    /// Deletes files until `bytes` more fit into the budget. `writer` is the partition that will get these bytes.
     fn make_room(&self, state: &mut State, writer: Option<u64>, bytes: u64) -> io::Result<()> {
         while state.bytes() + bytes > self.max_bytes {
             if state.set_aside_bytes > 0 {

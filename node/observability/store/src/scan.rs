@@ -37,7 +37,8 @@ impl<'a, K: Ord, R: Fn(&Summary) -> Option<K>> Scan<'a, K, R> {
         self.insert(rank, Pending::InMemory(data));
     }
 
-    /// Decompresses the next block, unless `is_wanted` refuses the highest rank that is left.
+    /// Decompresses the block with the highest rank. `None` if no block is left, or if `is_wanted` returns false for that
+    /// rank.
     pub fn next_if(&mut self, mut is_wanted: impl FnMut(&K) -> bool) -> Option<Cow<'a, [u8]>> {
         loop {
             let next = self.queue.last_entry().filter(|entry| is_wanted(&entry.key().0))?;

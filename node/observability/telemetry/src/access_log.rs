@@ -180,12 +180,12 @@ impl LineBuffers {
         true
     }
 
-    /// Swaps the content of a buffer with `taken`, which is empty.
+    /// Swaps the content of the buffer with index `lane` with `taken`, which is empty.
     fn take(&self, lane: usize, taken: &mut BufferedLines) {
         std::mem::swap(&mut self.0[lane].lock().waiting, taken);
     }
 
-    /// Frees the memory of lanes that are empty.
+    /// Frees the memory of the buffers that are empty.
     fn shrink(&self) {
         for lane in &self.0 {
             let mut lane = lane.lock();

@@ -1,4 +1,7 @@
 //! Sums similar requests on each thread, and adds the sums to the breakdowns once a second.
+//!
+//! A breakdown is a table of the requests to a service by status, instance, version or path. Requests are similar if they
+//! agree in all of these, and in edge and method.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, Hash as _};
@@ -142,7 +145,8 @@ impl Sum {
         Self { edge: Arc::clone(edge), endpoint: endpoint.cloned(), request, counts: Counts::default() }
     }
 
-    /// A called node keeps only paths: without a key, its administrator cannot read those of the callers.
+    /// Adds the sum to its tables. Inbound requests are kept only by path: without a key, the administrator of this node
+    /// cannot read the paths that the callers have recorded.
     fn add_to(mut self, tables: &mut Breakdowns) {
         let route = &self.edge.id;
 

@@ -51,7 +51,9 @@ impl CallResult {
     }
 }
 
-/// gRPC clients limit a stream with a deadline. Whether client, mesh or server notices it first must not change the result.
+/// Records a gRPC stream that reached its deadline as cancelled, not as failed.
+///
+/// Clients limit a stream with a deadline. Whether client, mesh or server notices it first must not change the result.
 pub(crate) fn end_stream_at_deadline(record: &mut RequestRecord) {
     let is_stream =
         record.protocol == Protocol::Grpc && matches!(record.delivery, Delivery::Stream(_) | Delivery::LongPoll);
@@ -73,7 +75,8 @@ fn has_reached_no_program(error: ErrorCode) -> bool {
     error.status() >= 500 && (error.processed() == Processed::No || error == ErrorCode::TryTimeout)
 }
 
-/// Status for metrics. A gRPC error and a response that breaks off have already been sent as a success.
+/// The status that metrics count. It differs from the status on the wire for a gRPC error and for a response that broke
+/// off, which were both sent with a success status.
 pub(crate) fn status(record: &RequestRecord) -> u16 {
     match (record.grpc_status, record.error) {
         (None | Some(1..), Some(error)) if (error.status() >= 500 || is_refusal(error)) && record.status >= 200 => {

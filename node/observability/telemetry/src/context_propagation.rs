@@ -4,6 +4,9 @@
 //! of their requests belong together; otherwise nothing is inherited. A common trace does not make one request the
 //! parent of another (W3C Trace Context): only requests sent by a service inherit, and only from requests that the
 //! service is processing.
+//!
+//! The *parent* is the request that a service is processing, and its children are the requests that the service sends for
+//! it.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -70,7 +73,9 @@ pub struct InheritedContext {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InheritedDeadline {
     until: Instant,
-    /// The parent has inherited the deadline too, so its calling node may have lifted it. Otherwise that node cancels the parent.
+    /// The parent has inherited this deadline itself, so its calling node may have lifted it.
+    ///
+    /// The deadline is then not enforced while the parent runs: if it still applies, the calling node cancels the parent.
     is_provisional: bool,
     end: Arc<SetOnce<ParentEnd>>,
 }
@@ -196,8 +201,8 @@ impl InheritedContext {
         }
     }
 
-    /// With two requests of one trace it is unknown which one a third belongs to: the more lenient values apply, and
-    /// the versions of the first.
+    /// Merges the context of another request of the same trace and service. A child may belong to either request, so it
+    /// gets the more lenient values, and the versions of the first.
     fn join(&mut self, other: Self) {
         self.deadline = self.deadline.take().zip(other.deadline).map(|(own, other)| own.join(&other));
         self.priority = self.priority.max(other.priority);

@@ -61,6 +61,7 @@ impl ErrorCounts {
         }
     }
 
+    /// The errors that have occurred, with their counts.
     pub(crate) fn met(&self) -> impl Iterator<Item = (ErrorCode, u64)> {
         occurred(ErrorCode::ALL, &self.0)
     }
@@ -102,6 +103,7 @@ impl AuthorizationCounts {
         self.0[by as usize][result as usize].fetch_add(1, Relaxed);
     }
 
+    /// The decisions that have occurred, with their counts.
     pub(crate) fn met(&self) -> impl Iterator<Item = (DecidedBy, AuthorizationResult, u64)> + '_ {
         let all = DecidedBy::ALL.iter().flat_map(|by| AuthorizationResult::ALL.iter().map(|result| (*by, *result)));
         all.map(|(by, result)| (by, result, self.0[by as usize][result as usize].load(Relaxed)))

@@ -1,4 +1,7 @@
 //! The counters of one edge: a direction, a caller and a called service.
+//!
+//! A sample is the increase of these counters in one second, for the history. A TCP response is overdue once its client has
+//! waited for a second.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering::Relaxed;
@@ -91,7 +94,7 @@ pub struct Edge {
     /// Errors of the mesh.
     pub(crate) errors: ErrorCounts,
     retries: AtomicU64,
-    /// Requests and connections that audited policies would deny, and allow.
+    /// Requests and connections that audited policies would deny (index 0), and would allow (index 1).
     audited: [AtomicU64; 2],
     connections: AtomicU64,
     open_connections: AtomicU64,
@@ -377,7 +380,8 @@ impl Edge {
         sum
     }
 
-    /// The value of [`Sample::overdue`].
+    /// The waits of the TCP connections whose response is overdue, in seconds, for [`Sample::overdue`]. The shortest come
+    /// first.
     fn overdue(&self) -> Vec<u64> {
         let now = Instant::now();
         let wait = |live: &LiveBytes| match live {
@@ -399,7 +403,7 @@ impl Edge {
         self.slow_after.store(micros(usual.map_or(DEFAULT_SLOW, |usual| usual.clamp(MIN_SLOW, MAX_SLOW))), Relaxed);
     }
 
-    /// Whether one more trace may be kept in this second.
+    /// Uses up one of the traces that may be kept in this second; false if none is left.
     pub(crate) fn may_keep_trace(&self) -> bool {
         self.kept_traces.fetch_add(1, Relaxed) < MAX_KEPT_TRACES
     }
@@ -434,6 +438,7 @@ impl Edge {
             .chain(&self.results)
             .map(|count| count.load(Relaxed));
         let parts = [self.latency.sum_nanos(), self.connections(), tcp.0, tcp.1, tunnels.0, tunnels.1, uploads];
+        // The sum starts at 1, because a checksum of 0 means that the edge was never sampled.
         let checksum = parts.into_iter().chain(counters).fold(1, u64::wrapping_add);
 
         let waiting = self.waiting.sample(Instant::now());

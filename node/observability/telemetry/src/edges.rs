@@ -1,4 +1,6 @@
 //! The bounded table of all edges.
+//!
+//! An edge has the counters of the traffic from one calling service to one called service, in one direction.
 
 use std::sync::{Arc, Weak};
 
@@ -62,7 +64,7 @@ impl Edges {
         outbound.flat_map(|edge| edge.hanging_calls()).take(MAX_HANGING_GROUPS).collect()
     }
 
-    /// Makes room for new edges once a limit is reached. Before that, counters are never reset.
+    /// Removes idle edges, but only once a limit is reached. Until then, counters are never reset.
     pub(crate) fn remove_idle(&self, is_idle: impl Fn(&Edge) -> bool) {
         let mut unknown = self.unknown.lock();
         let known = self.known.load();

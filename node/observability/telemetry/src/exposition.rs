@@ -98,8 +98,9 @@ fn family(name: &str, kind: Kind) -> Family<'_> {
 /// Keeps the number of series below [`MAX_SERIES`].
 struct Collector<'s> {
     sink: &'s mut dyn SeriesSink,
-    /// Number of series that still fit, and of those that did not.
+    /// Number of series that still fit.
     room: usize,
+    /// Number of series that did not fit.
     omitted: usize,
     /// An edge is left out as a whole.
     is_omitting: bool,
@@ -208,7 +209,8 @@ impl Collector<'_> {
     }
 }
 
-/// Named as in the Prometheus client libraries. The recorder supports only integer counters, and CPU time is none.
+/// The metrics of this process, named as in the Prometheus client libraries. They bypass the recorder, whose counters are
+/// integers and so cannot hold CPU time.
 fn process_series<'a>(started: SystemTime) -> impl Iterator<Item = Recorded<'a>> {
     use Kind::{Counter, Gauge};
 

@@ -2,6 +2,9 @@
 //!
 //! One [`Telemetry`] for each node, shared by its worker threads. Request handling passes one [`RequestRecord`] at the
 //! end of a request, which costs a few atomic additions and a line in a buffer. Other threads write and send the data.
+//!
+//! An edge is the traffic from one calling service to one called service through this node, in one direction. A tick
+//! completes one second of the history.
 
 mod access_log;
 mod breakdowns;
@@ -203,7 +206,8 @@ impl Telemetry {
         self.on_request(record);
     }
 
-    /// The calling node has denied a request by these policies of a route's parent. Its observer records the request itself.
+    /// Notes the policies of a route's parent service by which this calling node denied a request. The request itself is
+    /// recorded by its observer.
     pub fn on_denied_by_caller(&self, record: &RequestRecord, policies: &str) {
         policies.clone_into(&mut self.edges.of_record(record).denied_by.lock());
     }
@@ -213,6 +217,7 @@ impl Telemetry {
         self.recent_calls.record_without_edge(record);
     }
 
+    /// Records a call that never counted as open in an edge, such as one that was refused at once.
     fn on_unopened(&self, record: &RequestRecord, details: Details<'_>) {
         let edge = self.edges.of_record(record);
         if record.method.is_none() {
@@ -319,7 +324,8 @@ impl Telemetry {
         self.handed_over.fetch_add(1, Relaxed);
     }
 
-    /// The node ends: requests that are cancelled from now on were cut off by it, and not by their clients.
+    /// Notes that the node is stopping. Requests that are cancelled from now on count as cut off by the node, not by their
+    /// clients.
     pub fn on_stop(&self) {
         self.is_stopped.store(true, Relaxed);
     }

@@ -1,4 +1,7 @@
 //! Tells clients that time out from those that leave early: the latter have waited less than others did for their response.
+//!
+//! A client has *left early* if it cancelled sooner than requests for the same path are sometimes served, as with a long
+//! poll. Such a cancellation does not count as a timeout.
 
 use std::hash::BuildHasher as _;
 use std::sync::atomic::AtomicBool;
@@ -16,14 +19,15 @@ const MAX_PATHS: usize = 8;
 const MIN_TIMEOUT: Duration = Duration::from_millis(25);
 /// Equal timeouts differ by less than this.
 const TOLERANCE: Duration = Duration::from_millis(25);
-/// From this wait on, a few slow responses are no excuse: the mean of the path must be a quarter of it.
+/// From this wait on, a few slow responses do not excuse a cancellation: the path's mean latency must be a quarter of the
+/// wait.
 const LONG_WAIT: Duration = Duration::from_millis(500);
 
 /// The paths of an edge that have served slow requests in this minute, or in the last one with traffic.
 #[derive(Debug, Default)]
 pub(crate) struct LongestWaits {
     paths: Mutex<Vec<SlowPath>>,
-    /// Spares fast requests the lock.
+    /// Some path has taken `LONG_WAIT` or longer. Only then do fast requests take the lock, to count toward the mean.
     has_long_waits: AtomicBool,
 }
 
@@ -42,6 +46,7 @@ impl SlowPath {
         self.longest[0].max(self.longest[1])
     }
 
+    /// Whether this path normally takes longer than `wait`, so that a client that cancelled after that time has left early.
     fn excuses(&self, wait: Duration) -> bool {
         wait + TOLERANCE <= self.longest() && (wait < LONG_WAIT || wait / 4 <= self.total / self.served.max(1))
     }

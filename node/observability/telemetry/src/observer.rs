@@ -44,7 +44,7 @@ struct Running {
     is_followed: bool,
     is_retry: bool,
     failed_attempts: Vec<FailedAttempt>,
-    /// See [`Details::replaced`].
+    /// The endpoints of the attempts whose response the client did not get; passed on as [`Details::replaced`].
     replaced: Vec<Arc<Endpoint>>,
     /// For each endpoint of `replaced`: the time from the start until it was replaced.
     replaced_after: Vec<Duration>,
@@ -311,8 +311,8 @@ impl Running {
         }
     }
 
-    /// Lets the edge read the byte counters of all that may stay open for long. That takes a lock, which plain HTTP
-    /// requests are spared.
+    /// Lets the edge read the byte counters while a connection, tunnel or gRPC call is open, because these may last long.
+    /// Plain HTTP requests skip this, since it takes a lock.
     fn follow(&mut self) {
         let counts = self.counts.as_ref();
         let protocol = self.record.protocol;
@@ -402,7 +402,8 @@ impl Running {
         }
     }
 
-    /// The address, which is unique during the request because the value is boxed.
+    /// The key under which the edge follows this request: its address, which is stable and unique because the value is
+    /// boxed.
     fn key(&self) -> usize {
         std::ptr::from_ref(self).addr()
     }

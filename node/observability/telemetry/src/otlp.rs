@@ -241,7 +241,7 @@ async fn next_batch<T>(queue: &mut mpsc::Receiver<T>, stop: &CancellationToken) 
     (!batch.is_empty()).then_some(batch)
 }
 
-/// Adds at least one record to a batch, and returns their number; 0 at the end.
+/// Waits for records, adds them to a batch, and returns their number; 0 once the queue is closed and empty.
 async fn receive<T>(queue: &mut mpsc::Receiver<T>, batch: &mut Vec<T>, stop: &CancellationToken) -> usize {
     let room = MAX_BATCH - batch.len();
     if let Some(count) = stop.run_until_cancelled(queue.recv_many(batch, room)).await {

@@ -29,7 +29,8 @@ fn segments(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     path.split(|byte| *byte == b'/').map(|segment| if is_id(segment) { b"*" } else { segment })
 }
 
-/// `1`, `2026-12-24` and `9f86d081`, but not `v1`.
+/// Whether a segment looks like an id: it has at least four digits, or digits and no letter. `1` and `9f86d081` do, `v1`
+/// does not.
 fn is_id(segment: &[u8]) -> bool {
     let digits = segment.iter().filter(|byte| byte.is_ascii_digit()).count();
     digits >= 4 || (digits > 0 && !segment.iter().any(u8::is_ascii_alphabetic))

@@ -26,7 +26,8 @@ const MINUTES: u64 = 60;
 const MAX_RESTART_SECONDS: u64 = 60;
 /// Slots for the calls that were recorded lately.
 const SLOTS: usize = 512;
-/// Calls of [`RecentCalls::tick`] after which each call is recorded again, with its new time.
+/// Number of calls of [`RecentCalls::tick`] after which the slots are cleared, so that a repeated call is stored with its
+/// new time.
 const RECORD_AGAIN: u64 = 60;
 
 /// Calls of the last hour. Of paths that differ only in numbers and ids, one is kept.
@@ -136,7 +137,8 @@ impl RecentCalls {
         Frame { second, paths, paths_since: self.since(), has_more_paths, ..Frame::default() }
     }
 
-    /// Adds the calls of [`Self::save`]. Any later frame is of a run that crashed, whose calls are lost.
+    /// Adds the calls that [`Self::save`] has stored. A later frame without them comes from a run that crashed and lost its
+    /// calls, so the recording then counts from the start of this run.
     pub(crate) fn restore(&self, frame: &Frame) {
         let is_continued = frame.paths_since > 0 && frame.second + MAX_RESTART_SECONDS >= self.started;
         self.since.store(if is_continued { frame.paths_since } else { self.started }, Relaxed);
@@ -157,7 +159,7 @@ impl RecentCalls {
         }
     }
 
-    /// Records a finished request or connection. `edge`: a number for its services.
+    /// Records a finished request or connection. `edge`: any number that identifies its calling and called service.
     pub(crate) fn record(&self, record: &RequestRecord, edge: usize) {
         let mut hasher = self.hasher.build_hasher();
         hasher.write_usize(edge);
@@ -204,6 +206,7 @@ impl RecentCalls {
         }
     }
 
+    /// Runs `store`, unless a call with this hash was recorded lately and still has its slot.
     fn once(&self, hash: u64, store: impl FnOnce()) {
         #[allow(clippy::cast_possible_truncation, reason = "any bits do")]
         let slot = &self.recorded[hash as usize % SLOTS];

@@ -75,7 +75,7 @@ pub struct RequestRecord {
     pub at: SystemTime,
     /// Time until the end of the response.
     pub duration: Duration,
-    /// Whether that time describes the service.
+    /// The manner of the response, which decides whether `duration` counts as its latency.
     pub delivery: Delivery,
     /// Calling service; `None` if unknown, or the node itself.
     pub src: Option<ServiceName>,

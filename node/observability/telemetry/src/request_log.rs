@@ -2,6 +2,9 @@
 //!
 //! Whether a request failed or was slow is known only at its end, after the calls that it made. So every request is
 //! written to a ring, and some seconds later those of notable traces are copied from there.
+//!
+//! A trace is notable if one of its requests failed, was slow or was retried; sampled traces are kept too. Each thread
+//! writes to a buffer, whose content moves into the ring as one chunk.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -118,6 +121,7 @@ pub struct RecentRequests {
 
 impl RequestLog {
     pub(crate) fn new(second: u64, max_bytes: usize) -> Self {
+        // Request numbers start from the time, so that the cursors of an earlier run are lower.
         let first = second * 1_000_000;
         let ring = Ring {
             chunks: VecDeque::new(),
@@ -289,6 +293,7 @@ impl RequestLog {
         }
 
         while ring.bytes > ring.max_bytes {
+            // Search the oldest chunk before it is evicted, if that has not happened yet.
             ring.search(|ring, _| ring.unsearched == ring.chunks.len(), &self.not_kept);
             ring.evict();
         }

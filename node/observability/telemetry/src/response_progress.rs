@@ -27,7 +27,7 @@ const STREAM_TYPES: [&str; 5] = [
 /// The kind of a body, according to the head of the response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BodyKind {
-    /// The body has this length, in bytes.
+    /// The body has this length, in bytes. While the body is sent, the value counts down the remaining bytes.
     Sized(u64),
     /// The length is unknown.
     Unsized,
@@ -90,7 +90,7 @@ impl ResponseProgress {
         self.is_awaited = true;
     }
 
-    /// `is_cut`: the client has left before the end.
+    /// Classifies the response at its end. `is_cut`: the client left before the end.
     #[inline]
     pub(crate) fn delivery(&self, protocol: Protocol, started: Instant, ended: Instant, is_cut: bool) -> Delivery {
         let transfer = ended.duration_since(self.began);

@@ -12,10 +12,11 @@ const OVERDUE_AFTER: Duration = Duration::from_secs(1);
 const MESSAGE_INTERVAL: Duration = Duration::from_millis(10);
 /// Data of this size belongs to an upload, whose duration is no response time.
 const UPLOAD_BYTES: usize = 4 << 10;
-/// A connection that ends sooner after the client's last bytes was closed with a goodbye, not after a timeout.
+/// If a connection ends sooner after the client's last bytes, those were a closing message, and the client did not time
+/// out.
 const MIN_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Does nothing until an edge follows its connection.
+/// Measures the response times of one TCP connection. It does nothing until `record_in` has given it a histogram.
 #[derive(Debug, Default)]
 pub struct ResponseTimer(Mutex<Option<Timing>>);
 

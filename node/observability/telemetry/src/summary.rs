@@ -72,7 +72,8 @@ impl EdgeStats {
     }
 }
 
-/// Inbound rows describe attempts: one that the calling node withdrew was not served here.
+/// Counts all cancelled requests as abandoned. Inbound rows describe attempts, and one that the caller withdrew was not
+/// served.
 fn with_withdrawn(counts: Counts) -> Counts {
     Counts { abandoned: counts.cancelled, ..counts }
 }

@@ -110,7 +110,7 @@ impl Sampler {
         Self { threshold }
     }
 
-    /// Depends on the id only, so nodes with the same fraction agree.
+    /// Whether a trace is sampled. That depends only on its id, so nodes with the same fraction agree.
     fn takes(self, trace_id: TraceId) -> bool {
         trace_id.0 & ((1 << RANDOM_BITS) - 1) < self.threshold.into()
     }
@@ -219,7 +219,7 @@ impl TraceContext {
         Self { trace_id, span_id: SpanId::random(rng), sampled: sampler.takes(trace_id), is_private: true }
     }
 
-    /// Neither id is 0. Without a decision, the sampler makes one.
+    /// The context of B3 headers, whose ids must not be 0. If `sampled` is `None`, the sampler decides.
     fn of_b3(trace: u128, span: u64, sampled: Option<bool>, sampler: Sampler) -> Self {
         let trace_id = TraceId(trace);
         let sampled = sampled.unwrap_or_else(|| sampler.takes(trace_id));

@@ -1,4 +1,7 @@
 //! The requests of an edge that wait for their response, by the second in which they began.
+//!
+//! The counters are shared by seconds that are `SLOTS` apart. A cohort is the group of waiting requests that began in one
+//! second; `sample` derives the cohorts from the counters.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU32;
@@ -12,7 +15,7 @@ const SLOTS: usize = 8;
 /// Maximum number of seconds whose requests are told apart. Later ones count for the last of them.
 const MAX_COHORTS: usize = 128;
 
-/// A request costs one atomic addition when it begins, and one when it ends.
+/// Counts waiting requests. A request costs one atomic addition when it begins, and one when it ends.
 #[derive(Debug)]
 pub(crate) struct WaitingRequests {
     created: Instant,
@@ -51,6 +54,7 @@ impl WaitingRequests {
             *count > 0
         });
 
+        // The requests that no known cohort explains began in the latest past second of their counter.
         for second in now.saturating_sub(SLOTS as u64 - 1)..now {
             let count = unexplained[slot_of(second)];
             let same_slot = cohorts.keys().rfind(|earlier| slot_of(**earlier) == slot_of(second)).copied();
@@ -62,7 +66,8 @@ impl WaitingRequests {
         total
     }
 
-    /// The requests of the last sample that have waited for a second or more: the whole seconds, and their number.
+    /// The requests of the last sample that have waited for a second or more, as pairs of whole seconds and number of
+    /// requests.
     pub(crate) fn hanging(&self, now: Instant) -> Vec<(u64, u64)> {
         let now = self.second(now);
         let cohorts = self.cohorts.lock();

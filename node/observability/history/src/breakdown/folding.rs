@@ -20,7 +20,7 @@ pub(super) fn weight(counts: &Counts) -> u64 {
     counts.unsuccessful().saturating_mul(UNSUCCESSFUL_WEIGHT).saturating_add(counts.requests)
 }
 
-/// The names of the rows to merge, by the name of the row that gets them. At most `max_rows` remain.
+/// Maps the name of each target row to the rows that must be merged into it, so that at most `max_rows` remain.
 pub(super) fn plan<'r>(
     weights: impl Iterator<Item = (&'r str, u64)>,
     max_rows: usize,

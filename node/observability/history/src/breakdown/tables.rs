@@ -115,7 +115,7 @@ impl Breakdowns {
         self.fit_budget();
     }
 
-    /// The requests of the last `seconds`; beyond a minute, of up to a minute more.
+    /// The requests of the last `seconds`. A period longer than a minute is extended back to the start of a minute.
     pub fn report(&self, service: &str, is_inbound: bool, by: Dimension, seconds: u64) -> NodeBreakdown {
         let is_short = seconds <= MINUTE;
         let first = (self.second + 1).saturating_sub(seconds.min(HOUR));
@@ -221,7 +221,7 @@ struct Row {
     minute: Counts,
     /// Last second with requests.
     last: u64,
-    /// See [`folding::weight`]. Halved each minute.
+    /// The priority of the row when its table is folded, from [`folding::weight`]. Halved each minute.
     weight: u64,
 }
 

@@ -1,4 +1,7 @@
 //! Finds the cause of a symptom. A fault counts only if it can lead to what the callers get.
+//!
+//! A symptom is what callers notice, and a fault is something wrong with an endpoint. `since` is the start of the symptom
+//! in Unix seconds, and `health` describes the affected service.
 
 use std::time::Duration;
 
@@ -42,7 +45,8 @@ impl Diagnosis<'_> {
         cause
     }
 
-    /// Whether a program without a limit has a queue that outlasts its callers. Unlike a hang, that begins with slow responses.
+    /// Whether a program without a concurrency limit queues requests until its callers give up. Unlike a hang, such a queue
+    /// begins with slow responses.
     fn needs_limit(&self, health: &ServiceHealth<'_>, since: u64) -> bool {
         let mut programs = health.service.endpoints.keys().filter_map(|id| self.mesh.program(health.name, id));
         let has_queue = programs.any(|program| {
@@ -55,7 +59,8 @@ impl Diagnosis<'_> {
         has_queue && !self.has_unaffected_endpoint(health, |counts| counts.cancelled)
     }
 
-    /// A program may hang, fail or be slow only because of a service that it calls.
+    /// The trouble of a called service that explains `fault`, or else the fault itself. A program may hang, fail or be slow
+    /// only because of a service that it calls.
     pub(super) fn cause_of_fault(&self, health: &ServiceHealth<'_>, fault: &Finding) -> Finding {
         if fault.kind.is_root() {
             return fault.clone();
@@ -119,7 +124,8 @@ impl Diagnosis<'_> {
         }
     }
 
-    /// Names the larger cause first, if the program and a service that it calls both fail.
+    /// Explains 5xx responses by a called service or by the program. If the called service explains less than half, both
+    /// are named.
     fn cause_of_program_errors(&self, health: &ServiceHealth<'_>, since: u64) -> Finding {
         let Some(called) = self.dependency(health, &Harm::of_failures(health.traffic, since)) else {
             return self.program_errors(health, since);
@@ -185,7 +191,7 @@ impl Diagnosis<'_> {
             .or_else(|| explain(health.fault(Cause::ProgramSlow)))
     }
 
-    /// Compares the times of the callers with those of the called nodes.
+    /// Decides whether time is lost in the programs or between the hosts. `None` if the reports do not allow a comparison.
     fn locate_slowness(&self, health: &ServiceHealth<'_>, since: u64) -> Option<Finding> {
         let slow = self.slow_programs(health);
         if !slow.is_empty() {
@@ -197,7 +203,8 @@ impl Diagnosis<'_> {
         is_comparable.then(|| between_hosts(health, since))
     }
 
-    /// Empty unless the programs account for half of the requests that callers have waited for.
+    /// The endpoints with slow responses. Empty unless these make up at least half of the requests that callers saw as
+    /// slow.
     fn slow_programs<'h>(&self, health: &ServiceHealth<'h>) -> Vec<&'h EndpointId> {
         // A new instance has no usual latency, so that of the callers applies.
         let limit = (2 * Duration::from_micros(health.traffic.usual_p95)).max(MIN_SLOWDOWN);
@@ -236,7 +243,8 @@ impl Diagnosis<'_> {
         Finding::new(Cause::ProgramSlow, since, text, Evidence::Logs { service: health.name.to_owned(), node: None })
     }
 
-    /// Admits that the cause may lie in a call that the agents cannot judge, unless other endpoints are fine.
+    /// Appends "the cause is unknown" if the cause may lie in an outgoing call that the agents cannot judge, and no
+    /// endpoint is unaffected.
     fn with_doubt(&self, health: &ServiceHealth<'_>, mut finding: Finding) -> Finding {
         let mut calls = self.calls_of(health).map(|(_, call)| call);
         let is_in_doubt = match finding.kind {
@@ -279,6 +287,7 @@ impl Diagnosis<'_> {
     }
 }
 
+/// A fault that took an endpoint out of service, at most `OVERLOAD_DELAY` seconds before `since` or later.
 fn recent_loss<'h>(health: &'h ServiceHealth<'_>, since: u64) -> Option<&'h Finding> {
     health.faults.iter().find(|fault| fault.kind.is_loss() && fault.at + OVERLOAD_DELAY >= since)
 }

@@ -1,4 +1,7 @@
 //! Finds the called service that explains the trouble of its caller. It must fit in kind, in size and in time.
+//!
+//! `Harm` describes the affected requests of the caller, and `Trouble` what is wrong with its calls to one service. A `Run`
+//! is a series of seconds with the same symptom.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -13,7 +16,7 @@ use crate::message::{Pair, Run, UNKNOWN};
 use crate::node_history::{MIN_SLOWDOWN, has_slow_median};
 use crate::windows::RECENT;
 
-/// A called service must account for at least one of this many parts of the harm.
+/// A called service must account for at least `1 / MIN_PART` of the harm.
 const MIN_PART: u32 = 4;
 /// A called service that explains fewer of the failures, in percent, is not their main cause.
 pub(super) const MAIN_CAUSE_PERCENT: u64 = 50;
@@ -84,12 +87,15 @@ impl Harm {
         (self.is_outage(count, run.first, traffic) || self.is_matched_by(count)).then_some(run.first)
     }
 
-    /// A caller that backs off, or that lost its connection pool, makes few calls.
+    /// Whether at least half of the recent calls are affected, since about the start of the harm.
+    ///
+    /// That explains the harm even if the calls are few: the caller may back off, or have lost its connection pool.
     const fn is_outage(&self, count: u64, since: u64, traffic: &Traffic) -> bool {
         count.saturating_mul(2) >= traffic.recent.calls() && since + ONSET_SECONDS >= self.since
     }
 
-    /// See [`Dependency::explains`].
+    /// The percentage of the caller's failures that `count` affected calls can explain at most; `None` if counts do not
+    /// tell.
     fn part_explained_by(&self, count: u64, since: u64, traffic: &Traffic) -> Option<u64> {
         // A caller that still serves, and makes so many requests, does not back off. One connection may stand for any number of them.
         let keeps_calling = !self.is_total && traffic.recent.requests > 0 && self.is_matched_by(count);
@@ -120,6 +126,7 @@ impl Harm {
         now.saturating_sub(tcp.overdue_for) + RECENT < self.first_request && !is_widespread
     }
 
+    /// Whether `count` affected calls are enough to explain the affected requests.
     fn is_matched_by(&self, count: u64) -> bool {
         self.requests > 0 && count.saturating_mul(MIN_PART.into()) >= self.requests
     }
@@ -141,11 +148,13 @@ impl Trouble {
 }
 
 impl<'m> Diagnosis<'m> {
-    /// Failures are explained by refusals and failures first, and waiting by waiting.
+    /// The called service that best explains `harm`, if there is one.
     pub(super) fn dependency(&self, health: &ServiceHealth<'_>, harm: &Harm) -> Option<Finding> {
         let troubles = self.calls_of(health).filter_map(|(pair, call)| {
             Some((pair, self.failure(pair, call, harm).or_else(|| self.delay(pair, call, harm))?))
         });
+        // Prefer a trouble of the same kind (waiting is explained by waiting), then the one that explains the most, then
+        // the more serious symptom, then the closest start.
         let (pair, Trouble { symptom, since, text, explains }) = troubles.min_by_key(|(_, trouble)| {
             let is_unlike = harm.last_failure == 0 && trouble.symptom <= Some(Symptom::Failures);
             let part = trouble.explains.unwrap_or(WHOLE_CAUSE_PERCENT).min(WHOLE_CAUSE_PERCENT);
@@ -165,7 +174,8 @@ impl<'m> Diagnosis<'m> {
         Some(Finding { dependency: Some(Dependency { service, symptom, since, explains }), ..finding })
     }
 
-    /// Includes the TCP connections of unknown callers on its hosts. Their requests may be those of its own clients.
+    /// The calls of a service to others, including the TCP connections of unknown callers on its hosts. HTTP requests of
+    /// unknown callers are left out: they may come from the service's own clients.
     pub(super) fn calls_of(&self, health: &ServiceHealth<'_>) -> impl Iterator<Item = (&'m Pair, &'m Call)> {
         let nodes = health.nodes();
         let of_hosts = self.calls_from(UNKNOWN).iter().filter(move |(_, call)| {
@@ -175,6 +185,7 @@ impl<'m> Diagnosis<'m> {
         self.calls_from(health.name).iter().chain(of_hosts).copied().filter(|(pair, _)| pair.destination != health.name)
     }
 
+    /// Failures, refusals, timeouts or lost endpoints of a called service that explain `harm`.
     fn failure(&self, pair: &Pair, call: &Call, harm: &Harm) -> Option<Trouble> {
         let traffic = &call.traffic;
         let recent = &traffic.recent;
@@ -202,6 +213,7 @@ impl<'m> Diagnosis<'m> {
         is_related.then_some(Trouble::uncounted(Symptom::NoEndpoint, since, "which has no endpoint left"))
     }
 
+    /// Slowness or silence of a called service that explains the waiting in `harm`.
     fn delay(&self, pair: &Pair, call: &Call, harm: &Harm) -> Option<Trouble> {
         let needed = (harm.delay? / MIN_PART).min(SUFFICIENT_DELAY);
         let traffic = &call.traffic;
@@ -215,7 +227,7 @@ impl<'m> Diagnosis<'m> {
             return Some(silent(hang.at));
         }
 
-        // One slow call among the many of a request is too rare for a run.
+        // If a request makes many calls and only one is slow, that is too rare for a run. So the count alone also suffices.
         let since = harm.explained_by(traffic.recent.slow, traffic.slow, traffic);
         if (since.is_some() || harm.is_matched_by(traffic.recent.slow)) && traffic.delay() >= needed {
             return Some(slow(Symptom::Slowness, since.unwrap_or(harm.since)));
@@ -239,7 +251,8 @@ impl<'m> Diagnosis<'m> {
     }
 }
 
-/// The delay of all recent requests, if their median is slow. Rare long requests, such as reports, put the usual p95 out of reach.
+/// The total delay of the recent requests beyond the usual median, if their median is slow. This finds slowness where rare
+/// long requests, such as reports, make the usual p95 very high.
 fn median_delay(traffic: &Traffic) -> Option<Duration> {
     let usual = Duration::from_micros(traffic.usual_p50);
     let is_slow = !usual.is_zero() && has_slow_median(&traffic.recent, usual);

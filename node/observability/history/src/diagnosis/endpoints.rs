@@ -1,4 +1,7 @@
 //! The faults of endpoints, and the endpoints that remain on each port of a service.
+//!
+//! A standby responds, but does not pass its strict health check, like the replica of a database. A port is out if each of
+//! its endpoints is lost or a standby.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
@@ -76,7 +79,8 @@ impl PortHealth<'_> {
         }
     }
 
-    /// If only standbys are left, the latest change has taken the primary.
+    /// If the port is out and has standbys, adds a fault for the missing primary. The latest fault then comes first,
+    /// because the latest change has removed the primary.
     fn explain_missing_primary(&mut self, service: &str) {
         if self.is_out()
             && let Some(&demoted) = self.standbys.iter().max()
@@ -105,7 +109,7 @@ impl<'m> Diagnosis<'m> {
         })
     }
 
-    /// The default port comes first.
+    /// The health of each port of a service, the default port first.
     fn of_ports<'s>(&self, name: &str, service: &'s Service) -> Vec<PortHealth<'s>> {
         let mut ports = BTreeMap::new();
         for (id, state) in &service.endpoints {
@@ -226,14 +230,15 @@ impl<'m> Diagnosis<'m> {
         }
     }
 
-    /// Load balancing avoids an endpoint that fails, often before its circuit breaker opens.
+    /// The start of an endpoint's last failures, if only other endpoints have responded after them. Load balancing avoids a
+    /// failing endpoint, often before its circuit breaker opens.
     fn avoided_since(&self, service: &str, received: &Traffic) -> Option<u64> {
         let run = received.failing.filter(|run| run.calls >= 3 && run.last + MINUTE > self.mesh.now)?;
         let others_respond = self.mesh.traffic.get(service)?.last_response > run.last + RUNNING_SECONDS;
         (others_respond && received.last_response == run.last).then_some(run.first)
     }
 
-    /// The catalog learns later than the node that a program has started.
+    /// Whether the endpoint's own node shows that it works again. The catalog learns that later.
     fn has_recovered(&self, service: &str, id: &EndpointId) -> bool {
         let Some(program) = self.mesh.program(service, id) else { return false };
         let unhealthy = self.last_event(EventKind::Unhealthy, service, id);
@@ -253,7 +258,10 @@ impl<'m> Diagnosis<'m> {
         self.health_events.get(&(kind.as_str(), service.to_owned(), reported_as)).copied()
     }
 
-    /// Ordinary health checks may select a leader. A replica fails them from its start on, or since another endpoint passes them.
+    /// Whether a failing health check only marks a replica, as when the check selects a leader.
+    ///
+    /// Another endpoint must be ready, and the failure must have begun with the agent's start or with that endpoint's
+    /// recovery.
     fn is_replica(&self, service: &str, id: &EndpointId, unhealthy_since: Option<u64>) -> bool {
         let coincides = |at: Option<u64>| {
             unhealthy_since.is_none_or(|since| at.is_some_and(|at| at.abs_diff(since) <= FAILOVER_SECONDS))

@@ -53,7 +53,8 @@ impl<'m> Diagnosis<'m> {
     }
 }
 
-/// Explains why a member is down. Seen from outside, one host that is cut off looks like one that crashed.
+/// Explains why a member is down. A single member counts as crashed even if it is cut off, because both look the same from
+/// here.
 fn outage(mesh: &Mesh, node: &str, member: &Member, down: &[(&String, &Member)]) -> Finding {
     let this = &*mesh.catalog.node;
     let members = &mesh.catalog.members;

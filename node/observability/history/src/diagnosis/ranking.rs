@@ -13,13 +13,15 @@ const MAX_STEPS: usize = 6;
 const MAX_DEPTH: usize = 16;
 
 impl Diagnosis<'_> {
-    /// A cause ranks as high as its worst consequence, which becomes one of its steps. Failures come before all other problems, and
-    /// among both, those that harm the most requests.
+    /// Sorts the problems, worst first. A cause ranks as high as its worst consequence, which becomes one of its steps.
+    ///
+    /// Failures come before all other problems. Within each class, the problem that harms the most requests comes first.
     pub(super) fn rank(&self, mut problems: Vec<MeshProblem>) -> Vec<MeshProblem> {
         let causes = direct_causes(&problems);
 
         let mut ranks: Vec<Severity> = problems.iter().map(|problem| problem.severity).collect();
         let mut harms: Vec<u64> = problems.iter().map(|problem| problem.harm).collect();
+        // For each problem: the number of problems that it causes, directly or through others.
         let mut reach = vec![0; problems.len()];
         let mut consequences = Vec::new();
         for (index, problem) in problems.iter().enumerate() {
@@ -57,7 +59,8 @@ impl Diagnosis<'_> {
                 _ => traffic.map(|traffic| (traffic.recent.losses(), traffic.recent.calls())),
             };
 
-            // A program's own errors may come from a call that the mesh cannot assign to it.
+            // Among equal problems, other causes come before a program's own errors, and problems caused by a dependency
+            // come after both. A program's errors may stem from a call that the mesh cannot assign to it.
             let tier = [Cause::ProgramErrors, Cause::Dependency].map(|kind| problem.kind >= kind);
             // A fault that callers have long stopped noticing must not hide a new problem.
             let is_settled = problem.is_masked && problem.since + ONSET_SECONDS < self.mesh.now;

@@ -1,4 +1,7 @@
 //! The current problem of each service.
+//!
+//! A symptom is what callers notice, and a fault is something wrong with an endpoint. A problem is masked if the service
+//! has a fault but no symptom.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -19,7 +22,7 @@ struct Effect {
     severity: Severity,
     text: String,
     since: u64,
-    /// See [`MeshProblem::harm`]. `None` if callers do not notice the problem.
+    /// Recent calls that were lost, plus a fraction of the slow ones. `None` if callers do not notice the problem.
     harm: Option<u64>,
 }
 
@@ -69,7 +72,7 @@ impl Diagnosis<'_> {
         }
     }
 
-    /// The share of the version is too small for a symptom, or retries hide it.
+    /// The problem of a service with a worse version but no symptom: the version's share is too small, or retries hide it.
     fn with_worse_version(&self, health: &ServiceHealth<'_>, version: WorseVersion) -> MeshProblem {
         let WorseVersion { effect, mut cause, harm } = version;
         if let Some(fault) = health.fault(cause.kind) {
@@ -157,7 +160,7 @@ fn problem(health: &ServiceHealth<'_>, effect: Effect, cause: Finding) -> MeshPr
     }
 }
 
-/// Without numbers if too few calls are slow to move the percentile.
+/// Describes slowness. The numbers are left out if too few calls are slow to double the p95.
 fn slowness(p95: Option<Duration>, usual_micros: u64) -> String {
     let usual = Duration::from_micros(usual_micros);
     match p95 {
@@ -166,7 +169,7 @@ fn slowness(p95: Option<Duration>, usual_micros: u64) -> String {
     }
 }
 
-/// Percentiles would mislead while the slowest responses have not arrived yet.
+/// Describes slow TCP responses. The p95 is left out while a response has waited longer, because it would then mislead.
 fn tcp_slowness(traffic: &Traffic) -> String {
     let tcp = traffic.tcp.clone().unwrap_or_default();
     let longest_wait = tcp.overdue.into_iter().max().unwrap_or(0);

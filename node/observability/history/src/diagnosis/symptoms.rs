@@ -1,4 +1,7 @@
 //! Decides whether traffic shows a symptom.
+//!
+//! A `Run` is a series of seconds with the same symptom; it is active until the symptom stops. `recent` covers the last 10
+//! s. A TCP response is overdue if the client still waits for it.
 
 use std::time::Duration;
 
@@ -18,7 +21,7 @@ pub(super) fn active(run: Option<Run>) -> Option<Run> {
     run.filter(|run| run.is_active)
 }
 
-/// A single failure among successes is no problem.
+/// Whether at least 0.1 % of the recent calls fail. A single failure among successes does not count.
 pub(super) fn is_failing(traffic: &Traffic) -> bool {
     let Traffic { recent, window, .. } = traffic;
     recent.share(recent.failures()) >= DEGRADED_SHARE && (window.failures() >= 2 || window.failures() >= window.calls())
@@ -60,6 +63,8 @@ pub(super) struct TcpDelay {
     pub(super) severe: Duration,
 }
 
+/// Sums the time lost in slow and overdue responses; `None` if there are none.
+///
 /// Waits that began long before the symptom at `since` are left out: they belong to blocking commands or one-way protocols.
 pub(super) fn tcp_delay(traffic: &Traffic, since: u64, now: u64) -> Option<TcpDelay> {
     let tcp = traffic.tcp.as_ref()?;

@@ -20,7 +20,7 @@ pub(super) struct WorseVersion {
     /// Such as `has a slow version`.
     pub(super) effect: &'static str,
     pub(super) cause: Finding,
-    /// See [`MeshProblem::harm`](super::MeshProblem::harm).
+    /// Recent attempts that the version has failed or rejected, or a fraction of its slow ones.
     pub(super) harm: u64,
 }
 
@@ -76,7 +76,10 @@ impl<'m> Diagnosis<'m> {
         Candidate { name, service, traffic }
     }
 
-    /// The window has the evidence for a small share. The last seconds show whether the difference goes on.
+    /// Compares `suspect` with the rest of its group.
+    ///
+    /// A difference must be certain in the window or in the last 10 s, and must still show in the last 10 s. The window is
+    /// needed for a version with few requests.
     fn compare(&self, suspect: &Candidate<'_>, group: &[Candidate<'_>]) -> Option<WorseVersion> {
         let others = || group.iter().filter(|other| other.name != suspect.name && other.traffic.window.requests > 0);
         let regressions = |period: fn(&Traffic) -> &Counts| {

@@ -1,4 +1,7 @@
 //! Sums the routes that several nodes report, and fills in for nodes that report less.
+//!
+//! A route is the traffic from one service to another through one node, in one direction. A `Run` is a series of seconds
+//! with the same symptom. A released node runs an earlier release.
 
 use std::time::Duration;
 
@@ -15,6 +18,7 @@ const MAX_LIST_LENGTH: usize = 64;
 /// Traffic with its symptoms.
 #[derive(Debug, Clone, Default)]
 pub struct Traffic {
+    /// Counts of the last 10 s.
     pub(crate) recent: Counts,
     /// Counts in the window of the query.
     pub window: Counts,
@@ -33,12 +37,13 @@ pub struct Traffic {
     pub(crate) tcp: Option<TcpReport>,
     pub(crate) last_response: u64,
     pub(crate) waiting: u64,
-    /// In microseconds: the highest of its routes.
+    /// The usual 95th percentile of the latency in microseconds: the highest of all summed routes.
     pub(crate) usual_p95: u64,
     pub(crate) usual_p50: u64,
 }
 
 impl Traffic {
+    /// Moves the traffic out of a route's report. Times in the future are limited to `now`.
     pub(super) fn take(route: &mut RouteReport, now: u64) -> Self {
         let past = |run: Run| Run { first: run.first.min(now), last: run.last.min(now), ..run };
 
@@ -108,7 +113,7 @@ impl Traffic {
         }
     }
 
-    /// Released nodes measure no response times, but the nodes that they call may.
+    /// Takes the TCP response times from the called nodes if the callers have none, as released nodes do not measure them.
     pub(super) fn add_response_times(&mut self, received: Self) {
         if self.tcp.is_none() && self.window.response_times.is_empty() {
             self.tcp = received.tcp;

@@ -32,6 +32,7 @@ impl Clock {
         Event { at, ..event.clone() }
     }
 
+    /// A run on the clock of the querying node; `None` if it is empty or ended more than an hour ago.
     pub(super) fn run(self, run: Run) -> Option<Run> {
         let first = self.to_other(run.first);
         let last = self.to_other(run.last);

@@ -1,4 +1,7 @@
 //! The counts of one route over time, and the symptoms that they show.
+//!
+//! A route is the traffic from one service to another through this node, in one direction. A bucket covers 10 s, and a
+//! `Run` is a series of seconds with the same symptom.
 
 use std::time::Duration;
 
@@ -13,7 +16,7 @@ use crate::windows::{BUCKET, MINUTE, RECENT};
 
 /// Memory of a route beside its periods, in bytes: names, histograms, and its counters in `telemetry`.
 pub(super) const ROUTE_BYTES: usize = 6 << 10;
-/// Timeouts are a symptom from one of this many requests.
+/// Timeouts are a symptom if at least one in this many requests times out.
 pub(crate) const TIMEOUTS_ONE_OF: u64 = 100;
 /// Incidents that are over stay in the list for this long, in seconds.
 pub(crate) const INCIDENT_SECONDS: u64 = 900;
@@ -55,7 +58,7 @@ pub(super) struct RouteHistory {
     pub(super) buckets: Periods,
     /// The bucket that is not complete yet.
     pub(super) bucket: Counts,
-    /// Last second with traffic or something open, and what was open and waiting then, without `parked`.
+    /// Last second with traffic or something open. `open` and `waiting` are of that second; `waiting` excludes `parked`.
     pub(super) last: u64,
     open: u64,
     waiting: u64,
@@ -69,7 +72,8 @@ pub(super) struct RouteHistory {
     /// Runs of failures and timeouts. The latest one is last.
     incidents: Vec<Run>,
     pub(super) last_response: u64,
-    /// Requests that wait although the program responds, such as long polls: in the last two seconds with a response.
+    /// The number of requests that wait although the program responds, such as long polls. One value for each of the last
+    /// two seconds with a response.
     parked: [u64; 2],
     /// Seconds since the last response in which requests waited, or ended without a response after a long time.
     unanswered: Run,
@@ -87,7 +91,7 @@ impl RouteHistory {
         let late = self.late(&counts);
         counts.slow = late.saturating_sub(counts.cancelled);
 
-        // If a third of the clients leave, it does not matter that others wait longer.
+        // If a third of the clients give up, all of them count as timeouts, including those that left early.
         let is_mass = counts.abandoned >= 2 && counts.abandoned.saturating_mul(3) >= counts.requests;
         counts.timed_out = counts.abandoned.saturating_sub(if is_mass { 0 } else { left_early });
 
@@ -122,6 +126,8 @@ impl RouteHistory {
     /// A second counts as failing from 0.1 % of its calls, and as slow from a fifth.
     pub(super) fn add_symptoms(&mut self, second: u64, counts: &Counts) {
         self.last = second;
+        // Each entry has a run, the affected calls, and `n`: the second counts if one in `n` calls is affected. With
+        // `u64::MAX`, a single call is enough.
         let symptoms = [
             (&mut self.failing, counts.failures(), 1_000),
             (&mut self.refused, counts.refused(), u64::MAX),
@@ -156,7 +162,8 @@ impl RouteHistory {
         self.buckets.push(second / BUCKET, &counts);
         self.tcp.close_bucket(second, counts.tcp_times());
 
-        // A called node counts no timeouts, but must not learn their times either.
+        // Buckets with many failures or timeouts must not change the usual latency. A called node counts no timeouts, so
+        // its late cancelled requests stand in for them.
         let timed_out = counts.timed_out.max(self.late(&counts).min(counts.cancelled));
         if counts.share(counts.unsuccessful()) < 0.5 && timed_out * TIMEOUTS_ONE_OF < counts.requests {
             let is_slow = counts.slow * 20 >= counts.requests
@@ -166,7 +173,8 @@ impl RouteHistory {
         Some(counts)
     }
 
-    /// Routes whose requests usually take a second, such as long polls, never count as hanging.
+    /// The second since which requests get no response, if that is long enough for a hang. Routes whose requests may
+    /// usually take a second, such as long polls, never hang.
     pub(super) fn hangs_since(&self, now: u64) -> Option<u64> {
         let Run { first, last, hits, calls, .. } = self.unanswered;
         let waiting = if self.last == now { self.waiting } else { 0 };

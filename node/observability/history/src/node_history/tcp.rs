@@ -1,4 +1,7 @@
 //! Notices when the server of TCP connections responds more slowly than usual.
+//!
+//! A response time lasts from a client's message to the server's response. The response is overdue while the client has
+//! waited for a second or more, which is normal for a blocking command.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,13 +12,15 @@ use crate::counts::Times;
 use crate::message::{Run, TcpReport};
 use crate::windows::MINUTE;
 
-/// Lower than for requests, because one request may wait for many queries in turn.
+/// A slow response takes at least this much longer than usual. Lower than for requests, which may wait for many queries in
+/// turn.
 const MIN_SLOWDOWN: Duration = Duration::from_millis(10);
 /// A second is slow from one slow response of this many. Handshakes and `BEGIN` stay fast while queries are slow.
 const SLOW_ONE_OF: u64 = 50;
 /// A blocking command that is repeated is overdue again within this many seconds.
 const MAX_OVERDUE_GAP: u64 = 5;
-/// No sample sees a command as overdue that blocks for just one second.
+/// Slower responses also count as overdue, because the sample of each second misses a command that blocks for just one
+/// second.
 const NEARLY_OVERDUE: Duration = Duration::from_millis(900);
 
 /// The response times within the TCP connections of a route.
@@ -49,6 +54,7 @@ impl TcpHistory {
         self.usual.learn(second, times, is_slow);
     }
 
+    /// For how many seconds some response has been overdue almost without a break; 0 if none is now.
     const fn overdue_for(&self, now: u64) -> u64 {
         let Range { start, end } = self.overdue_seconds;
         if end + MAX_OVERDUE_GAP < now { 0 } else { now - start }

@@ -75,7 +75,8 @@ pub(super) fn write(buffer: &mut Vec<u8>, clock: &mut Clock, record: &RequestRec
 struct Line<'b>(&'b mut Vec<u8>);
 
 impl Line<'_> {
-    /// A value that needs no escapes.
+    /// Appends the JSON text `before`, and then a value that needs no escapes. `before` often also closes the previous
+    /// string.
     fn plain(&mut self, before: &str, value: &str) {
         self.0.extend_from_slice(before.as_bytes());
         self.0.extend_from_slice(value.as_bytes());

@@ -39,6 +39,7 @@ const RESOURCE_EXHAUSTED: u8 = 8;
 pub(super) struct Client {
     collector: Collector,
     tls: Option<EdgeClient>,
+    /// The last request to the collector failed.
     is_away: bool,
     /// The collector rejected records of the last batch.
     is_rejecting: bool,
@@ -68,6 +69,7 @@ impl PostError {
             Self::Connect(_) | Self::Http(_) | Self::Http2(_) | Self::Timeout(_) => true,
             Self::Status { status, .. } => matches!(status.as_u16(), 429 | 502..=504),
             Self::Grpc { status: RESOURCE_EXHAUSTED, retry_after, .. } => retry_after.is_some(),
+            // CANCELLED, DEADLINE_EXCEEDED, ABORTED, OUT_OF_RANGE, UNAVAILABLE and DATA_LOSS.
             Self::Grpc { status, .. } => matches!(status, 1 | 4 | 10 | 11 | 14 | 15),
         }
     }
@@ -200,6 +202,7 @@ async fn call_grpc(
     request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
 
     let mut message = BytesMut::with_capacity(GRPC_PREFIX + body.len());
+    // The prefix is a zero byte for "not compressed" and a 32-bit length, written here as one 5-byte number.
     message.put_uint(body.len() as u64, GRPC_PREFIX);
     message.put(body);
 

@@ -126,7 +126,7 @@ fn to_span(record: &RequestRecord, hop: Hop) -> Span {
     }
 }
 
-/// The end of a stream is no error.
+/// The attribute `error.type`; `None` for a success. A stream that its client cancels is a success.
 fn error_type(record: &RequestRecord) -> Option<String> {
     match record.error {
         Some(ErrorCode::Cancelled) if CallResult::of(record).is_success() => None,
