@@ -1,4 +1,7 @@
 //! The limit on the faults of a live mesh: together with dead endpoints, they take at most half of each service.
+//!
+//! `own` faults are those of this command, and `running` faults are all that are in effect. A fault of links acts on the
+//! network between two groups of hosts, its sides. A fault of requests acts on the calls to a service.
 
 mod pool;
 
@@ -53,7 +56,7 @@ impl BlastRadius {
         Ok(radius)
     }
 
-    /// Reads the endpoints that `own` faults concern again. `running`: all faults in effect.
+    /// Reads again the endpoints of the services that `own` faults affect. `running`: all faults in effect.
     pub async fn update(&mut self, client: &Client, own: &[&Fault], running: &[&Fault]) -> Result<(), ClientError> {
         let this = (&*self.this, self.hosts.get(&self.this).map_or("", String::as_str));
         for links in running.iter().filter_map(|fault| fault.links.as_ref()) {
@@ -68,7 +71,8 @@ impl BlastRadius {
         Ok(())
     }
 
-    /// The first service of `own` faults that loses more than half through dead endpoints and all `running` faults, as text.
+    /// Describes the first service that `own` faults affect and that loses more than half of its capacity. Dead endpoints
+    /// and all `running` faults count. `None` if the limit holds.
     pub fn excess(&self, own: &[&Fault], running: &[&Fault]) -> Option<String> {
         for links in own.iter().filter_map(|fault| fault.links.as_ref()) {
             if let Some(import) = self.services.keys().find(|service| links.cuts_import(service)) {
@@ -78,6 +82,7 @@ impl BlastRadius {
 
         let cut = self.cut_off(running);
         self.concerned(own).into_iter().find_map(|service| {
+            // A service is judged by its worst port.
             let ports = self.services.get(&service).into_iter().flatten();
             let losses = ports.map(|(port, pool)| (*port, pool.loss(&cut)));
             let (port, loss) =

@@ -59,7 +59,7 @@ impl Check {
         Self::new(CheckResult::Passed, 0, detail)
     }
 
-    /// A check that has failed at the given time, or has passed.
+    /// A check that failed at the time `at`, or a passed check if `at` is `None`.
     pub(crate) fn failed_at(at: Option<u64>, detail: String) -> Self {
         Self::new(if at.is_some() { CheckResult::Failed } else { CheckResult::Passed }, at.unwrap_or(0), detail)
     }

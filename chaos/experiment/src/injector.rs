@@ -47,10 +47,11 @@ pub trait FaultInjector {
     /// Waits until no member reports a fault of requests whose time is over.
     fn confirm_end(&self, id: &str) -> impl Future<Output = Result<FaultsReport, RunError>>;
 
-    /// Deletes those of the faults that exist.
+    /// Deletes the faults with these names, if they exist.
     fn delete(&self, names: Vec<DocumentName>) -> impl Future<Output = Result<(), RunError>>;
 
-    /// The service of which `own` faults now take too much, together with other faults and dead endpoints.
+    /// Describes a service that now loses more than half through `own` faults, other faults and dead endpoints; else
+    /// `None`.
     fn excess_now(&self, own: &[&Fault]) -> impl Future<Output = Result<Option<String>, RunError>>;
 }
 
@@ -60,7 +61,7 @@ pub struct Injection<S> {
     pub fault: Arc<Fault>,
     /// The time in which the fault is active, in Unix milliseconds.
     pub period: Range<u64>,
-    /// See [`FaultInjector::Signed`].
+    /// The signed document, which `FaultInjector::start` publishes.
     pub signed: S,
 }
 
@@ -76,7 +77,8 @@ impl<S> Injection<S> {
     }
 }
 
-/// The name is the effect and the first service, with a number if a running fault has it.
+/// Names a fault after its effect and its first service. A number is appended if `table` already has a fault with that
+/// name.
 pub fn fault_name(spec: &Value, table: &RouteTable) -> DocumentName {
     let effect = EFFECTS.into_iter().find(|key| spec.get(key).is_some_and(|value| *value != json!(false)));
     let service = spec["services"][0].as_str().and_then(|name| name.split('.').next());

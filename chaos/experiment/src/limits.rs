@@ -25,7 +25,8 @@ pub struct FaultLimits {
 }
 
 impl FaultLimits {
-    /// The service of which `own` faults take too much, together with the faults in `table` and dead endpoints.
+    /// Describes a service that loses more than half through `own` faults, the faults in `table` and dead endpoints; else
+    /// `None`.
     pub async fn excess(
         &self,
         client: &Client,
@@ -41,6 +42,7 @@ impl FaultLimits {
         let mut running: Vec<&Fault> = table.faults().filter(|(_, runs)| *runs).map(|(fault, _)| &**fault).collect();
         radius.update(client, own, &running).await?;
 
+        // `table` may or may not have the own faults yet, and each must count once.
         running.retain(|fault| own.iter().all(|own| own.name != fault.name));
         running.extend(own);
         Ok(radius.excess(own, &running))

@@ -110,6 +110,7 @@ impl RunOutcome {
             .map(|step| (&*step.name, &step.expect, completed(&step.name).map(|step| step.period.clone())))
             .collect();
 
+        // From the start of the first step to the end of the last; `None` if any step is incomplete.
         let whole =
             lists.iter().map(|(.., period)| period.clone()).reduce(|all, next| Some(all?.start..next?.end)).flatten();
         let is_complete = whole.is_some();
@@ -138,7 +139,7 @@ impl RunOutcome {
         self.notes.sort_by_key(|note| note.at);
     }
 
-    /// `period`: `None` if the run ended before the end of the step.
+    /// Adds a check for each subject and limit of an expectation. `period` is `None` if the run ended before the step did.
     fn check_expectation(&mut self, step: &str, expectation: &Expectation, period: Option<&Range<u64>>) {
         let subjects = self.subjects_of(expectation);
         if subjects.is_empty() {
@@ -228,7 +229,7 @@ impl RunOutcome {
         self.checks.first().filter(|check| check.result < CheckResult::Passed)
     }
 
-    /// Never [`CheckResult::Skipped`].
+    /// The result of the first problem, or else `Passed`. Never [`CheckResult::Skipped`].
     pub fn verdict(&self) -> Verdict {
         self.first_problem().map_or(CheckResult::Passed, |check| check.result)
     }
@@ -263,7 +264,7 @@ impl RunOutcome {
     }
 }
 
-/// Whether seconds with traffic lie in the period of a fault. One at the border counts only if there is no other.
+/// Whether a period with traffic overlaps a fault by a whole second. For a fault shorter than 2 s, any overlap counts.
 fn is_during(active: &Range<u64>, fault: &Range<u64>) -> bool {
     let overlap = active.end.min(fault.end).saturating_sub(active.start.max(fault.start));
     overlap >= if fault.end >= fault.start + 2_000 { 1_000 } else { 1 }

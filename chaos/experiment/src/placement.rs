@@ -7,9 +7,9 @@ use starling_routes::Links;
 
 #[derive(Debug, Default)]
 pub(crate) struct Placement {
-    /// By host.
+    /// The zone of each host.
     pub(crate) zones: BTreeMap<String, String>,
-    /// By service.
+    /// The hosts of each service.
     pub(crate) hosts: BTreeMap<String, BTreeSet<String>>,
 }
 

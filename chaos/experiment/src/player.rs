@@ -63,7 +63,7 @@ pub struct Player<'r, I> {
     probers: Vec<Prober>,
     created: Instant,
     outcome: RefCell<RunOutcome>,
-    /// For each of [`RunOutcome::faults`].
+    /// The state of each fault, at the same index as in [`RunOutcome::faults`].
     injected: RefCell<Vec<Injected>>,
     /// The reason why the current step still waits.
     awaited: Cell<Option<String>>,
@@ -227,7 +227,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
         has_passed()
     }
 
-    /// Runs all selected probes once.
+    /// Runs each selected probe and adds its check. `time` is `start` or `end`, and begins the name of the check.
     async fn check_probes(&self, time: &str, on_failure: CheckResult, is_selected: impl Fn(&Prober) -> bool) {
         let check = async |prober: &Prober| {
             let mut attempt = prober.attempt().await;
@@ -275,7 +275,7 @@ impl<'r, I: FaultInjector> Player<'r, I> {
         })
     }
 
-    /// Adds what the probes and the virtual hosts have recorded.
+    /// Adds the records of the probes and of the virtual hosts to the outcome.
     fn add_records(&self, outcome: &mut RunOutcome) {
         for prober in self.probers.iter().filter(|prober| prober.probe().when() == When::Continuous) {
             outcome.series.insert(prober.subject(), prober.series().clone());
@@ -329,7 +329,8 @@ impl<I> Player<'_, I> {
     }
 }
 
-/// Judges the run, and returns the result. A failure without a message has its checks already.
+/// Judges the run, and returns the result. An error with an empty message adds no check, because failed checks already
+/// describe it.
 fn conclude(outcome: &mut RunOutcome, scenario: &Scenario, played: Result<(), RunError>) -> Result<(), RunError> {
     if let Some(failure) = played.as_ref().err().filter(|failure| !failure.message.is_empty()) {
         let step = outcome.steps.last().filter(|step| !step.is_complete).map_or("run", |step| &step.name);

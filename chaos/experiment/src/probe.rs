@@ -204,7 +204,8 @@ impl Drop for Prober {
 }
 
 impl Shared {
-    /// A slow response does not delay the next attempt, so that the figures show what users would feel.
+    /// Starts attempts at the probe's rate. A slow response does not delay the next attempt, so the figures match what
+    /// users see.
     async fn repeat(self: Arc<Self>) {
         let mut ticks = tokio::time::interval(self.probe.interval());
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -299,6 +300,7 @@ impl Shared {
         Ok(text.chars().take(if self.probe.show { MAX_SHOWN_CHARACTERS } else { 0 }).collect())
     }
 
+    /// Fails if the members, ready endpoints or success rate of the mesh are below the probe's minimums.
     async fn compare(&self, probe: &MeshProbe) -> anyhow::Result<()> {
         if let Some(minimum) = probe.members {
             let alive = self.admin.members().await?.iter().filter(|member| member.state == MemberState::Alive).count();
@@ -327,7 +329,7 @@ impl Shared {
     }
 }
 
-/// The errors of the client name only the phase, such as `client error (Connect)`.
+/// The innermost cause of an error. The HTTP client's own errors name only the phase, such as `client error (Connect)`.
 fn root_cause(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error).to_string()
 }

@@ -1,4 +1,6 @@
 //! Collects the timelines of all nodes during a run. A node that was cut off delivers its part when it is back.
+//!
+//! A timeline has a node's calls and events, second by second. Second `n` lasts from `n - 0.5` to `n + 0.5` in Unix time.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -183,6 +185,7 @@ impl RunRecorder {
         outcome.lost = self.lost;
     }
 
+    /// The last second that a node has delivered; before its first response, the second before the start.
     fn last_of(&self, node: &str) -> u64 {
         self.nodes.get(node).map_or(self.start, |record| record.last)
     }
@@ -201,11 +204,13 @@ impl RunRecorder {
         }
     }
 
+    /// Adds the seconds and events of a node's timeline that are not recorded yet.
     fn add(&mut self, node: String, NodeTimeline { first, last, own_last, services, events, hanging }: NodeTimeline) {
         let known = self.last_of(&node);
         let offset = last.wrapping_sub(own_last).cast_signed();
 
-        // A second must have the same number in each response. A larger change is a step of the node's clock.
+        // Keep the first offset despite jitter, so that a second has the same number in each response. A larger change is a
+        // step of the node's clock.
         let before = self.nodes.get(&node).and_then(|record| record.offset);
         let kept = before.filter(|before| before.abs_diff(offset) <= MAX_OFFSET_JITTER).unwrap_or(offset);
         let corrected = |second: u64| second.saturating_add_signed(kept - offset);

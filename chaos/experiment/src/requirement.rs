@@ -40,7 +40,7 @@ impl Requirement {
         limits.map(move |limit| Self { limit, after }).chain(recovery)
     }
 
-    /// Messages give times relative to `zero`.
+    /// Checks the limit against the calls of a step. Messages give times relative to `zero`, the start of the run.
     pub(crate) fn check(self, series: &CallSeries, step: &Range<u64>, zero: u64) -> Check {
         let period = step.start + whole_millis(self.after.unwrap_or_default())..step.end;
         let figures = series.figures_of_step(&period);
@@ -164,7 +164,8 @@ impl Calls<'_> {
         if rest.failed == rest.calls { FailuresEnd::Never { cause } } else { FailuresEnd::At { end, cause } }
     }
 
-    /// The kernel accepts connections for a frozen program, so they prove nothing if it sends no data after `start`.
+    /// Turns a passed check into an inconclusive one if the service only accepted connections after `start`, and sent no
+    /// data. The kernel also accepts connections for a frozen program.
     fn unless_silent(&self, start: u64, check: Check) -> Check {
         if check.result == CheckResult::Passed && self.series.is_silent(&(start..self.period.end)) {
             let cause = "the service accepted connections, but sent nothing: check it with a probe";
@@ -185,7 +186,7 @@ fn seconds(from: u64, to: u64) -> f64 {
     to.saturating_sub(from) as f64 / 1e3
 }
 
-/// Rounded down, so that a miss never looks like the limit.
+/// Formats a share, rounded down so that a value below the limit never looks equal to the limit.
 fn percent(share: f64) -> String {
     format!("{}%", (share * 1e4 + 1e-6).floor() / 1e2)
 }

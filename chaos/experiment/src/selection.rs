@@ -19,7 +19,8 @@ impl<'f> HostFilter<'f> {
         self.hosts.is_some() || self.except.is_some()
     }
 
-    /// An unset variable of a script must not select everything.
+    /// Whether a list is given but empty. That is an error, so that an unset variable of a script does not select all
+    /// hosts.
     pub(crate) fn has_empty_list(self) -> bool {
         self.hosts.into_iter().chain(self.except).any(<[String]>::is_empty)
     }

@@ -1,4 +1,7 @@
 //! The calls of a probe or to a service over time, and the figures of a period.
+//!
+//! A slot has the counts of a short time: 100 ms for a probe, 1 s for a service. A call is served in a period if it
+//! succeeds before the period ends. It is stalled if it has waited unusually long by then; `MIN_STALL` has the rule.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -11,8 +14,8 @@ use starling_proto::duration::whole_millis;
 
 /// Width of the slots of a probe's series, in milliseconds.
 const PROBE_SLOT_WIDTH: u64 = 100;
-/// A call that is under way at the end of a step is stalled if it has waited this long, and this many times as long as any
-/// call that the step has served.
+/// A call that is under way at the end of a step is stalled if it has waited both this long and `STALL_FACTOR` times as
+/// long as the slowest call that the step has served.
 const MIN_STALL: Duration = Duration::from_secs(1);
 const STALL_FACTOR: u32 = 2;
 /// A TCP service may be frozen if it has responded to nothing for this time before the end of a period, in milliseconds.
@@ -229,7 +232,7 @@ impl CallSeries {
         can_respond && (only_accepts(&self.sum(period)) || has_stopped)
     }
 
-    /// An attempt that waits until the period is over, and then succeeds, was not served in it.
+    /// Counts the calls that were served in a period. An attempt that succeeds only after the period does not count.
     pub(crate) fn served(&self, period: &Range<u64>) -> Served {
         let mut served = Served::default();
         for (start, slot) in self.served_slots(period) {
@@ -246,6 +249,7 @@ impl CallSeries {
         self.within(period).filter(|(_, slot)| slot.first_success.is_none_or(|end| end <= period.end))
     }
 
+    /// The figures of a period, with the further counts in `sum`.
     fn figures_with(&self, period: &Range<u64>, mut sum: Counts) -> Figures {
         sum.add(&self.sum(period));
 
@@ -297,6 +301,7 @@ impl CallSeries {
         self.slots.range(self.starts_within(period)).map(|(start, slot)| (*start, slot))
     }
 
+    /// The start times of the slots that lie wholly in a period.
     fn starts_within(&self, period: &Range<u64>) -> Range<u64> {
         period.start..(period.end + 1).saturating_sub(self.width).max(period.start)
     }

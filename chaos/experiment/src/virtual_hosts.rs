@@ -105,7 +105,8 @@ impl VirtualHosts {
         self.hosts.iter().filter(|host| filter.includes((&host.name, &host.zone), selections)).collect()
     }
 
-    /// The hosts on which a command runs. Without a filter, that is the host of this process, as `None`.
+    /// The hosts on which a command runs. Without a filter or virtual hosts, that is a single `None`: the host of this
+    /// process.
     pub(crate) fn targets<'h>(
         hosts: Option<&'h Self>,
         filter: HostFilter<'_>,
@@ -194,7 +195,7 @@ impl VirtualHosts {
         command
     }
 
-    /// A shell command on a host, or else here.
+    /// Builds the command that runs `script` on a virtual host. With `None`, it runs on the host of this process.
     pub fn shell(host: Option<(&Self, &VirtualHost)>, working_directory: &Path, script: &str) -> Command {
         let mut command =
             host.map_or_else(|| Command::new("env"), |(hosts, host)| hosts.command(host, working_directory));

@@ -88,7 +88,7 @@ struct Instance {
     process: Option<Process>,
 }
 
-/// Also returns the address at which host a serves the dashboard.
+/// Creates the three hosts without starting them. Also returns the address at which host a serves the dashboard.
 fn create_hosts(mesh: &Mesh) -> anyhow::Result<([Host; 3], SocketAddr)> {
     // No default ports: another program, such as Docker or Serf, may listen on them on all addresses.
     let ips = [loopback_address()?, loopback_address()?, loopback_address()?];

@@ -151,7 +151,7 @@ pub fn namespace_of(pid: u32, kind: &str) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok()
 }
 
-/// The standard input of all holders of a network.
+/// The pipe that is the standard input of all holders of a network. When its writer closes, they clean up and exit.
 struct Lifeline {
     reader: PipeReader,
     writer: Mutex<Option<PipeWriter>>,

@@ -49,7 +49,7 @@ impl Process {
         lines[lines.len().saturating_sub(count)..].join("\n")
     }
 
-    /// True also for a stopped process.
+    /// Whether the process has not exited. A process that SIGSTOP has paused counts as running.
     pub fn is_running(&mut self) -> bool {
         self.exit_status().is_none()
     }

@@ -131,7 +131,8 @@ async fn route(proxies: &Mutex<Proxies>, request: Request<Incoming>) -> Result<(
     })
 }
 
-/// The API has no login, so any web page could otherwise open a proxy into the user's network.
+/// Whether a browser sent the request. The API has no login, so it refuses browsers: any web page could otherwise open a
+/// proxy into the user's network.
 fn is_from_browser(headers: &HeaderMap) -> bool {
     headers.contains_key(ORIGIN) || headers.get(USER_AGENT).is_some_and(|name| name.as_bytes().starts_with(b"Mozilla/"))
 }
@@ -142,7 +143,7 @@ fn parse<T: DeserializeOwned>(body: &[u8]) -> Result<T, Error> {
     Ok(serde_json::from_value(normalize(serde_json::from_slice(body)?))?)
 }
 
-/// The parser limits the depth of `value` to 128.
+/// Puts keys in lower case and removes `null` fields. The recursion is bounded, because the parser limits the depth to 128.
 fn normalize(value: Value) -> Value {
     match value {
         Value::Array(items) => items.into_iter().map(normalize).collect(),

@@ -2,6 +2,9 @@
 //!
 //! The toxics only decide when the front of the queue is written, so a change of toxics cannot reorder data. The API
 //! publishes a change and does not wait for any link, so a blocked connection cannot block the API.
+//!
+//! A toxic is Toxiproxy's term for one injected fault. A chunk is the data of one read, and a slice is the part of the
+//! front chunk that is written next.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -38,6 +41,7 @@ pub(crate) enum Abort {
 #[derive(Clone)]
 struct Applied {
     toxic: Toxic,
+    /// The toxic's `first` and `toxicity` have chosen this connection. Otherwise the toxic has no effect here.
     selected: bool,
     /// Time at which the link got this version of the toxic.
     since: Instant,
@@ -128,6 +132,7 @@ impl Link {
 
             let room = self.room();
             tokio::select! {
+                // `changed` marks the value as seen. Undo that, so that the next iteration applies the new toxics.
                 _ = toxics.changed() => toxics.mark_changed(),
                 () = async { sleep_until(wake.unwrap_or(now)).await }, if wake.is_some() => {}
                 written = sink.write(ready), if !ready.is_empty() => match written {
@@ -222,6 +227,7 @@ impl Link {
         }
     }
 
+    /// Decides whether to write, wait or shut down now. Applies `reset_peer` and `slow_close`.
     fn step(&mut self, now: Instant) -> Result<Step, Abort> {
         let Some(due) = self.front_due().or(self.source_closed) else { return Ok(Step::Wait(None)) };
         if due > now {

@@ -290,7 +290,8 @@ async fn relay(
             return Err(Abort::Close);
         }
 
-        // A peer that is blocked in a write to a dead receiver would never read what the other link still holds.
+        // Discard further input until the other link ends. Otherwise the peer could block in a write, and would never read
+        // the data that the other link still holds.
         tokio::io::copy(&mut source, &mut tokio::io::sink()).await.ok();
         Ok(())
     };

@@ -1,4 +1,6 @@
 //! The settings of a toxic, as the API reads and shows them.
+//!
+//! A toxic is Toxiproxy's term for one injected fault, which acts on one direction of a proxy's connections.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -119,6 +121,7 @@ pub(crate) struct Toxic {
     #[serde(flatten)]
     pub(crate) effect: Effect,
     stream: Stream,
+    /// The probability that the toxic acts on a connection, 0 to 1.
     toxicity: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     first: Option<u64>,
@@ -161,7 +164,8 @@ impl Toxic {
         if matches!(self.effect, Effect::Http { .. }) { Stream::Upstream } else { self.stream }
     }
 
-    /// Decides by `first` and, at random, by `toxicity`. A proxy numbers its connections from 0.
+    /// Whether the toxic acts on the connection with this number, counted from 0. With `first`, only that many connections
+    /// after the toxic was added qualify. `toxicity` then decides at random.
     pub(crate) fn selects(&self, connection: u64) -> bool {
         let position = connection.checked_sub(self.accepted_before);
         self.first.is_none_or(|first| position.is_some_and(|position| position < first))

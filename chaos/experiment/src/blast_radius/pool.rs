@@ -9,9 +9,11 @@ use starling_proto::InstanceName;
 pub(super) struct Pool {
     /// By host and instance.
     endpoints: BTreeMap<(String, InstanceName), Status>,
-    /// The number of endpoints at the start. Vanished ones are dead only while the pool is smaller: pods get new names.
+    /// The number of endpoints at the start. Vanished endpoints count as dead only while the pool is smaller than this,
+    /// because a pod's replacement has a new name.
     initial_size: usize,
-    /// Standbys count as alive from then on, because the election that a fault causes is the point of the experiment.
+    /// An endpoint has served at some time. Standbys then count as alive, because the election that a fault causes is the
+    /// point of the experiment.
     has_served: bool,
 }
 
@@ -42,7 +44,8 @@ impl Loss {
 }
 
 impl Pool {
-    /// The endpoints of `hidden` hosts keep their status if they are missing.
+    /// Takes the status of each endpoint from `current`. A missing endpoint has vanished, unless a fault has `hidden` its
+    /// host.
     pub(super) fn update(&mut self, current: &[&EndpointReport], hidden: &BTreeSet<String>) {
         let serves =
             |endpoint: &EndpointReport| !matches!(endpoint.state, EndpointState::Unhealthy | EndpointState::Starting);

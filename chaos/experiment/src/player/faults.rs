@@ -17,7 +17,8 @@ use crate::series::Subject;
 use crate::{FaultInjector, RunError};
 
 impl<I: FaultInjector> Player<'_, I> {
-    /// The figures of a step in the foreground are those of the time in which its fault acts.
+    /// Injects the fault of a step and, unless it is in the background, waits for its end. The step's period then becomes
+    /// the time in which the fault acted.
     pub(super) async fn play_fault(&self, step: &Step, fault: FaultStep<'_>) -> Result<(), RunError> {
         let spec = self.workplace.selections.lock().apply_to(fault.spec);
         if step.has_selected_nodes() {
@@ -90,7 +91,9 @@ impl<I: FaultInjector> Player<'_, I> {
         Ok(())
     }
 
-    /// The check fails if the time of the fault is over first. `held_before`: the probe has passed without the fault.
+    /// Ends a fault as soon as `probe` passes, and adds a check that fails if the fault expires first.
+    ///
+    /// `held_before`: the probe passed even before the fault, which makes the check inconclusive.
     async fn heal_when_probe_passes(
         &self,
         step: &Step,
@@ -118,7 +121,7 @@ impl<I: FaultInjector> Player<'_, I> {
         if has_passed { self.heal(&[index]).await } else { self.wait_for_end(index).await }
     }
 
-    /// Ends faults before their time. Their counters go with their documents, so they are read first.
+    /// Ends faults early. Deleting a fault also deletes its hit counters, so the counters are read first.
     pub(super) async fn heal(&self, indexes: &[usize]) -> Result<(), RunError> {
         self.add_hits(self.injector.faults().await.ok());
         self.delete(indexes).await
@@ -156,7 +159,8 @@ impl<I: FaultInjector> Player<'_, I> {
         running.map(|run| Arc::clone(&run.fault)).collect()
     }
 
-    /// Members behind a partition are missing in a report, and counters go with their document, so the maximum counts.
+    /// Records the highest hit count seen for each fault. A later report may be lower: it lacks the members behind a
+    /// partition, and the counters of deleted faults.
     pub(super) fn add_hits(&self, report: Option<FaultsReport>) {
         let mut outcome = self.outcome.borrow_mut();
         let injected = self.injected.borrow();
@@ -176,7 +180,9 @@ impl<I: FaultInjector> Player<'_, I> {
         }
     }
 
-    /// A fault that was confirmed at the start of this query, and that no member has any more. Its time ends now.
+    /// Finds a fault that another command has deleted, ends its period now, and returns its name.
+    ///
+    /// Only the first `confirmed` faults are considered: the others were not yet confirmed when `report` was requested.
     pub(super) fn stopped_elsewhere(&self, confirmed: usize, report: &FaultsReport) -> Option<String> {
         let mut outcome = self.outcome.borrow_mut();
         let injected = self.injected.borrow();

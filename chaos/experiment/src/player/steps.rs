@@ -45,7 +45,8 @@ impl<I: FaultInjector> Player<'_, I> {
         Ok(())
     }
 
-    /// The step after a fault of links begins with the healing, although the command waits until the members confirm it.
+    /// The start time of the next step: now, or the end of the fault of links that ended the previous step. The time in
+    /// which members confirm the healing thus belongs to the next step.
     fn start_of_next_step(&self) -> u64 {
         let outcome = self.outcome.borrow();
         let end = outcome.steps.last().map(|step| step.period.end);
@@ -78,7 +79,7 @@ impl<I: FaultInjector> Player<'_, I> {
         Ok(())
     }
 
-    /// A probe on each of its hosts that the step includes.
+    /// The probers of the probe `name`: one for each of its hosts that the step includes.
     pub(super) fn probers_of(&self, step: &Step, name: &str) -> Result<Vec<&Prober>, RunError> {
         let is_included =
             |host: &VirtualHost| step.filter().includes((&host.name, &host.zone), &self.workplace.selections.lock());

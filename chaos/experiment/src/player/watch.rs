@@ -9,8 +9,9 @@ use tokio::time::{MissedTickBehavior, sleep};
 use super::{LiveFigures, POLL_INTERVAL, Player};
 use crate::{FaultInjector, HEALING_TIMEOUT, RunError, RunErrorKind, RunRecorder};
 
-/// Period of the live figures, and their distance from now, in which nodes deliver them. In milliseconds.
+/// Period that the live figures cover, in milliseconds.
 const LIVE_PERIOD: u64 = 2_000;
+/// The period ends this many milliseconds ago, so that nodes have had time to deliver it.
 const LIVE_DELAY: u64 = 1_000;
 const MAX_LIVE_SUBJECTS: usize = 3;
 /// Nodes report a call as hanging at most this long after its start, in milliseconds.

@@ -90,7 +90,7 @@ impl Timeline<'_> {
         writeln!(f, "</div></div>")
     }
 
-    /// Faults that overlap get rows of their own.
+    /// Writes the rows of the steps and the faults. Faults that overlap get separate rows.
     fn write_plan(self, f: &mut Formatter<'_>) -> fmt::Result {
         self.row(f, "band", ("steps", ""), |f| {
             self.0.steps.iter().try_for_each(|step| self.span(f, "step", &step.period, &step.name, &step.name))

@@ -53,7 +53,7 @@ impl Scenario {
         problems
     }
 
-    /// The keys are relative to the step.
+    /// Errors in the names of probes and `earlier` steps that a step refers to. The keys are relative to the step.
     fn problems_of_references(&self, step: &Step, earlier: &[Step]) -> Vec<Finding> {
         let probes = || self.probes.iter().map(|probe| &*probe.name);
         let background = || earlier.iter().filter(|step| step.background).map(|step| &*step.name);

@@ -26,8 +26,9 @@ pub(super) const STATE_FILE: &str = "hosts.json";
 pub(super) const KEEPER_FILE: &str = "keeper.pid";
 const DOWN_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The directory of the hosts: one for each user and working directory.
-/// `down` removes it, so a variable of that name alone does not count.
+/// The directory of the hosts: one for each user and working directory, unless `CHAOS_DIR` names another.
+///
+/// `down` removes the directory, so the variable counts only if it names a real directory of virtual hosts.
 pub(super) fn current() -> io::Result<PathBuf> {
     let is_of_hosts = |path: &PathBuf| {
         let has_prefix = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(DIRECTORY_PREFIX));
@@ -92,6 +93,7 @@ pub(super) fn keeper_of(directory: &Path) -> anyhow::Result<Option<Pid>> {
     let is_own = metadata.is_dir() && metadata.uid() == geteuid().as_raw();
     ensure!(is_own, "{} belongs to another user: set TMPDIR to a directory of your own", directory.display());
 
+    // A keeper holds an exclusive lock, so there is no keeper if this succeeds.
     if lock.try_lock_shared().is_ok() {
         return Ok(None);
     }

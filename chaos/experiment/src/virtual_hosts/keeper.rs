@@ -24,8 +24,10 @@ use super::{VirtualHost, VirtualHosts};
 use crate::hosts_file::HostsFile;
 use crate::shell::run_to_end;
 
-/// Sets up a host. Its C library asks its files and its agent, not the resolver or cache of the machine. Programs can find
-/// their peers by multicast. `$0` is the file with the names of all hosts, and `$1` a directory for further files.
+/// Sets up a host: names resolve through the host's own files and agent, not the machine's resolver or cache, and multicast
+/// works.
+///
+/// `$0` is the file with the names of all hosts, and `$1` a directory for further files.
 const HOST_SCRIPT: &str = r#"
 files=$1
 replace() { [ ! -e "/etc/$1" ] || { cat >"$files/$1" && mount --bind "$files/$1" "/etc/$1"; }; }
@@ -188,6 +190,7 @@ impl VirtualHosts {
         })
     }
 
+    /// `HOST_SCRIPT`, plus a private `/dev/shm` unless that mount would hide files that the hosts need.
     fn host_script(&self) -> io::Result<String> {
         let needed = [self.directory.clone(), self.base.clone(), env::current_dir()?, env::current_exe()?];
         let shared_memory = Path::new(SHARED_MEMORY);

@@ -38,8 +38,10 @@ impl Process {
         matches!(self.state, 'T' | 't')
     }
 
-    /// A process that waits in the kernel (`D`) stops before it runs again. One that has called vfork(2) waits for its
-    /// paused child.
+    /// Whether the process cannot run any more after SIGSTOP.
+    ///
+    /// A process that waits in the kernel (`D`) counts, because it stops before it runs again. After vfork(2), it stays in
+    /// that state while its child is paused.
     const fn is_frozen(self) -> bool {
         self.is_paused() || matches!(self.state, 'D' | 'Z' | 'X')
     }

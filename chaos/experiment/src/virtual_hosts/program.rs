@@ -1,4 +1,7 @@
 //! A program on a virtual host, the agent or a service: starts, pauses and ends all its processes.
+//!
+//! Each program runs below a supervisor process, which records its exits. The program counts as running while the
+//! supervisor runs.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -123,7 +126,8 @@ impl<'h> Program<'h> {
         self.signal_all(Signal::SIGCONT);
     }
 
-    /// Tells the supervisor that the end is no crash. If the wait for it is cancelled, the next start completes it.
+    /// Creates the stop marker, which tells the supervisor that the coming exit is not a crash. If the stop is cancelled
+    /// midway, the next `start` finds the marker and kills the program first.
     pub(super) fn announce_end(&self) {
         let _ = File::create(self.files.stop_marker());
     }
@@ -138,8 +142,8 @@ impl<'h> Program<'h> {
         let _ = fs::remove_file(self.files.stop_marker());
     }
 
-    /// Sends SIGTERM to the process group of the program, which ends its other processes itself. Those that it leaves
-    /// behind get the signal then.
+    /// Sends SIGTERM to the program's process group, and later to each group that the program leaves behind. Kills whatever
+    /// remains after `STOP_TIMEOUT`.
     pub(super) async fn stop(&self) {
         self.announce_end();
         let deadline = Instant::now() + STOP_TIMEOUT;
@@ -194,7 +198,7 @@ impl<'h> Program<'h> {
         }
     }
 
-    /// The kernel may have given the id in the file to another process.
+    /// The id of the running supervisor. The id in the file is verified, because the kernel may have reused it.
     fn supervisor(&self) -> Option<Pid> {
         read_id(self.files.supervisor()).filter(|id| {
             self.host.namespaces.contains(id.as_raw().cast_unsigned()) && InternalCommand::Supervise.runs_as(*id)

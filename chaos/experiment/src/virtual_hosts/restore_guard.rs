@@ -17,7 +17,8 @@ pub(crate) const RUN_VARIABLE: &str = "CHAOS_RUN";
 /// Variable with the process id of the run, for the guard. The guard's parent may be another process already, if the run is killed early.
 const GUARDED_VARIABLE: &str = "CHAOS_GUARDED_RUN";
 
-/// A process that restores the hosts if its standard input ends without a byte.
+/// A child process that restores the hosts if the run is killed. A normal drop writes one byte to its standard input, so
+/// end of input without that byte means a killed run.
 pub struct RestoreGuard(Child);
 
 impl RestoreGuard {

@@ -21,7 +21,7 @@ use super::host::PRIVATE_DIRECTORY;
 use super::process_tree;
 use crate::shell::tail;
 
-/// Variable with the [`Supervised`] program. On the command line, `pkill -f` in a step would hit the supervisor too.
+/// Variable with the [`Supervised`] program. If it were an argument, `pkill -f` in a step would also hit the supervisor.
 const PROGRAM_VARIABLE: &str = "CHAOS_SUPERVISED";
 /// An error shows this many lines of the log of a program, out of this many bytes.
 const LOG_TAIL_LINES: usize = 15;
@@ -54,7 +54,7 @@ impl ProgramFiles {
         self.path("stops")
     }
 
-    /// The times at which the program has ended without a step, oldest first.
+    /// The exits that no step has caused, oldest first.
     pub(super) fn exits(&self) -> Vec<Exit> {
         let lines = fs::read_to_string(self.path("exits")).unwrap_or_default();
         lines.lines().filter_map(|line| serde_json::from_str(line).ok()).collect()

@@ -169,12 +169,13 @@ impl Switch<'_> {
         for port in self.ports.iter().cycle() {
             sleep(AGENT_POLL_INTERVAL).await;
             if let Ok(Ok(report)) = timeout(AGENT_TIMEOUT, port.host.client().signed_documents()).await {
-                // The next command reports an error, because it tries again.
+                // After an error, the next command applies the rules again and reports the error.
                 let _ = self.apply(&report.signed.join("\n")).await;
             }
         }
     }
 
+    /// Adds signed documents, and updates the kernel's rules if the faults of links have changed or the last update failed.
     async fn apply(&self, documents: &str) -> anyhow::Result<()> {
         let mut known = self.known.lock().await;
         if known.add(documents) && self.impairments.borrow_mut().set(&known.table, Instant::now(), clock::now_millis())

@@ -121,7 +121,8 @@ impl Store<'_> {
         }
     }
 
-    /// Returns the acknowledged values. One is enough, because replicas may refuse writes.
+    /// Writes a marker on each host, and returns the acknowledged values. One is enough, because replicas may refuse
+    /// writes.
     async fn write_markers(&self) -> Result<Vec<u64>, String> {
         let writers = self.probe.senders(self.workplace.hosts.as_ref());
         let results = join_all(writers.into_iter().map(|host| self.log.write(self.probe, host, self.workplace))).await;
@@ -140,7 +141,7 @@ impl Store<'_> {
         }
     }
 
-    /// Fails unless each host responds that must, and at least one does.
+    /// Reads on all hosts. Fails if no host responds, or if a host fails that `may_be_silent` does not excuse.
     async fn read_all(&self) -> Result<Vec<Read>, String> {
         let readers = self.readers();
         let results = join_all(readers.iter().map(|host| self.read(*host))).await;
@@ -166,7 +167,7 @@ impl Store<'_> {
         }
     }
 
-    /// A scenario may leave a member down, unless it names the hosts that must be read.
+    /// Whether a failed read on this host is acceptable: a step has halted a service there, and `readHosts` is not set.
     fn may_be_silent(&self, host: Option<&VirtualHost>) -> bool {
         if self.probe.read_hosts.is_some() {
             return false;

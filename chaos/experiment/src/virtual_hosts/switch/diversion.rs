@@ -1,4 +1,7 @@
 //! The interfaces and nftables rules that take the frames of a host past the bridge, to the switch process.
+//!
+//! A port is the bridge interface of one host. Its tap is a veth pair: the kernel diverts frames into one end, and the
+//! switch reads them from the other.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -27,7 +30,8 @@ pub(super) async fn create_taps(ports: &[SwitchPort]) -> anyhow::Result<()> {
     run("ip", &["-batch", "-"], &batch).await
 }
 
-/// Diverts the frames of exactly these ports, each for its time. The kernel ends that also if the switch is killed.
+/// Replaces the rules, so that only the frames of `senders` are diverted. `senders` maps the index of a port to a duration,
+/// after which the kernel ends the diversion even if the switch was killed.
 pub(super) async fn divert(ports: &[SwitchPort], senders: &BTreeMap<usize, Duration>) -> anyhow::Result<()> {
     let mut rules = "table netdev faults {}\ndelete table netdev faults\ntable netdev faults {\n".to_owned();
     rules.push_str("set senders { type ifname; flags timeout; }\n}\n");

@@ -31,7 +31,7 @@ pub(super) struct Forwarder<'s> {
 
 #[derive(Default)]
 struct DelayedFrames {
-    /// With their port; by arrival, and then in the order of sending.
+    /// Each frame with its destination port. The key is the arrival time and a number that keeps the order of sending.
     frames: BTreeMap<(Instant, u64), (usize, Frame)>,
     next_number: u64,
     bytes: usize,

@@ -100,6 +100,7 @@ impl Impairments {
             return Some(now);
         }
 
+        // The delays of all active faults add up. `None` means that one of them has dropped the packet.
         let mut delay = Some(Duration::ZERO);
         for known in self.faults.iter_mut().filter(|known| known.period.contains(&now)) {
             let own_delay = match known.effect(&self.hosts, link) {
@@ -131,6 +132,7 @@ impl Impairment {
     fn new(fault: &Arc<Fault>, now: Instant, unix_ms: u64) -> Self {
         let remaining = Duration::from_millis(fault.until.unwrap_or(0).saturating_sub(unix_ms));
         let remaining = remaining.min(fault.duration.unwrap_or_default());
+        // The fault acts only after its lead time, in which it reaches all members.
         let period = now + remaining.saturating_sub(active_time(fault))..now + remaining;
 
         Self { fault: Arc::clone(fault), period, hits: FaultState::default(), busy_until: BTreeMap::new() }
