@@ -26,7 +26,8 @@ pub struct Attestor {
     selectors: Vec<ServiceSelector>,
     /// Service of callers that match no selector, or several; `None`: the node itself.
     default_service: Option<ServiceName>,
-    /// Cache: for each control group, by its number, the selectors that it is in. The kernel never reuses a number.
+    /// Cache by control group number: one flag for each selector, true if the selector's group contains that group. The
+    /// kernel never reuses a number.
     groups: Mutex<HashMap<u64, Box<[bool]>>>,
 }
 
@@ -131,7 +132,8 @@ impl Attestor {
     }
 
     fn service_of(&self, owner: SocketOwner) -> Option<ServiceName> {
-        // For a closed socket, user 0 means unknown, and the control group may be lost.
+        // For a closed socket, user 0 means unknown, and the control group may be lost. Such a caller gets the default
+        // service.
         let needs_group =
             |selector: &ServiceSelector| selector.group.is_some() && selector.uid.is_none_or(|uid| uid == owner.uid);
         if owner.orphaned && (owner.uid == 0 || (owner.cgroup.is_none() && self.selectors.iter().any(needs_group))) {

@@ -9,7 +9,7 @@ use starling_balancing::recovery::limits;
 use starling_proto::departure::{INSTANCE_TTL, SERVICE_TTL};
 use starling_proto::{Endpoint, EndpointKey, Liveness, MeshName, NodeId, Port, Protocol, ServiceName, Services};
 
-/// The differences between successive views.
+/// The endpoints and services that earlier views had, and that have left recently.
 ///
 /// An endpoint that returns keeps its entry: a request that has just missed its cluster must still wait for it.
 #[derive(Debug, Default)]
@@ -53,7 +53,8 @@ impl Departures {
         Self { outage_grace, ..Self::default() }
     }
 
-    /// Takes the services of a view, before the proxy uses them. `liveness` is `None` for a node that will not return.
+    /// Records what has left between the views `before` and `after`. Call it before the proxy uses `after`. `liveness`
+    /// returns `None` for a node that will not return.
     pub(crate) fn update(
         &mut self,
         before: &Arc<Services>,
@@ -111,13 +112,14 @@ impl Departures {
         }
     }
 
-    /// `listed` is the previous view, so that a returning endpoint is never missing both here and in the clusters.
+    /// Forgets old departures, and ends the wait for nodes that were down. `listed` is the previous view, so that a
+    /// returning endpoint is never missing both here and in the clusters.
     fn expire_instances(&mut self, listed: &Services, liveness: &dyn Fn(NodeId) -> Option<Liveness>, now: Instant) {
         self.instances.retain(|service, instances| {
             for down in instances.iter_mut().filter(|departed| departed.reason == Reason::NodeDown) {
                 let key = &down.endpoint.key;
                 let is_back = listed.get(service).is_some_and(|all| all.iter().any(|endpoint| endpoint.key == *key));
-                // A call that begins at the end of the grace period waits for another one.
+                // Twice the grace period, because a call that begins at the end of the first period waits for a second one.
                 if is_back || liveness(key.node).is_none() || !down.is_within(2 * self.outage_grace, now) {
                     down.reason = Reason::Withdrawn;
                 }

@@ -51,9 +51,10 @@ pub struct Discovery {
     pub(crate) outage_grace: Duration,
     services: watch::Sender<Arc<Services>>,
     departures: Mutex<Departures>,
-    /// Spares requests the lock of `departures` while all nodes are up.
+    /// Number of endpoints whose nodes are down. Requests check it first, and so avoid the lock of `departures` while all
+    /// nodes are up.
     down_endpoints: AtomicUsize,
-    /// Spares sessions the lock of `departures` while no agent restarts.
+    /// Whether an endpoint has left for a restart of its agent. Sessions check it first, to avoid the lock of `departures`.
     has_restarted_endpoints: AtomicBool,
     is_loading: AtomicBool,
     size_factor: AtomicU32,
@@ -95,7 +96,7 @@ impl Discovery {
         self.services.subscribe()
     }
 
-    /// Takes the services of a view. `liveness` is `None` for a node that will not return.
+    /// Switches to the services of a new view. `liveness` returns `None` for a node that will not return.
     pub fn update(&self, services: Arc<Services>, liveness: &dyn Fn(NodeId) -> Option<Liveness>) {
         let before = self.services();
 
@@ -192,7 +193,8 @@ impl Discovery {
         down.any(|endpoint| name.instance.as_ref() == Some(&endpoint.instance))
     }
 
-    /// See [`Self::former_clusters`].
+    /// The cluster for a call to the address of pods that have just left the mesh ([`Self::former_clusters`]). `None` unless
+    /// the client called a pod IP or a cluster IP.
     fn former_cluster(&self, to: &Destination, protocol: Protocol) -> Option<Arc<Cluster>> {
         let address = to.called_address.as_ref()?;
         let now = Instant::now();
@@ -205,6 +207,8 @@ impl Discovery {
         to.cluster(&self.former_clusters(&[&to.service], now), protocol).ok()
     }
 
+    /// Clusters of the instances of `names` that have just left without draining.
+    ///
     /// Pods that leave the mesh keep their addresses. Their nodes serve them until the callers have switched to direct
     /// connections.
     pub(crate) fn former_clusters(&self, names: &[&ServiceName], now: Instant) -> Clusters {
@@ -284,7 +288,7 @@ impl Discovery {
         down.find(|endpoint| is_meant(endpoint) && is_usable(endpoint)).cloned()
     }
 
-    /// See [`Departures::restarted`].
+    /// The endpoints of `to` that have just left because their agent restarts.
     pub(crate) fn restarted_endpoints(&self, to: &Destination) -> Vec<Endpoint> {
         if !self.has_restarted_endpoints.load(Relaxed) {
             return Vec::new();
@@ -293,12 +297,12 @@ impl Discovery {
         self.departures.lock().restarted(&to.service, to.port, Instant::now()).cloned().collect()
     }
 
-    /// See [`Departures::drained_at`].
+    /// The TCP ports that a pod's address had before its agent restarted.
     pub(crate) fn drained_at(&self, address: SocketAddr) -> Vec<Endpoint> {
         self.departures.lock().drained_at(address, Instant::now())
     }
 
-    /// See [`Departures::next_expiry`].
+    /// The next time after `since` at which sessions stop waiting for a restarted instance.
     pub(crate) fn next_expiry(&self, since: Instant) -> Option<Instant> {
         self.departures.lock().next_expiry(since)
     }

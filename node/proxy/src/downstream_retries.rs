@@ -10,10 +10,10 @@ use parking_lot::Mutex;
 use starling_balancing::{Clusters, DownstreamRetryRate};
 use starling_proto::ServiceName;
 
-/// Which services call which, as far as there are retries at the called service or below. Usually there are none: then
-/// a response costs one atomic load.
+/// For each local calling service, the services that it calls and that cause retries, there or further down.
 ///
-/// Clients get these retries reported, so that one retry budget covers the whole call chain (decision 7).
+/// Responses report these retries to clients, so that one retry budget covers the whole call chain (decision 7). Usually
+/// there are none: then a response costs one atomic load.
 #[derive(Debug, Default)]
 pub struct DownstreamRetries {
     has_retries: AtomicBool,

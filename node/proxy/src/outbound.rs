@@ -102,7 +102,8 @@ impl Context {
         self.rng.lock()
     }
 
-    /// How a stream moves to a TCP connection of its own; `None`: it uses TCP already, or carries no opaque bytes.
+    /// Prepares the move of a stream to a TCP connection of its own. `None` if the stream uses TCP already, or carries no
+    /// opaque bytes.
     fn handover(&self, connection: &Connection, address: SocketAddr, head: &v1::StreamHeader) -> Option<Handover> {
         (connection.protocol() == TransportProtocol::Quic && head.protocol() == v1::Protocol::Tcp).then(|| {
             Handover::Client(Box::new(HandoverClient {

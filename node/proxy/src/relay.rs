@@ -1,4 +1,4 @@
-//! Relays between a local connection and a hop stream, without reading what they carry.
+//! Relays between a local connection and a hop stream (a stream between two nodes), without reading what they carry.
 //!
 //! - [`Relay`]: opaque bytes; the two directions run and close independently
 //! - [`Pauses`]: stops a relay without losing a byte, when one of its agents restarts

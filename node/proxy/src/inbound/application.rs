@@ -41,8 +41,8 @@ const MAX_CONNECTION_AGE: Duration = Duration::from_secs(20);
 /// Timeout for connecting to an external host, with its TLS handshake, in which the host may be far away.
 const EXTERNAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Maximum time for which an empty or negative result is cached. Names may permit minutes (RFC 2308), but most programs
-/// cache nothing and go on at once.
+/// Maximum time for which an empty or negative DNS result is cached. A zone may permit minutes (RFC 2308), but most programs
+/// cache nothing and would see a new record at once.
 const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(1);
 
 /// An application. Connection pools use [`Application::id`] and the address of its caller as their key.
@@ -51,7 +51,7 @@ pub struct Application {
     id: u64,
     location: Location,
     source: Option<SourceAddress>,
-    /// Tried at the same port if its address refuses a connection.
+    /// A second IP address, tried at the same port if the application's own address refuses a connection.
     fallback: Option<IpAddr>,
     tls: Option<EdgeClient>,
     /// Value of `Host` for an external host.
@@ -61,7 +61,7 @@ pub struct Application {
     accepted: Arc<Notify>,
 }
 
-/// A pod or node that the application sees at an address of its own.
+/// A calling pod or node whose connections reach the application from a source address of their own.
 #[derive(Debug, Clone)]
 struct VisibleCaller {
     ip: Ipv4Addr,
@@ -97,7 +97,7 @@ impl Application {
         Self::new(Location::Import(import.into()), None, Some(Bytes::new()))
     }
 
-    /// `None` unless it is a service of a linked mesh.
+    /// The imported service; `None` unless the application is a service of a linked mesh.
     pub const fn import(&self) -> Option<&Import> {
         if let Location::Import(import) = &self.location { Some(import) } else { None }
     }
@@ -122,7 +122,7 @@ impl Application {
         Self { source, ..self }
     }
 
-    /// Connects to this address if its own one refuses.
+    /// Sets an IP address to try, at the same port, if the application's own address refuses a connection.
     #[must_use]
     pub fn with_fallback(self, fallback: Option<IpAddr>) -> Self {
         Self { fallback, ..self }
@@ -143,7 +143,7 @@ impl Application {
         Some(Self { caller: Some(caller), ..self.clone() })
     }
 
-    /// The address of [`Self::called_from`] or [`Self::called_from_node`].
+    /// The caller's address, if [`Self::called_from`] or [`Self::called_from_node`] has set one.
     pub(super) fn caller_ip(&self) -> Option<Ipv4Addr> {
         self.caller.as_ref().map(|caller| caller.ip)
     }
@@ -221,7 +221,7 @@ impl Application {
     /// for its accept queue.
     ///
     /// # Errors
-    /// See [`Self::connect`].
+    /// If the application refuses the connection or accepts none in time, or if its address is dead.
     pub async fn accepts_connection(&self, resolver: &Resolver) -> Result<(), LocalError> {
         tokio::select! {
             connected = self.connect(resolver) => connected.map(drop),
@@ -259,6 +259,8 @@ impl Application {
         connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())).map_err(connect_error)
     }
 
+    /// Connects to a local application, and keeps trying while it is only busy.
+    ///
     /// A full accept queue and a dead address both drop the SYN. So attempts continue only while the application accepts
     /// other connections, or its host responds.
     async fn dial_while_alive<F: Future<Output = bool>>(

@@ -1,4 +1,6 @@
 //! Authorization policies of the serving service, and of the service whose route led to it.
+//!
+//! The parent is the service that the client called, and whose route chose the serving service.
 
 use std::sync::Arc;
 
@@ -63,7 +65,7 @@ impl<'s> Stream<'s> {
         endpoint: &'s Arc<LocalEndpoint>,
         head: &'s v1::StreamHeader,
     ) -> Self {
-        // A stream of bytes contains any request, whatever its head says.
+        // A TCP or UDP stream can carry any request, so policies ignore the method and target in its head.
         let is_opaque = matches!(head.protocol(), v1::Protocol::Tcp | v1::Protocol::Udp);
         let (method, target) = if is_opaque { (&NOTHING, &NOTHING) } else { (&head.method, &head.target) };
         Self { peer, permit, endpoint, method, target, parent_call: None }
@@ -111,7 +113,8 @@ impl<'s> Stream<'s> {
         Request::new(caller, self.method, target, port)
     }
 
-    /// Checks a new stream, and records the decision. Returns what audited policies would change.
+    /// Checks a new stream, and records the decision. Returns `Some` with the reason if the stream is allowed, but a policy
+    /// in audit mode would deny it.
     pub(super) fn authorize(&self, telemetry: &Telemetry) -> Result<Option<Arc<str>>, Failure> {
         let mut service = &self.endpoint.service;
         let mut decision = self.own_decision();
@@ -149,7 +152,7 @@ impl<'s> Stream<'s> {
         Err(protection::denial(service))
     }
 
-    /// A denied request has no other record at this node.
+    /// Records a denied request, which has no other record at this node.
     fn log(&self, telemetry: &Telemetry, decision: &Decision) {
         let record = RequestRecord {
             peer: Peer::Node(self.peer.spiffe.clone()),

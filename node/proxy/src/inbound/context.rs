@@ -1,4 +1,7 @@
 //! State of a shard for requests from other nodes: connection pools, a cache of service names, and the pool of tasks.
+//!
+//! A shard is one of the proxy's threads. Each pooled task serves one stream at a time, and the pool reaches the task
+//! through its `Slot`.
 
 use std::collections::HashMap;
 use std::future::{Future, poll_fn};
@@ -37,7 +40,7 @@ pub(crate) struct Context {
     pub(crate) resolver: Resolver,
     pub(crate) service_names: NameCache,
     pub(crate) stream_tasks: StreamTaskPool,
-    /// Requests that wait while the node closes, until they are admitted or their peers have the refusal.
+    /// Requests that wait while the node closes. Each is tracked until it is admitted, or its peer has received the refusal.
     pub(crate) held_back: TaskTracker,
     rng: Mutex<SmallRng>,
 }
@@ -118,6 +121,7 @@ struct Idle {
 #[derive(Default)]
 pub(super) struct Slot {
     state: Mutex<SlotState>,
+    /// Wakes the slot's task. Set once, when the task serves its first stream: a slot never moves to another task.
     waker: OnceLock<Waker>,
     /// The current stream must end: its permit has become invalid.
     is_revoked: AtomicBool,
@@ -217,7 +221,7 @@ impl StreamTaskPool {
 }
 
 impl Slot {
-    /// Subjects the current stream to [`StreamTaskPool::end_unhealthy`].
+    /// Marks the current stream, so that [`StreamTaskPool::end_unhealthy`] ends it if its endpoint fails a strict check.
     pub(super) fn end_when_unhealthy(&self) {
         self.needs_health.store(true, Ordering::Relaxed);
     }
@@ -245,7 +249,9 @@ impl Slot {
         }
     }
 
+    /// Waits until the pool assigns a stream to this slot. Returns `None` if the pool closes the slot instead.
     async fn next(&self) -> Option<IncomingStream> {
+        // `Pending` needs no new waker: `serve` has stored this task's waker, and the pool calls `wake` after each change.
         poll_fn(|_| {
             let mut state = self.state.lock();
             if state.stream.is_some() || state.is_closed { Poll::Ready(state.stream.take()) } else { Poll::Pending }

@@ -9,8 +9,10 @@ use starling_proto::{ErrorCode, Port, Protocol, ServiceName};
 use super::local_endpoint::LocalEndpoint;
 use crate::ProxyState;
 
-/// The caller may have an outdated view, or run a version that knows only default ports. So the port and the instance that
-/// its client named take precedence over the number of the endpoint.
+/// Returns the local endpoint of `service` that `head` addresses.
+///
+/// The calling node may have an outdated view, or run a version that knows only default ports. So the port and the instance
+/// that its client named take precedence over the endpoint number.
 pub(super) fn find(
     state: &ProxyState,
     service: &ServiceName,
@@ -24,6 +26,7 @@ pub(super) fn find(
     });
 
     let mut endpoint = state.inbound.services.find(service, instance).ok_or_else(|| not_here(service.to_string()))?;
+    // This endpoint stands for all undeclared ports of a pod. It takes only TCP calls that name the pod and a port.
     if endpoint.pod.is_some() {
         if port.is_udp || port.number == 0 || head.pinned != endpoint.instance.as_str() {
             return Err(not_here(format!("that port or pod of {service}")));
@@ -55,8 +58,10 @@ pub(super) fn find(
     Ok(endpoint)
 }
 
-/// Whether another endpoint has the same address on the other transport. It is no sibling, so a stream of its transport would
-/// reach its socket around its policies.
+/// Whether another endpoint, the twin, has the same address on the other transport (TCP or UDP).
+///
+/// The two endpoints share no policies. A stream of the twin's transport must not pass through `endpoint`, because it would
+/// reach the twin's socket and bypass the twin's policies.
 fn has_twin(state: &ProxyState, endpoint: &LocalEndpoint) -> bool {
     let Some(address) = endpoint.application.address() else { return false };
 
@@ -66,6 +71,7 @@ fn has_twin(state: &ProxyState, endpoint: &LocalEndpoint) -> bool {
     })
 }
 
+/// Whether the mesh's view has `port` as one of the service's further (non-default) ports.
 fn is_declared_elsewhere(state: &ProxyState, service: &ServiceName, port: Port) -> bool {
     state
         .discovery

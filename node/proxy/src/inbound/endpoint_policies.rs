@@ -1,4 +1,7 @@
 //! Keeps the policy and the inherited quotas of each local endpoint current, as documents and siblings change.
+//!
+//! Siblings are service ports that lead to the same socket of an application. An endpoint can inherit the policies and
+//! quotas of its siblings, so that a second name does not bypass them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -27,10 +30,11 @@ pub(super) struct EndpointPolicies {
 struct State {
     sockets: Siblings,
     trials: Vec<PolicyTrial>,
-    /// By address in memory. Includes former endpoints as long as they have a stream.
+    /// The key is the endpoint's address in memory. Includes former endpoints as long as they have a stream.
     endpoints: BTreeMap<usize, Guarded>,
 }
 
+/// An endpoint, with the inputs from which its policy and its inherited quotas are computed.
 #[derive(Debug)]
 struct Guarded {
     endpoint: Weak<LocalEndpoint>,
@@ -151,7 +155,7 @@ impl EndpointPolicies {
         state.endpoints.insert(Arc::as_ptr(endpoint).addr(), guarded);
     }
 
-    /// `trials`: the changes that are on trial.
+    /// Replaces the policies, and applies them to all endpoints. `trials` are the policy changes that are on trial.
     pub(super) fn set_policies(&self, policies: Policies, trials: Vec<PolicyTrial>) {
         let mut state = self.state.lock();
         let index = PolicyIndex::new(policies.clone());

@@ -128,7 +128,8 @@ impl HealthCheck {
         let connecting = dial::connect_from(self.application.source_ip(), address);
         match tokio::time::timeout(HealthCheckPolicy::PASSIVE.timeout, connecting).await {
             Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
-            // The probe has got this very port as its source. In TIME_WAIT, it would keep the program from binding it.
+            // The kernel chose the probed port as the source, so the probe connected to itself: the port is closed. Close
+            // with a reset, because a socket in TIME_WAIT would keep the program from binding the port.
             Ok(Ok(stream)) if stream.local_addr().is_ok_and(|local| local == address) => {
                 stream.set_zero_linger().is_ok()
             }
@@ -136,6 +137,7 @@ impl HealthCheck {
         }
     }
 
+    /// Runs the configured probe. If the probe has a port of its own, the application's port must be open as well.
     async fn check_ports(&self, resolver: &Resolver) -> Result<(), HealthCheckError> {
         let Some(health) = &self.settings else { return self.connect(resolver).await };
         let ports = self.application.address().zip(health.port);
@@ -167,7 +169,7 @@ impl HealthCheck {
     }
 }
 
-/// The kernel reaches an address of this host from that same address.
+/// Whether `address` belongs to this host. The kernel reaches such an address from that same address.
 fn is_on_this_host(address: SocketAddr) -> bool {
     address.ip().is_loopback() || starling_host::loopback::source_address(address) == Some(address.ip())
 }

@@ -1,4 +1,7 @@
 //! The current health of a local endpoint. It belongs to the program's port, so it outlives a reload that keeps the address.
+//!
+//! A strict check is one that this node enforces: while the check fails, the node refuses calls that are not pinned to the
+//! instance.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -48,7 +51,8 @@ impl CurrentCheck {
     }
 }
 
-/// Shared by an endpoint and those that replace it at the same address. The latest check applies to the calls of all of them.
+/// The health of a program's port, shared by an endpoint and its replacements at the same address. The latest check applies
+/// to the calls of all these endpoints.
 #[derive(Debug, Default)]
 pub struct HealthStatus {
     current: watch::Sender<CurrentCheck>,
@@ -58,7 +62,7 @@ pub struct HealthStatus {
 }
 
 impl HealthStatus {
-    /// Returns each check once, for the caller to run.
+    /// Returns the current check for the caller to run; `None` if an earlier call has already returned that check.
     pub fn start_check(&self) -> Option<Arc<HealthCheck>> {
         let mut check = None;
         self.current.send_if_modified(|current| {
@@ -149,11 +153,13 @@ impl HealthStatus {
 }
 
 impl LocalEndpoint {
-    /// Puts its check into effect, and continues the health of the endpoint that it replaces if that has the same address.
+    /// Puts the endpoint's check into effect. Takes over the health status of `previous`, the endpoint that this one
+    /// replaces, if both have the same address.
     pub(super) fn with_health_of(mut self, previous: Option<&Self>) -> Self {
         if let Some(previous) = previous
             && previous.readiness != Readiness::NotReady
-            // Without a check of its own, the refusals of its start would count against it.
+            // Without an active check, connections that were refused while the program started would count against the new
+            // endpoint.
             && (previous.readiness != Readiness::Starting || self.health.is_some())
             && (self.application.is_local() || self.application.import().is_some())
             && self.application.address() == previous.application.address()
@@ -180,7 +186,8 @@ impl LocalEndpoint {
         self.status.current.borrow().state
     }
 
-    /// Whether it is announced as healthy. Only a strict check must pass first: a restart does not withdraw other services.
+    /// Whether the endpoint is announced as healthy. Before the first result, only an import or an endpoint with a strict
+    /// check counts as unhealthy, so that a restart does not withdraw the others.
     pub fn is_healthy(&self) -> bool {
         if matches!(self.readiness, Readiness::NotReady | Readiness::Starting) || self.is_held {
             return false;

@@ -25,8 +25,8 @@ use crate::inbound::request_body::LocalBody;
 pub(crate) use pool::{ConnectionUser, Http1Pool};
 pub use pools::Http1Pools;
 
-/// Maximum time between sending a request and receiving a response that the application had sent before. It covers
-/// hosts outside the mesh.
+/// Maximum time in which a request can cross a response that the application sent before it read the request. Long enough
+/// for hosts outside the mesh.
 const MAX_CROSSING_TIME: Duration = Duration::from_secs(1);
 
 /// Time for an application to close a connection after its last response.
@@ -296,7 +296,8 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> Exchange<B> {
         stream.quickack().unwrap()
     }
 
-    /// Ready when the application sends unsolicited data or closes the connection: then it does not read the rest.
+    /// Ready when the application sends unsolicited data or closes the connection. The value is always `false`, the result
+    /// for `send_rest`: the application will not read the rest of the request.
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<bool> {
         self.connection.poll_read(cx).map(|_| false)
     }
@@ -448,11 +449,12 @@ impl<B: Body<Data = Bytes, Error = HopBodyError> + Unpin> BodyState<B> {
 }
 
 impl BodyFraming {
-    /// Counts the data. Returns the line before it in the chunked coding.
+    /// Returns the size line that precedes `data` in a chunked body. For a body with a declared length, subtracts `data`
+    /// from the remaining length and returns `None`.
     fn chunk_header(&mut self, data: &Bytes) -> Result<Option<Bytes>, ExchangeError> {
         match self {
             Self::Length(remaining) => {
-                // The application would take the excess for another request.
+                // Refuse data beyond the declared length: the application would take the excess for another request.
                 *remaining = remaining.checked_sub(data.len() as u64).ok_or(ExchangeError::TooLong)?;
                 Ok(None)
             }

@@ -134,7 +134,8 @@ pub(super) async fn cannot_upgrade(inbound: &InboundRequest, send: &SendHalf) ->
     matches!(result, Ok(Ok(lease)) if !lease.sender.is_extended_connect_protocol_enabled())
 }
 
-/// An application that speaks only HTTP/2 is not failing, so such an upgrade must not count against its circuit breaker.
+/// Turns the failure of an upgrade that fell back to HTTP/1.1 into `BadRequest`. An application that speaks only HTTP/2 is
+/// not failing, so the upgrade must not count against its circuit breaker.
 pub(super) fn refused_upgrade(failure: ExchangeFailure) -> ExchangeFailure {
     match failure {
         ExchangeFailure::BeforeResponse(Failure {
@@ -360,7 +361,9 @@ fn failure_before_send(inbound: &InboundRequest, error: &h2::Error) -> Failure {
     stream_failure(inbound, error)
 }
 
-/// A server resets a request that it finds malformed (RFC 9113, section 8.1.1). That is an error of the client.
+/// Converts an error that occurred while the response was awaited.
+///
+/// A server resets a request that it finds malformed (RFC 9113, section 8.1.1). Such a reset is an error of the client.
 fn failure_before_response(inbound: &InboundRequest, error: &h2::Error) -> Failure {
     let failure = stream_failure(inbound, error);
     let is_malformed = error.is_reset() && error.is_remote() && error.reason() == Some(Reason::PROTOCOL_ERROR);

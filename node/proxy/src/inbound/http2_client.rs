@@ -70,7 +70,7 @@ struct Connections {
     no_connect_before: Option<Instant>,
 }
 
-/// Holds the result of the last attempt, if it failed.
+/// The lock for opening a connection. It holds the last failure, which the requests that waited for that attempt share.
 type Opening = Arc<tokio::sync::Mutex<Option<ConnectFailure>>>;
 
 struct ConnectFailure {
@@ -147,6 +147,8 @@ impl Http2Pool {
 
     /// Chooses the first connection with capacity, so that connections which are not needed become idle. If no more can
     /// be opened, chooses the one with the fewest requests.
+    ///
+    /// `Err` means that a new connection is needed, and holds the lock for opening it.
     fn take(&self, key: PoolKey) -> Result<Lease, Opening> {
         let mut connections = self.0.lock();
         let pool = connections.entry(key).or_default();
@@ -195,7 +197,7 @@ impl Http2Pool {
 
 struct Connection {
     sender: SendRequest<Bytes>,
-    /// Each active request holds a clone.
+    /// A counter: each active request holds a clone.
     active_requests: Arc<()>,
     /// Each request whose body is stalled holds a clone: it may block all others on the connection.
     stalled: Arc<()>,
@@ -209,7 +211,8 @@ struct Connection {
 /// The right to send one request on a connection. The request counts as active until the lease is dropped.
 pub(crate) struct Lease {
     pub(crate) sender: SendRequest<Bytes>,
-    /// Upgrade it while the request body is stalled, so that new requests use another connection.
+    /// Hold a strong reference (`Weak::upgrade`) while the request body is stalled, so that new requests use another
+    /// connection.
     pub(crate) stalled: Weak<()>,
     last_response: Option<Arc<Mutex<Instant>>>,
     _active_request: Arc<()>,
@@ -226,6 +229,7 @@ impl Lease {
 
 impl Connection {
     fn lease(&self) -> Lease {
+        // No other request awaits a response, so the time without a response counts from this use.
         if Arc::strong_count(&self.last_response) == 1 {
             *self.last_response.lock() = self.last_used;
         }
@@ -298,7 +302,7 @@ where
         .max_send_buffer_size(MAX_SEND_BUFFER)
         .data_frame_budget(DATA_FRAME_BUDGET)
         .max_header_list_size(u32::try_from(headers::MAX_HEADER_BYTES).unwrap_or(u32::MAX))
-        // Each malformed response counts, for as long as the connection lives.
+        // No limit: the library would count each malformed response for as long as the connection lives, and then close it.
         .max_local_error_reset_streams(None)
         .enable_push(false);
 

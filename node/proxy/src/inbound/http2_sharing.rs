@@ -37,7 +37,8 @@ impl Sharing {
         }
     }
 
-    /// Trailers arrive after the connection was chosen, so large ones that `Trailer` did not announce can only be refused.
+    /// Whether these trailers may be sent. Trailers arrive after the connection was chosen, so large ones that `Trailer` did
+    /// not announce can only be refused.
     pub(super) fn allows_trailers(self, trailers: &HeaderMap) -> bool {
         self == Self::Exclusive || list_size(trailers) <= MAX_SHARED_FIELD_BYTES
     }

@@ -42,7 +42,7 @@ pub struct LocalEndpoint {
     pub labels: BTreeMap<String, String>,
     /// The value of its label `version`.
     pub version: Option<Arc<str>>,
-    /// Overrides the setting of the mesh and of an ingress.
+    /// Controls the `traceparent` header for the application. Overrides the setting of the mesh and of an ingress.
     pub traceparent: Option<TraceparentMode>,
     /// Callers of other namespaces need an Allow rule.
     pub is_private: bool,
@@ -52,11 +52,12 @@ pub struct LocalEndpoint {
     pub health: Option<Health>,
     /// Limits concurrent requests.
     pub limiter: Arc<ConcurrencyLimiter>,
-    /// Set once the node has several endpoints of the service. A single one is spared the cost of counting twice.
+    /// Traffic counters of this endpoint. Set only once the node has several endpoints of the service, so that a single
+    /// endpoint does not count each request twice.
     pub traffic: OnceLock<Arc<EndpointTraffic>>,
     /// The authorization policy for its callers.
     pub(crate) policy: LivePolicy,
-    /// Set if it leads to undeclared ports of a pod.
+    /// Set if the endpoint leads to undeclared ports of a pod.
     pub(super) pod: Option<LocalPod>,
     tunnels: Mutex<Option<Tunnels>>,
     has_served_http: AtomicBool,
@@ -85,7 +86,8 @@ pub(super) struct SiblingQuota {
 pub enum Readiness {
     /// Serves requests.
     Ready,
-    /// Announced as unhealthy, because it has not opened a port yet. It may do so before its callers know.
+    /// Announced as unhealthy, because the program has not opened a port yet. Requests are still accepted: the port may open
+    /// before callers know.
     Starting,
     /// Announced as unhealthy; its requests are refused.
     NotReady,

@@ -15,7 +15,8 @@ const MAX_KEPT_PORTS: usize = 64;
 #[derive(Debug)]
 pub(super) struct LocalPod {
     pub(super) services: BTreeSet<ServiceName>,
-    /// Kept for their connection pools.
+    /// The endpoints of the ports that were called, by port number. They are kept so that their pooled connections are
+    /// reused.
     ports: Mutex<BTreeMap<u16, Arc<LocalEndpoint>>>,
 }
 

@@ -62,7 +62,8 @@ impl LocalServices {
         self.current.load().find(service, number).cloned()
     }
 
-    /// The endpoint of an undeclared port of a pod. `pod`: see [`LocalEndpoint::of_pod`].
+    /// The endpoint of an undeclared port of a pod, created at its first call. `pod` is the endpoint that stands for all
+    /// such ports ([`LocalEndpoint::of_pod`]).
     pub(super) fn undeclared_port(&self, pod: &LocalEndpoint, port: u16) -> Option<Arc<LocalEndpoint>> {
         pod.at_port(port, |endpoint| {
             let endpoint = Arc::new(endpoint.with_quota(&self.quotas));

@@ -1,4 +1,7 @@
 //! The quotas of the serving service, of its siblings and of a route's parent, and what responses say about them.
+//!
+//! A sibling is another service that leads to the same socket. The parent is the service that the client called, and whose
+//! route chose the serving service.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
@@ -23,7 +26,7 @@ const RATE_LIMIT_HEADERS: [&str; 3] = ["x-ratelimit-limit", "x-ratelimit-remaini
 /// The headers of a refusal that scripts in a browser may read.
 const EXPOSED: &str = "retry-after, starling-error, x-ratelimit-limit, x-ratelimit-remaining, x-ratelimit-reset";
 
-/// The longest time that a request waits for the reports of other nodes, and at most half of its own time.
+/// Maximum time that a request waits for the quota reports of other nodes. It also waits at most half of its remaining time.
 const MAX_WAIT: Duration = Duration::from_secs(2);
 
 /// Why a request does not go to the application.
@@ -57,7 +60,8 @@ pub(super) async fn admit<T>(
     Box::pin(wait_for_decision(inbound, observer, &next)).await
 }
 
-/// Near the end of an amount, a node may have used its share while others have requests left.
+/// Repeats the decision until the request is admitted or refused. When a quota is nearly used up, this node may have used
+/// its share while other nodes have requests left.
 async fn wait_for_decision<T>(
     inbound: &InboundRequest,
     observer: &mut RequestObserver,
@@ -75,7 +79,7 @@ async fn wait_for_decision<T>(
     }
 }
 
-/// A quota, with the request as its service was called.
+/// A quota that the request counts against, with the target and port under which the quota's service sees the request.
 struct Charge<'c> {
     service: &'c ServiceName,
     quota: &'c ServiceQuota,
@@ -83,7 +87,8 @@ struct Charge<'c> {
     port: u16,
 }
 
-/// `None`: the request has to wait.
+/// Checks all quotas that apply, then calls `next`, and counts the request if all admit it. `Ok(None)`: a quota is
+/// undecided, and the request has to wait.
 #[inline(never)]
 fn decide<T>(
     inbound: &InboundRequest,
@@ -171,7 +176,8 @@ impl RateLimitHeaders {
     }
 }
 
-/// A service with an enforced quota of its own inherits none, and the copies for a mirror never count.
+/// Whether the request counts against the quotas of siblings. A service with an enforced quota of its own inherits none, and
+/// the copies for a mirror never count.
 fn counts_for_siblings(InboundRequest { context, endpoint, head, .. }: &InboundRequest) -> bool {
     let is_copy = head.mirrored
         && matches!(head.protocol(), v1::Protocol::Http | v1::Protocol::Http2)
@@ -197,7 +203,7 @@ fn check<'c>(
     can_wait: bool,
 ) -> Result<Admission<'c>, Refusal> {
     let head = &inbound.head;
-    // A stream of bytes contains any request, whatever its head says.
+    // A TCP or UDP stream can carry any request, so quotas ignore the HTTP fields in its head.
     let is_http = !matches!(head.protocol(), v1::Protocol::Tcp | v1::Protocol::Udp);
     let within_service = inbound.parent_call.as_ref().filter(|call| call.parent.service == inbound.endpoint.service);
     let request = Request {
@@ -217,7 +223,8 @@ fn check<'c>(
     charge.quota.check(&request, now)
 }
 
-/// The text names no service and no document: clients outside the mesh get it, too.
+/// The failure for a request over its quota. The text names no service and no document, because clients outside the mesh get
+/// it too.
 fn failure(Status { limit, requests, resets_in, retry_after, is_withheld, .. }: &Status) -> Failure {
     let per = limit.per;
     let detail = if *is_withheld {
@@ -272,7 +279,8 @@ pub(super) async fn respond(
     let _ = send.send_head_and(&head, body, true).await;
 }
 
-/// Without these headers, a script of another origin sees a network error. The response holds nothing of the application.
+/// Adds CORS headers to a refusal. Without them, a script of another origin sees a network error. Any origin is allowed,
+/// because the response holds nothing of the application.
 fn allow_origin(request: &HeaderList, response: &mut HeaderMap) {
     if let Some(origin) = request.get("origin").and_then(|origin| HeaderValue::from_bytes(origin).ok()) {
         response.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);

@@ -46,7 +46,7 @@ pub(crate) struct InboundRequest {
     /// Proof that the caller may act for its service, and that this node may serve the destination.
     pub(crate) permit: Permit,
     pub(crate) head: Head<v1::StreamHeader>,
-    /// The number by which its connection can be paused; 0: it cannot.
+    /// The number that identifies the request's tunnel when it is paused for a restart; 0 if it cannot be paused.
     pub(crate) tunnel: u64,
     /// Set if the route of another service led here.
     pub(crate) parent_call: Option<Arc<ParentCall>>,
@@ -112,8 +112,8 @@ impl InboundRequest {
         admitted.map_err(|shed| Failure::overloaded(shed.to_string(), shed.retry_after))
     }
 
-    /// Applies the limit to a connection or a UDP flow, until it ends. Only for services that have nothing else:
-    /// connections of HTTP services can be idle.
+    /// Applies the concurrency limit to a connection or a UDP flow, until it ends. Returns `None` unless the service is
+    /// declared as TCP or UDP, because connections of HTTP services can be idle.
     pub(crate) fn admit_connection(&self) -> Result<Option<ConcurrencyPermit>, Failure> {
         if !matches!(self.endpoint.protocol, Protocol::Tcp | Protocol::Udp) {
             return Ok(None);
@@ -133,7 +133,7 @@ impl InboundRequest {
         Ok(result?)
     }
 
-    /// Ends the wait for a busy application when the caller has left.
+    /// Awaits `connecting`. Fails if the caller has left while the application is busy.
     pub(super) async fn unless_cancelled<T>(
         &self,
         send: &SendHalf,
@@ -315,7 +315,8 @@ pub(super) fn caller_has_left() -> Failure {
     Failure::new(ErrorCode::Cancelled, "the caller went away")
 }
 
-/// Ends a flood, but not the progress reports of a long request.
+/// Maximum number of interim responses to a request that has lasted `elapsed`. The limit ends a flood, but not the progress
+/// reports of a long request.
 pub(super) const fn max_interim_responses(elapsed: Duration) -> u64 {
     MAX_INTERIM_RATE * (elapsed.as_secs() + 1)
 }
@@ -335,7 +336,7 @@ pub(crate) async fn send_error(send: &mut SendHalf, failure: Failure, load: Opti
         let over_quota = failure.code == ErrorCode::Quota;
         let head = v1::ResponseHead {
             status: failure.code.status().into(),
-            // Version 0.2.0 knows neither code.
+            // Version 0.2.0 knows neither `Denied` nor `Quota`, so both are sent as `Refused` with a flag.
             error: if is_denied || over_quota { ErrorCode::Refused } else { failure.code }.as_str().to_owned(),
             denied: is_denied,
             over_quota,

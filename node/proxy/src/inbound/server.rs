@@ -214,7 +214,7 @@ async fn admit_stream(
                 send.set_drop_code(ErrorCode::UpstreamReset);
             }
         }
-        // A reload may make any check strict.
+        // Marked even if the check is not strict now, because a reload may make any check strict.
         slot.end_when_unhealthy();
     }
     Ok((admitted, drain_hold, claimed))
@@ -235,7 +235,8 @@ async fn refuse(context: &Context, refusal: Refusal, head: &v1::StreamHeader, mu
     }
 }
 
-/// `None` unless the application runs in a pod that should see the caller's address.
+/// The application, set up for connections from the caller's address. `None` unless it runs in a pod that should see that
+/// address.
 async fn application_for(
     context: &Context,
     peer: &PeerIdentity,
@@ -314,7 +315,7 @@ fn admit(
 
     let state = &context.state;
     let identity = state.identity.load();
-    // Another thread closes the connections of a revoked node, a moment later.
+    // Checked for each stream, because another thread closes the connections of a revoked node only a moment later.
     identity.trust().check_revoked(peer).map_err(|refusal| Failure::new(ErrorCode::Revoked, refusal.to_string()))?;
     let permit = check_identity(&peer.services, identity.services(), source.as_ref(), &destination)
         .map_err(|denied| Failure::new(denied.code(), denied.to_string()))?;
@@ -358,7 +359,7 @@ fn admit(
         && match endpoint.readiness {
             Readiness::Ready | Readiness::Starting => true,
             Readiness::NotReady => false,
-            // The program may get SIGTERM before callers know.
+            // The program may get SIGTERM before callers know, so it takes requests only if no other endpoint is usable.
             Readiness::Terminating => {
                 let clusters = state.discovery.clusters.load();
                 clusters.cluster(&destination).is_none_or(|cluster| cluster.usable_endpoints() == 0)

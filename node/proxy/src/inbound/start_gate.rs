@@ -9,7 +9,9 @@ use tokio::sync::Notify;
 pub struct StartGate {
     is_open: AtomicBool,
     is_open_for_own: AtomicBool,
+    /// The node has never had the policies of its mesh.
     is_locked: AtomicBool,
+    /// Requests are refused instead of held, until the gate opens.
     is_overdue: AtomicBool,
     opened: Notify,
 }

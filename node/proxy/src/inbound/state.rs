@@ -17,7 +17,7 @@ pub struct InboundState {
     pub services: LocalServices,
     /// Closed until the authorization policies are current.
     pub start_gate: Arc<StartGate>,
-    /// The mesh's setting, which a service or an ingress can override.
+    /// The mesh's setting for the `traceparent` header, which a service or an ingress can override.
     pub traceparent: ArcSwap<TraceparentMode>,
     /// The pods of this node that see the addresses of their callers.
     pub pod_networks: PodNetworks,

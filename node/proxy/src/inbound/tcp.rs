@@ -1,4 +1,6 @@
 //! TCP connections from other nodes to a local application.
+//!
+//! A speculative connection is opened while the calling node still detects its client's protocol, and may never be used.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -139,7 +141,8 @@ async fn relay(inbound: &InboundRequest, local: Upstream, hop: Hop, mut observer
     }
 }
 
-/// Assigns a stream to the relay that moves to it.
+/// Passes the stream of a handover to the running relay that will continue on it. Refuses the stream if that relay has
+/// ended.
 async fn assign_to_relay(inbound: &InboundRequest, send: SendHalf, recv: RecvHalf) {
     let unassigned = inbound.context.state.handovers.assign(&inbound.peer.spiffe, inbound.head.relay, (send, recv));
     if let Some((mut send, mut recv)) = unassigned {

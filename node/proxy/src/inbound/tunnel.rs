@@ -1,4 +1,7 @@
 //! The server end of a TCP connection or a WebSocket: relays it, parks it when it pauses, and resumes it for its caller.
+//!
+//! A tunnel pauses when one of its two agents restarts. Parking keeps the socket to the application open until the caller
+//! returns.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -87,6 +90,7 @@ pub(super) fn server_relay<'r>(inbound: &'r InboundRequest, counts: &'r ByteCoun
     Relay { side: Side::Server, is_upgrade, socket: None, pausable: None, counts, drain_hold: &inbound.drain_hold }
 }
 
+/// The state that is parked with the socket: everything needed to admit the tunnel again when it resumes.
 fn server_end(inbound: &InboundRequest) -> Box<v1::ServerEnd> {
     let head = v1::StreamHeader {
         trace: Bytes::new(),
@@ -111,14 +115,15 @@ pub(super) struct Claimed {
     instance: String,
 }
 
-/// Takes the tunnel that `head` resumes, and replaces `head` with the one that opened it. So it is admitted again for what it
-/// is, whatever the caller says now.
+/// Takes the tunnel that `head` resumes, and replaces `head` with the head that opened the tunnel. So policies check the
+/// original request again, whatever the caller sends now.
 pub(super) async fn claim(
     state: &ProxyState,
     caller: &SpiffeId,
     head: &mut Head<v1::StreamHeader>,
 ) -> Result<Box<Claimed>, Failure> {
-    // The caller's next process may be faster than a busy shard of this one.
+    // The caller's next process may return before a busy shard of this node has parked the tunnel, so wait for that pause to
+    // end.
     let until = Instant::now() + MAX_PAUSE_TIME;
     while state.pauses.contains(head.resumes) && Instant::now() < until {
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -14,7 +14,8 @@ use crate::attest;
 use crate::outbound::mesh::Mesh;
 use crate::outbound::{Context, Destination};
 
-/// The kernel announces neither new bytes behind unread ones, nor that a client closes a socket that it has half-closed.
+/// Interval at which the client's socket is polled. The kernel signals neither new bytes behind unread ones, nor that a
+/// client closes a socket that it has half-closed.
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Returns if a client gives up while `to` is cut off. Without the mesh, its `connect()` would have failed, and nothing would
@@ -37,6 +38,7 @@ pub(super) async fn abandoned(context: &Context, to: &Destination, client: &Stre
         }
         unread = [unread[1], Some(dial::unread_bytes(client))];
     }
+    // Bytes arrived just before the close, so the client has not given up: it expects no response.
     if unread[0] != Some(dial::unread_bytes(client)) {
         return pending().await;
     }

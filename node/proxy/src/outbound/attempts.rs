@@ -1,9 +1,11 @@
-//! The attempts to send one request. [`Recovery`] decides on the next one after a failure. Another one starts beside a running
-//! one whose host falls silent, and with `try_timeout` or `hedge` beside a slow one.
+//! The attempts to send one request. After a failure, [`Recovery`] decides on the next attempt.
 //!
-//! The first good response is used. A running attempt is never cancelled for the sake of another one, so a slow request
-//! ends as it would without the mesh. Only requests that may run twice have parallel attempts (Dean and Barroso, "The
-//! Tail at Scale", CACM 2013).
+//! A parallel attempt starts if the host of a running attempt falls silent or, with `try_timeout` or `hedge`, if the attempt
+//! is slow. A round is one attempt together with those that start beside it.
+//!
+//! The first good response is used. A running attempt is never cancelled for the sake of another one, so a slow request ends
+//! as it would without the mesh. Only requests that may run twice have parallel attempts (Dean and Barroso, "The Tail at
+//! Scale", CACM 2013).
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -75,7 +77,7 @@ impl<'r> Attempts<'r> {
         }
     }
 
-    /// Goes on after the first attempt has failed with this result, or has become slow or silent.
+    /// Continues after the first attempt has failed with the result `failed`. With `None`, that attempt is still running.
     async fn recover(
         &mut self,
         mut round: Round<'r>,
@@ -253,7 +255,8 @@ impl<'r> Attempts<'r> {
         hedge_at.into_iter().chain(self.slow_at).min()
     }
 
-    /// When to check again. The budgets refill, and an endpoint may stop to respond.
+    /// When to check again whether a parallel attempt should start. The result can change, because the budgets refill and an
+    /// endpoint may stop responding.
     fn next_check(&self) -> Option<Instant> {
         if !self.may_follow(self.attempt_number()) {
             return None;
@@ -271,7 +274,7 @@ impl<'r> Attempts<'r> {
 
     /// The request may have parallel attempts.
     fn may_run_twice(&self) -> bool {
-        // Other endpoints do not know the session.
+        // A request with a session never runs twice, because other endpoints do not know the session.
         let call = self.recovery.call();
         call.kind == CallKind::Safe && !self.request.head.is_upgrade() && call.session.is_none()
     }
@@ -356,8 +359,8 @@ impl<'r> Attempts<'r> {
         Some(self.start(pick, true, now))
     }
 
-    /// A request without a deadline is a long poll or an event stream if its endpoint responds to others. A `try_timeout`
-    /// of the route takes precedence.
+    /// Whether the request counts as a long poll or an event stream: it has no deadline, and its endpoint responds to other
+    /// requests. Never true if the route sets a `try_timeout`.
     fn is_long_running(&self, entry: &Entry, now: Instant) -> bool {
         self.request.time_limits.deadline().at().is_none()
             && self.cluster.policy().try_timeout.is_none()

@@ -46,7 +46,7 @@ pub(super) struct Call<'c> {
     interim_responses: &'c InterimResponses,
     pub(super) started: Instant,
     inherited: Option<InheritedContext>,
-    /// Time for which faults have delayed it, in milliseconds.
+    /// Time for which faults have delayed the request, in milliseconds.
     pub(super) delayed: AtomicU32,
     charges: Charges,
 }
@@ -182,7 +182,8 @@ impl<'c> Call<'c> {
         options.inherit(self.inherited.as_ref()).earliest_deadline()
     }
 
-    /// The settings come from, in this order: the headers, `[[route]]` of this node, the rule, the service.
+    /// The timeout, retries and priority of a request. In order of precedence, they come from its headers, `[[route]]` of
+    /// this node, the rule, and the service.
     fn options(
         &self,
         cluster: &Cluster,
@@ -201,7 +202,8 @@ impl<'c> Call<'c> {
             RequestOptions::new(head, cluster.policy(), self.context, self.started)?
         };
 
-        // The timeout begins anew at the end of a request body.
+        // The timeout begins anew at the end of a request body, so subtract the delay of faults, which would otherwise not
+        // count.
         if let delayed @ 1.. = self.delayed.load(Relaxed)
             && options.timeout < RouteSettings::NO_TIMEOUT
         {

@@ -25,11 +25,13 @@ pub(crate) struct Caller {
     pub(crate) source: Option<ServiceName>,
     /// A client of an ingress without `source`. It only borrows the identity of the node's service, so records do not name that.
     pub(crate) is_anonymous: bool,
-    /// See [`ListenerKind::Container`].
+    /// The client is a container with only internal networks ([`ListenerKind::Container`]). It needs an Allow rule to call a
+    /// service of another namespace.
     pub(crate) is_confined: bool,
-    /// False if this agent terminates TLS or HTTP/2 for it. Their state cannot be passed to the next process.
+    /// False if this agent terminates TLS or HTTP/2 for the client. Such a connection cannot survive a restart, because its
+    /// state cannot be passed to the next process.
     pub(crate) is_plain_tcp: bool,
-    /// The setting of the ingress that has accepted its connection.
+    /// The `traceparent` setting of the ingress that has accepted the client's connection.
     pub(crate) traceparent: Option<TraceparentMode>,
     /// `None` if the connection was closed before its address was read.
     pub(crate) peer: Option<SocketAddr>,
@@ -108,7 +110,7 @@ impl Caller {
         RequestObserver::new(telemetry, record, started)
     }
 
-    /// A request or connection of a local program, without results.
+    /// A new record for a request or connection of this client, still without results.
     pub(super) fn record(&self, to: &ServiceName, protocol: Protocol) -> RequestRecord {
         let source = if self.is_anonymous { None } else { self.source.clone() };
         RequestRecord {

@@ -24,7 +24,8 @@ impl Charges {
     }
 }
 
-/// A node charges a request just before it turns to the program.
+/// Whether an attempt that failed with `code` may have counted against a quota. The serving node charges a request just
+/// before it connects to the program.
 pub(super) fn may_be_charged(code: ErrorCode) -> bool {
     code.processed() == Processed::Maybe || matches!(code, ErrorCode::UpstreamConnect | ErrorCode::UpstreamRefused)
 }

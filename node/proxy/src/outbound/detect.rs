@@ -84,7 +84,8 @@ impl Undetected {
         Stage::END
     }
 
-    /// The side that sends first decides. `None` if the connection has ended.
+    /// Detects the protocol from the first bytes of the client or the server, whichever sends first. `None` if the
+    /// connection has ended.
     async fn detect(
         &self,
         stream: &Stream,
@@ -146,7 +147,8 @@ impl Undetected {
         }
     }
 
-    /// Waits until a silent client is closed. At first it delays the stop of the node: its request is about to arrive.
+    /// Returns when a silent client of an HTTP service should be closed. At first, the wait delays the node's shutdown,
+    /// because a request may be about to arrive.
     async fn idle_timeout(&self) {
         let state = &self.context.state;
         let drain_hold = state.drain.hold();

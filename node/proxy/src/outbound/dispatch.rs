@@ -144,7 +144,7 @@ pub(super) fn prepare_proxy_request(head: &mut RequestHead) -> Option<ClientResp
     let forwards = if is_counted { head.headers.get(MAX_FORWARDS) } else { None };
     match forwards.and_then(|value| str::from_utf8(value).ok()?.parse::<u64>().ok()) {
         Some(0) => {
-            // A reflected request could show credentials to a script.
+            // TRACE is refused, because a reflected request could show credentials to a script.
             let status = if head.method == Method::TRACE { StatusCode::METHOD_NOT_ALLOWED } else { StatusCode::OK };
             let headers = HeaderMap::from_iter([(ALLOW, HeaderValue::from_static("OPTIONS"))]);
             return Some(ClientResponse::generated(status, &headers, None));
@@ -158,7 +158,8 @@ pub(super) fn prepare_proxy_request(head: &mut RequestHead) -> Option<ClientResp
     None
 }
 
-/// Sends a request for a public name to the next owner of that name if it reaches no program of the `first`.
+/// Sends a request for a public name to `first`. If it reaches no program there, sends it to the other service that serves
+/// the name.
 async fn send_to_site(
     context: &Arc<Context>,
     caller: &Caller,
@@ -170,7 +171,7 @@ async fn send_to_site(
 ) -> ProxyResponse {
     let body = ReplayBody::new(body);
 
-    // Routes may change the head.
+    // The first try gets a copy of the head, because routes may change it.
     let mut response = send(context, caller, &first, &mut head.clone(), body.reader(), interim_responses).await;
     if site::is_unreached(&response)
         && body.is_replayable()

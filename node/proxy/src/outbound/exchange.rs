@@ -26,7 +26,8 @@ use crate::outbound::request::OutboundRequest;
 use crate::outbound::request_body::{OutgoingBody, SendBodyError, send_body};
 use crate::outbound::select;
 
-/// Apache reports its timeout as 502, while the work behind it goes on. One second is the least that it can be set to.
+/// Time after which a 502 may be a gateway's timeout, while the work behind the gateway goes on. Apache reports its timeout
+/// as 502, and cannot be set below one second.
 const MIN_GATEWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) type AttemptResult = Result<Box<AttemptResponse>, AttemptError>;
@@ -78,7 +79,7 @@ struct Sent<'r> {
     body_transfer: Option<BodyTransfer>,
     /// When `backendRequest` of the rule expires.
     attempt_end: Option<Instant>,
-    /// Set once the connection has been silent.
+    /// Set once the connection has been silent. Completes when the attempt should give that connection up.
     lost: Option<BoxFuture<'r, CloseReason>>,
 }
 
@@ -184,7 +185,7 @@ impl<'r> Exchange<'r> {
         if head.over_quota {
             request.charges.on_failed(ErrorCode::Quota);
         }
-        // On a long path, the next large response should not have to use QUIC either.
+        // On a long path, start to open the extra connection now, so that the next large response does not have to use QUIC.
         let is_large = !head.no_body && head.content_length >= MIN_LARGE_BYTES;
         if is_large && !request.size.prefers_tcp() && sent.primary().is_long_path() {
             out_of_line(|| select::stream_connection(request.context, sent.primary(), pick.endpoint(), true))
@@ -331,7 +332,7 @@ impl Sent<'_> {
         self.primary.as_ref().unwrap_or(self.recv.connection())
     }
 
-    /// The one wait of a request: for its response, the end of its body, the silence of its connection, or `wake_at`.
+    /// Waits for the next event: a response head, the end of the request body, silence of the connection, or `wake_at`.
     async fn next(&mut self, request: &OutboundRequest<'_>, wake_at: Option<Instant>) -> Event {
         let Self { recv, send, outstanding, body_transfer, lost, .. } = self;
         let mut silence = pin!(outstanding.connection().silent());
@@ -364,7 +365,7 @@ impl Sent<'_> {
         .await
     }
 
-    /// Without a declared deadline, an upload may take any time.
+    /// The deadline of the request. `None` during an upload without a declared deadline, which may take any time.
     fn deadline(&self, request: &OutboundRequest<'_>) -> Option<Instant> {
         let deadline = request.time_limits.deadline();
         let is_uploading = self.body_transfer.is_some() && !deadline.is_declared() && !request.is_fully_sent();
@@ -438,6 +439,8 @@ impl AttemptResponse {
         let status = u16::try_from(self.head.status).unwrap_or_default();
         let grpc_status = headers::grpc_status(&self.head.headers);
         let may_be_timeout = || status == 502 && started.elapsed() >= MIN_GATEWAY_TIMEOUT;
+        // With the default list, a response does not count if it asks the client to wait, or if its work may still be
+        // running.
         let is_exempt = || policy.is_default_list && !self.pick.is_probe() && (self.asks_to_wait() || may_be_timeout());
 
         (policy.is_failure(status, grpc_status) && !is_exempt())

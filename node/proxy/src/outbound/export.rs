@@ -41,7 +41,7 @@ impl Exporter {
     }
 }
 
-/// A call that both owners allow.
+/// A call that the owners of both meshes allow.
 struct Admitted {
     /// The caller's name in its own mesh.
     source: Option<ServiceName>,
@@ -81,7 +81,7 @@ async fn serve(context: Arc<Context>, link: Arc<Link>, mut send: SendHalf, mut r
     };
 
     if let Err(failure) = served {
-        // The cause may name hosts and services of this mesh.
+        // The detail is removed, because it may name hosts and services of this mesh.
         send_error(&mut send, Failure { detail: String::new(), ..failure }, None).await;
     }
 }

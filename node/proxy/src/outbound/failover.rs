@@ -1,4 +1,4 @@
-//! When a request leaves a backend that hangs for another backend of its rule.
+//! Decides when a request gives up a hanging backend, and moves to another backend of its rule.
 
 use std::time::{Duration, Instant};
 

@@ -43,7 +43,7 @@ use crate::outbound::tcp::Tunnel;
 use crate::outbound::{Caller, Context, Destination, ListenerRoute, Stage, dispatch, http2, passthrough, response};
 use crate::{MAX_REPLAY_BYTES, out_of_line};
 
-/// A client that has sent nothing for this time waits for the service to send first.
+/// A client that leaves after this time without sending anything was probably waiting for the service to send first.
 const MIN_SILENT_CLIENT_WAIT: Duration = Duration::from_secs(3);
 
 /// Maximum time that a client may go on sending after the last response (`lingering_time` in nginx). Many clients read
@@ -113,7 +113,7 @@ impl Connection {
         Self { context, caller, route, stream, reader }
     }
 
-    /// Returns the first step that is no further request.
+    /// Serves one request after the other. Returns the first step other than `NextStep::Request`.
     async fn serve_requests(&self) -> NextStep {
         let state = &*self.context.state;
         let idle = IdleWatch::new(state, &self.route, &self.reader);
@@ -221,10 +221,11 @@ impl Connection {
         let ProxyResponse::Complete(response) = response else {
             return out_of_line(|| self.switch_or_reset(response, request)).await;
         };
-        // A response may last for hours.
+        // Free the request's memory now, because a response may last for hours.
         drop(request);
 
-        // The body is not forwarded. The client may never send or complete it, and what follows would be read as a part of it
+        // After an error status, or if the client still waits for 100 (Continue), the rest of the body is not forwarded and
+        // the connection closes. The client may never complete the body, and its next request would be read as a part of it
         // (RFC 9110, section 10.1.1).
         let may_withhold_body = expects_continue && !got_continue && self.reader.body_bytes_read() == 0;
         let may_discard_body = may_withhold_body || response.head.status.as_u16() >= 400;
@@ -287,8 +288,9 @@ impl Connection {
             return None;
         }
 
-        // With these settings it is an upgrade to HTTP/2 (RFC 7540, section 3.2.1): more requests would follow, which no
-        // route or policy sees. An ingress does not rely on its programs to ignore it without them.
+        // With `HTTP2-Settings`, `h2c` is a real upgrade to HTTP/2 (RFC 7540, section 3.2.1): more requests would follow,
+        // which no route or policy sees. So `h2c` is not forwarded. An ingress never forwards it, because a program might
+        // accept it without that header.
         let is_http2 = request.headers.contains("http2-settings") || matches!(self.route, ListenerRoute::Ingress(_));
         let has_short_body = body.is_none_or(|body| {
             let length = body.size_hint().exact();

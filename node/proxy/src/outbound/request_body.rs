@@ -32,7 +32,7 @@ const MAX_REPLAY_PIECES: usize = 64;
 /// [`starling_connection::Limits`]). It reads the body once it has reached its program, so a longer transfer shows that
 /// the program accepts the body.
 const HOP_STREAM_WINDOW: usize = 1 << 20;
-/// Maximum size of the buffer until then, in bytes. Includes pieces that wait to be sent.
+/// Maximum size of the buffer until the program accepts the body, in bytes. Includes pieces that wait to be sent.
 const MAX_UNACCEPTED_BYTES: usize = HOP_STREAM_WINDOW + (256 << 10);
 /// Maximum number of pieces in that buffer.
 const MAX_UNACCEPTED_PIECES: usize = 1024;
@@ -339,7 +339,9 @@ struct State<B> {
     buffered: Vec<Piece>,
     buffered_bytes: usize,
     total_bytes: u64,
+    /// `buffered` holds every piece that was read so far, so the body can be replayed.
     is_complete: bool,
+    /// The client has sent the whole body.
     has_ended: bool,
     failed: Option<CallerError>,
     stage: Stage,
@@ -592,7 +594,8 @@ impl OutgoingBody {
         (data, matches!(self.ready, Some(None)))
     }
 
-    /// More than [`HOP_STREAM_WINDOW`] can only be sent once the application accepts the body.
+    /// Counts sent bytes. Beyond [`HOP_STREAM_WINDOW`] the body counts as accepted, because more can be sent only once the
+    /// application reads.
     fn on_sent(&mut self, bytes: usize) {
         let before = self.sent;
         self.sent += bytes;
@@ -640,7 +643,7 @@ pub(super) async fn send_body(mut body: OutgoingBody, mut send: SendHalf) -> Res
     };
     let mut cancelled = pin!(cancelled);
 
-    // Empty: completes the write for which the stream had no capacity before.
+    // Start with an empty piece: sending it completes the earlier write, for which the stream may have had no capacity.
     let mut piece: Next = Some(Ok(Piece::Data(Bytes::new())));
     loop {
         match piece {
@@ -650,8 +653,8 @@ pub(super) async fn send_body(mut body: OutgoingBody, mut send: SendHalf) -> Res
                 tokio::select! {
                     biased;
                     sent = send.send_data(data) => sent?,
-                    // Otherwise the transfer would wait for an application that may never read, and keep the client's
-                    // connection open.
+                    // The client's connection has cancelled the body. Without this branch, the transfer would wait for an
+                    // application that may never read, and keep that connection open.
                     () = &mut cancelled => {
                         send.reset(ErrorCode::Cancelled);
                         return Err(StreamError::Closed.into());

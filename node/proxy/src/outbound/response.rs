@@ -96,7 +96,7 @@ impl ClientResponse {
         Self { head: ClientHead::new(status, headers), body: ResponseBody::Generated(body) }
     }
 
-    /// Frees the head. A body may last for hours.
+    /// Returns the body and frees the head, because a body may last for hours.
     pub(super) fn into_body(self) -> ResponseBody {
         self.body
     }
@@ -267,7 +267,7 @@ pub(super) struct InterimResponses {
 }
 
 impl InterimResponses {
-    /// HTTP/1.0 clients and mirrors take none.
+    /// With `is_enabled` false, interim responses are dropped, as for HTTP/1.0 clients and mirrors.
     pub(super) fn new(is_enabled: bool) -> Self {
         Self { is_enabled, ..Self::default() }
     }

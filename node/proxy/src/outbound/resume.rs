@@ -25,7 +25,7 @@ use crate::outbound::{Caller, Context, select};
 use crate::parking::{LocalSocket, Parked, Ticket};
 use crate::relay::{Hop, Paused, Relay, Side, direct, record_end, stream_ends};
 
-/// Maximum wait for the peer's old process to close its connection. It would only refuse the tunnel.
+/// Maximum wait for the peer's old process to close its connection. That process would only refuse to resume the tunnel.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Describes a tunnel that `head` has opened.
@@ -187,7 +187,8 @@ impl<'c> ResumedTunnel<'c> {
             return Err(Failure::new(ErrorCode::Refused, detail));
         }
 
-        // An older node refuses a head without a destination. It must not open a new connection.
+        // The head names no destination on purpose: an older node then refuses it, instead of opening a new connection to
+        // the program.
         self.head.relay = self.context.rng().next_u64();
         let head = v1::StreamHeader { resumes: self.end.tunnel, relay: self.head.relay, ..Default::default() };
 
@@ -242,7 +243,8 @@ impl<'c> ResumedTunnel<'c> {
         relayed.ok()?
     }
 
-    /// Counts the connection for its endpoint, once the catalog has that. Returns if another one has become the primary.
+    /// Counts the connection for its endpoint, once the catalog has that endpoint. Returns only if another endpoint has
+    /// become the primary.
     async fn follow_endpoint(&self, primary: &mut Option<Box<PrimaryWatch>>, observer: &mut RequestObserver) {
         let discovery = &self.context.state.discovery;
         let adopt = || discovery.clusters.load().cluster_of(&self.key)?.adopt(&self.key, Instant::now());

@@ -1,4 +1,7 @@
 //! A request for a service with routes or faults: its rule, the filters, the mirrors, the faults, and the backend.
+//!
+//! The parent is the service that the client called. A backend is a destination that a rule of the parent's route can
+//! choose.
 
 mod fault;
 mod mirror;
@@ -234,7 +237,8 @@ impl<'r> RoutedRequest<'r> {
                 Filter::Redirect(redirect) => return Break(self.redirect(redirect, head)),
                 Filter::Mirror(mirror) => self.mirror(mirror, head, body.as_deref_mut()),
                 Filter::Fault(name) => {
-                    // A fault that also names the service would hit twice.
+                    // Skip a fault that also names the service: it is applied with the service's faults, and would hit
+                    // twice.
                     let fault = self.table.fault(&self.route.name.namespace, name);
                     if let Some(fault) = fault.filter(|fault| !fault.services.contains(&self.call.to.service)) {
                         fault::inject(self.call, fault, || self.deadline(head)).await?;
@@ -262,7 +266,7 @@ impl<'r> RoutedRequest<'r> {
         }
     }
 
-    /// The deadline, by the first backend that has instances.
+    /// The deadline that the request would have at the first backend that has instances.
     fn deadline(&self, head: &RequestHead) -> Option<Instant> {
         let clusters = self.call.context.state.discovery.clusters.load();
         let now = Instant::now();
@@ -445,7 +449,7 @@ impl<'r> RoutedRequest<'r> {
                 rule.backends[failed].counts.add(RouteResult::Failover);
             }
 
-            // A version has the name of its parent. The copy in the call compares faster.
+            // A version has the service name of its parent. Use the call's copy of that name, which compares faster.
             let service = if cluster.version().is_some() { &call.to.service } else { cluster.service() };
             let to = Destination::new(service.clone(), backend.port.unwrap_or(0));
             observer.on_backend(&backend.counts, &to.service);

@@ -47,6 +47,7 @@ pub(super) fn ready_connection(
     (connection.peer().may_run(&endpoint.key.service) && !needs_extra(&connection, is_bulk)).then_some(connection)
 }
 
+/// Whether a stream should use an extra connection: for bulk data, or if `primary` is TCP on a long path.
 fn needs_extra(primary: &Connection, is_bulk: bool) -> bool {
     is_bulk || (primary.protocol() != TransportProtocol::Quic && primary.is_long_path())
 }

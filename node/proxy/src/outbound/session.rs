@@ -21,9 +21,10 @@ const ENDPOINT_COOKIE_PREFIX: &str = "starling-";
 /// connections instead of requests, so no other client may use the connection to the application.
 #[derive(Debug, Default)]
 pub(crate) struct AuthenticatedConnection {
-    /// Number for the remote node; 0: the client has sent no credentials of this kind.
+    /// A random number that identifies the connection to the remote node; 0 if the client has sent no credentials of this
+    /// kind.
     number: AtomicU64,
-    /// Tag of the endpoint.
+    /// Tag of the endpoint that has last responded on this connection; 0 if none has since the credentials were sent.
     endpoint: AtomicU64,
 }
 
@@ -102,7 +103,8 @@ pub(super) fn value<'h>(
     }
 }
 
-/// Some load balancers write `ADDRESS:PORT`, and the port changes with each connection.
+/// Removes the port from a forwarded client address. Some load balancers write `ADDRESS:PORT`, and the port changes with
+/// each connection.
 fn without_port(client: &str) -> String {
     client.trim().parse().map_or_else(|_| client.to_owned(), |address: SocketAddr| address.ip().to_string())
 }

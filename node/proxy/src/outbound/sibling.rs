@@ -8,8 +8,8 @@ use starling_routes::Selection;
 
 use crate::outbound::{Caller, Context, Destination, request_head, routed};
 
-/// Whether a request leaves the container for the split of its service. Under any other rule it stays, because the data of
-/// another instance may differ.
+/// Whether a request to a container's address should follow the traffic split of its service instead. Under any other rule
+/// it goes to the container, because another instance may have different data.
 #[inline(never)]
 pub(super) fn follows_split(context: &Context, caller: &Caller, to: &Destination, head: &RequestHead) -> bool {
     let discovery = &context.state.discovery;

@@ -38,7 +38,8 @@ fn can_serve(context: &Context, service: &ServiceName) -> bool {
     clusters.cluster(service).is_some_and(|cluster| cluster.availability(is_unreachable, now) == Availability::Usable)
 }
 
-/// An owner that fails its health check keeps its requests.
+/// Whether the service has an instance that neither starts nor drains. Health is ignored, so an owner that fails its health
+/// check keeps its requests.
 fn is_running(context: &Context, service: &ServiceName) -> bool {
     let clusters = context.state.discovery.clusters.load();
     let mut instances = clusters.cluster(service).into_iter().flat_map(|cluster| cluster.entries());

@@ -422,7 +422,8 @@ pub(super) struct Tunnel {
     pub(super) drain_hold: DrainHold,
     /// Opens another stream if the node is lost before the service has responded. `None`: the route is not repeatable.
     pub(super) opener: Option<Box<Opener>>,
-    /// `None` after an HTTP upgrade, whose request has met the faults.
+    /// The faults that may delay the client's data. `None` after an HTTP upgrade, because faults were already applied to its
+    /// request.
     pub(super) faults: Option<TcpFaults>,
 }
 
@@ -491,7 +492,7 @@ impl Tunnel {
         self.relay_between(http2_ends(recv, send, reset_reason), None, Bytes::new()).await;
     }
 
-    /// Relays until the connection ends or pauses.
+    /// Relays until the connection ends or pauses. Returns `Some` if it has paused for the restart of an agent.
     pub(super) async fn relay_between(
         self,
         (source, sink): (impl Source, impl Sink),
@@ -539,7 +540,7 @@ impl Tunnel {
             };
             drop(registered);
 
-            // A reset by the program is its response, and reaches the client.
+            // Only a lost connection is replayed. A reset by the program is its response, and reaches the client.
             let is_lost = failure.code == ErrorCode::ConnectionLost && counts.received.load(Ordering::Relaxed) == 0;
             let recorded = if is_lost { client.recorded() } else { None };
             let Some((opener, recorded)) = opener.as_mut().zip(recorded) else {

@@ -29,7 +29,7 @@ use crate::shard::UdpSocketConfig;
 const MAX_QUEUED_DATAGRAMS: usize = 128;
 /// Time after which it is determined again who owns the socket of a flow.
 const ATTEST_INTERVAL: Duration = Duration::from_secs(1);
-/// At the limit, one in this many flows is ended.
+/// When `limits.flows` is reached, one in this many flows is ended to make room.
 const ENDED_FLOWS_DIVISOR: usize = 32;
 /// Pause after a socket error, which might otherwise repeat in a busy loop.
 const RECEIVE_RETRY_DELAY: Duration = Duration::from_millis(50);
@@ -64,7 +64,8 @@ impl UdpListener {
         Ok(Self { destination, source, socket: UdpSocket::from_std(socket)?, dialed, stop, flows: Mutex::default() })
     }
 
-    /// The service that sends datagrams from `peer`.
+    /// The service that sends datagrams from `peer`, and the time of this check. The time is `None` if the result cannot
+    /// change.
     fn attest(&self, context: &Context, peer: SocketAddr) -> (Option<ServiceName>, Option<Instant>) {
         if self.source.is_some() {
             return (self.source.clone(), None);
@@ -163,7 +164,7 @@ fn end_idle_flows(flows: &mut HashMap<SocketAddr, Flow>) {
 struct LastUsed(AtomicU64);
 
 impl LastUsed {
-    /// Order of all datagrams of the process.
+    /// Marks the flow as used now. The clock is a process-wide counter, because only the order of flows matters.
     fn set(&self) {
         static CLOCK: AtomicU64 = AtomicU64::new(0);
         self.0.store(CLOCK.fetch_add(1, Relaxed), Relaxed);

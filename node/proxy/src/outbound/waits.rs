@@ -24,7 +24,7 @@ pub(super) struct Recovering<'r, D> {
     pub(super) recovery: &'r mut Recovery,
     pub(super) cluster: &'r mut Arc<Cluster>,
     pub(super) mesh: Mesh<'r>,
-    /// The deadline of a request can change while it waits.
+    /// Returns the current deadline. It is a function, because the deadline of a request can change while the request waits.
     pub(super) deadline: D,
 }
 
@@ -33,10 +33,10 @@ impl<'r, D: Fn() -> Deadline> Recovering<'r, D> {
         self.decide(Recovery::start)
     }
 
-    /// `source`: the path of the calling service.
+    /// Reports a failed attempt, and returns the next step. `source` is the path of the calling service.
     pub(super) fn on_failure(&mut self, failure: AttemptFailure<'_>, source: &str) -> Step {
         let context = self.mesh.context;
-        // The search for another backend locks the shared generator.
+        // Use a separate generator, because the search for another backend locks the shared one.
         let mut rng = SmallRng::from_rng(&mut *context.rng());
 
         let attempts = self.recovery.retries().attempt_number();
@@ -47,7 +47,7 @@ impl<'r, D: Fn() -> Deadline> Recovering<'r, D> {
         step
     }
 
-    /// Returns the first step from `step` on that is no wait.
+    /// Carries out `step` and all further steps while they are waits. Returns the first step that is not a wait.
     pub(super) async fn wait(&mut self, step: Step) -> Step {
         if !matches!(step, Step::Wait(..)) {
             return step;
@@ -83,7 +83,7 @@ impl<'r, D: Fn() -> Deadline> Recovering<'r, D> {
     }
 }
 
-/// Takes a place unless the call has one. False if none is free.
+/// Takes a slot in a bounded queue of waiting calls, unless the call already has one. Returns false if none is free.
 fn keep<T>(place: &mut Option<T>, take: impl FnOnce() -> Option<T>) -> bool {
     if place.is_none() {
         *place = take();

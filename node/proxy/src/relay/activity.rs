@@ -40,7 +40,7 @@ impl ActivityTracker {
         }
     }
 
-    /// Whether an unanswered request delays the end of the node.
+    /// Sets whether a request that still awaits its response delays the node's shutdown.
     pub(super) fn awaiting_responses(self, awaits_responses: bool) -> Self {
         Self { awaits_responses, ..self }
     }
@@ -70,8 +70,10 @@ impl ActivityTracker {
         self.awaits_responses && *self.is_answered.lock() == Some(false)
     }
 
-    /// Counts the tunnel as a request, and `drain_hold` as work that delays the end of the node, while `counts`
-    /// increase. Poll it together with the transfer. Returns at the [last pause](last_pause).
+    /// While `counts` increase, counts the tunnel as a request of its connection, and takes `drain_hold` to delay the node's
+    /// shutdown. Poll it together with the transfer.
+    ///
+    /// Returns only when the node stops and the tunnel can be cut, at the [last pause](last_pause).
     pub(super) async fn track(&self, counts: &ByteCounts, drain_hold: Option<&DrainHold>) {
         let mut work = None;
         loop {
@@ -111,9 +113,10 @@ impl ActivityTracker {
     }
 }
 
-/// Waits until the node ends, and then until a response has just passed. Clients of Redis and databases check a pooled
-/// connection before they use it, so they connect again without losing a request. Later in a pause, the next request may be
-/// under way already.
+/// Waits until the node ends, and then until a response has just passed. That is the safest moment to cut the tunnel.
+///
+/// Clients of Redis and databases check a pooled connection before they use it, so they connect again without losing a
+/// request. Later in the gap between two requests, the next request may be under way already.
 async fn last_pause(drain_hold: &DrainHold, counts: &ByteCounts, has_responded: impl Fn() -> bool) {
     while !drain_hold.is_final() {
         tokio::time::sleep(FINAL_CHECK_INTERVAL).await;

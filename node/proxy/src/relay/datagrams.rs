@@ -42,6 +42,8 @@ pub(crate) async fn receive<R>(
             if let Some(error) = socket.take_error()? {
                 return Err(error);
             }
+            // The socket has no error after all. Returning `WouldBlock` clears the readiness, so that the loop does not
+            // spin.
             let _ = socket.try_io(Interest::ERROR, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
         }
 

@@ -22,6 +22,9 @@ use crate::parking::{LocalSocket, Parked, Ticket};
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Relays between a client and its server until both directions have ended. If one connection fails, the other is reset.
+///
+/// Each connection comes with the bytes that must still be written to it. If the node restarts, both sockets are parked with
+/// `ticket`.
 pub(crate) async fn relay(
     [(client, mut for_client), (server, mut for_server)]: [(Stream, Bytes); 2],
     ticket: Ticket,
@@ -75,6 +78,7 @@ pub(crate) async fn finish(stream: Stream, mut unwritten: Bytes, ticket: Ticket)
     }
 }
 
+/// After a write to `from` has failed, writes `unwritten` and the last bytes received from `from` to `to`.
 async fn forward_last_bytes(mut from: &Stream, unwritten: Bytes, to: &Stream) {
     let mut last_bytes = vec![unwritten];
     last_bytes.extend(reset::read_last_bytes(&mut from).await);

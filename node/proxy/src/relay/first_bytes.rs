@@ -64,5 +64,6 @@ async fn read_first(
 
 /// Whether a server that sends these bytes first speaks HTTP: the SETTINGS frame of HTTP/2, or a response such as 408.
 pub(crate) fn is_http_greeting(bytes: &[u8]) -> bool {
+    // The pattern is an HTTP/2 frame header: a length below 64 KiB, type 4 (SETTINGS), no flags, stream 0.
     bytes.starts_with(b"HTTP/") || matches!(bytes, [0, _, _, 4, 0, 0, 0, 0, 0, ..])
 }

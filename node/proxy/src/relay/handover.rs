@@ -117,7 +117,8 @@ pub(super) struct LossMeter {
 }
 
 impl LossMeter {
-    /// Returns whether the relay is slowed, and then starts anew. A single wait is not enough: it may have been an outage.
+    /// Adds `lost`, and returns whether the relay now counts as slowed; if so, the sum restarts. A single wait is never
+    /// enough, because it may have been an outage.
     pub(super) fn add(&mut self, lost: Duration, now: std::time::Instant) -> bool {
         if self.since.is_none_or(|since| now > since + 2 * MIN_LOST_TIME) {
             *self = Self { since: Some(now), lost: Duration::ZERO };
@@ -161,6 +162,8 @@ async fn run_client(client: HandoverClient, successors: Successors, on_move: OnM
     let HandoverClient { handovers, pool, telemetry, target, head } = client;
     let counts = triggers.counts;
 
+    // Requests a handover once the relay carries bulk data, or is slowed after `min_relayed` bytes. Returns `None` on
+    // failure.
     let attempt = async |min_relayed| {
         let slowed = async {
             wait_for_bytes(counts, min_relayed).await;
@@ -250,7 +253,8 @@ async fn wait_for_bulk_rate(counts: &ByteCounts) {
     }
 }
 
-/// Waits until this many bytes were transferred. Has no wake-up of its own: the transfer polls it.
+/// Waits until this many bytes were transferred. Registers no waker: it runs in the task of the transfer, which is polled
+/// whenever bytes move.
 async fn wait_for_bytes(counts: &ByteCounts, bytes: u64) {
     poll_fn(|_| if counts.total() >= bytes { Poll::Ready(()) } else { Poll::Pending }).await;
 }

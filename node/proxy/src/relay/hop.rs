@@ -20,7 +20,7 @@ pub(super) struct Successor {
 pub(super) struct HopSource {
     recv: RecvHalf,
     pub(super) received: u64,
-    /// A stream reports its end or its error only once.
+    /// The end or the error of the stream, kept for later reads because a stream reports it only once.
     end: Option<Result<(), StreamError>>,
     /// Delivers the successor; `None` if there will be none, or it has arrived.
     successor_channel: Option<oneshot::Receiver<Result<Successor, StreamError>>>,
@@ -111,7 +111,7 @@ impl HopSink {
         let _unflushed = self.send.write_raw(bytes);
     }
 
-    /// Cancel-safe.
+    /// Waits until the stream has taken the bytes that `write` has kept. Cancel-safe.
     pub(super) async fn flush(&mut self) -> Result<(), StreamError> {
         self.send.write_raw(Bytes::new()).await
     }
@@ -154,7 +154,8 @@ impl HopSink {
 
         self.has_ended = true;
         match self.send.finish() {
-            // A gateway has passed on the client's end while it waited for the first bytes.
+            // The stream is already finished if a gateway has forwarded the client's half-close while it waited for the
+            // first bytes.
             Err(StreamError::Closed) if self.sent == 0 => Ok(()),
             finished => finished,
         }

@@ -42,7 +42,8 @@ pub(crate) trait Source: Send {
 
 /// Writes to a local connection.
 pub(crate) trait Sink: Send {
-    /// Writes all buffers, of which none is empty, and clears the list. If that is cancelled, a socket leaves the rest in it.
+    /// Writes all buffers, of which none is empty, and clears the list. If the future is dropped, the sink of a socket
+    /// leaves the unwritten rest in `buffers`.
     fn send_all(&mut self, buffers: &mut Vec<Bytes>) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Closes this direction after everything was written.
@@ -290,7 +291,8 @@ pub(crate) struct Replay<R, W> {
 }
 
 impl<R: Source, W: Sink> Replay<R, W> {
-    /// `early`: the bytes that were read from the connection before, or `None` if it must not be replayed.
+    /// Starts the recording with `early`, the bytes that were read from the connection before. Pass `None` if the connection
+    /// must not be replayed.
     pub(crate) fn new((source, sink): (R, W), early: Option<&[u8]>) -> Self {
         let early = early.filter(|early| early.len() <= MAX_REPLAY_BYTES);
         Self { source, sink, recording: Mutex::new(early.map(<[u8]>::to_vec)) }
@@ -352,6 +354,7 @@ impl<W: Sink> Sink for Recorded<'_, W> {
         self.inner.end().await;
     }
 
+    /// Does nothing: the client's connection must outlive the failed relay. `Replay::abort` aborts it.
     fn abort(self) {}
 }
 

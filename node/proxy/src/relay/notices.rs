@@ -17,13 +17,14 @@ use crate::parking::Ticket;
 /// Maximum number of notices in one message.
 const MAX_BATCH: usize = 1_024;
 
-/// The tunnels of this node that can pause, by the ID of their connection. So a peer can name only its own.
+/// The tunnels of this node that can pause, by the ID of their connection. So a peer can send notices only about its own
+/// tunnels.
 #[derive(Debug, Default)]
 pub(crate) struct Pauses(Mutex<HashMap<usize, Tunnels>>);
 
 #[derive(Debug)]
 struct Tunnels {
-    /// Each tunnel sends only a few notices.
+    /// Notices for the peer. The queue needs no bound, because each tunnel sends only a few notices.
     outbox: mpsc::UnboundedSender<Notice>,
     inboxes: HashMap<u64, Arc<Inbox>>,
 }
@@ -44,7 +45,8 @@ pub(super) struct Inbox {
 }
 
 impl Pauses {
-    /// `None` for the number 0, which means that one of the nodes cannot pause this tunnel.
+    /// Registers a tunnel for notices. Returns `None` for the number 0, which means that one of the nodes cannot pause this
+    /// tunnel.
     pub(crate) fn add(self: &Arc<Self>, tunnel: u64, connection: &Connection, ticket: Ticket) -> Option<Pausable> {
         if tunnel == 0 {
             return None;
@@ -61,7 +63,7 @@ impl Pauses {
         self.0.lock().values().any(|tunnels| tunnels.inboxes.contains_key(&tunnel))
     }
 
-    /// Runs while the connection has tunnels.
+    /// Sends and receives the notices of one connection, for as long as it has tunnels.
     async fn exchange(self: Arc<Self>, connection: Connection, outbox: mpsc::UnboundedReceiver<Notice>) {
         tokio::select! {
             biased;
@@ -77,7 +79,8 @@ impl Pauses {
             let by_connection = self.0.lock();
             let Some(Tunnels { inboxes, .. }) = by_connection.get(&connection.id()) else { continue };
             for notice in notices {
-                // On another connection, the second notice may have overtaken the first.
+                // Each end sends two notices, the second with `drained`. Over another connection, the second may overtake
+                // the first, which must not replace it then.
                 if let Some(inbox) = inboxes.get(&notice.tunnel)
                     && (notice.drained || inbox.pause.borrow().is_none())
                 {
@@ -109,7 +112,7 @@ async fn send(connection: &Connection, mut outbox: mpsc::UnboundedReceiver<Notic
         send.finish()?;
     }
 
-    // This may be the last reference to the connection.
+    // Wait until the peer has the last message, because this may be the last reference to the connection.
     match last {
         Some(last) => last.stopped().await,
         None => Ok(()),

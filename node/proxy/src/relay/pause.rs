@@ -32,7 +32,7 @@ const FIRST_REPEAT_DELAY: Duration = Duration::from_millis(250);
 const MAX_SILENCE: Duration = Duration::from_secs(2);
 /// Time for a pause if the peer is only slow.
 pub(crate) const MAX_PAUSE_TIME: Duration = Duration::from_secs(10);
-/// Maximum number of bytes that one program has yet to get: twice the largest window of a stream.
+/// Maximum number of bytes that a pause buffers for the local program: twice the largest window of a stream.
 const MAX_UNWRITTEN: usize = 16 << 20;
 
 /// A tunnel whose hop stream is empty.
@@ -168,6 +168,7 @@ async fn send_rest(sink: &mut HopSink) {
     }
 }
 
+/// Returns when the pause must be given up: the peer was silent for `MAX_SILENCE`, or `MAX_PAUSE_TIME` has passed.
 async fn time_out(connection: Connection) {
     let _outstanding = connection.begin_request();
     let silent = async {

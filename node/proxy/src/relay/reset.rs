@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::local::{Sink, Source};
 
-/// Maximum delay of a reset, for which the other program may fail to read.
+/// Maximum time for reading or writing the last bytes. It delays the reset if the other program does not read.
 const LAST_BYTES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reads what a connection has received before a write to it failed. The end of the data does not show

@@ -106,7 +106,8 @@ impl Http1Pool {
             let keep_alive = keep_alive.entry(application.id()).or_insert_with(|| KeepAlive::new(application, now));
             if is_ready {
                 keep_alive.on_open(age);
-                // Otherwise it is closed: a server that serves one connection at a time would not accept the new one.
+                // A connection that is too old is closed, not kept: a server that serves one connection at a time would not
+                // accept the new one.
                 return (age <= keep_alive.safe_idle_time()).then_some(connection);
             }
             keep_alive.on_closed(age, now);
@@ -133,8 +134,8 @@ impl Http1Pool {
         }
     }
 
-    /// Closes the connection to the application that has been idle longest, if that is at least `min_idle`. It may be one of
-    /// any caller, but not an authenticated one.
+    /// Closes the application's connection that has been idle longest, if that is at least `min_idle`. Returns whether it
+    /// closed one. Authenticated connections are never closed here.
     pub(super) fn close_idle(&self, application: &Application, min_idle: Duration) -> bool {
         let key = |caller_ip| PoolKey { application: application.id(), user: ConnectionUser::Anybody, caller_ip };
         let mut idle = self.idle.lock();
@@ -209,7 +210,8 @@ impl KeepAlive {
         self.updated = now;
     }
 
-    /// Half of the timeout, because either side can be scheduled late.
+    /// The idle time up to which reuse is safe: half of the estimated keep-alive timeout, because either side can be
+    /// scheduled late.
     fn safe_idle_time(&self) -> Duration {
         self.longest_open.min(self.shortest_closed) / 2
     }

@@ -1,7 +1,7 @@
 //! Keeps idle connections from blocking an application.
 //!
 //! Each shard, and each source address, has its own idle connections. A server with a thread for each connection accepts no further
-//! one while all its threads wait on these.
+//! connection while all its threads wait on idle ones.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Weak};

@@ -20,7 +20,7 @@ use crate::relay::send_data;
 /// Time without flow-control capacity after which a body counts as stalled: the application may not read it at all.
 const STALL_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// Resets a stream whose trailers are too large for its connection.
+/// The code with which a stream is reset if its trailers are too large for a shared connection.
 const TRAILERS_TOO_LARGE: Reason = Reason::INTERNAL_ERROR;
 
 /// Whether a [`BodyWriter`] has reset the stream because of the size of its trailers.
@@ -28,18 +28,24 @@ pub(super) fn has_refused_trailers(error: &h2::Error) -> bool {
     error.is_reset() && !error.is_remote() && !error.is_library() && error.reason() == Some(TRAILERS_TOO_LARGE)
 }
 
+/// A request body, and the HTTP/2 stream on which the application receives it.
 pub(super) struct Upload {
     pub(super) body: LocalBody,
     pub(super) stream: SendStream<Bytes>,
-    /// Upgraded while the body waits for flow-control capacity.
+    /// Handle to the connection's count of stalled bodies, which is the strong count of an `Arc<()>`.
+    ///
+    /// A stalled body holds a strong reference. The pool then prefers other connections for new requests.
     pub(super) stalled: Weak<()>,
     pub(super) sharing: Sharing,
     /// The request offers an upgrade, so its hop stream stays open after the declared length of the body.
     pub(super) offers_upgrade: bool,
 }
 
-/// Sends a body while the response is awaited and forwarded: the application may respond before it has read the whole
-/// body, and go on reading meanwhile. The future is polled only when it was woken. `None` when the whole body was sent.
+/// Sends a body while the response is awaited and forwarded: the application may respond before it has read the whole body,
+/// and go on reading meanwhile.
+///
+/// The field is `None` once sending has ended. The `FuturesUnordered` holds a single future, and polls it only after it was
+/// woken.
 #[derive(Default)]
 pub(super) struct BodyWriter(Option<FuturesUnordered<Pin<Box<dyn Future<Output = ()> + Send>>>>);
 
@@ -111,6 +117,7 @@ async fn send_all(Upload { mut body, mut stream, stalled, sharing, offers_upgrad
                     if let Ok(sent) = tokio::time::timeout(STALL_TIMEOUT, sending.as_mut()).await {
                         sent
                     } else {
+                        // Counts the body as stalled until this piece is sent.
                         let _stalled = stalled.upgrade();
                         sending.await
                     }
@@ -121,6 +128,8 @@ async fn send_all(Upload { mut body, mut stream, stalled, sharing, offers_upgrad
                 sent
             }
             Ok(Some(Err(frame))) => {
+                // This `Err` is no failure: `into_data` hands back a frame that is not data, so the frame holds the
+                // trailers.
                 let trailers = frame.into_trailers().unwrap_or_default();
                 if !sharing.allows_trailers(&trailers) {
                     return stream.send_reset(TRAILERS_TOO_LARGE);
@@ -129,9 +138,11 @@ async fn send_all(Upload { mut body, mut stream, stalled, sharing, offers_upgrad
                 return;
             }
             Ok(None) => {
+                // The body has ended without trailers.
                 let _ = stream.send_data(Bytes::new(), true);
                 return;
             }
+            // Receiving the body from the calling node has failed.
             Err(_) => return stream.send_reset(Reason::CANCEL),
         };
         if sent.is_err() {

@@ -42,7 +42,8 @@ impl ImportCall {
         let stream =
             opened.map_err(|code| failure(import, code, "no connection to the other mesh can take the call"))?;
 
-        // Only now, because the terms of a gateway without a connection may be outdated.
+        // The terms are checked only after the stream is open, because the terms of a gateway without a connection may be
+        // outdated.
         link.terms.borrow().admit_import(source, &import.service).map_err(|denial| match denial {
             LinkDenial::NotExported(_) | LinkDenial::NotImported(_) => {
                 failure(import, ErrorCode::NotServedHere, denial)
@@ -73,7 +74,7 @@ impl ImportCall {
         };
 
         if relayed.is_ok() {
-            // This node may be about to end.
+            // Wait until the other mesh has received everything, because this node may be about to stop.
             let _ = self.stream.send.stopped().await;
         }
         record_end(&mut observer, relayed);
@@ -115,7 +116,8 @@ pub(in crate::inbound) async fn connect(
     }
 }
 
-/// Returns when either owner withdraws what an open call needs.
+/// Waits until the link's terms, which the owners of both meshes set, no longer allow this call. Returns the failure to
+/// report.
 pub(super) async fn denied(inbound: &InboundRequest, link: &Link) -> Failure {
     let import = inbound.endpoint.application.import().expect("only the calls of imports have a link");
     link.denied(|terms| terms.admit_import(inbound.permit.source(), &import.service)).await;

@@ -78,7 +78,7 @@ impl Exchange<'_> {
         tokio::select! {
             biased;
             result = self.complete(call, recv) => result,
-            // `denied` would tell the caller that the request was not processed.
+            // The code becomes `Cancelled`, because `Denied` would tell the caller that the request was not processed.
             denial = denied(inbound, &link) => Err(ExchangeFailure::DuringResponse(Failure { code: ErrorCode::Cancelled, ..denial })),
         }
     }
@@ -137,7 +137,7 @@ impl Exchange<'_> {
 
         let LinkStream { mut send, recv: mut response, call: _outstanding, session } = call.stream;
         let request_body = (!request.no_body).then(|| receive_body(request, recv, None, &mut self.observer).0);
-        // If it fails, `send` is dropped unfinished, which cancels the request.
+        // If the upload fails, `send` is dropped unfinished, which cancels the request.
         let mut upload = pin!(maybe_done(async move {
             if let (Ok(()), Some(request_body)) = (send.flush().await, request_body) {
                 let _ = body::forward(request_body, &mut send).await;
@@ -233,7 +233,7 @@ impl Exchange<'_> {
         }
     }
 
-    /// The calling node checks the body against its declared length.
+    /// Forwards the final head and the body to the calling node, which checks the body against its declared length.
     async fn respond(&mut self, head: v1::ResponseHead, response: RecvHalf) -> Result<(), Failure> {
         let _streaming = (!head.has_content_length).then(|| self.inbound.drain_hold.streaming());
         self.send.send_head_and(&head, Bytes::new(), head.no_body).await.map_err(cancelled)?;

@@ -57,7 +57,7 @@ fn names_other_host(target: &[u8], suffix: &str) -> bool {
             .is_ok_and(|target| target.scheme().is_some() && Destination::from_target(&target, suffix).is_err())
 }
 
-/// Methods in use consist of upper-case letters and hyphens.
+/// Whether `word` looks like an HTTP method. Methods in use consist of upper-case letters and hyphens.
 fn is_method(word: &[u8]) -> bool {
     (1..=24).contains(&word.len()) && word.iter().all(|byte| byte.is_ascii_uppercase() || *byte == b'-')
 }

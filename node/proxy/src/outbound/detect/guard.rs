@@ -23,7 +23,8 @@ const PRELUDES: [&[u8]; 3] = [b"GET", b"PROXY", b"QUIT"];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::outbound) enum OnRequestLine {
     Reset,
-    /// Forward proxies and RTSP need such lines. The connection is reset only if it names its caller.
+    /// Relay the line, which forward proxies and RTSP need. Reset the connection only if the client then sends
+    /// `starling-source` or the HTTP/2 preface.
     Watch,
 }
 

@@ -58,7 +58,8 @@ impl<'s> Speculation<'s> {
         self.read().await
     }
 
-    /// A silent client of an HTTP service usually holds a spare connection, which must stay usable.
+    /// Connects only after `HTTP_SILENCE`, and never returns if the server sends nothing. A silent client of an HTTP service
+    /// usually holds a spare connection, which must stay usable.
     async fn greeting_of_http_server(&mut self) -> Greeting {
         tokio::time::sleep(HTTP_SILENCE).await;
 

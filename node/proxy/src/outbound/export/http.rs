@@ -25,7 +25,8 @@ use crate::outbound::response::{ClientHead, ClientResponse, InterimResponse, Int
 use crate::outbound::{Caller, Context, Destination, ListenerRoute};
 use crate::relay::MAX_REPLAY_BYTES;
 
-/// Returns an error only before it has sent a final response.
+/// Passes the request into this node's pipeline, and sends the response across the link. Returns an error only before it has
+/// sent a final response.
 pub(super) async fn serve(
     context: &Arc<Context>,
     caller: &Caller,
@@ -68,7 +69,7 @@ pub(super) async fn serve(
         (ProxyResponse::Complete(response), _) => {
             let _streaming = response.head.content_length.is_none().then(|| drain_hold.streaming());
             match respond(response, over_quota, retries(context, caller), send).await {
-                // This node may be about to end.
+                // Wait until the other mesh has received everything, because this node may be about to stop.
                 Ok(()) => {
                     let _ = send.stopped().await;
                 }
@@ -86,7 +87,7 @@ pub(super) async fn serve(
     Ok(())
 }
 
-/// Forwards interim responses meanwhile. `None` if the caller has cancelled the request.
+/// Waits for the final response, and forwards interim responses meanwhile. `None` if the caller has cancelled the request.
 async fn final_response(
     dispatching: impl Future<Output = ProxyResponse>,
     interim_responses: &InterimResponses,

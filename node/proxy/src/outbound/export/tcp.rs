@@ -14,7 +14,7 @@ use crate::outbound::tcp::{self, Tunnel};
 use crate::outbound::{Caller, Context, Destination};
 use crate::relay::{FirstBytes, wait_for_use};
 
-/// Returns an error only before it has sent anything.
+/// Opens a stream to the service, and relays the connection. Returns an error only before it has sent anything.
 pub(super) async fn serve(
     context: &Arc<Context>,
     caller: &Caller,

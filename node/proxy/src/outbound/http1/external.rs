@@ -190,7 +190,8 @@ pub(super) fn request_head(parts: &RequestHead, is_upgrade: bool) -> Bytes {
     for field in headers::end_to_end(&parts.headers, KnownSet::of(&[Known::Host])) {
         line(field.name_text(), field.value());
     }
-    // RFC 9110, section 7.6.3. Services of the mesh get none: nginx does not compress responses to requests with it.
+    // A proxy adds `Via` (RFC 9110, section 7.6.3). Services of the mesh get none, because nginx does not compress responses
+    // to requests with that header.
     line("via", format!("{version} starling").as_bytes());
     if let Some(coding) = parts.headers.get(Known::TransferEncoding) {
         line("transfer-encoding", coding);

@@ -54,7 +54,8 @@ impl<'c> IdleWatch<'c> {
 
     /// Yields once: when the connection is to be closed, or its head is too slow. Poll it only between requests.
     ///
-    /// The set lasts for all requests, and polls its future only after a wake-up. So a request pays for none of these waits.
+    /// The `FuturesUnordered` lasts for all requests, and polls its one future only after a wake-up. So these waits cost a
+    /// request nothing.
     pub(super) fn end(&self) -> FuturesUnordered<BoxFuture<'_, Result<(), Rejected>>> {
         let end = async {
             tokio::select! {
@@ -67,8 +68,10 @@ impl<'c> IdleWatch<'c> {
         FuturesUnordered::from_iter([Box::pin(end) as BoxFuture<'_, _>])
     }
 
-    /// A timer for each head would cost more than all other work on it. Timeouts are checked at an interval instead, so that they
-    /// take effect after one to two times their value.
+    /// Returns `Ok` at the idle timeout, and an error if a head arrives too slowly.
+    ///
+    /// A timer for each head would cost more than all other work on it. Timeouts are checked at an interval instead, so that
+    /// they take effect after one to two times their value.
     async fn times_out(&self) -> Result<(), Rejected> {
         let period = self.state.settings.load().limits.header_timeout;
         let mut checks = tokio::time::interval_at(self.accepted_at + period, period);
@@ -114,7 +117,8 @@ impl<'c> IdleWatch<'c> {
         }
     }
 
-    /// A busy connection gets `Connection: close` before this returns.
+    /// Returns once the called address is outdated and the connection has stayed idle for a grace period. A busy connection
+    /// gets `Connection: close` instead.
     async fn address_is_outdated(&self) {
         loop {
             Box::pin(self.route.removed()).await;

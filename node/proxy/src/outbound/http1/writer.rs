@@ -163,7 +163,8 @@ impl<'s> Writer<'s> {
         Ok(after)
     }
 
-    /// Returns whether the socket has taken all of it, as it usually does. Otherwise `bytes` keeps the rest.
+    /// Writes without waiting. Returns whether the socket has taken all of `bytes`, as it usually does. Otherwise `bytes`
+    /// keeps the rest.
     fn write_at_once(&self, bytes: &mut BytesMut) -> io::Result<bool> {
         if self.stream.plain().is_some()
             && let Poll::Ready(written) =
@@ -219,7 +220,7 @@ impl<'s> Writer<'s> {
         }
     }
 
-    /// Returns whether this was the end of the body.
+    /// Queues a piece of the body in the given framing. Returns whether this was the end of the body.
     fn queue_frame(&mut self, frame: Next, framing: BodyFraming) -> Result<bool, SendError> {
         let is_chunked = framing == BodyFraming::Chunked;
         let Some(frame) = frame else {

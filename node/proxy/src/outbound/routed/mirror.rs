@@ -74,7 +74,7 @@ async fn exchange(
 ) -> Option<Outcome> {
     let interim_responses = InterimResponses::new(false);
     let (call, mut observer) = Call::begin(context, caller, to, &mut request, &interim_responses);
-    // The success rate of the caller stays that of its own requests.
+    // The copy is not recorded, so that it does not change the caller's success rate.
     observer.discard();
 
     let body = replayable(body, &mut observer);

@@ -13,7 +13,8 @@ use crate::outbound::mesh::Mesh;
 use crate::outbound::pods::headless::HeadlessCall;
 use crate::outbound::{Destination, waits};
 
-/// Returns at once if the request has a backend to try, or none that may return. Returns whether it has waited.
+/// Waits out an outage, and returns whether it has waited. Returns at once if the request has a backend to try, or no
+/// backend that may return.
 pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, head: &RequestHead) -> Result<bool, Failure> {
     if HeadlessCall::new(call, head).is_some_and(|headless| headless.any_cluster().is_some()) {
         return Ok(false);

@@ -84,7 +84,8 @@ pub(super) fn set_cookies(route: &Route, sent: Option<UserKey>, new_key: u128, r
     }
 }
 
-/// A cache would give its cookie to all users, or stop storing the response.
+/// Whether shared caches may store the response. It then gets no user cookie: a cache would give that cookie to all users,
+/// or stop storing the response.
 fn is_for_shared_caches(response: &HeaderList) -> bool {
     let mut names =
         response.members("cache-control").filter_map(|directive| directive.split(|byte| *byte == b'=').next());
