@@ -1,4 +1,6 @@
 //! Finds the backends that a guarded release compares, and the weights to which it falls back.
+//!
+//! A guarded release moves requests to a new version in steps, and compares that version (the canary) with the old backends.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +21,7 @@ pub struct Canary {
     pub old: Vec<InstanceSet>,
     /// The share of the new version before the release, 0 to 1.
     pub share: f64,
-    /// The weights to make permanent first. They hold whenever no step runs.
+    /// The weights to make permanent before the release starts. They apply whenever no step of the release runs.
     pub fallback: Vec<Assignment>,
 }
 
@@ -42,7 +44,9 @@ impl InstanceSet {
 }
 
 impl Canary {
-    /// `split` gives some weight to the new version, and names no other. `route` is its parsed document.
+    /// Finds the new version, the old backends and the fallback weights.
+    ///
+    /// `split` gives some weight to the new version, and names no other version. `route` is the parsed document of `split`.
     pub fn new(split: &Split<'_>, route: &Route, instances: &Instances) -> Result<Self, Refusal> {
         let service = split.service;
         let assignment = &split.weights[0];
@@ -68,6 +72,10 @@ impl Canary {
         let has_all_versions = old.iter().any(|set| set.service == new.service && set.version.is_none());
         let successors = split.previous_rule().map(|rule| instances.successors(service, called, rule));
         let successors = successors.unwrap_or_default();
+
+        // The weights do not separate old from new if an old backend means all versions, if there is no old backend and the
+        // new one had no weight, or if versions that the rule does not name (`successors`) serve in place of the weighted
+        // ones.
         let is_unsplit = has_all_versions || (old.is_empty() && weight == 0) || !successors.is_empty();
         if !is_unsplit {
             let kept = others.map(|Backend { service: other, weight, .. }| match other.namespace() {
@@ -113,7 +121,9 @@ fn check_running(canary: &BackendReport, service: &ServiceName, instances: &Inst
     Err(Refusal::new(kind, format!("{} cannot take requests: {reason}", canary.name), hint))
 }
 
-/// The instances that serve while no weight tells the versions apart. `successors`: those of the versions in a split, if any.
+/// Finds the old version of a service whose weights do not separate the versions yet. Fails unless there is exactly one.
+///
+/// `successors` has the versions that serve in place of the weighted ones. If there are any, the old version is among them.
 fn current_version(
     service: &ServiceName,
     new: &InstanceSet,

@@ -1,4 +1,7 @@
 //! Files as the desired state of a source: which documents they take over, and which they no longer have.
+//!
+//! A source is the name of a set of files (`--source`), and is signed into each of their documents. To adopt a document is
+//! to sign it with that source. To prune a document is to delete it because the files no longer have it.
 
 use std::collections::BTreeSet;
 
@@ -39,6 +42,7 @@ fn may_adopt(present: &Store, name: &DocumentName) -> bool {
     has_source(&name.kind) && check_unmanaged(present, name).is_ok()
 }
 
+/// The version of a document that is in effect; `None` if there is none, or if that version is a deletion.
 fn live<'s>(present: &'s Store, name: &DocumentName) -> Option<&'s Document> {
     present.effective(name).map(|found| found.document).filter(|version| version.body().is_some())
 }

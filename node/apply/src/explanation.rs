@@ -1,4 +1,6 @@
 //! The policies and quotas that one call meets.
+//!
+//! An `Arrival` is the call as one backend receives it. Siblings are other services of the same instance and port.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,12 +28,14 @@ pub struct Explanation {
     pub quotas: Limits,
 }
 
-/// Limits with the service of each, by their names.
+/// Limits by their displayed name, each with the service that it belongs to.
 pub type Limits = BTreeMap<String, (ServiceName, Arc<Limit>)>;
 
 impl Explanation {
-    /// `dialed` has the port that the client names, or 0. Returns `None` if no node offers it.
-    /// `backends` has the current shares of the rule, which say whether its standby serves.
+    /// Explains a call. Returns `None` if no node offers the called service.
+    ///
+    /// The port in `dialed` is the one that the client names, or 0. `backends` has the current shares of `rule`, which show
+    /// whether its standby backend serves.
     pub fn new(
         authorizer: &Authorizer,
         store: Option<&Store>,
@@ -92,10 +96,13 @@ fn limits(store: &Store, call: &Call<'_>, arrivals: &[Arrival]) -> Limits {
         .iter()
         .map(|arrival| Call { to: &arrival.service, target: &arrival.target, port: arrival.port, ..*call })
         .collect();
+
+    // If a route leads to another service or port, the quotas of the original call count too.
     if calls.iter().any(|served| served.to != call.to || served.port != call.port) {
         calls.push(*call);
     }
 
+    // The quotas of siblings count only where the serving service enforces no quota of its own.
     for Arrival { target, quota_siblings, .. } in arrivals.iter().filter(|arrival| !is_enforced(&arrival.service)) {
         let siblings = quota_siblings.iter().filter(|sibling| sibling.service != *call.to);
         calls.extend(siblings.map(|sibling| Call { to: &sibling.service, target, port: sibling.number, ..*call }));

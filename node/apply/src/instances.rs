@@ -1,4 +1,8 @@
 //! Compares routes with the instances that the mesh has.
+//!
+//! A route's parent is the service that callers address. A backend is either a service of its own, or a version of the
+//! parent: the instances with a certain `version` label. A "further" port is any port of a service except its default port.
+//! In parameters such as `called`, port 0 means the default port.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,7 +43,7 @@ pub struct BackendReport {
     pub is_running: bool,
     /// Share of the requests, 0 to 1.
     pub share: f64,
-    /// The reason why the backend gets no requests.
+    /// The reason why the backend gets no requests; `None` if it can get some.
     pub left_out: Option<String>,
     /// The backend stands for the versions that its rule does not name.
     #[serde(skip)]
@@ -90,7 +94,7 @@ impl Instances {
             && self.endpoints.get(backend).is_some_and(|all| !all.is_empty() && all.iter().all(admits_only_pods))
     }
 
-    /// The ports of an offered service, if `port` is none of them.
+    /// Lists the ports of a service for a message, such as `80 or 9090`, if the service is offered but lacks `port`.
     pub(crate) fn other_ports(&self, service: &ServiceName, port: Option<u16>) -> Option<String> {
         let declared = self.offered.numbers(service);
         let is_missing = !declared.is_empty() && !declared.contains(&port?);
@@ -138,7 +142,8 @@ impl Instances {
         Err(Finding::error_at(format!("{}.sectionName", parent.key), cause, hint))
     }
 
-    /// Refuses a route if this parent, or a backend of it, has no HTTP at its port, or if that is not the intended port.
+    /// Refuses a route if this parent or one of the backends has no HTTP at its port, or if the parent's `sectionName` is
+    /// misleading.
     pub fn check_protocols(&self, route: &Route, parent: &Parent) -> Result<(), Finding> {
         self.check_port_name(parent)?;
         self.check_protocol(&parent.key, &parent.service, parent.port)?;
@@ -153,7 +158,8 @@ impl Instances {
 
     /// A hint for a service that no node offers.
     pub fn nearest(&self, service: &ServiceName) -> String {
-        // A local namesake is no substitute for an import.
+        // The name is that of an import from a linked mesh. A local service with the same name is no substitute, so suggest
+        // none.
         if LinkName::in_namespace(service.namespace()).is_some() {
             return "if it is an import, `starling links` shows its state".to_owned();
         }
@@ -165,7 +171,7 @@ impl Instances {
         meant.map_or_else(|| "`starling services` lists all".to_owned(), |meant| format!("did you mean {meant}?"))
     }
 
-    /// The label `version` of the instances that this name of a version stands for.
+    /// The `version` label of the instances that `name` stands for, where `name` is a version as a backend's name spells it.
     pub(crate) fn label_named(&self, service: &ServiceName, name: &str) -> Option<&str> {
         label_named(name, self.versions(service))
     }
@@ -189,7 +195,7 @@ impl Instances {
         }
     }
 
-    /// Whether an instance of the service runs that has this label `version`, or any.
+    /// Whether the service has a running instance with this `version` label. With `None`, any running instance counts.
     pub(crate) fn runs(&self, service: &ServiceName, version: Option<&str>) -> bool {
         let has_version = |endpoint: &&EndpointReport| {
             version.is_none() || endpoint.labels.get(VERSION_LABEL).map(String::as_str) == version
@@ -197,6 +203,7 @@ impl Instances {
         self.endpoints.get(service).into_iter().flatten().filter(has_version).any(is_running)
     }
 
+    /// The endpoints of one version of a service, or all its endpoints for `None`.
     fn of_version(&self, service: &ServiceName, version: Option<&str>) -> Vec<&EndpointReport> {
         let label = version.map(|name| self.label_named(service, name).unwrap_or(name));
         let has_version = |endpoint: &&EndpointReport| {
@@ -273,6 +280,7 @@ impl Instances {
             .collect()
     }
 
+    /// The report for the backend that stands for all versions which the rule does not name.
     fn other_versions(&self, parent: &ServiceName, rule: &Rule, backend: &Backend) -> BackendReport {
         let endpoints = self.unnamed(parent, rule);
         let usable = endpoints.iter().filter(|endpoint| endpoint.state == EndpointState::Ready).count();
@@ -301,7 +309,7 @@ impl Instances {
         self.shares_without(parent, called, rule, caller, |_| false)
     }
 
-    /// Like [`Self::shares`], as if the rule lacked some backends.
+    /// Like [`Self::shares`], as if the rule lacked the backends for whose names `is_skipped` returns true.
     pub fn shares_without(
         &self,
         parent: &ServiceName,
@@ -326,7 +334,8 @@ impl Instances {
         let shares =
             rule.effective_shares(caller, |index| all[index].left_out.is_none() && !is_skipped(&all[index].name));
 
-        // Without failover, the skipped backends have kept their shares.
+        // Without failover, the skipped backends have kept their shares. Scale the other shares up, so that they add up to
+        // 1.
         let skipped: f64 =
             all.iter().zip(&shares).filter(|(report, _)| is_skipped(&report.name)).map(|(_, share)| share).sum();
 

@@ -1,4 +1,7 @@
 //! Checks a `MeshLink` against the mesh and its other links.
+//!
+//! A link connects this mesh with another one. Its gateways are the nodes that carry the calls. Imports are services of the
+//! other mesh that this mesh may call, and exports are the reverse.
 
 mod references;
 
@@ -18,7 +21,7 @@ pub fn links_of(store: Option<&Store>, manifests: &[Manifest]) -> Vec<MeshLink> 
     stored.filter(|old| new().all(|link| link.name != old.name)).chain(new().cloned()).collect()
 }
 
-/// The link of an import or a foreign caller, and its name in the other mesh.
+/// Finds the link that an import or a foreign caller comes from. Also returns the name that `local` has in the other mesh.
 pub fn origin<'l>(links: &'l [MeshLink], local: &ServiceName) -> Option<(&'l MeshLink, ServiceName)> {
     links.iter().find_map(|link| Some((link, link.name.foreign_name(local)?)))
 }
@@ -34,7 +37,7 @@ pub struct LinkReview<'r> {
     pub store: &'r Store,
     /// All links after the change.
     pub links: Vec<MeshLink>,
-    /// Empty without an agent.
+    /// The members of the mesh; empty without an agent.
     pub members: Vec<MemberReport>,
     /// The service and the node of each instance that is no import.
     pub instances: Vec<(ServiceName, String)>,
@@ -81,7 +84,9 @@ impl LinkReview<'_> {
         self.check_room(link)
     }
 
-    /// Refuses a link that would put a gateway over [`MAX_OFFERS`]. The patterns stand for gateways that have not joined yet.
+    /// Refuses a link that would put a gateway over [`MAX_OFFERS`].
+    ///
+    /// The patterns in `link.gateways` are checked like node names, to cover gateways that have not joined yet.
     fn check_room(&self, link: &MeshLink) -> Result<(), Finding> {
         for node in self.listed(link).map(|member| &member.name).chain(&link.gateways) {
             let imports: usize =
@@ -138,6 +143,7 @@ impl LinkReview<'_> {
         found
     }
 
+    /// The members that the link lists as gateways, except those that have left.
     fn listed(&self, link: &MeshLink) -> impl Iterator<Item = &MemberReport> {
         self.members.iter().filter(|member| member.state != MemberState::Left && link.lists_gateway(&member.name))
     }

@@ -1,4 +1,8 @@
 //! Finds the documents and certificates that a removal would end without its signer's knowledge.
+//!
+//! A removal is a new `Mesh` document that takes rights from an administrator, or removes a certificate authority. Documents
+//! and certificates that depend on those rights then end. A removal that was signed with outdated documents may end some by
+//! accident.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +14,9 @@ use starling_proto::{MEMBER_LIMIT, short_list};
 /// Maximum number of names in a refusal.
 const MAX_NAMES: usize = 20;
 
-/// Describes each document and certificate that ends. `certificates`: all that the mesh knows, those in use first.
+/// Describes each document and certificate that the removal ends by accident.
+///
+/// `certificates` has all certificates that the mesh knows, those in use first.
 pub fn losses(
     removal: &Removal<'_>,
     after: &Store,
@@ -20,7 +26,8 @@ pub fn losses(
     let mut nodes = BTreeSet::new();
     let latest = certificates.iter().filter(|certificate| nodes.insert(certificate.id));
 
-    // Any further nodes are gone, such as pods that were replaced. A removal may have no room for them.
+    // Only the first `MEMBER_LIMIT` nodes count below. Any further nodes are gone, such as pods that were replaced, and a
+    // removal may have no room to list their certificates.
     let revoked = after.revocations();
     let live =
         latest.filter(|certificate| certificate.not_after > now && !revoked.has_key(certificate.id)).take(MEMBER_LIMIT);
@@ -44,7 +51,9 @@ fn describe(version: &Document) -> String {
     }
 }
 
-/// The refusal of an ordinary removal. The CA directory keeps it, so any later change from there is refused too.
+/// Builds the refusal of an ordinary removal that has `losses`.
+///
+/// The CA directory keeps the removal, so any later change from that directory is refused too.
 pub fn refuse_removal(removal: &Removal<'_>, before: &Store, losses: &[String]) -> Refusal {
     let administrators = removal.unseen_documents().map(|version| before.signer_name(version.signer()));
     let mut commands: Vec<String> = administrators.map(|name| format!("`starling admin remove {name}`")).collect();

@@ -9,7 +9,7 @@ use starling_policy::Policies;
 use starling_proto::clock;
 use starling_routes::{Authorizer, Fault, OfferedPorts, Route, RouteTable, Rule};
 
-/// The routes and faults of a store, by this machine's clock.
+/// The routes and faults of a store, without the faults that have expired by this machine's clock.
 pub fn table_of(store: &Store) -> RouteTable {
     let periods = store.effective_of(starling_routes::FAULT_KIND).filter_map(|found| Fault::period(found.document));
     let running: BTreeSet<_> =
@@ -17,7 +17,7 @@ pub fn table_of(store: &Store) -> RouteTable {
     RouteTable::default().updated(store, |id| running.contains(&id))
 }
 
-/// The decisions of the mesh with these documents added.
+/// Builds an authorizer that decides as the mesh would after `manifests` are applied.
 pub fn authorizer(store: Option<&Store>, manifests: &[Manifest], offered: OfferedPorts) -> Authorizer {
     let mut policies = store.map(Policies::of_store).unwrap_or_default();
     for policy in manifests.iter().filter_map(Manifest::policy) {
@@ -32,6 +32,9 @@ pub fn authorizer(store: Option<&Store>, manifests: &[Manifest], offered: Offere
 }
 
 /// Refuses a new version of a route whose signer, unlike the present one, has no rights for a backend.
+///
+/// Without those rights, only callers of one namespace (`only_for`) are sent to the backend, so all other callers would lose
+/// it.
 pub fn check_rights(present: &Store, routes: &[(&Manifest, Arc<Route>)]) -> Result<(), Refusal> {
     let limited = routes.iter().flat_map(|(manifest, route)| {
         let backends = route.rules.iter().flat_map(Rule::destinations);

@@ -11,7 +11,8 @@ use crate::stores::store_of;
 
 /// Interval of polling which members have a change.
 const PROPAGATION_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum wait until all members that are up have a change. The others get it later. Multiplied by the size factor.
+/// Maximum wait until all members that are up have a change; slower members get it later. Large meshes multiply it by
+/// `size_factor`.
 const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of all documents of a mesh, in bytes. Every node keeps them in memory.
 const MAX_MESH_DOCUMENTS: usize = 64 << 20;
@@ -62,8 +63,9 @@ pub fn merge_checked(store: &Store, signed: &[Document]) -> Result<Store, Refusa
     Ok(after)
 }
 
-/// Publishes documents, waits for the members, and reports the members that still lack them. `present` has the agent's
-/// documents. `store` has the signed ones and the `Mesh` document that they need.
+/// Publishes documents, waits for the members, and reports the members that still lack them.
+///
+/// `present` has the agent's documents. `store` has the documents in `signed`, and the `Mesh` document that they need.
 pub async fn publish(
     client: &Client,
     mut present: Store,
@@ -75,7 +77,8 @@ pub async fn publish(
         let refused: Vec<_> =
             present.merge(signed.to_vec(), clock::now_secs()).refused.into_iter().map(|(name, _)| name).collect();
 
-        // The end of a Mesh trial must arrive with the new version, or the old one would apply in between.
+        // `Mesh` and trial documents never go first: the end of a trial of the `Mesh` document must arrive together with the
+        // new version, or the old version would apply in between.
         let may_go_first = |document: &&Document| ![MESH_KIND, TRIAL_KIND].contains(&&*document.name().kind);
         let allowed: Vec<_> =
             signed.iter().filter(may_go_first).filter(|document| !refused.contains(document.name())).collect();
@@ -101,7 +104,7 @@ pub async fn send(client: &Client, text: String) -> Result<DocumentsReport, Clie
     Ok(report)
 }
 
-/// Checks that the documents are in effect in the mesh.
+/// Checks that each signed document, or a later version that builds on it, is in effect in `present`.
 fn check_effect(present: &Store, expected: &Store, signed: &[Document]) -> Result<(), Refusal> {
     let hint = "see `starling get` and `starling check`, then run the command again";
     if let Some(mesh) = expected.mesh().map(|mesh| mesh.document.hash()) {

@@ -1,4 +1,7 @@
 //! The effect of a change of routes, with all other routes and running trials.
+//!
+//! A trial is a change that ends by itself unless it is confirmed. It may apply to some hosts only, so hosts can have
+//! different route tables.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,6 +23,7 @@ const MAX_MEMBER_QUERIES: usize = 3;
 pub struct RouteChange {
     /// The routes that the command names.
     names: Vec<DocumentName>,
+    /// The previous table, with all running trials.
     before: RouteTable,
     /// The previous table without trials. Includes a route whose deletion is on trial.
     before_without_trials: RouteTable,
@@ -49,8 +53,10 @@ impl Surprise<'_> {
 }
 
 impl RouteChange {
-    /// `present` has the documents of the mesh, and `base` those that `signed` builds on.
-    /// `None` if no route is among `names`, or no agent runs here to tell the instances.
+    /// Predicts the effect of `signed`. Returns `None` if no route is among `names`, or if no agent runs here to list the
+    /// instances.
+    ///
+    /// `present` has the documents of the mesh, and `base` has the documents that `signed` builds on.
     pub async fn of_signed(
         client: &Client,
         present: &Store,
@@ -79,6 +85,7 @@ impl RouteChange {
             before_without_trials: table_with(before, |_| false),
             after: table_with(after, |_| true),
             by_host: hosts.iter().map(|host| (host.clone(), table_with(after, |trial| trial.is_for(host)))).collect(),
+            // No host has an empty name, so this selects the trials that apply to all hosts.
             common: table_with(after, |trial| trial.is_for("")),
             instances: Instances::default(),
         }
@@ -91,6 +98,7 @@ impl RouteChange {
         before: &RouteTable,
         after: &RouteTable,
     ) -> Option<Self> {
+        // `with([])` copies a table.
         let [before, after, common] = [before, after, after].map(|table| table.with([]));
         Self { names: names.to_vec(), before, after, common, ..Self::default() }.with_instances(client).await
     }
@@ -133,8 +141,9 @@ impl RouteChange {
         self.scopes().iter().any(|scope| is_unmatched(&self.after, scope) && !is_unmatched(&self.before, scope))
     }
 
-    /// The differences between what the changed routes say and what they would do. A surprise that the mesh has
-    /// already counts only in the rule with the index `intended`.
+    /// The differences between what the changed routes say and what they would do.
+    ///
+    /// A difference that existed before the change is left out, unless it is in the rule with the index `intended`.
     pub async fn surprises(&self, client: &Client, intended: Option<usize>) -> Vec<Surprise<'_>> {
         let needs_members = self.routes().any(|route| self.newer_feature(route).is_some());
         let members = if needs_members { MemberVersions::load(client).await } else { None };
@@ -191,7 +200,7 @@ impl RouteChange {
         self.lines(&self.common)
     }
 
-    /// The hosts on which a trial changes the [common effect](Self::common_effect), with their own.
+    /// The hosts on which a trial changes the [common effect](Self::common_effect), each with the lines that apply there.
     pub fn effect_by_host(&self) -> BTreeMap<&str, Vec<String>> {
         let common = self.common_effect();
         let effects = self.by_host.iter().map(|(host, table)| (host.as_str(), self.lines(table)));
@@ -240,6 +249,7 @@ impl MemberVersions {
             }
         }
 
+        // `keeping_versions` lists the members that support these features, so the older members remain.
         report.members.retain(|member| !report.keeping_versions.contains(member));
         Some(Self { older: report.members, unknown: report.missing.into_iter().map(|missing| missing.node).collect() })
     }
@@ -254,6 +264,7 @@ pub fn is_running(store: &Store, trial: &TrialDocument) -> bool {
     trial.is_open(store) && clock::now_millis() < trial.trial.until
 }
 
+/// The route table of a store, with the running trials for which `is_used` returns true.
 fn table_with(store: &Store, is_used: impl Fn(&TrialDocument) -> bool) -> RouteTable {
     table_of(&store.with_trials(|on_trial| is_running(store, on_trial) && is_used(on_trial)))
 }

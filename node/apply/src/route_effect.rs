@@ -1,4 +1,7 @@
 //! Where a table of routes sends the requests for a service, with the instances that the mesh has now.
+//!
+//! A route's parent is the service that callers address. A "further" port is any port of a service except its default port.
+//! To find the rule that gets the remaining requests, this module routes a made-up request that meets no condition.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +20,8 @@ pub(crate) struct Scope {
     service: ServiceName,
     /// 0: the default port.
     port: u16,
-    /// A caller in the namespace of the route, if that is not the service's.
+    /// A made-up caller in the namespace of the route, if the service is in another namespace. Such a route applies only to
+    /// those callers.
     consumer: Option<ServiceName>,
     is_grpc: bool,
 }
@@ -69,12 +73,14 @@ impl<'e> RouteEffect<'e> {
         self.instances.offered.select(routes, &scope.service, scope.port, &request)
     }
 
-    /// The rule that takes the requests of a rule without conditions, if that is another one.
+    /// The route and index of another rule that takes all requests away from rule `index` of `route`.
+    ///
+    /// Only a rule without conditions counts as hidden, so the result is `None` for any other rule.
     fn hiding_rule(self, scope: &Scope, route: &Route, index: usize) -> Option<(&'e Route, usize)> {
         let Selection::Rule(winner, at) = self.select_other(scope) else { return None };
 
         let is_other = (&winner.name, at) != (&route.name, index);
-        // Requests that already have its scheme skip such a redirect.
+        // A redirect that changes only the scheme does not take all requests: those that already have the scheme skip it.
         let takes_all =
             winner.rules[at].matches_all() && !winner.rules[at].redirect().is_some_and(Redirect::changes_only_scheme);
         (is_other && route.rules[index].matches_all() && takes_all).then_some((winner, at))
@@ -252,8 +258,10 @@ pub fn parent_port(route: &Route, service: &ServiceName) -> u16 {
     route.parents.iter().find(|parent| parent.service == *service).and_then(|parent| parent.port).unwrap_or(0)
 }
 
-/// The filters of a rule and the share of each backend, followed by what prevents that for now. Without `instances`, all backends
-/// count as usable.
+/// Describes the shares and filters of a rule. If unusable backends change the shares, adds the current shares and the
+/// reasons.
+///
+/// Without `instances`, all backends count as usable.
 pub fn destination(
     instances: Option<&Instances>,
     service: &ServiceName,
@@ -296,13 +304,14 @@ fn describe_shares(rule: &Rule, caller: &ServiceName, can_serve: impl Fn(usize) 
     if parts.is_empty() { "500 no-backend".to_owned() } else { parts.join(", ") }
 }
 
-/// Formats a fraction, such as `12.5%`.
+/// Formats a fraction as a percentage with at most two decimals, such as `12.5%`.
 pub fn share(share: f64) -> String {
     format!("{}%", (share * 1e4).round() / 1e2)
 }
 
-/// Whether a rule has no destination, although it is for all requests or has settings for them. A bare match is a way to
-/// block a path.
+/// Whether a rule seems to have no destination by mistake: it matches all requests, or has settings or filters.
+///
+/// A rule with only a match and no destination is a deliberate way to block a path.
 fn fails_by_accident(rule: &Rule) -> bool {
     let responds = rule.filters.iter().any(|filter| matches!(filter, Filter::Redirect(_) | Filter::Fault(_)));
     let has_backend = rule.backends.iter().any(|backend| rule.share(backend) > 0.0);

@@ -1,4 +1,7 @@
 //! Sets the weights of the versions of a service, in a new route or in the one that it has.
+//!
+//! The backend of version `v2` of the parent service `orders` is called `orders-v2`. The "fallback" is an extra backend with
+//! weight 0 that stands for all versions which the rule does not name. It serves only if no weighted version can.
 
 use std::str::FromStr;
 
@@ -23,14 +26,14 @@ const OTHER_VERSIONS: &str = "other-versions";
 /// The weight of one version.
 #[derive(Debug, Clone)]
 pub struct Assignment {
-    /// As the user wrote it.
+    /// The version as the user wrote it.
     pub(crate) version: String,
-    /// As it appears in the name of a backend.
+    /// The version as it appears in the name of a backend.
     pub name: String,
     weight: u32,
     /// The weight is a percentage, and the backends that are not named share the rest.
     is_percent: bool,
-    /// Set if it means a service whose name alone would be ambiguous or wrong.
+    /// The service that the weight is for, if the name alone would be ambiguous or wrong.
     service: Option<ServiceName>,
 }
 
@@ -45,6 +48,7 @@ impl Assignment {
         Self { is_percent: true, ..Self::weight(version, percent) }
     }
 
+    /// Whether this assignment refers to `backend`.
     pub(crate) fn names(&self, backend: &Backend, parent: &ServiceName) -> bool {
         match &self.service {
             Some(service) => backend.service == *service,
@@ -53,8 +57,9 @@ impl Assignment {
     }
 }
 
-/// Finds the weights that name a service as `NAME.NAMESPACE`, instead of a version. If there is such a weight, a plain
-/// `NAME` means the service in the parent's namespace.
+/// Copies `weights`, and sets `service` in those that name a service as `NAME.NAMESPACE` instead of a version.
+///
+/// If a plain `NAME` is then ambiguous, it means the service in the parent's namespace.
 fn with_services(
     weights: &[Assignment],
     parent: &ServiceName,
@@ -118,7 +123,9 @@ pub struct Split<'s> {
 }
 
 impl<'s> Split<'s> {
-    /// `table` has the routes of `store`. `rule` is a name or a number, optionally after `ROUTE/`.
+    /// Builds the route with the new weights.
+    ///
+    /// `table` has the routes of `store`. `rule` is the name or the number of a rule, optionally after `ROUTE/`.
     pub fn new(
         store: &Store,
         table: &'s RouteTable,
@@ -129,7 +136,7 @@ impl<'s> Split<'s> {
     ) -> Result<Self, Refusal> {
         let routes = table.service(service).map_or(&[][..], |routes| routes.routes()).iter().map(|route| &**route);
         let mut routes: Vec<_> = routes.filter(|route| route.name.namespace == service.namespace()).collect();
-        // Only `rule` selects the route of a further port.
+        // A route for a port other than the default port is changed only if `rule` selects it.
         if let (Some(instances), None) = (instances, rule) {
             routes.retain(|route| !instances.offered.is_further(service, parent_port(route, service)));
         }
@@ -233,6 +240,9 @@ impl<'s> Split<'s> {
             let name = backend["name"].as_str().unwrap_or_default();
             name.strip_prefix(parent.name()).is_some_and(|rest| rest.starts_with('-')) && offered_port(name).is_none()
         };
+
+        // A fallback is added only if all weighted backends are versions. Without an agent, an existing rule stays as it is
+        // in this respect.
         let needs_fallback = match instances {
             Some(_) => backends.iter().filter(|backend| backend["weight"] != 0).all(is_version),
             None if is_new_rule => backends.iter().all(is_version),
@@ -263,8 +273,10 @@ impl<'s> Split<'s> {
         }
     }
 
-    /// Whether the route's keys need [`KEEP_VERSION`]. It changes the hash of a release, so a route that splits
-    /// the users of a release already gets it only when one version has them all.
+    /// Whether the route should get the annotation [`KEEP_VERSION`], because it splits by a cookie or has an affinity.
+    ///
+    /// The annotation changes the hash that assigns users to versions. So a route with an affinity that already splits its
+    /// users gets the annotation only once a single version has all users.
     pub fn needs_keep_version(&self) -> bool {
         let annotations = &self.document["metadata"]["annotations"];
         let Some(keys) = annotations[SPLIT_BY].as_str().and_then(|keys| keys.parse::<SplitBy>().ok()) else {
@@ -279,7 +291,7 @@ impl<'s> Split<'s> {
         annotations[KEEP_VERSION].is_null() && !would_move_users && (has_cookie || !annotations[AFFINITY].is_null())
     }
 
-    /// `route` is the parsed [`Self::document`].
+    /// The backends whose share the given weights do not decide. `route` is the parsed [`Self::document`].
     pub fn unweighted<'r>(&self, route: &'r Route) -> Vec<Unweighted<'r>> {
         let rule = &route.rules[self.index];
         let classify = |backend: &'r Backend| {
@@ -401,8 +413,10 @@ fn assign_weight(backends: &mut [Value], is_meant: impl Fn(&Value) -> bool, weig
     unassigned.is_none()
 }
 
-/// The route and the index of the rule to change; the number of its rules if one is to be added. `None` if the service has no
-/// route.
+/// Finds the route and the index of the rule to change. Returns `None` if the service has no route.
+///
+/// Without `wanted`, that is the rule with several backends, or else the rule without conditions. If a rule must be added,
+/// the index is the number of rules.
 fn find_rule<'r>(routes: &[&'r Route], wanted: Option<&str>) -> Result<Option<(&'r Route, usize)>, Refusal> {
     let all = || {
         routes.iter().flat_map(|route| route.rules.iter().enumerate().map(move |(index, rule)| (*route, index, rule)))

@@ -38,8 +38,9 @@ pub fn check_mesh(agent: &TrustDomain, directory: &TrustDomain) -> Result<(), Re
     Err(Refusal::new(RefusalKind::Failed, message, "name the mesh's agent with --admin, or its authority with --dir"))
 }
 
-/// The documents of the mesh, without those that only the directory has and that may never have been applied. Without
-/// an agent, all documents of `store`.
+/// The documents that are really in the mesh: `known`, as the agent has reported them. Without an agent, all of `store`.
+///
+/// `store` also has the documents of the CA directory, some of which may never have been applied.
 pub fn present(store: &Store, known: Vec<Document>) -> Store {
     if known.is_empty() { store.clone() } else { Store::of_trusted(store.domain().clone(), known, clock::now_secs()) }
 }

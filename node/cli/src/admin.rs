@@ -1,4 +1,8 @@
 //! `starling admin`: the administrators who may sign documents and read other nodes.
+//!
+//! The `Mesh` document lists the administrators and their rights, and only the owner of the mesh may sign it. A document is
+//! valid only while its signer has the right to sign it, so removing an administrator also affects that administrator's
+//! documents.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -241,7 +245,8 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
 
     let present = present(&store, known);
     let before = store.mesh().map_or_else(|| unreachable!("open_store makes one"), |mesh| &mesh.spec);
-    // The directory may have an earlier removal that the mesh has refused.
+    // `before` also reflects the CA directory, and `in_mesh` only the running mesh. They differ if the directory has an
+    // earlier removal that the mesh has refused.
     let in_mesh = present.mesh().map_or(before, |mesh| &mesh.spec);
 
     let rights: Vec<_> =
@@ -259,16 +264,22 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
         return Err(Failure::new(Exit::NotFound, what, "`starling admin list` shows all"));
     }
 
+    // Such earlier removals take effect together with this one, so the result names them too.
     let is_pending = |right: &&Administrator| before.administrators.iter().all(|known| known.key != right.key);
     let earlier = in_mesh.administrators.iter().filter(is_pending).map(|right| &right.name);
     let earlier: BTreeSet<&String> = earlier.filter(|other| *other != name).collect();
 
     let mut after = without_rights(before, arguments, &keys);
     let limited = super::routes::limited_by_signer(&present);
+
+    // A key counts as stolen if this command says so, or if an earlier removal that the mesh lacks has said so.
     let is_stolen = |key: PublicKey| {
         let theft = Intent::StolenKey(key);
         (*stolen && keys.contains(&key)) || (theft.is_in(before) && !theft.is_in(in_mesh))
     };
+
+    // The owner signs a document again if it stays. Of a stolen key, only documents that restrict access stay. Of any other
+    // key, all stay except the `limited` routes, which would reach further with the owner's signature.
     let stays = |document: &Document| {
         if is_stolen(document.signer()) {
             restricts_access(&present, &after, document)
@@ -284,13 +295,14 @@ async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Fail
     let (kept, ended): (Vec<_>, Vec<_>) = ending.partition(|document| stays(document));
     let signed = present.sign_again(&after, &administrator, stays).map_err(Failure::failed)?;
 
-    // These routes would reach further with the owner's signature, so record that they end on purpose.
+    // Record in the `Mesh` document that the limited routes end on purpose.
     let is_deliberate =
         |version: &&Document| !is_stolen(version.signer()) && !after.may_sign(version.signer(), version.name());
     let deliberate = limited.iter().filter_map(|name| Some(present.effective(name)?.document)).filter(is_deliberate);
     let intents: Vec<_> = deliberate.map(|version| Intent::Ends(version.hash()).to_change(rand::random())).collect();
     after.changes.extend(intents);
 
+    // Also record some versions of a stolen key that are kept, so that a file without their replacements is detected.
     let replaced = signed.iter().filter_map(|replacement| Some(present.effective(replacement.name())?.document));
     let named = replaced.filter(|version| is_stolen(version.signer())).take(MAX_NAMED_KEPT_VERSIONS);
     after.changes.extend(named.map(|version| Intent::Keeps(version.hash()).to_change(rand::random())));

@@ -1,4 +1,7 @@
 //! `starling agent`: runs the node as a process, with its signals and its notifications to systemd.
+//!
+//! During a restart, the old process "parks" its open connections: it leaves the sockets in systemd's file descriptor store
+//! as a `Parcel`, from which the new process resumes them.
 
 use std::path::Path;
 use std::pin::pin;
@@ -43,6 +46,7 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(Arguments { configuration, join, sidecar, resumes }: Arguments) -> Result<(), Failure> {
+    // `--resumes` is the query of `installed_successor`: only the exit code matters, and no agent starts.
     match resumes {
         Some(PARCEL_VERSION) => return Ok(()),
         Some(format) => return Err(Failure::new(Exit::Failed, format!("format {format} is unknown"), "")),

@@ -75,6 +75,7 @@ impl Global {
         Ok(())
     }
 
+    // The client for the node of `--remote`, or else for the agent of `agent_client`.
     pub(super) fn client(&self) -> Client {
         let local = self.agent_client();
         match (&self.remote, &self.remote_key) {

@@ -1,4 +1,7 @@
 //! `starling ca`: the roots and enrollers of a mesh, and the identities of its nodes.
+//!
+//! An enroller is a node that issues and renews the certificates of other nodes. Roots and enrollers are both "authorities",
+//! which the `Mesh` document lists.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
@@ -404,7 +407,7 @@ pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Resu
     // Unlock the directory: `ca::remove` opens it again.
     drop(signer);
 
-    // Ignore what a stolen enroller reports about its own certificates.
+    // Ignore what a stolen enroller reports about its own certificates. `stolen` holds its node id and its name.
     let is_stolen = |authority: &Authority| since.is_some() && authority.name == *name;
     let stolen =
         store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities).filter(|authority| is_stolen(authority));
@@ -426,7 +429,8 @@ pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Resu
         .map(|certificate| &*certificate.name)
         .collect();
 
-    // A host that has renewed elsewhere needs no certificate of this authority.
+    // Find the hosts that are locked out. Only the first certificate of each node counts, because a host that has renewed
+    // elsewhere needs no certificate of this authority.
     let mut nodes = BTreeSet::new();
     let all = seen.trusted(name, None, &stolen);
     let newest = all.iter().filter(|certificate| nodes.insert(certificate.id) && certificate.issuer == *name);

@@ -1,4 +1,8 @@
 //! `starling capture`: installs, shows and removes the redirects that send local traffic to the agent.
+//!
+//! A "shut" or "blocked" port rejects traffic from other hosts, so that they must use the mesh. The "selection" is the
+//! traffic that is captured in addition to the virtual IPs. Its redirects are active only while a lease is renewed, so they
+//! end when the agent stops. The options of `install` are remembered in a file beside the configuration.
 
 mod host_setup;
 
@@ -104,7 +108,7 @@ pub(super) fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
             };
 
             let blocked_ports = options.shut(&before.selection.blocked_ports, &configured)?;
-            // Before the network is up, some users may be unknown.
+            // `--only-shut` keeps the previous selection: it runs before the network is up, when some users may be unknown.
             let selection = if only_shut {
                 before.selection
             } else {
@@ -417,6 +421,7 @@ impl SelectionArguments {
 
     /// The ports to block. A port stays blocked until `--open` names it.
     fn shut(&self, before: &BTreeSet<u16>, configured: &AgentSettings) -> Result<BTreeSet<u16>, Failure> {
+        // `mesh_ports[1]` is the QUIC port.
         if let Some(port) = self.shut.iter().find(|port| configured.mesh_ports[1] == **port) {
             let what = format!("other nodes need port {port}, which belongs to the mesh");
             return Err(Failure::new(Exit::Failed, what, "shut ports of programs only"));

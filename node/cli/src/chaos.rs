@@ -312,6 +312,9 @@ impl RunArguments {
 async fn run_scenario(global: &Global, arguments: &ScenarioArguments) -> Result<(), Failure> {
     let file = &arguments.file;
     let target = Target::find(global, Some(&arguments.experiment.signer))?;
+
+    // Probes need the network of the virtual hosts, which without root only their own processes can enter. So if this
+    // process is not on a virtual host yet, run the same command again on the first host.
     if let Some(hosts) = target.hosts.as_ref().filter(|hosts| hosts.current().is_none()) {
         // Probes need the network of the hosts, and without root only their own processes can enter it.
         let command_line = [std::env::current_exe()?.into_os_string()].into_iter().chain(std::env::args_os().skip(1));

@@ -85,7 +85,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         output::report(&Finding::note("traces and logs are those of this host; --key adds the others"));
     }
 
-    // The temporary file that redirects the browser exists for as long as this value.
+    // Keep this value until the end: dropping it deletes the temporary file that redirects the browser.
     let redirect = (!arguments.no_open).then(|| open_browser(&address));
     if let Some(Err(error)) = &redirect {
         output::report_multiline(&Finding::note(format!("{error}; open the address yourself")));

@@ -1,4 +1,6 @@
 //! Callers that reach pods around the mesh, for `plan`, `why` and the commands that change policies.
+//!
+//! A direct caller connects to a pod without going through the mesh. The agents in a cluster record such connections.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +38,8 @@ pub(crate) fn last_seen(call: &DirectCallReport) -> String {
 /// Keeps the latest report of each caller and port, and warns of nodes that may have missed some.
 pub(crate) fn merge(reports: &[(String, CallsReport)]) -> Vec<DirectCallReport> {
     let mut calls = Vec::new();
+
+    // Nodes in a cluster whose version does not record direct callers.
     let mut older = Vec::new();
     for (node, report) in reports {
         match &report.direct {
@@ -106,6 +110,8 @@ pub(crate) fn warn(calls: &[DirectCallReport], before: &Policies, after: &Polici
     let mut groups: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
     for call in calls {
         let result = after.decide_direct(&call.guards);
+
+        // A greater result is stricter.
         if result > before.decide_direct(&call.guards) {
             groups.entry((result, &call.hint)).or_default().insert(format!("{call} {}", last_seen(call)));
         }

@@ -69,6 +69,8 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         refuse_other_mesh(global, &token, identity, &arguments.dir).await?;
     }
 
+    // With `--start`, the existing identity is kept if it fits the token (`is_member`). If it also has services that the
+    // token lacks, the host joins again under the same name, and gives those services up.
     let fitting =
         before.as_ref().filter(|own| arguments.start && !arguments.force && fits_token(own, &token, arguments));
     let is_member = fitting.is_some_and(|own| excess_services(&token, own).is_empty());
@@ -377,10 +379,10 @@ async fn replace_unusable(config: &Config) -> Option<IdentityFiles> {
     match request_renewal(config).await {
         Ok(files) => {
             eprintln!("renewed the certificate of this node, because it could not be used: {}", cause.cause());
-            // The running node retries the write and logs its error.
+            // If the write fails, return the files: the running node retries the write and logs its error.
             Some(files.write(dir).map_or(files, |()| IdentityFiles::default()))
         }
-        // Loading the identity reports the certificate's error next.
+        // Unless the enrollers have refused, the start continues, and loading the identity reports the certificate's error.
         Err(error) => {
             let message = format!("the certificate of this node cannot be used, and was not renewed: {error}");
             output::report_multiline(&Finding::warning(message));

@@ -11,7 +11,7 @@ use starling_proto::{MEMBER_LIMIT, NodeId};
 
 /// Maximum number of certificates of all removed authorities. They take 201 KB of the document's 256 KiB.
 const MAX_LISTED: usize = MEMBER_LIMIT * 3 / 2;
-/// No enroller renews a certificate later than this after its end.
+/// Maximum time after its expiry at which an enroller still renews a certificate.
 const MAX_RENEWAL_DELAY: SignedDuration = SignedDuration::from_hours(360 * 24);
 
 /// How likely a host is to need a certificate, the most likely first.
@@ -25,11 +25,12 @@ enum Need {
     Unknown,
     /// The node has a newer certificate, but may be restored from a backup.
     Replaced,
+    /// The certificate expired too long ago to be renewed.
     Never,
 }
 
-/// The request that removes `authority`. `trusted`: the certificates of all authorities, those of members first, and then the
-/// latest.
+/// Builds the request that removes `authority`. `trusted` has the certificates of all authorities: those of members first,
+/// and then the latest.
 pub(super) fn select(
     trusted: &[&SeenCertificateReport],
     authority: &str,
@@ -43,6 +44,8 @@ pub(super) fn select(
     select_beside(trusted, authority, listed.collect(), now)
 }
 
+/// Fills the room in order of [`Need`]. `listed` has the certificates that earlier removals have kept; they compete for the
+/// same room, and those that no longer fit go into `forget`.
 fn select_beside(
     trusted: &[&SeenCertificateReport],
     authority: &str,

@@ -1,4 +1,8 @@
 //! `starling keyring`: lists and rotates the group keys of a mesh.
+//!
+//! Group keys encrypt gossip, and each key has a number, its epoch. A "statement" is the signed list of the keys and of the
+//! key in use; each change raises its revision. A rotation has three steps: install a new key, use it, and remove the old
+//! key.
 
 use std::fs::{self, OpenOptions};
 use std::io::Write as _;

@@ -390,6 +390,7 @@ impl NodeLauncher for Launcher {
         Ok(prepared)
     }
 
+    // Checks that this agent could start and join. Listeners on `own_ports` are no obstacle.
     async fn check(&mut self, prepared: &Prepared, own_ports: &BTreeSet<u16>) -> anyhow::Result<()> {
         starling_agent::check_start(prepared.loaded(), own_ports)?;
 

@@ -272,6 +272,7 @@ pub fn run() -> ExitCode {
 
 /// Parses the command line, and exits after a usage error. Only `edges` takes a graph format.
 fn parse() -> (Cli, ArgMatches) {
+    // When the container runtime starts this program as a CNI plugin, the arguments come from the plugin's script.
     let arguments = starling_kubernetes::cni::script_arguments().unwrap_or_else(|| std::env::args_os().collect());
     let matches = help::grouped(Cli::command()).try_get_matches_from(arguments).unwrap_or_else(|error| {
         // The message quotes the argument, which may be a token in the wrong place.

@@ -76,6 +76,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 
     let mut rows = Vec::new();
     for LinkReport { name, state, problem, mut gateways } in links {
+        // One placeholder row: a link without gateways must still be listed, and `-o name` must list each link once.
         if gateways.is_empty() || global.output == Format::Name {
             gateways = vec![GatewayReport::unreported("", state, problem)];
         }

@@ -39,7 +39,8 @@ pub(super) fn start_log(level: LevelFilter) -> (WorkerGuard, impl Fn(LevelFilter
         .with_ansi(colour)
         .with_target(false);
 
-    // `h2` rejects malformed requests by itself, and reports the reason only here.
+    // `h2` rejects malformed requests by itself, and reports the reason only in a debug event. This second layer logs those
+    // events at any log level.
     let malformed = tracing_subscriber::fmt::layer()
         .fmt_fields(EscapedFields)
         .with_writer(malformed_writer)

@@ -106,6 +106,8 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     }
 
     let mut known = BTreeMap::new();
+
+    // Only the first batch of rows gets the column titles.
     let mut titles = true;
     let mut version = None;
     let mut widths = Vec::new();
@@ -128,6 +130,7 @@ fn is_named(member: &MemberReport, name: &str) -> bool {
 }
 
 /// The members that are new, changed or gone. Members that are gone get the state `forgotten`.
+// Returns the members that are new, changed or gone, and updates `known`. Members that are gone get the state `forgotten`.
 fn changes(known: &mut BTreeMap<NodeId, MemberReport>, members: Vec<MemberReport>) -> Vec<MemberReport> {
     let current: BTreeMap<NodeId, MemberReport> = members.into_iter().map(|member| (member.id, member)).collect();
     let mut changed: Vec<MemberReport> = current

@@ -69,6 +69,7 @@ pub(super) const fn wide_column<T>(title: &'static str, cell: fn(&T) -> String) 
 /// The table layout of a list.
 pub(super) struct Listing<T: 'static> {
     pub(super) columns: &'static [Column<T>],
+    // The line of a row with `-o name`.
     pub(super) name: fn(&T) -> String,
     /// Message on stderr if the list is empty.
     pub(super) empty: &'static str,

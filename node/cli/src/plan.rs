@@ -1,4 +1,7 @@
 //! `starling plan`: how new policies, routes and quotas would decide the calls of the last hour.
+//!
+//! Nodes record each kind of call that they have served. This command replays those calls against the documents before and
+//! after the change. A "pinned" call has addressed one instance, so no route applies to it.
 
 mod label;
 
@@ -110,7 +113,8 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 
     let pruned = arguments.source.pruned(&store_of(&documents)?, &manifests, None);
     let mut proposal = Proposal::try_load(global, Some(&store), &manifests).await?.with_pruned(pruned);
-    // The tests of a policy are written for the present default.
+    // Run the tests before the default changes, because they are written for the present default. A failure is returned only
+    // after the changed decisions are printed.
     let tests = proposal.test();
     if let Some(default) = arguments.default {
         proposal = proposal.with_setting(|policies| policies.with_default(default.into()));
@@ -337,6 +341,7 @@ fn decide(authorizer: &Authorizer, call: &CallReport) -> (&'static str, String) 
         return ("allowed", "no policy concerns the service".to_owned());
     };
 
+    // `audited` is set if audited policies would decide the other way.
     match (decision.allowed, decision.audited) {
         (true, None) => ("allowed", decision.reason.to_string()),
         (false, None) => ("denied", decision.reason.to_string()),

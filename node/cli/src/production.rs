@@ -14,6 +14,7 @@ const MIN_ENROLLERS: usize = 2;
 /// Maximum number of names in one result.
 const MAX_NAMES: usize = 10;
 
+/// The state of the mesh that the checks evaluate.
 struct Facts {
     mesh: Option<MeshSpec>,
     /// The members that are not revoked.
@@ -72,12 +73,15 @@ async fn query_hosts(
     reports.into_iter().map(|(host, result)| (host.name, classify(result))).collect()
 }
 
-/// A pod gets its services from its service account, and policies guard its ports.
+/// Whether a member is a host, not a pod.
+///
+/// Pods are not checked: a pod gets its services from its service account, and policies guard its ports.
 fn is_host(member: &MemberReport) -> bool {
     !member.name.ends_with(POD_SUFFIX)
 }
 
 fn evaluate(facts: &Facts) -> Vec<CheckReport> {
+    // Each entry has the name of a check, its remaining steps, and the text to show if none remain.
     let checks = [
         ("ca-directory", ca_directory(facts), "on none of the checked hosts"),
         ("redundancy", redundancy(facts), "at least two enrollers are up"),
@@ -135,7 +139,7 @@ fn rights(facts: &Facts) -> Steps {
         let own = facts.offered.iter().filter(|(node, _)| node == name);
         let options: Vec<String> = own.map(|(_, service)| format!("--service {service}")).collect();
         let options = if options.is_empty() { "--service SERVICE".to_owned() } else { options.join(" ") };
-        // Older versions keep their certificate.
+        // An older version would keep its present certificate, so the host must be upgraded first.
         let is_old = facts.hosts.iter().any(|(host, report)| host == name && *report == Err(NoReport::TooOld));
         let first = if is_old { "upgrade it, then " } else { "" };
         let command = format!(

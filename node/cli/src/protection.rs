@@ -1,4 +1,6 @@
 //! Policies and quotas together with routes, as they will be after a change.
+//!
+//! A `Gap` is a way to reach a protected service that escapes its policy or quota, for example through a backend of a route.
 
 use std::collections::BTreeSet;
 
@@ -24,6 +26,7 @@ pub(crate) struct Proposal<'p> {
     pub(crate) manifests: &'p [Manifest],
     /// Documents that the change deletes.
     pub(crate) pruned: Vec<DocumentName>,
+    /// Whether the change includes a setting of the whole mesh, and so concerns all namespaces.
     changes_mesh: bool,
     pub(crate) members: Vec<MemberReport>,
     pub(crate) before: Authorizer,
@@ -147,6 +150,8 @@ impl<'p> Proposal<'p> {
         }
     }
 
+    /// Finds backends whose requests escape the quota of the route's parent, because their node's certificate lacks that
+    /// parent.
     async fn uncounted_backends(&self, global: &Global) -> Vec<Gap> {
         let stored = self.store.into_iter().flat_map(|store| store.effective_of(QUOTA_KIND));
         let mut limited: BTreeSet<_> =

@@ -1,4 +1,7 @@
 //! Quotas in commands: `starling usage`, and the checks of a new quota in `apply` and `plan`.
+//!
+//! A quota has limits. A limit is either a rate, per second, or an amount, for a longer period. It keeps one counter for
+//! each "key", such as a caller or the value of a header.
 
 mod plan;
 mod review;

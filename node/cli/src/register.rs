@@ -192,7 +192,7 @@ pub(super) async fn register(global: &Global, arguments: Arguments) -> Result<()
     let started = Instant::now();
     let mut last_reason = String::new();
 
-    // The agent holds each request for some seconds.
+    // This loop needs no sleep, because the agent holds each request for some seconds.
     loop {
         match global.client().change_services(&change).await {
             Err(ClientError::Refused { status, response }) if status == NOT_HEALTHY && started.elapsed() < wait => {

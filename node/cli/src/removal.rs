@@ -1,4 +1,8 @@
 //! Compares the mesh before and after a change that removes an administrator or an authority.
+//!
+//! Such a change is a "removal": documents and certificates that depend on the removed rights end with it. A removal is
+//! "urgent" if it responds to a stolen key, and "ordinary" otherwise. `present` has the documents of the mesh, and `store`
+//! also has those of the CA directory.
 
 use jiff::Timestamp;
 use starling_apply::{check_replacements, losses, refuse_removal, send, store_of};
@@ -97,7 +101,8 @@ async fn find_losses(global: &Global, removal: &Removal<'_>, after: &Store) -> R
     Ok(losses(removal, after, &certificates, Timestamp::now()))
 }
 
-/// A refused removal must not delay the revocation that has brought it along.
+/// Publishes only the new revocations in `signed`. A revocation must not be delayed because a removal that came with it is
+/// refused.
 async fn publish_revocations(global: &Global, present: &Store, signed: &[Document]) -> Result<(), Failure> {
     let is_new = |document: &&Document| {
         let name = document.name();

@@ -1,4 +1,7 @@
 //! Prints the effect of a change of routes, and refuses surprises.
+//!
+//! A surprise is a difference between what a route says and what its requests would get, such as a weight for a version that
+//! has no instance.
 
 use starling_apply::{RouteChange, Surprise};
 use starling_proto::{Finding, joined};
@@ -9,6 +12,8 @@ use crate::failure::{Exit, Failure};
 use crate::output::{self, sanitize};
 
 /// Returns the surprises that need `--force`, and warns of the others.
+///
+/// Surprises that the route already had are left out, except in the rule with the index `rule`.
 pub(crate) async fn blocking<'c>(global: &Global, change: &'c RouteChange, rule: Option<usize>) -> Vec<Surprise<'c>> {
     let mut surprises = change.surprises(&global.client(), rule).await;
     for Surprise { route, finding } in surprises.extract_if(.., |surprise| !surprise.is_blocking()) {

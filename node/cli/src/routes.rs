@@ -68,6 +68,7 @@ pub(super) async fn review(
             check_sides(links, &members).map_err(|(exit, problem)| refusal(manifest, exit, &problem))?;
         }
 
+        // `instances` is an `Option`: `cycle` pairs it with every service, and without an agent the loop does not run.
         for (service, instances) in fault.services.iter().zip(instances.iter().cycle()) {
             let delays_tcp = fault.acts_on_tcp() && instances.offered.has_tcp_port(service);
             if !delays_tcp && !instances.offered.may_serve_http(service) {
@@ -149,6 +150,8 @@ fn check_sides(links: &Links, members: &[MemberReport]) -> Result<(), (Exit, Fin
     }
 
     let side_of = |member: &MemberReport| links.side_of((&member.name, &member.zone));
+
+    // The sides are numbered 0 and 1.
     if !members.iter().any(|member| side_of(member) == Some(1)) {
         return refuse(Exit::Usage, "no host is on the other side".to_owned(), String::new());
     }
@@ -278,6 +281,8 @@ impl RouteReport {
 }
 
 /// The timeouts and retries of a request, each with its source.
+///
+/// `services` has the called service, and then the service of the backend with the largest share.
 async fn settings(
     global: &Global,
     services: [&ServiceName; 2],
@@ -294,6 +299,8 @@ async fn settings(
         if timeout == RouteSettings::NO_TIMEOUT { "off".to_owned() } else { duration::format_compound(timeout) }
     };
     let header = |name: &str| Some(str::from_utf8(headers.get(name)?).ok()?.to_owned());
+
+    // The settings to show, each with its value from a header and its value from the rule.
     let sources = [
         ("timeout", header("starling-timeout").or_else(|| header("grpc-timeout")), rule.timeout.map(format_timeout)),
         ("try_timeout", None, rule.try_timeout.map(format_timeout)),
@@ -370,6 +377,8 @@ pub(super) struct Rerouted {
 }
 
 /// Compares two route tables on recorded calls. These calls have no headers and no query, and were recorded at the backend.
+///
+/// `authorizers` has the state before the change, and then the state after it.
 pub(super) fn rerouted(
     authorizers: [&Authorizer; 2],
     instances: Option<&Instances>,
@@ -393,6 +402,7 @@ pub(super) fn rerouted(
         let target = call.path.as_bytes();
         let request = Request { caller, method, target, authority: None, headers: HeaderList::EMPTY, is_grpc };
 
+        // The record names only the backend, so try each service that routes to that backend, and the backend itself.
         for service in parents.get(&call.dst).into_iter().flatten().copied().chain([&call.dst]) {
             let port = authorizers[0].port(service, call.port.unwrap_or(0));
             let [old, new] = [before, after].map(|table| {

@@ -19,8 +19,9 @@ const CERTIFICATE_PREFIX: &str = "# certificate ";
 /// Maximum number of members whose history is read, besides the enrollers. Each history may have 7 MiB.
 const MAX_WITNESSES: usize = 16;
 
-/// The certificates that each host has seen, by host name; the first host is this one. The local agent alone may have
-/// been installed after a certificate was last used.
+/// The certificates that each host has seen, by host name. The first entry is this host, with an empty name.
+///
+/// The local agent alone is not enough: it may have been installed after a certificate was last used.
 pub(super) struct SeenCertificates(Vec<(String, Vec<SeenCertificateReport>)>);
 
 impl SeenCertificates {
@@ -72,9 +73,10 @@ impl SeenCertificates {
         self.0.iter().flat_map(|(_, seen)| seen).map(|certificate| (certificate.id, &*certificate.name))
     }
 
-    /// All certificates, without those of `issuer` that were first seen at or after `since`. Those of this host's members come
-    /// first, and then the latest. Ignores the certificates and the reports of the nodes in `except`: a stolen node could
-    /// backdate them.
+    /// All certificates, without those of `issuer` that were first seen at or after `since`.
+    ///
+    /// The certificates of this host's members come first, and then the latest. The certificates and the reports of the
+    /// nodes in `except` are ignored, because a stolen node could backdate them.
     pub(super) fn trusted(
         &self,
         issuer: &str,

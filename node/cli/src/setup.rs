@@ -48,7 +48,9 @@ pub(super) fn has_identity(dir: &Path) -> bool {
     dir.join(ca::name::NODE_CERTIFICATE).exists()
 }
 
-/// Gives a host that has never run an agent virtual IPs outside `127.0.0.0/8`. Programs of other hosts may keep their addresses.
+/// Gives a host that has never run an agent virtual IPs outside `127.0.0.0/8`.
+///
+/// Any other host keeps its range, because its programs may still hold the old addresses.
 pub(super) fn choose_vip_range() -> Result<(), Failure> {
     let has_virtual_ips = Path::new(default::DATA_DIR).join(VirtualIpTable::FILE).exists();
     let is_new = !has_identity(Path::new(default::IDENTITY_DIR)) && !has_virtual_ips;
@@ -106,6 +108,8 @@ pub(super) async fn start_agent(
         if client.identity().await.map_err(|error| error.to_string())?.services != **identity.services() {
             return Err("it still uses its old certificate".to_owned());
         }
+
+        // The count of live members includes this node.
         if needs_peer && status.members.get("alive").is_none_or(|alive| *alive < 2) {
             return Err("it has reached no other member".to_owned());
         }

@@ -121,6 +121,8 @@ fn default_seeds(mut members: Vec<MemberReport>, enrollers: &BTreeSet<NodeId>) -
     members.sort_by_key(|member| (!is_lasting(member), is_pod(member), member.state != MemberState::Alive));
 
     let lasting = members.iter().filter(|member| is_lasting(member)).count();
+
+    // All enrollers outside pods and one more member, within the limits of `DEFAULT_SEEDS`.
     let count = (lasting + 1).clamp(*DEFAULT_SEEDS.start(), *DEFAULT_SEEDS.end());
     members.iter().take(count).map(|member| member.address.to_string()).collect()
 }

@@ -1,5 +1,9 @@
 //! Trials, which are changes that expire unless confirmed: `--for`, `--if-revision`, `starling confirm` and `starling
 //! undo`.
+//!
+//! A trial is a document of its own. It carries the new content of the "tried" document, whose permanent version stays as it
+//! is. A "record" is a trial document that a permanent `starling split` leaves behind, so that `undo` can restore the
+//! previous weights.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -182,7 +186,8 @@ pub(super) fn check_unmasked(present: &Store, documents: &[Document]) -> Result<
     after.merge(documents.to_vec(), clock::now_secs());
 
     let is_in_file = |name: &DocumentName| documents.iter().any(|document| document.name() == name);
-    // Every file has the Mesh document.
+    // A trial masks a document of the file if the file does not also replace the trial. The `Mesh` document does not count,
+    // because every file has it.
     let masks = |on_trial: &TrialDocument| {
         on_trial.tried.kind != MESH_KIND && is_in_file(&on_trial.tried) && !is_in_file(on_trial.document.name())
     };
@@ -205,6 +210,7 @@ pub(super) async fn confirm_trials(global: &Global, arguments: &Arguments) -> Re
     let chosen = arguments
         .choose(&signing, |on_trial| signing.author().is_running(on_trial) && !is_over_here(&hosts, on_trial))?;
 
+    // For each tried document and each host that uses its trial: the number of requests that the trial has applied to.
     let mut requests = BTreeMap::new();
     for on_trial in &chosen {
         let met = hosts
@@ -264,7 +270,7 @@ pub(super) async fn undo(global: &Global, arguments: &Arguments) -> Result<(), F
 
     let documents: Vec<_> = chosen.iter().map(|on_trial| on_trial.tried.clone()).collect();
     let tried = joined(&documents);
-    // A running trial would end anyway.
+    // Undoing only running trials needs no `--force`, because they would end anyway.
     let is_forced = *force || !chosen.iter().any(is_confirmed);
     let mut signed = Vec::new();
     for on_trial in chosen {
@@ -323,6 +329,8 @@ impl Arguments {
         if !names.is_empty() {
             let find = |name: &DocumentName| {
                 let on_trial = signing.present.trial_of(name);
+
+                // The result of the last trial, and whether it is the record of a split. It only selects the error message.
                 let state = on_trial.as_ref().map(|TrialDocument { trial, .. }| (trial.result, trial.is_record()));
                 let (exit, what) = match state {
                     None => (Exit::NotFound, "is not on trial"),
@@ -396,6 +404,7 @@ fn confirm_command(DocumentName { kind, namespace, name }: &DocumentName) -> Str
     format!("starling confirm {kind} {namespace}/{name}")
 }
 
+// `until` is in Unix milliseconds.
 fn timestamp(until: u64) -> Timestamp {
     Timestamp::from_millisecond(until.cast_signed()).unwrap_or(Timestamp::MAX)
 }
@@ -438,6 +447,7 @@ impl HostTrials {
     }
 }
 
+// Whether the local agent reports the trial as no longer running.
 fn is_over_here(hosts: &[HostTrials], on_trial: &TrialDocument) -> bool {
     hosts.iter().filter(|host| host.is_this).filter_map(|host| host.trial(on_trial)).any(|report| !report.running)
 }

@@ -85,6 +85,9 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     let links = links_of(store.as_ref(), &[]);
 
     let is_import = |service: &ServiceName| links.iter().any(|link| link.imports.values().any(|name| name == service));
+
+    // A service without endpoints has no report (`None`). It can still be explained if it has routes, is an import, or
+    // protects pods.
     let find = async |service: &ServiceName| match client.why(service).await {
         Err(ClientError::NotFound(_)) if table.names().any(|name| name == service) || is_import(service) => {
             Ok((service.clone(), None))

@@ -1,4 +1,7 @@
 //! `ingress.acme` and `ingress.hosts`: certificates from a public authority, and the names that services may claim.
+//!
+//! A service "claims" a public host name to have an ingress serve it. `hosts` says which namespace or service, the claimant,
+//! may claim each name.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

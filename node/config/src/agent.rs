@@ -407,6 +407,7 @@ pub enum AccessLog {
 
 /// A name that is valid in a certificate.
 fn node_name(name: &str) -> Read<String> {
+    // Only the node name is validated, so any trust domain will do.
     let any: TrustDomain = "a".parse().map_err(|_| invalid("", ""))?;
     match SpiffeId::try_new(any, name) {
         Ok(_) => Ok(name.to_owned()),
@@ -444,6 +445,8 @@ fn default_advertise(diagnostics: &Diagnostics<'_>, seeds: Option<&[Seed]>) -> O
         let hint = "write the address at which other nodes reach this node, such as advertise = \"10.0.0.1\"";
         diagnostics.report(diagnostics.key(path).problem(cause, hint));
     }
+
+    // An error has been reported. This placeholder lets the checks of the other keys continue.
     Some(Ipv4Addr::LOCALHOST.into())
 }
 

@@ -49,6 +49,8 @@ pub(crate) fn check(config: &Config, diagnostics: &Diagnostics<'_>) {
     check_ports(config, diagnostics);
 }
 
+/// Refuses a service name that ends in the DNS suffix.
+///
 /// Clients call the service `orders` as `orders.mesh`. As a service name, that would mean `orders` in the namespace `mesh`.
 fn check_suffix(config: &Config, diagnostics: &Diagnostics<'_>, key: &Key, service: &ServiceName) {
     let name = service.name();
@@ -71,8 +73,10 @@ fn check_references(config: &Config, diagnostics: &Diagnostics<'_>) {
     }
 }
 
-/// Warns of seeds that are probably wrong: Consul and Serf take the gossip port here. It is not an error, because another node may have
-/// other ports.
+/// Warns of seeds that are probably wrong: an address written as a DNS name, or the gossip port, which Consul and Serf take
+/// here.
+///
+/// The port is not an error, because another node may have other ports.
 fn check_seeds(config: &Config, diagnostics: &Diagnostics<'_>) {
     let quic = config.mesh.quic_port;
     let gossip = config.mesh.gossip_port;
@@ -94,7 +98,7 @@ fn check_seeds(config: &Config, diagnostics: &Diagnostics<'_>) {
     }
 }
 
-/// A pod has no join token, which would name the mesh and its seeds.
+/// Requires the fingerprint and the seeds in a pod. A host gets both from its join token, but a pod has none.
 fn check_pod(config: &Config, diagnostics: &Diagnostics<'_>) {
     if config.identity.token_file.is_none() {
         return;
@@ -241,7 +245,7 @@ pub(crate) fn check_ports(config: &Config, diagnostics: &Diagnostics<'_>) {
     for (index, later) in sockets.iter().enumerate() {
         let earlier = sockets[..index].iter().find(|earlier| earlier.layer == later.layer && collide(earlier, later));
         if let Some(earlier) = earlier {
-            // The message names a key that is set.
+            // Report the key that the user has set, not the one with a default.
             let (reported, other) = if later.is_default { (earlier, later) } else { (later, earlier) };
             let default = if other.is_default { ", by default" } else { "" };
             let layer = if reported.layer == Layer::Tcp { "TCP" } else { "UDP" };
@@ -296,7 +300,8 @@ fn sockets(config: &Config, diagnostics: &Diagnostics<'_>) -> Vec<Socket> {
         ("capture.listen", config.capture.listen, Layer::Tcp),
         ("quota.listen", config.quota.listen, Layer::Tcp),
     ] {
-        // After an invalid address, a conflict of the default would be misleading.
+        // A key that is set but not `explicit` was invalid, and has fallen back to its default. Skip it: a conflict of that
+        // default would be misleading.
         if let Some(Listen { address, explicit }) = listen
             && (explicit || !diagnostics.is_set(path))
         {

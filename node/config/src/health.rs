@@ -99,6 +99,8 @@ impl Health {
     pub fn fingerprint(&self) -> u32 {
         let mut hasher = DefaultHasher::new();
         (&self.http, &self.grpc, self.port, &self.host).hash(&mut hasher);
+
+        // The upper 32 bits of the hash, with 0 replaced by 1.
         u32::try_from(hasher.finish() >> 32).unwrap_or_default().max(1)
     }
 }

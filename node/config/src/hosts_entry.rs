@@ -22,7 +22,10 @@ impl Config {
     }
 }
 
-/// Reports ports that only the agent could map. `section`: such as `service[2]`.
+/// Reports ports whose number or IP address differs between callers and program: with a hosts entry, no agent translates
+/// them.
+///
+/// `section` is the path of the service, such as `service[2]`.
 pub(crate) fn check(service: &Service, section: &str, diagnostics: &Diagnostics<'_>) {
     if !service.hosts_entry {
         return;

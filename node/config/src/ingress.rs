@@ -1,4 +1,8 @@
 //! Routes of an ingress: which service gets a request, by its host and path.
+//!
+//! Programs differ in how they read unusual paths, such as those with `..` or encoded slashes. Such a path is "ambiguous".
+//! Paths are compared in a normalized ("comparable") form, and a request is refused if its route would depend on the
+//! reading.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -201,6 +205,7 @@ pub fn choose<'a>(routes: &'a [IngressRule], authority: &str, path: &[u8]) -> Re
     let path = KnownPath::new(path);
     let rank = |route: &IngressRule| (route.host.rank(), route.path.comparable.len());
 
+    // The most specific route that may match, and whether it matches in every reading of the path.
     let mut best: Option<(&IngressRule, bool)> = None;
     for route in routes.iter().filter(|route| route.host.matches(host)) {
         let is_certain = match route.path.matches(&path) {
@@ -222,7 +227,7 @@ pub fn choose<'a>(routes: &'a [IngressRule], authority: &str, path: &[u8]) -> Re
 /// Path of a request, as far as its meaning does not depend on the program that reads it.
 #[derive(Debug, PartialEq, Eq)]
 struct KnownPath<'p> {
-    /// In comparable form. Whole segments, unless the path is complete.
+    /// The path in comparable form. Unless `is_complete` is set, only its leading unambiguous segments.
     text: Cow<'p, str>,
     is_complete: bool,
 }
@@ -244,11 +249,14 @@ impl<'p> KnownPath<'p> {
         if follows(&self.text, prefix) {
             return Some(true);
         }
+
+        // The result is open only if the known part is a beginning of the prefix, so that the ambiguous rest decides.
         if self.is_complete || !follows(prefix, &self.text) { Some(false) } else { None }
     }
 }
 
-/// The segments before the first one that is ambiguous; nothing if a program may go back to a parent of them.
+/// The segments before the first ambiguous one. Empty if a program may find `..` in the path, which could remove those
+/// segments.
 #[cold]
 fn beginning(path: &[u8]) -> String {
     let end = path.iter().position(|byte| matches!(byte, b'?' | b'#')).unwrap_or(path.len());
@@ -266,6 +274,8 @@ fn beginning(path: &[u8]) -> String {
 
 /// Whether a program may find the segment `..`: encoded several times, after a backslash, with parameters, or with
 /// characters that it drops.
+///
+/// A path that still changes after `MAX_DECODINGS` decodings counts as such a path, too.
 fn may_go_back(path: &[u8]) -> bool {
     let mut path = path.to_vec();
     for _ in 0..=MAX_DECODINGS {

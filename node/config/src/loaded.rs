@@ -105,6 +105,7 @@ impl Service {
         self.host_problems().first().map_or(Ok(()), |(key, cause, hint)| Err(format!("{key}: {cause}; {hint}")))
     }
 
+    /// The key, cause and hint of each setting that this host cannot satisfy.
     fn host_problems(&self) -> Vec<(&'static str, String, &'static str)> {
         let mut problems = Vec::new();
         if let Some(user @ User::Name(name)) = &self.user
@@ -208,7 +209,8 @@ impl Loaded {
         )
     }
 
-    /// The services that this node offers or sends requests for, with their keys.
+    /// The services that this node offers or sends requests for. Each entry has a verb for the message, the key's path, and
+    /// the service.
     fn identities(&self) -> Vec<(&'static str, String, &ServiceName)> {
         let config = &self.config;
         let offered = config.services.iter().map(|service| &service.name).enumerate();
@@ -335,6 +337,7 @@ impl Unwritable {
     }
 }
 
+/// Checks that `dir` is an existing directory in which this user can create files.
 fn existing_dir(dir: &Path) -> Result<(), Unwritable> {
     if dir.exists() && !dir.is_dir() {
         return Err(Unwritable::new(dir, Errno::ENOTDIR));
@@ -342,7 +345,7 @@ fn existing_dir(dir: &Path) -> Result<(), Unwritable> {
     eaccess(dir, AccessFlags::W_OK | AccessFlags::X_OK).map_err(|errno| Unwritable::new(dir, errno))
 }
 
-/// An agent that has run as root leaves files that only root can read.
+/// Checks that the files in a directory are readable. An agent that has run as root leaves files that only root can read.
 fn readable_files(dir: &Path) -> Result<(), Unwritable> {
     let files = std::fs::read_dir(dir).into_iter().flatten().flatten();
     let files = files.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_file()));
@@ -355,7 +358,7 @@ fn readable_files(dir: &Path) -> Result<(), Unwritable> {
     Ok(())
 }
 
-/// A directory with write access, or one that can be created.
+/// Checks that this user can write to the directory and read its files, or else can create the directory.
 fn writable_dir(dir: &Path) -> Result<(), Unwritable> {
     let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
     match dir.ancestors().find(|dir| dir.as_os_str().is_empty() || dir.exists()) {

@@ -1,4 +1,6 @@
 //! The patterns of `telemetry.long_polls`.
+//!
+//! A long poll is a request that the server holds until it has news, so its duration is not latency.
 
 use http::Method;
 
@@ -12,7 +14,7 @@ pub(crate) const DEFAULTS: &str = "*/poll, */longpoll, */long-poll, */Watch, */S
 pub struct LongPoll {
     is_parameter: bool,
     prefix: String,
-    /// The text after the `*`.
+    /// The text after the `*`. With `None`, the pattern has no `*`, and `prefix` must match exactly.
     suffix: Option<String>,
 }
 
@@ -58,6 +60,8 @@ impl FromIterator<LongPoll> for LongPolls {
 }
 
 impl LongPolls {
+    /// Whether a request is a long poll; `target` is its path and query.
+    ///
     /// Parameters count only in GET requests: a write with `wait=true` is no poll.
     #[must_use]
     pub fn contains(&self, method: &Method, target: &[u8]) -> bool {

@@ -85,8 +85,10 @@ pub struct Otlp {
 }
 
 impl Otlp {
+    /// Builds the export from `[telemetry]` and the `OTEL_*` variables.
+    ///
     /// With `telemetry.otlp`, the variables of exporters are ignored: they are meant for another collector, and may hold its
-    /// secrets. An invalid variable is a warning, since other programs share the environment.
+    /// secrets. An invalid variable is only a warning, since other programs share the environment.
     pub(crate) fn new(keys: &crate::Telemetry, env: &[(String, String)], warnings: &mut Vec<ConfigProblem>) -> Self {
         let mut variables = Variables { env, warnings };
         let signals = keys.otlp_signals.as_deref();
@@ -152,6 +154,7 @@ impl Variables<'_> {
             return Ok(None);
         }
 
+        // The name of the variable for each option: that of this signal if it is set, else the common one.
         let [endpoint, protocol, headers, timeout, ca] = ["ENDPOINT", "PROTOCOL", "HEADERS", "TIMEOUT", "CERTIFICATE"]
             .map(|option| {
                 let own = format!("OTEL_EXPORTER_OTLP_{upper}_{option}");
@@ -162,6 +165,8 @@ impl Variables<'_> {
         let protocol = self.read(&protocol, self::protocol)?.unwrap_or(OtlpProtocol::Http);
         let path = match protocol {
             OtlpProtocol::Grpc => signal.grpc_path().to_owned(),
+            // The variable of one signal has the complete URL. The common variable has a base, to which the signal's path is
+            // added.
             OtlpProtocol::Http if endpoint.contains(&upper) => base.path().to_owned(),
             OtlpProtocol::Http => format!("{}/v1/{}", base.path().trim_end_matches('/'), signal.as_str()),
         };
@@ -222,7 +227,7 @@ pub(crate) fn signal(text: &str) -> Read<Signal> {
     found.ok_or_else(|| read::unknown_word("is not a signal", text, &names, hint))
 }
 
-/// Errors do not repeat the text, which may be a secret.
+/// Parses `NAME=VALUE`. Errors do not repeat the text, which may be a secret.
 pub(crate) fn attribute(text: &str) -> Read<(String, String)> {
     let pair = text.split_once('=').filter(|(name, _)| !name.trim().is_empty());
     let (name, value) = pair.ok_or_else(|| invalid("is not NAME=VALUE", "write \"tenant=shop\""))?;
@@ -242,7 +247,7 @@ fn milliseconds(raw: &Raw) -> Read<Duration> {
     read::integer(raw, &(1..=86_400_000)).map(|number| Duration::from_millis(number as u64))
 }
 
-/// 0 means no limit.
+/// Reads a timeout in milliseconds, where 0 means no limit.
 fn time_limit(raw: &Raw) -> Read<Duration> {
     let millis = read::integer(raw, &(0..=86_400_000))?;
     Ok(if millis == 0 { Duration::MAX } else { Duration::from_millis(millis as u64) })

@@ -38,6 +38,7 @@ pub(crate) fn resolve(config: &mut Config, diagnostics: &Diagnostics<'_>) {
     }
 }
 
+/// Returns the source address of a port: its own, or else the first of `inherited` that can reach the program.
 fn resolve_port(
     service: &ServiceName,
     port: &ServicePort,

@@ -27,7 +27,7 @@ pub struct Location {
 }
 
 impl Location {
-    /// Variables and flags are text, so that numbers and lists have to be parsed.
+    /// Whether the value is plain text, as in a variable, flag or default. Numbers and lists then have to be parsed from it.
     pub(crate) const fn is_text(&self) -> bool {
         !matches!(self.source, Source::File(_))
     }
@@ -70,7 +70,8 @@ pub fn without_secrets(text: &str) -> String {
     without_password(&without_tokens(&without_keys(text)))
 }
 
-/// Replaces join tokens and JSON Web Tokens. The first two parts of the latter are JSON objects in Base64.
+/// Replaces join tokens and JSON Web Tokens. The first two parts of the latter are JSON objects in Base64, and so begin with
+/// `eyJ`.
 pub(crate) fn without_tokens(text: &str) -> String {
     let is_separator = |c: char| !c.is_ascii_alphanumeric() && !"-_.".contains(c);
     let pieces = text.split_inclusive(is_separator).flat_map(|piece| {
@@ -86,7 +87,7 @@ pub(crate) fn without_tokens(text: &str) -> String {
 fn without_keys(text: &str) -> String {
     const BOUNDARY: &str = "PRIVATE KEY-----";
     let Some((before, rest)) = text.split_once(BOUNDARY) else { return text.to_owned() };
-    // The end of a key may have been cut off.
+    // Without an end marker, the key has been cut off, so all the remaining text is dropped.
     let after = rest.rsplit_once(BOUNDARY).map_or("", |(_, after)| after);
     format!("{before}{BOUNDARY}***{after}")
 }

@@ -114,7 +114,8 @@ pub(crate) fn parse(path: &Arc<Path>, text: &str) -> Result<Table, Vec<ConfigPro
     Err(problems)
 }
 
-/// The problem for an error of the parser. `true`: the file has another format, so that further errors do not help.
+/// Turns an error of the parser into a problem. The `bool` is true if the whole file has another format, so that further
+/// errors do not help.
 fn not_toml(location: &Location, text: &str, message: &str) -> (ConfigProblem, bool) {
     let problem = |cause: String, hint: &str| ConfigProblem {
         location: location.clone(),
@@ -233,7 +234,7 @@ fn explain(line: &str) -> Option<SyntaxError> {
     }
 }
 
-/// Text without quotes, `True` or `yes`.
+/// Explains a mistake in the value of a `key = value` line: text without quotes, `True` or `yes`, or a trailing `;` or `,`.
 fn unquoted(key: &str, value: &str) -> Option<SyntaxError> {
     if value.starts_with(['[', '{']) {
         return None;
@@ -241,6 +242,8 @@ fn unquoted(key: &str, value: &str) -> Option<SyntaxError> {
     if let Some(end) = value.chars().last().filter(|end| [';', ','].contains(end)) {
         return Some(syntax_error(format!("the line ends with '{end}'"), "remove it"));
     }
+
+    // The value has quotes: `outside_strings` has replaced the string with dots.
     if value.starts_with('·') {
         return None;
     }

@@ -23,6 +23,7 @@ pub(crate) type Read<T> = Result<T, Finding>;
 pub(crate) const OFF: &str = "off";
 const DURATION_RANGE_HINT: &str = "write a duration from \"1ms\" to \"24h\"";
 
+/// Reads non-empty text. Refuses common mistakes: leftover quotes, an unexpanded variable, and invisible characters.
 pub(crate) fn text(raw: &Raw) -> Read<&str> {
     let text = match &raw.value {
         Value::Text(text) if text.trim().is_empty() => {
@@ -206,7 +207,7 @@ pub(crate) fn address(raw: &Raw) -> Read<SocketAddr> {
     address_or(raw, Ipv4Addr::UNSPECIFIED)
 }
 
-/// `any`: the address that `*` probably means.
+/// Reads an address with a port. `any` is only for the hint: it is the IP address to suggest in place of `*`.
 pub(crate) fn address_or(raw: &Raw, any: Ipv4Addr) -> Read<SocketAddr> {
     if let Value::Integer(port @ 1..=65_535) = raw.value {
         return Err(invalid(format!("{port} is not an address"), format!("did you mean \"127.0.0.1:{port}\"?")));
@@ -250,7 +251,7 @@ pub(crate) fn address_or_off(raw: &Raw) -> Read<Option<SocketAddr>> {
     })
 }
 
-/// `"off"` or another value.
+/// Returns `off` for `"off"`, and otherwise calls `read`. Other spellings of off, such as `false`, fail with `cause`.
 pub(crate) fn or_off<T>(raw: &Raw, off: T, cause: &str, read: impl FnOnce(&Raw) -> Read<T>) -> Read<T> {
     if matches!(&raw.value, Value::Text(text) if text.trim() == OFF) {
         return Ok(off);
@@ -346,6 +347,7 @@ fn duration_with_range_hint(raw: &Raw, range_hint: &str) -> Read<Duration> {
         return Err(invalid(format!("'{number}' is out of range"), range_hint));
     }
 
+    // A plain number in this range could be milliseconds or seconds, so the hint offers both.
     let hint = match (meant, seconds) {
         (Some(meant), Some(100..=86_400)) => format!("did you mean \"{meant}\" or \"{number}s\"?"),
         (Some(meant), _) => did_you_mean(&meant),

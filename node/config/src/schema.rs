@@ -9,6 +9,10 @@
 //! at a reload come from these rows. A key whose name differs from its field has `.key("name")`.
 //!
 //! Reading collects errors and warnings. Keys that remain in a section at the end are unknown.
+//!
+//! A `Type` reads one value. Choosing a default (`required`, `optional`, `default`, `or_else`) turns it into a `Field`,
+//! which pairs the reader with the key's `Row`. A `Section` holds the values that are not read yet, and `Diagnostics`
+//! collects the errors. In a default, each field above it is an `Option`, which is `None` if reading that field has failed.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -201,6 +205,8 @@ impl<T: 'static> Type<T> {
         Field::new(self.name.clone(), shown, move |section, key| {
             let location = Location { source: Source::Default, line: None };
             let default = Raw { location, index: 0, value: Value::Text(value) };
+
+            // An invalid value has been reported, and also falls back to the default, so that the remaining checks can run.
             self.read(section, key, None).or_else(|| (self.read)(&default, &|_, _, _| ()))
         })
     }

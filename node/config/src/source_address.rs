@@ -36,6 +36,7 @@ impl SourceAddress {
         })
     }
 
+    /// Whether a connection from this source can reach `target`. Per-node addresses reach only IPv4 loopback addresses.
     pub(crate) const fn reaches(self, target: IpAddr) -> bool {
         match self {
             Self::Fixed(ip) => ip.is_ipv4() == target.is_ipv4() && (target.is_loopback() || !ip.is_loopback()),
@@ -61,7 +62,9 @@ impl fmt::Display for SourceAddress {
     }
 }
 
-/// Whether a program that may trust localhost, such as a database, sees mesh callers as local without anyone having chosen that.
+/// Whether a program sees mesh callers as localhost, only because no source address is set.
+///
+/// Only TCP and `detect` ports count: their programs, such as databases, may trust localhost.
 #[must_use]
 pub fn appears_local(protocol: Protocol, address: SocketAddr, source: Option<SourceAddress>) -> bool {
     matches!(protocol, Protocol::Tcp | Protocol::Detect)

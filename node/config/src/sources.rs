@@ -88,12 +88,17 @@ impl Sources {
         Location { source: Source::File(self.main_file()), line: None }
     }
 
+    /// Reads and merges all sources.
+    ///
     /// # Errors
+    ///
     /// If a file cannot be read or is not TOML: the keys that it sets are unknown, so the rest cannot be checked.
     pub(crate) fn read(&self) -> Result<SourceValues, ConfigError> {
         let mut merged = SourceValues::default();
         let mut problems = Vec::new();
         let main = self.main_file();
+
+        // The default main file may be missing if another source configures something.
         let optional = self.file.is_none() && (self.env_sets_a_key() || !self.set.is_empty() || self.text.is_some());
 
         // The copy of the range is left out of `files`, whose first entry is the main file.
@@ -136,6 +141,8 @@ impl Sources {
                 Err(problem) => problems.push(problem),
             }
         }
+
+        // Unknown variables and flags do not stop the checks. They are reported later, together with the other errors.
         if all_files_read {
             return Ok(SourceValues { unknown: problems, ..merged });
         }
@@ -154,7 +161,7 @@ enum Variable {
     Other,
     /// Ignored, but probably meant for a key.
     Ignored(ConfigProblem),
-    /// Resembles a key.
+    /// Names a section, or resembles one, but names no valid key. That is an error.
     Invalid(ConfigProblem),
 }
 
@@ -194,7 +201,7 @@ fn variable(name: &str, value: &str) -> Variable {
 
 type Matcher<'a> = &'a dyn Fn(&str, &str) -> bool;
 
-/// The variable that is probably meant by a key without its section, or by both as one word.
+/// Suggests variables for an unknown name that is a key without its section, or has section and key as one word.
 fn probably_meant(rest: &str) -> Option<String> {
     if ["conf", "config_file", "config_path", "configuration", "file"].contains(&rest) {
         return Some(format!("{PREFIX}CONFIG"));
@@ -216,7 +223,8 @@ fn probably_meant(rest: &str) -> Option<String> {
     })
 }
 
-/// Kubernetes sets such variables in every pod of a namespace with a service `starling` or `starling-…`.
+/// Whether Kubernetes has set this variable. It sets such variables in every pod of a namespace with a service `starling` or
+/// `starling-…`.
 fn is_service_link(name: &str, value: &str) -> bool {
     let numbered = name.split("_PORT_").skip(1).any(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
     name.ends_with("_SERVICE_HOST")

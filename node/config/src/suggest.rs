@@ -53,13 +53,13 @@ pub fn protocol(text: &str) -> Option<&'static str> {
     alias.or_else(|| word(&lower, PROTOCOLS.iter().map(|(name, _)| *name)))
 }
 
-/// `on`, `Yes`, `0`.
+/// The boolean that a word such as `on`, `Yes` or `0` means.
 pub fn boolean(text: &str) -> Option<bool> {
     let lower = text.trim().to_ascii_lowercase();
     if YES.contains(&&*lower) { Some(true) } else { NO.contains(&&*lower).then_some(false) }
 }
 
-/// `64KiB`, `8k`, `1,000`, `20 %`, `100.0`.
+/// The whole number that a text such as `64KiB`, `8k`, `1,000`, `20 %` or `100.0` means.
 pub fn count(text: &str) -> Option<i64> {
     let lower = text.to_ascii_lowercase().replace([' ', '_', ','], "");
     let digits = lower.trim_end_matches(|c: char| c.is_ascii_alphabetic() || c == '%');
@@ -73,11 +73,12 @@ pub fn count(text: &str) -> Option<i64> {
     digits.strip_suffix(".0").unwrap_or(digits).parse::<i64>().ok()?.checked_mul(unit)
 }
 
-/// `1.5s`, `5 sec`, `PT5S`, and a number without a unit, as the nearest value that is valid.
+/// Rewrites a duration such as `1.5s`, `5 sec`, `PT5S`, or a number without a unit, as the nearest valid value.
 pub fn duration(text: &str) -> Option<String> {
     let text = text.trim().to_ascii_lowercase();
     if let Ok(number) = text.parse::<u64>() {
-        // Timeouts of 100 s and more are rare; other programs count in milliseconds.
+        // Guess seconds below 100, and milliseconds from there: longer timeouts are rare, and other programs count in
+        // milliseconds.
         return (number > 0).then(|| format!("{number}{}", if number < 100 { "s" } else { "ms" }));
     }
     let span: jiff::Span = text.parse().ok()?;
@@ -112,7 +113,7 @@ pub fn address(text: &str, any: Ipv4Addr) -> Option<SocketAddr> {
     let ip = match host.trim_matches(['[', ']']) {
         "" | "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
         "*" => IpAddr::V4(any),
-        // The last group of an IPv6 address is not a port unless it looks like one.
+        // In `fd00::1`, the last group belongs to the IPv6 address. It counts as a port only from 10 up.
         host if host.contains(':') && port < 10 => return None,
         host => host.parse().ok()?,
     };

@@ -57,7 +57,8 @@ fn run_tests(authorizer: &Authorizer, policy: &AuthorizationPolicy) -> (usize, V
     starling_policy::run_tests(policy, |call| {
         let mut arrivals = authorizer.decide(call);
 
-        // The policies of another namespace must not decide on a test.
+        // The policies of another namespace must not decide a test. So if a route leads there, decide again without the
+        // route.
         if arrivals.iter().any(|arrival| arrival.service.namespace() != policy.namespace) {
             arrivals = authorizer.decide_by_rule(call, None);
         }
@@ -85,7 +86,8 @@ pub fn check_mode(store: &Store, manifest: &Manifest) -> Result<(), Refusal> {
     Err(Refusal::new(RefusalKind::Denied, message, hint))
 }
 
-/// The services that an enforced `Allow` policy restricts; `None` for a `Deny` or unreadable policy.
+/// The services that an `Allow` policy restricts: none in the mode `Audit`. Returns `None` for a `Deny` or unreadable
+/// policy.
 pub fn services_of_allow(body: &[u8]) -> Option<Vec<String>> {
     let spec: Value = serde_json::from_slice(body).ok()?;
     match (spec.get("action").and_then(Value::as_str), spec.get("mode").and_then(Value::as_str)) {

@@ -61,13 +61,16 @@ impl KnownNames {
         // A certificate for `shop/*` names every service of `shop`, also a misspelled one.
         let is_certified = self.named.iter().any(|pattern| pattern.overlaps(name));
         let wanted = name.service();
+
+        // Suggest a similar name in the same namespace, or else the same name in another namespace.
         let meant = wanted.as_ref().and_then(|wanted| {
             let neighbors =
                 services.iter().filter(|known| known.namespace() == wanted.namespace()).map(ServiceName::name);
             let similar =
                 nearest(wanted.name(), neighbors).and_then(|name| ServiceName::try_new(wanted.namespace(), name).ok());
 
-            // Service accounts have the same names in many namespaces, and those that offer nothing are not listed.
+            // Suggest another namespace only if the author may have forgotten it. Service accounts have the same names in
+            // many namespaces, and those that offer no service are not listed, so a namesake alone proves no mistake.
             let may_lack_namespace = wanted.is_in_default_namespace() || !is_certified;
             if similar.is_some() || !may_lack_namespace {
                 return similar;

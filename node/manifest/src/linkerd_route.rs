@@ -87,7 +87,8 @@ impl LinkerdRoute {
     }
 }
 
-/// Linkerd sends the requests of a rule without backends to the parent, where Gateway API fails them.
+/// Makes the parent the backend of a rule that has none. Linkerd sends such requests to the parent, but Gateway API fails
+/// them.
 fn add_default_backend(rule: &mut Value, parents: &[Value]) -> Result<(), &'static str> {
     let has_backends = rule["backendRefs"].as_array().is_some_and(|backends| !backends.is_empty());
     let redirects = rule["filters"].as_array().into_iter().flatten().any(|filter| filter["type"] == "RequestRedirect");

@@ -28,7 +28,7 @@ pub const API_VERSION: &str = "starling/v1";
 const RESOURCE_API_VERSION: &str = "starling.mesh/v1";
 /// Annotation of a Kubernetes resource: the revision that it may replace, as `apply --force` would.
 pub const REPLACE_REVISION: &str = "starling.mesh/replace-revision";
-/// `status` is what `starling get` adds; it is ignored.
+/// The top-level keys of a document. `status` is what `starling get` adds; it is ignored.
 const KEYS: [&str; 5] = ["apiVersion", "kind", "metadata", "spec", "status"];
 
 /// The documents of some files.
@@ -55,12 +55,13 @@ pub struct Manifest {
 #[derive(Debug, Clone)]
 enum Content {
     Policy(AuthorizationPolicy),
-    /// With the creation time of the file, if it has one.
+    /// A route, with its `metadata.creationTimestamp` if the file has one.
     Route(RouteBody, Option<Timestamp>),
     Fault(Arc<Fault>),
-    /// With the secret that it gets if it is new.
+    /// A quota, with a random secret that is used only if the mesh does not have the quota yet.
     Quota(Quota, [u8; 16]),
     Link(MeshLink),
+    /// A revocation, or a fault, quota or link whose `spec` is invalid.
     Other,
 }
 
@@ -78,6 +79,8 @@ impl Manifest {
     /// The document's name in the mesh. A missing namespace is `default` for the kinds that have one.
     pub fn document_name(&self) -> DocumentName {
         let Metadata { name, namespace } = self.metadata.clone();
+
+        // A fault of network links (`between`) belongs to no namespace.
         let is_of_links = self.kind == FAULT_KIND && self.spec.get("between").is_some();
         let namespace = if namespace.is_empty() && has_namespace(&self.kind) && !is_of_links {
             "default".to_owned()
@@ -120,14 +123,17 @@ impl Manifest {
         present.ordinary(&name).value().or_else(|| present.trial_of(&name)?.trial.content)
     }
 
-    /// A route keeps the time of its first version, or of its trial.
+    /// The body of a route; `None` for other kinds.
+    ///
+    /// The creation time is that of the file, else that of the version in the mesh or of its trial, else the time of
+    /// reading.
     fn route_body(&self, present: &Store) -> Option<RouteBody> {
         let Content::Route(body, created) = &self.content else { return None };
         let created = created.or_else(|| self.present_body(present)?["created"].as_str()?.parse().ok());
         Some(RouteBody { created: created.unwrap_or(body.created), ..body.clone() })
     }
 
-    /// The body of its signed document. The time of a fault begins now.
+    /// The body to sign for this document. For a fault, the duration counts from this call.
     pub fn body(&self, present: &Store) -> Value {
         if let Some(fault) = self.fault() {
             let until = fault.duration.and_then(|time| (Timestamp::now() + time).as_millisecond().try_into().ok());
@@ -210,7 +216,9 @@ pub fn to_manifest(name: &DocumentName, body: &Value) -> Value {
     manifest
 }
 
-/// Reads all documents of a file. Fails with all errors. `places`: the file of each name that has been read.
+/// Reads all documents of a file, or fails with all its errors.
+///
+/// `places` maps each document name that has been read to its file, to detect duplicates. This call adds to it.
 pub(crate) fn read<'f>(file: &'f Path, places: &mut BTreeMap<DocumentName, &'f Path>) -> Result<Input, Refusal> {
     let mut manifests = Vec::new();
     let mut skipped = Vec::new();
@@ -221,6 +229,8 @@ pub(crate) fn read<'f>(file: &'f Path, places: &mut BTreeMap<DocumentName, &'f P
     let is_list = nodes.len() > 1;
     for node in nodes {
         let value = node.to_value();
+
+        // Skip the `Mesh` and trial documents in the output of `starling get all`, which has a `status` in each document.
         if let Some(kind) = [MESH_KIND, TRIAL_KIND].into_iter().find(|kind| value["kind"] == *kind)
             && is_list
             && value["status"].is_object()
@@ -430,6 +440,8 @@ fn read_metadata(kind: &str, document: &Value, add_error: &mut impl FnMut(&str, 
     ];
 
     let value = &document["metadata"];
+
+    // Other documents may have only `name` and `namespace`.
     let known = if is_resource(document) { &METADATA[..] } else { &METADATA[..2] };
     let Some(fields) = value.as_object() else {
         add_error(

@@ -5,7 +5,7 @@ use starling_documents::LINK_KIND;
 use starling_proto::duration;
 use starling_routes::{FAULT_KIND, Fault, GATEWAY_API_GROUP, GRPC_ROUTE, HTTP_ROUTE};
 
-/// Leaves invalid values as they are, for validation to report.
+/// Returns the `spec` in the form to sign. Leaves invalid values as they are, for validation to report.
 pub(crate) fn normalize(kind: &str, spec: &Value) -> Value {
     match kind {
         FAULT_KIND => {
@@ -39,7 +39,8 @@ pub(crate) fn normalize(kind: &str, spec: &Value) -> Value {
     }
 }
 
-/// Keeps the first of the header names that differ only in case, as Gateway API does. Equal names are an error.
+/// Keeps the first of the header names that differ only in case, as Gateway API does. Equal names stay, for validation to
+/// report.
 fn drop_equivalent_headers(headers: &mut Vec<Value>) {
     let mut names: Vec<String> = Vec::new();
     headers.retain(|header| {
@@ -62,7 +63,7 @@ fn rewrite_durations(value: &mut Value, pointers: &[&str]) {
     }
 }
 
-/// Kubernetes treats `null` as a missing key.
+/// Removes all keys whose value is `null`, at any depth. Kubernetes treats them as missing.
 pub(crate) fn without_nulls(value: &Value) -> Value {
     match value {
         Value::Object(fields) => fields

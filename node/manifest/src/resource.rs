@@ -26,7 +26,9 @@ pub fn read_resource(mut object: Value) -> Result<Manifest, Vec<Finding>> {
     }
 }
 
-/// `kubectl apply` drops keys without a value, and a rule that has lost its `from` would allow every caller.
+/// The `spec` from kubectl's last-applied annotation, if it differs from the stored `spec` at most in keys without a value.
+///
+/// `kubectl apply` drops such keys, and a rule that has lost its `from` would allow every caller. Validation must see them.
 fn spec_as_written(object: &Value) -> Option<Value> {
     let applied: Value = serde_json::from_str(object["metadata"]["annotations"][LAST_APPLIED].as_str()?).ok()?;
     let spec = applied.get("spec")?;

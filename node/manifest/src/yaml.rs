@@ -109,7 +109,8 @@ impl Node {
         nearest_line
     }
 
-    /// Passes path, line and text of each key and scalar, and whether it is a key.
+    /// Calls `visitor(path, line, text, is_key)` for each key, list entry and scalar. `text` is empty unless it is a key or
+    /// a string.
     pub(crate) fn visit(&self, path: &str, visitor: &mut impl FnMut(&str, u32, &str, bool)) {
         match &self.content {
             Content::Scalar(value) => visitor(path, self.line, value.as_str().unwrap_or_default(), false),
@@ -227,7 +228,7 @@ fn parser_message(error: &serde_saphyr::Error) -> String {
     text[..end.unwrap_or(text.len())].trim_end_matches([':', ' ']).to_owned()
 }
 
-/// Whether the line has artifacts of pasting from a web page or a chat.
+/// Whether the line has artifacts of pasting from a web page or a chat: a Markdown fence, or a look-alike character.
 fn is_pasted(line: &str) -> bool {
     let code = line.split(" #").next().unwrap_or_default();
     !code.starts_with('#') && (code.trim_start().starts_with("```") || look_alike(code).is_some())

@@ -14,6 +14,7 @@ pub struct LinkReferences {
     by_document: BTreeMap<DocumentName, BTreeSet<String>>,
     /// Links that the mesh has had, and that it lacks after the change.
     deleted: BTreeSet<String>,
+    /// The valid links before the change.
     before: Vec<MeshLink>,
 }
 
@@ -53,8 +54,10 @@ impl LinkReferences {
         self.by_document.iter().filter(move |(_, links)| links.contains(link)).map(|(name, _)| name)
     }
 
-    /// Refuses a new link while a policy or quota refers to a deleted link instead. A deletion has no fingerprint, so both may
-    /// lead to the same mesh, whose callers would then escape that document.
+    /// Refuses a new link while a policy or quota refers to a deleted link instead.
+    ///
+    /// A deletion does not record the other mesh's fingerprint, so the new link may be the deleted one under another name.
+    /// The callers of that mesh would then escape the policy or quota.
     pub fn check_new(&self, link: &MeshLink) -> Result<(), Finding> {
         if self.before.iter().any(|old| old.name == link.name) {
             return Ok(());
@@ -83,7 +86,8 @@ fn references_of(document: &Document) -> (DocumentName, BTreeSet<String>) {
     (document.name().clone(), links_in(document.name(), &body))
 }
 
-/// Searches the text, so that it covers every kind and key.
+/// The names of the links that a document refers to. Searches the text for `NAMESPACE-at-LINK`, so that it covers every kind
+/// and key.
 fn links_in(name: &DocumentName, body: &str) -> BTreeSet<String> {
     let labels = body.split(|char: char| !char.is_ascii_alphanumeric() && char != '-');
     labels.chain([name.namespace.as_str()]).filter_map(LinkName::in_namespace).map(str::to_owned).collect()

@@ -16,7 +16,7 @@ use crate::failure::{Exit, Failure};
 pub(super) struct HostSetup {
     hosts_entries: Vec<String>,
     source_range: Option<String>,
-    /// Not errors, because the other services of the host need the capture regardless.
+    /// The steps that failed. They are not errors, because the other services of the host need the capture regardless.
     warnings: Vec<String>,
 }
 

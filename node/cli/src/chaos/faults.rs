@@ -1,4 +1,7 @@
 //! `starling chaos list` and `stop`.
+//!
+//! A fault is a signed document, and stopping a fault publishes its deletion. A `FaultsReport` then shows which members
+//! still run the fault, and which members are "missing": they did not respond to the query.
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -19,11 +22,15 @@ use crate::failure::{Exit, Failure};
 use crate::observe::mesh::warn_of_missing;
 use crate::output::{self, Listing, column, print_result, sanitize, time_and_remaining, wide_column};
 
+/// The time at which the fault ends by itself; `None` if the fault has no such time.
 fn end_of(fault: &Fault) -> Option<Timestamp> {
     Timestamp::from_millisecond(fault.until?.try_into().ok()?).ok()
 }
 
-/// Deletes faults, and fails unless each member that is not `absent` reports their end, or their time is over.
+/// Publishes the deletion of faults, and waits until the members confirm that the faults have ended.
+///
+/// Fails if a member still runs one of the faults after the wait. Also fails if a member does not respond, unless all the
+/// faults have already expired. `absent` names the members that need not respond.
 pub(super) async fn delete(
     target: &Target,
     signing: &Signing,
@@ -42,10 +49,13 @@ pub(super) async fn delete(
     let table = table_of(&signing.present);
     let faults: Vec<_> = names.iter().filter_map(|name| table.fault(&name.namespace, &name.name)).collect();
 
-    // Only members that a fault has cut off from this one need time to return.
     let members = target.global().client().members().await.unwrap_or_default();
+
+    // Members that one of the faults has cut off from the local member need time to reconnect, and so get a longer timeout.
     let returning: Vec<_> =
         members.iter().filter(|member| faults.iter().any(|fault| is_apart(fault, member, &members))).collect();
+
+    // First wait: until no member reports the faults as running, and every returning member responds.
     let has_ended = |report: &FaultsReport| {
         running(report).is_empty()
             && !missing(report).iter().any(|node| returning.iter().any(|member| member.name == *node))
@@ -53,13 +63,15 @@ pub(super) async fn delete(
     let mut report =
         target.poll(if returning.is_empty() { EFFECT_TIMEOUT } else { HEALING_TIMEOUT }, has_ended).await?;
 
-    // A member that has just restarted may miss the first query.
+    // Second wait: a member that has just restarted may have missed the query. If a member is missing although it is not
+    // down, poll again until that member responds too.
     let is_up = |node: &String| members.iter().any(|member| member.name == *node && member.state != MemberState::Down);
     let is_complete = |report: &FaultsReport| !missing(report).iter().any(is_up);
     if !is_complete(&report) {
         report = target.poll(EFFECT_TIMEOUT, |report| is_complete(report) && has_ended(report)).await?;
     }
 
+    // `faults` has only the faults that had not expired. If there are none, a missing member is no reason to fail.
     let ends: Vec<_> = faults.iter().map(|fault| end_of(fault)).collect();
     let mut unconfirmed = running(&report);
     if !faults.is_empty() {
@@ -71,6 +83,7 @@ pub(super) async fn delete(
         return Ok(());
     }
 
+    // The hint names the latest end only if every fault has an end.
     let hint = match ends.into_iter().collect::<Option<Vec<_>>>().and_then(|ends| ends.into_iter().max()) {
         Some(end) => {
             format!("it ends there when they reach the mesh, and at the latest at {}", time_and_remaining(end))
@@ -84,19 +97,19 @@ pub(super) async fn delete(
     ))
 }
 
-/// Whether a fault acts on the link between a member and this one.
+/// Whether a fault acts on the network link between `member` and the local member, which is found in `members`.
 fn is_apart(fault: &Fault, member: &MemberReport, members: &[MemberReport]) -> bool {
     let this = members.iter().find(|member| member.this);
     let sides = fault.links.as_ref().zip(this);
     sides.is_some_and(|(links, this)| links.separates((&this.name, &this.zone), (&member.name, &member.zone)))
 }
 
-/// Without names, stops all faults that the key may sign.
+/// Stops the faults that `wanted` names. If `wanted` is empty, stops all faults that the key may sign.
 pub(super) async fn stop(target: &Target, wanted: &[String]) -> Result<(), Failure> {
     let mut stopped = Vec::new();
     let mut deadline = None;
 
-    // The end of a partition may reveal faults that only the other side had.
+    // Without names, repeat until no such fault runs: the end of a partition may reveal faults that only the other side had.
     loop {
         let signing = target.signer.open(&target.global()).await?;
         let names = if wanted.is_empty() { all_faults(&signing) } else { named_faults(&signing, wanted)? };
@@ -126,6 +139,8 @@ pub(super) async fn stop(target: &Target, wanted: &[String]) -> Result<(), Failu
             let message = sanitize(&format!("other members still run {}", joined(remaining)));
             return Err(Failure::new(Exit::Failed, message, "run `starling chaos stop --all` there"));
         }
+
+        // Unlock the CA directory, so that other commands can sign during the sleep.
         drop(signing);
         tokio::time::sleep(EFFECT_POLL_INTERVAL).await;
     }
@@ -157,7 +172,7 @@ fn named_faults(signing: &Signing, wanted: &[String]) -> Result<Vec<DocumentName
     Ok(names)
 }
 
-/// The reverse of [`Fault::label`].
+/// Parses a fault's label, `NAMESPACE/NAME` or `NAME`, into its document name. The reverse of [`Fault::label`].
 fn name_of(id: &str) -> DocumentName {
     let (namespace, name) = id.split_once('/').unwrap_or(("", id));
     DocumentName { kind: FAULT_KIND.to_owned(), namespace: namespace.to_owned(), name: name.to_owned() }
@@ -171,11 +186,12 @@ fn may_sign(signing: &Signing, name: &DocumentName) -> bool {
 async fn down_before(target: &Target, signing: &Signing, names: &[DocumentName]) -> Vec<String> {
     let table = table_of(&signing.present);
     let faults = names.iter().filter_map(|name| table.fault(&name.namespace, &name.name));
-    // `None` for a fault without an end, whose start is unknown.
+    // The earliest start of the faults. It is `None` if a fault has no end, because the start is computed from the end.
     let first_start = faults.map(|fault| end_of(fault)?.checked_sub(active_time(fault)).ok()).min().flatten();
 
     let members = target.global().client().members().await.unwrap_or_default();
-    // The report gives whole seconds, and a partition takes a member down within the first.
+    // The report gives whole seconds, and a partition can take a member down within its first second. So a member counts
+    // only if it went down in an earlier second.
     let was_down = |member: &MemberReport| {
         member.state == MemberState::Down
             && first_start.is_some_and(|start| member.since.as_second() < start.as_second())

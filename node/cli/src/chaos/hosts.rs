@@ -143,6 +143,7 @@ async fn execute(
     let group = child.id().map(|id| Pid::from_raw(id.cast_signed())).expect("nobody has waited for it");
 
     let failure = tokio::select! {
+        // As in a shell, a process that a signal has ended gets the status 128 plus the number of the signal.
         status = child.wait() => return Ok(status.map(|status| status.code().unwrap_or(128 + status.signal().unwrap_or(0)))?),
         signal = signals.next() => Failure::ended_by(signal, "; the virtual hosts have ended"),
         () = tokio::time::sleep(lifetime) => {
@@ -190,6 +191,7 @@ pub(super) fn exec(ExecArguments { host, command }: &ExecArguments) -> Result<()
         return Err(Failure::new(Exit::NotFound, format!("there is no host '{name}'"), hint));
     };
 
+    // A single argument with a space is a shell command, unless a file has that name.
     let is_script = matches!(&command[..], [word] if word.to_string_lossy().contains(' ') && !Path::new(word).exists());
     let shell: &[&str] = if is_script { &["sh", "-c"] } else { &[] };
     replace_process(&hosts, host, shell.iter().map(OsString::from).chain(command.iter().cloned()))

@@ -1,4 +1,7 @@
 //! Checks the faults of a command against the mesh and the limits, and publishes them.
+//!
+//! The limits are a maximum duration and the blast radius: the share of a service that faults may hit. A `spec` is the
+//! `spec` key of a fault's document, as JSON.
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -30,14 +33,15 @@ use crate::routes::{review, warn_of_unsupported};
 /// Starts and ends the faults of one command.
 pub(super) struct Injector<'t> {
     pub(super) target: &'t Target,
-    /// False with `--force`, and on virtual hosts.
+    /// Whether the limits apply. False with `--force`, and on virtual hosts.
     is_limited: bool,
     limits: FaultLimits,
     /// Members that did not respond before the first fault. Nobody waits for them.
     absent: OnceCell<Vec<String>>,
 }
 
-/// The document of a fault. It holds the lock of the authority's directory.
+/// The signed document of a fault, before it is published. If the owner's key signs, this value keeps the CA directory
+/// locked.
 pub(super) struct SignedFault {
     signing: Signing,
     document: Document,
@@ -45,7 +49,7 @@ pub(super) struct SignedFault {
 
 /// A fault that the members have reported.
 pub(super) struct PublishedFault {
-    /// The time from which it acts, in Unix milliseconds.
+    /// The time from which the fault acts, in Unix milliseconds.
     start: u64,
     pub(super) state: FaultState,
 }
@@ -79,6 +83,7 @@ impl<'t> Injector<'t> {
             return self.check(&spec).await;
         }
 
+        // Review each side whose hosts are already known, one side at a time.
         let sides = spec["between"].as_array().cloned().unwrap_or_default();
         for side in sides.into_iter().filter(|side| side["nodes"] != json!([])) {
             spec["between"] = json!([side]);
@@ -150,7 +155,8 @@ impl<'t> Injector<'t> {
         self.target.publish(&signing, &[document]).await?;
         // Other commands can sign while this one waits.
         drop(signing);
-        // On a live mesh, the wait for members behind a partition may outlast the fault.
+        // Virtual hosts have only now received the fault. On a live mesh, the signed start counts instead of the current
+        // time, because the wait for members behind a partition may outlast the fault.
         let start = if self.target.hosts.is_some() { period.start.max(clock::now_millis()) } else { period.start };
 
         let is_settled = |report: &FaultsReport| {
@@ -187,6 +193,7 @@ impl<'t> Injector<'t> {
         Ok(PublishedFault { start, state: report.faults.remove(&id).unwrap_or_default() })
     }
 
+    /// Describes how this command's faults (`own`) exceed the blast radius; `None` if they do not, or if no limits apply.
     async fn excess(&self, table: &RouteTable, own: &[&Fault]) -> Result<Option<String>, Failure> {
         if !self.is_limited {
             return Ok(None);
@@ -279,14 +286,14 @@ impl FaultInjector for Injector<'_> {
     }
 }
 
-/// A fault that cannot be started or ended says nothing about the services.
+/// Every failure counts as "not tested": a fault that cannot be started or ended says nothing about the services.
 impl From<Failure> for RunError {
     fn from(failure: Failure) -> Self {
         Self::new(RunErrorKind::NotTested, failure.message(), failure.hint())
     }
 }
 
-/// Exit code 1 would say that the services have failed.
+/// Turns exit code 1 into a usage error, because code 1 would mean that the services have failed the experiment.
 fn as_usage_error(failure: Failure) -> Failure {
     if failure.exit() == Exit::Failed { failure.with_exit(Exit::Usage) } else { failure }
 }

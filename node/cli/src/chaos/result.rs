@@ -45,7 +45,7 @@ const CHECKS: Listing<Check> = Listing {
     empty: "no checks",
 };
 
-/// One line of a note. Only the first has a time and a source.
+/// One line of a note. Only the first line of each note has a time and a source.
 #[derive(Debug, Serialize)]
 struct OutputRow {
     time: String,
@@ -105,7 +105,7 @@ pub(super) fn print_run(format: Format, outcome: &RunOutcome) -> Result<(), Fail
     }
 }
 
-/// The result of a command with a single fault. Prints nothing if that was never published.
+/// Prints the result of a command with a single fault. Prints nothing if the fault was never published.
 pub(super) fn print_fault(format: Format, outcome: &RunOutcome) -> Result<(), Failure> {
     let Some(FaultRun { name, effect, hits, program_hits, .. }) = outcome.faults.first() else { return Ok(()) };
     let figures = figure_rows(outcome);
@@ -130,7 +130,7 @@ pub(super) fn print_fault(format: Format, outcome: &RunOutcome) -> Result<(), Fa
     Ok(())
 }
 
-/// The checks come last, where a terminal shows them.
+/// Prints the result as tables. The checks come last, so that they stay visible on a terminal.
 fn print_tables(format: Format, outcome: &RunOutcome) -> Result<(), Failure> {
     let max_rows = if format == Format::Wide { usize::MAX } else { MAX_ROWS };
     FIGURES.print(format, &figure_rows(outcome))?;
@@ -166,7 +166,7 @@ fn output_rows(outcome: &RunOutcome, note: &Note, max_rows: usize) -> Vec<Output
         lines.splice(..=lines.len() - max_rows, ["…"]);
     }
 
-    // An empty cell would show a dash.
+    // The cells hold a space, because an empty cell would show a dash.
     let row = |line: &str| OutputRow { time: " ".to_owned(), source: " ".to_owned(), line: line.replace('\t', " ") };
     let mut rows: Vec<_> = lines.into_iter().map(row).collect();
     if let Some(first) = rows.first_mut() {

@@ -59,6 +59,8 @@ pub(super) async fn play_scenario(
     reports: &Reports,
 ) -> Result<(), Failure> {
     let target = injector.target;
+
+    // On virtual hosts only. The guard lives until the end of this function.
     let _guard = target.hosts.as_ref().map(|_| RestoreGuard::start()).transpose()?;
     let (outcome, result) = Box::pin(play(scenario, injector, directory, reports, Duration::ZERO)).await?;
     let printed = print_run(target.global.output, &outcome);
@@ -125,6 +127,7 @@ async fn play(
 /// Shows the progress of a run on stderr.
 struct Console {
     step_width: usize,
+    // The earliest time for the next progress line.
     next_line: Cell<Instant>,
 }
 

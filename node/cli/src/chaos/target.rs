@@ -19,12 +19,17 @@ pub(super) const EFFECT_POLL_INTERVAL: Duration = Duration::from_millis(150);
 pub(super) struct Target {
     pub(super) global: Global,
     pub(super) signer: SignerArguments,
+    /// `None` for a live mesh.
     pub(super) hosts: Option<VirtualHosts>,
 }
 
 impl Target {
-    /// Virtual hosts, if the command runs on one. Otherwise those of the working directory, unless a key or an agent is named.
+    /// Chooses the mesh: the virtual hosts if the command runs on one of them, else the virtual hosts of the working
+    /// directory.
+    ///
+    /// The live mesh is chosen if there are no virtual hosts, or if the options name a key or an agent from outside them.
     pub(super) fn find(global: &Global, signer: Option<&SignerArguments>) -> Result<Self, Failure> {
+        // Refuse `--remote`.
         global.local_client()?;
         let signer = signer.filter(|signer| signer.is_given(global));
         let is_own = |hosts: &VirtualHosts| {
@@ -68,7 +73,8 @@ impl Target {
         }
     }
 
-    /// Polls all members until the condition holds, or until the timeout.
+    /// Polls all members until `is_done` holds, and returns the last report. A timeout is not an error: the caller checks
+    /// the report.
     pub(super) async fn poll(
         &self,
         timeout: Duration,

@@ -1,4 +1,7 @@
 //! `starling apply`: checks documents against the mesh, signs them and publishes them.
+//!
+//! A source is a named set of files; "pruned" documents belong to the source but are no longer in its files, and are
+//! deleted. A trial is a change that ends by itself unless it is confirmed.
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
@@ -103,7 +106,8 @@ pub(crate) async fn sign_and_publish(
     let mut names: Vec<_> = manifests.iter().map(Manifest::document_name).collect();
     trial.check(global, (signing, &signer.known), &names).await?;
 
-    // Another key would let these routes reach further.
+    // A route is limited if its signer has no rights for one of its backends. Signing such a route with a key that has those
+    // rights would widen it to more callers, so an unchanged route is then signed again only with `--force`.
     let limited = LazyCell::new(|| routes::limited_by_signer(present));
     let widens = |name: &DocumentName| {
         routes.iter().any(|(_, route)| route.name == *name && !routes::is_limited(route)) && limited.contains(name)

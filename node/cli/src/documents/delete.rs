@@ -91,6 +91,8 @@ pub(crate) async fn delete(global: &Global, arguments: &DeleteArguments) -> Resu
     }
 
     let names = to_strings(&names);
+
+    // The JSON output has a string for a document named on the command line, and a list for `--file`.
     let deleted = if file.is_empty() { json!(names[0]) } else { json!(names) };
     let rows = names.iter().map(|name| ("deleted", name.clone())).collect();
     published.report(global, &names.join("\n"), "deleted", json!({ "deleted": deleted }), rows)

@@ -54,6 +54,7 @@ impl Change {
 }
 
 pub(crate) async fn diff(global: &Global, arguments: &DiffArguments) -> Result<(), Failure> {
+    // With `--exit-code`, code 1 means "there are differences", so errors must use another code.
     let as_error = |failure: Failure| {
         if arguments.exit_code && failure.exit() == Exit::Failed { failure.with_exit(Exit::Usage) } else { failure }
     };

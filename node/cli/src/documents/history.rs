@@ -9,7 +9,7 @@ use crate::documents::name::{known_name, routes_of};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Listing, column, wide_column};
 
-/// A version of a document. Each signer's last one is kept.
+/// A version of a document. Nodes keep only the last version of each signer.
 #[derive(Debug, Serialize)]
 struct Version {
     revision: u64,
@@ -31,7 +31,8 @@ const HISTORY: Listing<Version> = Listing {
     empty: "no version",
 };
 
-/// Without a `name`, `kind` is a service.
+/// Lists the versions of a document, newest first. Without a `name`, `kind` names a service, whose only route is the
+/// document.
 pub(crate) async fn history(global: &Global, kind: &str, name: Option<&str>) -> Result<(), Failure> {
     let store = store_of(&global.client().signed_documents().await?)?;
     let name = match (name, &Vec::from_iter(routes_of(&store, kind))[..]) {

@@ -29,6 +29,9 @@ pub(super) async fn review(global: &Global, store: &Store, manifests: &[Manifest
 
     // Only the label identifies an import: those of a link that was just deleted may still be in the catalog.
     let services: BTreeSet<_> = instances.iter().map(|(service, _)| service.clone()).collect();
+
+    // Leave imports out of `instances`. Only the label identifies an import, because the imports of a link that was just
+    // deleted may still be in the catalog.
     for service in services.iter().filter(|service| LinkName::in_namespace(service.namespace()).is_some()) {
         let endpoints = client.endpoints(service).await.unwrap_or_default();
         if endpoints.iter().all(|endpoint| endpoint.labels.contains_key(LINK_LABEL)) {
@@ -53,7 +56,7 @@ pub(super) async fn review(global: &Global, store: &Store, manifests: &[Manifest
     Ok(())
 }
 
-/// Like [`review`] and [`check_renamed`], for documents of a machine that may have had no agent.
+/// Like [`review`] and [`check_renamed`], for documents that were signed elsewhere, where no agent may have checked them.
 pub(super) async fn review_signed(
     global: &Global,
     present: &Store,

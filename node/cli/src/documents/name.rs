@@ -23,13 +23,14 @@ pub(crate) fn kind_of(word: &str) -> &str {
     KINDS.into_iter().find(is_meant).unwrap_or(word)
 }
 
-/// As [`document_name`], but also finds a fault of links, which has no namespace.
+/// Like [`document_name`], but prefers an existing fault of network links, which has no namespace.
 pub(crate) fn known_name(store: &Store, kind: &str, name: &str) -> DocumentName {
     let usual = document_name(kind, name);
     let of_links = DocumentName::cluster_wide(FAULT_KIND, name);
     if usual.kind == FAULT_KIND && store.ordinary(&of_links).body.is_some() { of_links } else { usual }
 }
 
+/// Parses `NAMESPACE/NAME` or `NAME`. A missing namespace is `default` for trials and for the kinds that have namespaces.
 pub(crate) fn document_name(kind: &str, name: &str) -> DocumentName {
     let kind = kind_of(kind);
     let (namespace, name) =

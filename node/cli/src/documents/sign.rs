@@ -1,4 +1,7 @@
 //! Signing and publishing of documents, for all commands that change them.
+//!
+//! The "directory" is the CA directory. It holds the owner's key and a copy of the documents, and one command at a time can
+//! open it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -13,8 +13,9 @@ use crate::failure::{Exit, Failure};
 use crate::observe::mesh::warn_of_missing;
 use crate::output::{self, Format, counted, sanitize, write_stdout};
 
-/// Interval of `tap` and `logs -f`: this much, or more in a large mesh.
+/// Minimum interval at which `tap` and `logs -f` poll.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// In a large mesh, the interval is this time for each node that is searched.
 const POLL_INTERVAL_PER_NODE: Duration = Duration::from_millis(10);
 
 pub(crate) fn mesh_search(global: &Global) -> MeshSearch {
@@ -32,6 +33,8 @@ impl Warnings {
     /// Fails if the key is refused everywhere, or if no node was searched.
     pub(super) fn check<T>(&mut self, global: &Global, found: &MeshFound<T>) -> Result<(), Failure> {
         let is_denied = |missing: &&Missing| missing.reason.as_str().starts_with("denied");
+
+        // Without `--remote`, the local node is searched without a key, so it does not show that the key works.
         let has_read_others = found.nodes.len() > usize::from(global.remote.is_none());
         if !has_read_others && let Some(Missing { node, reason }) = found.missing.iter().find(is_denied) {
             let hint = "it needs the key of an auditor or the owner: `starling admin list` shows them";
@@ -106,7 +109,8 @@ pub(super) fn print_stream<'a, T: Serialize + 'a>(
     Ok(write_stdout(&text)?)
 }
 
-/// JSON allows DEL and the C1 controls in a string, but a terminal obeys them.
+/// Escapes the control characters that remain in JSON. A JSON string may contain DEL and the C1 controls, but a terminal
+/// obeys them.
 pub(super) fn escape_controls(json: &str) -> String {
     let escape = |c: char| if c.is_control() { format!("\\u{:04x}", u32::from(c)) } else { c.to_string() };
     if json.contains(char::is_control) { json.chars().map(escape).collect() } else { json.to_owned() }
@@ -118,6 +122,7 @@ pub(super) fn limit(text: &str) -> Result<usize, String> {
 
 /// A trace id of W3C Trace Context or B3, or a whole `traceparent`.
 pub(crate) fn trace_id(text: &str) -> Result<String, String> {
+    // A `traceparent` begins with a version of two digits, which is skipped.
     let id = text.trim().split('-').find(|part| part.len() != 2).unwrap_or_default();
     let is_id = matches!(id.len(), 16 | 32) && id.bytes().all(|digit| digit.is_ascii_hexdigit());
     is_id
@@ -125,7 +130,8 @@ pub(crate) fn trace_id(text: &str) -> Result<String, String> {
         .ok_or_else(|| "a trace id has 32 hexadecimal digits".to_owned())
 }
 
-/// A service may start later, or be gone with its history still there; so a wrong name is no error.
+/// Warns if no node offers the service. That is no error: the service may start later, or be gone with its history still
+/// there.
 pub(super) async fn warn_of_unknown(global: &Global, service: &ServiceName) -> Result<(), Failure> {
     let client = global.agent_client();
     if let Err(ClientError::NotFound(_)) = client.endpoints(service).await {

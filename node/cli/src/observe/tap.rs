@@ -63,6 +63,7 @@ pub(crate) async fn tap(global: &Global, arguments: TapArguments) -> Result<(), 
     eprintln!("waiting for requests on {}", counted(first.nodes.len(), "host"));
 
     while remaining > 0 {
+        // The elapsed time is rounded down to whole seconds, so add one.
         let query =
             RequestsQuery { since: query_since_start().since.map(|seconds| seconds + 1), ..query_since_start() };
         let result = search.requests(&query, only_node, Some(&mut cursors)).await;
@@ -84,6 +85,8 @@ pub(crate) async fn tap(global: &Global, arguments: TapArguments) -> Result<(), 
 /// denied it.
 fn is_shown(span: &Span, nodes: &BTreeSet<String>) -> bool {
     let is_denied = span.reason.as_deref() == Some("denied");
+
+    // If both nodes are searched, show the server's record of a denied request, and the caller's record of any other.
     !nodes.contains(&span.peer) || span.is_inbound() == is_denied
 }
 

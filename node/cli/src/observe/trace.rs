@@ -70,7 +70,7 @@ pub(crate) async fn list_traces(
     only: Option<&str>,
     limit: usize,
 ) -> Result<MeshFound<TraceSummary>, ClientError> {
-    // A trace has several spans.
+    // A trace has several spans, so fetch four spans for each trace to list.
     let found = search
         .requests(&RequestsQuery { traced: true, limit: Some((limit * 4).min(MAX_FOUND)), ..query }, only, None)
         .await?;

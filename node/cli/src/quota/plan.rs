@@ -1,4 +1,7 @@
 //! `starling plan` for quotas: compares new limits with the calls of the last hour.
+//!
+//! The history has a series of "points" for each caller. A point is the number of calls in `report.step` seconds. A limit is
+//! either a rate, per second, or an amount, for a longer period.
 
 use std::collections::BTreeMap;
 
@@ -97,6 +100,8 @@ fn calls<'r>(limit: &Limit, report: &'r CallersReport) -> Calls<'r> {
 
     for (name, points) in &report.callers {
         let caller: Option<ServiceName> = if name == UNKNOWN { None } else { name.parse().ok() };
+
+        // An unknown caller could be any service.
         let matched = caller.as_ref().map_or(Caller::AnyOf(&anybody), Caller::Service);
         if limit.selector.as_ref().is_none_or(|selector| selector.matches_caller(matched)) {
             is_exact &= caller.is_some() || (!is_by_caller && limit.selector.is_none());
@@ -107,6 +112,7 @@ fn calls<'r>(limit: &Limit, report: &'r CallersReport) -> Calls<'r> {
     Calls { series, is_exact }
 }
 
+/// The number of requests that the limit allows this caller in each period.
 fn requests_of(limit: &Limit, caller: &str) -> u64 {
     caller.parse().map_or(limit.requests, |caller| limit.requests_of(&caller))
 }
@@ -135,6 +141,8 @@ fn exceeded(service: &ServiceName, limit: &Limit, report: &CallersReport) -> Vec
     let Calls { series, is_exact } = calls(limit, report);
     let period = limit.per.seconds();
     let step = report.step.max(1);
+
+    // Calls are summed over windows of the limit's period, but a window is at least one point and at most the recorded hour.
     let window = period.clamp(step, HOUR.max(step));
 
     let row = |(caller, points): (&str, Vec<u64>)| {
@@ -143,6 +151,8 @@ fn exceeded(service: &ServiceName, limit: &Limit, report: &CallersReport) -> Vec
         let requests = requests_of(limit, caller);
         let allowed = if limit.per == Per::Second { requests.saturating_mul(window) } else { requests };
         let refused = sums.iter().map(|sum| sum.saturating_sub(allowed)).fold(0, u64::saturating_add);
+
+        // Scale the busiest window to one period of the limit.
         let peak = sums.into_iter().max()?.saturating_mul(period).div_ceil(window);
 
         let dst = service.clone();

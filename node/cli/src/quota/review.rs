@@ -1,5 +1,8 @@
 //! Reviews a new quota for `apply` and `plan`: computes how many requests it admits, and warns where it is not enforced
 //! as written.
+//!
+//! A limit is either a rate, per second, or an amount, for a longer period. The nodes share each limit, so together they may
+//! admit more than it says. That maximum is the limit's "bound".
 
 use starling_apply::Instances;
 use starling_documents::Store;
@@ -68,6 +71,7 @@ fn warn_of_lost_counts(store: &Store, manifest: &Manifest) {
     let body = serde_json::from_value(manifest.body(store));
     let Some(after) = body.ok().and_then(|body| Quota::read(&name, &body).ok()) else { return };
 
+    // For each new limit, the index of the old limit whose counts it keeps.
     let mut kept = predecessors(&before.limits, &after.limits);
     if before.service != after.service {
         kept.fill(None);
@@ -137,6 +141,7 @@ fn bound(limit: &Limit, nodes: usize) -> Option<String> {
     let most = if limit.is_amount() {
         format!("{} in each {}", max_of_amount(limit.requests, nodes), limit.per)
     } else {
+        // The part of the burst above the rate, rounded up to a whole number of requests for each node.
         let reserve = (limit.burst - limit.requests).next_multiple_of(nodes as u64) as f64;
         let second = max_per_second(limit.requests, nodes) + reserve;
         let minute = (max_minute_mean(limit.requests, nodes) + reserve / 60.0).ceil().min(second);

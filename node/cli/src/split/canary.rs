@@ -1,4 +1,7 @@
 //! `starling split --canary`: raises the share of a version in steps, and promotes it or rolls it back (decision 50).
+//!
+//! The canary is the new version. Each step is a trial: a change of the weights that expires unless this command extends it.
+//! `Evidence` polls the traffic of both versions, and `CanaryJudge` decides whether the step has passed.
 
 mod evidence;
 mod paths;
@@ -94,6 +97,8 @@ impl Arguments {
     /// No step takes users away from a canary that has some already.
     fn steps_from(&self, share: f64) -> Vec<u32> {
         let present = (1..100).find(|percent| f64::from(*percent) + 0.5 > share * 100.0).unwrap_or(99);
+
+        // `present` is the current share, rounded to a percentage from 1 to 99. Lower steps are raised to it.
         let mut steps: Vec<_> = self.steps.iter().map(|step| present.max(*step)).collect();
         steps.dedup();
         steps
@@ -184,6 +189,8 @@ async fn prepare<'t>(
     let unreachable = || Failure::new(Exit::Unreachable, "no agent tells the instances", "run it beside an agent");
 
     let table = table_of(&signing.present);
+
+    // This first load gets only the ports, which the split needs. The endpoints are loaded below, once the route is known.
     let offered = Instances::load(&client, [].into_iter()).await.ok_or_else(unreachable)?;
     let some_weight = [Assignment::weight(target.version, 1)];
     let split = Split::new(&signing.present, &table, Some(&offered), target.service, target.rule, &some_weight)?;

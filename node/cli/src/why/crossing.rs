@@ -1,4 +1,7 @@
 //! The part of `starling why` for a call that crosses a link.
+//!
+//! A link connects this mesh with another one. An import is a service of the other mesh that this mesh may call, and an
+//! export is the reverse. Each export lists the callers that may use it.
 
 use serde::Serialize;
 use starling_apply::BackendReport;
@@ -31,6 +34,7 @@ impl Crossing {
         to: &ServiceName,
         is_request: bool,
     ) -> Option<Self> {
+        // Return early, without a query, if neither name refers to a link.
         link_names(caller, to).next()?;
         let reports =
             if is_request { reports_for(global, caller).await } else { global.client().mesh_links().await.ok() };
@@ -62,6 +66,7 @@ impl Crossing {
         rows
     }
 
+    /// Whether the other mesh's export lists the caller; `None` if that is unknown, or if the service is no import.
     pub(super) fn lists_caller(&self) -> Option<bool> {
         self.import.as_ref()?.lists_caller
     }

@@ -1,4 +1,7 @@
 //! Polls the attempts that the instances of both versions have received.
+//!
+//! An attempt is one try of a request, so each retry counts. In each pair, the canary comes first and the old version
+//! second.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -48,6 +51,7 @@ impl<'c> Evidence<'c> {
         &self.last
     }
 
+    /// Leaves the attempts up to now out of the next poll.
     pub(super) fn skip_to_now(&mut self) {
         self.counted_until = Instant::now();
     }
@@ -89,7 +93,8 @@ impl<'c> Evidence<'c> {
         };
         let mut current = [endpoints_of(new), old.iter().flat_map(endpoints_of).collect()];
 
-        // A restart of an agent takes its endpoints out of the catalog, which is no crash of their programs.
+        // A restart of an agent takes its endpoints out of the catalog. Keep them as draining, so that this does not look
+        // like a crash of their programs.
         let is_restarting = |node: &String| reports.values().any(|report| report.restarting.contains(node));
         for (now, before) in current.iter_mut().zip(std::mem::take(&mut self.last)) {
             for endpoint in before.into_iter().filter(|endpoint| is_restarting(&endpoint.node)) {

@@ -28,7 +28,7 @@ impl Paths {
 
         let mut tables = BTreeMap::new();
         for service in services {
-            // The poll of the totals reports an agent that does not respond.
+            // An error is ignored here, because the poll of the totals already reports an agent that does not respond.
             let Ok(found) = self.search.version_paths(service, seconds, &nodes).await else { continue };
             found.missing.into_iter().for_each(|missing| self.warn(missing));
             tables.insert(service, found.items);

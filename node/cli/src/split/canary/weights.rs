@@ -16,11 +16,12 @@ use crate::documents::sign::{OutArguments, Signing};
 use crate::failure::{Exit, Failure};
 use crate::route_change;
 
+/// Duration of each trial, and so the longest time that a step outlives this command.
 const TRIAL_TIME: Duration = Duration::from_secs(30);
-/// Leaves time for a restart of the agent, and for slow members.
+/// Interval at which the trial is extended. The rest of its time allows for a restart of the agent, and for slow members.
 const EXTENSION_INTERVAL: Duration = Duration::from_secs(8);
 
-/// One rule of a route.
+/// Changes the weights of the rule with the index `index` in `route`.
 pub(super) struct Weights<'t> {
     global: &'t Global,
     target: Target<'t>,
@@ -44,7 +45,8 @@ impl<'t> Weights<'t> {
         let terms = TrialTerms::new(TRIAL_TIME, Vec::new(), clock::now_millis());
         let signed = [self.sign(&signing, percent, Some(terms))?];
 
-        // Older members may not find the canary, which shows only once it has a weight.
+        // Before the first step, check for surprises. Older members may not find the canary, which shows only once it has a
+        // weight.
         if self.own_trials.is_empty()
             && let Some(change) = signing.route_change(self.global, std::slice::from_ref(&self.route), &signed).await?
         {
@@ -108,7 +110,9 @@ impl<'t> Weights<'t> {
         signing.present.trial_of(&self.route).filter(|trial| signing.author().is_running(trial))
     }
 
-    /// Fails if the last step has expired, or somebody has changed the route. Their decision stands.
+    /// Opens the signing key and the current documents.
+    ///
+    /// Fails if the last step has expired, or if another command has changed the route: this release must not override that.
     async fn open_unchanged(&self) -> Result<Signing, Failure> {
         // The CA directory is locked for as long as it is open.
         let signing = self.target.change.signer.open(self.global).await?;
