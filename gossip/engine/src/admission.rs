@@ -1,5 +1,8 @@
 //! The table of admitted nodes, with the rules for names, keys and the size of the mesh, their rate limits, and the
 //! detection of flapping.
+//!
+//! An admitted node is called a peer. Its identity is ranked by (generation, `rejoin`). A copy is a second node that runs
+//! with the gossip key of a peer, such as a cloned host.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -15,7 +18,7 @@ use crate::rate_limit::{KeyedRateLimiter, RateLimit, TokenBucket};
 use crate::replay::ReplayWindow;
 use crate::{ConnectedPeer, Refusal, State, VerifiedCredential, Violation};
 
-/// After a node went down its key stays reserved for it for this long: the host may be restarting.
+/// After a node went down, its key stays reserved for this long, because the host may be restarting.
 const KEY_RESERVED_FOR: Duration = Duration::from_mins(10);
 /// Packets that a node sent before it stopped arrive within this time.
 const MAX_PACKET_DELAY: Duration = Duration::from_secs(1);
@@ -93,7 +96,8 @@ impl Admission {
         self.up
     }
 
-    /// The only way to change the state of an admitted peer: keeps the count of [`Self::up`].
+    /// Changes the state of a peer. All state changes must use this method, because it maintains the count of
+    /// [`Self::up`].
     pub(crate) fn set_state(&mut self, node: NodeId, state: State, now: Instant) {
         if let Some(peer) = self.peers.get_mut(&node) {
             self.up = self.up + usize::from(state.is_up()) - usize::from(peer.state.is_up());
@@ -127,7 +131,7 @@ impl Admission {
         if self.peers.get(&node).is_some_and(|peer| peer.state.is_up()) {
             return Ok(());
         }
-        // One more for this node.
+        // `up` does not count the local node, so one is added.
         if self.up + waiting + 1 >= self.limit { Err(Refusal::MemberLimit { limit: self.limit }) } else { Ok(()) }
     }
 
@@ -140,6 +144,7 @@ impl Admission {
         now: Instant,
     ) -> Result<(), Refusal> {
         let Some(peer) = self.peers.get_mut(&identity.node_id) else { return Ok(()) };
+        // `is_later`: the key was started again, at another address. Only that or a new name can be a conflict.
         let is_renamed = peer.verified.spiffe != *name;
         let is_later = peer.identity.is_run_elsewhere(identity);
         if peer.identity.address == identity.address || !(is_renamed || is_later) {
@@ -206,7 +211,7 @@ pub(crate) struct Peer {
     /// Encoded, for other members that request it.
     pub(crate) credential: Bytes,
     pub(crate) verified: VerifiedCredential,
-    /// The highest identity that it signed itself.
+    /// The highest identity that the peer signed itself.
     pub(crate) identity: MemberIdentity,
     /// Replay window of its packets.
     pub(crate) window: ReplayWindow<16>,
@@ -214,17 +219,18 @@ pub(crate) struct Peer {
     pub(crate) notices: ReplayWindow<4>,
     /// The incarnation that the mesh knows.
     pub(crate) incarnation: u16,
-    /// The highest incarnation of its current identity that it signed itself.
+    /// The highest incarnation of the current identity that the peer signed itself.
     pub(crate) signed_incarnation: u16,
     pub(crate) state: State,
+    /// When the peer entered `state`.
     pub(crate) since: Instant,
-    /// The identity in which it left gracefully.
+    /// Rank of the identity in which the peer left gracefully.
     pub(crate) left: Option<(Generation, u16)>,
-    /// The identity that an operator removed, or that another node replaced.
+    /// Rank of the identity that an operator removed, or that another node replaced.
     pub(crate) force_left: Option<(Generation, u16)>,
-    /// The identity that has left according to another member.
+    /// Rank of the identity that has left according to another member.
     pub(crate) reported_left: Option<(Generation, u16)>,
-    /// The last node with its key that was refused.
+    /// The last node that was refused for using the key of this peer.
     pub(crate) copy: Option<RefusedCopy>,
     pub(crate) load: v1::LoadSummary,
     /// When its last datagram was accepted.
@@ -241,19 +247,20 @@ pub(crate) struct Peer {
     /// Members that accuse its current incarnation, at most [`MAX_ACCUSERS`](crate::lifeguard::MAX_ACCUSERS).
     pub(crate) accusers: BTreeSet<NodeId>,
     pub(crate) flap_detector: FlapDetector,
-    /// Earliest time to tell it again that it is listed as down.
+    /// Earliest time to tell the peer again that this node lists it as down.
     pub(crate) report_down_after: Instant,
     /// Earliest time to request a renewed certificate.
     pub(crate) request_certificate_after: Instant,
 }
 
-/// A later start of a member's key at another address. It is a copy if the member is alive beside it, else the host has
-/// moved.
+/// A node that was refused because it started with a member's key at another address. If the member is still alive, that
+/// node is a copy. Otherwise the host has moved.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RefusedCopy {
     pub(crate) identity: MemberIdentity,
     first_seen: Instant,
     last_seen: Instant,
+    /// The member was alive after the other node appeared, so the host has not just moved.
     pub(crate) is_proven: bool,
 }
 
@@ -270,12 +277,13 @@ pub(crate) const fn rank(identity: &MemberIdentity) -> (Generation, u16) {
 }
 
 impl Peer {
-    /// Whether its last packet shows that its records are those in the catalog.
+    /// Whether the hash in the peer's last packet matches the peer's records in the catalog. False if no hash is known.
     pub(crate) fn has_same_records(&self, catalog: &Catalog) -> bool {
         self.catalog_hash != 0 && self.catalog_hash == catalog.hash_of(self.identity.node_id)
     }
 
-    /// Whether its last packet shows that its records differ from those in the catalog.
+    /// Whether the hash in the peer's last packet differs from the peer's records in the catalog. False if no hash is
+    /// known.
     pub(crate) fn has_other_records(&self, catalog: &Catalog) -> bool {
         self.catalog_hash != 0 && !self.has_same_records(catalog)
     }
@@ -289,7 +297,7 @@ impl Peer {
             identity,
             incarnation: 0,
             signed_incarnation: 0,
-            // Until foca reports it as alive.
+            // A new peer counts as down until foca reports it as alive.
             state: State::Down,
             since: now,
             left: None,
@@ -444,7 +452,7 @@ struct Accusation {
 }
 
 impl FlapDetector {
-    /// Adds an accusation. False if it adds nothing: it is known, or enough others accuse this incarnation.
+    /// Adds an accusation. Returns false if it is a duplicate, or if enough other members accuse this incarnation.
     pub(crate) fn on_accused(&mut self, by: NodeId, incarnation: u16, now: Instant) -> bool {
         let same = || self.accusations.iter().filter(|accusation| accusation.incarnation == incarnation);
         if same().any(|accusation| accusation.by == by) || same().count() >= MAX_ACCUSERS {
@@ -458,7 +466,8 @@ impl FlapDetector {
         true
     }
 
-    /// Evaluates the accusations for the member's current incarnation. Returns the new state if it changed.
+    /// Evaluates the accusations, of which those below the member's current `incarnation` count as refuted. Returns
+    /// whether the member is flapping, or `None` if that has not changed.
     pub(crate) fn update(&mut self, incarnation: u16, members: usize, now: Instant) -> Option<bool> {
         while self.accusations.front().is_some_and(|accusation| accusation.at + ACCUSATION_WINDOW <= now) {
             self.accusations.pop_front();

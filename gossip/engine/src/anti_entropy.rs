@@ -2,6 +2,12 @@
 //!
 //! - A **push** passes new records on to a few members, which do the same.
 //! - A **round** repairs what pushes have missed: two members exchange digests, and send each other what is missing.
+//!
+//! A digest lists, for each owner of records, the version up to which a node has them. A large mesh splits the digest
+//! into pages. A delta carries the records of one owner after some version.
+//!
+//! A round begins with a Syn (a digest), and the response is a `SynAck` (a digest). Records travel in an Ack, in rounds
+//! and in pushes.
 
 mod digest;
 pub(crate) mod push;
@@ -27,8 +33,8 @@ const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between rounds with a random member. An idle node runs no other rounds. A digest of 500 members takes 36
 /// KB.
 const RANDOM_ROUND_INTERVAL: Duration = Duration::from_mins(1);
-/// Rounds go on for this long after a change, because the next one may have been lost. Multiplied by the size factor, so
-/// that they cover all pages.
+/// Rounds continue for this long after the catalog changed, because a further change may have been lost. Multiplied by
+/// the size factor, so that the rounds cover all digest pages.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(4);
 /// Delay of the round with a new member, which must have admitted this node by then.
 const NEW_MEMBER_DELAY: Duration = Duration::from_millis(100);
@@ -109,8 +115,8 @@ impl AntiEntropy {
         self.pushes.add(owner, (generation, 0), cx.now);
     }
 
-    /// A member has joined or returned. A large mesh leaves it to the periodic rounds, because a mass start would otherwise
-    /// connect each pair of nodes.
+    /// Schedules a round with a member that has joined or returned. Above `SMALL_MESH` members, the periodic rounds must
+    /// suffice, because a mass start would otherwise connect each pair of nodes.
     pub(crate) fn on_member_up(&mut self, cx: &Context, node: NodeId) {
         if cx.membership.up() <= SMALL_MESH {
             self.candidates.insert(node);
@@ -137,7 +143,8 @@ impl AntiEntropy {
             self.last_random_round = cx.now;
             members.extend(cx.random_members(1));
         } else if is_behind || cx.now < self.last_change.1 + ACTIVE_PERIOD * cx.size_factor.get() {
-            // Connections to the push receivers exist already. Without this round, one candidate could take all rounds.
+            // Add a round with a push receiver, to which a connection exists already. Otherwise one candidate could take
+            // all rounds.
             members.extend(push::receivers(cx).into_iter().choose(&mut cx.rng));
         }
 
@@ -158,7 +165,7 @@ impl AntiEntropy {
         send(cx, node, syn);
     }
 
-    /// Handles a message of a member. Returns the nodes in its digest that are no members here.
+    /// Handles a message of a member. Returns the nodes in its digest that this node has not admitted.
     pub(crate) fn on_message(
         &mut self,
         cx: &mut Context,
@@ -227,7 +234,7 @@ impl AntiEntropy {
             // A late response may contain records of this node, but none that it has not signed.
             return if delta.id == known && last > version { Err(WireError::AboutOurselves) } else { Ok(()) };
         }
-        // The records of a node at another address count once it is admitted there: it may be a copy.
+        // Ignore earlier generations. Also ignore a node at another address until it is admitted there: it may be a copy.
         if delta.id.generation < known.generation || delta.id.address != known.address {
             return Ok(());
         }
@@ -242,13 +249,15 @@ impl AntiEntropy {
                         self.pushes.add(owner, (generation, previous), cx.now);
                     }
                     Err(error) if !error.is_owner_fault() => return Err(error.into()),
-                    // Released nodes forward every record that the owner has signed.
+                    // An invalid record that its owner signed is not the fault of the sender: released versions forward
+                    // such records.
                     Ok(_) | Err(_) => {}
                 }
             }
             previous = value.version;
         }
 
+        // If records before this delta are missing here, its sender gets the next round.
         if !cx.catalog.on_delta(owner, generation, delta.after, last) && self.candidates.is_empty() {
             self.candidates.insert(from);
         }
@@ -299,14 +308,14 @@ fn replica(cx: &Context, node: NodeId) -> Option<(ReplicaId, u64)> {
 /// An Ack with the records that the sender of a digest lacks. Owners that the digest does not name are left out,
 /// because the sender could not verify their records.
 fn missing_records(cx: &mut Context, receiver: NodeId, digest: &Digest) -> Option<Bytes> {
-    // Released nodes also name earlier generations.
+    // Released versions also list earlier generations, so only the last entry of each owner is used.
     let by_owner = digest.chunk_by(|(left, _), (right, _)| left.node == right.node);
     let mut owners: Vec<_> = by_owner.filter_map(<[_]>::last).filter(|(id, _)| id.node != receiver).collect();
     if owners.is_empty() {
         return None;
     }
 
-    // Records that the receiver keeps refusing must not take the place of others in every round.
+    // Start at a random owner, so that records that the receiver keeps refusing do not fill the Ack in every round.
     let first = cx.rng.random_range(0..owners.len());
     owners.rotate_left(first);
 

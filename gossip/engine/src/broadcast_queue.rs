@@ -1,3 +1,8 @@
+//! The queue of notices (signed broadcasts) that this node still has to send or forward.
+//!
+//! Notices fill the free space of other packets. In a round, packets are sent only to carry notices. An accusation is a
+//! notice that says that a member has failed a probe.
+
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,8 +17,8 @@ use starling_proto::mesh::v1;
 const MAX_BROADCASTS: usize = 256;
 /// Queue limit for notices about records. Anti-entropy delivers the records of evicted notices.
 const MAX_RECORD_BROADCASTS: usize = 32;
-/// Transmissions of an accusation per node. The first few accusations of one member say the same, so that none of them
-/// has to reach everyone.
+/// Transmissions of an accusation per node. Few are needed: the accusations of one member all say the same, so no single
+/// one has to reach everyone.
 const ACCUSATION_TRANSMISSIONS: u8 = 3;
 /// Accusations per packet. When many members die at once, all are accused at once.
 const MAX_ACCUSATIONS_PER_PACKET: usize = 2;
@@ -37,6 +42,7 @@ struct Broadcast {
     notice: v1::Notice,
     /// Encoded size with tag and length.
     size: usize,
+    /// Transmissions that are left.
     remaining: u8,
     /// The accused member, if this is an accusation.
     accused: Option<NodeId>,
@@ -71,6 +77,7 @@ impl BroadcastQueue {
     fn push(&mut self, notice: v1::Notice, accused: Option<NodeId>, now: Instant) {
         let records = self.pending.iter().filter(|broadcast| is_about_record(&broadcast.notice)).count();
         if self.pending.len() >= MAX_BROADCASTS || (is_about_record(&notice) && records >= MAX_RECORD_BROADCASTS) {
+            // Evict a notice about a record if there is one, and otherwise any notice.
             self.evict_one(|notice| records == 0 || is_about_record(notice));
         }
 

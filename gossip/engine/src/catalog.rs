@@ -10,6 +10,8 @@
 //! - a withdrawal is a record with a higher sequence;
 //! - records that exceed an owner's quota evict its own older ones. Withdrawals have a separate quota; an owner that
 //!   exhausts it starts a new generation, which needs no old withdrawals.
+//!
+//! The owner of a record is the node that signed it. The sequence counts the owner's changes within one generation.
 
 mod record;
 mod service_entry;
@@ -122,7 +124,7 @@ impl Catalog {
         let (value, _) = record::open(owner, key, encoded, public_key)?;
         let generation = Generation(value.generation);
         if let Some(previous) = self.previous.get_mut(&owner).filter(|values| values.generation == generation) {
-            // A late withdrawal, for example.
+            // The previous generation is still in use, so its late records, such as a withdrawal, still apply.
             return previous.merge(checked(&value)?);
         }
         if generation < since || values.is_some_and(|values| values.generation > generation) {
@@ -140,9 +142,13 @@ impl Catalog {
         self.previous.remove(&owner);
     }
 
-    /// Removes the records of another node's earlier generations. A node that has withdrawn too many records takes the next
-    /// number, and signs the others again: until they arrive, or [`Self::end_previous`], its services stay known. After a
-    /// restart, the number is higher.
+    /// Retires the records of another node's generations before `generation`.
+    ///
+    /// After a step of exactly one, the node is assumed to be still running, and to sign its records again, for example
+    /// after too many withdrawals.
+    ///
+    /// Its old records then stay in use until new ones replace them, or until [`Self::end_previous`]. A larger step means
+    /// a restart, and the old records are removed at once.
     pub(crate) fn begin_generation(&mut self, owner: NodeId, generation: Generation) {
         if self.nodes.get(&owner).is_none_or(|values| values.generation >= generation) {
             return;
@@ -165,7 +171,7 @@ impl Catalog {
         self.previous.remove(&owner).is_some()
     }
 
-    /// Equal on two nodes (but for hash collisions) if and only if they have the same records.
+    /// A hash of all records. Apart from collisions, it is equal on two nodes if and only if they have the same records.
     pub fn hash(&self) -> u64 {
         self.nodes.values().fold(0, |sum, values| sum.wrapping_add(values.hash()))
     }
@@ -192,8 +198,8 @@ impl Catalog {
         self.nodes.get(&owner).map(|values| (values.generation, values.synced))
     }
 
-    /// A delta has delivered all records of a node with a sequence above `after` and up to `last`. False if earlier ones are
-    /// missing.
+    /// Notes that all records of a node with a sequence above `after` and up to `last` have arrived. Returns false if
+    /// earlier records are missing.
     pub(crate) fn on_delta(&mut self, owner: NodeId, generation: Generation, after: u64, last: u64) -> bool {
         let Some(values) = self.nodes.get_mut(&owner).filter(|values| values.generation == generation) else {
             return true;
@@ -206,7 +212,7 @@ impl Catalog {
         is_contiguous
     }
 
-    /// The owner's hash has shown that none of its records is missing.
+    /// Notes that no record of this owner is missing. Call it when the owner's own hash matches the records here.
     pub(crate) fn mark_complete(&mut self, owner: NodeId) {
         if let Some(values) = self.nodes.get_mut(&owner) {
             values.synced = values.highest;
@@ -218,7 +224,8 @@ impl Catalog {
         let Some(values) = self.nodes.get(&owner).filter(|values| values.synced > after) else { return Vec::new() };
         let is_in_range = |record: &&Record| record.sequence > after && record.sequence <= values.synced;
 
-        // A faulty owner may sign two records with one sequence, or another version. Receivers would refuse the whole message.
+        // A faulty owner may sign two records with one sequence, or a version that differs from the sequence. Such
+        // records are left out, because receivers would refuse the whole message.
         let mut records: Vec<_> =
             values.records().filter(|record| record.has_valid_version).filter(is_in_range).collect();
         records.sort_by_key(|record| record.sequence);
@@ -246,7 +253,8 @@ impl Catalog {
         self.offered_by(owner).filter_map(|record| record.content().into_service())
     }
 
-    /// The records that a node offers.
+    /// The records of a node that are not withdrawn, including those of its previous generation that are not replaced
+    /// yet.
     pub(crate) fn offered_by(&self, owner: NodeId) -> impl Iterator<Item = &Record> {
         let current = self.nodes.get(&owner);
         let is_replaced = move |record: &Record| current.is_some_and(|values| values.get(record.key()).is_some());

@@ -2,6 +2,9 @@
 //!
 //! A join state carries few records, because verifying those of a large mesh takes seconds. The others are pulled owner by
 //! owner, from the peer of the join or else from the owner, and gossip goes on in between.
+//!
+//! A pull requests all records of one owner (the node that signed them) from one member. The source is the peer of the
+//! join. In a large mesh, the first pull goes to a helper instead: one of the members to which this node pushes records.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -36,9 +39,9 @@ const SCAN_DELAY_PER_OWNER: Duration = Duration::from_micros(20);
 #[derive(Debug, Default)]
 pub(crate) struct CatalogLoad {
     owners: BTreeMap<NodeId, Owner>,
-    /// When the pulls of an owner last came to an end.
+    /// When the pulls for any owner last came to an end. `WAIT_TIMEOUT` restarts at that time for all owners.
     progress_at: Option<Instant>,
-    /// The owners that the last scan found ready for a pull, in reverse order.
+    /// The owners that the last scan found ready for a pull. The last entry has the fewest attempts, and is pulled first.
     ready: Vec<NodeId>,
     running_pulls: usize,
     /// Helpers that are not asked, and until when.
@@ -54,6 +57,7 @@ struct Owner {
     stage: Stage,
     attempts: u32,
     helper: Helper,
+    /// When the owner was added.
     named_at: Instant,
 }
 
@@ -68,7 +72,8 @@ enum Stage {
     Pulled,
 }
 
-/// In a large mesh, a member to which this node pushes is asked first, because the seeds serve all nodes that start.
+/// Whether a helper was asked for the records of an owner. In a large mesh, a helper is asked first, because the seeds
+/// serve all nodes that start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Helper {
     NotAsked,
@@ -123,6 +128,7 @@ impl CatalogLoad {
             owner.stage = Stage::Queued;
             owner.attempts = 0;
         } else {
+            // The failed pull keeps its slot until a scan queues it again.
             owner.stage = Stage::Pulling { until: now + RETRY_DELAY };
             return;
         }
@@ -162,6 +168,7 @@ impl CatalogLoad {
 
             let waiting_since = self.progress_at.map_or(owner.named_at, |at| at.max(owner.named_at));
             let is_overdue = cx.now >= waiting_since + WAIT_TIMEOUT;
+            // Keep an owner that is not admitted only while it is being contacted, or waits to be.
             let Some(peer) = cx.admission.get(node) else {
                 return discovered.get(node).is_some() || reports.contains(node);
             };
@@ -204,7 +211,8 @@ impl Owner {
         matches!(self.stage, Stage::Pulling { .. })
     }
 
-    /// The helper for this pull, if it is the first one.
+    /// Picks a helper for the first pull of an owner. `None` for later pulls, in a mesh that is not large, or if no
+    /// helper is available.
     fn ask_helper(&mut self, cx: &mut Context, paused: &BTreeMap<NodeId, Instant>) -> Option<NodeId> {
         if std::mem::replace(&mut self.helper, Helper::Done) != Helper::NotAsked || !cx.is_large() {
             return None;
@@ -215,7 +223,8 @@ impl Owner {
         Some(helper)
     }
 
-    /// The source and the owner take turns. The source comes first, because a connection to it exists.
+    /// The member to pull the records of `node` from. The source and the owner take turns. The source comes first,
+    /// because a connection to it exists.
     ///
     /// An overloaded node is probably part of a mass start, in which the seeds are the source of all nodes and are needed for
     /// joins. It asks the members to which it pushes instead.

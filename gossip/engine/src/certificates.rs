@@ -5,6 +5,9 @@
 //!
 //! The record of a service that its owner's certificate does not allow is not published, but kept, so that the catalogs
 //! of all nodes stay equal. The owner may have a newer certificate, which is requested before a violation is reported.
+//!
+//! A credential is a certificate that is bound to a gossip key. A lookup asks a member, the reporter, for the credentials
+//! of nodes.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -26,11 +29,11 @@ const CHECK_RATE: RateLimit = RateLimit { burst: MEMBER_LIMIT, interval: Duratio
 const RENEWAL_REQUEST_BEFORE: Duration = Duration::from_hours(1);
 /// Minimum time between two such requests.
 const MIN_RENEWAL_REQUEST_INTERVAL: Duration = Duration::from_secs(10);
-/// Twice the time between two requests for an expired certificate.
+/// Twice the time between two requests for an expired certificate, because `request_renewed` halves its argument.
 const EXPIRED_REQUEST_INTERVAL: Duration = Duration::from_mins(4);
 /// A credential that was issued this many seconds ahead of the clock dates from a time when clocks were wrong.
 const MAX_CLOCK_SKEW_SECS: u64 = if cfg!(test) { 20 } else { 300 };
-/// The end of validity that marks a credential which is no longer accepted.
+/// The value of `not_after` that marks a credential which is no longer accepted. The credential then counts as expired.
 const REFUSED: u64 = 0;
 /// Time for an owner to present a certificate that allows its services.
 const AUTHORIZATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -77,7 +80,7 @@ impl Certificates {
         self.checks.try_take(CHECK_RATE, now)
     }
 
-    /// A gossip key whose signatures the verifier checks.
+    /// Wraps a gossip key, so that its signatures are checked by the verifier.
     pub(crate) fn key(&self, gossip_key: [u8; 32]) -> impl PublicKey {
         (&*self.verifier as &dyn CredentialVerifier, gossip_key)
     }
@@ -91,7 +94,7 @@ impl Certificates {
     pub(crate) fn verify(&self, cx: &Context, node: NodeId, credential: &Bytes) -> Result<Proof, RefusedCredential> {
         if let Some(known) = cx.admission.get(node).filter(|peer| peer.credential == *credential) {
             if cx.has_expired(&known.verified) {
-                // The verifier knows the real reason.
+                // For a credential that was refused, not expired, return the verifier's own error.
                 if known.verified.not_after == REFUSED {
                     self.verifier.verify(credential)?;
                 }
@@ -133,10 +136,11 @@ impl Certificates {
         self.lookups.pending.len()
     }
 
-    /// A credential of a member arrived. A newer one replaces the known one, so that changed service permissions take
-    /// effect everywhere. False if it is refused.
+    /// Handles a credential of a member. A newer one replaces the known one, so that changed service permissions take
+    /// effect everywhere. Returns false if the credential is refused.
     ///
-    /// Of two credentials from the same second, only their owner knows the current one.
+    /// A credential from the same second as the known one counts only if `is_from_owner`: only the owner knows which is
+    /// current.
     pub(crate) fn update(&self, cx: &mut Context, node: NodeId, credential: &Bytes, is_from_owner: bool) -> bool {
         if !is_other_credential(cx, node, credential) {
             return true;
@@ -159,7 +163,8 @@ impl Certificates {
         true
     }
 
-    /// A signed packet arrived, which may carry a renewed credential.
+    /// Takes a renewed credential from a signed packet, if it has one. Fails if the certificate of the sender is expired
+    /// or refused.
     pub(crate) fn check_sender(
         &mut self,
         cx: &mut Context,
@@ -178,12 +183,14 @@ impl Certificates {
         Err(rejection)
     }
 
+    /// Sets the time in Unix seconds, marks members with expired certificates as down, and requests certificates that
+    /// expire soon.
     pub(crate) fn on_wall_clock(&mut self, cx: &mut Context, unix: u64) {
         cx.set_wall_clock(unix);
         for peer in
             cx.admission.peers_mut().filter(|peer| peer.verified.issued_at > unix.saturating_add(MAX_CLOCK_SKEW_SECS))
         {
-            // Lets any valid credential replace this one.
+            // The time of issue is in the future. Reset it, so that any valid credential can replace this one.
             peer.verified.issued_at = 0;
         }
 
@@ -229,7 +236,7 @@ impl Certificates {
     /// A record arrived: checks the service against the owner's certificate.
     pub(crate) fn check_service(&mut self, cx: &mut Context, owner: NodeId, key: &str) {
         let Some(entry) = cx.catalog.service(owner, key) else { return };
-        // Checked again when the owner is admitted.
+        // The services of an owner that is not admitted yet are checked at its admission.
         if cx.admission.get(owner).is_some_and(|peer| !peer.verified.may_run(&entry.service)) {
             self.await_authorization(cx, owner);
         }

@@ -39,7 +39,7 @@ pub(crate) struct Context {
     pub(crate) lifeguard: Lifeguard,
     /// Time of the current input.
     pub(crate) now: Instant,
-    /// Unix seconds that the driver set last, and when.
+    /// The Unix seconds that the driver set last, and the instant at which it set them.
     wall_clock: Option<(u64, Instant)>,
     /// The last two times that a timer was handled late, the latest first.
     stalls: [Option<Instant>; 2],
@@ -68,10 +68,11 @@ pub(crate) struct LocalNode {
     pub(crate) load: v1::LoadSummary,
     /// Hash of this node's signed documents.
     pub(crate) documents: u64,
-    /// Packets sent.
+    /// Number of packets sent, which is also the counter in the last packet.
     pub(crate) counter: u64,
-    /// Notices written.
+    /// Number of notices signed, which is also the `seq` of the last notice.
     notices: u64,
+    /// `rejoin` numbers below this one are used or reserved. Snapshots store this number.
     pub(crate) rejoin_reserved: u16,
     pub(crate) leaving: bool,
 }
@@ -247,7 +248,8 @@ impl Context {
         allowed
     }
 
-    /// Signs, encrypts and sends a packet, filled up with notices. `suspected`: tells the node that it is suspected.
+    /// Signs, encrypts and sends a packet, filled up with notices. `swim` is the SWIM part, and is empty for a heartbeat.
+    /// If `suspected` is set, the packet tells the node that it is suspected.
     pub(crate) fn send(&mut self, node: NodeId, to: SocketAddr, swim: Bytes, is_announce: bool, suspected: bool) {
         self.local.counter += 1;
         let mut packet = v1::Packet {
@@ -275,7 +277,8 @@ impl Context {
         }
 
         if is_announce {
-            // At least as large as the response, to prevent amplification. Three bytes are a tag and a length.
+            // Pad an announce to the full size, so that its response is no larger and cannot amplify an attack. A field
+            // needs three more bytes for its tag and length.
             let room = |packet: &v1::Packet| MAX_PACKET.saturating_sub(packet.encoded_len() + 3);
             if self.local.credential.len() <= room(&packet) {
                 packet.credential = self.local.credential.clone();

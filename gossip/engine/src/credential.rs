@@ -98,7 +98,8 @@ pub struct ConnectedPeer {
 }
 
 impl ConnectedPeer {
-    /// Whether the peer owns the key of this credential. Presenting it proves nothing: each member has all credentials.
+    /// Whether the peer owns the key of this credential. Presenting a credential proves nothing, because each member has
+    /// all credentials.
     #[must_use]
     pub fn owns(&self, credential: &VerifiedCredential) -> bool {
         self.key.map_or(self.fingerprint == credential.fingerprint, |key| key == credential.node_id)

@@ -9,6 +9,9 @@
 //!   refused while the new one is up.
 //! - Another member lists it as left. A node that is cut off misses the notices, so it asks others about the members
 //!   that it lists as down or left.
+//!
+//! A pruned member is removed from the member list altogether. A query is a request to one member for its states of the
+//! members that are not up here.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -27,8 +30,10 @@ use crate::{Event, State, Violation};
 
 /// Time from the failure or return of a member to the query, so that one query covers all members behind a partition.
 const QUERY_DELAY: Duration = Duration::from_secs(2);
-/// Reported departures of all members together, `force-leave` notices included. Otherwise a flood of such notices would
-/// get past the limit of its author by way of the members that accepted other parts of it.
+/// Rate limit for the departures that all members report together. `force-leave` notices use it up too.
+///
+/// Otherwise a flood of such notices would get past the limit of its author: other members would accept other parts of
+/// the flood, and report them here.
 const REPORT_RATE: RateLimit = RateLimit { burst: 32, interval: Duration::from_secs(2) };
 
 /// Schedules dials and queries, and remembers pruned members for the queries of other nodes.
@@ -90,11 +95,12 @@ impl Departures {
     fn next_in_turn(&mut self, cx: &Context) -> Option<NodeId> {
         let last = self.last_asked.unwrap_or(cx.this());
         let up = cx.admission.iter().filter(|(_, peer)| peer.state.is_up()).map(|(node, _)| node);
+        // The lowest id above `last`, or else the lowest id of all.
         self.last_asked = up.min_by_key(|node| (*node <= last, *node));
         self.last_asked
     }
 
-    /// The state of a member changed.
+    /// Starts or stops dialing a member whose state changed. Schedules a query if the member went down or returned.
     pub(crate) fn on_state(&mut self, cx: &mut Context, node: NodeId, state: State) {
         if state == State::Down {
             self.reconnects.on_down(node, 1 + cx.admission.up(), &cx.timings, &mut cx.rng, cx.now);
@@ -114,7 +120,7 @@ impl Departures {
         self.reconnects.remove(node);
     }
 
-    /// A pruned member in a response to `mesh.v1.Resolve`.
+    /// The entry for a pruned member in a response to `mesh.v1.Resolve`. `None` if the node is not remembered as pruned.
     pub(crate) fn pruned_state(&self, node: NodeId) -> Option<v1::MemberState> {
         let (identity, _) = self.pruned.get(&node)?;
         let status = v1::MemberStatus::Pruned.into();
@@ -172,6 +178,7 @@ impl Departures {
             cx.report_violation(by, Violation::ForceLeaveFlood);
             return None;
         }
+        // The result is ignored on purpose: a notice uses up the limit for reports, but is not subject to it.
         self.reports.try_take(REPORT_RATE, cx.now);
         self.on_force_left(cx, by, identity, prune, reason)
     }
@@ -194,7 +201,8 @@ impl Departures {
         self.on_removed(cx, identity, pruned)
     }
 
-    /// `by` lists a member as left, or has pruned it. Limited like a `force-leave` of `by`; the next query gets the rest.
+    /// Handles the report of `by` that a member has left or was pruned. Rate limited like a `force-leave` of `by`; the
+    /// next query repeats the reports that were dropped.
     pub(crate) fn on_report(
         &mut self,
         cx: &mut Context,
@@ -263,7 +271,7 @@ pub(crate) fn on_departure(cx: &mut Context, identity: &MemberIdentity, reason: 
 /// Asks a member how it lists the members that are not up here. Members that have left may have been pruned since.
 fn query(cx: &mut Context, certificates: &mut Certificates, ask: Option<NodeId>) {
     if let Some(ask) = ask.filter(|ask| cx.admission.get(*ask).is_some_and(|peer| peer.state.is_up())) {
-        // One request may not have room for all.
+        // One request may not have room for all ids, so their order is random.
         let mut ids: Vec<_> =
             cx.admission.iter().filter(|(_, peer)| !peer.state.is_up()).map(|(node, _)| node).collect();
         ids.shuffle(&mut cx.rng);

@@ -1,4 +1,7 @@
 //! Nodes that other members reported. Each is contacted until it responds itself; until then it is no member.
+//!
+//! The member that named a node is its reporter. A candidate is a reported node whose credential is verified. Each report
+//! takes a token from the reporter's rate limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -27,7 +30,8 @@ const RETRY_DELAYS: [Duration; 7] = [
 ];
 /// An overloaded node multiplies the delays by this factor. Responses may be queued, and each dial would add to its load.
 const OVERLOAD_DELAY_FACTOR: u32 = 4;
-/// After this many announces the node is also dialed: it ignores datagrams of nodes that it does not know.
+/// After this many announces, the node is also dialed over QUIC, because it may ignore datagrams of nodes that it does
+/// not know.
 const ANNOUNCES_BEFORE_DIAL: usize = 3;
 /// Limits how many unresponsive nodes one member may report, and so the datagrams that it can direct at addresses of
 /// its choice. A node that responds returns its token, so a larger mesh is contacted in batches.
@@ -169,8 +173,8 @@ impl DiscoveredNodes {
         cx.check_capacity(node, name, self.candidate_count - usize::from(is_candidate))
     }
 
-    /// Contacts a node from `at` on, unless the reporter `by` exceeded its limit of unreachable nodes. `candidate`: the
-    /// credential and packet counter of a node that is not admitted.
+    /// Contacts a node from `at` on, unless the reporter `by` exceeded its limit of unreachable nodes. For a node that is
+    /// not admitted, `candidate` has its credential and its highest known packet counter.
     pub(crate) fn discover(
         &mut self,
         cx: &mut Context,
@@ -199,7 +203,7 @@ impl DiscoveredNodes {
             }
         }
         for node in unreachable.into_iter().filter(|node| cx.admission.get(*node).is_none()) {
-            // The node's records were kept in case it responded.
+            // The node never responded, so drop the records that were kept for its admission.
             cx.catalog.forget(node);
         }
     }

@@ -49,8 +49,8 @@ use crate::{
 const SWEEP_INTERVAL: Duration = Duration::from_mins(1);
 /// Members that a leaving node tells directly. The others learn it by gossip.
 const LEAVE_FANOUT: usize = 32;
-/// Maximum number of nodes in one lookup that are already queued in [`Reports`]. During a large join, each digest names
-/// hundreds of such nodes.
+/// Maximum number of nodes in one credential lookup that are already queued in [`Reports`]. During a large join, each
+/// anti-entropy digest names hundreds of such nodes.
 const MAX_QUEUED_PER_LOOKUP: usize = 16;
 /// Members that learn of changed documents at once. They inform others in the same way.
 const DOCUMENTS_FANOUT: usize = 4;
@@ -352,7 +352,8 @@ impl Engine {
         if state != State::Suspect {
             cx.broadcasts.drop_accusations(node);
         }
-        // The host may have moved: it was refused while its old address seemed to be up.
+        // A node with the same key was refused while this member seemed to be up. The host may have moved, so dial that
+        // node.
         if let Some(moved) = copy.filter(|copy| !state.is_up() && !copy.is_proven) {
             cx.dial(&moved.identity);
         }
@@ -392,7 +393,7 @@ impl Engine {
         self.cx.publish.members_now(self.cx.now);
     }
 
-    /// `by` suspects this node.
+    /// Refutes a suspicion by the member `by`. Renews the identity instead if no incarnation is left.
     fn refute(&mut self, by: NodeId, incarnation: u16) {
         if self.renewal.refute(&mut self.cx, by, incarnation) {
             self.renew();
@@ -429,7 +430,8 @@ impl Engine {
         self.cx.emit(Event::IdentityRenewed { rejoin: renewed.rejoin });
     }
 
-    /// The mesh remembers a higher generation of this node at this address: starts one above it.
+    /// Starts the generation after `remembered`, which the mesh knows for this node at this address. From the second time
+    /// on, it only reports that another node uses the key.
     fn raise_generation(&mut self, remembered: Generation) {
         if self.renewal.allow_raise() {
             self.take_generation(Generation(remembered.0.saturating_add(1)), true);
@@ -442,7 +444,8 @@ impl Engine {
         self.take_generation(Generation(self.cx.local.identity.generation.0.saturating_add(1)), false);
     }
 
-    /// Signs all records again for the new generation.
+    /// Switches to the generation `to`, and signs all records again. `remembered` is only for the event: the cause is a
+    /// higher generation that the mesh remembers.
     fn take_generation(&mut self, to: Generation, remembered: bool) {
         let from = self.cx.local.identity.generation;
         if to <= from || self.cx.local.leaving {
@@ -536,7 +539,7 @@ impl Engine {
             return;
         }
 
-        // The owner's own response is newer than its last packet.
+        // The owner's own response is newer than its last packet, so the hash in that packet is discarded.
         if pull.ask == pull.owner
             && !values.is_empty()
             && let Some(peer) = self.cx.admission.get_mut(pull.owner)
@@ -570,6 +573,7 @@ impl Engine {
                 continue;
             };
 
+            // `TurnUndead` tells a node that it is listed as down.
             if kind == SwimKind::TurnUndead
                 && let Some(peer) = cx.admission.get_mut(node)
             {
@@ -627,7 +631,7 @@ impl Engine {
         &self.cx.local.identity
     }
 
-    /// The node that members treat as this one. They ignore this node meanwhile.
+    /// Another node with the key or name of this one, if members treat it as the member. They ignore this node meanwhile.
     pub fn identity_conflict(&self, now: Instant) -> Option<MemberIdentity> {
         self.conflict.other(now)
     }
@@ -707,7 +711,8 @@ impl Engine {
         crate::publisher::lost_endpoints(&self.cx)
     }
 
-    /// Whether any member has had the same documents, or a version without documents, since the start.
+    /// Whether, since the start, any member has reported the same signed documents as this node, or runs a version
+    /// without documents.
     pub const fn are_documents_confirmed(&self) -> bool {
         self.documents.is_confirmed()
     }

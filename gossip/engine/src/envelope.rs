@@ -123,7 +123,7 @@ fn parse(inside: Bytes) -> Result<Opened, Rejection> {
     })
 }
 
-/// Removes the fields that the SWIM header repeats: 42 bytes.
+/// Removes the fields that the SWIM header repeats, which saves 42 bytes.
 pub(crate) fn drop_redundant_fields(packet: &mut v1::Packet) {
     if !packet.swim.is_empty() {
         packet.sender = Bytes::new();

@@ -6,6 +6,9 @@
 //!   first, by accusations of enough members or by pings of this node.
 //! - The last resort of a probe is a ping over QUIC, since only the gossip port may be blocked.
 //! - A member that fails probes repeatedly is flapping: it stays listed, but its endpoints are avoided.
+//!
+//! A stream ping is a ping over QUIC. While the partition guard is active, this node suspects that it is cut off itself,
+//! and does not trust its own probes.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -34,7 +37,7 @@ const SMALL_MESH: usize = 4;
 const STREAM_PING_INTERVAL: Duration = Duration::from_secs(3);
 /// Minimum time between two pings of one member by a datagram.
 const DATAGRAM_PING_INTERVAL: Duration = Duration::from_secs(1);
-/// If more than one in this many members is flapping, the network is at fault, and none is avoided.
+/// If more than one in this many members is flapping, the network is at fault, and no flapping member is avoided.
 const MAX_FLAPPING_FRACTION: usize = 3;
 
 /// Members that may have failed, and pings in progress.
@@ -148,6 +151,7 @@ impl FailureDetector {
             let Some(peer) = cx.admission.get(*node).filter(|peer| peer.identity == report.identity) else {
                 return false;
             };
+            // A refuted report stays until it expires, so that repeated reports are ignored.
             if !report.confirmation.is_open() {
                 return peer.state != State::Down;
             }
@@ -188,7 +192,10 @@ impl FailureDetector {
         }
     }
 
-    /// Broadcasts an accusation after a failed probe. Once per incarnation, and not if enough others accuse the member.
+    /// Broadcasts an accusation after a failed probe: once per incarnation, and not if enough others accuse the member.
+    ///
+    /// `clear` means that this node's own network is unlikely to be the cause. Only such accusations count towards
+    /// flapping.
     fn accuse(&mut self, cx: &mut Context, accused: &MemberIdentity, clear: bool) {
         let this = cx.this();
         let node = accused.node_id;
@@ -218,7 +225,8 @@ impl FailureDetector {
         self.on_accuser(cx, node, this, accusers);
     }
 
-    /// The member `by` accuses another member. True if the accusation should be forwarded.
+    /// Handles an accusation by the member `by`. `clear` means that the accuser's own network is unlikely to be the
+    /// cause. Returns true if the accusation should be forwarded.
     pub(crate) fn on_accusation(
         &mut self,
         cx: &mut Context,
@@ -252,7 +260,7 @@ impl FailureDetector {
         is_recorded || is_new_accuser
     }
 
-    /// More accusers shorten the suspicion timeout.
+    /// Handles a new accuser of a member. More accusers shorten the suspicion timeout.
     fn on_accuser(&mut self, cx: &mut Context, node: NodeId, by: NodeId, accusers: usize) {
         cx.emit(Event::MemberAccused { node, by, accusers });
         if let Some((_, suspicion)) = self.suspects.get_mut(&node) {
@@ -305,7 +313,7 @@ impl FailureDetector {
     pub(crate) fn on_down_report(&mut self, cx: &mut Context, by: NodeId, identity: MemberIdentity, incarnation: u16) {
         let node = identity.node_id;
         let Some(peer) = cx.admission.get(node) else { return };
-        // Refuted since, or not new.
+        // Ignore a report that the member has refuted since, or that is not new.
         if incarnation < peer.incarnation || peer.state == State::Down || self.down_reports.contains_key(&node) {
             return;
         }
@@ -322,6 +330,8 @@ impl FailureDetector {
         self.down_reports.insert(identity.node_id, report);
     }
 
+    /// Declares a member down without waiting for the pings, if another member reports it as down and enough members
+    /// accuse it.
     fn check_accusers(&mut self, cx: &mut Context, node: NodeId) {
         let Some(peer) = cx.admission.get(node) else { return };
         // For its own suspects this node relies on its own pings.
@@ -456,7 +466,7 @@ impl FailureDetector {
         let Some(peer) = cx.admission.get_mut(node) else { return };
 
         if rank(&identity) > rank(&peer.identity) {
-            // It renewed its identity or restarted: a state exchange shows the new one.
+            // The member renewed its identity or restarted. A state exchange shows the new identity.
             return cx.dial(&identity);
         }
         if identity != peer.identity || !peer.state.is_up() {
@@ -486,7 +496,7 @@ impl FailureDetector {
         }
     }
 
-    /// A connection to a member was made or used: it proves more than gossip.
+    /// A connection to a member was made or used. That proves that the member is alive, even if gossip lists it as down.
     pub(crate) fn on_reached(&mut self, cx: &mut Context, identity: MemberIdentity, incarnation: u16) {
         if !cx.has_lifeguard() {
             return;
@@ -511,7 +521,8 @@ impl FailureDetector {
         self.restart_suspicion(node, cx.now);
     }
 
-    /// A member was accused or refuted, or its next check is due.
+    /// Decides again whether a member is flapping. Call it after an accusation or a refutation, and when the next check
+    /// is due.
     pub(crate) fn update_flapping(&mut self, cx: &mut Context, node: NodeId) {
         self.flapping.remove(&node);
         let Some(peer) = cx.admission.get_mut(node) else { return };
@@ -550,7 +561,7 @@ impl FailureDetector {
     }
 }
 
-/// A member signed its incarnation itself. A higher one than known also refutes that it is down.
+/// Notes an incarnation that the member signed itself. If the member is listed as down, a higher incarnation revives it.
 pub(crate) fn on_signed_incarnation(cx: &mut Context, identity: MemberIdentity, incarnation: u16) {
     let Some(peer) = cx.admission.get_mut(identity.node_id).filter(|peer| peer.identity == identity) else { return };
     peer.signed_incarnation = peer.signed_incarnation.max(incarnation);
@@ -566,7 +577,7 @@ fn revive(cx: &mut Context, identity: MemberIdentity, incarnation: u16) {
         return;
     }
 
-    // A peer that was just admitted is down until foca reports it as alive.
+    // A peer that was just admitted also has the state `Down`, but foca does not list it as down, so it needs no revival.
     if !cx.membership.is_down(&identity) {
         return;
     }

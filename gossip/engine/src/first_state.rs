@@ -13,14 +13,17 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(3);
 /// After this time, the catalog is left to anti-entropy.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Progress towards the first full state.
 #[derive(Debug, Default)]
 pub(crate) enum FirstState {
+    /// No member is known yet.
     #[default]
     Alone,
     Awaited {
         dial_at: Instant,
         until: Instant,
     },
+    /// A full state has arrived, or the wait has timed out.
     Done,
 }
 
@@ -35,7 +38,8 @@ impl FirstState {
         }
     }
 
-    /// Only a large mesh sends partial states. If this node does not know that, it lacks members.
+    /// Waits for a full state if a partial one surprises this node. Only a large mesh sends partial states, so a node
+    /// that takes its mesh for small lacks members.
     pub(crate) fn on_partial_state(&mut self, cx: &Context) {
         if !cx.is_large() && !self.is_awaited() {
             self.wait(cx.now);

@@ -1,3 +1,8 @@
+//! Filters the updates in a SWIM packet before foca, the SWIM library, processes them.
+//!
+//! An update says that a member is alive, suspected or down. Only the sender of the packet has signed it, not the member
+//! that it is about.
+
 use foca::{Member, Message, State};
 use starling_proto::{MemberIdentity, NodeId};
 
@@ -62,6 +67,7 @@ pub(crate) fn filter(
     filtered
 }
 
+/// Whether foca may see an update. Notes in `filtered` what the engine has to follow up on.
 fn keep(
     update: &Member<SwimIdentity>,
     sender: NodeId,
@@ -79,7 +85,7 @@ fn keep(
         return false;
     }
     if about.node() == sender {
-        // The header carries the sender's own state. This is an identity that it gave up.
+        // The header carries the sender's own state, so an update about the sender concerns an identity that it gave up.
         return false;
     }
 
@@ -92,6 +98,8 @@ fn keep(
             false
         }
         Some(peer) if peer.identity == about.0 => {
+            // A third party may neither revive a down member nor raise an incarnation too far. The member is pinged
+            // instead.
             let is_revived = peer.state == PeerState::Down && update.incarnation() > peer.incarnation;
             let jumps = is_alive
                 && (is_revived || update.incarnation() > peer.signed_incarnation.saturating_add(MAX_INCARNATION_JUMP));

@@ -1,4 +1,8 @@
 //! The group keys of this node: which ones it accepts, and with which one it seals a packet.
+//!
+//! An epoch is the number of one key. To seal is to encrypt and authenticate. A statement is an administrator's signed
+//! list of the keys, and each new statement has a higher revision. A version is that revision plus 16 bits of the
+//! statement's hash. Each recovery of the mesh begins a new term.
 
 pub(crate) mod exchange;
 pub(crate) mod statement;
@@ -87,6 +91,7 @@ impl KeyringAuthority {
 
 struct Epoch {
     number: u32,
+    /// The revision that added the key.
     since: u64,
     secret: Zeroizing<[u8; 32]>,
     key: LessSafeKey,
@@ -207,7 +212,7 @@ impl Keyring {
         self.version
     }
 
-    /// The version of a node that has this state.
+    /// The keyring version of a node that has this state. 0 if the state has no valid statement.
     pub(crate) fn version_of(&self, state: &v1::KeyringState) -> u64 {
         if state.signed == self.signed {
             return self.version;
@@ -331,6 +336,8 @@ impl Keyring {
             return self.in_use();
         }
 
+        // `until` is the time of removal plus `ACCEPT_RETIRED_FOR`, so this is true for `SEAL_RETIRED_FOR` after the
+        // removal.
         let may_seal = |until: Instant| until + SEAL_RETIRED_FOR > now + ACCEPT_RETIRED_FOR;
         let retired = || self.retired.iter().filter(|(_, until)| may_seal(*until)).map(|(epoch, _)| epoch);
         let all = || self.epochs.iter().chain(retired());

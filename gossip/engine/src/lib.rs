@@ -25,6 +25,20 @@
 //! | `service_health` | health of services, load of nodes |
 //! | `replication`, `keyring::exchange` | start exchanges of signed documents and of group keys |
 //! | `publisher` | builds views and snapshots |
+//!
+//! Terms that all modules use:
+//!
+//! - **foca**: the library that implements SWIM.
+//! - **identity**: the id, address, generation and `rejoin` number of a node. The **generation** rises with each start of
+//!   the process. `rejoin` rises when a running node renews its identity, because members list it as down.
+//! - **incarnation**: a number within one identity. A node raises it to refute a suspicion.
+//! - **credential**: the certificate of a node, bound to the key that signs its gossip.
+//! - **up**: alive or suspected.
+//! - **announce**: a SWIM packet that introduces its sender. The receiver responds with members that it knows.
+//! - **notice**: a signed broadcast of one member, which the others forward.
+//! - **record**: a catalog entry, signed by the node that it describes (its **owner**).
+//! - **join**: an exchange of members and records over QUIC. To **dial** a node is to start a join with it.
+//! - **size factor**: a multiplier for delays. It is 1 up to 500 members, and higher in a **large mesh**.
 
 mod admission;
 mod anti_entropy;

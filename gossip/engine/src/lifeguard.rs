@@ -1,6 +1,9 @@
 //! The Lifeguard extensions of SWIM (Dadgar, Phillips, Currey, DSN 2018): the local health multiplier, the outcome of a
 //! probe, the suspicion timeout, and the confirmation of down reports. Each is a state machine without I/O, which
 //! `failure_detector` and `membership` drive.
+//!
+//! A relay is a member that is asked to probe the target on behalf of this node (an indirect probe). An accusation is a
+//! member's signed notice that its probe has failed.
 
 mod partition_guard;
 
@@ -230,11 +233,12 @@ pub(crate) enum ConfirmationAction {
     Wait,
     /// Ping the member by a datagram.
     Ping,
-    /// Ping it over QUIC.
+    /// Ping the member over QUIC.
     Stream,
     DeclareDown,
     /// Dismiss the report: the member responded.
     Refute,
+    /// Forget the refuted report, so that new reports count again.
     Remove,
 }
 
@@ -262,7 +266,7 @@ impl DownConfirmation {
     pub(crate) fn on_accusers(&self, accusers: usize, needed: usize) -> ConfirmationAction {
         match self.stage {
             Stage::Pinged | Stage::Streamed if accusers >= needed => ConfirmationAction::DeclareDown,
-            // Accusations from before its response do not count.
+            // Too few accusers, or the member has responded, which outweighs earlier accusations.
             Stage::Pinged | Stage::Streamed | Stage::Refuted => ConfirmationAction::Wait,
         }
     }

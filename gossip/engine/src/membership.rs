@@ -1,4 +1,6 @@
 //! SWIM itself: wraps foca, and gives it the timers and outputs that it needs.
+//!
+//! foca is a SWIM library without I/O. An update is its statement that a member is alive, suspected or down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::num::{NonZeroU8, NonZeroUsize};
@@ -17,8 +19,8 @@ const CATCH_UP_GRACE: Duration = Duration::from_millis(50);
 
 /// SWIM state of all members: wraps foca with its timers and outputs.
 ///
-/// foca only receives updates that members signed themselves or that passed the filter. The engine decides when a
-/// suspect is declared down and when this node renews its identity.
+/// foca only receives updates that members signed themselves or that passed `indirect_updates::filter`. The engine
+/// decides when a suspect is declared down and when this node renews its identity.
 pub(crate) struct Membership {
     swim: Foca<SwimIdentity, Bincode, StdRng, NoCustomBroadcast>,
     foca_config: foca::Config,
@@ -122,7 +124,7 @@ impl Membership {
     /// A member responded over QUIC: completes a probe of it that is in progress.
     pub(crate) fn on_answer(&mut self, member: MemberIdentity, incarnation: u16, now: Instant) {
         let Some(number) = self.probe.unanswered(member.node_id) else { return };
-        // foca accepts a response only as a packet.
+        // foca accepts a response only as a packet, so build the acknowledgement that the member would have sent.
         let header = Header {
             src: SwimIdentity(member),
             src_incarnation: incarnation,
@@ -148,7 +150,7 @@ impl Membership {
         self.process_runtime(&result, now);
     }
 
-    /// A member that is listed as down proved that it is alive.
+    /// Lists a down member as alive again. In foca, down is final for an identity, so the member is removed first.
     pub(crate) fn revive(&mut self, identity: MemberIdentity, incarnation: u16, now: Instant) {
         self.forget(identity, now);
         self.apply(Member::new(SwimIdentity(identity), incarnation, State::Alive), now);
@@ -262,6 +264,7 @@ impl Membership {
         std::mem::take(&mut self.results)
     }
 
+    /// Takes over what the last call of foca has produced: member states, started probes and timers.
     fn process_runtime(&mut self, result: &Result<(), foca::Error>, now: Instant) {
         self.counts.errors += u64::from(result.is_err());
         self.runtime.stale.drain(..).for_each(|node| self.known.mark_stale(node));
@@ -288,6 +291,7 @@ impl Membership {
     fn schedule(&mut self, after: Duration, timer: Timer<SwimIdentity>, now: Instant) {
         let has_lifeguard = self.lifeguard == Lifeguard::On;
         match timer {
+            // With Lifeguard, the failure detector times the suspicion, so this timer is not queued.
             Timer::ChangeSuspectToDown { member_id, incarnation, token } if has_lifeguard => {
                 self.results.suspects.push(Suspect { identity: member_id.0, incarnation, token });
             }
@@ -388,6 +392,7 @@ pub(crate) struct SwimSend {
 pub(crate) enum SwimKind {
     Announce,
     Gossip,
+    /// Tells the receiver that it is listed as down.
     TurnUndead,
     Other,
 }
@@ -455,7 +460,7 @@ impl KnownMembers {
         self.members.get(&node)
     }
 
-    /// Called before foca processes an update.
+    /// Marks the copy of a member as outdated if this update may change it. Call it before foca processes the update.
     fn mark_if_stale(&mut self, update: &Member<SwimIdentity>) {
         let node = update.id().node();
         if self.members.get(&node).is_none_or(|known| may_change(known, update)) {

@@ -27,7 +27,8 @@ pub(crate) enum NoticeBody {
     Announcement { key: String, sequence: u64 },
     /// The health of one of the author's service instances changed.
     Health(HealthChange),
-    /// The author's overload state changed. `counter`: packets of the author up to this one are older.
+    /// The author's overload state changed. `counter` is the author's packet counter at that time: only packets with a
+    /// higher counter carry a newer load.
     Overload { load: v1::LoadSummary, counter: u64 },
     /// An operator of the author removes a member that is down.
     ForceLeave { identity: MemberIdentity, prune: bool, reason: String },
@@ -185,7 +186,7 @@ pub(crate) fn parse(notice: &v1::Notice) -> Result<NoticeBody, Rejection> {
         }
         Ok(v1::NoticeKind::Trip) => {
             let trip = BreakerEvent::read(body("Trip", notice)?).ok_or(Rejection::BadNotice)?;
-            // The health of its own endpoints is reported by their records.
+            // An author may not report its own endpoints: their health is in its records.
             if trip.endpoint.node.as_bytes()[..] == notice.author[..] {
                 return Err(Rejection::BadNotice);
             }

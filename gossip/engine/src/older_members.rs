@@ -10,7 +10,8 @@ use crate::Refusal;
 use crate::context::Context;
 use crate::view::supports_large_meshes;
 
-/// Checks the join of a node. `stored`: the members that this node knew before its start.
+/// Refuses a join that would take the mesh beyond 500 members, if the joining node or a member cannot handle that.
+/// `stored` has the members that this node knew before its start.
 pub(crate) fn check_join(
     cx: &Context,
     stored: &BTreeSet<NodeId>,
@@ -18,6 +19,7 @@ pub(crate) fn check_join(
     state: &v1::JoinState,
 ) -> Result<(), Refusal> {
     let listed = cx.admission.get(node);
+    // Members that are up, with this node but without the joining one.
     let others = 1 + cx.admission.up() - usize::from(listed.is_some_and(|peer| peer.state.is_up()));
     if others < BASE_MESH_SIZE {
         return Ok(());
@@ -27,8 +29,8 @@ pub(crate) fn check_join(
         return Err(Refusal::TooOld { members: others });
     }
 
-    // The mesh has accepted this node before. Otherwise one old host could keep a large mesh from starting after a
-    // power cut.
+    // A node that the mesh has accepted before may return despite old members. Otherwise one old host could keep a large
+    // mesh from starting after a power cut.
     if listed.is_some() || stored.contains(&node) || state.is_partial {
         return Ok(());
     }

@@ -28,22 +28,24 @@ const MIN_UNCONVINCED: usize = 2;
 const SMALL_MESH: usize = 4;
 /// Down reports expire after this time.
 const DOWN_REPORT_TTL: Duration = Duration::from_secs(10);
-/// Suspicions of one member affect the local health multiplier at most once in this time, so that it can not degrade it.
+/// Suspicions by one member raise this node's local health multiplier at most once in this time, so that a single member
+/// cannot drive it up.
 const SUSPICION_INTERVAL: Duration = Duration::from_secs(30);
 /// Members repeat the report of a conflict with each probe of this node. Without one for this long the conflict is over.
 const CONFLICT_TTL: Duration = Duration::from_secs(10);
 /// State exchanges because of a conflict: a state may have some megabytes.
 const CONFLICT_EXCHANGE_RATE: RateLimit = RateLimit { burst: 1, interval: Duration::from_secs(3) };
 const CONFLICT_EVENT_RATE: RateLimit = RateLimit { burst: 1, interval: Duration::from_mins(1) };
-/// New generations after the other node stopped.
+/// Rate limit for taking a new generation after the conflicting node has stopped.
 const RECLAIM_RATE: RateLimit = RateLimit { burst: 1, interval: Duration::from_secs(10) };
 
 /// Refutes suspicions, and decides when the engine renews the identity.
 #[derive(Debug, Default)]
 pub(crate) struct Renewal {
     last: Option<Instant>,
-    /// Other members list this node as down, but the last renewal was too recent.
+    /// When a postponed renewal is due. A renewal is postponed if the last one was too recent.
     due: Option<Instant>,
+    /// Time of the last refutation.
     refuted: Option<Instant>,
     /// Members that report this node as down, with the first and last time.
     down_reports: BTreeMap<NodeId, (Instant, Instant)>,
@@ -77,8 +79,10 @@ impl Renewal {
             return true;
         }
 
-        // Other members accept such a jump from third parties, so there is no need to go further.
+        // Other members accept a jump of at most `MAX_INCARNATION_JUMP` from third parties, so there is no need to go
+        // further.
         let above = incarnation.clamp(own, own.saturating_add(MAX_INCARNATION_JUMP)).min(LAST_REFUTATION - 1);
+        // Tell foca that this node is suspected. foca refutes that by raising the incarnation.
         cx.apply(cx.local.identity, above, SwimState::Suspect);
         false
     }
@@ -223,7 +227,8 @@ impl IdentityConflict {
         self.other = None;
     }
 
-    /// The other node, of this generation, is gone. Returns the generation in which this node takes its place.
+    /// The conflicting node, whose generation was `other`, is gone. Returns the generation in which this node replaces
+    /// it, or `None` if the rate limit is reached.
     pub(crate) fn reclaim(&mut self, other: Generation, now: Instant) -> Option<Generation> {
         if !self.reclaims.try_take(RECLAIM_RATE, now) {
             return None;

@@ -34,10 +34,11 @@ pub(crate) struct Publisher {
 /// For each changed member, the services whose endpoints are recomputed.
 type Changes = BTreeMap<NodeId, Scope>;
 
+/// The services of one member whose endpoints are recomputed.
 #[derive(Debug)]
 enum Scope {
     All,
-    /// The changed services, each with the key prefix of its records.
+    /// Only these services, each with the key prefix of its records: the key without the instance number.
     Services(BTreeMap<ServiceName, String>),
 }
 
@@ -117,7 +118,8 @@ impl Publisher {
         if let Some(mut changed) = cx.publish.take_changed(cx.now) {
             health.prune(&cx.catalog);
 
-            // The health of a flapping member's endpoints depends on the others.
+            // The health of a flapping member's endpoints depends on the other endpoints, so always recompute such
+            // members.
             let flapping = detector.flapping(cx).collect();
             changed.extend(self.flapping.union(&flapping).map(|node| (*node, Cause::Other)));
             self.flapping = flapping;
@@ -161,12 +163,13 @@ impl Publisher {
         }
     }
 
-    /// Compares the records of a member with those of the last view, and keeps them for the next.
+    /// Returns the services of a member to recompute, by comparing its records with those of the last view. Keeps the
+    /// current records for the next comparison.
     fn take_scope(&mut self, cx: &Context, owner: NodeId, cause: Cause) -> Scope {
         let before = self.records.remove(&owner);
         let Some(current) = cx.catalog.records_of(owner) else { return Scope::All };
 
-        // The records of an earlier generation count too, and are not compared.
+        // The records of the previous generation are in use too, but are not compared, so recompute everything.
         if cx.catalog.has_previous(owner) {
             return Scope::All;
         }
@@ -239,7 +242,8 @@ impl Publisher {
             changes.get(&key.node).is_some_and(|scope| scope.has_service(&key.service))
         };
 
-        // A service may have lost all endpoints of a member.
+        // A service may have lost all endpoints of a member. It gets an empty entry, so that the last loop updates it
+        // too.
         let mut whole_members = BTreeSet::new();
         for (owner, scope) in changes {
             let Scope::Services(services) = scope else {

@@ -1,3 +1,5 @@
+//! Token buckets that take the current time as a parameter.
+
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

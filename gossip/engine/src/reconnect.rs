@@ -1,3 +1,7 @@
+//! The schedule for contacting members that are down.
+//!
+//! A dial is an attempt to exchange states over QUIC. An announce is a single SWIM datagram, and is much cheaper.
+
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

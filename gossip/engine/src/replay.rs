@@ -1,3 +1,5 @@
+//! Detects replayed packets and notices by their counters.
+
 use starling_proto::Generation;
 
 /// Replay protection for one sender: each (generation, counter) is accepted once.
@@ -56,8 +58,8 @@ impl<const WORDS: usize> ReplayWindow<WORDS> {
         if counter <= self.floor || too_old || seen { Err(Stale::Counter) } else { Ok(()) }
     }
 
-    /// Accepts a counter that passes [`Self::check`]. The first counter of a later generation becomes its floor:
-    /// earlier packets may have been captured before this node knew the generation.
+    /// Accepts a counter that passes [`Self::check`]. In a later generation, all counters below the first accepted one
+    /// are refused: their packets may have been captured before this node knew the generation.
     pub(crate) fn accept(&mut self, generation: Generation, counter: u64) -> Result<(), Stale> {
         self.check(generation, counter)?;
         if generation > self.generation {

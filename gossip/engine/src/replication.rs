@@ -3,6 +3,9 @@
 //! - A small record is broadcast in a notice.
 //! - A large one is announced by its sequence, and a node that lacks it pulls it from the sender. The announcement is
 //!   forwarded once the record has arrived, so that the next node can pull it from here.
+//!
+//! The owner of a record is the node that signed it. To pull a record is to request it over QUIC. `RecordSync` handles
+//! records, and `DocumentSync` handles documents.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -79,7 +82,8 @@ impl RecordSync {
         let result = cx.catalog.apply(owner, key, value, &certificates.key(public_key), since);
         match &result {
             Ok(Change::Changed) => {
-                // The record is newer than the owner's last packet. In a large mesh, the next one takes minutes.
+                // The record is newer than the owner's last packet, so discard the hash from that packet. In a large
+                // mesh, the next packet takes minutes.
                 if was_in_sync && let Some(peer) = cx.admission.get_mut(owner) {
                     peer.catalog_hash = 0;
                 }
@@ -100,7 +104,8 @@ impl RecordSync {
         result
     }
 
-    /// `sender` forwarded the announcement of a record's new sequence.
+    /// Handles the announcement of a record's new sequence, which `sender` forwarded. `entry` is the owner and key of the
+    /// record. Pulls the record if it is missing here.
     pub(crate) fn on_announcement(
         &mut self,
         cx: &mut Context,
@@ -128,7 +133,7 @@ impl RecordSync {
         self.announced.insert(entry, AnnouncedRecord { notice: notice.clone(), version, timeout, pulled_from_owner });
     }
 
-    /// Forwards the announcement of a record that has arrived, or of an older version of it.
+    /// After a record has arrived, forwards the waiting announcement of that version or of an older one.
     fn forward_announcement(&mut self, cx: &mut Context, owner: NodeId, key: &str) {
         let Some(version) = cx.catalog.sequence(owner, key) else { return };
         let entry = (owner, key.to_owned());
@@ -199,7 +204,8 @@ pub(crate) fn on_own_record(cx: &mut Context, key: &str, signed: Result<Bytes, R
         Ok(encoded) => encoded,
         Err(error) => return cx.reject_record(cx.this(), error.to_string()),
     };
-    // The node record of a new node reaches the seed by the join and all others by anti-entropy. Services can not wait.
+    // A node that is still alone does not broadcast its node record: the seed gets it by the join, and all others by
+    // anti-entropy. Services cannot wait for that.
     if (key != NODE_KEY || cx.membership.up() > 1)
         && let Ok(value) = v1::SignedValue::decode(encoded.clone())
     {
@@ -224,7 +230,7 @@ pub(crate) struct DocumentSync {
     not_before: Option<Instant>,
     /// The last member whose documents differed.
     differing: Option<NodeId>,
-    /// A member had the same documents, or none.
+    /// A member has reported the same documents as this node, or runs a version without documents.
     confirmed: bool,
 }
 

@@ -2,6 +2,9 @@
 //!
 //! `discovery` contacts at most 512 of one member's reported nodes until some of them respond. It also needs their
 //! credentials, which a join may lack. The remaining nodes of a large mesh wait in this queue.
+//!
+//! A report is one such entry, and its reporter is the member that listed it. The reporter's allowance is the number of
+//! further nodes that `discovery` accepts from it now.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -105,7 +108,7 @@ impl Reports {
             self.by_reporter.insert(by, queue);
         }
 
-        // A node has few seeds, and their queues are the oldest.
+        // Drop the newest queues first. That keeps the queues of the seeds, which are few and are the oldest.
         while self.by_reporter.len() > MAX_REPORTERS
             && let Some(newest) = self.by_reporter.iter().max_by_key(|(_, queue)| queue.expires).map(|(by, _)| *by)
         {
@@ -127,6 +130,7 @@ impl Queue {
     ) -> bool {
         let mut allowance = discovered.allowance(by, cx.now).saturating_sub(RESERVED_ALLOWANCE);
 
+        // A report stays in the queue (`true`) if it cannot be handed over yet.
         self.reports.retain(|node, Report { identity, member, .. }| {
             let is_new = discovered.is_new(cx, identity);
             if self.refused > MAX_REFUSED || (is_new && allowance == 0) {
@@ -148,7 +152,8 @@ impl Queue {
         allowance == 0
     }
 
-    /// In a large mesh, the first request goes to another member, because the seeds serve all nodes that start.
+    /// Requests the credentials that the reports lack from the reporter `by`. In a large mesh, the first request goes to
+    /// another member, because the seeds serve all nodes that start.
     fn request_credentials(&mut self, cx: &mut Context, by: NodeId, certificates: &mut Certificates) {
         let helper = if cx.is_large() { push::receivers(cx).into_iter().choose(&mut cx.rng) } else { None };
 

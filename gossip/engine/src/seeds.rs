@@ -2,6 +2,9 @@
 //!
 //! A state machine without I/O: it takes `now` and a jitter, and returns the seeds that are due. The driver dials a
 //! seed only if no member that is up has its address.
+//!
+//! A hint is the address of a member that was known before the start. It is dialed like a seed, but only until it is a
+//! member again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,9 +12,10 @@ use std::time::{Duration, Instant};
 /// Delays between two attempts at one seed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backoff {
-    /// After the first failure: nodes that start together must not wait for one another. Doubles with each failure.
+    /// Delay after the first failure, which doubles with each further one. It is short, so that nodes that start together
+    /// find each other soon.
     pub initial: Duration,
-    /// Minimum after a success. After a member failed, maximum for seeds that were members.
+    /// Minimum delay after a success. When a member fails, seeds that were members are dialed within this time.
     pub recheck: Duration,
     /// Maximum for an unreachable seed: separate meshes merge within this time.
     pub max_unreachable: Duration,
@@ -55,6 +59,7 @@ pub enum SeedOutcome {
 
 #[derive(Debug)]
 struct Target {
+    /// Time of the next attempt; `None` while an attempt is in progress.
     due: Option<Instant>,
     delay: Duration,
     /// A known member from the snapshot, not a configured seed.

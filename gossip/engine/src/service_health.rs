@@ -19,7 +19,8 @@ use crate::notice::HealthChange;
 use crate::rate_limit::{KeyedRateLimiter, RateLimit};
 use crate::{BreakerEvent, Event};
 
-/// A view that changes only the load waits one `load_view_interval` for this many members, but at most five.
+/// A view that changes only the load is delayed by one `load_view_interval` per this many members: by at least one
+/// interval, and by at most `MAX_LOAD_INTERVALS`.
 const MEMBERS_PER_LOAD_INTERVAL: usize = 20;
 const MAX_LOAD_INTERVALS: u32 = 5;
 /// Minimum time between two health notices of one instance. Faster changes are only in its record.
@@ -30,7 +31,8 @@ const OVERLOADED_FROM: u32 = 80;
 const RECOVERED_BELOW: u32 = 60;
 /// Broadcasts about the circuit breakers of one endpoint: a breaker opens repeatedly while its endpoint fails.
 const BREAKER_EVENT_RATE: RateLimit = RateLimit { burst: 1, interval: Duration::from_secs(10) };
-/// Endpoints with such a broadcast in that time. If more fail, it is the network, and other nodes see it themselves.
+/// Maximum number of endpoints with a breaker broadcast within that interval. If more fail, the network is at fault, and
+/// other nodes notice that themselves.
 const MAX_FAILING_ENDPOINTS: usize = 32;
 
 /// Health changes that are newer than the records, and the limits of this node's notices.
@@ -70,8 +72,10 @@ impl ServiceHealth {
         self.changes.retain(|endpoint, reported| reported.is_newer_than_record(catalog, endpoint));
     }
 
-    /// The health of a local instance changed. Returns key and body of the record to register if it is too early for
-    /// a notice.
+    /// Writes the new health of a local instance into its record, and broadcasts a notice.
+    ///
+    /// If it is too early for a notice, returns the key and body of the record instead, and the caller must register it.
+    /// `instance` is an endpoint number, so it may also name a further port.
     pub(crate) fn on_local_health(
         &mut self,
         cx: &mut Context,
@@ -102,8 +106,8 @@ impl ServiceHealth {
         None
     }
 
-    /// A member reported the health of one of its instances. Ignored if a change or the record is newer, or the record
-    /// is not known here.
+    /// A member reported the health of one of its instances. Ignored if a newer notice or record is known, or if the
+    /// record is missing here.
     pub(crate) fn on_notice(&mut self, cx: &mut Context, node: NodeId, generation: Generation, change: HealthChange) {
         let HealthChange { service, instance, healthy, sequence } = change;
         let endpoint = EndpointKey { node, service: service.clone(), instance };
@@ -177,7 +181,7 @@ fn health_in(record: &mut v1::ServiceRecord, port: Option<Port>) -> Option<&mut 
     Some(&mut record.ports.iter_mut().find(is_wanted)?.healthy)
 }
 
-/// The load summary in each packet contains the number of unhealthy instances.
+/// Updates the number of unhealthy instances in this node's load summary, which each packet carries.
 fn count_unhealthy(cx: &mut Context) {
     let failing = cx.catalog.services_of(cx.this()).filter(|entry| !entry.default_port.healthy).count();
     cx.local.load.unhealthy = u32::try_from(failing).unwrap_or(u32::MAX);

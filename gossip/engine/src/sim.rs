@@ -3,6 +3,8 @@
 //! Real: the engines with their packets, signatures and encryption, and the schedule for seeds. Modeled: datagrams,
 //! requests over QUIC (handshakes, retransmissions, timeouts), paused processes, and what a node keeps on its disk.
 //! Absent: TLS and the data plane.
+//!
+//! Nodes are named by their index in `World::nodes`, usually `n`.
 
 #![allow(missing_docs, missing_debug_implementations, reason = "only tests use it")]
 
@@ -35,10 +37,10 @@ const QUIC_PORT: u16 = 7_947;
 const MAX_DATAGRAM: usize = 1_232;
 /// More ticks at one moment are a defect of the engine.
 const MAX_TICKS: u32 = 10_000;
-/// Concurrent joins that the engine of a node wants.
+/// Maximum number of concurrent joins that the engine of one node may request.
 const MAX_JOINS: usize = 64;
-/// Concurrent handshakes, as in the driver. A request that needs one more fails at once. Members that are suspected or down have
-/// as many again.
+/// Maximum number of concurrent handshakes, as in the driver. A request that needs one more fails at once. Handshakes
+/// with suspected or down members have a separate limit of the same size.
 const MAX_DIALS: usize = 32;
 /// An unused connection is closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -497,6 +499,7 @@ impl World {
     fn on_request(&mut self, mut request: Box<InFlight<Request>>) {
         let from = request.from;
         let to = request.to;
+        // A node accepts joins one at a time, so a join is queued again for the time at which its turn ends.
         if !request.accepted && matches!(request.message, Request::Join(_)) {
             let node = &mut self.nodes[to];
             node.busy_until = node.busy_until.max(self.now) + self.settings.accept_time;
@@ -739,6 +742,7 @@ impl World {
             if ready.is_empty() {
                 break;
             }
+            // 0 stands for datagrams, 1 for other events, and 2 for the timer.
             match ready[self.nodes[n].rng.random_range(0..ready.len())] {
                 0 => {
                     let batch = DATAGRAM_BATCH.min(datagrams.len()).min(steps);

@@ -1,3 +1,5 @@
+//! The multiplier by which delays grow with the mesh: the number of members divided by 500, rounded up.
+
 use std::time::{Duration, Instant};
 
 use starling_proto::size_factor;

@@ -109,7 +109,7 @@ impl foca::Identity for SwimIdentity {
     }
 }
 
-/// The encoded form.
+/// The encoded form of an identity: node id, IP address, gossip port, QUIC port, generation, `rejoin` and cell.
 type Wire = ([u8; 16], IpAddr, u16, u16, u32, u16, u16);
 
 impl Serialize for SwimIdentity {

@@ -15,8 +15,8 @@ const OVERLOAD_DELAY_FACTOR: u32 = 6;
 /// Views with at least this many endpoints or members are delayed. Building a view costs every node some microseconds
 /// per entry.
 const MANY_ENTRIES: u32 = 100;
-/// After such a view, the next one waits this long for each entry. That limits the cost to a few percent of a core. The
-/// first change after a quiet time is published at once.
+/// After a view with `MANY_ENTRIES` or more, the next one waits this long per entry. That limits the cost to a few
+/// percent of a core. The first change after a quiet time is published at once.
 const DELAY_PER_ENTRY: Duration = Duration::from_micros(100);
 /// Maximum delay: clients must not use failed endpoints for longer.
 const MAX_VIEW_DELAY: Duration = Duration::from_millis(500);
@@ -118,7 +118,7 @@ pub(crate) const fn supports_large_meshes(protocol_version: u32) -> bool {
 }
 
 impl Member {
-    /// False if its version lets a route take requests out of the policies and the quota of the called service.
+    /// False if the member's version lets a route bypass the policies and the quota of the called service.
     #[must_use]
     pub const fn protects_routes(&self) -> bool {
         self.protocol_version != 1
@@ -239,11 +239,11 @@ pub(crate) struct PublishSchedule {
     changed: BTreeMap<NodeId, Cause>,
     /// When to publish a change that concerns only members, such as their load.
     members_due: Option<Instant>,
-    /// No view for such a change before this time.
+    /// Earliest time of a view that changes only members.
     members_not_before: Instant,
     /// No view with changed endpoints before this time.
     services_not_before: Instant,
-    /// This node's own numbers must be persisted now.
+    /// This node's generation and reserved `rejoin` numbers must be persisted now.
     persist_own: bool,
     persist_due: Option<Instant>,
     /// When members were persisted last.

@@ -1,4 +1,7 @@
 //! Carries out the engine's requests for the catalog, and pulls the records of members whose hashes keep differing.
+//!
+//! A value is a record of the catalog, and its owner is the node that signed it. A pull requests an owner's values
+//! directly. The `chitchat` names refer to anti-entropy, which uses the wire format of that library.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -94,12 +97,15 @@ impl CatalogSync {
 
 /// Selects members whose catalog values differ from this node's copy for too long. Their values are requested directly.
 ///
-/// In a round, the peer decides which values are missing here. A peer that leaves out a value would hide it forever,
-/// because it reports a higher version. Each gossip packet contains a signed hash of the sender's own values, which
-/// shows the difference.
+/// In a round of anti-entropy, the peer decides which values are missing here.
+///
+/// If the peer leaves out a value but sends a higher version, no later round asks for that value. Each gossip packet
+/// contains a signed hash of the sender's own values, which reveals such a gap.
 #[derive(Debug, Default)]
 struct Resync {
+    /// Since when the values of each member differ.
     since: BTreeMap<NodeId, Instant>,
+    /// Time of the last pull from each member, kept for `MIN_PULL_INTERVAL`.
     pulled: BTreeMap<NodeId, Instant>,
 }
 

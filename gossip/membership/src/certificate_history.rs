@@ -12,7 +12,8 @@ use starling_proto::{MEMBER_LIMIT, NodeId, atomic_file, clock};
 
 use crate::data_dir::{CERTIFICATES, if_writable, read_limited};
 
-/// Maximum number of certificates. Hosts renew daily and keep each certificate for 7 days, and a quarter is dropped at a time.
+/// Maximum number of certificates. Hosts renew daily and a certificate lasts 7 days, so 12 per member leave room for the
+/// quarter that is dropped at the limit.
 const MAX_CERTIFICATES: usize = 12 * MEMBER_LIMIT;
 /// Maximum size of the file, in bytes.
 const MAX_FILE: u64 = 16 << 20;
@@ -39,7 +40,7 @@ pub struct SeenCertificate {
 pub struct CertificateHistory {
     path: PathBuf,
     known: Mutex<BTreeMap<[u8; 32], SeenCertificate>>,
-    /// The lines to append to the file. `None` if it has to be replaced.
+    /// The lines to append to the file. `None` if the whole file has to be rewritten.
     unwritten: Mutex<Option<String>>,
 }
 

@@ -24,7 +24,8 @@ const MAX_QUEUED_CATALOG_WORK: usize = 32;
 /// The commands that wait for the driver.
 pub(crate) struct CommandQueues {
     pub(crate) urgent: mpsc::Receiver<Command>,
-    /// Commands with records. Verifying these takes milliseconds, so they have their own queue, and probes do not wait for it.
+    /// Commands with catalog records. Verifying these takes milliseconds, so they have their own queue, and do not delay
+    /// probes.
     catalog: mpsc::Receiver<Command>,
     /// Joins, which also take milliseconds to verify. They go before other records, because a node is outside the mesh until
     /// its join has a response.
@@ -88,8 +89,10 @@ impl Commands {
         queue.send(command).await.map_err(|_| Ended)
     }
 
-    /// Sends a command and waits for the response. Also ends when the driver ends: a command that is sent at that
-    /// moment is neither handled nor dropped.
+    /// Sends a command and waits for the response. `command` builds it from the reply channel.
+    ///
+    /// Also watches `stop`: a command that is sent just as the driver ends is neither handled nor dropped, so its reply
+    /// would never come.
     pub(crate) async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T, Ended> {
         let (reply, response) = oneshot::channel();
         self.send(command(reply)).await?;
@@ -111,13 +114,14 @@ impl Commands {
     /// Passes an input to the engine. Returns when it is processed.
     pub(crate) async fn apply(&self, input: Input) -> Result<(), Ended> {
         self.send(Command::Input(input.into())).await?;
+        // The queue keeps its order, so this empty read completes only after the input.
         self.read(|_| ()).await
     }
 }
 
 /// A request to the driver task.
 pub(crate) enum Command {
-    /// An input for the engine that changes nothing else.
+    /// An input that is passed to the engine, without a change to the driver's own state.
     Input(Box<Input>),
     /// An input for the engine with records of other nodes.
     Records(Box<Input>),
@@ -191,7 +195,7 @@ pub(crate) enum Command {
         instance: u32,
         healthy: bool,
     },
-    /// Group keys of a peer; `from`: the member that it is. `reply`: the peer requests this node's keys.
+    /// Group keys of a peer. `from` is its id, if it is a member. `reply` is set if the peer requests this node's keys.
     ExchangeKeys {
         from: Option<NodeId>,
         state: v1::KeyringState,
@@ -342,7 +346,7 @@ impl LocalUpdates {
 #[derive(Debug, Default)]
 struct Latest {
     counts: BTreeMap<NodeId, u32>,
-    /// Connected nodes that the engine knows of.
+    /// The nodes that were last reported to the engine as connected.
     reported: BTreeSet<NodeId>,
     load: Option<v1::LoadSummary>,
 }
@@ -350,6 +354,7 @@ struct Latest {
 /// Changes since the last call of [`LocalUpdates::take`].
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Changes {
+    /// Nodes that got their first data connection (`true`), or lost their last one (`false`).
     pub(crate) connections: Vec<(NodeId, bool)>,
     pub(crate) load: Option<v1::LoadSummary>,
 }

@@ -32,7 +32,8 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_DOWN_MEMBERS: usize = 8;
 /// Time for the mesh to suspect a member that was killed just before.
 const SUSPICION_TIMEOUT: Duration = Duration::from_secs(2);
-/// A member is down or has refuted a suspicion within this time. A longer suspicion does not indicate a restart.
+/// A suspicion normally ends within this time: the member refutes it or is declared down. A longer suspicion does not
+/// indicate a restart.
 const SUSPECT_MAX: Duration = Duration::from_secs(15);
 
 /// Which members this node reaches, and how.
@@ -152,7 +153,7 @@ pub struct ProbeResponse {
     pub clock_skew: Option<ClockSkew>,
     /// Group keys of the member, the one in use first. Empty if not sent.
     pub keys: Vec<HeldKey>,
-    /// True if a gossip datagram of this node arrived at the member during the probe.
+    /// Whether a gossip datagram of this node arrived at the member during the probe. `None` from older versions.
     pub received_gossip: Option<bool>,
     /// This node's datagrams arrive at the member from this source instead of its address, and are dropped.
     pub wrong_source: Option<SocketAddr>,
@@ -169,6 +170,7 @@ pub struct ClockSkew {
     pub max_error_ms: i64,
 }
 
+/// Probes up to `max_members` random members that are up, and some that are down.
 pub(crate) async fn probe_members(
     shared: &Shared,
     views: watch::Receiver<Arc<View>>,
@@ -233,6 +235,7 @@ pub(crate) async fn probe_members(
     Ok(ConnectivityReport { own, keys, up, members })
 }
 
+/// Milliseconds that this node's clock is ahead of each responding member, for up to `max_members` random members.
 pub(crate) async fn clock_offsets(shared: &Shared, max_members: usize) -> Vec<i64> {
     let (targets, _) = choose_targets(shared, max_members);
     let mut ahead = Vec::new();
@@ -315,7 +318,7 @@ async fn await_admission(peers: &Peers, at: SocketAddr, node: NodeId) -> Result<
     while result.as_ref().is_err_and(RequestError::is_not_admitted) && Instant::now() < until {
         tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         result = peers.probe(at, node).await;
-        // The member dropped the datagrams sent before.
+        // The member dropped all datagrams until it admitted this node, so send another one.
         peers.report(Command::Input(Input::SendHeartbeat { node }.into())).await;
         if result.is_ok() {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
@@ -334,7 +337,7 @@ fn evaluate_response(
     let millis = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
     let ours = millis(clock::since_epoch(sent_at) + round_trip_time / 2);
     let theirs = i64::try_from(pong.clock).unwrap_or(i64::MAX);
-    // Both clocks and half the round-trip time are rounded down to milliseconds.
+    // Both clocks and half the round-trip time are rounded down to milliseconds, so 2 ms are added to the error.
     let clock_skew = ClockSkew { ahead_ms: theirs.saturating_sub(ours), max_error_ms: millis(round_trip_time / 2) + 2 };
 
     // Older versions send neither their clock nor the age of this node's last datagram.

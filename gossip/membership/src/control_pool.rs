@@ -1,5 +1,8 @@
 //! Control connections to peers. There is one per peer, whichever side dialed it. Idle ones are closed, and those over TCP
 //! return to QUIC where UDP works again.
+//!
+//! A read is an operator's request for data of other nodes. An exchange synchronizes documents or group keys. A tunnel is
+//! a connection that also carries the gossip packets of a member behind NAT.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -25,7 +28,7 @@ use crate::nat::Tunnels;
 
 /// Timeout of a dial. QUIC repeats its first packet after 300 and 900 ms.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// After this number of failures, one dial gets the longer timeout: the peer may be slow.
+/// While the dials of a peer fail, one in this many gets `SLOW_DIAL_TIMEOUT`, because the peer may be slow.
 const SLOW_DIAL_EVERY: u32 = 4;
 const SLOW_DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of a dial for a join, if the peer is running. In a mass start, a seed has a queue of handshakes.
@@ -55,7 +58,7 @@ pub(crate) enum DialPurpose {
     Join,
     /// A ping of a member that is suspected, or reported as down.
     Suspect,
-    /// An exchange of documents or keys. A command that waits for a change has one with each member.
+    /// An exchange of documents or keys. A command that waits for a change to spread makes one exchange with each member.
     Exchange,
     /// An operator reads other nodes.
     Read,
@@ -318,7 +321,8 @@ impl ControlPool {
         }
     }
 
-    /// Stops using a connection. The next request dials a new one, unless this is a tunnel and a packet has arrived since.
+    /// Stops using a connection, so that the next request dials a new one. A tunnel is used again as soon as a packet
+    /// arrives through it.
     pub(crate) fn forget(&self, connection: &Connection) {
         self.tunnels.on_request_failed(connection);
 
@@ -391,8 +395,8 @@ impl ControlPool {
         self.close_replaced(old.filter(|(old, _)| !self.tunnels.uses(old)));
     }
 
-    /// Closes a replaced connection after the requests on it have finished. The peer also uses the new connection once
-    /// it is open.
+    /// Closes a replaced TCP fallback after `TRANSFER_TIMEOUT`, by which time its requests have finished. Other
+    /// connections are not closed. The peer also uses the new connection once it is open.
     fn close_replaced(&self, old: Option<(Connection, Instant)>) {
         let Some((old, _)) = old.filter(|(old, _)| old.is_tcp_fallback() && old.close_reason().is_none()) else {
             return;
@@ -407,8 +411,8 @@ impl ControlPool {
         });
     }
 
-    /// The error if a peer is not reachable by TCP, for `starling check`: the fallback is not used otherwise while UDP
-    /// works. `None` if this node does not use TCP.
+    /// Tests TCP to a peer for `starling check`, because the fallback is otherwise unused while UDP works. Returns the
+    /// error, or `None` if the peer was reached or this node does not use both transports.
     pub(crate) async fn tcp_error(&self, at: SocketAddr) -> Option<String> {
         if self.dialer.mode() != TransportMode::Both {
             return None;
@@ -444,6 +448,7 @@ impl ControlPool {
 /// The connection to one peer address, and failed attempts to get one.
 #[derive(Default)]
 struct Slot {
+    /// The connection, and the time of its last use.
     ready: Option<(Connection, Instant)>,
     /// The peer has used the connection, or this node has used it for more than reads and exchanges.
     is_needed: bool,
@@ -457,7 +462,8 @@ struct Slot {
 }
 
 impl Slot {
-    /// Returns true if QUIC should be tried now, because this connection uses TCP as a fallback.
+    /// Returns true if this connection uses TCP as a fallback, and QUIC should be tried now. `is_udp_hinted` means that
+    /// the peer is not marked as reachable only by TCP.
     fn is_quic_retry_due(&mut self, is_udp_hinted: bool, now: Instant) -> bool {
         let is_open_fallback =
             |connection: &Connection| connection.is_tcp_fallback() && connection.close_reason().is_none();

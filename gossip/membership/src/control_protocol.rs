@@ -65,6 +65,7 @@ pub(crate) fn join_state(engine: &Engine, receiver: Option<NodeId>, is_partial: 
     v1::JoinState { clock: clock::now_millis(), ..engine.state_for(receiver, is_partial) }
 }
 
+/// The peer of a connection, as the engine's type.
 pub(crate) fn connected(peer: &PeerIdentity) -> ConnectedPeer {
     ConnectedPeer { spiffe: peer.spiffe.clone(), key: peer.key, fingerprint: peer.fingerprint.0 }
 }

@@ -33,8 +33,8 @@ const MAX_RESOLVE: usize = 512;
 /// Maximum number of requests served at a time, in total and per connection. Each may hold a state of several MB.
 const MAX_REQUESTS: usize = 16;
 const MAX_REQUESTS_PER_CONNECTION: usize = 2;
-/// Maximum number of joins among these requests. Further joins are refused: in a longer queue they would time out, and
-/// waste the work.
+/// Maximum number of joins among the requests being served. Further joins are refused: in a longer queue they would time
+/// out, and waste the work.
 const MAX_JOINS: usize = 6;
 /// Maximum number of one-way messages received at a time, in total and per connection. Each has at most 66 KiB.
 const MAX_MESSAGES: usize = 128;
@@ -44,10 +44,11 @@ const MAX_CONNECTIONS: usize = 4 * MEMBER_LIMIT;
 /// Maximum number of connections per peer. Some may be dead, which is not noticed immediately.
 const MAX_CONNECTIONS_EACH: usize = 6;
 
-/// Returns the encoded list of the data that has served a service.
+/// Takes a service name, and returns the encoded list of its established data sets: the database contents that have
+/// served it.
 pub type EstablishedReader = Box<dyn Fn(&str) -> Bytes + Send + Sync>;
 
-/// Accepts a challenge from the member with this name, or returns the reason for refusing it.
+/// Accepts an ACME challenge from the member with this name, or returns the reason for refusing it.
 pub type ChallengeReceiver = Box<dyn Fn(&str, v1::AcmeChallenge) -> Result<(), &'static str> + Send + Sync>;
 
 /// Serves the control connections, whichever side has dialed them.
@@ -119,7 +120,8 @@ impl ControlServer {
         });
     }
 
-    /// While a permit is awaited, no streams are accepted, so the peer is slowed down.
+    /// Serves each request of a connection in its own task. At the limit of the connection, no further stream is
+    /// accepted, which slows the peer down.
     async fn accept_requests(self: &Arc<Self>, connection: &Connection) {
         let connection_permits = Arc::new(Semaphore::new(MAX_REQUESTS_PER_CONNECTION));
         loop {
@@ -251,7 +253,7 @@ impl ControlServer {
             Some(control_push::Kind::Chitchat(bytes)) => {
                 match peers.member_id(from.peer()) {
                     Some(from) => commands.send(Command::Records(Input::AntiEntropy { from, bytes }.into())).await?,
-                    // Usually the peer has accepted this node, and this node is about to accept the peer.
+                    // Not logged: usually the peer has admitted this node, and this node is about to admit the peer.
                     None => counters.count_rejected("chitchat", "not-admitted"),
                 }
             }

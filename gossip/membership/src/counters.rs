@@ -1,4 +1,6 @@
 //! Counters of the membership driver, and the heartbeat of its loop. Other threads read both.
+//!
+//! Names with `chitchat` count anti-entropy, which uses the wire format of that library.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -146,7 +148,7 @@ impl Counters {
 #[derive(Debug)]
 pub struct Heartbeat {
     base: Instant,
-    /// Nanoseconds since `base`.
+    /// When the next iteration is due, or when the current one began, in nanoseconds since `base`.
     due: AtomicU64,
     iterations: AtomicU64,
 }

@@ -170,7 +170,7 @@ pub(super) struct StoredState {
     pub(super) errors: Vec<String>,
 }
 
-/// QUIC addresses of the members that a node knew last, from the files of a data directory that it may be using.
+/// QUIC addresses of the members that a node knew last. Takes no lock, so the node may be running.
 #[must_use]
 pub fn known_addresses(data_dir: &Path) -> Vec<SocketAddr> {
     let members = members_file::read(&data_dir.join(MEMBERS)).unwrap_or_default();
@@ -193,14 +193,16 @@ pub(super) struct GenerationFile {
 }
 
 impl Drop for GenerationFile {
-    /// Closing is not enough: a child process that another thread starts shares the lock until its `exec`.
+    /// Unlocks explicitly. Closing the file is not enough: a child process that another thread starts shares the lock
+    /// until its `exec`.
     fn drop(&mut self) {
         let _ = self.lock.as_ref().map(File::unlock);
     }
 }
 
 impl GenerationFile {
-    /// Writes the generation and the reserved `rejoin`. They are on disk when this returns.
+    /// Writes the generation and the reserved `rejoin`, unless the file has the same or higher ones. They are on disk
+    /// when this returns.
     pub(super) fn raise(&self, generation: Generation, rejoin: u16) -> io::Result<()> {
         let mut written = self.written.lock();
         if *written < (generation, rejoin) {

@@ -1,4 +1,7 @@
 //! Exchanges signed documents with members. Nodes without an accepted certificate exchange only the `Mesh` document.
+//!
+//! A request lists the documents that its sender holds. The response has one page of the documents that the sender lacks,
+//! and names those that the responder wants. The `Mesh` document names the authorities and enrollers of the mesh.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -61,8 +64,10 @@ pub(crate) async fn exchange_documents(shared: &Shared, at: SocketAddr) -> Resul
     Ok(())
 }
 
-/// Exchanges documents with a member that still applies a partition which was deleted here. That member responds only on a
-/// new TCP connection. An open connection may never count as silent there, because the packets of this node arrive.
+/// Exchanges documents with a member that still applies an injected network partition, which was deleted here.
+///
+/// That member responds only on a new TCP connection. An open connection may never count as silent there, because the
+/// packets of this node arrive.
 pub(crate) async fn exchange_across_partition(shared: &Shared, at: SocketAddr) -> Result<(), RequestError> {
     let connection = shared.pool.redial_over_tcp(at).await?;
     let exchanged = exchange_documents(shared, at).await;
@@ -71,8 +76,10 @@ pub(crate) async fn exchange_across_partition(shared: &Shared, at: SocketAddr) -
     exchanged
 }
 
-/// Gets current documents from the first member, so that requests can be served soon: where UDP is blocked, no packet
-/// carries the hash.
+/// Exchanges documents with a member in the background, unless they are confirmed as current already.
+///
+/// This lets the node serve requests soon, even where UDP is blocked and no gossip packet carries the hash of the
+/// documents.
 pub(crate) fn confirm_documents(shared: &Arc<Shared>, at: SocketAddr) {
     if shared.documents.is_confirmed() {
         return;
@@ -118,8 +125,10 @@ pub(crate) async fn documents_response(documents: &Documents, exchange: Document
     documents.load().respond(&exchange.held)
 }
 
-/// One side does not know the authority of the other's certificate: it may have been away while the authority was
-/// added. The `Mesh` document settles it.
+/// Exchanges the `Mesh` document after a dial has failed because of a certificate.
+///
+/// One side may have been away while the authority of the other side was added. The `Mesh` document tells it about that
+/// authority.
 pub(crate) fn on_refused_authority(shared: &Arc<Shared>, at: SocketAddr, error: &ConnectError) {
     let is_unknown = match error {
         ConnectError::Untrusted(refused) => refused.reason == Refusal::UnknownIssuer,
@@ -175,7 +184,8 @@ pub(crate) async fn mesh_response(documents: &Documents, request: v1::MeshReques
     Some(store.mesh_documents().chain(revoked).map(|document| document.signed().clone()).collect())
 }
 
-/// Revocations of enrollers. No node should join at a revoked enroller, and that enroller has no other source of documents.
+/// The revocations of enrollers, which are sent with the `Mesh` document. No node should join at a revoked enroller, and
+/// that enroller has no other source of documents.
 fn revoked_enrollers(store: &Store) -> impl Iterator<Item = &Document> {
     let authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
     let keys = authorities.filter_map(|authority| Some(authority.enroller.as_ref()?.gossip_key.id()));

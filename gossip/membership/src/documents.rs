@@ -1,4 +1,6 @@
 //! The signed documents of this node: verified, written to disk, then in effect.
+//!
+//! A version of a document is lost if its signer replaced it with another version without knowing it.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -47,7 +49,8 @@ impl Documents {
         &self.trials
     }
 
-    /// Versions that this node had and has lost since its start. Each is listed until its signer replaces the winning version.
+    /// The versions that were lost on this node since its start. Each is listed until its signer replaces the winning
+    /// version.
     #[must_use]
     pub fn lost(&self) -> Vec<LostVersion> {
         let store = self.load();
@@ -56,7 +59,7 @@ impl Documents {
         lost.clone()
     }
 
-    /// Reports each change.
+    /// Subscribes to changes of the documents.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<Arc<Store>> {
         self.current.clone()
@@ -162,6 +165,7 @@ impl Keeper {
         loop {
             let change = tokio::select! {
                 change = queue.recv() => change,
+                // An empty merge drops the expired revocations.
                 _ = expiry.tick() => Some(Change { documents: Vec::new(), done: oneshot::channel().0 }),
             };
             let Some(Change { documents, done }) = change else { return };
@@ -216,6 +220,8 @@ impl Keeper {
     }
 }
 
+/// Merges documents into a copy of the store, and writes the file. Returns the result for the caller, the new store if
+/// anything changed, and the result of the write.
 fn merge(
     store: &Store,
     documents: Vec<SignedDocument>,
@@ -262,8 +268,8 @@ fn restore(path: &Path, identity: &Identity) -> Store {
     store
 }
 
-/// Trusts the authorities of the `Mesh` document, if there is one. False if the same certificates are accepted as before:
-/// most documents are policies.
+/// Trusts the authorities of the `Mesh` document, if there is one. Returns whether the set of accepted certificates
+/// changed. Most changes concern only policies, and return false.
 fn apply_trust(store: &Store, identity: &IdentityStore) -> bool {
     match Trust::from_store(store) {
         Some(Ok(trust)) if trust != *identity.load().trust() => {

@@ -37,12 +37,12 @@ use crate::shared::Shared;
 const MAX_BATCH: usize = 64;
 /// Maximum number of certificates verified before other events get their turn. Each takes some 200 microseconds.
 const MAX_CERTIFICATE_CHECKS: usize = 32;
-/// After a longer iteration, other tasks of the thread get their turn, and sockets are checked.
+/// After an iteration that took longer than this, other tasks of the thread get their turn, and the socket is read.
 const MAX_BUSY_TIME: Duration = Duration::from_millis(1);
 /// Interval of closing idle connections and comparing catalogs.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum time to wait for the return of a member that stopped. Each node waits up to twice as long, so that usually one
-/// of them informs all others.
+/// Minimum time to wait for the return of a member that stopped, before it is listed as left. Each node waits a random
+/// time of up to twice as long, so that usually one node informs all others.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct Driver {
@@ -57,8 +57,10 @@ pub(crate) struct Driver {
     joins: Joins,
     catalog: CatalogSync,
     persistence: Persistence,
+    /// The records of local instances, by service and instance number. A drain registers them again.
     registered: BTreeMap<(ServiceName, u32), v1::ServiceRecord>,
     drain: v1::Drain,
+    /// While this node leaves: when the driver ends, and the caller that waits for it.
     leaving: Option<(Instant, oneshot::Sender<()>)>,
     /// Members that announced that they stop, with their generation.
     stopping_members: BTreeMap<NodeId, Generation>,
@@ -190,7 +192,8 @@ impl Driver {
         self.sweep_at = now + SWEEP_INTERVAL;
         self.check_certificates();
 
-        // A node that is alone may be the one that is cut off, and needs every address.
+        // Give up on missing members only while another member is up. A node that is alone may be cut off itself, and
+        // needs every address.
         let peer = self.shared.member_index.load().alive.choose(&mut rand::rng()).copied();
         if let Some((_, peer)) = peer {
             let gone = self.persistence.sweep_missing_members(&self.engine.view(), peer, now);
@@ -229,7 +232,8 @@ impl Driver {
         self.tls.close_refused(&self.engine.expired_certificates());
     }
 
-    /// Passes an input to the engine and executes its outputs.
+    /// Passes an input to the engine and executes its outputs. Returns the refusal if the input was a join that is
+    /// refused.
     fn handle_input(&mut self, input: Input) -> Option<Refusal> {
         let outputs = self.engine.handle(input, Instant::now());
         self.execute(outputs)
@@ -280,7 +284,7 @@ impl Driver {
                 self.handle_input(Input::Withdraw { key: Key::service(&service, instance).to_string() });
             }
             Command::GoAway { reason, drain, done } => {
-                // The next start uses these services until it has reached the mesh.
+                // Store the other nodes' services, which the next start uses until it has reached the mesh.
                 self.persistence.write_records(&self.engine);
                 self.go_away(&reason, drain);
                 done.send(()).ok();
@@ -497,7 +501,7 @@ impl Driver {
     fn publish(&mut self, view: Arc<View>) {
         let member_index = MemberIndex::new(&view);
         let before = self.shared.member_index.load();
-        // Both lists are sorted by id.
+        // Members that have come up may be dialed again at once. `alive` is sorted by id, which allows the binary search.
         for (_, at) in member_index.alive.iter().filter(|entry| before.alive.binary_search(entry).is_err()) {
             self.shared.pool.reset_backoff(*at);
         }
@@ -508,8 +512,9 @@ impl Driver {
         self.views.send_replace(view);
     }
 
-    /// A member announced that it stops. It may be the only one with some service, and may restart immediately. If it goes
-    /// down and does not return, it counts as left, not as down.
+    /// Notes that a member announced its stop. If the member then goes down and does not return, it counts as left.
+    ///
+    /// The member is not removed now: it may be the only one with some service, and may restart immediately.
     fn on_peer_stopping(&mut self, node: NodeId) {
         let view = self.engine.view();
         let Some(member) = view.members.get(&node).filter(|member| member.state.is_up()) else { return };

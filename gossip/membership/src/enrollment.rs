@@ -1,4 +1,6 @@
 //! Certificates from the running mesh: enrollers let new nodes join, and renew the certificates of others.
+//!
+//! An enroller is a member that the `Mesh` document authorizes to issue certificates.
 
 mod client;
 mod regrant;

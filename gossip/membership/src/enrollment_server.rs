@@ -1,5 +1,9 @@
 //! Serves connections without a client certificate: everyone who names this mesh gets its `Mesh`
 //! document, and an enroller issues certificates as `rules` decides.
+//!
+//! An enroller is a member that the `Mesh` document authorizes to issue certificates. A client first requests that
+//! document, and gets a random challenge with it. The client then signs its enrollment request together with the
+//! challenge.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -36,7 +40,7 @@ const MAX_WAIT: Duration = Duration::from_secs(1);
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a request, in bytes: some versions of the `Mesh` document.
 const MAX_REQUEST: usize = 1 << 20;
-/// Length of the prefix of a request.
+/// Size of the length prefix of a request, in bytes.
 const PREFIX: usize = 4;
 /// Maximum size of all incomplete requests together, in bytes. At the limit, the largest request is dropped.
 const MAX_INCOMPLETE: usize = 2 << 20;
@@ -46,7 +50,7 @@ pub struct EnrollmentServer {
     config: EnrollmentConfig,
     membership: Membership,
     absences: Absences,
-    /// By address, since the peers have no certificate.
+    /// Slots for connections. Clients are told apart by address, since they have no certificate.
     connections: Admission<IpAddr>,
     incomplete_requests: IncompleteRequests,
     tokens: Arc<TokenExchange>,
@@ -186,6 +190,8 @@ impl EnrollmentServer {
         }
     }
 
+    /// Decides on a request, records the use of its token, and issues the certificate. `own` is this node's gossip key.
+    /// The error is the code and the text for the client.
     async fn issue(
         &self,
         request: &VerifiedEnrollment,
@@ -324,7 +330,8 @@ fn client_network(address: SocketAddr) -> IpAddr {
     }
 }
 
-/// Requests that are being received from hosts without a certificate: none of them takes memory from the others.
+/// Bounds the memory of the requests that are still being received. Above `MAX_INCOMPLETE`, the largest request is
+/// dropped, so that it cannot crowd out the others.
 #[derive(Debug, Default)]
 struct IncompleteRequests(Mutex<Sizes>);
 
@@ -372,6 +379,7 @@ impl IncompleteRequests {
 struct Sizes {
     next: u64,
     total: usize,
+    /// For each request number: the bytes received so far, and the signal that aborts the request.
     all: BTreeMap<u64, (usize, Arc<Notify>)>,
 }
 
@@ -418,8 +426,8 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 /// Time in which no enroller ran, as far as this one knows: the whole mesh was off. No host could renew its certificate
 /// then, so this time does not count for `identity.renew_grace`.
 ///
-/// An enroller writes every few minutes that it runs. Where it was off in between, an interval remains, until another
-/// enroller turns out to have run in it.
+/// An enroller records every few minutes that it runs. A long gap between the last record and the next start is an
+/// absence. The absence is dropped if another enroller turns out to have run during it.
 #[derive(Debug)]
 struct Absences {
     path: PathBuf,
@@ -458,7 +466,7 @@ impl Absences {
 
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 struct Record {
-    /// The enroller ran at this time.
+    /// When the enroller last recorded that it runs, in Unix seconds; 0 if it never has.
     ran: u64,
     off: Vec<Interval>,
 }
@@ -493,11 +501,11 @@ impl Record {
 
 /// Whether another enroller has run in this interval, judging by its start time and by the certificates of the members.
 fn has_other_run(view: &View, mesh: &MeshSpec, (from, until): Interval) -> bool {
-    // The last certificates of this enroller itself are from the time after its last record.
+    // This enroller may have issued certificates for up to `RECORD_INTERVAL` after its last record, so skip that time.
     let from = from + RECORD_INTERVAL.as_secs();
     view.members.values().filter(|member| member.id != view.this && member.state.is_up()).any(|member| {
         mesh.enrollers().any(|(authority, enroller)| {
-            // A generation is the time of a start.
+            // A generation is the Unix time of a start, so this enroller was already running before the interval ended.
             let has_started = enroller.gossip_key.id() == member.id && u64::from(member.generation.0) < until;
             let issued = member.certificate.as_ref().filter(|certificate| *certificate.issuer == *authority.name);
             let issued = issued.map(|certificate| certificate.not_after.saturating_sub(enroller.max_lifetime_seconds));

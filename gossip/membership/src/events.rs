@@ -151,7 +151,7 @@ impl EventLog {
                 counters.on_rejected("join", refusal.code(), &text);
                 self.report_refusal(peer.node(), &refusal, text, engine);
             }
-            // Honest peers send this while only a part of the members has admitted them.
+            // Not logged: honest peers cause these rejections while only some members have admitted them.
             Event::Rejected {
                 reason: reason @ (Rejection::UnknownSender | Rejection::UnknownAuthor | Rejection::UnknownGeneration),
                 ..

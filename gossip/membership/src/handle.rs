@@ -247,18 +247,20 @@ impl Membership {
         _ = self.inner.server.challenge_receiver.set(receiver);
     }
 
-    /// Asks the member at this QUIC address to answer a challenge, too.
+    /// Asks the member at this QUIC address to answer an ACME challenge, too.
     pub async fn share_challenge(&self, at: SocketAddr, challenge: v1::AcmeChallenge) -> Result<(), String> {
         let request = self.shared().peers.request(at, v1::control_request::Kind::AcmeChallenge(challenge));
         request.await.map(drop).map_err(|error| error.to_string())
     }
 
-    /// Sets the reader that tells other members which data has served a service. Only the first call counts.
+    /// Sets the reader that tells other members which data sets (database contents) have served a service. Only the first
+    /// call counts.
     pub fn serve_established(&self, reader: crate::EstablishedReader) {
         _ = self.inner.server.established_reader.set(reader);
     }
 
-    /// Asks the member at this QUIC address which data has served a service. `None` if it does not respond, or is too old.
+    /// Asks the member at this QUIC address which data sets have served a service. `None` if the member does not respond,
+    /// or its version is too old.
     pub async fn established_at(&self, at: SocketAddr, service: String) -> Option<Bytes> {
         match self.shared().peers.request(at, v1::control_request::Kind::Established(service)).await {
             Ok((_, v1::control_response::Kind::Established(list))) => Some(list),
@@ -275,7 +277,8 @@ impl Membership {
         self.shared().peers.read_remote(at, read).await
     }
 
-    /// Brings the deletion of a partition to a member on its other side, in the background.
+    /// Tells a member on the other side of an injected network partition that the partition was deleted. Runs in the
+    /// background.
     pub fn end_partition_at(&self, at: SocketAddr) {
         let shared = Arc::clone(&self.inner.shared);
         self.shared().peers.spawn(|_| async move {
@@ -449,8 +452,8 @@ async fn gossip_socket(config: &MembershipConfig) -> Result<UdpSocket, Membershi
     UdpSocket::bind(address).await.map_err(|source| MembershipError::Bind { address, source })
 }
 
-/// Higher than the last generation on disk and the clock. If other members know a higher one, the engine raises it
-/// later.
+/// The generation for this start, from the clock and the last generation on disk. If other members know a higher one, the
+/// engine raises it later.
 fn initial_generation(stored: &StoredState) -> Generation {
     Generation::at_boot(clock::now_secs(), stored.generation.map(|(generation, _)| generation), None)
 }

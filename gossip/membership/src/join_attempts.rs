@@ -81,8 +81,8 @@ impl JoinAttempts {
         now: Instant,
     ) -> bool {
         let mut known = self.known.lock();
-        // The reason may differ each time, such as by the age of a certificate, and refusals may alternate with
-        // timeouts.
+        // Keep the time of the last log line until a join succeeds. Comparing outcomes would not do: the reason may
+        // differ each time, such as by the age of a certificate, and refusals may alternate with timeouts.
         let before = known.get(&(seed.clone(), address)).filter(|before| before.outcome != JoinOutcome::Admitted);
         let logged = before.and_then(|before| before.logged);
         let is_due =

@@ -1,4 +1,7 @@
 //! Joins the mesh through seeds and members.
+//!
+//! A join exchanges states (members and records) over a control connection. A hint is the address of a member that was
+//! known before the start, and is dialed like a seed.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -67,7 +70,7 @@ impl Joins {
 
     /// Dials the seeds that are due.
     pub(crate) fn join_seeds(&mut self, now: Instant) {
-        // One state names all members. Each further one may have megabytes.
+        // Hints wait while an exchange runs: one state names all members, and each further one may have megabytes.
         if !self.joiner.exchanges.is_empty() {
             self.seeds.postpone_hints(now);
         }
@@ -123,6 +126,7 @@ impl Joins {
     /// Joins the members that cannot dial this node. Call it once in each `interval`.
     pub(crate) fn open_tunnels(&self, size_factor: u32, interval: Duration) {
         let members = self.joiner.shared.pool.tunnels.members_to_join(TUNNEL_BATCH * size_factor as usize);
+        // One batch per unit of the size factor, spread evenly over the interval.
         let delays =
             (0..size_factor).flat_map(|batch| std::iter::repeat_n(interval / size_factor * batch, TUNNEL_BATCH));
 
@@ -210,6 +214,7 @@ impl Joiner {
         }
 
         while let Some(Ok((at, outcome))) = dials.join_next().await {
+            // The outcome that comes last in the order of `SeedOutcome` counts, so a failure outranks a success.
             best = best.max(match outcome {
                 Ok(()) => {
                     self.on_admitted(seed, at);
@@ -344,7 +349,7 @@ fn reason(error: &RequestError) -> String {
     }
 }
 
-/// This node refuses the state of a peer that accepted it.
+/// The error for a join in which the peer accepted this node, but this node refuses the state of the peer.
 fn refused_here(refusal: &JoinRefusal) -> RequestError {
     let detail = refusal.to_string();
     let JoinRefusal::Credential(credential) = refusal else {

@@ -1,4 +1,7 @@
 //! Signs the steps of a group key rotation with the key in an authority's directory.
+//!
+//! The group key encrypts gossip. An epoch is the number of one key. A statement is the signed list of the accepted keys,
+//! and each step raises its revision.
 
 use prost::Message as _;
 use starling_gossip::{ChangeError, KeyringStatement, StatementError};

@@ -13,11 +13,11 @@ use starling_proto::{NodeAddress, NodeId, SpiffeId};
 pub(super) struct MemberIndex {
     by_id: BTreeMap<NodeId, NodeAddress>,
     by_name: BTreeMap<SpiffeId, NodeId>,
-    /// Members by QUIC address. `None` if the member at this address is not up.
+    /// Certificate names by QUIC address. `None` if the member at this address is not up.
     pub(super) by_address: BTreeMap<SocketAddr, Option<SpiffeId>>,
     /// QUIC addresses at which no member is alive: they are suspected, down or have left.
     pub(super) in_doubt: BTreeSet<SocketAddr>,
-    /// Members by gossip address. `None` if two that are up claim it.
+    /// Members by gossip address. `None` if two members that are up have the same address.
     by_gossip_address: BTreeMap<SocketAddr, Option<NodeId>>,
     /// Live members except this node, with their QUIC addresses, sorted by id.
     pub(super) alive: Vec<(NodeId, SocketAddr)>,
@@ -61,7 +61,8 @@ impl MemberIndex {
         member_index
     }
 
-    /// The member at the other end of a connection, with its QUIC address. Only certificates of older versions name no key.
+    /// The member at the other end of a connection, with its QUIC address. It is found by the key in the certificate, or
+    /// by the name for older certificates, which name no key.
     pub(super) fn of_peer(&self, peer: &PeerIdentity) -> Option<(NodeId, SocketAddr)> {
         let id = peer.key.or_else(|| self.by_name.get(&peer.spiffe).copied())?;
         Some((id, self.by_id.get(&id)?.quic()))

@@ -60,14 +60,18 @@ impl Tunnels {
         Some((node, connection.remote_address().ip().to_canonical() != address.ip()))
     }
 
-    /// A peer has sent a request.
+    /// Offers a tunnel if the peer connects from another IP address than it advertises. Call it for each request of a
+    /// peer.
     pub(crate) fn offer_if_translated(&self, connection: &Connection) {
         if self.member(connection).is_some_and(|(_, is_translated)| is_translated) && !self.uses(connection) {
             self.push(connection, control_push::Kind::Gossip(Bytes::new()));
         }
     }
 
-    /// A packet has arrived. Returns it as if it came from the peer's gossip port, so that the engine checks it as usual.
+    /// Handles a packet that arrived on a connection, which makes that connection a tunnel.
+    ///
+    /// Returns the packet as if it came from the peer's gossip port, so that the engine checks it as usual. `None` for an
+    /// offer, an oversized packet, or a peer that is not a member.
     pub(crate) fn on_packet(&self, connection: &Connection, bytes: Bytes) -> Option<Input> {
         let (node, is_translated) = self.member(connection)?;
         let is_new = !self.uses(connection);
@@ -154,6 +158,7 @@ impl Tunnels {
         let open = self.open.lock();
         let mut direct = self.direct.lock();
         let members = self.members.load();
+        // This node is behind NAT only if it has a tunnel whose peer is not the translated side.
         if open.values().all(|tunnel| tunnel.is_translated) {
             return Vec::new();
         }

@@ -17,7 +17,8 @@ use crate::control_protocol::{MAX_RESPONSE, RESPONSE_TIMEOUT, RequestError, TRAN
 use crate::member_index::SharedMemberIndex;
 use crate::remote_read::RemoteReadError;
 
-/// A connection counts as new for this time. The silence of an older one may mean that its peer has restarted.
+/// A connection counts as new for this time, and a join or full pull on it may wait for a silent peer. The silence of an
+/// older connection may mean that its peer has restarted.
 const NEW_CONNECTION_AGE: Duration = Duration::from_secs(20);
 /// Timeout of a one-way message.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -62,7 +63,7 @@ impl Peers {
         self.commands.send(command).await.ok();
     }
 
-    /// Pings a member. The certificate of the connection must be its own.
+    /// Pings a member. Fails if the certificate of the connection belongs to another node.
     pub(crate) async fn ping(&self, at: SocketAddr, node: NodeId, ping: v1::Ping) -> Result<v1::Pong, RequestError> {
         match self.request(at, control_request::Kind::Ping(ping)).await? {
             (peer, control_response::Kind::Pong(pong)) if self.member_id(&peer) == Some(node) => Ok(pong),
@@ -114,7 +115,7 @@ impl Peers {
         }
     }
 
-    /// Sends a request to the node at a QUIC address. Also returns its certificate's content.
+    /// Sends a request to the node at a QUIC address. Returns the identity in that node's certificate, and the response.
     pub(crate) async fn request(
         &self,
         at: SocketAddr,
@@ -131,7 +132,7 @@ impl Peers {
         let connection = self.pool.connection(at, purpose).await?;
         match self.request_on(&connection, &request).await {
             Ok(response) => Ok((Arc::clone(connection.peer()), response)),
-            // The peer may have restarted since the connection was last used. All requests are idempotent.
+            // The peer may have restarted since the connection was last used, so retry once. All requests are idempotent.
             Err(
                 RequestError::Silent
                 | RequestError::CloseReason(_)

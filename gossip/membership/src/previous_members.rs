@@ -1,3 +1,5 @@
+//! The members that this node knew before its start, with their stored catalog records.
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 

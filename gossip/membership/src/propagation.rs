@@ -20,13 +20,14 @@ use crate::control_protocol::{RequestError, UNKNOWN_REQUEST};
 use crate::document_exchange::exchange_documents;
 use crate::shared::Shared;
 
-/// Each query may need a handshake, which runs on the gossip thread.
+/// Maximum number of queries at a time. Each may need a handshake, which runs on the gossip thread.
 const MAX_CONCURRENT_QUERIES: usize = 32;
 /// Minimum time between two queries of one member about one version.
 const QUERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum wait for responses about group keys. Slower queries continue in the background.
 const KEY_QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The change that a query asks about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Subject {
     Documents { hash: u64 },
@@ -112,7 +113,8 @@ impl Propagation {
                 Input::Keys { from, state }
             }
             Subject::Documents { .. } => match exchange_documents(&self.shared, address).await {
-                // A member that lacks more than one page pulls the documents when it sees this node's hash.
+                // The exchange sends at most one page of documents. A member that lacks more pulls them when it sees this
+                // node's hash in the heartbeat.
                 Ok(()) => Input::SendHeartbeat { node },
                 Err(RequestError::Response(error)) if error.code == UNKNOWN_REQUEST => {
                     Input::MemberDocuments { node, hash: 0 }

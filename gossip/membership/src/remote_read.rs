@@ -1,5 +1,8 @@
 //! Reads by other nodes. Every member may query the history. Administrators read the admin API: their key signs each
 //! request, with a nonce from this node.
+//!
+//! An administrator first sends a request without a nonce, and gets one in the response. The history is the record of
+//! recent traffic that each node keeps.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -40,7 +43,7 @@ impl RemoteReads {
         nonce
     }
 
-    /// Each nonce is accepted once.
+    /// Removes a nonce, so that it is accepted only once. Returns false if it is unknown.
     fn spend(&self, nonce: &[u8]) -> bool {
         let mut nonces = self.nonces.lock();
         let found = nonces.iter().position(|known| known[..] == *nonce);

@@ -9,7 +9,7 @@ use starling_proto::Seed;
 /// Maximum number of addresses per name.
 const MAX_ADDRESSES: usize = 64;
 
-/// Looks names up again each time.
+/// A DNS resolver for seeds, without a cache.
 pub struct Resolver {
     dns: HostResolver,
     /// Any address of the family that this node can dial.

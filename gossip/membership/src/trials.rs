@@ -1,4 +1,7 @@
 //! Changes on trial: when each began, and which are over.
+//!
+//! A trial holds new content for one signed document, for some hosts and for a limited time. When the trial ends, the
+//! permanent version applies again.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,8 +20,10 @@ const MAX_FILE: u64 = 8 << 20;
 /// Maximum interval between two checks of the clocks while a trial runs, because they may be set at any time.
 const CLOCK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Changes on trial at this host: when they arrived, which are over, and how many requests met them. The first two are on
-/// disk, so that a restart neither ends a trial nor makes it longer.
+/// The changes on trial at this host.
+///
+/// Their arrival times, and which of them are over, are on disk, so that a restart neither ends a trial nor makes it
+/// longer. The request counts are only in memory.
 #[derive(Debug)]
 pub struct Trials {
     path: PathBuf,
@@ -87,7 +92,7 @@ impl Trials {
         self.arrivals.lock().is_running(trial)
     }
 
-    /// Counts the requests that meet a running trial.
+    /// The counter of the requests that meet a running trial. Also drops the counters of trials that are over.
     pub fn requests(&self, trial: Hash) -> Arc<AtomicU64> {
         let mut requests = self.requests.lock();
         let arrivals = self.arrivals.lock();

@@ -1,4 +1,6 @@
 //! Builds digests. One message has room for 700 members, so a larger mesh is covered page by page.
+//!
+//! A digest lists, for each node, the version up to which its records are here. A page is a range of node ids.
 
 use starling_proto::{BASE_MESH_SIZE, NodeId};
 
@@ -26,7 +28,8 @@ fn all_nodes(cx: &Context) -> Vec<NodeId> {
     std::iter::once(cx.this()).chain(members(true)).chain(members(false)).take(MAX_IDS).collect()
 }
 
-/// The next 500 members that are up, and this node if its id is among theirs.
+/// The nodes on the page at `start`, and the start of the next page. A page has up to 500 members that are up. This node
+/// and the other members are added if their ids are in the same range.
 fn nodes_from(cx: &Context, start: NodeId) -> (Vec<NodeId>, NodeId) {
     let mut up = cx.admission.iter_from(start).filter(|(_, peer)| peer.state.is_up()).map(|(node, _)| node);
     let mut nodes: Vec<_> = up.by_ref().take(BASE_MESH_SIZE).collect();

@@ -31,7 +31,7 @@ pub(super) struct PushQueue {
     owners: BTreeMap<NodeId, Position>,
     /// The owner at which the last push became full. The next push starts after it, so that no owner starves.
     resume_at: Option<NodeId>,
-    /// The last record of this node that was queued.
+    /// Position of the last of this node's own records that was queued.
     own: Option<Position>,
     due: Option<Instant>,
     last_push: Option<Instant>,
@@ -102,6 +102,7 @@ pub(crate) fn receivers(cx: &Context) -> BTreeSet<NodeId> {
     }
 
     let successor = |ring| {
+        // Each ring rotates the ids by another 32 bits. The successor has the smallest distance ahead, with wraparound.
         let position = |node: NodeId| u128::from_be_bytes(*node.as_bytes()).rotate_left(ring * u128::BITS / RINGS);
         alive().min_by_key(|node| position(*node).wrapping_sub(position(cx.this())))
     };

@@ -78,7 +78,8 @@ impl RecordError {
     }
 }
 
-/// Encoded size in bytes of a signed record with this key and body, for the first two million changes of a generation.
+/// Encoded size in bytes of a signed record with this key and body. This is an upper bound for the first two million
+/// changes of a generation.
 pub fn signed_size(key: &Key, body: Bytes) -> usize {
     const VERSION: u64 = (1 << 21) - 1;
 
@@ -170,7 +171,7 @@ pub struct NodeRecord {
     pub version: String,
     /// Worker threads of the data plane.
     pub shards: u32,
-    /// Revision of the rules that it enforces.
+    /// Revision of the rules that the node enforces.
     pub protocol_version: u32,
 }
 
@@ -190,6 +191,7 @@ impl Content {
             Key::Node => node(value.body.clone()).map(Self::Node),
             Key::Service { service, instance } => {
                 let mut record: v1::ServiceRecord = decode("ServiceRecord", value.body.clone())?;
+                // A pod without a port has no protocol. Set one, because `ServiceEntry::read` skips unknown protocols.
                 if record.pod.is_some() && record.protocol() == v1::Protocol::Unspecified {
                     record.set_protocol(v1::Protocol::Detect);
                     return Ok(ServiceEntry::read(service, instance, record)?.map_or(Self::Unknown, Self::Pod));
@@ -319,7 +321,7 @@ pub enum KeyError {
     /// Empty or longer than [`MAX_KEY`].
     #[error("a key has 1 to {MAX_KEY} bytes, not {0}")]
     Length(usize),
-    /// Keys are ASCII, since chitchat slices them by bytes.
+    /// A character is not allowed. Keys are ASCII, since the chitchat library of released versions slices them by bytes.
     #[error("a key is made of a-z, 0-9, '.', '_', '-' and '/', and starts with a letter or digit")]
     Character,
     /// `svc/` without the rest of the form.

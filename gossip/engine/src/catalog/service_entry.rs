@@ -1,4 +1,6 @@
 //! The record of a service instance: its validation, and the endpoints that it describes.
+//!
+//! An instance has a default port, and may have further ports. Each port becomes one endpoint.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -22,7 +24,7 @@ pub struct ServiceEntry {
     pub service: ServiceName,
     /// Instance number on this node.
     pub instance: u32,
-    /// `None`: the name of its pod or node.
+    /// Name of the instance. With `None`, the name of its pod or node is used.
     pub name: Option<InstanceName>,
     /// Zone; empty if unset.
     pub zone: Arc<str>,
@@ -57,7 +59,8 @@ pub struct PortEntry {
 }
 
 impl ServiceEntry {
-    /// `None` if it has a protocol of a later version: it is not used here, but forwarded to nodes that know it.
+    /// Validates a record. `Ok(None)` if the default port has a protocol of a later version: such a record is not used
+    /// here, but is still forwarded.
     pub(super) fn read(
         service: ServiceName,
         instance: u32,
@@ -203,7 +206,7 @@ fn read_further_ports(
 }
 
 impl PortEntry {
-    /// `None` if it has a protocol of a later version.
+    /// Validates a port. `Ok(None)` if the port has a protocol of a later version.
     fn read(record: v1::PortRecord, labels: &LabelSet) -> Result<Option<Self>, RecordError> {
         let number = u16::try_from(record.port).ok().filter(|port| *port != 0);
         let number = number.ok_or_else(|| body("ServiceRecord.port", "is not 1 to 65535"))?;
@@ -212,6 +215,7 @@ impl PortEntry {
         plain("ServiceRecord.port_name", &record.name)?;
         let Ok(protocol) = Protocol::try_from(record.protocol()) else { return Ok(None) };
 
+        // A port inherits the labels of the instance, except that `CHECK_FAILS_LABEL` follows its own flag.
         let labels = match (record.check_fails, labels.contains_key(CHECK_FAILS_LABEL)) {
             (true, false) => labels.iter().chain([(CHECK_FAILS_LABEL, "true")]).collect(),
             (false, true) => labels.iter().filter(|(key, _)| *key != CHECK_FAILS_LABEL).collect(),

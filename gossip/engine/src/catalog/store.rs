@@ -33,6 +33,7 @@ impl Record {
     #[must_use]
     pub fn new(value: &v1::SignedValue) -> Self {
         let encoded: Arc<[u8]> = value.encode_to_vec().into();
+        // Any place in the encoding that has the same bytes as the key will do.
         let key_start = (0..encoded.len()).find(|at| encoded[*at..].starts_with(value.key.as_bytes())).unwrap_or(0);
 
         let mut context = digest::Context::new(&digest::SHA256);

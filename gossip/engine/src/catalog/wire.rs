@@ -14,6 +14,9 @@
 //!           1 KeyValue: key: text, value: text, version: u64, status: u8
 //!           2 SetMaxVersion: u64
 //! ```
+//!
+//! A digest lists the versions that the sender has, and a delta carries records. A collection mark (`last_gc_version`) is
+//! chitchat's mark for garbage collection, and is always 0 here.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

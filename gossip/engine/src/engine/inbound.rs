@@ -90,6 +90,8 @@ impl Engine {
         }
 
         let generation = Generation(packet.generation);
+        // `known` is the admitted identity of the sender. `window` is a copy, which is stored only after all checks have
+        // passed.
         let (key, known, mut window) = match (cx.admission.get(sender), self.discovered.get(sender)) {
             (Some(peer), _) => (Some(peer.verified.gossip_key), Some(peer.identity), Some(peer.window.clone())),
             (None, Some(contact)) => {
@@ -99,7 +101,7 @@ impl Engine {
             (None, None) => (None, None, None),
         };
 
-        // Before the rate limit: a recorded packet does not use up the allowance of its sender.
+        // Check for replays before the rate limit, so that a replayed packet does not use up the allowance of its sender.
         match window.as_mut().map(|window| window.accept(generation, packet.counter)) {
             Some(Err(Stale::Generation)) => return Err(Rejection::StaleGeneration),
             Some(Err(Stale::Counter)) => return Err(Rejection::Replay),
@@ -145,8 +147,10 @@ impl Engine {
         Ok(swim)
     }
 
-    /// A known key at another address is a restarted member or another node with the same key. Only the name in a
-    /// credential tells them apart; without one the sender has to join.
+    /// Checks a known key that appears at another address: the sender is a restarted member, or another node with the
+    /// same key.
+    ///
+    /// Only the name in a credential tells them apart. Without a credential, the sender has to join.
     fn check_moved(&mut self, proven: &MemberIdentity, credential: &Bytes) -> Result<(), Rejection> {
         let cx = &self.cx;
         let node = proven.node_id;
@@ -185,7 +189,7 @@ impl Engine {
             self.discovered.get(node).and_then(|contact| contact.proof.clone()).ok_or(Rejection::UnknownSender)?;
         if let Err(refusal) = cx.admission.check_capacity(node, &proof.verified.spiffe, 0) {
             self.discovered.remove(node);
-            // The node's records were kept in case it was admitted.
+            // The node is refused, so drop the records that were kept for its admission.
             cx.catalog.forget(node);
             return Err(match refusal {
                 Refusal::NameTaken { .. } => Rejection::NameTaken,
@@ -294,7 +298,7 @@ impl Engine {
 
         match swim.header.message {
             Message::Ack(number) => {
-                // Members acknowledge only pings of the node that they list.
+                // Members acknowledge only pings of the node that they list, so no other node has displaced this one.
                 self.conflict.clear();
                 self.detector.on_ack(cx, sender, number);
             }
@@ -332,8 +336,10 @@ impl Engine {
     }
 }
 
-/// The time at which to contact a member whose identity has changed. A jump in its generation means that it has
-/// restarted. A restarted member contacts all others itself, so nodes of a large mesh wait for that.
+/// The time at which to contact a member whose identity has changed.
+///
+/// If its generation has changed by more than one, the member has restarted. A restarted member contacts all others
+/// itself, so nodes of a large mesh wait for that.
 fn contact_time(cx: &mut Context, identity: &MemberIdentity) -> Instant {
     let has_restarted = cx
         .admission
@@ -346,7 +352,8 @@ fn contact_time(cx: &mut Context, identity: &MemberIdentity) -> Instant {
     cx.now + (CONTACT_JITTER * cx.size_factor.get()).mul_f64(cx.rng.random_range(0.0..1.0))
 }
 
-/// The SWIM part of a packet, and the identity that its signature proves. That must be the sender's current one.
+/// Returns the SWIM part of a packet, and the identity that the signature proves. Fails if that identity is older than
+/// the `known` one.
 fn read_identity(
     opened: &Opened,
     known: Option<&MemberIdentity>,

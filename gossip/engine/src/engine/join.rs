@@ -1,4 +1,7 @@
 //! Joins: the exchange of states over QUIC, and the admission of a node that has proven its identity.
+//!
+//! A full state lists all members, with as many credentials and records as fit. A partial state covers only the sender
+//! and the receiver. `counter_floor` is a node's highest known packet counter, at which the replay window starts.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -56,8 +59,8 @@ impl Engine {
         let local = &self.cx.local;
         let known = receiver.and_then(|node| cx.admission.get(node));
 
-        // Members that have been up for a while have most credentials, and request the others. New ones need them to
-        // verify the records of this state.
+        // Only new receivers get credentials, which they need to verify the records of this state. A member that has been
+        // up for a while has most credentials, and requests the others.
         let is_new = |peer: &Peer| !peer.state.is_up() || cx.now.duration_since(peer.since) < SEND_CREDENTIALS_FOR;
         let mut room = if known.is_none_or(is_new) { MAX_STATE_CREDENTIALS } else { 0 };
 
@@ -90,8 +93,10 @@ impl Engine {
         }
     }
 
-    /// Records of this node and of admitted nodes, all or none of each owner, and the owners that did not fit. The
-    /// records of the `receiver` come first: they prove to it which generation it had.
+    /// The records for a join state, and the ids of the owners that were left out.
+    ///
+    /// The records of one owner are included completely or not at all. Those of the `receiver` come first, because they
+    /// prove to the receiver which generation it had.
     fn records_for_state(&self, receiver: Option<NodeId>, is_partial: bool) -> (Vec<v1::SignedValue>, Vec<Bytes>) {
         let cx = &self.cx;
         let admitted = |owner: &NodeId| cx.admission.get(*owner).is_some();
@@ -145,6 +150,7 @@ impl Engine {
             }
             let Some(asked) = self.certificates.asked_about(node) else { continue };
 
+            // `Some` means that the node is admitted here.
             match (member.status(), cx.admission.get(node)) {
                 (v1::MemberStatus::Down, Some(_)) => {}
                 (v1::MemberStatus::Left, Some(_)) | (v1::MemberStatus::Pruned, _) => {
@@ -193,7 +199,8 @@ impl Engine {
                 let member = known.identity.address;
                 self.cx.emit(Event::KeyShared { node, name, member, other: identity.address });
             }
-            // The response shows the peer which generation to start above; then it joins again.
+            // The peer has an outdated generation, and is not admitted. The response shows it which generation to start
+            // above.
             return;
         }
 
@@ -266,7 +273,8 @@ impl Engine {
             return Err(Refusal::OtherName { credential: proof.verified.spiffe, connection: peer.spiffe.clone() });
         }
 
-        // A certificate without a gossip key may have been replaced since the connection was made.
+        // The peer must own the credential. A certificate without a gossip key may have been replaced since the
+        // connection was made, so in that case a known identity is enough.
         let is_known = || cx.admission.get(identity.node_id).is_some_and(|known| known.identity == identity);
         if !peer.owns(&proof.verified) && (peer.key.is_some() || !is_known()) {
             return Err(Refusal::OtherKey);
@@ -290,7 +298,7 @@ impl Engine {
         })
     }
 
-    /// The live member with another name that this node's key belongs to, by a peer's state. That peer refuses this
+    /// The member that has this node's key under another name, if a peer's state lists one as up. That peer refuses this
     /// node, so this node must not list the peer as a member.
     fn owner_of_own_key(&self, state: &v1::JoinState) -> Option<MemberIdentity> {
         let own = &self.cx.local;
@@ -303,8 +311,8 @@ impl Engine {
         (verified.node_id == own.identity.node_id && verified.spiffe != own.spiffe).then_some(identity)
     }
 
-    /// The peer remembers a higher generation of this node and proves it by a record that this node signed. Without
-    /// proof a peer could exhaust the generations.
+    /// The higher generation of this node that a peer remembers, if the state proves it by a record that this node
+    /// signed. Without proof, a peer could exhaust the generations.
     fn proven_generation(&self, state: &v1::JoinState) -> Option<Generation> {
         let node = self.cx.this();
         let own = self.cx.local.identity.generation;
@@ -321,10 +329,13 @@ impl Engine {
         higher.map(|record| Generation(record.generation)).max()
     }
 
-    /// The mesh remembers a higher generation of this node.
+    /// Handles a higher generation of this node that the mesh remembers.
     ///
     /// If that generation runs at another address and is up, it stays the member, so that the two do not outbid each
-    /// other. If it is gone, this node replaces it. Otherwise it was an earlier process of this node.
+    /// other.
+    ///
+    /// If it ran at another address and is no longer up, this node replaces it. Otherwise it was an earlier process of
+    /// this node, which starts a generation above it.
     fn on_remembered_generation(&mut self, remembered: Generation, state: &v1::JoinState) {
         let own = self.cx.local.identity;
         let entry = listed(&state.members, usize::MAX).find(|(known, _)| known.node_id == own.node_id);
@@ -407,7 +418,8 @@ impl Engine {
         }
         self.poll_reports();
 
-        // The records of these nodes in this state cannot be verified yet.
+        // The credentials of these nodes are not verified yet, so their records in this state are dropped. Pull them
+        // later.
         for node in named.into_iter().filter(|node| self.reports.contains(*node)) {
             self.load.pull(&self.cx, node, by);
         }

@@ -2,6 +2,9 @@
 //!
 //! Every packet carries the sender's keyring version. A node that receives another version than its own exchanges keys
 //! with the sender, so a change spreads with normal traffic.
+//!
+//! A statement is an administrator's signed list of the keys, and the version identifies a statement. An epoch is the
+//! number of one key.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,7 +25,7 @@ const KEY_CHANGE_FANOUT: usize = 3;
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time between two exchanges with a peer.
 const MAX_INTERVAL: Duration = Duration::from_mins(1);
-/// Reactions to packets of an unknown epoch, which anybody can send.
+/// Rate limit for key exchanges that packets of an unknown epoch trigger. Anybody can send such packets.
 const UNKNOWN_EPOCH_RATE: RateLimit = RateLimit { burst: 1, interval: Duration::from_millis(500) };
 /// Statements verified per peer: each costs a signature check.
 const STATEMENT_RATE: RateLimit = RateLimit { burst: 16, interval: Duration::from_millis(250) };
@@ -51,6 +54,7 @@ impl Default for Exchange {
 struct PeerVersion {
     /// `None` until the peer sent one.
     version: Option<u64>,
+    /// Earliest time of the next exchange; `None` allows one at once.
     next: Option<Instant>,
     interval: Duration,
 }
@@ -176,7 +180,8 @@ fn on_keys_changed(cx: &mut Context) {
     }
 }
 
-/// Asks some members for their keys if this node's statement is superseded, because their packets may be unreadable.
+/// Asks some members for their keys if the signer of this node's statement is no longer valid. Waiting for their packets
+/// is not enough, because those may be unreadable.
 pub(crate) fn replace_superseded_keys(cx: &mut Context) {
     if !cx.local.keyring.is_superseded() {
         return;

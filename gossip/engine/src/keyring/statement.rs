@@ -1,5 +1,7 @@
 //! Signed statements of administrators about the group keys. Each step of a key rotation (install, use, remove) is a new
 //! statement, derived from the previous one.
+//!
+//! An epoch is the number of one key, and a revision is the number of one statement.
 
 use aws_lc_rs::digest::{self, SHA256};
 use bytes::Bytes;

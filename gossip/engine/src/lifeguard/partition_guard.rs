@@ -1,3 +1,5 @@
+//! Keeps a node that is cut off from declaring all other members down.
+
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -11,11 +13,12 @@ const PROBE_WINDOW: usize = 8;
 const MIN_FAILED: usize = 6;
 /// The guard ends after this many answered probes.
 const MIN_ANSWERED: u8 = 2;
-/// Maximum duration. After it the others are declared down.
+/// Maximum time for which the guard stays active. Afterwards, unresponsive members are declared down.
 const MAX_DURATION: Duration = Duration::from_mins(1);
 /// Time until the guard may start again, so that an isolated node eventually declares the others down.
 const COOLDOWN: Duration = Duration::from_mins(5);
-/// Minimum time between two declarations after the guard, so that a wrong one can still be stopped.
+/// During the cooldown, the minimum time between declaring two members down, so that a wrong declaration can still be
+/// stopped.
 const DOWN_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Detects that this node is partitioned from the rest of the mesh. While the guard is active, this node declares no

@@ -255,7 +255,8 @@ pub struct Network {
 pub struct Rule {
     /// Rules of one fault have the same number.
     pub id: usize,
-    /// Senders by number; `None` for all nodes.
+    /// The senders that the rule applies to, as a flag for each node index; `None` for all nodes. `to` selects the
+    /// receivers likewise.
     pub from: Option<Vec<bool>>,
     pub to: Option<Vec<bool>>,
     pub plane: Plane,

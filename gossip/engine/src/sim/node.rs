@@ -35,7 +35,7 @@ pub struct Node {
     pub up: bool,
     /// Incremented by each start.
     pub process: u32,
-    /// Reasons for which the process is paused.
+    /// Number of pauses in effect. The process runs only at 0.
     pub(super) pauses: u32,
     /// Stopped by SIGSTOP.
     pub(super) suspended: bool,

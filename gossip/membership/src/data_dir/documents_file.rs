@@ -39,7 +39,8 @@ pub(crate) fn peek(path: &Path, domain: &TrustDomain) -> Vec<Document> {
     texts.iter().flat_map(|text| starling_documents::parse(text, domain).0).collect()
 }
 
-/// The spare is not synced, because the next start repairs it from the file.
+/// Writes both files. The spare is not synced, because the next start repairs it from the main file. A full or read-only
+/// disk is not an error.
 pub(crate) fn write(path: &Path, store: &Store) -> io::Result<()> {
     let text = starling_documents::to_text(store.documents());
 
@@ -48,7 +49,7 @@ pub(crate) fn write(path: &Path, store: &Store) -> io::Result<()> {
     if_writable(written).map(drop)
 }
 
-/// Empty if the file is missing or unreadable.
+/// The text of a file. Empty if the file is missing or unreadable.
 fn read_text(path: &Path) -> String {
     match fs::read(path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),

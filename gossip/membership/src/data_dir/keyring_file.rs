@@ -56,7 +56,7 @@ impl KeyringFile {
                 file.sync_data()?;
                 self.file = Some(file);
             }
-            // A key was removed: delete it from the disk, too.
+            // A key was removed and must leave the disk too, or the last write has failed.
             _ => self.rewrite(Some(state))?,
         }
         self.epochs = new_epochs;

@@ -19,7 +19,7 @@ use super::file::{if_writable, read_limited};
 
 /// Maximum size in bytes. A longer file was not written by a node; 500 members with many changes use less.
 const MAX_FILE: u64 = 16 << 20;
-/// The file is compacted at start if it has more lines per member.
+/// The file is compacted at start if it has more than this many lines per member.
 const MAX_LINES_PER_MEMBER: usize = 4;
 
 #[derive(Debug)]
@@ -54,7 +54,8 @@ impl MembersFile {
         let gone = self.written.keys().filter(|id| !current.contains_key(id)).map(|id| format!("- {id} .\n"));
         let lines: String = changed.chain(gone).collect();
 
-        // After an error the file may end with a part of a line, so it is replaced.
+        // After an error, the file may end with part of a line. `self.file` then stays `None`, so the next update
+        // replaces the file.
         self.file = Some(match self.file.take() {
             Some(file) if lines.is_empty() => file,
             Some(mut file) => {
@@ -114,7 +115,7 @@ fn parse(line: &str) -> Option<Line> {
     match words[..] {
         ["-", id, "."] => Some(Line::Removed(id.parse().ok()?)),
         ["+", id, ip, gossip_port, quic_port, generation, name, "."] => {
-            // A certificate must be able to contain the name.
+            // Accept only names that are valid in a certificate. The trust domain does not matter for that.
             let any: TrustDomain = "any".parse().ok()?;
             SpiffeId::try_new(any, name).ok()?;
             Some(Line::Member(SnapshotMember {

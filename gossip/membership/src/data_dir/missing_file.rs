@@ -32,7 +32,8 @@ impl MissingFile {
         Self { path, since: String::from_utf8_lossy(&bytes).lines().filter_map(parse).collect() }
     }
 
-    /// Records the members that are missing `now`, and returns since when. Writes in the background.
+    /// Records the members that are missing `now`, and returns since when each is missing, in Unix seconds. Writes in the
+    /// background.
     pub(crate) fn update(&mut self, missing: &[NodeId], now: u64) -> &BTreeMap<NodeId, u64> {
         let since = missing.iter().map(|node| (*node, self.since.get(node).map_or(now, |since| now.min(*since))));
         let since: BTreeMap<NodeId, u64> = since.collect();

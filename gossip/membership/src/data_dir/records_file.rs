@@ -76,7 +76,8 @@ impl RecordsFile {
         let before = std::mem::replace(&mut self.written, values.clone());
         let Some(file) = self.file.take() else { return self.rewrite() };
 
-        // After an error the file may end with a part of a record, so it is replaced.
+        // After an error, the file may end with part of a record. `self.file` then stays `None`, so the next update
+        // replaces the file.
         let mut writer = BufWriter::new(file);
         for line in changes(&before, values) {
             writer.write_all(&line)?;
@@ -116,7 +117,8 @@ fn changes<'a>(before: &'a RecordsByOwner, after: &'a RecordsByOwner) -> impl It
     }))
 }
 
-/// The records of the owners that differ in the other state, each with its counterpart there.
+/// All records in `state` of the owners whose records differ in `other`. Yields the owner, the record, and the record
+/// with the same key in `other`.
 fn changed_records<'a>(
     state: &'a RecordsByOwner,
     other: &'a RecordsByOwner,

@@ -50,6 +50,7 @@ impl GossipSocket {
     }
 
     pub(super) fn send(&self, to: SocketAddr, bytes: &Bytes) {
+        // Builds the action that sends the packet later, for an injected link fault that delays it.
         let defer = || {
             let socket = Arc::downgrade(&self.socket);
             let bytes = bytes.clone();

@@ -1,5 +1,8 @@
 //! The state that outlasts a restart. Writes the state of this run, and keeps the state of the last run until its members
 //! have returned or are given up.
+//!
+//! A previous member is a member of the last run. It is missing while it has neither returned nor been replaced. A value
+//! is a record of the catalog.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -70,6 +73,7 @@ impl Persistence {
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        // Stored values are restored for one member per iteration of the driver, so request the next iteration at once.
         if self.is_view_unchecked { Some(Instant::now()) } else { self.forget_previous_members_at }
     }
 
@@ -165,7 +169,7 @@ impl Persistence {
             let revoked = self.shared.documents.load().revocations();
             gone.extend(missing.iter().filter(|node| revoked.has_key(**node)));
 
-            // One response may not have room for all.
+            // One response may not have room for all ids, so their order is random.
             missing.shuffle(&mut rand::rng());
             requests::resolve_missing(&self.shared, peer, missing);
         }

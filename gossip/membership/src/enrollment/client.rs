@@ -1,5 +1,8 @@
 //! A host asks an enroller for its first certificate or for the next one. It finds the enrollers and the `Mesh`
 //! document through seeds.
+//!
+//! An enroller is a member that issues certificates. The signed `Mesh` document names the enrollers and the authorities.
+//! The fingerprint of a mesh is the hash of a version of that document, and lets a host verify what the seeds send.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -112,7 +115,7 @@ impl EnrollClient {
             mesh.keep_enrollers_of(token);
             let keys = EnrollmentKeys { gossip: gossip_key(dir)?, certificate: SigningKey::generate(), proof: None };
             let proof = enrollment_content::Proof::ServiceAccountToken(token.to_owned());
-            // Older enrollers grant any name that is asked for.
+            // Older enrollers grant any name that is asked for, so ask for the name that the token implies.
             let name = &service_account::read_node_name(token, is_node_agent).unwrap_or_else(|| name.to_owned());
             self.enroll(name, &mesh, &keys, proof, &addresses).await
         };
@@ -133,6 +136,7 @@ impl EnrollClient {
         let mut store = Store::new(domain_of(&certificate)?, Vec::new(), Some(fingerprint));
         store.merge(documents, clock::now_secs());
 
+        // (0, 0) accepts any version, so the search does not wait for further seeds.
         let mesh = self.find_mesh(&seeds, store, fingerprint, Some((0, 0)), &[]).await?;
         let keys = EnrollmentKeys { gossip: gossip_key, certificate: SigningKey::generate(), proof: key };
         let proof = enrollment_content::Proof::Certificate(certificate);
@@ -179,7 +183,7 @@ impl EnrollClient {
         })
     }
 
-    /// Gets a certificate that is valid now.
+    /// Requests a certificate from one enroller, and checks that it is valid now and names this host's gossip key.
     async fn ask(
         &self,
         mesh: &Mesh,
@@ -243,6 +247,7 @@ impl EnrollClient {
         let mut clocks = Vec::new();
         let mut has_right_clock = false;
         let mut failures = Failures::default();
+        // `until` is the deadline for further responses. It is set only if no minimum version is known.
         let mut until = None;
         let addresses = self.addresses(seeds).await;
         let known = store.clone();
@@ -480,7 +485,7 @@ pub enum EnrollError {
 }
 
 impl EnrollError {
-    /// Time after the first attempt until which another one may succeed.
+    /// How long after the first attempt this error is still retried. Zero for a permanent error.
     const fn lasts_for(&self) -> Duration {
         match self {
             Self::Busy(_) => BUSY_FOR,
@@ -512,8 +517,10 @@ async fn with_retries(
     }
 }
 
-/// A new name gets a new key, because the host may be a clone whose original still runs. An enroller keeps the key that the
-/// `Mesh` document names.
+/// Whether the host joins under another name than its certificate has, and so needs a new gossip key.
+///
+/// The host may be a clone whose original still runs. False for an enroller, which must keep the key that the `Mesh`
+/// document names.
 fn is_renamed(request: &JoinRequest<'_>) -> bool {
     let certificate = read(&request.dir.join(name::NODE_CERTIFICATE)).unwrap_or_default();
     certificate_name(&certificate).is_some_and(|own| own != request.name)
@@ -526,7 +533,8 @@ pub fn stored_seeds(dir: &Path) -> Vec<Seed> {
     text.lines().filter_map(|line| line.trim().parse().ok()).collect()
 }
 
-/// Reuses the key of an interrupted attempt: the token may be spent on it.
+/// Reads the gossip key in the directory, or creates one. The key of an interrupted attempt is reused, because the token
+/// may be spent on it.
 fn gossip_key(dir: &Path) -> Result<SigningKey, EnrollError> {
     let path = dir.join(name::GOSSIP_KEY);
     if path.exists() {
@@ -537,7 +545,8 @@ fn gossip_key(dir: &Path) -> Result<SigningKey, EnrollError> {
     Ok(key)
 }
 
-/// Hash of the first version of the first known term.
+/// The fingerprint of the mesh: the hash of the first `Mesh` document in the list. `None` unless that document has
+/// revision 1.
 fn first_hash(documents: &[Document]) -> Option<Hash> {
     let first = documents.iter().find(|document| *document.name() == starling_documents::MeshDocument::name());
     first.filter(|first| first.revision() == 1).map(Document::hash)
@@ -578,8 +587,8 @@ struct Mesh {
 }
 
 impl Mesh {
-    /// Leaves out enrollers that may not grant the service of a service account, if another one may. Any enroller that
-    /// receives the token could join with it elsewhere.
+    /// Keeps only the enrollers that may grant the service of the token's service account, if there are any. Any enroller
+    /// that receives the token could join with it elsewhere.
     fn keep_enrollers_of(&mut self, token: &str) {
         let Some(service) = service_account::read_service(token) else { return };
         let may_grant =
@@ -623,7 +632,8 @@ impl Failures {
     }
 }
 
-/// The fingerprint proves the document, which names the mesh. Signatures are checked later.
+/// The name of the mesh, from the document whose hash is the fingerprint. The hash proves that document, so signatures
+/// are checked only later.
 fn domain_in(documents: &[v1::SignedDocument], fingerprint: Hash) -> Option<TrustDomain> {
     let first = documents.iter().find(|signed| Hash::of(&signed.document) == fingerprint)?;
     v1::Document::decode(first.document.clone()).ok()?.mesh.parse().ok()
@@ -644,8 +654,10 @@ fn key_of(spec: &MeshSpec, node: NodeId) -> Option<PublicKey> {
     spec.enrollers().map(|(_, enroller)| enroller.gossip_key).find(|key| key.id() == node)
 }
 
-/// Minutes by which this host's clock is ahead of another one, if the difference is too large. Valid certificates then look
-/// expired or not yet valid.
+/// Minutes by which this host's clock is ahead of `theirs` (Unix seconds). `None` if `theirs` is 0, or within
+/// `MAX_CLOCK_OFFSET`.
+///
+/// With a larger difference, valid certificates look expired or not yet valid.
 fn minutes_ahead(theirs: u64) -> Option<i64> {
     let ahead = clock::now_secs().cast_signed().saturating_sub(theirs.cast_signed());
     let rounded_minutes = ahead.saturating_add(30 * ahead.signum()) / 60;

@@ -1,4 +1,6 @@
-//! The services that a host got when it joined again. They limit the renewal of its earlier certificates, which a backup may have.
+//! A regrant records the services that a host got when it joined again with a known key.
+//!
+//! It limits the renewal of earlier certificates, so that a certificate from a backup cannot bring back other services.
 
 use starling_proto::mesh::v1::TokenUse;
 use starling_proto::{NodeId, ServicePattern};
@@ -32,6 +34,7 @@ impl Regrant {
             return None;
         }
 
+        // Intersect the two lists of patterns: keep each pattern that the other list covers.
         let own = services.iter().filter(|service| is_in(&self.services, service));
         let granted = self.services.iter().filter(|service| is_in(services, service));
         let mut remaining: Vec<_> = own.chain(granted).cloned().collect();

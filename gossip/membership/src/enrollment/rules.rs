@@ -1,5 +1,8 @@
 //! Decides which nodes get a certificate: hosts with a join token or their last certificate, and pods with their service
 //! account token. No I/O.
+//!
+//! An enroller is a member that issues certificates. A grant is the signed content of a join token. A use records that a
+//! gossip key has joined with a token, or with the UID of a pod.
 
 use std::time::{Duration, SystemTime};
 
@@ -20,7 +23,8 @@ use super::Regrant;
 
 /// Maximum difference between an enroller's clock and those of the members.
 pub(crate) const MAX_CLOCK_OFFSET: Duration = Duration::from_mins(5);
-/// Maximum time after the end of a certificate, however long no enroller ran: revocations are kept for a year after it.
+/// A certificate cannot be renewed later than this after its expiry, even if no enroller ran in between. Revocations are
+/// kept for only a year after the expiry.
 const MAX_LATE: Duration = Duration::from_hours(360 * 24);
 
 /// An interval in Unix seconds.
@@ -37,9 +41,9 @@ pub(crate) struct Context<'c> {
     pub(crate) clock_offset: f64,
     /// How long an expired certificate can be renewed.
     pub(crate) renew_grace: Duration,
-    /// When no enroller ran. This time does not count for `renew_grace`.
+    /// The intervals in which no enroller ran. This time does not count for `renew_grace`.
     pub(crate) off: &'c [Interval],
-    /// The live member with this name.
+    /// Returns the id of the member that is up and has the given name.
     pub(crate) member: &'c (dyn Fn(&str) -> Option<NodeId> + Sync),
     /// Result of the check of a service account token.
     pub(crate) pod: &'c Result<PodGrant, Refused>,
@@ -186,7 +190,8 @@ pub(crate) fn decide(request: &VerifiedEnrollment, context: &Context<'_>) -> Res
     }
 }
 
-/// Anyone who may create the Kubernetes namespace `shop-at-west` could otherwise run and call as the services of that mesh.
+/// Refuses a namespace that is reserved for a linked mesh. Anyone who may create the Kubernetes namespace `shop-at-west`
+/// could otherwise run and call as the services of that mesh.
 fn check_namespace(namespace: &str, store: &Store) -> Result<(), Refused> {
     let exists = |link: &str| MeshLink::all(store).any(|(document, _)| document.name().name == link);
     if LinkName::in_namespace(namespace).is_some_and(exists) {
@@ -229,7 +234,8 @@ fn join(request: &VerifiedEnrollment, grant: &Grant, context: &Context<'_>) -> R
     Ok(Admitted { name: request.name.clone(), services: grant.services.clone(), account: None, token: Some(token) })
 }
 
-/// A revoked host joins again only with a token that was signed after the revocation: it may have older ones.
+/// Refuses a token that a revoked key has used, or that was signed before a name that it allows was revoked. A revoked
+/// host may still have older tokens.
 fn check_revocations(grant: &Grant, context: &Context<'_>) -> Result<(), Refused> {
     let mut holders = context.uses.iter().map(PublicKey::id);
     if let Some(revoked) = holders.find(|holder| context.trust.is_key_revoked(*holder)) {
@@ -243,7 +249,7 @@ fn check_revocations(grant: &Grant, context: &Context<'_>) -> Result<(), Refused
     for found in context.store.effective_of(REVOCATION_KIND) {
         let is_later = u64::try_from(found.document.signed_at()).is_ok_and(|revoked| revoked > grant.created);
         let revocation = Revocation::read(found.document).ok().flatten();
-        // The revocation of a join token has the name `token:NAME`.
+        // Skip the revocations of join tokens, which have the name `token:NAME`.
         let covers = |node: &String| !node.contains(':') && grant.allows_name(node);
         if let Some(node) = revocation.map(|revocation| revocation.node).filter(|node| is_later && covers(node)) {
             return Err(Refused::OlderThanRevocation(node));
@@ -275,8 +281,11 @@ fn join_pod(request: &VerifiedEnrollment, grant: &PodGrant, context: &Context<'_
     })
 }
 
-/// Agents of older versions ask for the name of the pod alone. If it is also their `node.name`, they start with no other.
-/// A node agent outlives its pod, so it asks for the name of its Kubernetes node.
+/// The node name for a pod: the requested name in two cases, and otherwise the name derived from the pod.
+///
+/// Agents of older versions ask for the plain name of the pod, and cannot start with another one if it is also their
+/// `node.name`. They get it unless another host has had it. A node agent outlives its pod, so it asks for the name of its
+/// Kubernetes node.
 fn name_of_pod(request: &VerifiedEnrollment, pod: &Pod, context: &Context<'_>) -> String {
     let is_of_pod = request.name == pod.name && !(context.is_of_other_host)(&request.name, pod);
     if is_of_pod || pod.node_agent_name().as_ref() == Some(&request.name) {
@@ -306,8 +315,9 @@ fn renew(
     let (not_before, not_after) = validity(certificate).unwrap_or((context.now, context.now));
     let last_valid = not_after.checked_sub(Duration::from_secs(1)).unwrap_or(not_after).max(not_before);
     let is_late = context.now >= not_after;
+    // The time at which the certificate is verified. An expired one is verified at its last valid second.
     let at = match not_before.duration_since(context.now) {
-        // Issued while clocks were wrong.
+        // Not valid yet, because it was issued while clocks were wrong. Verify it at its start.
         Ok(early) if early <= context.renew_grace => not_before,
         Ok(_) => context.now,
         Err(_) => context.now.min(last_valid),
@@ -405,7 +415,7 @@ pub trait PodRulesSource: Send + Sync {
 }
 
 impl PodRules {
-    /// Verifies a token for any mesh, or for this one.
+    /// Verifies a service account token. Its audience must be the general one, or name a fingerprint of this mesh.
     pub(crate) fn verify(&self, token: &str, store: &Store) -> Result<PodGrant, Refused> {
         let key_set = self.key_set.as_ref().ok_or(Refused::NoKeySet)?;
         let fingerprints = store.mesh_documents().map(|version| format!("{AUDIENCE}:{}", version.hash()));
@@ -417,7 +427,8 @@ impl PodRules {
         Ok(PodGrant { services: self.services(&account), account, pod })
     }
 
-    /// Without a rule, a pod runs the service with the name and namespace of its service account.
+    /// The services that the pods of an account may run. Without a matching rule, that is the service with the name and
+    /// namespace of the account.
     fn services(&self, account: &ServiceAccount) -> Vec<ServicePattern> {
         let Ok(service) = ServiceName::try_new(&account.namespace, &account_label(&account.name)) else {
             return Vec::new();

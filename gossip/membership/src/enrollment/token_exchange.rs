@@ -1,5 +1,8 @@
 //! Enrollers tell each other which tokens were used, so that no other node joins with them at any enroller. Other nodes
 //! read the uses there.
+//!
+//! An enroller is a member that issues certificates. A use records that a gossip key has joined with a join token, or
+//! with the UID of a pod.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -26,8 +29,9 @@ use crate::shared::Shared;
 
 /// Interval of looking for enrollers that do not know all uses of tokens.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// Uses of join tokens in the catalog, for enrollers of older versions and for those that are off now: other hosts keep
-/// the catalog. The oldest is replaced.
+/// Maximum number of uses of join tokens that this enroller registers in the catalog. The oldest is replaced.
+///
+/// The catalog informs enrollers of older versions, and those that are off now, because all other hosts keep it.
 const MAX_USES_IN_CATALOG: usize = 32;
 /// Timeout of an exchange. A host that joins waits for it.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -84,8 +88,10 @@ impl TokenExchange {
         self.keys_of(token, issued)
     }
 
-    /// The keys that have used a token. A pod loses a key in memory when its node boots, and gets a new token then: so
-    /// uses with a token from before `issued` do not count.
+    /// The keys that have used a token, without the uses by pod tokens from before `issued` (0 keeps all).
+    ///
+    /// When its node boots, a pod loses a key that it kept in memory, and gets a new token. It must be able to join again
+    /// then.
     fn keys_of(&self, token: NodeId, issued: u64) -> Vec<PublicKey> {
         let uses = self.uses.of(token.as_bytes());
         uses.iter()
@@ -132,11 +138,13 @@ impl TokenExchange {
         }
 
         self.spread(self.uses.of(&token_use.token), &token_use.token).await;
-        // Another host may have used it at the same time, or at an enroller that this one had not met yet.
+        // Check again: another host may have used the token at the same time, or at an enroller that this one had not met
+        // yet.
         if let Err(first) = rules::check_uses(request, token.max_uses, &self.keys_of(token.id, token.issued)) {
             if is_new {
                 self.uses.remove(&token_use);
                 let token = token_use.token.clone();
+                // `expires: 0` withdraws the use at the other enrollers.
                 self.spread(vec![v1::TokenUse { expires: 0, ..token_use }], &token).await;
             }
             return Err(("spent", format!("the token was used already, by the node with the id {first}")));
@@ -148,7 +156,8 @@ impl TokenExchange {
         Ok(())
     }
 
-    /// The UID of a pod stays used while its node renews the certificate: the pod gets new tokens all the time.
+    /// Extends the use of the pod that joined with this key, when its certificate is renewed. The UID must stay used,
+    /// because the pod gets new tokens all the time.
     pub(crate) fn extend_use_of_pod(self: &Arc<Self>, key: PublicKey, lifetime: Duration) {
         let Some(known) = self.uses.by(key).into_iter().find(|token_use| token_use.pod) else { return };
         let this = Arc::clone(self);
@@ -191,7 +200,7 @@ impl TokenExchange {
     /// Registers the use of a join token in the catalog.
     async fn register(&self, token_use: &v1::TokenUse) {
         let slot = self.registered.fetch_add(1, Ordering::Relaxed) % MAX_USES_IN_CATALOG;
-        // The services may exceed the size of a value.
+        // The regrant is left out, because its services may exceed the size limit of a catalog record.
         let body = v1::TokenUse { regrant: None, ..token_use.clone() }.encode_to_vec().into();
         let input = Input::Register { key: catalog_key(slot), body };
         // Without the driver there is no catalog.

@@ -1,4 +1,8 @@
 //! Join tokens and pods that were used: at this enroller, and at the others as far as it knows.
+//!
+//! A use records that a gossip key has joined with a join token, or with the UID of a pod. Its `order` ranks it among the
+//! uses of that token. A use is withdrawn if its node is refused after all; enrollers send such a use with `expires` set
+//! to 0.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -164,7 +168,8 @@ impl TokenUses {
 struct Known {
     /// By token and gossip key.
     uses: BTreeMap<(Bytes, Bytes), TokenUse>,
-    /// The order of each withdrawn use. An enroller that responds late may still report such a use.
+    /// The `order` of each withdrawn use, by token and gossip key. An enroller that responds late may still report such a
+    /// use, which must not be added again.
     withdrawn: BTreeMap<(Bytes, Bytes), u64>,
     /// Rises with each change.
     version: u64,
@@ -209,7 +214,8 @@ impl Known {
         self.version += 1;
     }
 
-    /// Removes the use of a node that was refused. The first node was never refused, so a token stays used.
+    /// Removes the use of a node that was refused, unless it is the first use of its token. The first node is never
+    /// refused, so a token stays used.
     fn withdraw(&mut self, token_use: &TokenUse) {
         let order = |token_use: &TokenUse| (token_use.order, token_use.gossip_key.clone());
         if self.of(&token_use.token).any(|other| order(other) < order(token_use)) {
