@@ -32,7 +32,7 @@ pub struct Ingress {
     pub has_proxy_protocol: bool,
     /// The path at which the ingress itself responds to health checks.
     pub health_path: Option<String>,
-    /// Overrides the setting of the mesh.
+    /// Controls the `traceparent` header for applications. Overrides the setting of the mesh.
     pub traceparent: Option<TraceparentMode>,
 }
 
@@ -45,7 +45,8 @@ pub enum IngressTarget {
     Service(Destination),
     /// Like `Routes`, but also serves the [`PublicSites`], with their certificates.
     Sites(Vec<IngressRule>),
-    /// Redirects the requests that such an ingress would serve to its port, unless a load balancer has ended their TLS.
+    /// Redirects the requests that a `Sites` ingress would serve to HTTPS at this port. A request whose TLS a load balancer
+    /// has terminated is served instead.
     Redirect(Vec<IngressRule>, u16),
 }
 
@@ -134,7 +135,7 @@ impl IngressTarget {
     }
 }
 
-/// With status 308, a client keeps its method and body.
+/// Builds the redirect to HTTPS. Its status is 308, so that the client keeps its method and body.
 fn redirect_to_https(request: &RequestHead, host: &str, port: u16) -> Result<Response<Bytes>, Rejected> {
     let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
     let port = if port == 443 { String::new() } else { format!(":{port}") };

@@ -1,6 +1,9 @@
 //! Links to other meshes, as the request path sees them. `starling-link` opens their sessions and keeps their terms current.
 //!
 //! `inbound::import` sends calls across a link, and `outbound::export` receives them.
+//!
+//! A session is one connection to a gateway of the other mesh. The terms are the `MeshLink` documents of both meshes. An
+//! offer is a service that the other gateway serves across the link.
 
 pub(crate) mod body;
 pub(crate) mod errors;
@@ -182,7 +185,7 @@ impl Link {
                 }
             }
 
-            // A session that has reached its limit of streams gets a successor.
+            // Keep trying for a while, because a session that has reached its limit of streams gets a successor.
             if started.min(*self.last_usable.lock()).elapsed() >= SILENCE_TIMEOUT {
                 return Err(if usable.is_empty() { ErrorCode::NotServedHere } else { ErrorCode::Overloaded });
             }

@@ -4,6 +4,8 @@
 //! running -- pause --> paused -- this agent restarts --> in a parcel --> paused, in the next process
 //!    ^---- resume ------/  \-- refused, or timed out --> reset
 //! ```
+//!
+//! A parcel holds the sockets and their state while they pass from this process to the next one.
 
 mod parked;
 
@@ -22,7 +24,7 @@ use tokio::sync::watch;
 
 /// Minimum time for which a paused tunnel waits, even if `mesh.outage_grace` is off.
 const MIN_RESUME_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum number of bytes in a parcel that programs have yet to get.
+/// Maximum number of bytes in a parcel that still have to be written to programs.
 const MAX_PARKED_BYTES: usize = 64 << 20;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -115,7 +117,8 @@ impl Parking {
         }
     }
 
-    /// Takes the restored connections of one of the `shards` that have yet to start.
+    /// Takes one shard's equal share of the restored connections. `shards` is the number of shards that have not taken
+    /// theirs yet.
     pub(crate) fn take_share(&self, shards: usize) -> Vec<Parked> {
         let mut parked = self.parked.lock();
         let kept = parked.len() - parked.len() / shards;
@@ -129,7 +132,8 @@ impl Parking {
         waiting.remove(&tunnel).map(|waiting| (waiting.socket, waiting.end))
     }
 
-    /// The new process of a caller resumes its tunnels at once, unless it has lost them. Their servers may hold locks meanwhile.
+    /// Shortens the wait for the tunnels of a caller that has restarted. Its new process resumes them at once unless it has
+    /// lost them, and their servers may hold locks meanwhile.
     pub(crate) fn on_restarted(&self, caller: &SpiffeId) {
         let caller = caller.to_string();
         let deadline = Instant::now() + MIN_RESUME_TIMEOUT;

@@ -1,4 +1,7 @@
 //! The policies in effect for local instances, and the policies and quotas that follow a route to other services (decision 39).
+//!
+//! A parent is a service with routes. Its policies and its quota still apply when a route sends a request to another
+//! service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -44,7 +47,8 @@ pub(crate) struct LivePolicy {
 }
 
 impl LivePolicy {
-    /// `counted_for`: the services whose quotas may count its requests.
+    /// Replaces the policy, and keeps those `trials` that concern it. `counted_for` are the services whose quotas may count
+    /// the requests.
     pub(crate) fn set<'t>(
         &self,
         counted_for: &[&ServiceName],
@@ -71,7 +75,7 @@ impl LivePolicy {
         self.policy.load().reads_requests()
     }
 
-    /// `None` if no policy concerns the service.
+    /// Evaluates the policies for a request. Returns `None` if no policy concerns the service.
     pub(crate) fn decide<'r>(&self, request: impl FnOnce() -> Request<'r>) -> Option<Decision> {
         self.policy.load().decide(request)
     }
@@ -99,7 +103,7 @@ pub(crate) struct Parent {
 }
 
 impl Parent {
-    /// The port that its policies and its quota see.
+    /// The port that the parent's policies and quota see for a call to the port `called`.
     pub(crate) fn port(&self, clusters: &Clusters, called: u16) -> u16 {
         let Some(cluster) = clusters.cluster(&self.service) else { return self.routed_ports.resolve(called) };
 

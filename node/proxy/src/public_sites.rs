@@ -12,10 +12,10 @@ use starling_proto::mesh::v1::AcmeChallenge;
 
 /// The path of a challenge before its token (RFC 8555, section 8.3).
 pub(crate) const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
-/// Longer than an order may take.
+/// Time for which a challenge is served. It is longer than an ACME order may take.
 const CHALLENGE_TTL: Duration = Duration::from_mins(10);
 const MAX_CHALLENGES: usize = 4_096;
-/// Real key authorizations have about 90 bytes.
+/// Maximum size of a key authorization, in bytes. Real ones have about 90.
 const MAX_KEY_AUTHORIZATION: usize = 512;
 
 /// The services behind a public name.
@@ -27,7 +27,7 @@ pub struct Site {
     pub successor: Option<ServiceName>,
 }
 
-/// Host names are in lower case.
+/// The sites, certificates and ACME challenges of an ingress, by host name in lower case.
 #[derive(Debug, Default)]
 pub struct PublicSites {
     sites: ArcSwap<BTreeMap<String, Site>>,
@@ -47,7 +47,7 @@ impl PublicSites {
         self.sites.load().values().any(|site| site.owner.to_string() == service)
     }
 
-    /// Applies to later handshakes.
+    /// Sets the certificate of `host` for later handshakes, or removes it with `None`.
     pub fn set_certificate(&self, host: &str, certificate: Option<&ServerCertificate>) {
         self.certificates.rcu(|all| {
             let mut all = BTreeMap::clone(all);
@@ -87,7 +87,8 @@ impl PublicSites {
         self.sites.load().get(&host.to_ascii_lowercase()).cloned()
     }
 
-    /// rustls reports server names in lower case. A client without one, such as a load balancer, gets the first certificate.
+    /// The certificate for a server name, which rustls reports in lower case. A client without a server name, such as a load
+    /// balancer, gets the first certificate.
     pub(crate) fn certificate(&self, server_name: Option<&str>) -> Option<ServerCertificate> {
         let certificates = self.certificates.load();
         server_name.map_or_else(|| certificates.values().next(), |name| certificates.get(name)).cloned()

@@ -29,7 +29,8 @@ use crate::{inbound, outbound};
 const EXPIRE_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for the last responses to reach peers. Each shard measures it, since its thread may get the CPU late.
 const FLUSH_TIME: Duration = Duration::from_millis(50);
-/// Maximum further time until peers have the refusals of held-back requests. Without one, they cannot retry a POST.
+/// Maximum further time until peers have received the refusals of held-back requests. Without a refusal, a peer cannot retry
+/// a POST.
 const REFUSAL_TIMEOUT: Duration = Duration::from_millis(700);
 /// Time to tell peers that this node ends, before its connections close.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
@@ -208,7 +209,7 @@ async fn run(config: ShardConfig, ready: &std::sync::mpsc::Sender<Result<Shard, 
         }
     }
 
-    // Peers that know of the end do not send further requests on connections that no longer respond.
+    // Tell peers that this node stops, so that they send no further requests on connections that no longer respond.
     dialer.close(ErrorCode::Draining, "this node stops");
     peers.close(ErrorCode::Draining, "this node stops");
     let closed = async { tokio::join!(dialer.wait_idle(), peers.wait_idle()) };
@@ -421,7 +422,7 @@ async fn keep_connected(context: Arc<outbound::Context>, mut directories: watch:
             used.extend(called.map(|cluster| (cluster.service().clone(), now)));
         }
 
-        // Requests wait during a scan.
+        // Scan the directory only when it has changed, because this thread's requests wait during a scan.
         if !Arc::ptr_eq(&scanned, &directory) {
             let suspected = directory.nodes.values().filter(|node| node.liveness == Liveness::Suspect);
             suspects = suspected.map(|node| node.spiffe.clone()).collect();
@@ -430,7 +431,8 @@ async fn keep_connected(context: Arc<outbound::Context>, mut directories: watch:
             scanned = directory;
         }
 
-        // Otherwise an idle connection to a node that may be down would appear alive until its idle timeout.
+        // Probe suspected nodes. Otherwise an idle connection to a node that is down would appear alive until its idle
+        // timeout.
         for name in &suspects {
             context.pool.probe(name);
         }

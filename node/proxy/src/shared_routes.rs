@@ -12,7 +12,7 @@ use starling_routes::RouteTable;
 #[derive(Debug, Default)]
 pub struct SharedRoutes {
     current: ArcSwap<RoutesInEffect>,
-    /// Spares inbound requests the search for `baggage`.
+    /// Whether any route has an affinity. If none has, inbound requests skip the search for `baggage`.
     has_affinities: AtomicBool,
 }
 

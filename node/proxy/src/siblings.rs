@@ -31,7 +31,7 @@ impl Sibling {
     }
 }
 
-/// By the name of the instance.
+/// The containers whose version a split has superseded, by instance name.
 #[derive(Debug, Default)]
 pub struct SupersededSiblings(ArcSwap<BTreeMap<MeshName, Arc<Sibling>>>);
 

@@ -109,7 +109,7 @@ impl ProxyState {
         }
     }
 
-    /// See [`Pauses::add`].
+    /// Registers a tunnel, so that it can pause for a restart. `None` if `tunnel` is 0, which means that it cannot pause.
     pub(crate) fn pausable(&self, tunnel: u64, connection: &Connection) -> Option<Pausable> {
         self.pauses.add(tunnel, connection, self.parking.ticket())
     }

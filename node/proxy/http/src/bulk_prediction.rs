@@ -57,6 +57,7 @@ impl PredictionKey {
         Self(hasher.finish())
     }
 
+    /// The index of the key's word in the table, and the mask of its bit in that word.
     const fn bit(self) -> (usize, u64) {
         ((self.0 >> 6) as usize % WORD_COUNT, 1 << (self.0 % 64))
     }

@@ -182,7 +182,7 @@ pub fn from_wire(fields: Vec<v1::Header>) -> Result<HeaderMap, InvalidHeader> {
     Ok(headers)
 }
 
-/// Unlike `trim_ascii`, it leaves line breaks, which make a value invalid.
+/// Removes spaces and tabs at both ends. Unlike `trim_ascii`, it leaves line breaks, which make a value invalid.
 fn trim_blanks(mut value: &[u8]) -> &[u8] {
     while let [b' ' | b'\t', rest @ ..] | [rest @ .., b' ' | b'\t'] = value {
         value = rest;
@@ -190,8 +190,8 @@ fn trim_blanks(mut value: &[u8]) -> &[u8] {
     value
 }
 
-/// Removes what another node must not say about the client's connection, or about the length of a response. Status 426 keeps its
-/// `Upgrade` (RFC 9110, section 15.5.22).
+/// Removes hop-by-hop headers and `Content-Length` from a response of another node, because this node sets them for its
+/// client. Status 426 keeps its `Upgrade` (RFC 9110, section 15.5.22).
 #[inline]
 pub fn remove_framing(status: u32, headers: &mut HeaderList) {
     const FRAMING: KnownSet = KnownSet::HOP_BY_HOP.with(Known::ContentLength);
@@ -280,6 +280,7 @@ pub(crate) fn is_te_trailers(field: Field<'_>) -> bool {
 /// Size of these headers in HTTP/1.1, in bytes.
 #[must_use]
 pub fn encoded_len<'a>(lines: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> usize {
+    // The 4 bytes are `: ` and CR LF.
     lines.map(|(name, value)| name.len() + value.len() + 4).sum()
 }
 

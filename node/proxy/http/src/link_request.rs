@@ -12,7 +12,8 @@ use crate::http1::is_target;
 use crate::request_head::{RequestHead, Upgrade};
 
 impl RequestHead {
-    /// `None` if the request is malformed. The body of an upgrade is still empty.
+    /// Converts the head that a linked mesh has sent; `None` if it is malformed. The caller must still read the body of an
+    /// upgrade.
     pub fn from_link(head: &Head<v1::StreamHeader>) -> Option<Self> {
         let method = Method::from_bytes(&head.method).ok().filter(|method| method != Method::CONNECT)?;
         let lacks_body = head.no_body && head.has_content_length && head.content_length > 0;
@@ -30,7 +31,7 @@ impl RequestHead {
             ..Self::default()
         };
 
-        // More requests would follow such an upgrade, and could name any caller.
+        // An upgrade to HTTP or TLS is dropped: more requests would follow it, and could name any caller.
         let is_http = |protocol: &[u8]| {
             [&b"h2"[..], b"http", b"tls"].iter().any(|name| protocol.to_ascii_lowercase().starts_with(name))
         };

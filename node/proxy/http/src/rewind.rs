@@ -32,7 +32,7 @@ pub struct WriteProgress {
 }
 
 impl WriteProgress {
-    /// Bytes so far.
+    /// Number of bytes written so far.
     pub fn written(&self) -> u64 {
         self.written.load(Relaxed)
     }

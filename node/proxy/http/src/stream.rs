@@ -81,8 +81,8 @@ impl Stream {
         }
     }
 
-    /// While it is set, closing a plain connection resets it, even if this process is killed. So its peer cannot take cut data
-    /// for complete. TLS and HTTP/2 mark the end themselves.
+    /// Sets whether closing a plain connection resets it, even if this process is killed. The peer then cannot take
+    /// truncated data for complete. TLS and HTTP/2 mark the end themselves.
     pub fn set_incomplete(&self, is_incomplete: bool) {
         if let Self::Plain(stream) = self {
             let _ = SockRef::from(stream).set_linger(is_incomplete.then_some(Duration::ZERO));
@@ -217,6 +217,7 @@ fn try_read_within(stream: &TcpStream, buffer: &mut BytesMut, limit: usize) -> i
         let capacity = (buffer.capacity() - buffer.len()).min(limit);
         let read = stream.try_read_buf(&mut bytes::BufMut::limit(&mut *buffer, limit))?;
         if read > 0 && read < capacity {
+            // This `WouldBlock` only makes `try_io` clear the readiness. `drained` carries the real result.
             drained = Some(read);
             return Err(io::ErrorKind::WouldBlock.into());
         }

@@ -16,7 +16,7 @@ const HTTPS_PORT: u16 = 443;
 pub(crate) struct Proxied {
     /// `None` for the load balancer's own health checks, and for clients without an IP address.
     pub(crate) client: Option<SocketAddr>,
-    /// The client uses TLS. Only some load balancers say that, so its port counts too.
+    /// The client uses TLS. Only some load balancers report that, so a connection to port 443 counts too.
     pub(crate) is_https: bool,
 }
 

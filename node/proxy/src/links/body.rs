@@ -54,7 +54,7 @@ fn is_small(frame: &Frame<Bytes>) -> bool {
     frame.data_ref().is_some_and(|data| data.len() < COALESCE_THRESHOLD)
 }
 
-/// The cause of an error may name the hosts of one mesh, so it does not reach the other.
+/// Converts trailers, and removes the cause of an error: it may name the hosts of one mesh, and must not reach the other.
 fn trailers(frame: Frame<Bytes>) -> v1::Trailers {
     let mut headers = headers::to_wire(&frame.into_trailers().unwrap_or_default());
     if let Some(code) = headers::error_code(&headers) {

@@ -7,12 +7,14 @@ use starling_proto::error_code::Processed;
 
 /// The code for a request that was sent, and may still run in the other mesh.
 pub(crate) fn for_lost_request(method: &str, is_repeatable: bool) -> ErrorCode {
-    // Callers would repeat a PUT or DELETE, so those get a final code. Other calls must not: gRPC clients do not reconnect after it.
+    // After `ConnectionLost`, callers would repeat a PUT or DELETE that may still be running, so those get the final code
+    // `Deadline`. Other calls must not get it, because gRPC clients do not reconnect after that code.
     let may_overtake_itself = is_idempotent(method) && !is_safe(method) && !is_repeatable;
     if may_overtake_itself { ErrorCode::Deadline } else { ErrorCode::ConnectionLost }
 }
 
-/// The code for the caller, in place of a response. `if_lost`: see [`for_lost_request`].
+/// Translates an error that the other mesh sent in place of a response. `if_lost`, from [`for_lost_request`], replaces the
+/// other codes after which the request may have been processed.
 pub(crate) const fn before_response(code: ErrorCode, if_lost: ErrorCode) -> ErrorCode {
     match code {
         ErrorCode::BadRequest

@@ -9,7 +9,8 @@ use starling_routes::{Fault, Links};
 
 use crate::Discovery;
 
-/// Reads the faults in effect at each use, so that a gateway that has just started lets nothing through.
+/// The injected faults that cut one link. They are read at each use, so that even a gateway that has just started lets
+/// nothing through a cut link.
 pub struct Partitions {
     pub(super) link: LinkName,
     pub(super) discovery: Arc<Discovery>,
@@ -41,7 +42,7 @@ impl Partitions {
         self.visit(has_begun, count_call);
     }
 
-    /// Returns whether any fault of the link is selected.
+    /// Calls `action` for each fault of this link that `is_selected` accepts. Returns whether there was any.
     fn visit(&self, is_selected: fn(&Fault) -> bool, action: fn(&Fault)) -> bool {
         let mut has_any = false;
         for fault in self.discovery.routes.load().running_faults() {

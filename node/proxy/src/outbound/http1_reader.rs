@@ -220,7 +220,8 @@ impl Reader {
         out_of_line(|| self.watch_client()).await;
     }
 
-    /// Pending while a client that has sent its whole request only waits, as most do.
+    /// Ready when the client needs a closer watch. Pending while it has sent its whole request and only waits, as most
+    /// clients do.
     fn poll_activity(&self, cx: &mut Context<'_>) -> Poll<()> {
         let state = self.lock();
         match &*self.0.stream {
@@ -265,7 +266,7 @@ impl Reader {
                 return std::future::pending().await;
             }
 
-            // The kernel does not notify when a half-closed socket is closed completely.
+            // Poll the client's socket, because the kernel does not notify when a half-closed socket is closed completely.
             let Stream::Plain(stream) = &*self.0.stream else { return };
             let mut check_interval = MIN_CLOSE_CHECK_INTERVAL;
             // A client on another host cannot be checked. It is taken to have disconnected.

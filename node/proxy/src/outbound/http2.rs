@@ -215,7 +215,8 @@ where
                 check_interval = tokio::time::interval_at(Instant::now() + DRAIN_CHECK_INTERVAL, DRAIN_CHECK_INTERVAL);
             }
             _ = check_interval.tick() => {
-                // A client that pauses has until the end of the drain. Otherwise, it would keep unread data here for ever.
+                // Only a stopping node waits for a client that does not read, until the end of the drain. In other cases,
+                // such a client could keep unread data here forever.
                 let awaits_reader = closing_hold.is_some() && (connection.has_streams() || shared.writes.is_blocked());
                 let previously_written = std::mem::replace(&mut written, shared.writes.written());
                 let is_done = is_draining && shared.streams.load(Relaxed) == 0 && !awaits_reader;
@@ -226,7 +227,8 @@ where
                 }
 
                 idle = if shared.streams.load(Relaxed) == 0 { idle + period } else { Duration::ZERO };
-                // Not earlier: the end of the last response may still wait for the client.
+                // Only now does the connection count as silent. Right after its last stream, the end of the response may
+                // still wait for the client.
                 if !idle.is_zero() {
                     shared.caller.activity.silent();
                 }
@@ -576,7 +578,7 @@ impl ResetCounter {
         }
     }
 
-    /// `streams`: number of streams that were opened on the connection so far.
+    /// The action for the premature resets so far. `streams` is the number of streams that were opened on the connection.
     fn action(&self, streams: usize) -> ResetAction {
         let resets = self.0.load(Relaxed);
         if resets <= MAX_PREMATURE_RESETS || resets <= streams / STREAMS_PER_RESET {

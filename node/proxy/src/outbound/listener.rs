@@ -101,7 +101,7 @@ pub(crate) async fn accept(
     }
 }
 
-/// Pauses while `clients` has no place.
+/// Accepts connections until the node stops. Pauses while `clients` has no free slot (a `Place`).
 async fn accept_while_serving(
     context: &Arc<Context>,
     listener: &TcpListener,
@@ -130,7 +130,7 @@ async fn accept_while_serving(
     }
 }
 
-/// Serves a connection until it ends, or loses its place to another one.
+/// Serves a connection in a new task, until it ends or loses its slot to a newer connection.
 pub(crate) fn serve_at(place: Option<Place<IpAddr>>, context: &Arc<Context>, connection: Stage) {
     let telemetry = Arc::clone(&context.state.telemetry);
     tokio::spawn(async move {
@@ -258,13 +258,15 @@ async fn tunnel_protocol(context: &Context, to: &Destination, configured: Option
     match (configured, context.state.discovery.protocol(to).await) {
         // An unknown service counts as HTTP, which can carry an error response.
         (None, declared) => declared.filter(|declared| !declared.is_http() || is_served_by_pods(context, to)),
-        // A listener cannot take the requests for a service out of the pipeline.
+        // A listener that is configured as TCP must not let requests bypass the HTTP pipeline, so the service's protocol
+        // wins.
         (Some(_), Some(declared)) if declared.may_be_http() => Some(declared),
         (Some(_), _) => configured,
     }
 }
 
-/// A pod's port has its protocol from a name, which nothing else enforces. Many ports named `http` carry TLS.
+/// Whether pods serve `to`. A pod's protocol comes from the name of its port, so it must be detected anyway: many ports
+/// named `http` carry TLS.
 fn is_served_by_pods(context: &Context, to: &Destination) -> bool {
     let clusters = context.state.discovery.clusters.load();
     let first = to.pool(&clusters).and_then(|pool| pool.entries().first());
@@ -327,7 +329,8 @@ async fn serve_ingress(
     }
 }
 
-/// Completes a step before the first request to an ingress, or counts its failure for this reason.
+/// Awaits a handshake that precedes the first request to an ingress. On an error, counts `reason` and returns `None`; a
+/// timeout counts as a slow head.
 async fn complete<T>(
     context: &Context,
     handshake: impl Future<Output = io::Result<T>>,

@@ -40,7 +40,7 @@ impl<'r> PendingPick<'r> {
         self.take()
     }
 
-    /// The caller records the result.
+    /// Takes the chosen endpoint out. The caller must then record the attempt's result.
     pub(super) const fn take(&mut self) -> Pick {
         self.pick.take().expect("an attempt has one result")
     }

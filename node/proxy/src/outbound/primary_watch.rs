@@ -18,12 +18,14 @@ pub(super) struct PrimaryWatch {
     state: Arc<ProxyState>,
     pool: ConnectionPool,
     endpoint: Arc<Endpoint>,
-    /// No other endpoint passed when this one was last known to be reachable.
+    /// No other endpoint was healthy when this one was last known to be reachable. Only then does this endpoint count as the
+    /// primary.
     pub(super) was_alone: bool,
 }
 
 impl PrimaryWatch {
-    /// `None` if no other endpoint can take the place of this one.
+    /// Starts to watch `endpoint`. `None` if no other endpoint can replace it: its check is not strict, or the call is
+    /// pinned.
     pub(super) fn new(context: &Context, pinned: &str, endpoint: &Arc<Endpoint>) -> Option<Box<Self>> {
         if !endpoint.is_strict() || !pinned.is_empty() {
             return None;

@@ -79,7 +79,8 @@ impl Parked {
     }
 }
 
-/// Resets the connections with the most unwritten bytes, until the others have at most `max_bytes`. Returns their number.
+/// Resets the connections with the most unwritten bytes, until the others have at most `max_bytes` in total. Returns the
+/// number of reset connections.
 pub(super) fn limit(connections: &mut Vec<Parked>, max_bytes: usize) -> u64 {
     connections.sort_unstable_by_key(Parked::unwritten);
 
@@ -92,14 +93,14 @@ pub(super) fn limit(connections: &mut Vec<Parked>, max_bytes: usize) -> u64 {
     (before - connections.len()) as u64
 }
 
-/// `reset`: the number of connections that could not be parked.
+/// Builds the parcel for the next process. `reset` is the number of connections that could not be parked.
 pub(super) fn pack(connections: &[Parked], reset: u64) -> io::Result<Parcel> {
     let sockets: Vec<_> = connections.iter().flat_map(Parked::sockets).map(|local| local.socket.as_fd()).collect();
     let connections = connections.iter().map(Parked::to_record).collect();
     Parcel::pack(&ParkedConnections { version: FORMAT_VERSION, connections, reset }.encode_to_vec(), &sockets)
 }
 
-/// Returns the arguments of [`pack`].
+/// Returns the connections of a parcel, and the number of connections that could not be parked.
 pub(super) fn unpack(parcel: Parcel) -> io::Result<(Vec<Parked>, u64)> {
     let (message, sockets) = parcel.unpack()?;
     let ParkedConnections { version, connections, reset } = ParkedConnections::decode(&*message)?;
@@ -107,7 +108,7 @@ pub(super) fn unpack(parcel: Parcel) -> io::Result<(Vec<Parked>, u64)> {
         return Err(io::Error::other(format!("they have the unknown format {version}")));
     }
 
-    // After a gap, programs would get each other's connections.
+    // Sockets are matched to records by their order. If one were missing, programs would get each other's connections.
     if sockets.len() != connections.iter().map(|connection| connection.unwritten.len()).sum::<usize>() {
         return Err(io::Error::other("they exceed the limit of open files"));
     }

@@ -13,10 +13,11 @@ use crate::pods::directory::KnownPod;
 /// Minimum lifetime of a connection, so that its client can send requests to a pod that is leaving.
 const MIN_CONNECTION_AGE: Duration = Duration::from_secs(1);
 
-/// The address behind a connection. A client looks up its successor only for a new connection.
+/// The pod IP or cluster IP that a client has dialed. The client looks up a new address only for a new connection, so the
+/// connection must end when this address is outdated.
 #[derive(Debug, Clone)]
 pub(crate) struct CalledAddress {
-    /// Not empty.
+    /// The address is outdated once any of these tokens is cancelled. Never empty.
     changes: Vec<CancellationToken>,
     called_at: Instant,
     /// The pod to which the connection is pinned.
@@ -48,7 +49,8 @@ impl CalledAddress {
     }
 }
 
-/// The other fields of a destination identify it.
+/// All values are equal, so that this field does not affect the comparison of destinations: their other fields identify
+/// them.
 impl PartialEq for CalledAddress {
     fn eq(&self, _: &Self) -> bool {
         true

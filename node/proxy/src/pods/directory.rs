@@ -28,7 +28,7 @@ pub(crate) struct KnownPod {
     pub(crate) leaving: CancellationToken,
 }
 
-/// Known pods that are not listed.
+/// Pods that the current view no longer lists, each with the grace period for which its address stays known.
 type MissingPods = BTreeMap<Ipv4Addr, (Arc<Pod>, PodGrace)>;
 
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ impl PodDirectory {
         }
     }
 
-    /// Takes the pods of a view.
+    /// Stores the pods that a new view lists, and the nodes that are up. The next `refresh` puts them into effect.
     pub fn set_listed(&self, listed: &Arc<PodsByNode>, up_nodes: BTreeSet<NodeId>) {
         let mut state = self.state.lock();
         state.is_outdated |= state.cluster.is_some() && !Arc::ptr_eq(&state.listed, listed);
@@ -121,7 +121,7 @@ impl State {
     fn next_pods(&mut self, before: &BTreeMap<Ipv4Addr, KnownPod>, now: Instant) -> BTreeMap<Ipv4Addr, KnownPod> {
         let mut pods: BTreeMap<Ipv4Addr, Arc<Pod>> = BTreeMap::new();
         for pod in self.listed.values().flatten().filter(|pod| self.accepts(pod)) {
-            // An address may move to another node faster than the withdrawal of its last pod.
+            // An address may move to another node before its last pod is withdrawn, so a terminating pod gives way.
             if pods.get(&pod.info.ip).is_none_or(|other| other.info.is_terminating) {
                 pods.insert(pod.info.ip, Arc::clone(pod));
             }
@@ -159,7 +159,8 @@ pub(crate) fn namespace_of(node: &SpiffeId) -> Option<&str> {
 
 /// The endpoints of the pods by service. An unchanged service keeps its list, and so its cluster.
 fn endpoints(known: &BTreeMap<Ipv4Addr, KnownPod>, missing: &MissingPods, before: &Services) -> Services {
-    // A pod of a StatefulSet takes the name of its predecessor, which may still be known.
+    // A pod of a StatefulSet takes the name of its predecessor, which may still be known. Current pods come last, so they
+    // win.
     let (old, current): (Vec<_>, Vec<_>) = known.values().partition(|known| missing.contains_key(&known.pod.info.ip));
     let mut by_service: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
     for endpoint in old.into_iter().chain(current).map(|known| &known.pod.endpoint) {

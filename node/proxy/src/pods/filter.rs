@@ -12,10 +12,10 @@ use starling_proto::{Endpoint, ErrorCode, ServiceName};
 
 /// Decides on the calls from and to the pods of this node.
 pub trait PodFilter: Send + Sync {
-    /// Returns the description of the calling pod for the serving node.
+    /// Checks the egress of a pod on this node. Returns a description of that pod for the serving node.
     fn check_outbound(&self, call: &OutboundCall<'_>) -> Result<Bytes, Blocked>;
 
-    /// Decides before the mesh's own policies.
+    /// Checks a call to a program on this node, before the mesh's own policies apply.
     fn check_inbound(&self, call: &InboundCall<'_>) -> Result<(), Blocked>;
 }
 
@@ -100,7 +100,8 @@ impl SharedPodFilter {
         }
     }
 
-    /// `call` is `None` for a server outside this node.
+    /// Checks an incoming call. `call` runs only if there is a filter; it returns `None` for a server outside this node, and
+    /// the call then passes.
     #[inline]
     pub(crate) fn check_inbound<'c>(&self, call: impl FnOnce() -> Option<InboundCall<'c>>) -> Result<(), Blocked> {
         match &*self.0.load() {

@@ -15,7 +15,7 @@ use crate::pods::directory::namespace_of;
 /// Maximum wait for the rules of a pod. After that, the call comes from the node's address.
 const PENDING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Empty unless this is a node agent that captures addresses.
+/// The current table of this node's captured pods. Empty unless this is a node agent that captures addresses.
 #[derive(Debug, Default)]
 pub struct PodNetworks(watch::Sender<PodNetworkTable>);
 

@@ -19,7 +19,7 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct RefusedPodPorts(Mutex<BTreeMap<SocketAddrV4, Instant>>);
 
 impl RefusedPodPorts {
-    /// Takes a failure that a client sees.
+    /// Notes the failure of a call, if it shows that a pod has refused the port that the client dialed.
     pub(crate) fn on_failure(&self, to: &Destination, error: ErrorCode) {
         if error == ErrorCode::UpstreamConnect
             && let Some(address) = &to.called_address

@@ -116,12 +116,13 @@ impl HopSink {
         self.send.write_raw(Bytes::new()).await
     }
 
-    /// See [`SendHalf::wait_for_network`].
+    /// Waits until at most about two congestion windows are unacknowledged. Returns the time that packet loss on a long path
+    /// has cost.
     pub(super) async fn wait_for_network(&self) -> Duration {
         self.send.wait_for_network().await
     }
 
-    /// See [`SendHalf::write_limit`].
+    /// Number of bytes to write next. The limit is low if many tunnels share a slow link.
     pub(super) fn write_limit(&self) -> usize {
         self.send.write_limit()
     }

@@ -222,7 +222,7 @@ fn take_size(read: &mut BytesMut) -> Result<Option<u64>, InvalidFraming> {
     Ok(Some(size))
 }
 
-/// `name` is in lower case.
+/// Whether a field with this lower-case name may be forwarded as a trailer.
 fn is_trailer(name: &[u8]) -> bool {
     std::str::from_utf8(name).is_ok_and(headers::is_trailer)
 }

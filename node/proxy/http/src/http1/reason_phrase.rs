@@ -2,7 +2,7 @@ use bytes::Bytes;
 
 use crate::http1::is_value;
 
-/// Keeps the head of a response within the limit of the hop.
+/// Maximum length of a reason phrase, in bytes. It keeps the head of a response within the limit of the hop.
 const MAX_REASON_BYTES: usize = 1024;
 
 /// The text after the status code (RFC 9112, section 4), safe to write into a status line.

@@ -51,8 +51,10 @@ pub enum InvalidRequest {
 const MAX_ADDED_BYTES: usize = 256;
 
 impl RequestEncoder<'_> {
-    /// Whether the application is told to close the connection, as its client does. A server with few threads would otherwise wait
-    /// on an idle one. A new connection to an external host costs too much.
+    /// Whether the request gets `Connection: close`, because its client closes its own connection.
+    ///
+    /// A server with few threads would otherwise wait on an idle connection. Connections to an external host stay open,
+    /// because a new one costs too much.
     pub fn closes(&self) -> bool {
         self.head.closes && self.authority.is_none() && self.head.upgrade.is_empty()
     }
@@ -147,7 +149,7 @@ fn check(head: &Head<v1::StreamHeader>) -> Result<(), InvalidRequest> {
     if !is_target(&head.target) {
         return Err(InvalidRequest::Target);
     }
-    // The application would take the next request for the missing body.
+    // A declared length without a body is refused: the application would take the next request for the missing body.
     if head.no_body && head.has_content_length && head.content_length != 0 {
         return Err(InvalidRequest::Length);
     }

@@ -23,7 +23,7 @@ pub enum InvalidResponse {
     /// `Content-Length` has different values, or is not a number.
     #[error("the Content-Length of its response is ambiguous or not a number")]
     ContentLength,
-    /// See [`ResponseHead::has_unsupported_coding`].
+    /// The body has a transfer coding other than `chunked`, such as `gzip`.
     #[error("its response has a Transfer-Encoding other than chunked; use Content-Encoding for compression")]
     TransferCoding,
     /// The connection ended within the head.
@@ -75,7 +75,7 @@ impl ResponseHead {
             return None;
         }
 
-        // httparse does not return a phrase with bytes outside ASCII.
+        // Read the phrase from the status line, because httparse does not return one with bytes outside ASCII.
         let line = self.block.trim_ascii_start().split(|byte| *byte == b'\n').next()?;
         let from_status = line.get("HTTP/1.1".len()..)?.trim_ascii_start();
         let reason = from_status.get("200".len()..)?.trim_ascii();

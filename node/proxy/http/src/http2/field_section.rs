@@ -112,12 +112,12 @@ impl FieldSection {
         }
     }
 
-    /// Forwards no part of the block as it is.
+    /// Makes `into_block` replace the whole block with uncompressed fields.
     pub(super) const fn decompress(&mut self) {
         self.verdict = Verdict::Rewritten(0);
     }
 
-    /// `position`: where the field begins in its block.
+    /// Validates and records the next field. `position` is the offset at which the field begins in its block.
     pub(super) fn add(&mut self, position: usize, name: &[u8], value: &[u8]) -> Result<(), BlockError> {
         self.size += field_size(name, value);
         self.count += 1;
@@ -145,7 +145,7 @@ impl FieldSection {
         Ok(())
     }
 
-    /// Returns the part of the value that is forwarded.
+    /// Checks one field, and returns the part of its value that is forwarded.
     fn validate<'v>(&mut self, name: &[u8], value: &'v [u8]) -> Result<&'v [u8], InvalidFields> {
         let has_too_many_fields = self.count > self.peer.max_fields();
         if self.size >= self.max_size || has_too_many_fields || name.len() > MAX_NAME_LENGTH {
@@ -171,6 +171,7 @@ impl FieldSection {
     }
 
     fn validate_pseudo_header<'v>(&mut self, name: &[u8], mut value: &'v [u8]) -> Option<&'v [u8]> {
+        // The number is the pseudo-header's bit in `closed_pseudo_headers`.
         let position = match name {
             b":authority" => {
                 // Clients of etcd send a URL, and servers in Go accept it.

@@ -25,7 +25,7 @@ const FRAME_HEADER_LENGTH: usize = 9;
 const PRIORITY_LENGTH: usize = 5;
 /// Default of `SETTINGS_MAX_FRAME_SIZE`, in bytes. The node never announces another size.
 const MAX_FRAME_SIZE: usize = 16 * 1024;
-/// Empty frames would never reach a limit in bytes.
+/// Maximum number of frames in one header block. Empty frames would never reach a limit in bytes.
 const MAX_FRAMES_PER_BLOCK: usize = 1024;
 /// Decoded bytes after which other tasks get a turn. One compressed byte can stand for 4 KiB.
 const MAX_DECODED_PER_TURN: usize = 256 * 1024;
@@ -168,7 +168,7 @@ impl<S> FrameFilter<S> {
         end.min(bytes.len())
     }
 
-    /// `rest`: the bytes after the header of the frame.
+    /// Whether the frame holds a whole header block that was validated before. `rest` are the bytes after the frame header.
     fn repeats_valid_block(&mut self, frame: FrameHeader, rest: &[u8]) -> bool {
         let is_whole_block = frame.kind == HEADERS && frame.flags & !END_STREAM == END_HEADERS;
         if !is_whole_block || self.decoded_this_turn >= MAX_DECODED_PER_TURN {
@@ -270,7 +270,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for FrameFilter<S> {
     }
 }
 
-/// RFC 9113, section 4.1.
+/// The first nine bytes of a frame (RFC 9113, section 4.1).
 #[derive(Debug, Clone, Copy)]
 struct FrameHeader {
     length: usize,
@@ -292,7 +292,8 @@ impl FrameHeader {
         output.put_u32(self.stream);
     }
 
-    /// Empty DATA frames are dropped: they mean nothing, and `h2` ends a connection that has carried over 100.
+    /// Whether the frame needs no filtering. Empty DATA frames are dropped: they mean nothing, and `h2` ends a connection
+    /// that has carried over 100.
     const fn passes_unchanged(self) -> bool {
         match self.kind {
             HEADERS | CONTINUATION => false,

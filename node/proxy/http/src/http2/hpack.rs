@@ -108,7 +108,7 @@ impl Decoder {
         Self { table: VecDeque::new(), size: 0, capacity: MAX_TABLE_SIZE, version: 0 }
     }
 
-    /// While this stays the same, equal blocks have equal fields.
+    /// The number of changes of the dynamic table. While it stays the same, equal blocks have equal fields.
     pub(super) const fn version(&self) -> u64 {
         self.version
     }
@@ -132,6 +132,8 @@ impl Decoder {
 
         while let Some(first) = block.first() {
             let position = length - block.len();
+            // The leading bits give the kind: 1 an indexed field, 01 a literal that enters the table, 001 a size update, 000
+            // a literal that does not enter it.
             let enters_table = match first {
                 0x80.. => {
                     let (name, value) = self.get(take_integer(&mut block, 0x7f)?)?;
@@ -170,7 +172,7 @@ impl Decoder {
         Ok((&entry.name, &entry.value))
     }
 
-    /// Completes each change of the table.
+    /// Counts a change of the table, and drops the oldest entries until the table fits its capacity.
     fn evict(&mut self) {
         self.version += 1;
         while self.size > self.capacity

@@ -1,6 +1,6 @@
 //! Header blocks that need no second validation. Most calls of a gRPC connection have the same head and trailers.
 
-/// One for heads and one for trailers.
+/// Number of blocks that are kept: one for heads and one for trailers.
 const BLOCKS: usize = 2;
 /// Maximum size of a block that is kept, in bytes, as sent and as a header list.
 const MAX_LENGTH: usize = 256;

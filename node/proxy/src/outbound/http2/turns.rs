@@ -1,5 +1,7 @@
-//! Paces the requests of a connection with hundreds of streams. Long polls may pile up, because they hold no data. Responses that
-//! the client does not read must not.
+//! Paces the requests of a connection with hundreds of streams.
+//!
+//! A turn is a permit to serve one request beyond the first `TURNS` open streams. Long polls may pile up, because they hold
+//! no data, so they give their turn back. Responses that the client does not read must not pile up, so they keep it.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -20,7 +22,7 @@ const BLOCKED_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub(super) struct Turns(Semaphore);
 
-/// The default is for a request that needs no turn.
+/// The turn of one request. The default is for a request that needs no turn.
 #[derive(Debug, Default)]
 pub(super) struct Turn<'t>(Option<Taken<'t>>);
 
@@ -36,7 +38,8 @@ impl Turns {
         Self(Semaphore::const_new(TURNS))
     }
 
-    /// Also waits while the client reads nothing from its socket, because `h2` buffers whole small responses.
+    /// Waits for a free turn. Also waits while `is_blocked` says that the client reads nothing from its socket, because `h2`
+    /// buffers whole small responses.
     pub(super) async fn take(&self, is_blocked: impl Fn() -> bool) -> Turn<'_> {
         let permit = self.0.acquire().await.expect("it is never closed");
         while is_blocked() {
@@ -54,7 +57,8 @@ impl Turns {
 }
 
 impl Turn<'_> {
-    /// Poll it while the request waits for its service, but not while it waits for its client.
+    /// Gives the turn back once the request is old enough to be a long poll. Never returns. Poll it while the request waits
+    /// for its service, but not while it waits for its client.
     pub(super) async fn wait_for_service(&mut self) -> Infallible {
         if let Some(taken) = &mut self.0 {
             taken.long_poll.as_mut().await;

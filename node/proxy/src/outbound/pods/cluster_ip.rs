@@ -32,7 +32,8 @@ pub(in crate::outbound) async fn select(
     let (&endpoint, mut upstream) = pick(context, known, client, |_| true)?;
     keep(context, known, client, endpoint);
 
-    // The pod may be gone, or have joined the mesh under a policy.
+    // A pod outside the mesh may be gone, or have joined the mesh under a policy. If it does not accept in time, fall back
+    // to an upstream in the mesh.
     if let Upstream::Direct(address) = upstream
         && let Some((&endpoint, fallback)) = pick(context, known, client, Upstream::is_meshed)
     {
@@ -72,7 +73,8 @@ fn pick<'p>(
     let eligible = known.port.upstreams.iter().filter(|(_, upstream)| is_eligible(upstream));
     let Some((client, timeout)) = client.zip(known.port.affinity) else { return eligible.choose(&mut *context.rng()) };
 
-    // With a hash, concurrent first connections agree, and so do all ports of a Service.
+    // Prefer the client's last endpoint. Otherwise choose by a hash, so that concurrent first connections, and all ports of
+    // a Service, get the same pod.
     let last = context.state.discovery.cluster_ips.affinities.endpoint(client, known.address, timeout, Instant::now());
     let hasher = BuildHasherDefault::<DefaultHasher>::default();
     eligible.max_by_key(|(endpoint, _)| (Some(**endpoint) == last, hasher.hash_one((client, endpoint.ip()))))
