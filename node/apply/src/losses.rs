@@ -3,6 +3,9 @@
 //! A removal is a new `Mesh` document that takes rights from an administrator, or removes a certificate authority. Documents
 //! and certificates that depend on those rights then end. A removal that was signed with outdated documents may end some by
 //! accident.
+//!
+//! The documents of a removed key become invalid, so the owner of the mesh signs copies of those that should stay: their
+//! replacements. A removal is ordinary unless it answers a theft.
 
 use std::collections::BTreeSet;
 
