@@ -20,6 +20,7 @@ pub mod departure;
 mod direct;
 pub mod duration;
 mod endpoint;
+mod endpoint_status;
 pub mod error_code;
 mod finding;
 pub mod frame;
@@ -50,12 +51,13 @@ mod traceparent;
 pub mod version;
 
 pub use account::account_label;
-pub use condition::{CHECK_FAILS_LABEL, Condition, Drain, EndpointStatus, STARTING_LABEL};
+pub use condition::{CHECK_FAILS_LABEL, Condition, STARTING_LABEL};
 pub use direct::{DirectResult, PortGuard};
 pub use endpoint::{
     CONTAINER_LABEL, Endpoint, EndpointKey, LARGE_MESH_INSTANCES, Liveness, NodeStatus, ONLY_PODS_LABEL, PRIVATE_LABEL,
     Protocol, ServiceDirectory, Services, UnknownProtocol, is_large_mesh,
 };
+pub use endpoint_status::{Drain, EndpointStatus};
 pub use error_code::ErrorCode;
 pub use finding::{Finding, Severity};
 pub use header_list::{HeaderList, Known};
