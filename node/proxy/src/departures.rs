@@ -47,13 +47,13 @@ pub enum Presence {
 
 /// The limits of a call that finds no endpoint.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Patience {
+pub(crate) struct WaitLimits {
     /// It may wait for a program that is gone.
     pub(crate) awaits_program: bool,
     pub(crate) deadline: Option<Instant>,
 }
 
-impl Patience {
+impl WaitLimits {
     pub(crate) const fn only_if(self, may_wait: bool) -> Self {
         Self { awaits_program: self.awaits_program && may_wait, ..self }
     }
@@ -73,12 +73,12 @@ impl Departed {
     }
 
     /// Until when a call that begins `now` waits for the program to return. Every call waits if only its agent restarts.
-    pub(crate) fn awaited_until(&self, patience: impl FnOnce(&Endpoint) -> Patience, now: Instant) -> Option<Instant> {
+    pub(crate) fn awaited_until(&self, wait_limits: impl FnOnce(&Endpoint) -> WaitLimits, now: Instant) -> Option<Instant> {
         if !self.is_within(limits::RESTART, now) {
             return None;
         }
 
-        let Patience { awaits_program, deadline } = patience(&self.endpoint);
+        let WaitLimits { awaits_program, deadline } = wait_limits(&self.endpoint);
         let until = deadline.into_iter().fold(now + limits::RESTART, Instant::min);
         (awaits_program || self.endpoint.is_restarting()).then_some(until)
     }
@@ -418,19 +418,19 @@ mod tests {
     fn call_that_begins_within_the_limit_waits_for_the_whole_limit() {
         let now = Instant::now();
         let second = Duration::from_secs(1);
-        let wait = |status, patience, began| {
+        let wait = |status, wait_limits, began| {
             let departures = after_losing(Endpoint { status, ..endpoint("db", 1) }, UP, now);
-            let until = departures.last_of(&db().into()).unwrap().awaited_until(|_| patience, now + began);
+            let until = departures.last_of(&db().into()).unwrap().awaited_until(|_| wait_limits, now + began);
             until.map(|until| until - (now + began))
         };
-        let request = Patience { awaits_program: true, deadline: None };
+        let request = WaitLimits { awaits_program: true, deadline: None };
 
         assert_eq!(wait(DRAINING, request, 4 * second), Some(limits::RESTART));
         assert_eq!(wait(DRAINING, request, limits::RESTART), None);
-        assert_eq!(wait(DRAINING, Patience { deadline: Some(now + 2 * second), ..request }, second), Some(second));
-        assert_eq!(wait(DRAINING, Patience::default(), second), None);
+        assert_eq!(wait(DRAINING, WaitLimits { deadline: Some(now + 2 * second), ..request }, second), Some(second));
+        assert_eq!(wait(DRAINING, WaitLimits::default(), second), None);
         assert_eq!(
-            wait(DRAINING.with_drain(Drain::Restarting), Patience::default(), 4 * second),
+            wait(DRAINING.with_drain(Drain::Restarting), WaitLimits::default(), 4 * second),
             Some(limits::RESTART)
         );
     }

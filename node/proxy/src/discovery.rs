@@ -18,7 +18,7 @@ use starling_proto::{Endpoint, Homes, MeshName, NodeId, Protocol, ServiceName, S
 use starling_routes::{RouteTable, ServiceRoutes};
 use tokio::sync::watch;
 
-use crate::departures::{Departed, Departures, Patience, Presence};
+use crate::departures::{Departed, Departures, WaitLimits, Presence};
 use crate::destination::Destination;
 use crate::homes::DeclaredHomes;
 use crate::pods::cluster_ips::ClusterIps;
@@ -171,12 +171,12 @@ impl Discovery {
         }
     }
 
-    /// The endpoints for a call. Waits for a service or an instance that may just restart. `patience` gets its last endpoint.
+    /// The endpoints for a call. Waits for a service or an instance that may just restart. `wait_limits` gets its last endpoint.
     pub(crate) async fn cluster(
         &self,
         to: &Destination,
         protocol: Protocol,
-        patience: impl FnOnce(&Endpoint) -> Patience,
+        wait_limits: impl FnOnce(&Endpoint) -> WaitLimits,
     ) -> Result<Arc<Cluster>, Failure> {
         let known = || to.cluster(&self.clusters.load(), protocol);
         let failure = match known() {
@@ -196,7 +196,7 @@ impl Discovery {
         }
 
         let departed = self.departures.lock().last_of(&to.name()).cloned();
-        let until = self.return_deadline(departed, patience);
+        let until = self.return_deadline(departed, wait_limits);
         if Instant::now() >= until {
             return Err(failure);
         }
@@ -204,8 +204,8 @@ impl Discovery {
     }
 
     /// The end of the wait of a call that finds no endpoint, after `departed` has left.
-    fn return_deadline(&self, departed: Option<Departed>, patience: impl FnOnce(&Endpoint) -> Patience) -> Instant {
-        let until = departed.and_then(|departed| departed.awaited_until(patience, Instant::now()));
+    fn return_deadline(&self, departed: Option<Departed>, wait_limits: impl FnOnce(&Endpoint) -> WaitLimits) -> Instant {
+        let until = departed.and_then(|departed| departed.awaited_until(wait_limits, Instant::now()));
         until.into_iter().fold(self.started + RETURN_TIMEOUT, Instant::max)
     }
 
@@ -213,10 +213,10 @@ impl Discovery {
     pub(crate) fn return_deadline_of_any<'s>(
         &self,
         services: impl Iterator<Item = &'s ServiceName>,
-        patience: impl FnOnce(&Endpoint) -> Patience,
+        wait_limits: impl FnOnce(&Endpoint) -> WaitLimits,
     ) -> Instant {
         let departed = self.departures.lock().last_of_any(services).cloned();
-        self.return_deadline(departed, patience)
+        self.return_deadline(departed, wait_limits)
     }
 
     /// The end of the wait for the wanted instances of a service, of which none [is in service](starling_routes::is_in_service).
@@ -289,7 +289,7 @@ impl Discovery {
         }
 
         let cluster = self
-            .cluster(to, Protocol::Tcp, |_| Patience::default())
+            .cluster(to, Protocol::Tcp, |_| WaitLimits::default())
             .await
             .ok()
             .or_else(|| to.pool(&self.clusters.load()).cloned());

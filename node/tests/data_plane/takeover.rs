@@ -282,11 +282,12 @@ async fn strict_primary_takes_connections_throughout() {
     expect(&mut session, "hello").await;
 
     let _next = server.start_successor();
+    let mut calls = tokio::time::interval(std::time::Duration::from_millis(10));
     while server.agent.is_running() {
+        calls.tick().await;
         assert_eq!(caller.endpoint_state("db").as_deref(), Some("ready"));
         expect(&mut TcpStream::connect(caller.listener("db")).await.unwrap(), "hello").await;
         assert_echoes(&mut session).await;
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
     }
     assert_echoes(&mut session).await;
 }

@@ -105,7 +105,8 @@ impl Inheritance {
         self.predecessors.iter().find_map(|predecessor| obstacle(&predecessor.welcome, &own, config))
     }
 
-    /// Finds the errors that this process would meet only after it has released or stopped one that serves.
+    /// Finds the errors that this process would meet only after it has released or stopped one that serves. The start reads
+    /// the same files again, which costs less than keeping a second path for a start with a predecessor.
     pub(crate) fn check_start(&self, loaded: &Loaded) -> Result<(), StartError> {
         let Some(serving) = self.predecessors.iter().find(|predecessor| !predecessor.welcome.is_retired) else {
             return Ok(());

@@ -19,7 +19,7 @@ use starling_proto::{Endpoint, ErrorCode, Known, Priority, RouteSettings, Servic
 use starling_routes::{Backend, baggage};
 use starling_telemetry::{BodyKind, Hop, InheritedContext, InheritedDeadline, RequestObserver};
 
-use crate::departures::Patience;
+use crate::departures::WaitLimits;
 use crate::outbound::attempts::{Attempts, NoResponse};
 use crate::outbound::charges::Charges;
 use crate::outbound::exchange::AttemptResponse;
@@ -170,22 +170,22 @@ impl<'c> Call<'c> {
     }
 
     /// How long the request may wait for an endpoint that has left, and is therefore in no cluster.
-    pub(super) fn patience_for(
+    pub(super) fn wait_limits_for(
         &self,
         endpoint: &Endpoint,
         settings: Option<&RouteSettings>,
         head: &RequestHead,
-    ) -> Patience {
+    ) -> WaitLimits {
         let clusters = self.context.state.discovery.clusters.load();
         let local = [&self.to.service, &endpoint.key.service].map(|service| clusters.local_route(service));
         let routes = local.into_iter().chain([settings, Some(&*endpoint.route)]).flatten();
         let policy = RoutePolicy::from(&routes.fold(RouteSettings::default(), |merged, route| merged.or(route)));
 
         let Ok(options) = RequestOptions::new(head, &policy, self.context, self.started) else {
-            return Patience::default();
+            return WaitLimits::default();
         };
         let awaits_program = self.may_await_program() && options.retry.allows_retries();
-        Patience { awaits_program, deadline: options.inherit(self.inherited.as_ref()).earliest_deadline() }
+        WaitLimits { awaits_program, deadline: options.inherit(self.inherited.as_ref()).earliest_deadline() }
     }
 
     /// The node of a caller in a linked mesh does the waiting, so that waits do not add up.

@@ -169,11 +169,11 @@ async fn send_without_rule(
 /// The endpoints of the called service. Waits if it has just lost the last one, and few calls wait already.
 async fn wait_for_cluster(call: &Call<'_>, head: &RequestHead) -> Result<Arc<Cluster>, Failure> {
     let mut place = None;
-    let patience = |departed: &Endpoint| {
+    let wait_limits = |departed: &Endpoint| {
         place = call.context.outage_waits.try_acquire().ok();
-        call.patience_for(departed, None, head).only_if(place.is_some())
+        call.wait_limits_for(departed, None, head).only_if(place.is_some())
     };
-    call.context.state.discovery.cluster(call.to, Protocol::Http, patience).await
+    call.context.state.discovery.cluster(call.to, Protocol::Http, wait_limits).await
 }
 
 pub(super) fn with_request<T>(
@@ -430,10 +430,10 @@ impl<'r> RoutedRequest<'r> {
         let parent = &self.call.to.service;
         let services = self.rule.backends.iter().map(|backend| &backend.service).chain([parent]);
         let place = self.call.context.outage_waits.try_acquire();
-        let patience = |departed: &Endpoint| {
-            self.call.patience_for(departed, Some(&self.rule.settings), head).only_if(place.is_ok())
+        let wait_limits = |departed: &Endpoint| {
+            self.call.wait_limits_for(departed, Some(&self.rule.settings), head).only_if(place.is_ok())
         };
-        let until = state.discovery.return_deadline_of_any(services, patience);
+        let until = state.discovery.return_deadline_of_any(services, wait_limits);
 
         let choose = || self.choose(head, failed).ok();
         if let Some(choice) = state.discovery.wait_for_endpoint(until, choose).await {

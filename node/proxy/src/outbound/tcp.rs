@@ -20,7 +20,7 @@ use starling_proto::{Endpoint, ErrorCode, HeaderList, Priority, Protocol, frame}
 use starling_telemetry::{ByteCounts, RequestObserver, RequestRecord};
 use tokio::net::TcpStream;
 
-use crate::departures::Patience;
+use crate::departures::WaitLimits;
 use crate::outbound::charges::may_be_charged;
 use crate::outbound::detect::guard::Guard;
 use crate::outbound::mesh::Mesh;
@@ -105,7 +105,7 @@ pub(super) async fn open_with(
 
 /// The endpoints for a TCP connection or a UDP flow.
 async fn endpoints_for(context: &Context, to: &Destination, protocol: Protocol) -> Result<Arc<Cluster>, Failure> {
-    let cluster = context.state.discovery.cluster(to, protocol, |_| Patience::default()).await?;
+    let cluster = context.state.discovery.cluster(to, protocol, |_| WaitLimits::default()).await?;
     Ok(if protocol == Protocol::Udp { cluster } else { Arc::clone(cluster.for_connections(Instant::now())) })
 }
 

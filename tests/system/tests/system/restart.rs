@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::time::Duration;
 
-use starling_testbed::{Host, MeshOfHosts, MeshPlan, NodeConfig, OpenLoop, wait_until};
+use starling_testbed::{Host, MeshOfHosts, MeshPlan, NodeConfig, OpenLoop, Process, wait_until};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -51,25 +51,35 @@ for port, first in (5432, "x"), (8080, GET % ("/events", "")), (8080, GET % ("/s
 time.sleep(600)
 "#;
 
-#[test]
-fn no_request_is_lost_when_either_agent_restarts_beside_idle_connections() {
-    let mut mesh = MeshPlan::new("restart", 2).managed().start(|number, node| {
-        if number == 0 {
-            node.listener("127.0.0.1:8080", "web");
-            node.listener("127.0.0.1:5432", "db");
-        } else {
-            node.service("web", "127.0.0.1:9000").protocol("http").port(80);
-            node.service("db", "127.0.0.1:5432").protocol("tcp").port(5432);
-        }
-    });
-    let _server = mesh.host(1).python_server(9000, SERVER, &[]);
-    mesh.wait_until_converged(WAIT_TIMEOUT);
-    let url = "http://127.0.0.1:8080/";
+fn configure_web_and_db(number: usize, node: &mut NodeConfig) {
+    if number == 0 {
+        node.listener("127.0.0.1:8080", "web");
+        node.listener("127.0.0.1:5432", "db");
+    } else {
+        node.service("web", "127.0.0.1:9000").protocol("http").port(80);
+        node.service("db", "127.0.0.1:5432").protocol("tcp").port(5432);
+    }
+}
+
+/// Starts [`SERVER`] and [`IDLE`], and returns both processes once all connections are open.
+fn open_idle_connections(mesh: &MeshOfHosts, url: &str) -> (Process, Process) {
+    let server = mesh.host(1).python_server(9000, SERVER, &[]);
     wait_until(WAIT_TIMEOUT, "the service is reached", || {
         mesh.host(0).run("curl", ["-sf", "-m", "2", url]).status.success()
     });
+
     let idle = mesh.host(0).python(IDLE, &[]);
     wait_until(WAIT_TIMEOUT, "all idle connections are open", || idle.log().matches("open").count() >= 15);
+    (server, idle)
+}
+
+#[test]
+fn no_request_is_lost_when_either_agent_restarts_beside_idle_connections() {
+    let mut mesh = MeshPlan::new("restart", 2).managed().start(configure_web_and_db);
+    mesh.wait_until_converged(WAIT_TIMEOUT);
+    let url = "http://127.0.0.1:8080/";
+    let _programs = open_idle_connections(&mesh, url);
+
     let load = OpenLoop::new(url, 20, Duration::from_secs(20)).start_on(mesh.host(0));
     for number in [1, 0] {
         mesh.restart_agent(number, WAIT_TIMEOUT);
@@ -102,12 +112,7 @@ fn no_request_by_name_is_lost_when_the_agent_restarts_without_capture() {
 
 /// Takes over from each agent twice, under load and beside idle connections and streams.
 fn check_takeovers(mesh: &mut MeshOfHosts, url: &str) {
-    let _server = mesh.host(1).python_server(9000, SERVER, &[]);
-    wait_until(WAIT_TIMEOUT, "the service is reached", || {
-        mesh.host(0).run("curl", ["-sf", "-m", "2", url]).status.success()
-    });
-    let idle = mesh.host(0).python(IDLE, &[]);
-    wait_until(WAIT_TIMEOUT, "all idle connections are open", || idle.log().matches("open").count() >= 15);
+    let (_server, idle) = open_idle_connections(mesh, url);
 
     let load = OpenLoop::new(url, 20, Duration::from_secs(15)).start_on(mesh.host(0));
     let mut retired = [1, 0, 0, 1].map(|number| {
@@ -125,20 +130,10 @@ fn check_takeovers(mesh: &mut MeshOfHosts, url: &str) {
     assert_eq!(idle.log().matches("open").count(), 15, "no connection was opened again");
 }
 
-fn configure_for_takeovers(number: usize, node: &mut NodeConfig) {
-    if number == 0 {
-        node.listener("127.0.0.1:8080", "web");
-        node.listener("127.0.0.1:5432", "db");
-    } else {
-        node.service("web", "127.0.0.1:9000").protocol("http").port(80);
-        node.service("db", "127.0.0.1:5432").protocol("tcp").port(5432);
-    }
-}
-
 #[test]
 fn calls_by_name_continue_during_takeovers_without_capture() {
     let mut mesh = MeshPlan::new("overlap", 2).start(|number, node| {
-        configure_for_takeovers(number, node);
+        configure_web_and_db(number, node);
         node.set("dns.listen", "127.0.0.1:53");
     });
     fs::write(mesh.host(0).resolv_conf(), "nameserver 127.0.0.1\n").unwrap();
@@ -148,7 +143,7 @@ fn calls_by_name_continue_during_takeovers_without_capture() {
 #[test]
 fn calls_to_a_host_behind_nat_continue_during_takeovers() {
     let mut mesh = MeshPlan::new("overnat", 2).seeds(1).prepare(|number, node| {
-        configure_for_takeovers(number, node);
+        configure_web_and_db(number, node);
         if number == 1 {
             node.set("mesh.advertise", "10.99.0.3");
         }

@@ -36,7 +36,7 @@ pub(in crate::outbound) async fn wait_out_outage(call: &Call<'_>, head: &Request
                 (awaited_backend(call, rule)?, Some(&rule.settings))
             }
         };
-        let deadline = call.patience_for(&endpoint, settings, head).deadline;
+        let deadline = call.wait_limits_for(&endpoint, settings, head).deadline;
         Some((endpoint, deadline))
     };
     let has_waited = waits::wait_out_outage(mesh, awaited).await?;
