@@ -71,7 +71,7 @@ check() {
     # The default rate needs a release build and the machine to itself.
     kubernetes:*) .ci/pytest deploy/kubernetes/test --cluster="$part" --rate=30 ;;
     chaos:*) chaos_scenario "$part" ;;
-    sequences) SEQUENCES_SEED=$day named_tests --test=loopback each_host_follows_the_last requests_are_distributed_as_each ;;
+    sequences) SEQUENCES_SEED=$day named_tests --test=loopback each_host_follows_the_last requests_are_distributed_as_each hosts_that_come_and_go ;;
     sim:cases) cargo test --locked --no-fail-fast --lib -- scenarios:: simulation:: canary:: ;;
     sim:propagation) named_tests --lib new_document_reaches_five_hundred_members ;;
     sim:churn) named_tests --lib churn_reaches_five_hundred_members ;;

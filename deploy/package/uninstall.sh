@@ -19,6 +19,13 @@ rmdir /usr/lib/systemd/system/nftables.service.d /usr/share/fish/vendor_completi
 systemctl daemon-reload
 
 if [ "${1:-}" = --purge ]; then
-	rm -rf /etc/starling /etc/default/starling* /etc/logrotate.d/starling* /var/lib/starling /var/lib/starling-containers /var/log/starling
+	for path in /etc/starling /etc/default/starling* /etc/logrotate.d/starling* /var/lib/starling /var/lib/starling-containers /var/log/starling; do
+		if mountpoint -q "$path" && [ ! -L "$path" ]; then
+			# The mount point itself cannot be removed.
+			find "$path" -mindepth 1 -delete
+		else
+			rm -rf "$path"
+		fi
+	done
 	userdel starling
 fi

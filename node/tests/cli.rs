@@ -258,6 +258,7 @@ fn join_token(dir: &Path) -> (String, std::net::UdpSocket) {
         uses: 1,
         expires: u64::MAX >> 1,
         seeds: vec![seed.local_addr().unwrap().to_string()],
+        forget_after: None,
     };
     let token = JoinToken::create(grant, &store, &Administrator::open(&ca).unwrap()).unwrap().to_text();
     (token.to_string(), seed)

@@ -3,6 +3,8 @@
 
 mod agents;
 mod desired_state;
+mod ephemeral;
+mod failed_start;
 mod fleet;
 mod homes;
 mod hosts;
@@ -11,6 +13,7 @@ mod operation;
 mod owner;
 mod refusals;
 mod removals;
+mod theft;
 
 use std::collections::BTreeSet;
 

@@ -149,7 +149,7 @@ def test_labelling_and_unlabelling_fail_no_call(mesh):
     for namespace in names:
         mesh.attempt(f"kubectl -n {namespace} exec from-{namespace} -- kill 1")
     wait("both callers have ended", lambda: all("done " in log_of(mesh, f"from-{name}") for name in names))
-    failed = [(name, line) for name in names for line in log_of(mesh, f"from-{name}").splitlines() if "failed " in line]
+    failed = [(name, line) for name in names for line in log_of(mesh, f"from-{name}").splitlines() if " F failed " in line]
     assert not failed, failed
 
 

@@ -261,8 +261,12 @@ def test_host_returns_after_removal_and_installation(b, packages):
 
 
 def test_purge_leaves_nothing(b, d, original_state):
+    d.shell("mount --bind /var/lib/starling /var/lib/starling")
     for machine in (b, d):
         machine.shell("apt-get purge -y starling")
+    d.shell("umount /var/lib/starling && rmdir /var/lib/starling")
+
+    for machine in (b, d):
         same_state(machine, original_state[machine])
 
 

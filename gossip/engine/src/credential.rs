@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use aws_lc_rs::signature;
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair, UnparsedPublicKey};
@@ -74,8 +75,12 @@ pub struct VerifiedCredential {
     pub services: ServicePatterns,
     /// Name of the authority that signed the certificate.
     pub issuer: Arc<str>,
+    /// SHA-256 of that authority's certificate.
+    pub authority: [u8; 32],
     /// SHA-256 of the certificate.
     pub fingerprint: [u8; 32],
+    /// Set for an ephemeral node: it replaces [`Timings::forget_after`](crate::Timings::forget_after).
+    pub forget_after: Option<Duration>,
 }
 
 impl VerifiedCredential {

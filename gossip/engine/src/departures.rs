@@ -1,5 +1,5 @@
 //! Members that are not up: they are dialed while they are down, listed as left once they will not return, and
-//! forgotten after a day.
+//! forgotten after a day. An ephemeral member is forgotten after the time in its certificate.
 //!
 //! A member is listed as left in these cases:
 //! - The member left gracefully, and signed that itself.
@@ -45,6 +45,8 @@ pub(crate) struct Departures {
     returned: Option<NodeId>,
     last_asked: Option<NodeId>,
     reports: TokenBucket,
+    /// When to forget each ephemeral member that is not up.
+    ephemeral: BTreeMap<NodeId, Instant>,
     /// Members removed with `force-leave --prune`, with the time.
     pruned: BTreeMap<NodeId, (MemberIdentity, Instant)>,
 }
@@ -56,7 +58,7 @@ pub(crate) struct Pruned(pub(crate) NodeId);
 impl Departures {
     /// When to call [`Self::poll`].
     pub(crate) fn next(&self) -> Option<Instant> {
-        self.reconnects.next().into_iter().chain(self.query_at).min()
+        self.reconnects.next().into_iter().chain(self.query_at).chain(self.ephemeral.values().copied()).min()
     }
 
     /// Contacts members that are down, and asks another member about them.
@@ -84,6 +86,11 @@ impl Departures {
         }
     }
 
+    /// The ephemeral members to forget now.
+    pub(crate) fn vanished(&self, now: Instant) -> Vec<NodeId> {
+        self.ephemeral.iter().filter(|(_, due)| **due <= now).map(|(node, _)| *node).collect()
+    }
+
     /// The periodic work: drops old pruned members, and asks about members that are not up.
     pub(crate) fn sweep(&mut self, cx: &mut Context, certificates: &mut Certificates) {
         self.pruned.retain(|_, (_, at)| cx.now.saturating_duration_since(*at) < cx.timings.forget_after);
@@ -102,6 +109,12 @@ impl Departures {
 
     /// Starts or stops dialing a member whose state changed. Schedules a query if the member went down or returned.
     pub(crate) fn on_state(&mut self, cx: &mut Context, node: NodeId, state: State) {
+        if state.is_up() {
+            self.ephemeral.remove(&node);
+        } else if let Some(time) = cx.admission.get(node).and_then(|peer| peer.verified.forget_after) {
+            self.ephemeral.entry(node).or_insert(cx.now + time.min(cx.timings.forget_after));
+        }
+
         if state == State::Down {
             self.reconnects.on_down(node, 1 + cx.admission.up(), &cx.timings, &mut cx.rng, cx.now);
         } else if self.reconnects.remove(node) && state.is_up() {
@@ -117,6 +130,7 @@ impl Departures {
     }
 
     pub(crate) fn forget(&mut self, node: NodeId) {
+        self.ephemeral.remove(&node);
         self.reconnects.remove(node);
     }
 

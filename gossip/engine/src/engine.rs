@@ -265,6 +265,10 @@ impl Engine {
         self.flush_swim();
         self.send_broadcasts();
         self.departures.poll(&mut self.cx, &mut self.certificates);
+        for node in self.departures.vanished(now) {
+            self.forget(node);
+            self.cx.publish.persist(now);
+        }
         if self.sweep_at <= now {
             self.sweep_at = now + SWEEP_INTERVAL;
             self.sweep();

@@ -352,7 +352,9 @@ fn member(cx: &Context, peer: &Peer, flapping: bool) -> Member {
         certificate: Some(Certificate {
             issuer: Arc::clone(&peer.verified.issuer),
             not_after: peer.verified.not_after,
+            authority: peer.verified.authority,
             fingerprint: peer.verified.fingerprint,
+            forget_after: peer.verified.forget_after,
             services: peer.verified.services.clone(),
         }),
     }

@@ -2,6 +2,7 @@
 
 mod anti_entropy;
 mod catalog;
+mod ephemeral;
 mod hostile_member;
 mod identity;
 mod key_rotation;

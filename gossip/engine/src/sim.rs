@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 pub use event::{Network, Plane, Rule, Trace};
 #[cfg(test)]
-pub(crate) use node::{GROUP_KEY, LIFETIME, administrator, credential, identity, proof};
+pub(crate) use node::{EPHEMERAL_TIME, GROUP_KEY, LIFETIME, administrator, credential, identity, proof};
 pub use node::{Node, Sent, peer, spiffe};
 pub(crate) use node::{Verifier, credential_for, key};
 use prost::Message;

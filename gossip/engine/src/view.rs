@@ -148,6 +148,10 @@ impl Member {
 pub struct Certificate {
     /// Name of the authority that signed the certificate.
     pub issuer: Arc<str>,
+    /// SHA-256 of that authority's certificate.
+    pub authority: [u8; 32],
+    /// Set for an ephemeral node: members forget it once it has not been up for this time.
+    pub forget_after: Option<Duration>,
     /// End of validity, in Unix seconds.
     pub not_after: u64,
     /// SHA-256 of the certificate.

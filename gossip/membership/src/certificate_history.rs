@@ -1,13 +1,26 @@
 //! The certificates that this node has seen, and when it first saw each. Commands that block hosts need to know which keys
-//! had a name, also on hosts that are off, and which certificates existed before a theft.
+//! had a name, also on hosts that are off, and which authority admitted each key.
+//!
+//! Only certificates whose key has signed something count: a credential, or an enrollment request. Their times are from
+//! this node's clock, because a stolen authority can write any key and any time into a certificate.
+//!
+//! ```text
+//! <certificate hash> <node id> <expiry> <first seen> <name> <issuer>
+//! + <authority hash> <seconds of an ephemeral node, or 0> <admitted | seen>
+//! ```
+//!
+//! Released versions skip the second line of a certificate, and write none.
 
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use parking_lot::Mutex;
+use starling_documents::Hash;
 use starling_gossip::{Certificate, View};
+use starling_identity::PeerIdentity;
 use starling_proto::{MEMBER_LIMIT, NodeId, atomic_file, clock};
 
 use crate::data_dir::{CERTIFICATES, if_writable, read_limited};
@@ -18,7 +31,7 @@ const MAX_CERTIFICATES: usize = 12 * MEMBER_LIMIT;
 /// Maximum size of the file, in bytes.
 const MAX_FILE: u64 = 16 << 20;
 
-/// A certificate of a member.
+/// A certificate of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeenCertificate {
     /// SHA-256 of the certificate.
@@ -29,19 +42,50 @@ pub struct SeenCertificate {
     pub name: String,
     /// Name of the authority that signed the certificate.
     pub issuer: String,
+    /// SHA-256 of that authority's certificate; `None` if a released version has recorded the certificate.
+    pub authority: Option<Hash>,
     /// End of validity, in Unix seconds.
     pub not_after: u64,
     /// When this node first saw the certificate, in Unix seconds.
     pub seen: u64,
+    /// When this node first saw a member use it. An enroller sees a certificate earlier, when it issues it.
+    pub in_use_since: Option<u64>,
+    /// Set for an ephemeral node.
+    pub forget_after: Option<Duration>,
+    /// This node has issued the certificate for a token.
+    pub is_admission: bool,
 }
+
+impl SeenCertificate {
+    /// A certificate that the key `node` has just presented or received in an enrollment request.
+    #[must_use]
+    pub fn new(node: NodeId, certificate: &PeerIdentity) -> Self {
+        Self {
+            fingerprint: certificate.fingerprint.0,
+            node,
+            name: certificate.spiffe.node().to_owned(),
+            issuer: certificate.issuer.to_string(),
+            authority: Some(certificate.authority),
+            not_after: clock::since_epoch(certificate.not_after).as_secs(),
+            seen: clock::now_secs(),
+            in_use_since: None,
+            forget_after: certificate.forget_after,
+            is_admission: false,
+        }
+    }
+}
+
+type Known = BTreeMap<[u8; 32], SeenCertificate>;
 
 /// The history in a file of the data directory. Without the file, the history begins at the start of the node.
 #[derive(Debug)]
 pub struct CertificateHistory {
     path: PathBuf,
-    known: Mutex<BTreeMap<[u8; 32], SeenCertificate>>,
+    known: Mutex<Known>,
     /// The lines to append to the file. `None` if the whole file has to be rewritten.
     unwritten: Mutex<Option<String>>,
+    /// Held during a write, so that a rewrite does not replace the lines of a later append.
+    writing: Mutex<()>,
 }
 
 impl CertificateHistory {
@@ -56,50 +100,82 @@ impl CertificateHistory {
         let text = String::from_utf8_lossy(&text);
 
         // A crash may have cut off the last line.
-        let lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
-        let known = lines.filter_map(parse).map(|certificate| (certificate.fingerprint, certificate)).collect();
-        Self { path, known: Mutex::new(known), unwritten: Mutex::new(text.ends_with('\n').then(String::new)) }
+        let mut lines = text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).peekable();
+        let mut known = Known::new();
+        while let Some(line) = lines.next() {
+            let Some(certificate) = parse(line) else { continue };
+            let certificate = lines.peek().and_then(|next| with_details(&certificate, next)).unwrap_or(certificate);
+            known.insert(certificate.fingerprint, certificate);
+        }
+
+        let unwritten = Mutex::new(text.ends_with('\n').then(String::new));
+        Self { path, known: Mutex::new(known), unwritten, writing: Mutex::default() }
     }
 
-    /// When this node saw a certificate first.
-    pub fn seen(&self, fingerprint: &[u8; 32]) -> Option<u64> {
-        self.known.lock().get(fingerprint).map(|certificate| certificate.seen)
+    /// When this node first saw a member use a certificate, in Unix seconds.
+    pub fn in_use_since(&self, fingerprint: &[u8; 32]) -> Option<u64> {
+        self.known.lock().get(fingerprint)?.in_use_since
     }
 
-    /// All known certificates.
+    /// All known certificates, in the order in which they are worth keeping.
     pub fn all(&self) -> Vec<SeenCertificate> {
-        self.known.lock().values().cloned().collect()
+        let known = self.known.lock();
+        let keys = Keys::of(&known);
+        let mut all: Vec<_> = known.values().cloned().collect();
+        all.sort_by_cached_key(|certificate| std::cmp::Reverse((keys.needed_until(certificate), certificate.node)));
+        all
+    }
+
+    /// The latest certificate of each key.
+    pub(crate) fn latest(&self) -> BTreeMap<NodeId, SeenCertificate> {
+        let known = self.known.lock();
+        let mut all: Vec<_> = known.values().collect();
+        all.sort_unstable_by_key(|certificate| certificate.seen);
+        let latest: BTreeMap<_, _> = all.into_iter().map(|certificate| (certificate.node, certificate)).collect();
+        latest.into_iter().map(|(node, certificate)| (node, certificate.clone())).collect()
     }
 
     /// Adds the certificates of members. `own` is this node's certificate, which is not in the view. Returns whether any
     /// certificate was new.
     pub fn observe(&self, view: &View, own: &Certificate) -> bool {
+        let now = clock::now_secs();
         let mut has_new = false;
         for member in view.members.values() {
             let certificate = if member.id == view.this { Some(own) } else { member.certificate.as_ref() };
             let Some(certificate) = certificate else { continue };
-            if self.seen(&certificate.fingerprint).is_none() {
-                has_new = true;
-                self.add(SeenCertificate {
-                    fingerprint: certificate.fingerprint,
-                    node: member.id,
-                    name: member.name.clone(),
-                    issuer: certificate.issuer.to_string(),
-                    not_after: certificate.not_after,
-                    seen: clock::now_secs(),
-                });
+            if let Some(known) = self.known.lock().get_mut(&certificate.fingerprint) {
+                known.in_use_since.get_or_insert(now);
+                continue;
             }
+
+            has_new = true;
+            self.add(SeenCertificate {
+                fingerprint: certificate.fingerprint,
+                node: member.id,
+                name: member.name.clone(),
+                issuer: certificate.issuer.to_string(),
+                authority: Some(Hash(certificate.authority)),
+                not_after: certificate.not_after,
+                seen: now,
+                in_use_since: Some(now),
+                forget_after: certificate.forget_after,
+                is_admission: false,
+            });
         }
         has_new
     }
 
-    fn add(&self, certificate: SeenCertificate) {
+    /// Adds a certificate, unless it is known.
+    pub(crate) fn add(&self, certificate: SeenCertificate) {
         let mut unwritten = self.unwritten.lock();
-        if let Some(lines) = &mut *unwritten {
-            *lines += &line(&certificate);
+        let mut known = self.known.lock();
+        if known.contains_key(&certificate.fingerprint) {
+            return;
         }
 
-        let mut known = self.known.lock();
+        if let Some(unwritten) = &mut *unwritten {
+            *unwritten += &lines(&certificate);
+        }
         known.insert(certificate.fingerprint, certificate);
         if known.len() > MAX_CERTIFICATES {
             drop_oldest(&mut known);
@@ -107,14 +183,30 @@ impl CertificateHistory {
         }
     }
 
-    /// Stores the new certificates. Call it on a thread that may block.
+    /// Drops the expired certificates of ephemeral nodes. Returns whether there were any.
+    pub(crate) fn expire(&self, now: u64) -> bool {
+        let mut unwritten = self.unwritten.lock();
+        let mut known = self.known.lock();
+        let keys = Keys::of(&known);
+
+        let before = known.len();
+        known.retain(|_, certificate| certificate.forget_after.is_none() || keys.needed_until(certificate) > now);
+        if known.len() == before {
+            return false;
+        }
+        *unwritten = None;
+        true
+    }
+
+    /// Stores the changes. Call it on a thread that may block.
     pub fn write(&self) {
+        let _writing = self.writing.lock();
         let unwritten = self.unwritten.lock().replace(String::new());
-        if unwritten.is_some_and(|lines| self.append(&lines).is_ok()) {
+        if unwritten.is_some_and(|lines| lines.is_empty() || self.append(&lines).is_ok()) {
             return;
         }
 
-        let text: String = self.known.lock().values().map(line).collect();
+        let text: String = self.known.lock().values().map(lines).collect();
         let written = atomic_file::replace(&self.path, text.as_bytes(), atomic_file::PRIVATE);
         if written.is_err() {
             *self.unwritten.lock() = None;
@@ -131,29 +223,75 @@ impl CertificateHistory {
     }
 }
 
-/// Drops the quarter of the certificates that expire first.
-fn drop_oldest(known: &mut BTreeMap<[u8; 32], SeenCertificate>) {
-    let mut ends: Vec<u64> = known.values().map(|certificate| certificate.not_after).collect();
-    ends.sort_unstable();
-    let limit = ends[ends.len() / 4];
-    known.retain(|_, certificate| certificate.not_after > limit);
+/// For each key: when it was first seen, and when its last certificate expires.
+struct Keys(BTreeMap<NodeId, (u64, u64)>);
+
+impl Keys {
+    fn of(known: &Known) -> Self {
+        let mut keys = BTreeMap::new();
+        for certificate in known.values() {
+            let (first_seen, last_expiry) = keys.entry(certificate.node).or_insert((u64::MAX, 0));
+            *first_seen = certificate.seen.min(*first_seen);
+            *last_expiry = certificate.not_after.max(*last_expiry);
+        }
+        Self(keys)
+    }
+
+    /// The first certificate of a key shows the key's origin, so it is needed for as long as any later one.
+    fn needed_until(&self, certificate: &SeenCertificate) -> u64 {
+        match self.0.get(&certificate.node) {
+            Some((first_seen, last_expiry)) if *first_seen == certificate.seen => *last_expiry,
+            _ => certificate.not_after,
+        }
+    }
 }
 
-fn line(certificate: &SeenCertificate) -> String {
-    let SeenCertificate { fingerprint, node, name, issuer, not_after, seen } = certificate;
-    let digits = starling_documents::Hash(*fingerprint);
-    format!("{digits} {node} {not_after} {seen} {name} {issuer}\n")
+/// Drops the quarter of the certificates that are needed for the shortest time.
+fn drop_oldest(known: &mut Known) {
+    let keys = Keys::of(known);
+    let mut ends: Vec<u64> = known.values().map(|certificate| keys.needed_until(certificate)).collect();
+    ends.sort_unstable();
+    let limit = ends[ends.len() / 4];
+    known.retain(|_, certificate| keys.needed_until(certificate) > limit);
+}
+
+fn lines(certificate: &SeenCertificate) -> String {
+    let SeenCertificate { fingerprint, node, name, issuer, not_after, seen, .. } = certificate;
+    let first = format!("{} {node} {not_after} {seen} {name} {issuer}\n", Hash(*fingerprint));
+    let Some(authority) = certificate.authority else { return first };
+
+    let seconds = certificate.forget_after.map_or(0, |time| time.as_secs());
+    let source = if certificate.is_admission { "admitted" } else { "seen" };
+    format!("{first}+ {authority} {seconds} {source}\n")
 }
 
 fn parse(line: &str) -> Option<SeenCertificate> {
     let mut words = line.splitn(6, ' ');
-    let fingerprint = words.next()?.parse::<starling_documents::Hash>().ok()?.0;
+    let fingerprint = words.next()?.parse::<Hash>().ok()?.0;
     let node = words.next()?.parse().ok()?;
     let not_after = words.next()?.parse().ok()?;
     let seen = words.next()?.parse().ok()?;
-    let name = words.next()?.to_owned();
-    let issuer = words.next()?.to_owned();
-    Some(SeenCertificate { fingerprint, node, name, issuer, not_after, seen })
+    Some(SeenCertificate {
+        fingerprint,
+        node,
+        name: words.next()?.to_owned(),
+        issuer: words.next()?.to_owned(),
+        authority: None,
+        not_after,
+        seen,
+        in_use_since: Some(seen),
+        forget_after: None,
+        is_admission: false,
+    })
+}
+
+/// Adds the second line of a certificate. `None` if `line` is something else.
+fn with_details(certificate: &SeenCertificate, line: &str) -> Option<SeenCertificate> {
+    let mut words = line.strip_prefix("+ ")?.split(' ');
+    let authority = Some(words.next()?.parse().ok()?);
+    let seconds = words.next()?.parse().ok()?;
+    let forget_after = (seconds > 0).then(|| Duration::from_secs(seconds));
+    Some(SeenCertificate { authority, forget_after, is_admission: words.next()? == "admitted", ..certificate.clone() })
 }
 
 #[cfg(test)]
@@ -170,14 +308,56 @@ mod tests {
             issuer: "root".to_owned(),
             not_after: 1_000 + number as u64,
             seen: number as u64,
+            authority: Some(Hash([7; 32])),
+            in_use_since: Some(number as u64),
+            forget_after: None,
+            is_admission: number == 1,
         }
+    }
+
+    /// A certificate of the node that has `certificate(of)`.
+    fn renewal(number: usize, of: usize) -> SeenCertificate {
+        SeenCertificate { node: certificate(of).node, ..certificate(number) }
+    }
+
+    fn numbers(history: &CertificateHistory) -> Vec<u64> {
+        history.all().iter().map(|certificate| certificate.seen).collect()
+    }
+
+    #[test]
+    fn first_certificate_of_a_key_is_kept_as_long_as_its_last() {
+        let all =
+            (0..100).map(|number| if [3, 99].contains(&number) { renewal(number, 0) } else { certificate(number) });
+        let mut known = all.map(|certificate| (certificate.fingerprint, certificate)).collect();
+        drop_oldest(&mut known);
+
+        assert!(known.contains_key(&certificate(0).fingerprint));
+        assert!(!known.contains_key(&certificate(3).fingerprint));
+    }
+
+    #[test]
+    fn ephemeral_node_leaves_no_record_after_its_last_certificate() {
+        let dir = tempfile::tempdir().unwrap();
+        let history = CertificateHistory::open(dir.path());
+        history.add(certificate(1));
+        for number in [2, 3, 9] {
+            history.add(SeenCertificate { forget_after: Some(Duration::from_mins(5)), ..renewal(number, 2) });
+        }
+        history.write();
+
+        let history = CertificateHistory::open(dir.path());
+        assert!(history.expire(1_008));
+        assert_eq!(numbers(&history), [2, 9, 1]);
+        assert!(history.expire(1_009) && !history.expire(u64::MAX));
+        history.write();
+        assert_eq!(numbers(&CertificateHistory::open(dir.path())), [1]);
     }
 
     #[test]
     fn certificates_survive_a_restart_and_damaged_lines_are_left_out() {
         let dir = tempfile::tempdir().unwrap();
         let history = CertificateHistory::open(dir.path());
-        let all = [certificate(1), certificate(2)];
+        let all = [SeenCertificate { authority: None, ..certificate(2) }, certificate(1)];
         history.known.lock().extend(all.iter().map(|certificate| (certificate.fingerprint, certificate.clone())));
         history.write();
         let path = dir.path().join(CERTIFICATES);
@@ -185,7 +365,7 @@ mod tests {
         std::fs::write(&path, format!("{text}0000 damaged\n")).unwrap();
         let again = CertificateHistory::open(dir.path());
         assert_eq!(again.all(), all);
-        assert_eq!(again.seen(&all[1].fingerprint), Some(2));
+        assert_eq!(again.in_use_since(&all[0].fingerprint), Some(2));
     }
 
     #[test]
@@ -198,14 +378,14 @@ mod tests {
             history.write();
             std::fs::read_to_string(&path).unwrap()
         };
-        let lines = |numbers: &[usize]| numbers.iter().map(|number| line(&certificate(*number))).collect::<String>();
+        let text_of = |numbers: &[usize]| numbers.iter().map(|number| lines(&certificate(*number))).collect::<String>();
 
         add(2);
         let text = add(1);
-        assert_eq!(text, lines(&[2, 1]));
+        assert_eq!(text, text_of(&[2, 1]));
 
-        std::fs::write(&path, &text[..text.len() - 3]).unwrap();
-        assert_eq!(add(3), lines(&[2, 3]));
+        std::fs::write(&path, &text[..text_of(&[2]).len() + 100]).unwrap();
+        assert_eq!(add(3), text_of(&[2, 3]));
     }
 
     #[test]

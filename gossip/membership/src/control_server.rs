@@ -212,7 +212,8 @@ impl ControlServer {
             Some(control_request::Kind::History(query)) => Some(self.remote_reads.respond_with_history(query).await),
             Some(control_request::Kind::TokenUses(uses)) => {
                 let is_enroller = member.is_some_and(|node| documents.is_enroller(node));
-                Some(control_response::Kind::TokenUses(self.token_uses.respond(is_enroller, uses).await))
+                let view = self.shared.view.load_full();
+                Some(control_response::Kind::TokenUses(self.token_uses.respond(is_enroller, uses, &view).await))
             }
             Some(control_request::Kind::AcmeChallenge(challenge)) => {
                 let receive = self.challenge_receiver.get().ok_or("the node starts");

@@ -201,7 +201,10 @@ impl Driver {
         self.sweep_at = now + SWEEP_INTERVAL;
         self.check_certificates();
 
-        // Give up on missing members only while another member is up. A node that is alone may be cut off itself, and
+        let vanished = self.persistence.take_vanished_members(now);
+        self.forget_previous_members(&vanished);
+
+        // Give up on other missing members only while another member is up. A node that is alone may be cut off itself, and
         // needs every address.
         let peer = self.shared.member_index.load().alive.choose(&mut rand::rng()).copied();
         if let Some((_, peer)) = peer {

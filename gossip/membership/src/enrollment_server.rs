@@ -16,20 +16,22 @@ use parking_lot::Mutex;
 use starling_connection::{Activity, Admission, Connection, RecvHalf};
 use starling_documents::{MeshSpec, PublicKey, Store};
 use starling_gossip::View;
+use starling_identity::certificate::read_leaf;
 use starling_identity::enrollment::{self, Binding, CHALLENGE, Proof, VerifiedEnrollment};
 use starling_identity::service_account::{Pod, PodTokenError};
-use starling_identity::{CertificateRequest, Enroller, IdentityStore, SigningKey};
+use starling_identity::{CertificateRequest, Enroller, IdentityStore, PeerIdentity, SigningKey};
 use starling_proto::mesh::v1::{self, EnrollRequest, enroll_request, enroll_response};
 use starling_proto::{ErrorCode, MemberIdentity, SpiffeId, TrustDomain, atomic_file, clock, decode};
 use tokio::sync::Notify;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
+use crate::certificate_history::SeenCertificate;
 use crate::counters::increment;
 use crate::data_dir::ABSENCES;
 use crate::document_exchange::mesh_response;
 use crate::enrollment::TokenExchange;
-use crate::enrollment::rules::{self, Admitted, Context, Interval, PodGrant, PodRules, PodRulesSource, Refused};
+use crate::enrollment::rules::{self, Admitted, Basis, Context, Interval, PodGrant, PodRules, PodRulesSource, Refused};
 use crate::handle::Membership;
 
 /// Maximum number of connections served at a time. At the limit, silent connections are closed.
@@ -44,6 +46,8 @@ const MAX_REQUEST: usize = 1 << 20;
 const PREFIX: usize = 4;
 /// Maximum size of all incomplete requests together, in bytes. At the limit, the largest request is dropped.
 const MAX_INCOMPLETE: usize = 2 << 20;
+/// Interval of dropping expired uses of tokens, and expired certificates of ephemeral nodes.
+const EXPIRY_INTERVAL: Duration = Duration::from_mins(10);
 
 /// Serves enrollment. Shared by the worker threads.
 pub struct EnrollmentServer {
@@ -90,9 +94,22 @@ impl EnrollmentServer {
         }
     }
 
-    /// Keeps the uses of tokens equal on all enrollers, until the membership ends.
-    pub async fn keep_uses_equal(self: Arc<Self>) {
-        self.membership.shared().commands.stop.run_until_cancelled(self.tokens.keep_uses_equal()).await;
+    /// Keeps the uses of tokens equal on all enrollers, and drops expired records, until the membership ends.
+    pub async fn maintain_records(self: Arc<Self>) {
+        let tasks = async { tokio::join!(self.tokens.keep_uses_equal(), self.expire_records()) };
+        self.membership.shared().commands.stop.run_until_cancelled(tasks).await;
+    }
+
+    async fn expire_records(&self) {
+        let mut interval = tokio::time::interval(EXPIRY_INTERVAL);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            interval.tick().await;
+            self.tokens.expire_uses().await;
+            if self.membership.certificates().expire(clock::now_secs()) {
+                self.write_history().await;
+            }
+        }
     }
 
     /// Serves a connection for a short time. Never blocks.
@@ -255,14 +272,23 @@ impl EnrollmentServer {
         .map_err(refused)?;
 
         let lifetime = Duration::from_secs(entry.max_lifetime_seconds);
-        match &admitted.token {
-            Some(token) => self.tokens.record_use(request, &admitted, token).await?,
-            None => self.tokens.extend_use_of_pod(request.gossip_key, lifetime),
+        let key = request.gossip_key.id();
+        let history = self.membership.certificates();
+        match &admitted.basis {
+            Basis::Token(token) => self.tokens.record_use(request, &admitted, token).await?,
+            Basis::Certificate(last) => {
+                // The node may never have been a member. If its issuer turns out to be stolen, only this record shows that.
+                history.add(SeenCertificate::new(key, last));
+                self.tokens.extend_use_of_pod(request.gossip_key, lifetime);
+            }
         }
 
-        let domain = store.domain().clone();
-        let certificate =
-            certificate(&enroller, domain, request, admitted, lifetime).map_err(|error| ("internal", error))?;
+        let is_admission = matches!(admitted.basis, Basis::Token(_));
+        let (certificate, issued) =
+            certificate(&enroller, store.domain(), request, admitted, lifetime).map_err(|error| ("internal", error))?;
+        let issued = PeerIdentity { issuer: authority.name.as_str().into(), authority: authority.id(), ..issued };
+        history.add(SeenCertificate { is_admission, ..SeenCertificate::new(key, &issued) });
+        self.write_history().await;
         increment(&self.membership.shared().counters.certificates_issued);
 
         let keyring = self.membership.group_keys().await.map_err(|error| ("internal", error.to_string()))?;
@@ -273,6 +299,12 @@ impl EnrollmentServer {
             keyring.keys
         };
         Ok(v1::Enrolled { certificate, keys, keyring: keyring.signed })
+    }
+
+    async fn write_history(&self) {
+        let history = Arc::clone(self.membership.certificates());
+        // The history logs its own errors. A full disk must not stop renewals.
+        let _ = tokio::task::spawn_blocking(move || history.write()).await;
     }
 
     /// Verifies the service account token of a request.
@@ -302,23 +334,27 @@ pub struct EnrollmentConfig {
     pub clock_offset: Box<dyn Fn() -> f64 + Send + Sync>,
 }
 
+/// Issues a certificate. Also returns its contents.
 fn certificate(
     enroller: &Enroller,
-    domain: TrustDomain,
+    domain: &TrustDomain,
     request: &VerifiedEnrollment,
     admitted: Admitted,
     lifetime: Duration,
-) -> Result<Bytes, String> {
+) -> Result<(Bytes, PeerIdentity), String> {
     let request = CertificateRequest {
-        spiffe: SpiffeId::try_new(domain, &admitted.name).map_err(|error| error.to_string())?,
+        spiffe: SpiffeId::try_new(domain.clone(), &admitted.name).map_err(|error| error.to_string())?,
         services: admitted.services,
         gossip_key: request.gossip_key,
         key: request.certificate_key,
         lifetime,
+        account: admitted.account,
+        forget_after: admitted.forget_after,
     };
 
-    let certificate = enroller.issue_with_account(&request, admitted.account.as_ref());
-    certificate.map(Bytes::from).map_err(|error| error.to_string())
+    let certificate = enroller.issue(&request).map_err(|error| error.to_string())?;
+    let contents = read_leaf(&certificate, domain).map_err(|error| error.to_string())?;
+    Ok((certificate.into(), contents))
 }
 
 fn refusal(code: &str, detail: &str) -> enroll_response::Kind {
@@ -622,6 +658,8 @@ mod tests {
         let certificate = Certificate {
             issuer: "b".into(),
             not_after: issued + 7 * DAY,
+            authority: [0; 32],
+            forget_after: None,
             fingerprint: [0; 32],
             services: Default::default(),
         };

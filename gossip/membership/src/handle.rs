@@ -20,6 +20,7 @@ use tokio::sync::{broadcast, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::certificate_history::CertificateHistory;
 use crate::command::{ChangeKeysError, Command, Commands, LocalUpdates, MembershipError, Status};
 use crate::config::MembershipConfig;
 use crate::connectivity::{self, ConnectivityReport};
@@ -105,6 +106,7 @@ impl Membership {
             pool,
             peers,
             documents,
+            certificates: Arc::new(CertificateHistory::open(&config.data_dir)),
             events: EventLog::new(Arc::clone(&counters)),
             counters,
             join_attempts: JoinAttempts::default(),
@@ -153,6 +155,11 @@ impl Membership {
     /// The signed documents of this node.
     pub fn documents(&self) -> &Documents {
         &self.shared().documents
+    }
+
+    /// The certificates that this node has seen.
+    pub fn certificates(&self) -> &Arc<CertificateHistory> {
+        &self.shared().certificates
     }
 
     /// Whether this node knew other members before its start.
@@ -427,6 +434,11 @@ impl Membership {
         self.inner.tokens.known_token_uses().await
     }
 
+    /// Tells the enrollers that an operator has removed a node, so that its name no longer counts as used twice.
+    pub async fn record_removal(&self, node: NodeId) {
+        self.inner.tokens.record_removal(node).await;
+    }
+
     /// Applies a signed change of the group keys and distributes it. Applying the same change twice is not an error.
     ///
     /// # Errors
@@ -479,7 +491,9 @@ impl CredentialVerifier for RootVerifier {
             not_after: clock::since_epoch(checked.not_after).as_secs(),
             services: checked.services,
             issuer: checked.issuer,
+            authority: checked.authority.0,
             fingerprint: checked.fingerprint.0,
+            forget_after: checked.forget_after,
         })
     }
 }

@@ -9,6 +9,7 @@ use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::certificate_history::CertificateHistory;
 use crate::command::{Commands, LocalUpdates};
 use crate::control_pool::ControlPool;
 use crate::counters::{Counters, Heartbeat};
@@ -29,6 +30,7 @@ pub(crate) struct Shared {
     pub(crate) pool: Arc<ControlPool>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) documents: Documents,
+    pub(crate) certificates: Arc<CertificateHistory>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) events: EventLog,
     pub(crate) join_attempts: JoinAttempts,

@@ -25,8 +25,8 @@ use crate::breakdown::{BREAKDOWN_PATH, BreakdownQuery};
 use crate::report::exposure::ExposureReport;
 use crate::report::home::HomeReport;
 use crate::report::identity::{
-    DocumentsReport, EnrollerReport, GroupKeyReport, IdentityReport, KeyringReport, SeenCertificateReport, TokenReport,
-    TrialReport,
+    DocumentsReport, EnrollerReport, GroupKeyReport, IdentityReport, KeyringReport, MissingMemberReport,
+    SeenCertificateReport, TokenReport, TrialReport,
 };
 use crate::report::service::{EndpointReport, InstancePortReport, PodReport, ServiceReport};
 use crate::report::{
@@ -198,6 +198,14 @@ impl Client {
     /// Checks host, node and mesh. Probes other nodes, which takes a few seconds.
     pub async fn check(&self) -> Result<Vec<CheckReport>, ClientError> {
         self.get("/v1/check").await
+    }
+
+    /// The members of the agent's last run that have not returned since its start. Released agents report none.
+    pub async fn missing_members(&self) -> Result<Vec<MissingMemberReport>, ClientError> {
+        match self.get("/v1/members/missing").await {
+            Err(ClientError::NotFound(_)) => Ok(Vec::new()),
+            missing => missing,
+        }
     }
 
     /// Announces that a down member will not return. It then counts as left, or with `prune` is removed from the list.

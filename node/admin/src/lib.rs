@@ -15,8 +15,8 @@ pub use report::exposure::{ExposureReport, OpenPortReport};
 pub use report::home::{HeldReport, HomeReport, HomeSource};
 pub use report::identity::{
     CertificateReport, DocumentReport, DocumentsPart, DocumentsReport, EnrollerReport, GroupKeyReport, HolderReport,
-    IdentityReport, KeyReportLine, KeyringError, KeyringReport, RefusedDocument, RenewalError, SeenCertificateReport,
-    TokenReport, TrialReport,
+    IdentityReport, KeyReportLine, KeyringError, KeyringReport, MissingMemberReport, RefusedDocument, RenewalError,
+    SeenCertificateReport, TokenReport, TrialReport,
 };
 pub use report::service::{
     EndpointReport, InstancePortReport, PodReport, PortReport, ReportedLoad, ServiceReport, SiblingReport,

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
@@ -18,17 +19,17 @@ use prost::Message as _;
 use starling_admin::{
     CallReport, CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, EnrollerReport,
     ExposureReport, ForceLeaveError, Found, GroupKeyReport, HomeReport, IdentityReport, KeyringError, KeyringReport,
-    LoadReport, LogLine, LogsQuery, MemberReport, MembersReport, NodeReport, PodReport, RecentReport, RefusedDocument,
-    ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse, RenewalError, RequestsQuery,
-    RouteStatReport, SeenCertificateReport, ServiceChange, ServiceReport, ServiceTotals, StatusReport, TokenReport,
-    WhyReport,
+    LoadReport, LogLine, LogsQuery, MemberReport, MembersReport, MissingMemberReport, NodeReport, PodReport,
+    RecentReport, RefusedDocument, ReloadError, ReloadReport, RemoteError, RemoteNonce, RemoteRequest, RemoteResponse,
+    RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceChange, ServiceReport, ServiceTotals,
+    StatusReport, TokenReport, WhyReport,
 };
 use starling_admin_server::{Inventory, MeshView, RemoteReader, Server, Source};
 use starling_gossip::{KeyReport, State as GossipState, View};
 use starling_history::{Dimension, NodeBreakdown, Span, VersionPaths};
 use starling_membership::{AdminReader, ChangeKeysError, RemoteReadError};
 use starling_proto::mesh::v1;
-use starling_proto::{Endpoint, ServiceName};
+use starling_proto::{Endpoint, Generation, ServiceName};
 use starling_telemetry::{EdgeStats, Exporter, MetricPoints, MetricsFormat, RECENT_SECONDS, RecentCall};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
@@ -94,22 +95,31 @@ impl AdminApi {
         }
     }
 
-    /// `force-leave` for a member of the last run that has not returned.
-    async fn forget_missing_member(&self, name: &str) -> Result<MemberReport, ForceLeaveError> {
+    /// `force-leave` for a node that the view does not list: a member of the last run that has not returned, or a forgotten
+    /// one that has used a token.
+    async fn remove_unlisted_member(&self, name: &str) -> Result<MemberReport, ForceLeaveError> {
         let membership = &self.state.membership;
         let missing = membership.missing_members().await.map_err(|_| ForceLeaveError::Stopped)?;
-        let member = missing.into_iter().find(|member| member.name == name || member.id.to_string() == name);
-        let member = member.ok_or_else(|| ForceLeaveError::Unknown(name.to_owned()))?;
+        let missing = missing.into_iter().find(|member| member.name == name || member.id.to_string() == name);
 
-        membership.forget_missing_member(member.id).await.map_err(|_| ForceLeaveError::Stopped)?;
+        let (id, name, address, generation) = if let Some(member) = missing {
+            membership.forget_missing_member(member.id).await.map_err(|_| ForceLeaveError::Stopped)?;
+            (member.id, member.name, member.address.quic(), member.generation)
+        } else {
+            let mut uses = reports::tokens(membership.token_uses().await).into_iter();
+            let used = uses.find(|used| used.id.to_string() == name);
+            let used = used.ok_or_else(|| ForceLeaveError::Unknown(name.to_owned()))?;
+            (used.id, used.node, (Ipv4Addr::UNSPECIFIED, 0).into(), Generation(0))
+        };
+        membership.record_removal(id).await;
 
         Ok(MemberReport {
-            name: member.name,
-            id: member.id,
-            address: member.address.quic(),
+            name,
+            id,
+            address,
             zone: String::new(),
             state: reports::member_state(GossipState::Left),
-            generation: member.generation,
+            generation,
             since: Timestamp::now(),
             version: String::new(),
             lacks_quota_plans: false,
@@ -447,6 +457,11 @@ impl Source for AdminApi {
         home_reports::all(&self.registry)
     }
 
+    async fn missing_members(&self) -> Vec<MissingMemberReport> {
+        let missing = self.state.membership.missing_members().await.unwrap_or_default();
+        missing.into_iter().map(|member| MissingMemberReport { name: member.name, id: member.id }).collect()
+    }
+
     async fn tokens(&self) -> Vec<TokenReport> {
         reports::tokens(self.state.membership.token_uses().await)
     }
@@ -505,11 +520,12 @@ impl Source for AdminApi {
             (None, _, Some(up)) => {
                 return Err(ForceLeaveError::Up { name: up.name.clone(), state: reports::member_state(up.state) });
             }
-            (None, _, None) => return self.forget_missing_member(member).await,
+            (None, _, None) => return self.remove_unlisted_member(member).await,
         };
 
         let reason = format!("force-leave on {}", self.state.config.load().node.name);
         self.state.membership.force_leave(node, prune, &reason).await.map_err(|_| ForceLeaveError::Stopped)?;
+        self.state.membership.record_removal(node).await;
 
         let found = self.members().into_iter().chain(known).find(|report| report.id == node);
         found.ok_or_else(|| ForceLeaveError::Unknown(member.to_owned()))

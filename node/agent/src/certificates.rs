@@ -19,7 +19,7 @@ use crate::state::State;
 const WARN_BEFORE: Duration = Duration::from_hours(30 * 24);
 /// A renewal by an enroller that is later than this causes a warning.
 const MAX_RENEWAL_DELAY: Duration = Duration::from_hours(24);
-const RENEWAL_HINT: &str = "no enroller has renewed it: `starling identity --renew` tries again at once";
+pub(crate) const RENEWAL_HINT: &str = "no enroller has renewed it: `starling identity --renew` tries again at once";
 const PROBLEM_HINT: &str = "the certificate in use stays valid, but a restart of the agent needs the files";
 /// Minimum time between two equal warnings.
 const WARN_INTERVAL: Duration = Duration::from_hours(24);

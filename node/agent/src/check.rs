@@ -28,7 +28,7 @@ use starling_gossip::{SnapshotMember, State as GossipState, View};
 use starling_history::{EndpointId, LinkReport};
 use starling_host::{capture, fd_limit};
 use starling_membership::{ConnectivityReport, JoinAttempt, JoinOutcome, MembershipError, stored_seeds};
-use starling_proto::{Port, ServiceName};
+use starling_proto::{Port, ServiceName, clock};
 use starling_proxy::inbound::{HealthState, Readiness, Resolver};
 use tokio::task::JoinSet;
 
@@ -37,9 +37,7 @@ use crate::name_list::list;
 use crate::registry::{InstanceSource, Registry};
 use crate::reload::Reloader;
 use crate::state::State;
-use crate::{
-    bind, certificates, exposure, home_reports, link_reports, node_metrics, reports, service_reports, traffic_capture,
-};
+use crate::{bind, certificates, exposure, home_reports, link_reports, node_metrics, service_reports, traffic_capture};
 use rules::{ClosedPorts, Facts, MemberCounts, UnavailableService, UntrustedNode};
 
 /// Maximum number of members that a requested check probes: enough to find a problem, and few enough for an overloaded
@@ -169,17 +167,19 @@ impl Checker {
 
         let store = self.state.membership.documents().load();
         let uses = self.state.membership.known_token_uses().await;
-        reports.extend(enrollment::enrollers(&store, &view));
-        reports.extend(enrollment::restored_rights(&uses, &view, &self.state.certificate_history, &self.state.tls));
-        let mut token_uses = reports::tokens(uses);
-        // Duplicate uses of an expired token were already reported.
-        token_uses.retain(|token_use| token_use.expires > jiff::Timestamp::now());
+        enrollment::add_enrollers(&mut reports, &store, &view);
+        reports.extend(enrollment::restored_rights(
+            &uses,
+            &view,
+            self.state.membership.certificates(),
+            &self.state.tls,
+        ));
         let policies = self.state.proxy.inbound.services.policies();
         let lost = self.state.membership.documents().lost();
         let is_relevant = |name: &_| self.state.is_relevant(&store, name);
         reports.extend(rules::documents((&store, &lost), is_relevant, &policies));
-        reports
-            .extend(tokens::check(&token_uses, |id| view.members.get(&id).is_some_and(|member| member.state.is_up())));
+        let is_up = |id| view.members.get(&id).is_some_and(|member| member.state.is_up());
+        reports.extend(tokens::check(&uses, clock::now_secs(), &store.revocations(), is_up));
 
         reports.extend(crate::routes::check(&self.state.discovery.routes.load(), &self.state.config.load().routes));
         reports.extend(crate::routes::check_backends(&self.state.discovery));
@@ -201,6 +201,10 @@ impl Checker {
             &self.state.discovery.services(),
             &self.state.membership.documents().load(),
         ));
+        let is_member = |name: &str| {
+            view.members.values().any(|member| member.name == name) || missing.iter().any(|member| member.name == name)
+        };
+        reports.extend(databases::abandoned_homes(&homes, is_member));
         reports.extend(balancing::check(&self.state));
         reports.extend(self.policy_bypasses());
         reports.extend(self.unblocked_ports());

@@ -293,7 +293,7 @@ impl Node {
         spawn(released.clone().run_until_cancelled_owned(sites.run(Arc::clone(&state))));
         spawn(clock.measure(membership.clone(), released.clone()));
         spawn(Arc::clone(&enrollment).record_absences(released.clone()));
-        spawn(enrollment.keep_uses_equal());
+        spawn(enrollment.maintain_records());
         spawn(Arc::clone(&identity).run(released.clone()));
         spawn(certificates::log_warnings(Arc::clone(&state), Arc::clone(&identity), released.clone()));
 

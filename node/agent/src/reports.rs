@@ -1,6 +1,5 @@
 //! Builds the reports of the admin API on route settings, certificates, documents and group keys.
 
-use std::cmp::Reverse;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
@@ -118,6 +117,7 @@ pub(crate) fn identity(state: &State, manager: &IdentityManager) -> IdentityRepo
         not_after: timestamp_of(identity.not_after()),
         renews: renewal_time(&identity, mesh).map(timestamp_of),
         problem: problem.or_else(|| Some(format!("not renewed: {}", failure?.error))),
+        ephemeral_seconds: identity.as_peer().forget_after.map(|time| time.as_secs()),
         enroller: mesh.is_some_and(|mesh| mesh.enrollers().any(|(_, entry)| is_own(entry.gossip_key.id()))),
         mesh: fingerprint.clone(),
         fingerprint,
@@ -128,22 +128,23 @@ pub(crate) fn identity(state: &State, manager: &IdentityManager) -> IdentityRepo
 pub(crate) fn certificate(state: &State, member: &Member) -> Option<CertificateReport> {
     let is_own = member.id == state.membership.id();
     let certificate = member.certificate.clone().or_else(|| is_own.then(|| state.own_certificate()))?;
-    let seen = state.certificate_history.seen(&certificate.fingerprint);
+    let seen = state.membership.certificates().in_use_since(&certificate.fingerprint);
     Some(CertificateReport {
         issuer: certificate.issuer.to_string(),
         not_after: timestamp(certificate.not_after),
         sha256: Hash(certificate.fingerprint).to_string(),
         seen: seen.map_or_else(Timestamp::now, timestamp),
         services: certificate.services.to_vec(),
+        ephemeral_seconds: certificate.forget_after.map(|time| time.as_secs()),
     })
 }
 
 /// Bytes of JSON for a certificate, without its names.
-const CERTIFICATE_REPORT_SIZE: usize = 220;
+const CERTIFICATE_REPORT_SIZE: usize = 320;
 /// A response to another node may have 8 MiB.
 const MAX_CERTIFICATES_RESPONSE: usize = 7 << 20;
 
-/// The certificates that this node has seen. If there are too many, only those that expire last.
+/// The certificates that this node has seen. If there are too many, only those that are needed longest.
 pub(crate) fn seen_certificates(state: &State) -> Vec<SeenCertificateReport> {
     let report = |certificate: SeenCertificate| SeenCertificateReport {
         name: certificate.name,
@@ -152,16 +153,16 @@ pub(crate) fn seen_certificates(state: &State) -> Vec<SeenCertificateReport> {
         not_after: timestamp(certificate.not_after),
         sha256: Hash(certificate.fingerprint).to_string(),
         seen: timestamp(certificate.seen),
+        authority: certificate.authority,
+        admitted: certificate.is_admission,
     };
-    let mut all = state.certificate_history.all();
-    all.sort_unstable_by_key(|certificate| Reverse(certificate.not_after));
 
     let mut size = 0;
     let fits = |certificate: &SeenCertificate| {
         size += CERTIFICATE_REPORT_SIZE + certificate.name.len() + certificate.issuer.len();
         size <= MAX_CERTIFICATES_RESPONSE
     };
-    all.into_iter().take_while(fits).map(report).collect()
+    state.membership.certificates().all().into_iter().take_while(fits).map(report).collect()
 }
 
 pub(crate) fn documents(state: &State, part: DocumentsPart) -> DocumentsReport {
@@ -198,6 +199,7 @@ pub(crate) fn tokens(uses: Vec<v1::TokenUse>) -> Vec<TokenReport> {
             node: token_use.name,
             id: NodeId::from_public_key(&token_use.gossip_key),
             expires: timestamp(token_use.expires),
+            joined: (token_use.order > 0).then(|| timestamp(token_use.order / 1_000)),
             signer: token_use.signer[..].try_into().map_or_else(|_| String::new(), |key| PublicKey(key).to_string()),
         })
     };

@@ -79,7 +79,7 @@ fn has_received_documents(state: &State, data_dir: &Path) -> bool {
     // Released versions do not record the arrival. They forget a member that leaves, but keep its certificate.
     let identity = state.proxy.identity.load();
     let has_met_members = membership.has_previous_members()
-        || state.certificate_history.all().iter().any(|certificate| certificate.name != identity.spiffe().node());
+        || membership.certificates().all().iter().any(|certificate| certificate.name != identity.spiffe().node());
     has_met_members && !data_dir.join(AWAITING_FILE).exists()
 }
 

@@ -18,7 +18,7 @@ use starling_gossip::Certificate;
 use starling_host::loopback::may_have_address;
 use starling_host::state_file::DamagedFiles;
 use starling_link::Gateway;
-use starling_membership::{CertificateHistory, Counts, Membership, Status, median_offset};
+use starling_membership::{Counts, Membership, Status, median_offset};
 use starling_proto::{MemberIdentity, Seed, ServiceName, clock};
 use starling_proxy::{Discovery, ProxyState};
 use tokio::sync::watch;
@@ -63,7 +63,6 @@ pub(crate) struct State {
     pub(crate) clock: Arc<ClockOffset>,
     pub(crate) recorder: Arc<Recorder>,
     pub(crate) damaged_files: DamagedFiles,
-    pub(crate) certificate_history: Arc<CertificateHistory>,
     pub(crate) pools: Vec<ConnectionPool>,
     pub(crate) tls: Tls,
     pub(crate) gateway: Arc<Gateway>,
@@ -132,7 +131,6 @@ impl State {
             clock,
             recorder,
             damaged_files,
-            certificate_history: Arc::new(CertificateHistory::open(&config.node.data_dir)),
             pools,
             tls,
             gateway,
@@ -176,8 +174,8 @@ impl State {
                         return;
                     }
                     let newer = Arc::clone(&views.borrow_and_update());
-                    if self.certificate_history.observe(&newer, &self.own_certificate()) {
-                        let history = Arc::clone(&self.certificate_history);
+                    if self.membership.certificates().observe(&newer, &self.own_certificate()) {
+                        let history = Arc::clone(self.membership.certificates());
                         // Awaiting the write batches the updates when many members join.
                         let _ = tokio::task::spawn_blocking(move || history.write()).await;
                     }
@@ -249,9 +247,15 @@ impl State {
 
     pub(crate) fn own_certificate(&self) -> Certificate {
         let identity = self.proxy.identity.load();
-        let not_after = clock::since_epoch(identity.not_after()).as_secs();
-        let services = identity.services().clone();
-        Certificate { issuer: identity.issuer(), not_after, fingerprint: identity.fingerprint().0, services }
+        let own = identity.as_peer();
+        Certificate {
+            issuer: Arc::clone(&own.issuer),
+            authority: own.authority.0,
+            forget_after: own.forget_after,
+            not_after: clock::since_epoch(own.not_after).as_secs(),
+            fingerprint: own.fingerprint.0,
+            services: own.services.clone(),
+        }
     }
 
     /// Whether a conflict about this document matters. A conflict about an ended trial does not.

@@ -19,13 +19,16 @@ pub fn prunable(present: &Store, source: &str, manifests: &[Manifest]) -> Vec<Do
     names.filter(|name| !kept.contains(name) && may_adopt(present, name)).cloned().collect()
 }
 
-/// Fails if the document belongs to another source, which would take it back or miss it.
-pub fn check_source(present: &Store, name: &DocumentName, source: &str) -> Result<(), Refusal> {
-    let Some(other) = live(present, name).and_then(Document::source).filter(|other| *other != source) else {
-        return Ok(());
-    };
+/// Fails if the document belongs to another source, which would take it back or miss it. `move_from` has the sources whose
+/// documents may be taken over.
+pub fn check_source(present: &Store, name: &DocumentName, source: &str, move_from: &[String]) -> Result<(), Refusal> {
+    let is_foreign = |other: &&str| *other != source && !move_from.iter().any(|given| given == other);
+    let Some(other) = live(present, name).and_then(Document::source).filter(is_foreign) else { return Ok(()) };
 
-    let hint = format!("remove it from one of the two; --force moves it to {source}");
+    let hint = format!(
+        "to move it to {source}, add --move-from {other}, and only then remove it from the files of {other}; to leave it \
+         there, remove it from these files"
+    );
     Err(Refusal::new(RefusalKind::Denied, format!("{name} belongs to the source {other}"), hint))
 }
 

@@ -35,7 +35,9 @@ pub fn losses(
     let live =
         latest.filter(|certificate| certificate.not_after > now && !revoked.has_key(certificate.id)).take(MEMBER_LIMIT);
     let ending = live.filter(|certificate| {
-        certificate.sha256.parse().is_ok_and(|hash| removal.ends_certificate(&certificate.issuer, hash))
+        let issuers = removal.authorities.iter().filter(|authority| certificate.is_from(authority));
+        let mut removals = issuers.filter_map(|authority| authority.removed.as_ref());
+        certificate.sha256.parse().is_ok_and(|hash| removals.any(|removed| !removed.valid.contains(&hash)))
     });
 
     let ending_certificates = ending.map(|certificate| format!("the certificate of {}", certificate.name));

@@ -137,10 +137,6 @@ pub(super) struct CaDirectory {
 }
 
 impl CaDirectory {
-    pub(super) fn at(dir: &Path) -> Self {
-        Self { dir: Some(dir.to_owned()) }
-    }
-
     /// The directory of `--dir`, or else the directory of the key that `--key` names.
     pub(super) fn path<'p>(&'p self, global: &'p Global) -> Result<&'p Path, Failure> {
         let owner_key = global.key_file.as_deref().filter(|file| file.ends_with(ca::name::ADMIN_KEY));

@@ -3,10 +3,10 @@
 //! An enroller is a node that issues and renews the certificates of other nodes. Roots and enrollers are both "authorities",
 //! which the `Mesh` document lists.
 
-use std::collections::BTreeSet;
+mod remove;
+
 use std::io::{BufRead as _, IsTerminal as _, Read as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
@@ -15,22 +15,20 @@ use clap::{Args, Subcommand};
 use jiff::{Timestamp, Unit};
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::json;
-use starling_admin::{ClientError, SharedSigner};
-use starling_apply::{present, store_of, verified_documents};
+use starling_admin::ClientError;
+use starling_apply::{store_of, verified_documents};
 use starling_config::{default, suggest};
-use starling_documents::{Authority, Hash, MeshSpec, Store};
+use starling_documents::Store;
 use starling_identity::Identity;
-use starling_identity::ca::{self, EnrollerRequest, IssueRequest, Promotion, RecoveryKey, RemoveRequest};
-use starling_proto::{Finding, POD_SUFFIX, ServiceNameError, ServicePattern, TrustDomain, joined, node_list};
+use starling_identity::ca::{self, EnrollerRequest, IssueRequest, Promotion, RecoveryKey};
+use starling_proto::{Finding, POD_SUFFIX, ServiceNameError, ServicePattern, TrustDomain, joined};
 use zeroize::Zeroizing;
 
 use crate::admin::OwnerArguments;
 use crate::args::{Global, duration, path};
 use crate::documents::sign::{KnownArguments, agent_documents, publish, show_recovery_key};
 use crate::failure::{Exit, Failure};
-use crate::kept_certificates;
 use crate::output::{self, print_result, time_and_remaining};
-use crate::seen_certificates::SeenCertificates;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -50,8 +48,8 @@ pub(super) enum Verb {
     Enroller(EnrollerArguments),
     /// Add a new root next to the old one
     Rotate(OwnerArguments),
-    /// Remove an enroller or a root; known certificates stay valid until they expire
-    Remove(RemoveArguments),
+    /// Remove an enroller that is retired or lost, or a root; known certificates stay valid until they expire
+    Remove(remove::Arguments),
     /// Create the identity of a node: its certificate with its services, its keys, and the root certificate
     Issue {
         /// Directory that `ca init` created
@@ -92,7 +90,7 @@ pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
         }
         Verb::Enroller(arguments) => enroller(global, arguments).await,
         Verb::Rotate(owner) => rotate(global, &owner).await,
-        Verb::Remove(arguments) => remove(global, &arguments).await,
+        Verb::Remove(arguments) => remove::run(global, &arguments).await,
         Verb::Issue { dir, name, services, ttl, out, force } => {
             let request = IssueRequest { dir, name, services, ttl, out, force };
             issue(global, &request)?;
@@ -211,17 +209,6 @@ pub(super) struct EnrollerArguments {
     known: KnownArguments,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct RemoveArguments {
-    /// Name of the enroller, or of the root
-    name: String,
-    #[command(flatten)]
-    owner: OwnerArguments,
-    /// Time of a theft, such as 2026-12-24T18:00Z: certificates that were first seen later are refused at once
-    #[arg(long, value_name = "TIME")]
-    since: Option<Timestamp>,
-}
-
 pub(super) async fn enroller(global: &Global, arguments: EnrollerArguments) -> Result<(), Failure> {
     let (Some(name), Some(out)) = (arguments.name.clone(), arguments.out.clone()) else {
         return promote(global, arguments).await;
@@ -262,6 +249,10 @@ async fn promote(global: &Global, arguments: EnrollerArguments) -> Result<(), Fa
     }
     if node.name.ends_with(POD_SUFFIX) {
         return Err(Failure::new(Exit::Usage, "a pod would lose the key of an enroller", "choose a host"));
+    }
+    if client.identity().await?.ephemeral_seconds.is_some() {
+        let hint = "choose another host, or join again with a token that is not ephemeral: `starling join --force`";
+        return Err(Failure::new(Exit::Usage, "an ephemeral host would lose the key of an enroller", hint));
     }
 
     let administrator = ca::Administrator::open(&dir)?;
@@ -329,7 +320,7 @@ async fn recover(global: &Global, dir: &Path) -> Result<(), Failure> {
     let change = ca::recover(dir, &domain, verified_documents(&report, &domain)?, &key, keys)?;
     show_recovery_key(change.recovery_key.as_ref());
     publish(global, &change.store, &change.signed_again).await?;
-    super::keyring::rotate_key(global, dir).await?;
+    super::keyring::replace_key(global, dir).await?;
 
     let shown = dir.display().to_string();
     let again = change.signed_again.len();
@@ -343,6 +334,7 @@ async fn recover(global: &Global, dir: &Path) -> Result<(), Failure> {
             ("recovered", domain.to_string()),
             ("wrote", shown.clone()),
             ("documents", format!("{again} of the old owner signed again: `starling get all`")),
+            ("tokens", "those of the old owner admit no more hosts; replace any that are in use".to_owned()),
             ("next", next.to_owned()),
         ],
     )
@@ -389,67 +381,4 @@ pub(super) async fn rotate(global: &Global, owner: &OwnerArguments) -> Result<()
     let value = json!({ "root": name, "published": !owner.out.is_given() });
     let rows = vec![("root", name.clone()), ("next", "renew the identities, then remove the old root".to_owned())];
     published.report(global, &name, "root", value, rows)
-}
-
-pub(super) async fn remove(global: &Global, arguments: &RemoveArguments) -> Result<(), Failure> {
-    let RemoveArguments { name, owner, since } = arguments;
-    let administrator = Arc::new(ca::Administrator::open(owner.dir.path(global)?)?);
-    let known = owner.known.read(global, administrator.trust_domain()).await?;
-    let (store, recovery_key) = ca::open_store(&administrator, known.clone())?;
-    show_recovery_key(recovery_key.as_ref());
-
-    let is_active = |authority: &Authority| authority.name == *name && authority.removed.is_none();
-    let is_active_in_mesh =
-        present(&store, known).mesh().is_some_and(|mesh| mesh.spec.authorities.iter().any(is_active));
-
-    let signer: SharedSigner = administrator;
-    let seen = SeenCertificates::of_mesh(global, &signer, &owner.known, &store).await?;
-    // Unlock the directory: `ca::remove` opens it again.
-    drop(signer);
-
-    // Ignore what a stolen enroller reports about its own certificates. `stolen` holds its node id and its name.
-    let is_stolen = |authority: &Authority| since.is_some() && authority.name == *name;
-    let stolen =
-        store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities).filter(|authority| is_stolen(authority));
-    let stolen = stolen
-        .filter_map(|authority| Some((authority.enroller.as_ref()?.gossip_key.id(), authority.name.clone())))
-        .collect();
-
-    let trusted = seen.trusted(name, *since, &stolen);
-    let kept = kept_certificates::select(&trusted, name, &store, Timestamp::now());
-    let hashes: BTreeSet<_> = kept.keep.iter().map(Hash::to_string).collect();
-
-    let request = RemoveRequest { is_stolen: since.is_some(), is_active_in_mesh, ..kept };
-    let change = ca::remove(owner.dir.path(global)?, &request, store.documents().cloned().collect())?;
-    let published = owner.publish_change(global, &change).await?;
-
-    let valid: BTreeSet<&str> = trusted
-        .iter()
-        .filter(|certificate| hashes.contains(&certificate.sha256))
-        .map(|certificate| &*certificate.name)
-        .collect();
-
-    // Find the hosts that are locked out. Only the first certificate of each node counts, because a host that has renewed
-    // elsewhere needs no certificate of this authority.
-    let mut nodes = BTreeSet::new();
-    let all = seen.trusted(name, None, &stolen);
-    let newest = all.iter().filter(|certificate| nodes.insert(certificate.id) && certificate.issuer == *name);
-    let refused: BTreeSet<&str> =
-        newest.map(|certificate| &*certificate.name).filter(|node| !valid.contains(node)).collect();
-
-    let value = json!({ "removed": name, "valid": valid, "refused": refused });
-    let mut rows = vec![("removed", name.clone())];
-    if !valid.is_empty() {
-        let how =
-            if has_enroller(&change.store) { "they renew elsewhere" } else { "issue them again before they expire" };
-        rows.push(("valid", format!("{} until their certificates end; {how}", node_list(&valid))));
-    }
-    if !refused.is_empty() {
-        rows.push(("refused", format!("{}: these hosts must join again", node_list(&refused))));
-    }
-    published.report(global, name, "removed", value, rows)
-}
-
-fn has_enroller(store: &Store) -> bool {
-    store.mesh().is_some_and(|mesh| MeshSpec::enrollers(&mesh.spec).next().is_some())
 }

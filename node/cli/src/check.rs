@@ -1,13 +1,17 @@
 //! `starling check`: the health of host, agent and mesh.
 
+mod failed_start;
+
 use std::fmt::Write;
 use std::time::Duration;
 
 use clap::Args;
 use starling_admin::{CheckReport, CheckState, ClientError};
+use starling_admin_server::LIVE_SECONDS;
+use starling_proto::node_list;
 use tokio::time::Instant;
 
-use crate::args::Global;
+use crate::args::{Global, MainFile};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, counted, print_document, sanitize, write_stdout};
 use crate::production;
@@ -23,19 +27,31 @@ pub(super) struct CheckArguments {
     /// Also list what is still to do before production, each item with its command; --key includes all hosts
     #[arg(long, conflicts_with = "remote")]
     production: bool,
+    #[command(flatten)]
+    configuration: MainFile,
 }
 
 pub(super) async fn check(global: &Global, arguments: &CheckArguments) -> Result<(), Failure> {
     let end = Instant::now() + global.timeout;
-    let reports = loop {
+    let result = loop {
         let result = collect(global, arguments.production).await;
         let passed = result.as_ref().is_ok_and(|reports| count_failed(reports) == 0);
         let should_retry = arguments.wait && !passed && is_retryable(&result) && Instant::now() + RETRY_INTERVAL < end;
         if !should_retry {
-            break result.map_err(|error| check_failure(error, arguments.wait))?;
+            break result;
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     };
+
+    let mut reports = match result {
+        Ok(reports) => reports,
+        Err(error @ ClientError::Unreachable { .. }) if !global.has_tunnel() => {
+            let failure = check_failure(error, arguments.wait);
+            return Err(failed_start::explain(global, &arguments.configuration, failure).await);
+        }
+        Err(error) => return Err(check_failure(error, arguments.wait)),
+    };
+    reports.extend(headline(global).await);
 
     match global.output {
         Format::Json | Format::Yaml => print_document(global.output, &reports)?,
@@ -50,7 +66,8 @@ pub(super) async fn check(global: &Global, arguments: &CheckArguments) -> Result
     if count == 0 {
         return Ok(());
     }
-    let (exit, hint) = if arguments.wait { (Exit::TimedOut, "raise --timeout") } else { (Exit::Failed, "") };
+    let waiting_hint = "follow its hint above; a longer --timeout helps only while the mesh is still changing";
+    let (exit, hint) = if arguments.wait { (Exit::TimedOut, waiting_hint) } else { (Exit::Failed, "") };
     Err(Failure::new(exit, counted(count, "check") + " failed", hint))
 }
 
@@ -60,6 +77,21 @@ async fn collect(global: &Global, for_production: bool) -> Result<Vec<CheckRepor
         reports.extend(production::check(global).await?);
     }
     Ok(reports)
+}
+
+/// The worst problem of the whole mesh. It is never a failure, because its cause may be on any host.
+async fn headline(global: &Global) -> Option<CheckReport> {
+    let stats = global.local_client().ok()?.mesh_stats(LIVE_SECONDS).await.ok()?;
+    Some(match stats.headline {
+        Some(headline) => {
+            CheckReport::warning("mesh", headline, "`starling stat --mesh` shows the calls, and further problems")
+        }
+        None if stats.missing.is_empty() => CheckReport::ok("mesh", "no member reports a problem with calls"),
+        None => {
+            let silent = node_list(stats.missing.iter().map(|missing| &missing.node));
+            CheckReport::ok("mesh", format!("no problem with calls is known; without {silent}"))
+        }
+    })
 }
 
 /// With `--wait`, an unreachable agent is a timeout.

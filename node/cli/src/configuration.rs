@@ -27,6 +27,12 @@ pub(super) struct ValidateArguments {
 }
 
 pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<(), Failure> {
+    let Configuration { main, config_text, .. } = &arguments.configuration;
+    if global.ssh.is_some() && main.config.is_none() && config_text.is_none() {
+        let hint = "run it there, with `ssh HOST sudo starling validate`; for a file of this machine, name it with -c";
+        return Err(Failure::new(Exit::Usage, "this command reads local files, not those of a host of ssh://", hint));
+    }
+
     let loaded = config::load(&arguments.configuration.sources(), &Host::detect());
     let checked = loaded.and_then(|mut loaded| {
         if !arguments.no_files {
@@ -67,7 +73,7 @@ pub(super) fn validate(global: &Global, arguments: ValidateArguments) -> Result<
 }
 
 /// Checks what the agent needs on this host, and reports all errors at once.
-fn check_host(loaded: &mut Loaded) -> Result<(), ConfigError> {
+pub(super) fn check_host(loaded: &mut Loaded) -> Result<(), ConfigError> {
     let identity = load_identity(loaded, &IdentityFiles::default());
     let expiring = starling_agent::certificate_warnings(loaded, identity.as_ref().ok());
     loaded.warnings.extend(expiring);

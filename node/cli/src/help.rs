@@ -1,8 +1,10 @@
-//! The top-level help, which lists the commands by task. clap itself has only one heading for all subcommands.
+//! The help. The top level lists the commands by task, because clap has only one heading for all subcommands. It alone
+//! describes the global options.
 
 use std::fmt::Write as _;
 
 use clap::Command;
+use clap::error::{ContextKind, ContextValue, Error, ErrorKind};
 
 /// Headings with their commands. Every visible command is in exactly one group.
 pub(super) const GROUPS: &[(&str, &[&str])] = &[
@@ -20,8 +22,47 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Other", &["completion", "man", "version"]),
 ];
 
+/// Ends the help of each command.
+const GLOBAL_OPTIONS: &str = "Global options, which `starling help` describes:
+  -o table|wide|json|yaml|name, --admin PATH|ssh://HOST, --kube, --remote NODE, --key FILE, --timeout TIME";
+
+/// Words that users try as commands, and the command for each.
+const SYNONYMS: &[(&[&str], &str)] = &[
+    (&["leave", "remove", "forget"], "force-leave"),
+    (&["renew"], "identity --renew"),
+    (&["rotate"], "keyring rotate"),
+];
+
+/// Prepares a command for printing its help, or that of a subcommand.
+pub(super) fn for_display(command: Command) -> Command {
+    let mut command = grouped(command);
+    // This copies the global options to all subcommands.
+    command.build();
+    command.mut_subcommands(without_global_options)
+}
+
+fn without_global_options(command: Command) -> Command {
+    let command = command.mut_args(|option| if option.is_global_set() { option.hide(true) } else { option });
+    command.mut_subcommands(without_global_options).after_help(GLOBAL_OPTIONS)
+}
+
+/// Replaces the similar words that clap suggests for an unknown command, if its meaning is known.
+pub(super) fn suggest_synonym(error: &mut Error) {
+    let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand) else { return };
+    let is_top_level =
+        error.get(ContextKind::Usage).is_some_and(|usage| usage.to_string().contains("starling [OPTIONS]"));
+    let synonym = SYNONYMS.iter().find(|(words, _)| words.contains(&word.as_str()));
+
+    if let Some((_, command)) = synonym
+        && is_top_level
+        && error.kind() == ErrorKind::InvalidSubcommand
+    {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::String((*command).to_owned()));
+    }
+}
+
 /// Replaces the list of commands in the help with [`GROUPS`]. The descriptions come from `command`.
-pub(super) fn grouped(command: Command) -> Command {
+fn grouped(command: Command) -> Command {
     let header = command.get_styles().get_header();
     let literal = command.get_styles().get_literal();
     let width = GROUPS.iter().flat_map(|(_, names)| *names).map(|name| name.len()).max().unwrap_or(0);

@@ -1,7 +1,9 @@
 //! `starling identity`: the certificate of this node.
 
+use std::time::Duration;
+
 use clap::Args;
-use starling_proto::joined;
+use starling_proto::{duration, joined};
 
 use crate::args::Global;
 use crate::failure::{Exit, Failure};
@@ -39,6 +41,10 @@ pub(super) async fn identity(global: &Global, arguments: &IdentityArguments) -> 
         ("enroller", yes_no(report.enroller)),
         ("mesh", report.fingerprint.clone().unwrap_or_else(|| "no fingerprint yet".to_owned())),
     ];
+    if let Some(seconds) = report.ephemeral_seconds {
+        let time = duration::short(Duration::from_secs(seconds));
+        rows.push(("ephemeral", format!("members forget this host after it has been gone for {time}")));
+    }
     if let Some(problem) = &report.problem {
         rows.push(("problem", problem.clone()));
     }

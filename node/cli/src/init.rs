@@ -116,6 +116,7 @@ async fn create_token(global: &Global, arguments: &Arguments, status: &StatusRep
         uses: arguments.uses,
         expires: clock::now_secs() + arguments.ttl.as_secs(),
         seeds: vec![status.node.address.to_string()],
+        forget_after: None,
     };
     JoinToken::create(request, &signing.store, &*signing.signer).map_err(Failure::failed)
 }

@@ -16,7 +16,7 @@ use starling_apply::verified_documents;
 use starling_config::default::{self, IDENTITY_DIR};
 use starling_config::{Config, Host};
 use starling_documents::{Hash, Store};
-use starling_identity::{Identity, IdentityFiles, JoinToken, ca};
+use starling_identity::{Identity, IdentityFiles, JoinToken, ca, certificate_name};
 use starling_membership::{
     EnrollClient, EnrollError, Enrolled, JoinRequest, PodJoinRequest, RenewRequest, known_addresses,
     renew_own_certificate, stored_seeds,
@@ -36,6 +36,7 @@ const MAX_KNOWN_MEMBERS: usize = 8;
 const TOKEN_PREFIX: &str = "starling-join-";
 /// Bytes that a pipe buffers (pipe(7)). A join token has about 1,000.
 const PIPE_CAPACITY: usize = 1 << 16;
+pub(super) const CLOCK_HINT: &str = "compare `date -u` here with the true time, and set the clock that differs, for example with `timedatectl set-ntp true`";
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -63,6 +64,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     }
 
     let before = Identity::load(&arguments.dir).ok();
+    let was_enroller = arguments.dir.join(ca::name::ENROLLER_KEY).exists();
     if let Some(identity) = &before
         && (arguments.start || !arguments.force)
     {
@@ -71,19 +73,23 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 
     // With `--start`, the existing identity is kept if it fits the token (`is_member`). If it also has services that the
     // token lacks, the host joins again under the same name, and gives those services up.
-    let fitting =
-        before.as_ref().filter(|own| arguments.start && !arguments.force && fits_token(own, &token, arguments));
+    let is_copy = arguments.start && arguments.name.is_none() && has_other_host_name(&arguments.dir);
+    let new_name = is_copy.then(|| node_name(&token, None, None));
+    let new_name = new_name.filter(|name| name_on_disk(&arguments.dir).is_some_and(|own| own != *name));
+    let may_keep = arguments.start && !arguments.force && new_name.is_none();
+    let fitting = before.as_ref().filter(|own| may_keep && fits_token(own, &token, arguments));
     let is_member = fitting.is_some_and(|own| excess_services(&token, own).is_empty());
     if !is_member {
-        let name = match fitting {
-            Some(own) => {
+        let name = match (fitting, new_name) {
+            (_, Some(name)) => name,
+            (Some(own), None) => {
                 refuse_loss_of_services(global, &token, own).await?;
                 own.spiffe().node().to_owned()
             }
-            None if !arguments.force && setup::has_identity(&arguments.dir) => {
+            (None, None) if !arguments.force && setup::has_identity(&arguments.dir) => {
                 name_of_repeated_join(&token, arguments)?
             }
-            None => node_name(&token, arguments.name.as_deref(), before.as_ref()),
+            (None, None) => node_name(&token, arguments.name.as_deref(), before.as_ref()),
         };
 
         if arguments.dir == Path::new(IDENTITY_DIR) {
@@ -102,11 +108,11 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
 
     let identity = Identity::load(&arguments.dir).map_err(Failure::failed)?;
     if let Some(old) = before.filter(|old| old.spiffe() != identity.spiffe() && old.node_id() != identity.node_id()) {
-        let message =
-            format!("the new name has a new key, and a backup of {} can still join as before", old.spiffe().node());
-        let hint =
-            format!("unless another host uses that key, revoke it: `starling revoke {} --dir CA`", old.node_id());
-        output::report(&Finding::warning(message).with_hint(hint));
+        warn_of_old_key(&old, was_enroller);
+    }
+    if !is_member && token.grant().forget_after.is_some() && identity.as_peer().forget_after.is_none() {
+        let message = "the enroller runs a version without ephemeral hosts, so this host is an ordinary one";
+        output::report(&Finding::warning(message).with_hint("upgrade all enrollers"));
     }
 
     let next = if arguments.start {
@@ -133,6 +139,25 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         ("next", next.to_owned()),
     ];
     print_result(global.output, &shown, &value, &rows)
+}
+
+/// Whether the machine had another host name when it joined. It is then usually a copy, such as one from an image.
+fn has_other_host_name(dir: &Path) -> bool {
+    let stored = ca::read(&dir.join(ca::name::HOST_NAME)).ok();
+    stored.zip(Host::detect().name).is_some_and(|(stored, name)| stored.trim() != name)
+}
+
+/// The name in the certificate, even if that has expired.
+fn name_on_disk(dir: &Path) -> Option<String> {
+    certificate_name(&ca::read(&dir.join(ca::name::NODE_CERTIFICATE)).ok()?)
+}
+
+fn warn_of_old_key(old: &Identity, was_enroller: bool) {
+    let name = old.spiffe().node();
+    let authority = if was_enroller { ", and this host is no enroller any more" } else { "" };
+    let message = format!("the new name has a new key{authority}; a backup of {name} can still join as before");
+    let hint = format!("unless another host uses that key, revoke it: `starling revoke {} --dir CA`", old.node_id());
+    output::report(&Finding::warning(message).with_hint(hint));
 }
 
 /// A new identity would not be enough, because the agent has the documents and members of its mesh.
@@ -286,7 +311,8 @@ fn local_address(seeds: &[String]) -> IpAddr {
 async fn join(token: &JoinToken, name: &str, dir: &Path, is_forced: bool) -> Result<Enrolled, Failure> {
     let client = EnrollClient::new(local_address(&token.grant().seeds), TransportMode::Both);
     let client = client.map_err(|error| failed(&error))?;
-    let request = JoinRequest { token, name, dir, replace_revoked_key: is_forced };
+    let host_name = Host::detect().name;
+    let request = JoinRequest { token, name, host_name: host_name.as_deref(), dir, replace_revoked_key: is_forced };
     client.join(&request).await.map_err(|error| failed(&error))
 }
 
@@ -311,7 +337,8 @@ fn failed(error: &EnrollError) -> Failure {
             (Exit::Unreachable, "are UDP and TCP port 7947 of the seeds open for this host?")
         }
         EnrollError::Busy(_) | EnrollError::NoEnroller | EnrollError::Outdated => (Exit::Unreachable, "try again"),
-        EnrollError::Clock(_) => (Exit::Failed, "for example with `timedatectl set-ntp true`"),
+        EnrollError::NameInUse(_) => (Exit::Denied, "give the host another name, or stop the other one"),
+        EnrollError::Clock(_) => (Exit::Failed, CLOCK_HINT),
         _ => (Exit::Failed, ""),
     };
     Failure::new(exit, error.to_string(), hint)
@@ -391,13 +418,18 @@ async fn replace_unusable(config: &Config) -> Option<IdentityFiles> {
     }
 }
 
-async fn request_renewal(config: &Config) -> Result<IdentityFiles, EnrollError> {
-    let dir = &config.identity.dir;
+/// The request with which a node that does not run renews its certificate.
+pub(super) fn renewal_request(config: &Config) -> Result<RenewRequest, EnrollError> {
     let mut seeds = config.mesh.seeds.clone();
-    seeds.extend(stored_seeds(dir));
+    seeds.extend(stored_seeds(&config.identity.dir));
     let known = known_addresses(&config.node.data_dir).into_iter().sample(&mut rand::rng(), MAX_KNOWN_MEMBERS);
     seeds.extend(known.into_iter().map(Seed::Addr));
-    let request = RenewRequest::read(dir, seeds)?;
+    RenewRequest::read(&config.identity.dir, seeds)
+}
+
+async fn request_renewal(config: &Config) -> Result<IdentityFiles, EnrollError> {
+    let dir = &config.identity.dir;
+    let request = renewal_request(config)?;
 
     // The node may have become an enroller since its last renewal, or ceased to be one.
     let renew_as_enroller = || {

@@ -1,12 +1,13 @@
-//! Selects the certificates that stay valid when their authority is removed. The `Mesh` document has room for only some of those
+//! Removes authorities, and selects their certificates that stay valid. The `Mesh` document has room for only some of those
 //! that a large mesh has seen.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 
 use jiff::{SignedDuration, Timestamp};
 use starling_admin::SeenCertificateReport;
-use starling_documents::{Hash, Store};
-use starling_identity::ca::RemoveRequest;
+use starling_documents::{Authority, Hash, Store};
+use starling_identity::ca::{self, CaError, MeshChange, RemoveRequest};
 use starling_proto::{MEMBER_LIMIT, NodeId};
 
 /// Maximum number of certificates of all removed authorities. They take 201 KB of the document's 256 KiB.
@@ -29,17 +30,44 @@ enum Need {
     Never,
 }
 
+/// Signs the removal of authorities in the CA directory, which must not be open. `store` has the directory's documents, and
+/// `present` those of the mesh. `trusted` is as for [`select`].
+pub(super) fn remove(
+    dir: &Path,
+    present: &Store,
+    store: Store,
+    authorities: &[&Authority],
+    trusted: &[&SeenCertificateReport],
+    is_stolen: bool,
+) -> Result<MeshChange, CaError> {
+    let mut change = MeshChange { store, recovery_key: None, signed_again: Vec::new() };
+    for authority in authorities {
+        let kept = select(trusted, authority, &change.store, Timestamp::now());
+        let request = RemoveRequest { is_stolen, is_active_in_mesh: is_active(authority, present), ..kept };
+        change = ca::remove(dir, &request, change.store.documents().cloned().collect())?;
+    }
+    Ok(change)
+}
+
+pub(super) fn is_active(authority: &Authority, store: &Store) -> bool {
+    let mut authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
+    authorities.any(|other| other.certificate == authority.certificate && other.removed.is_none())
+}
+
+/// Whether the removal of its authority lists a certificate as valid.
+pub(super) fn is_kept(certificate: &SeenCertificateReport, store: &Store) -> bool {
+    let authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
+    let mut removals = authorities.filter_map(|authority| authority.removed.as_ref());
+    certificate.sha256.parse().is_ok_and(|hash| removals.any(|removed| removed.valid.contains(&hash)))
+}
+
 /// Builds the request that removes `authority`. `trusted` has the certificates of all authorities: those of members first,
 /// and then the latest.
-pub(super) fn select(
-    trusted: &[&SeenCertificateReport],
-    authority: &str,
-    store: &Store,
-    now: Timestamp,
-) -> RemoveRequest {
+fn select(trusted: &[&SeenCertificateReport], authority: &Authority, store: &Store, now: Timestamp) -> RemoveRequest {
     let authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
     let listed = authorities
-        .filter_map(|authority| authority.removed.as_ref())
+        .filter(|other| other.certificate != authority.certificate)
+        .filter_map(|other| other.removed.as_ref())
         .flat_map(|removed| removed.valid.iter().copied());
     select_beside(trusted, authority, listed.collect(), now)
 }
@@ -48,7 +76,7 @@ pub(super) fn select(
 /// same room, and those that no longer fit go into `forget`.
 fn select_beside(
     trusted: &[&SeenCertificateReport],
-    authority: &str,
+    authority: &Authority,
     mut listed: BTreeSet<Hash>,
     now: Timestamp,
 ) -> RemoveRequest {
@@ -61,7 +89,7 @@ fn select_beside(
         }
 
         let Ok(hash) = certificate.sha256.parse::<Hash>() else { continue };
-        let is_of_authority = certificate.issuer == authority;
+        let is_of_authority = certificate.is_from(authority);
         if listed.remove(&hash) || is_of_authority {
             candidates.push((need(certificate, is_newest, now), hash, is_of_authority));
         }
@@ -69,7 +97,7 @@ fn select_beside(
     candidates.extend(listed.into_iter().map(|hash| (Need::Unknown, hash, false)));
     candidates.sort_by_key(|(need, ..)| *need);
 
-    let mut request = RemoveRequest { name: authority.to_owned(), ..RemoveRequest::default() };
+    let mut request = RemoveRequest::of(authority.id());
     for (position, (need, hash, is_of_authority)) in candidates.into_iter().enumerate() {
         let is_kept = position < MAX_LISTED && need != Need::Never;
         if is_kept && is_of_authority {
@@ -109,6 +137,8 @@ mod tests {
             not_after: seen + SignedDuration::from_hours(7 * 24),
             sha256: Hash::of(format!("{node} {age}").as_bytes()).to_string(),
             seen,
+            authority: None,
+            admitted: false,
         }
     }
 
@@ -117,7 +147,8 @@ mod tests {
     }
 
     fn remove(seen: &[SeenCertificateReport], authority: &str, listed: &[Hash]) -> RemoveRequest {
-        select_beside(&seen.iter().collect::<Vec<_>>(), authority, listed.iter().copied().collect(), NOW)
+        let authority = serde_json::from_value(serde_json::json!({ "name": authority, "certificate": "" })).unwrap();
+        select_beside(&seen.iter().collect::<Vec<_>>(), &authority, listed.iter().copied().collect(), NOW)
     }
 
     #[test]

@@ -14,13 +14,16 @@ use clap::{Args, Subcommand};
 use prost::Message as _;
 use serde_json::json;
 use starling_admin::{KeyReportLine, KeyState, KeyringReport};
-use starling_identity::ca::Administrator;
+use starling_apply::store_of;
+use starling_identity::ca::{self, Administrator};
 use starling_membership::key_rotation::{SignedStatement, Step, StepError};
 use starling_proto::mesh::v1::{KeyringState, SignedKeyring};
-use starling_proto::node_list;
+use starling_proto::{clock, node_list};
 use tokio::time::Instant;
 
+use crate::agent_trust::{self, Targets};
 use crate::args::{CaDirectory, Global, duration, path};
+use crate::documents::sign::agent_documents;
 use crate::failure::{Exit, Failure};
 use crate::output::{Format, Listing, column, print_document, print_result, wide_column, write_stdout};
 
@@ -45,6 +48,9 @@ pub(super) enum Verb {
         file: PathBuf,
         #[command(flatten)]
         wait: WaitArguments,
+        /// Use the agent even if it is revoked, or reaches no member
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -58,15 +64,15 @@ pub(super) struct SigningArguments {
     out: Option<PathBuf>,
     #[command(flatten)]
     wait: WaitArguments,
+    /// Use the agent even if it is revoked, or reaches no member. `use` and `remove` also continue without the members that lack the key
+    #[arg(long)]
+    force: bool,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct EpochArguments {
     /// Epoch of the key; only needed if there are several
     epoch: Option<u32>,
-    /// Continue although some members do not have the key; these are cut off until they connect to another member
-    #[arg(long)]
-    force: bool,
     #[command(flatten)]
     signing: SigningArguments,
 }
@@ -81,20 +87,25 @@ pub(super) struct WaitArguments {
 pub(super) async fn run(global: &Global, verb: Verb) -> Result<(), Failure> {
     match verb {
         Verb::List => list(global).await,
-        Verb::Install(signing) => step(global, &signing, Step::Install, false).await,
-        Verb::Use(EpochArguments { epoch, force, signing }) => step(global, &signing, Step::Use(epoch), force).await,
-        Verb::Remove(EpochArguments { epoch, force, signing }) => {
-            step(global, &signing, Step::Remove(epoch), force).await
-        }
+        Verb::Install(signing) => step(global, &signing, Step::Install).await,
+        Verb::Use(EpochArguments { epoch, signing }) => step(global, &signing, Step::Use(epoch)).await,
+        Verb::Remove(EpochArguments { epoch, signing }) => step(global, &signing, Step::Remove(epoch)).await,
         Verb::Rotate(signing) => rotate(global, &signing).await,
-        Verb::Apply { file, wait } => apply(global, &file, wait).await,
+        Verb::Apply { file, wait, force } => apply(global, &file, wait, force).await,
     }
 }
 
-/// Rotates the group key without printing a result.
-pub(super) async fn rotate_key(global: &Global, dir: &Path) -> Result<(), Failure> {
+/// Replaces the group key with one that no host has had so far. Prints only the progress.
+pub(super) async fn replace_key(global: &Global, dir: &Path) -> Result<(), Failure> {
     let wait = WaitArguments { wait: Duration::from_secs(30) };
-    rotate_all(global, &SigningArguments { dir: CaDirectory::at(dir), out: None, wait }).await.map(drop)
+    let administrator = Administrator::open(dir).map_err(StepError::from)?;
+
+    // The new key of an interrupted rotation may have reached a thief.
+    let current = sync_statement(global, &administrator, wait).await?.0;
+    if current.remaining_steps().first() != Some(&Step::Install) {
+        rotate_all(global, &administrator, wait).await?;
+    }
+    rotate_all(global, &administrator, wait).await.map(drop)
 }
 
 const LISTING: Listing<KeyReportLine> = Listing {
@@ -147,34 +158,51 @@ impl From<StepError> for Failure {
 }
 
 /// Runs one step of a rotation.
-async fn step(global: &Global, signing: &SigningArguments, step: Step, force: bool) -> Result<(), Failure> {
+async fn step(global: &Global, signing: &SigningArguments, step: Step) -> Result<(), Failure> {
     let administrator = open(global, signing)?;
     if let Some(out) = &signing.out {
         return write_step(global, &administrator, step, out);
     }
 
-    let (report, epoch) = run_step(global, &administrator, step, force, signing.wait).await?;
+    check_agent(global, Some(&administrator), signing.force).await?;
+    let (report, epoch) = run_step(global, &administrator, step, signing.force, signing.wait).await?;
     print_keyring(global, &report, Some(format!("epoch {epoch} {}", past_tense(step))))
 }
 
 /// Runs the remaining steps of a rotation, and prints the result.
 async fn rotate(global: &Global, signing: &SigningArguments) -> Result<(), Failure> {
-    let report = rotate_all(global, signing).await?;
-    report.map_or(Ok(()), |report| print_keyring(global, &report, None))
-}
-
-/// Runs the remaining steps of a rotation.
-async fn rotate_all(global: &Global, signing: &SigningArguments) -> Result<Option<KeyringReport>, Failure> {
     let administrator = open(global, signing)?;
     if signing.out.is_some() {
         let hint = "write the steps one by one, and apply each after all members have the previous one";
         return Err(Failure::new(Exit::Failed, "a whole rotation needs an agent", hint));
     }
 
-    let current = sync_statement(global, &administrator, signing.wait).await?.0;
+    check_agent(global, Some(&administrator), signing.force).await?;
+    let report = rotate_all(global, &administrator, signing.wait).await?;
+    report.map_or(Ok(()), |report| print_keyring(global, &report, None))
+}
+
+/// The directory counts too, because a revoked agent may not know that it is revoked.
+async fn check_agent(global: &Global, administrator: Option<&Administrator>, force: bool) -> Result<(), Failure> {
+    // Without an agent, the next request fails. An agent without documents knows no revocations.
+    let Some(report) = agent_documents(global).await? else { return Ok(()) };
+    let mut store = store_of(&report)?;
+    if let Some(administrator) = administrator {
+        store.merge(ca::read_documents(administrator.dir(), administrator.trust_domain())?, clock::now_secs());
+    }
+    agent_trust::check(global, &Targets::default(), &store, force).await
+}
+
+/// Runs the remaining steps of a rotation.
+async fn rotate_all(
+    global: &Global,
+    administrator: &Administrator,
+    wait: WaitArguments,
+) -> Result<Option<KeyringReport>, Failure> {
+    let current = sync_statement(global, administrator, wait).await?.0;
     let mut report = None;
     for step in current.remaining_steps() {
-        let (after, epoch) = run_step(global, &administrator, *step, false, signing.wait).await?;
+        let (after, epoch) = run_step(global, administrator, *step, false, wait).await?;
         eprintln!("epoch {epoch} {}: revision {}, known to {}", past_tense(*step), after.revision, propagation(&after));
         report = Some(after);
     }
@@ -182,11 +210,12 @@ async fn rotate_all(global: &Global, signing: &SigningArguments) -> Result<Optio
 }
 
 /// Publishes a file that `--out` wrote.
-async fn apply(global: &Global, file: &Path, wait: WaitArguments) -> Result<(), Failure> {
+async fn apply(global: &Global, file: &Path, wait: WaitArguments, force: bool) -> Result<(), Failure> {
     let failed = |reason: String| Failure::new(Exit::Failed, format!("{}: {reason}", file.display()), "");
     let bytes = fs::read(file).map_err(|error| failed(error.to_string()))?;
     let state = KeyringState::decode(&*bytes).ok().filter(|state| state.signed.is_some());
     let state = state.ok_or_else(|| failed("no change of group keys".to_owned()))?;
+    check_agent(global, None, force).await?;
     let report = publish(global, &state, wait).await?;
     print_keyring(global, &report, None)
 }

@@ -11,6 +11,7 @@ macro_rules! eprintln {
 
 mod admin;
 mod agent;
+mod agent_trust;
 mod args;
 mod ca;
 mod capture;
@@ -31,6 +32,7 @@ mod identity;
 mod init;
 mod join;
 mod kept_certificates;
+mod key_origins;
 mod keyring;
 mod kubernetes;
 mod links;
@@ -58,6 +60,7 @@ mod token;
 mod trial;
 mod why;
 
+use std::ffi::OsStr;
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -117,11 +120,11 @@ enum Verb {
     Token(token::TokenVerb),
     /// Get this host's identity from an enroller of the mesh
     Join(join::Arguments),
-    /// Revoke a node, so that it can no longer connect
+    /// Revoke a node, so that it can no longer connect; after a theft, add --since
     Revoke(revoke::Arguments),
     /// Undo the revocation of a node
     Unrevoke(revoke::UnrevokeArguments),
-    /// Show the certificate of this node
+    /// Show the certificate of this node, or renew it
     Identity(identity::IdentityArguments),
     /// List signed documents
     Get(documents::get::GetArguments),
@@ -278,7 +281,7 @@ pub fn run() -> ExitCode {
 fn parse() -> (Cli, ArgMatches) {
     // When the container runtime starts this program as a CNI plugin, the arguments come from the plugin's script.
     let arguments = starling_kubernetes::cni::script_arguments().unwrap_or_else(|| std::env::args_os().collect());
-    let matches = help::grouped(Cli::command()).try_get_matches_from(arguments).unwrap_or_else(|error| {
+    let matches = matches_of(&arguments).unwrap_or_else(|error| {
         // The message quotes the argument, which may be a token in the wrong place.
         let text = error.to_string();
         let shown = starling_config::without_secrets(&text);
@@ -307,6 +310,19 @@ fn parse() -> (Cli, ArgMatches) {
         cli.global.ssh = Some(Arc::new(SshTunnel::new(target.unwrap_or_else(invalid), cli.global.timeout)));
     }
     (cli, matches)
+}
+
+fn matches_of(arguments: &[impl AsRef<OsStr>]) -> Result<ArgMatches, clap::Error> {
+    let parse = |command: Command| command.try_get_matches_from(arguments.iter().map(AsRef::as_ref));
+
+    parse(Cli::command()).map_err(|mut error| {
+        // Preparing the help of all commands takes time, so that is done only on demand.
+        if matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand) {
+            return parse(help::for_display(Cli::command())).err().unwrap_or(error);
+        }
+        help::suggest_synonym(&mut error);
+        error
+    })
 }
 
 fn dispatch(Cli { global, verb }: Cli) -> Result<(), Failure> {
@@ -444,10 +460,34 @@ mod tests {
         assert_eq!(grouped, visible);
     }
 
+    fn message(line: &str) -> String {
+        matches_of(&line.split(' ').collect::<Vec<_>>()).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn help_of_a_command_has_its_own_options_and_a_summary_of_the_global_ones() {
+        for line in
+            ["starling members -h", "starling members --help", "starling help members", "starling token create -h"]
+        {
+            let text = message(line);
+            let (own, global) = text.split_once("Global options").unwrap();
+
+            assert!(own.contains("--watch") || own.contains("--ephemeral"), "{text}");
+            assert!(!own.contains("--admin") && global.contains("--admin") && text.lines().count() < 45, "{text}");
+        }
+    }
+
+    #[test]
+    fn synonym_of_a_command_suggests_it() {
+        assert!(message("starling leave").contains("'force-leave'"));
+        assert!(message("starling renew").contains("'identity --renew'"));
+        assert!(!message("starling token remove").contains("force-leave"));
+    }
+
     #[test]
     fn every_form_of_help_shows_the_groups() {
         for line in ["starling", "starling -h", "starling --help", "starling help"] {
-            let text = help::grouped(Cli::command()).try_get_matches_from(line.split(' ')).unwrap_err().to_string();
+            let text = message(line);
 
             for part in ["Usage: starling", "\nObserve traffic:\n  stat ", "Print the version", "--admin", "Exit codes"]
             {

@@ -3,12 +3,13 @@
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::Args;
 use futures_util::{StreamExt, stream};
 use serde_json::json;
 use starling_admin::{CertificateReport, Client, ClientError, MemberReport, MemberState, SharedSigner};
-use starling_proto::{Finding, NodeId, ServicePattern, short_list};
+use starling_proto::{Finding, NodeId, ServicePattern, duration, short_list};
 
 use crate::args::Global;
 use crate::failure::Failure;
@@ -67,6 +68,7 @@ const LISTING: Listing<MemberReport> = Listing {
         wide_column("LOAD", load),
         wide_column("CERTIFICATE", |member| certificate(member, |details| time_and_remaining(details.not_after))),
         wide_column("ISSUER", |member| certificate(member, |details| details.issuer.clone())),
+        wide_column("EPHEMERAL", |member| certificate(member, |details| ephemeral(details.ephemeral_seconds))),
         wide_column("THIS", |member| yes_no(member.this)),
         wide_column("SERVICES", |member| certificate(member, services)),
     ],
@@ -76,6 +78,10 @@ const LISTING: Listing<MemberReport> = Listing {
 
 fn certificate(member: &MemberReport, field: fn(&CertificateReport) -> String) -> String {
     member.certificate.as_ref().map(field).unwrap_or_default()
+}
+
+fn ephemeral(seconds: Option<u64>) -> String {
+    seconds.map(|seconds| duration::short(Duration::from_secs(seconds))).unwrap_or_default()
 }
 
 fn services(certificate: &CertificateReport) -> String {
@@ -125,7 +131,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
     }
 }
 
-fn is_named(member: &MemberReport, name: &str) -> bool {
+pub(super) fn is_named(member: &MemberReport, name: &str) -> bool {
     member.name == name || member.id.to_string() == name
 }
 
@@ -179,9 +185,9 @@ pub(super) struct ForceLeaveArguments {
 }
 
 pub(super) async fn force_leave(global: &Global, arguments: &ForceLeaveArguments) -> Result<(), Failure> {
-    let listed = global.client().members().await?;
+    let missing = global.client().missing_members().await?;
     let member = global.client().force_leave(&arguments.member, arguments.prune).await?;
-    if listed.iter().all(|other| other.id != member.id) {
+    if missing.iter().any(|other| other.id == member.id) {
         let message = format!("only this host forgets {}, which it has not seen since its start", member.name);
         let hint = "repeat the command on hosts where `starling check` names it";
         output::report(&Finding::warning(message).with_hint(hint));

@@ -1,40 +1,35 @@
 //! `starling revoke` and `starling unrevoke`.
 
-use std::collections::BTreeMap;
+mod report;
+mod steps;
+mod theft;
+mod verdict;
+
+use std::collections::BTreeSet;
 
 use clap::Args;
 use jiff::Timestamp;
 use serde_json::json;
-use starling_apply::links::links_of;
-use starling_apply::merge_checked;
-use starling_documents::{Authority, Document, MeshSpec, REVOCATION_KIND, Revocation, Store};
-use starling_identity::ca::{self, RemoveRequest};
-use starling_proto::{NodeId, clock};
+use starling_documents::{Document, REVOCATION_KIND, Revocation, Store};
+use starling_proto::node_list;
 
+use self::steps::Request;
+use self::theft::TheftArguments;
+use crate::agent_trust::Targets;
 use crate::args::Global;
-use crate::documents::sign::{OutArguments, SignerArguments, Signing};
+use crate::documents::sign::{OutArguments, SignerArguments};
 use crate::failure::{Exit, Failure};
-use crate::kept_certificates;
-use crate::seen_certificates::SeenCertificates;
-
-/// A revocation must outlast every certificate of its key. Those last up to ten years, and a partitioned enroller may
-/// have renewed one meanwhile.
-const REVOCATION_SECONDS: u64 = (10 * 365 + 365) * 86_400;
-
-/// Rows of a report: titles and texts.
-type Rows = Vec<(&'static str, String)>;
+use crate::kept_certificates::is_kept;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
-    /// Name of the node, for all its keys, or the id of one key
-    node: String,
-    /// Reason, for other administrators
-    #[arg(long, default_value = "")]
-    reason: String,
     #[command(flatten)]
-    signer: SignerArguments,
+    request: Request,
+    /// Time of a theft, such as 2026-12-24T18:00Z: also revokes the hosts that it has admitted since, and rotates the group key
+    #[arg(long, value_name = "TIME")]
+    since: Option<Timestamp>,
     #[command(flatten)]
-    out: OutArguments,
+    theft: TheftArguments,
 }
 
 #[derive(Debug, Args)]
@@ -48,88 +43,49 @@ pub(super) struct UnrevokeArguments {
 }
 
 pub(super) async fn revoke(global: &Global, arguments: &Arguments) -> Result<(), Failure> {
-    let Arguments { node, reason, signer, out } = arguments;
-    let signing = signer.open(global).await?;
-    let seen = SeenCertificates::of_mesh(global, &signing.signer, &signer.known, &signing.store).await?;
-    let keys = keys_of(&seen, node)?;
-
-    let revoked = signing.present.revocations();
-    let mut signed = Vec::new();
-    for (id, name) in keys.iter().filter(|(id, _)| !revoked.has_key(**id)) {
-        let revocation =
-            Revocation { node: name.clone(), reason: reason.clone(), expires: clock::now_secs() + REVOCATION_SECONDS };
-        let body = serde_json::to_vec(&revocation).map_err(anyhow::Error::from)?;
-        signed.push(signing.sign(Revocation::name(*id), Some(body))?);
+    let Arguments { request, since, theft } = arguments;
+    if let Some(since) = since {
+        return Box::pin(theft::respond(global, request, *since, theft)).await;
     }
 
-    let store = merge_checked(&signing.store, &signed)?;
-    let present = signing.present.clone();
-    let (store, mut rows) = remove_authorities(Signing { store, ..signing }, &seen, &keys)?;
-    let published = out.publish(global, &present, &store, &signed).await?;
+    let node = &request.node;
+    let (signing, seen) = request.open(global).await?;
+    let mut certificates = seen.all();
+    let keys = request.keys_in(certificates.iter().copied())?;
+    let targets = Targets { distrusted: keys.keys().copied().collect(), ..Targets::default() };
+    request.check_agent(global, &targets, &signing.store).await?;
+    let token_uses = request.token_uses(global).await;
+
+    certificates.retain(|certificate| !keys.contains_key(&certificate.id));
+    let enrollers = steps::active_authorities(&signing.store, &keys);
+    let is_owner = signing.dir.is_some();
+    let revocations = steps::sign(&signing, &keys, &request.reason)?;
+    let (published, store) = request.publish(global, signing, &revocations, &enrollers, &certificates).await?;
 
     let ids: Vec<_> = keys.keys().map(ToString::to_string).collect();
-    rows.splice(0..0, [("revoked", node.clone()), ("keys", ids.join(", "))]);
-    for link in links_of(Some(&store), &[]).iter().filter(|link| keys.values().any(|name| link.lists_gateway(name))) {
-        let name = &link.name;
-        let risk = format!(
-            "a stolen gateway can call {name} as any listed caller, and hide this revocation until another gateway \
-             connects or its certificate expires"
-        );
-        rows.extend([("link", risk), ("next", format!("after a theft, tell the owner of the mesh {name}"))]);
-    }
-    rows.push(("next", "after a theft, also replace the group key: `starling keyring rotate`".to_owned()));
-    published.report(global, node, "revoked", json!({ "revoked": node, "keys": ids }), rows)
-}
+    let mut rows = vec![("revoked", node.clone()), ("keys", ids.join(", "))];
+    let tokens = steps::ended_tokens(&token_uses, &keys);
+    rows.push(steps::tokens_row(&tokens));
 
-/// The keys of a node name, or the key with an id, each with its node's name.
-fn keys_of(seen: &SeenCertificates, node: &str) -> Result<BTreeMap<NodeId, String>, Failure> {
-    let id = node.parse::<NodeId>().ok();
-    let named = seen.nodes().filter(|(known, name)| *name == node || Some(*known) == id);
-    let found: BTreeMap<_, _> = named.map(|(known, name)| (known, name.to_owned())).collect();
-    match (found.is_empty(), id) {
-        (false, _) => Ok(found),
-        (true, Some(id)) => Ok([(id, node.to_owned())].into()),
-        (true, None) => {
-            let hint = "`starling members -o wide` lists names and ids; any key can be revoked by its id";
-            Err(Failure::new(Exit::NotFound, format!("no host of the mesh knows a node called '{node}'"), hint))
-        }
-    }
-}
-
-/// Ends the authority of revoked enrollers, which only the owner's key can do. Returns the documents and rows to report.
-fn remove_authorities(
-    signing: Signing,
-    seen: &SeenCertificates,
-    keys: &BTreeMap<NodeId, String>,
-) -> Result<(Store, Rows), Failure> {
-    let Signing { mut store, dir, signer, .. } = signing;
-    // The directory is locked while its key is open.
-    drop(signer);
-
-    let mesh = store.mesh().map(|mesh| mesh.spec.clone());
-    let enrollers = mesh.iter().flat_map(MeshSpec::enrollers);
-    let revoked = enrollers.filter(|(_, entry)| keys.contains_key(&entry.gossip_key.id()));
-    let mut rows = Vec::new();
-    for (Authority { name, .. }, _) in revoked {
-        let Some(dir) = &dir else {
+    for authority in &enrollers {
+        let name = &authority.name;
+        if !is_owner {
             let command = format!("starling ca remove {name} --dir CA");
             rows.push(("next", format!("the node issues certificates; the owner must end that: `{command}`")));
             continue;
-        };
+        }
 
-        let kept = kept_certificates::select(&seen.trusted(name, None, keys), name, &store, Timestamp::now());
-        let valid = kept.keep.len();
-        let known = store.documents().cloned().collect();
-        let request = RemoveRequest { is_stolen: true, ..kept };
-        store = ca::remove(dir, &request, known)?.store;
-        let what = format!("{name} issues no certificates any more, as after `starling ca remove`; {valid} stay valid");
-        rows.push(("authority", what));
+        let valid =
+            certificates.iter().filter(|certificate| certificate.is_from(authority) && is_kept(certificate, &store));
+        let hosts: BTreeSet<_> = valid.map(|certificate| &certificate.name).collect();
+        let staying =
+            if hosts.is_empty() { String::new() } else { format!("; those of {} stay valid", node_list(hosts)) };
+        rows.push(("authority", format!("{name} issues no certificates any more{staying}")));
     }
 
-    if let Some(dir) = &dir {
-        ca::write_documents(dir, &store)?;
-    }
-    Ok((store, rows))
+    rows.extend(steps::link_rows(&store, &keys));
+    rows.push(("next", format!("after a theft, also run `starling revoke {node} --since TIME --dir CA`")));
+    published.report(global, node, "revoked", json!({ "revoked": node, "keys": ids, "tokens": tokens }), rows)
 }
 
 pub(super) async fn unrevoke(global: &Global, arguments: &UnrevokeArguments) -> Result<(), Failure> {

@@ -3,15 +3,15 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use jiff::Timestamp;
 use starling_admin::{Client, ClientError, MemberReport, MemberState, SeenCertificateReport, SharedSigner};
 use starling_documents::{MeshSpec, Store};
-use starling_proto::{Finding, NodeId};
+use starling_proto::Finding;
 
 use crate::args::Global;
 use crate::documents::sign::{KnownArguments, MAX_FILE, read_text};
 use crate::failure::{Exit, Failure};
-use crate::members::{is_up, query_members};
+use crate::key_origins::History;
+use crate::members::{is_named, is_up, query_members};
 use crate::output;
 
 /// Starts a certificate in a file of signed documents, where it is a comment.
@@ -19,26 +19,31 @@ const CERTIFICATE_PREFIX: &str = "# certificate ";
 /// Maximum number of members whose history is read, besides the enrollers. Each history may have 7 MiB.
 const MAX_WITNESSES: usize = 16;
 
-/// The certificates that each host has seen, by host name. The first entry is this host, with an empty name.
+/// The certificates that several hosts have seen.
 ///
 /// The local agent alone is not enough: it may have been installed after a certificate was last used.
-pub(super) struct SeenCertificates(Vec<(String, Vec<SeenCertificateReport>)>);
+pub(super) struct SeenCertificates {
+    /// The first is that of the agent in use.
+    pub(super) histories: Vec<History>,
+}
 
 impl SeenCertificates {
     /// Queries the local agent, and some other members if `signer` may read them. With `--documents`, reads that file
-    /// instead.
+    /// instead. `distrusted` is the name or id of a host that is not asked.
     pub(super) async fn of_mesh(
         global: &Global,
         signer: &SharedSigner,
         known: &KnownArguments,
         store: &Store,
+        distrusted: Option<&str>,
     ) -> Result<Self, Failure> {
         if let Some(file) = &known.documents {
-            return Ok(Self(vec![(String::new(), parse_certificate_lines(&read_text(file, MAX_FILE)?))]));
+            let certificates = parse_certificate_lines(&read_text(file, MAX_FILE)?);
+            return Ok(Self { histories: vec![History { host: None, certificates }] });
         }
 
         let client = global.client();
-        let members = match client.members().await {
+        let mut members = match client.members().await {
             Ok(members) => members,
             Err(ClientError::Unreachable { .. }) => {
                 let hint = "name an agent with --admin ssh://HOST, or the output of `starling get all --signed` with --documents";
@@ -50,14 +55,18 @@ impl SeenCertificates {
             }
             Err(error) => return Err(error.into()),
         };
+        members.retain(|member| !distrusted.is_some_and(|host| is_named(member, host)));
 
-        let mut reports = vec![(String::new(), known_certificates(&client).await?)];
+        let mut histories = vec![History { host: None, certificates: known_certificates(&client).await? }];
         let others = witnesses(members, store);
-        for (MemberReport { name, .. }, seen) in
+        for (MemberReport { name, id, .. }, seen) in
             query_members(&client, signer, others, |client| async move { client.seen_certificates().await }).await
         {
             match seen {
-                Ok(seen) => reports.push((name, seen)),
+                Ok(mut certificates) => {
+                    certificates.sort_by_key(|certificate| Reverse(certificate.seen));
+                    histories.push(History { host: Some(id), certificates });
+                }
                 Err(ClientError::NotFound(_)) => {}
                 Err(error) => {
                     let message = format!("certificates that only {name} has seen are missing: {error}");
@@ -65,36 +74,14 @@ impl SeenCertificates {
                 }
             }
         }
-        Ok(Self(reports))
+        Ok(Self { histories })
     }
 
-    /// Ids and names of all nodes that any host has seen.
-    pub(super) fn nodes(&self) -> impl Iterator<Item = (NodeId, &str)> {
-        self.0.iter().flat_map(|(_, seen)| seen).map(|certificate| (certificate.id, &*certificate.name))
-    }
-
-    /// All certificates, without those of `issuer` that were first seen at or after `since`.
-    ///
-    /// The certificates of this host's members come first, and then the latest. The certificates and the reports of the
-    /// nodes in `except` are ignored, because a stolen node could backdate them.
-    pub(super) fn trusted(
-        &self,
-        issuer: &str,
-        since: Option<Timestamp>,
-        except: &BTreeMap<NodeId, String>,
-    ) -> Vec<&SeenCertificateReport> {
-        let reports = || {
-            let trusted = self.0.iter().filter(|(host, _)| !except.values().any(|name| name == host));
-            trusted.flat_map(|(_, seen)| seen)
-        };
-        let is_early = |certificate: &&SeenCertificateReport| {
-            certificate.issuer != issuer || since.is_none_or(|since| certificate.seen < since)
-        };
-        let mut early: BTreeSet<&str> = reports().filter(is_early).map(|certificate| &*certificate.sha256).collect();
-
-        reports()
-            .filter(|certificate| !except.contains_key(&certificate.id) && early.remove(&*certificate.sha256))
-            .collect()
+    /// All certificates, each once. Those of this host's members come first, and then the latest.
+    pub(super) fn all(&self) -> Vec<&SeenCertificateReport> {
+        let mut listed = BTreeSet::new();
+        let all = self.histories.iter().flat_map(|history| &history.certificates);
+        all.filter(|certificate| listed.insert(&certificate.sha256)).collect()
     }
 }
 
@@ -122,7 +109,12 @@ pub(super) async fn known_certificates(client: &Client) -> Result<Vec<SeenCertif
 
     let mut members = client.members().await?;
     members.sort_by_key(|member| (!is_up(member), member.state != MemberState::Down));
-    let mut all: Vec<_> = members.iter().filter_map(current_certificate).collect();
+
+    // The history has more details than the member list, and the true expiry of a refused certificate.
+    let recorded: BTreeMap<&str, _> = seen.iter().map(|certificate| (&*certificate.sha256, certificate)).collect();
+    let detailed =
+        |current: SeenCertificateReport| recorded.get(&*current.sha256).map_or(current, |&known| known.clone());
+    let mut all: Vec<_> = members.iter().filter_map(current_certificate).map(detailed).collect();
     let current: BTreeSet<String> = all.iter().map(|certificate| certificate.sha256.clone()).collect();
     all.extend(seen.into_iter().filter(|certificate| !current.contains(&certificate.sha256)));
     Ok(all)
@@ -149,5 +141,7 @@ fn current_certificate(member: &MemberReport) -> Option<SeenCertificateReport> {
         not_after: certificate.not_after,
         sha256: certificate.sha256.clone(),
         seen: certificate.seen,
+        authority: None,
+        admitted: false,
     })
 }

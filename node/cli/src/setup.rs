@@ -20,7 +20,7 @@ use crate::args::Global;
 use crate::failure::{Exit, Failure};
 
 const RANGE_FILE: &str = "/etc/starling/conf.d/00-vip-range.toml";
-const AGENT_UNIT: &str = "starling.service";
+pub(super) const AGENT_UNIT: &str = "starling.service";
 const CAPTURE_UNIT: &str = "starling-capture.service";
 /// Time for the agent to become ready, unless `--timeout` is longer.
 const MIN_START_TIMEOUT: Duration = Duration::from_mins(1);

@@ -1,14 +1,17 @@
 //! `starling token`: creates, lists and revokes join tokens.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use jiff::Timestamp;
+use serde::Serialize;
 use serde_json::json;
 use starling_admin::{ClientError, MemberReport, MemberState, TokenReport};
+use starling_apply::store_of;
 use starling_config as config;
-use starling_documents::{MeshSpec, Revocation};
+use starling_documents::{MeshSpec, REVOCATION_KIND, Revocation, Store};
 use starling_identity::{JoinToken, TokenRequest};
 use starling_proto::{Finding, NodeId, POD_SUFFIX, Seed, ServicePattern, clock};
 
@@ -19,6 +22,8 @@ use crate::output::{self, Format, Listing, column, print_result, time_and_remain
 
 /// Number of members that a token names if no seed is given. It is higher with more enrollers.
 const DEFAULT_SEEDS: RangeInclusive<usize> = 3..=8;
+/// Certificates have whole seconds, and any member is forgotten after a day.
+const EPHEMERAL_TIMES: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_hours(24);
 
 #[derive(Debug, Subcommand)]
 pub(super) enum TokenVerb {
@@ -56,18 +61,26 @@ pub(super) struct CreateArguments {
     /// Node to join through, such as 10.0.0.1:7947; repeatable [default: the enrollers and some members that the agent knows]
     #[arg(long = "seed", value_name = "ADDR", value_parser = config::parse_seed)]
     seeds: Vec<Seed>,
+    /// For hosts that come and go: the mesh forgets each after it has been gone for this time, and expects its name to be reused
+    #[arg(long, value_name = "TIME", num_args = 0..=1, default_missing_value = "5m", value_parser = ephemeral_time)]
+    ephemeral: Option<Duration>,
+}
+
+fn ephemeral_time(text: &str) -> Result<Duration, String> {
+    let time = duration(text)?;
+    if EPHEMERAL_TIMES.contains(&time) { Ok(time) } else { Err("it must be between 1s and 24h".to_owned()) }
 }
 
 pub(super) async fn token(global: &Global, verb: TokenVerb) -> Result<(), Failure> {
     match verb {
         TokenVerb::Create(arguments) => create(global, arguments).await,
-        TokenVerb::List => LISTING.print(global.output, &global.client().tokens().await?),
+        TokenVerb::List => list(global).await,
         TokenVerb::Revoke { token, signer, out } => revoke(global, &token, &signer, &out).await,
     }
 }
 
 async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failure> {
-    let CreateArguments { signer, name, services, ttl, uses, seeds } = arguments;
+    let CreateArguments { signer, name, services, ttl, uses, seeds, ephemeral } = arguments;
     let signing = signer.open(global).await?;
     let mesh = signing.store.mesh().map(|mesh| &mesh.spec);
     if mesh.is_none_or(|mesh| mesh.enrollers().next().is_none()) {
@@ -96,7 +109,7 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
     }
 
     let expires = clock::now_secs() + ttl.as_secs();
-    let request = TokenRequest { name, services, uses, expires, seeds };
+    let request = TokenRequest { name, services, uses, expires, seeds, forget_after: ephemeral };
     let token = JoinToken::create(request, &signing.store, &*signing.signer).map_err(Failure::failed)?;
 
     let text = token.to_text();
@@ -105,7 +118,7 @@ async fn create(global: &Global, arguments: CreateArguments) -> Result<(), Failu
         Format::Table | Format::Wide | Format::Name => Ok(write_stdout(&format!("{}\n", *text))?),
         Format::Json | Format::Yaml => {
             let id = token.grant().id();
-            let expires = jiff::Timestamp::from_second(expires.cast_signed()).ok();
+            let expires = Timestamp::from_second(expires.cast_signed()).ok();
             print_result(global.output, "", &json!({ "token": *text, "id": id, "expires": expires }), &[])
         }
     }
@@ -117,8 +130,12 @@ fn default_seeds(mut members: Vec<MemberReport>, enrollers: &BTreeSet<NodeId>) -
     let is_pod = |member: &MemberReport| member.name.ends_with(POD_SUFFIX);
     let is_lasting = |member: &MemberReport| enrollers.contains(&member.id) && !is_pod(member);
 
+    let is_ephemeral =
+        |member: &MemberReport| member.certificate.as_ref().is_some_and(|own| own.ephemeral_seconds.is_some());
     members.retain(|member| member.state == MemberState::Alive || is_lasting(member));
-    members.sort_by_key(|member| (!is_lasting(member), is_pod(member), member.state != MemberState::Alive));
+    members.sort_by_key(|member| {
+        (!is_lasting(member), is_pod(member) || is_ephemeral(member), member.state != MemberState::Alive)
+    });
 
     let lasting = members.iter().filter(|member| is_lasting(member)).count();
 
@@ -149,14 +166,64 @@ async fn revoke(global: &Global, token: &str, signer: &SignerArguments, out: &Ou
     published.report(global, &id.to_string(), "revoked", json!({ "revoked": id }), rows)
 }
 
-const LISTING: Listing<TokenReport> = Listing {
+/// A use of a token, and whether the token still admits hosts.
+#[derive(Serialize)]
+struct Listed {
+    #[serde(flatten)]
+    report: TokenReport,
+    state: &'static str,
+}
+
+async fn list(global: &Global) -> Result<(), Failure> {
+    let uses = global.client().tokens().await?;
+    let store = store_of(&global.client().signed_documents().await?)?;
+    let revoked = revoked_tokens(&uses, &store);
+
+    let with_state = |report: TokenReport| {
+        let state = if report.expires <= Timestamp::now() {
+            "expired"
+        } else if revoked.contains(&report.token) {
+            "revoked"
+        } else {
+            "valid"
+        };
+        Listed { report, state }
+    };
+    LISTING.print(global.output, &uses.into_iter().map(with_state).collect::<Vec<_>>())
+}
+
+/// The tokens that have ended with their own revocation, with that of a host that used them or of its name, or with the
+/// rights of their signer.
+fn revoked_tokens(uses: &[TokenReport], store: &Store) -> BTreeSet<NodeId> {
+    let keys = store.revocations();
+    let mut names: BTreeMap<String, i64> = BTreeMap::new();
+    for found in store.effective_of(REVOCATION_KIND) {
+        if let Ok(Some(revocation)) = Revocation::read(found.document) {
+            let latest = names.entry(revocation.node).or_default();
+            *latest = found.document.signed_at().max(*latest);
+        }
+    }
+
+    let has_ended = |report: &&TokenReport| {
+        let is_name_revoked =
+            report.joined.zip(names.get(&report.node)).is_some_and(|(joined, at)| *at > joined.as_second());
+        let signer = report.signer.parse().ok();
+        let is_signer_removed =
+            signer.zip(store.mesh()).is_some_and(|(signer, mesh)| !mesh.spec.may_sign_tokens(signer));
+        keys.has_key(report.token) || keys.has_key(report.id) || is_name_revoked || is_signer_removed
+    };
+    uses.iter().filter(has_ended).map(|report| report.token).collect()
+}
+
+const LISTING: Listing<Listed> = Listing {
     columns: &[
-        column("TOKEN", |report| report.token.to_string()),
-        column("NODE", |report| report.node.clone()),
-        wide_column("ID", |report| report.id.to_string()),
-        column("EXPIRES", |report| time_and_remaining(report.expires)),
-        wide_column("SIGNER", |report| report.signer.clone()),
+        column("TOKEN", |listed| listed.report.token.to_string()),
+        column("NODE", |listed| listed.report.node.clone()),
+        wide_column("ID", |listed| listed.report.id.to_string()),
+        column("EXPIRES", |listed| time_and_remaining(listed.report.expires)),
+        column("STATE", |listed| listed.state.to_owned()),
+        wide_column("SIGNER", |listed| listed.report.signer.clone()),
     ],
-    name: |report| report.token.to_string(),
-    empty: "no token was used",
+    name: |listed| listed.report.token.to_string(),
+    empty: "no token was used; the mesh learns of a token only when a host joins with it",
 };

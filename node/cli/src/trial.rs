@@ -98,8 +98,8 @@ impl TrialArguments {
 
         if !self.hosts.is_empty() {
             let hosts: Vec<String> = if known.documents.is_some() {
-                let seen = SeenCertificates::of_mesh(global, &signing.signer, known, &signing.store).await?;
-                seen.nodes().map(|(_, name)| name.to_owned()).collect()
+                let seen = SeenCertificates::of_mesh(global, &signing.signer, known, &signing.store, None).await?;
+                seen.all().iter().map(|certificate| certificate.name.clone()).collect()
             } else {
                 members(global).await?.into_iter().map(|member| member.name).collect()
             };

@@ -73,7 +73,11 @@ impl Departed {
     }
 
     /// Until when a call that begins `now` waits for the program to return. Every call waits if only its agent restarts.
-    pub(crate) fn awaited_until(&self, wait_limits: impl FnOnce(&Endpoint) -> WaitLimits, now: Instant) -> Option<Instant> {
+    pub(crate) fn awaited_until(
+        &self,
+        wait_limits: impl FnOnce(&Endpoint) -> WaitLimits,
+        now: Instant,
+    ) -> Option<Instant> {
         if !self.is_within(limits::RESTART, now) {
             return None;
         }

@@ -18,7 +18,7 @@ use starling_proto::{Endpoint, Homes, MeshName, NodeId, Protocol, ServiceName, S
 use starling_routes::{RouteTable, ServiceRoutes};
 use tokio::sync::watch;
 
-use crate::departures::{Departed, Departures, WaitLimits, Presence};
+use crate::departures::{Departed, Departures, Presence, WaitLimits};
 use crate::destination::Destination;
 use crate::homes::DeclaredHomes;
 use crate::pods::cluster_ips::ClusterIps;
@@ -204,7 +204,11 @@ impl Discovery {
     }
 
     /// The end of the wait of a call that finds no endpoint, after `departed` has left.
-    fn return_deadline(&self, departed: Option<Departed>, wait_limits: impl FnOnce(&Endpoint) -> WaitLimits) -> Instant {
+    fn return_deadline(
+        &self,
+        departed: Option<Departed>,
+        wait_limits: impl FnOnce(&Endpoint) -> WaitLimits,
+    ) -> Instant {
         let until = departed.and_then(|departed| departed.awaited_until(wait_limits, Instant::now()));
         until.into_iter().fold(self.started + RETURN_TIMEOUT, Instant::max)
     }

@@ -108,6 +108,8 @@ impl Host {
             not_after: Timestamp::MAX,
             sha256: peer.fingerprint.to_string(),
             seen: Timestamp::from_second(now).unwrap(),
+            authority: Some(peer.authority),
+            admitted: false,
         })
     }
 }

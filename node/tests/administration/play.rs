@@ -396,6 +396,8 @@ impl World {
             gossip_key: key.public_key(),
             key: SigningKey::generate().public_key(),
             lifetime: Duration::from_hours(24),
+            account: None,
+            forget_after: None,
         };
         host.certificate = Enroller::load(&self.path(&enroller.0)).unwrap().unwrap().issue(&request).unwrap();
         (host.name, host.id, host.service, host.side) =

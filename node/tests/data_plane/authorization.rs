@@ -228,3 +228,32 @@ async fn delete_with_a_file_removes_its_documents() {
 
     mesh.signed(&orders, &delete).await.fails(4, "there is no");
 }
+
+#[tokio::test]
+async fn gate_stops_only_a_change_that_denies_a_recent_call() {
+    let backend = Backend::fixed("ok").await;
+    let (mesh, _orders, web) = pair(backend.address).await;
+    assert_eq!(web.call(get("/")).await.status, 200);
+    let policy = |spec: &str| {
+        mesh.file(&format!(
+            "{{apiVersion: starling/v1, kind: AuthorizationPolicy, metadata: {{name: orders}}, spec: {spec}}}"
+        ))
+    };
+
+    // The call is recorded on the other node.
+    let closing = policy(&deny_all("orders"));
+    let key = mesh.path("ca/admin.key").display().to_string();
+    let plan = format!("plan -f {closing} --key {key}");
+    wait_for("the call", async { while !web.starling(&plan).await.stdout.contains("denied") {} }).await;
+    web.starling(&plan).await.succeeds();
+    web.starling(&format!("plan -f {closing} --fail-on-denials")).await.fails(2, "add --key");
+    for command in ["plan", "apply"] {
+        let gated = format!("{command} -f {closing} --key {key} --fail-on-denials");
+        web.starling(&gated).await.fails(1, "-> orders GET /");
+    }
+    assert_eq!(web.call(get("/")).await.status, 200);
+
+    let harmless = policy("{services: [orders], rules: [{to: [{methods: [GET]}]}]}");
+    web.starling(&format!("plan -f {harmless} --key {key} --fail-on-denials")).await.succeeds();
+    mesh.signed(&web, &format!("apply -f {harmless} --fail-on-denials")).await.succeeds();
+}

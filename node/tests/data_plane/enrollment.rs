@@ -56,7 +56,8 @@ fn enrollers<const N: usize>(orders: SocketAddr, names: [&'static str; N]) -> (T
 fn token(mesh: &TestMesh, store: &Store, uses: u32) -> JoinToken {
     let expires = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() + 600;
     let (name, services) = ("web-*".to_owned(), vec!["web".parse().unwrap()]);
-    let grant = TokenRequest { name, services, uses, expires, seeds: vec![mesh.seed().to_string()] };
+    let grant =
+        TokenRequest { name, services, uses, expires, seeds: vec![mesh.seed().to_string()], forget_after: None };
     JoinToken::create(grant, store, &Administrator::open(&mesh.path("ca")).unwrap()).unwrap()
 }
 
@@ -154,8 +155,9 @@ async fn host_joins_at_a_busy_enroller() {
     }
     let client = EnrollClient::new(seed.setup().ip, TransportMode::Both).unwrap();
     let dir = mesh.path("web-1");
-    let joined =
-        client.join(&JoinRequest { token: &token, name: "web-1", dir: &dir, replace_revoked_key: false }).await;
+    let joined = client
+        .join(&JoinRequest { token: &token, name: "web-1", host_name: None, dir: &dir, replace_revoked_key: false })
+        .await;
     assert_eq!(joined.unwrap().peer.spiffe.node(), "web-1");
     assert!(Identity::load(&dir).is_ok());
 }
@@ -177,7 +179,7 @@ async fn older_mesh_document_is_accepted_unless_its_enroller_was_removed() {
     let client = EnrollClient::new(seed.setup().ip, TransportMode::Both).unwrap();
     let join = async |store: &Store, name: &str| {
         let (token, dir) = (token(&mesh, store, 1), mesh.path(name));
-        client.join(&JoinRequest { token: &token, name, dir: &dir, replace_revoked_key: false }).await
+        client.join(&JoinRequest { token: &token, name, host_name: None, dir: &dir, replace_revoked_key: false }).await
     };
     assert!(join(&stores[0], "web-1").await.is_ok());
     let joined = join(&stores[1], "web-2").await;
@@ -273,7 +275,7 @@ async fn enroller_whose_key_is_revoked_issues_nothing() {
 async fn pod_does_not_use_a_removed_enroller() {
     let (mesh, seed, store) = enroller(Backend::fixed("served").await.address);
     let fingerprint = store.fingerprint().unwrap();
-    let removal = ca::RemoveRequest { name: "seed-1".to_owned(), ..Default::default() };
+    let removal = ca::RemoveRequest::of(store.mesh().unwrap().spec.enrollers().next().unwrap().0.id());
     ca::remove(&mesh.path("ca"), &removal, Vec::new()).unwrap();
     // This node knows of the removal; the removed enroller does not.
     let (setup, _) = mesh.node("seed-2").write();
@@ -320,6 +322,8 @@ async fn service_outside_the_rights_of_the_enroller_is_refused() {
             gossip_key: gossip.public_key(),
             key: key.public_key(),
             lifetime: Duration::from_hours(1),
+            account: None,
+            forget_after: None,
         });
         NewIdentity::write_gossip_key(&dir, &gossip).unwrap();
         NewIdentity {
@@ -354,7 +358,10 @@ async fn enroller_and_new_host(backend: &Backend) -> (TestMesh, TestNode, NodeSe
     fs::remove_dir_all(&dir).unwrap();
     let token = token(&mesh, &store, 1);
     let client = EnrollClient::new(setup.ip, TransportMode::Both).unwrap();
-    client.join(&JoinRequest { token: &token, name: "web-1", dir: &dir, replace_revoked_key: false }).await.unwrap();
+    client
+        .join(&JoinRequest { token: &token, name: "web-1", host_name: None, dir: &dir, replace_revoked_key: false })
+        .await
+        .unwrap();
 
     (mesh, seed, setup)
 }

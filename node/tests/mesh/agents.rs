@@ -41,14 +41,18 @@ impl Agent {
         Self { node, process }
     }
 
-    fn restart(&mut self) {
+    pub(super) fn id(&self) -> String {
+        self.node.json(&["identity"])["id"].as_str().unwrap().to_owned()
+    }
+
+    pub(super) fn restart(&mut self) {
         self.process.kill9();
         self.process = self.node.start(&[]).unwrap();
     }
 }
 
 /// Whether `node` has `member` on disk.
-fn remembers(mesh: &Mesh, node: &str, member: &str) -> bool {
+pub(super) fn remembers(mesh: &Mesh, node: &str, member: &str) -> bool {
     let id = Identity::load(&mesh.path(member).join("identity")).unwrap().node_id().to_string();
     let file = fs::read_to_string(mesh.path(node).join("data/members")).unwrap();
     file.lines().rfind(|line| line.contains(&id)).is_some_and(|line| line.starts_with('+'))
@@ -159,6 +163,8 @@ fn newly_promoted_enroller_starts_alone_with_an_expired_certificate() {
         gossip_key: SigningKey::from_seed(identity.gossip_seed()).public_key(),
         key: key.public_key(),
         lifetime: Duration::ZERO,
+        account: None,
+        forget_after: None,
     };
     let issuer = Enroller::load(&owner.mesh.path("seed/identity")).unwrap().unwrap();
     IdentityFiles::of_certificate(&issuer.issue(&request).unwrap(), &key).write(&dir).unwrap();

@@ -83,6 +83,35 @@ fn source_adopts_unchanged_and_tried_documents_but_not_those_of_another() {
 }
 
 #[test]
+fn document_moves_only_from_the_named_source_and_is_never_absent() {
+    let owner = without_db();
+    owner.write_policy("next", "db");
+    let next = "-f next --source next --prune";
+
+    for command in ["diff", "plan"] {
+        assert!(owner.run(&format!("{command} {next}")).contains("add --move-from git"));
+        assert!(!owner.run(&format!("{command} {next} --move-from git")).contains("would refuse"));
+    }
+    owner.exits_with(5, &format!("apply {next} --move-from other --dir ca"));
+    owner.run(&format!("apply {next} --move-from git --dir ca"));
+
+    assert!(!owner.run(&format!("apply {GIT} --dir ca")).contains("pruned"));
+    assert_eq!(owner.names(POLICY), ["cart", "db"]);
+    assert!(owner.run("get AuthorizationPolicy db -o wide").split_whitespace().rev().take(2).eq(["next", "owner"]));
+}
+
+#[test]
+fn removed_key_cannot_apply_unchanged_files() {
+    let owner = without_db();
+    owner.add_administrator("ci", "editor --namespace default");
+    owner.run("apply -f git --key ci");
+    owner.run("admin remove ci --dir ca");
+
+    assert!(owner.exits_with(5, "apply -f git --key ci").contains("may not sign anything"));
+    assert!(owner.exits_with(1, "apply -f git --key ci.pub").contains("only; name the private key"));
+}
+
+#[test]
 fn nothing_is_pruned_without_a_source_or_a_whole_directory() {
     let owner = without_db();
     owner.exits_with(2, "apply -f git --prune --dir ca");

@@ -13,7 +13,7 @@ fn address(agent: &Agent) -> String {
     agent.node.json(&["status"])["node"]["address"].as_str().unwrap().to_owned()
 }
 
-fn wait_for_next_second() {
+pub(super) fn wait_for_next_second() {
     let now = clock::now_secs();
     wait_until(DEADLINE, "the next second", || clock::now_secs() > now);
 }
@@ -58,6 +58,54 @@ fn renamed_clone_gets_its_own_key_and_leaves_its_original_alone() {
     assert!(owner.join("clone", "worker", "worker").contains(&format!("starling revoke {}", key("web"))));
     assert_ne!(key("clone"), key("web"));
     assert_eq!(original.node.json(&["identity", "--renew"])["services"], json!(["ns/*/svc/*"]));
+}
+
+#[test]
+fn renamed_clone_of_an_enroller_has_neither_its_key_nor_its_authority() {
+    let owner = Owner::new();
+    owner.copy("seed/identity", "clone/identity");
+    let key = |host: &str| Identity::load(&owner.mesh.path(&format!("{host}/identity"))).unwrap().node_id();
+
+    assert!(owner.join("clone", "worker", "worker").contains("no enroller any more"));
+    assert_ne!(key("clone"), key("seed"));
+    assert!(!owner.mesh.path("clone/identity/enroller.key").exists());
+}
+
+#[test]
+fn reused_name_fails_the_check_until_the_old_host_is_removed_or_revoked() {
+    let mut owner = Owner::new();
+    let witness = owner.add_host("witness");
+    let token = owner.token("--name web-* --uses 9");
+    let is_reported = |agent: &Agent| check(&agent.node).contains("two hosts joined with one token: web-1");
+    let replace = |owner: &Owner, mut old: Agent, host| {
+        let id = old.id();
+        old.process.terminate();
+        wait_until(DEADLINE, "it has left", || owner.seed.node.json(&["members", &id])[0]["state"] == "left");
+
+        let new = owner.boot(host, "web-1", &token);
+        wait_until(DEADLINE, "both report it", || is_reported(&owner.seed) && is_reported(&witness));
+        (id, new)
+    };
+
+    // A restart makes the enroller forget the member, but not its use of the token.
+    let (first, second) = replace(&owner, owner.boot("first", "web-1", &token), "second");
+    owner.seed.restart();
+    wait_until(DEADLINE, "it is still reported", || owner.seed.node.alive_members() == 3 && is_reported(&owner.seed));
+    owner.run(&format!("force-leave {first}"));
+    wait_until(DEADLINE, "no host reports it", || !is_reported(&owner.seed) && !is_reported(&witness));
+
+    let (second, third) = replace(&owner, second, "third");
+    owner.run(&format!("force-leave {second} --admin witness/admin.sock"));
+    owner.seed.restart();
+    wait_until(DEADLINE, "the enroller is back", || owner.seed.node.alive_members() == 3);
+    assert!(!is_reported(&owner.seed));
+
+    let (third, _fourth) = replace(&owner, third, "fourth");
+    let id = token.parse::<JoinToken>().unwrap().grant().id();
+    assert!(!owner.run("token list").contains("revoked"));
+    assert!(owner.run(&format!("revoke {third} --dir ca")).contains(&format!("{id}, and all older tokens")));
+    assert!(!is_reported(&owner.seed));
+    assert!(owner.run("token list").lines().filter(|line| line.contains("web-1")).all(|line| line.contains("revoked")));
 }
 
 #[test]

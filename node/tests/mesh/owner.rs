@@ -105,6 +105,22 @@ impl Owner {
         agent
     }
 
+    /// Starts the machine `host`, which joins with a token under the node name `name`.
+    pub(super) fn boot(&self, host: &str, name: &str, token: &str) -> Agent {
+        let node = self.mesh.add(self.mesh.loopback_node(host).unwrap().seeds(&[])).unwrap();
+        let config = fs::read_to_string(node.config()).unwrap();
+        fs::write(node.config(), config.replace(&format!("name = \"{host}\""), &format!("name = \"{name}\""))).unwrap();
+
+        fs::remove_dir_all(self.mesh.path(&format!("{host}/identity"))).unwrap();
+        self.run(&format!("join {token} --name {name} --dir {host}/identity"));
+        Agent::start(node)
+    }
+
+    /// Creates a token. `options` follow `token create`.
+    pub(super) fn token(&self, options: &str) -> String {
+        self.run(&format!("token create {options} --dir ca")).lines().next().unwrap().to_owned()
+    }
+
     /// Waits until the enroller knows the certificate that a host has on disk.
     pub(super) fn wait_for_certificate(&self, name: &str, host: &Agent) {
         let identity = starling_identity::Identity::load(&self.mesh.path(&format!("{name}/identity"))).unwrap();

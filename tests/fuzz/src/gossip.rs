@@ -70,7 +70,9 @@ impl CredentialVerifier for Verifier {
             not_after,
             services: services.into(),
             issuer: "root".into(),
+            authority: [0; 32],
             fingerprint: [0; 32],
+            forget_after: None,
         })
     }
 }

@@ -43,6 +43,7 @@ pub(crate) fn grant() -> v1::Grant {
         uses: 2,
         expires: 1_000,
         created: 0,
+        forget_after: 0,
         enrollers: Vec::new(),
     }
 }

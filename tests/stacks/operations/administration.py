@@ -87,6 +87,25 @@ class Prune(Delete):
 
 
 @dataclass(frozen=True)
+class MoveSource(PolicyOperation):
+    """A policy moves to another repository and back, through pipelines with a gate."""
+
+    def is_possible(self, model):
+        return super().is_possible(model) and self.service in model.policies and not model.hosts[self.via].is_downgraded
+
+    def run(self, shell, model):
+        def pipeline(options):
+            shell.run(self.via, f"starling apply {options} --prune --fail-on-denials {signer(self.key)}")
+
+        write_policies(shell, self.via, model.policies)
+        pipeline("-f policies --source git")
+        shell.run(self.via, f"rm -rf team && mkdir team && mv policies/{self.service}.json team")
+        pipeline("-f team --source team --move-from git")
+        pipeline("-f policies --source git")
+        pipeline("-f policies -f team --source git --move-from team")
+
+
+@dataclass(frozen=True)
 class ChangeDefault(SignedOperation):
     def is_possible(self, model):
         # Some calls must stay allowed, or the next steps would have no load.
@@ -175,4 +194,4 @@ class RemoveEnroller(SignedOperation):
             host.backup = None
 
 
-OPERATIONS = [Apply, Delete, Prune, ChangeDefault, Export, AddKey, RemoveKey, AddEnroller, RemoveEnroller]
+OPERATIONS = [Apply, Delete, Prune, MoveSource, ChangeDefault, Export, AddKey, RemoveKey, AddEnroller, RemoveEnroller]

@@ -27,6 +27,7 @@ class ChangeRelease(HostOperation):
 
     def apply(self, model):
         model.hosts[self.host].is_downgraded ^= True
+        model.has_run_release = True
 
 
 @dataclass(frozen=True)

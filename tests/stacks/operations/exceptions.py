@@ -81,8 +81,8 @@ def old_host_is_cut_off(violation):
     return call.server == before.database_host and (call.host == call.server or before.hosts[call.host].is_downgraded)
 
 
-def host_name_is_reused(violation):
-    return violation.failed_check == "tokens" and any(host.shares_token_with_predecessor for model in violation.period.models for host in model.hosts.values())
+def release_meets_reused_name(violation):
+    return violation.failed_check == "tokens" and any(model.has_reused_name and model.has_run_release for model in violation.period.models)
 
 
 def host_starts_with_old_documents(violation):
@@ -98,7 +98,7 @@ KNOWN_PROBLEMS = {
     "A second database on the caller's host": sibling_calls_copy_outside_first_seen_home,
     "The moment before a container is captured": copy_is_not_captured_yet,
     "An old host that is cut off": old_host_is_cut_off,
-    "Reused host names": host_name_is_reused,
+    "Reused host names with released nodes": release_meets_reused_name,
 }
 
 

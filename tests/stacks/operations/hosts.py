@@ -1,5 +1,6 @@
-"""Operations on the identities of hosts that are no enrollers."""
+"""Operations on the identities of hosts."""
 
+import json
 from dataclasses import dataclass, replace
 
 from . import machines
@@ -7,6 +8,10 @@ from .administration import sign
 from .invariants import Violated
 from .model import SPARE_SERVICES, HostState, Token
 from .operation import HostOperation, SignedOperation, any_host, can_sign, flag, one_of, signer
+
+VISITOR = "x"
+# Above the numbers that replaced hosts get.
+VISITOR_ADDRESS_NUMBER = 200
 
 
 def end_tokens(host):
@@ -115,6 +120,110 @@ class Revoke(IdentityOperation):
         return {self.host}
 
 
+def current_time(shell, host):
+    return shell.query(host, "date -u +%FT%TZ").stdout.strip()
+
+
+@dataclass(frozen=True)
+class RevokeStolenHost(IdentityOperation):
+    """The host keeps running. The owner runs the command twice."""
+
+    def is_possible(self, model):
+        return super().is_possible(model) and not model.has_lasting_fault()
+
+    def run(self, shell, model):
+        since = current_time(shell, self.via)
+        for _ in range(2):
+            shell.run(self.via, f"starling revoke {self.host} --since {since} --dir ca")
+
+    apply = Revoke.apply
+    disrupted_hosts = Revoke.disrupted_hosts
+
+
+@dataclass(frozen=True)
+class VisitorOperation(SignedOperation):
+    """An ephemeral machine without programs joins, and is gone again at the end."""
+
+    can_overlap = False
+
+    def is_possible(self, model):
+        uses_release = any(model.hosts[host].is_downgraded for host in model.enrollers() | {self.via})
+        return super().is_possible(model) and not uses_release
+
+    def create_token(self, shell):
+        shell.run(self.via, f"starling token create --name {VISITOR} --uses 2 --ephemeral 2s --dir ca >token-{VISITOR}")
+
+    def boot(self, shell):
+        shell.create(VISITOR, VISITOR_ADDRESS_NUMBER)
+        machines.install_agent(shell, VISITOR, [])
+        shell.run(VISITOR, f"starling join - --start <token-{VISITOR}")
+
+    def wait_until_forgotten(self, shell):
+        shell.wait(self.via, f"""starling members -o json | jq -e 'all(.name != "{VISITOR}")'""")
+
+
+@dataclass(frozen=True)
+class ComeAndGo(VisitorOperation):
+    """Two machines follow each other under one name, with one token."""
+
+    gives_notice: bool = flag()
+
+    def run(self, shell, model):
+        self.create_token(shell)
+        for _ in range(2):
+            self.boot(shell)
+            if self.gives_notice:
+                shell.run(VISITOR, "systemctl stop starling")
+            shell.destroy(VISITOR)
+        self.wait_until_forgotten(shell)
+
+    def apply(self, model):
+        model.has_reused_name = True
+
+
+@dataclass(frozen=True)
+class StealEnroller(VisitorOperation):
+    """After the theft of `b`, either enroller admits a machine, which renews. `b` then joins again as an ordinary host."""
+
+    def is_possible(self, model):
+        return super().is_possible(model) and self.via != "b" and model.enrollers() == {"a", "b"} and not model.has_lasting_fault()
+
+    def run(self, shell, model):
+        since = current_time(shell, self.via)
+        self.create_token(shell)
+        self.boot(shell)
+        issuer = json.loads(shell.query(VISITOR, "starling identity -o json").stdout)["issuer"]
+        shell.run(VISITOR, "starling identity --renew")
+
+        shell.run(self.via, f"starling revoke b --since {since} --dir ca -o json >theft.json")
+        admitted = [host["name"] for host in json.loads(shell.query(self.via, "cat theft.json").stdout)["admitted"]]
+        if admitted != [VISITOR] * (issuer == "b"):
+            raise Violated("effect", f"the theft of b has ended {admitted}, and {issuer} has admitted {VISITOR}")
+
+        shell.destroy(VISITOR)
+        token = machines.create_token(shell, model, self.via, "b", model.hosts["b"].spares)
+        shell.run("b", f"starling join - --start --force <{token}")
+        self.wait_until_forgotten(shell)
+
+    def apply(self, model):
+        stolen = model.hosts["b"]
+        stolen.is_enroller = False
+        end_tokens(stolen)
+        stolen.tokens.append(Token(stolen.spares))
+        forget_key(stolen)
+        # Only the certificates that are in use stay valid.
+        for host in model.hosts.values():
+            host.backup = None
+
+    def intermediate_models(self, model):
+        revoked = model.copy()
+        revoked.hosts["b"].is_revoked = True
+        return [revoked]
+
+    def disrupted_hosts(self, model):
+        return {"b"}
+
+
 @dataclass(frozen=True)
 class Unrevoke(IdentityOperation):
     def is_possible(self, model):
@@ -130,7 +239,7 @@ class Unrevoke(IdentityOperation):
 
 @dataclass(frozen=True)
 class Replace(IdentityOperation):
-    """A new machine takes the name of a destroyed one. An autoscaler reuses the token, and a person revokes the old key."""
+    """A new machine takes the name of a destroyed one. A person removes the old member, or revokes it and creates a new token."""
 
     keeps_address: bool = flag()
     reuses_token: bool = flag()
@@ -141,6 +250,7 @@ class Replace(IdentityOperation):
 
     def run(self, shell, model):
         old = model.hosts[self.host]
+        old_id = json.loads(shell.query(self.host, "starling identity -o json").stdout)["id"]
         shell.destroy(self.host)
 
         if self.reuses_token:
@@ -152,8 +262,11 @@ class Replace(IdentityOperation):
             token = machines.create_token(shell, model, self.via, self.host, SPARE_SERVICES)
 
         machines.provision(shell, self.result(model), self.host, f"starling join - --start <{token}")
+        if self.reuses_token:
+            shell.run(self.via, f"starling force-leave {old_id}")
 
     def apply(self, model):
+        model.has_reused_name |= self.reuses_token
         old = model.hosts[self.host]
         if not self.reuses_token:
             end_tokens(old)
@@ -162,7 +275,6 @@ class Replace(IdentityOperation):
         unused_number = max(host.address_number for host in model.hosts.values()) + 1
         spares = old.tokens[-1].spares
         new = HostState(old.address_number if self.keeps_address else unused_number, spares, spares, old.tokens)
-        new.shares_token_with_predecessor = self.reuses_token or old.shares_token_with_predecessor
         forget_key(new)
         model.hosts[self.host] = new
 
@@ -170,4 +282,4 @@ class Replace(IdentityOperation):
         return {self.host}
 
 
-OPERATIONS = [JoinWithNewToken, JoinWithOldToken, Renew, Revoke, Unrevoke, Replace]
+OPERATIONS = [JoinWithNewToken, JoinWithOldToken, Renew, Revoke, RevokeStolenHost, StealEnroller, Unrevoke, Replace, ComeAndGo]

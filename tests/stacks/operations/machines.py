@@ -46,21 +46,24 @@ def start_docker(shell, host):
     shell.run(host, f"mkdir /etc/compose && docker import image.tar {IMAGE}")
 
 
+def install_agent(shell, host, configuration_lines):
+    write_file(shell, host, "/etc/starling/starling.toml", "\n".join(["node.shards = 2", *configuration_lines]))
+    agent = f"env SUPERVISE_AGENT=true setpriv {' '.join(AGENT)} /usr/bin/python3 /run/shared/service_manager.py starling agent"
+    programs.write_unit(shell, host, "starling", agent, "starling status")
+
+
 def provision(shell, model, host, join_command):
     """Boots a new machine, lets it join, and starts the programs that the model has for it."""
     shell.create(host, model.hosts[host].address_number)
     client = Instance(CLIENTS[host], host)
     fixed = [client, *(instance for instance in model.instances_of("web") if instance.host == host)]
 
-    lines = ["node.shards = 2"]
+    lines = []
     if not model.has_engine(host):
         lines += [line for instance in fixed for line in programs.configuration(instance)]
     if model.has_configured_database(host):
         lines += programs.configuration(Instance("db", host))
-    write_file(shell, host, "/etc/starling/starling.toml", "\n".join(lines))
-
-    agent = f"env SUPERVISE_AGENT=true setpriv {' '.join(AGENT)} /usr/bin/python3 /run/shared/service_manager.py starling agent"
-    programs.write_unit(shell, host, "starling", agent, "starling status")
+    install_agent(shell, host, lines)
     shell.run(host, join_command)
 
     if model.has_engine(host):

@@ -53,7 +53,6 @@ class HostState:
     is_enroller: bool = False
     was_enroller: bool = False
     is_downgraded: bool = False
-    shares_token_with_predecessor: bool = False
     # The spare services of the certificate in the backup. None if the backup's identity is obsolete.
     backup: frozenset[str] | None = SPARE_SERVICES
     # Whether the last export of the documents knows this host's key.
@@ -99,6 +98,9 @@ class Model:
     default_action: str = "allow"
     keys: set[str] = field(default_factory=lambda: {"editor", "operator"})
     days: int = 0
+    # Whether two machines have joined under one name with one token.
+    has_reused_name: bool = False
+    has_run_release: bool = False
 
     @classmethod
     def initial(cls, profile):

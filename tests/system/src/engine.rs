@@ -49,7 +49,9 @@ impl CredentialVerifier for Roots {
             not_after: u64::MAX,
             services: checked.services,
             issuer: "root".into(),
+            authority: [0; 32],
             fingerprint: [0; 32],
+            forget_after: None,
         })
     }
 }

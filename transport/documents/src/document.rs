@@ -279,6 +279,8 @@ pub enum DocumentError {
     Body(String),
     #[error("{signer} may not sign {document}")]
     NoRight { signer: String, document: String },
+    #[error("{signer} may not sign it: another key owns the mesh, so this is not its current CA directory")]
+    NotOwner { signer: String },
     /// A `Mesh` document whose term is unknown, or which changes the keys of its term.
     #[error("it does not continue the history of this mesh: {0}")]
     History(&'static str),
@@ -294,7 +296,7 @@ impl DocumentError {
             Self::Decode(_) | Self::Signatures(_) | Self::Name(_) | Self::Malformed(_) | Self::Body(_) => "malformed",
             Self::WrongMesh(_) => "wrong-mesh",
             Self::Forged => "forged",
-            Self::NoRight { .. } => "no-right",
+            Self::NoRight { .. } | Self::NotOwner { .. } => "no-right",
             Self::History(_) => "history",
             Self::Expired => "expired",
         }

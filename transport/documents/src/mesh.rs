@@ -301,8 +301,20 @@ pub struct Authority {
 }
 
 impl Authority {
+    /// SHA-256 of its certificate. A name does not identify an authority, because a removed one may have had it too.
+    #[must_use]
+    pub fn id(&self) -> Hash {
+        Hash::of(&self.certificate)
+    }
+
+    /// Id of an enroller's node; `None` for a root.
+    #[must_use]
+    pub fn node(&self) -> Option<NodeId> {
+        Some(self.enroller.as_ref()?.gossip_key.id())
+    }
+
     pub(crate) fn part(&self) -> String {
-        Hash::of(&self.certificate).to_string()
+        self.id().to_string()
     }
 }
 
@@ -578,9 +590,7 @@ impl MeshHistory {
         let first =
             self.firsts.get(&spec.term).ok_or(DocumentError::History("the first version of its term is missing"))?;
         if signer != first.spec.owner {
-            let signer = signer.to_string();
-            let document = version.document.name().to_string();
-            return Err(DocumentError::NoRight { signer, document });
+            return Err(DocumentError::NotOwner { signer: signer.to_string() });
         }
         if (spec.owner, spec.recovery) != (first.spec.owner, first.spec.recovery) {
             return Err(DocumentError::History("owner and recovery key never change within a term"));

@@ -96,10 +96,4 @@ impl<'s> Removal<'s> {
     pub fn unseen_documents(&self) -> impl Iterator<Item = &'s Document> {
         self.documents.iter().copied().filter(|version| !Intent::Ends(version.hash()).is_in(self.after))
     }
-
-    /// Whether a certificate becomes invalid. `issuer`: the name of its authority.
-    pub fn ends_certificate(&self, issuer: &str, certificate: Hash) -> bool {
-        let removed = self.authorities.iter().filter(|authority| authority.name == issuer);
-        removed.filter_map(|authority| authority.removed.as_ref()).any(|removed| !removed.valid.contains(&certificate))
-    }
 }

@@ -63,6 +63,8 @@ pub mod name {
     pub const SEEDS: &str = "seeds";
     /// Id of the token that the host joined with. Not secret.
     pub const TOKEN_ID: &str = "token.id";
+    /// The machine's host name when it joined. It differs on a copy of the machine.
+    pub const HOST_NAME: &str = "host.name";
     /// Private key of an enroller's own authority.
     pub const ENROLLER_KEY: &str = "enroller.key";
     /// Certificate of [`ENROLLER_KEY`].

@@ -22,6 +22,9 @@ pub const SERVICES_OID: &[u64] = &[2, 25, 2_179_726_146_485_910_188];
 pub const GOSSIP_KEY_OID: &[u64] = &[2, 25, 1_402_738_460_172_905_331];
 /// The extension that names a pod's service account: `SEQUENCE OF UTF8String` with issuer, namespace and name.
 pub(crate) const SERVICE_ACCOUNT_OID: &[u64] = &[2, 25, 3_871_406_259_718_340_527];
+/// The extension that marks an ephemeral node: `OCTET STRING` with the seconds of [`PeerIdentity::forget_after`] (32 bits,
+/// big-endian).
+pub(crate) const EPHEMERAL_OID: &[u64] = &[2, 25, 6_898_552_231_531_520_595];
 /// The extension that marks a root whose mesh began with `traceparent` off. Its value is `NULL`. The root carries this
 /// setting, because a mesh may have no `Mesh` document.
 pub(crate) const TRACEPARENT_OFF_OID: &[u64] = &[2, 25, 2_946_113_580_427_761_903];
@@ -43,8 +46,12 @@ pub struct PeerIdentity {
     pub key: Option<NodeId>,
     /// Name of the authority that signed the certificate; empty until [`Trust::check`](crate::Trust::check) sets it.
     pub issuer: Arc<str>,
+    /// SHA-256 of that authority's certificate, because authorities may share a name. It is set together with `issuer`.
+    pub authority: Hash,
     /// SHA-256 of the certificate.
     pub fingerprint: Hash,
+    /// Set for an ephemeral node: members forget it once it has not been up for this time.
+    pub forget_after: Option<Duration>,
 }
 
 impl PeerIdentity {
@@ -57,7 +64,9 @@ impl PeerIdentity {
             not_after: SystemTime::UNIX_EPOCH,
             key: None,
             issuer: "".into(),
+            authority: Hash([0; 32]),
             fingerprint: Hash([0; 32]),
+            forget_after: None,
         }
     }
 
@@ -78,9 +87,17 @@ pub fn read_leaf(der: &[u8], domain: &TrustDomain) -> Result<PeerIdentity, Refus
     }
 
     let (not_before, not_after) = validity_of(&certificate);
-    let services = services(&certificate)?;
-    let key = gossip_key(&certificate)?;
-    Ok(PeerIdentity { spiffe, services, not_before, not_after, key, issuer: "".into(), fingerprint: Hash::of(der) })
+    Ok(PeerIdentity {
+        spiffe,
+        services: services(&certificate)?,
+        not_before,
+        not_after,
+        key: gossip_key(&certificate)?,
+        issuer: "".into(),
+        authority: Hash([0; 32]),
+        fingerprint: Hash::of(der),
+        forget_after: forget_after(&certificate)?,
+    })
 }
 
 /// Ed25519 public key of a certificate (DER); `None` if it has another kind.
@@ -199,6 +216,22 @@ fn gossip_key(certificate: &X509Certificate<'_>) -> Result<Option<NodeId>, Refus
         Some(_) => Err(bad()),
         None => Ok(None),
     }
+}
+
+fn forget_after(certificate: &X509Certificate<'_>) -> Result<Option<Duration>, RefusedCertificate> {
+    let bad = || RefusedCertificate::new(Refusal::BadCertificate, "the mark of an ephemeral node in it is malformed");
+    match only_extension(certificate, EPHEMERAL_OID).map_err(|Twice| bad())? {
+        Some(&[OCTET_STRING, 4, a, b, c, d]) => Ok(Some(Duration::from_secs(u32::from_be_bytes([a, b, c, d]).into()))),
+        Some(_) => Err(bad()),
+        None => Ok(None),
+    }
+}
+
+/// Encodes the value of [`EPHEMERAL_OID`] (DER).
+pub(crate) fn write_forget_after(time: Duration) -> Vec<u8> {
+    let mut der = Vec::new();
+    write_der(&mut der, OCTET_STRING, &u32::try_from(time.as_secs()).unwrap_or(u32::MAX).to_be_bytes());
+    der
 }
 
 /// The mode with which the mesh of this root (DER) began; `None` if the root is older than the setting.

@@ -54,8 +54,12 @@ pub struct VerifiedCredential {
     pub not_after: SystemTime,
     /// Name of the authority that signed it.
     pub issuer: Arc<str>,
+    /// SHA-256 of that authority's certificate.
+    pub authority: Hash,
     /// SHA-256 of the certificate.
     pub fingerprint: Hash,
+    /// Set for an ephemeral node: members forget it once it has not been up for this time.
+    pub forget_after: Option<Duration>,
 }
 
 /// Why a credential is refused.
@@ -168,7 +172,9 @@ pub(crate) fn verify(trust: &Trust, credential: &[u8], now: SystemTime) -> Resul
         issued_at: credential.issued_at,
         not_after: peer.not_after,
         issuer: peer.issuer,
+        authority: peer.authority,
         fingerprint: peer.fingerprint,
+        forget_after: peer.forget_after,
     })
 }
 

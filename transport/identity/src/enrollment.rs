@@ -1,6 +1,7 @@
 //! A node's request for a certificate, to join with a token or to renew the last one, and the files of the issued identity.
 
 use std::fmt;
+use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -182,16 +183,21 @@ impl NewIdentity<'_> {
     }
 
     /// Makes the key of [`Self::next_gossip_key`] the node's gossip key, and writes the `files` that were issued for it.
+    ///
+    /// Deletes the files of an enroller, because the `Mesh` document gives that right to the previous key.
     pub fn use_next_key(dir: &Path, files: &IdentityFiles) -> Result<(), CaError> {
+        let remove = |file: &str| match std::fs::remove_file(dir.join(file)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(CaError::Unusable { path: dir.join(file), reason: error.to_string(), hint: "delete it" })
+            }
+            _ => Ok(()),
+        };
+
+        remove(name::ENROLLER_KEY)?;
+        remove(name::ENROLLER_CERTIFICATE)?;
         Self::write_gossip_key(dir, &Self::next_gossip_key(dir)?)?;
         files.write(dir)?;
-
-        let path = dir.join(name::NEXT_GOSSIP_KEY);
-        std::fs::remove_file(&path).map_err(|error| CaError::Unusable {
-            path,
-            reason: error.to_string(),
-            hint: "delete it",
-        })
+        remove(name::NEXT_GOSSIP_KEY)
     }
 
     /// The files, as text.
@@ -245,6 +251,13 @@ impl IdentityFiles {
     #[must_use]
     pub fn with_token_id(mut self, id: starling_proto::NodeId) -> Self {
         self.0.push((name::TOKEN_ID, format!("{id}\n").into(), Secret::No));
+        self
+    }
+
+    /// Adds the name that the machine has when it joins.
+    #[must_use]
+    pub fn with_host_name(mut self, host_name: Option<&str>) -> Self {
+        self.0.extend(host_name.map(|host_name| (name::HOST_NAME, format!("{host_name}\n").into(), Secret::No)));
         self
     }
 

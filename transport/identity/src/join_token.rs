@@ -1,7 +1,7 @@
 //! Join tokens: a private key, and the right to join that an administrator signed for it.
 
 use std::str::FromStr;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -56,6 +56,8 @@ pub struct Grant {
     pub expires: u64,
     /// Creation time, in Unix seconds; 0 in tokens of older versions.
     pub created: u64,
+    /// Set for ephemeral nodes: members forget one once it has not been up for this time.
+    pub forget_after: Option<Duration>,
     /// The key that signed the grant.
     pub signer: PublicKey,
 }
@@ -75,7 +77,7 @@ pub enum TokenError {
 }
 
 /// The rights that a new token grants.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct TokenRequest {
     /// Name of the node; `*` stands for any part.
     pub name: String,
@@ -87,6 +89,8 @@ pub struct TokenRequest {
     pub expires: u64,
     /// Nodes to join through.
     pub seeds: Vec<String>,
+    /// Set for ephemeral nodes: members forget one once it has not been up for this time.
+    pub forget_after: Option<Duration>,
 }
 
 impl JoinToken {
@@ -100,7 +104,7 @@ impl JoinToken {
         };
 
         let seed = group_key::fresh();
-        let TokenRequest { name, services, uses, expires, seeds } = request;
+        let TokenRequest { name, services, uses, expires, seeds, forget_after } = request;
         let grant = v1::Grant {
             key: Bytes::copy_from_slice(&SigningKey::from_seed(&seed).public_key().0),
             mesh: store.domain().to_string(),
@@ -113,6 +117,7 @@ impl JoinToken {
             uses,
             expires,
             created: unix_time(SystemTime::now()).as_secs(),
+            forget_after: forget_after.map_or(0, |time| time.as_secs()),
             enrollers: mesh
                 .spec
                 .enrollers()
@@ -205,6 +210,7 @@ impl Grant {
             uses: grant.uses,
             expires: grant.expires,
             created: grant.created,
+            forget_after: (grant.forget_after > 0).then(|| Duration::from_secs(grant.forget_after)),
             signer,
         })
     }
@@ -245,6 +251,7 @@ mod tests {
             uses: 1,
             expires: 0,
             created: 0,
+            forget_after: None,
             signer: key,
         }
     }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::CertificateDer;
-use starling_documents::{Authority, Document, Hash, MeshDocument, MeshSpec, Revocations, Store};
+use starling_documents::{Document, Hash, MeshDocument, MeshSpec, Store};
 use starling_proto::{NodeId, ServiceName, ServicePatterns, SpiffeId, TrustDomain};
 use tokio::sync::watch;
 use zeroize::Zeroizing;
@@ -158,6 +158,11 @@ impl Identity {
         Arc::clone(&self.this.issuer)
     }
 
+    /// This node as its peers see it.
+    pub fn as_peer(&self) -> &PeerIdentity {
+        &self.this
+    }
+
     /// The node's certificate (DER).
     pub fn certificate(&self) -> &[u8] {
         &self.certified.cert[0]
@@ -233,12 +238,7 @@ impl Identity {
     /// have no files of such a node.
     pub fn is_from_enroller(&self) -> bool {
         let Some(mesh) = self.mesh() else { return false };
-        let trust = Trust::from_mesh(self.trust_domain().clone(), &mesh, Revocations::default());
-        let issued = trust.ok().and_then(|trust| self.check_with(&trust, self.this.not_before).ok());
-        let is_issuer = |this: &PeerIdentity, authority: &Authority| {
-            authority.enroller.is_some() && *authority.name == *this.issuer
-        };
-        issued.is_some_and(|this| mesh.authorities.iter().any(|authority| is_issuer(&this, authority)))
+        mesh.authorities.iter().any(|authority| authority.enroller.is_some() && authority.id() == self.this.authority)
     }
 
     /// Why nodes with these documents refuse its certificate. `None` if they accept it, or have no usable `Mesh` document.

@@ -154,7 +154,7 @@ const KEY_LABELS: &[(&str, &str, &str)] = &[
     ("ENCRYPTED PRIVATE KEY", ENCRYPTED, DECRYPT),
     ("OPENSSH PRIVATE KEY", "its key is in OpenSSH's form", "`ssh-keygen -p -m PKCS8 -f FILE` converts a copy of it"),
     ("CERTIFICATE", "it holds a certificate, no private key", SWAPPED),
-    ("PUBLIC KEY", "it holds the public half of a key only", ""),
+    ("PUBLIC KEY", "it holds the public half of a key only", "name the private key, which is the file without .pub"),
 ];
 
 /// The error for a text that lacks the `wanted` section. It names the section that the text has instead.

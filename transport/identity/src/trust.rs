@@ -25,7 +25,7 @@ impl Trust {
     /// # Errors
     /// If there is none, or one cannot be parsed.
     pub fn try_new(domain: TrustDomain, roots: &[Vec<u8>]) -> Result<Self, TrustError> {
-        let authorities = roots.iter().map(|root| (&root[..], Issuer::root("root")));
+        let authorities = roots.iter().map(|root| (&root[..], Issuer::root(root)));
         Self::of(domain, authorities, Revocations::default())
     }
 
@@ -230,6 +230,8 @@ pub fn unix_time(now: SystemTime) -> UnixTime {
 #[derive(Debug, PartialEq)]
 struct Issuer {
     name: Arc<str>,
+    /// SHA-256 of the authority's certificate.
+    id: Hash,
     enroller: Option<Limits>,
     /// The authority was removed: only these certificates are still valid.
     only: Option<BTreeSet<Hash>>,
@@ -238,8 +240,8 @@ struct Issuer {
 }
 
 impl Issuer {
-    fn root(name: &str) -> Self {
-        Self { name: name.into(), enroller: None, only: None, revoked_at: None }
+    fn root(certificate: &[u8]) -> Self {
+        Self { name: "root".into(), id: Hash::of(certificate), enroller: None, only: None, revoked_at: None }
     }
 
     fn revoked_at(self, revoked_at: Option<SystemTime>) -> Self {
@@ -269,6 +271,7 @@ impl Issuer {
         }
 
         peer.issuer = Arc::clone(&self.name);
+        peer.authority = self.id;
         Ok(peer)
     }
 }
@@ -280,7 +283,7 @@ impl From<&Authority> for Issuer {
             max_lifetime: Duration::from_secs(enroller.max_lifetime_seconds),
         });
         let only = authority.removed.as_ref().map(|removed| removed.valid.iter().copied().collect());
-        Self { name: authority.name.as_str().into(), enroller, only, revoked_at: None }
+        Self { name: authority.name.as_str().into(), id: authority.id(), enroller, only, revoked_at: None }
     }
 }
 
@@ -369,6 +372,8 @@ mod tests {
             gossip_key: key(1),
             key: key(2),
             lifetime,
+            account: None,
+            forget_after: None,
         }
     }
 
@@ -461,10 +466,11 @@ mod tests {
         let mesh_document: Vec<Document> = change.store.mesh_documents().cloned().collect();
         assert_eq!(mesh_document.iter().map(Document::revision).collect::<Vec<_>>(), [1, 3]);
         let remove = |name: &str| {
-            ca::remove(&dir, &ca::RemoveRequest { name: name.to_owned(), ..Default::default() }, Vec::new())
+            let authorities = &change.store.mesh().unwrap().spec.authorities;
+            let authority = authorities.iter().find(|authority| authority.name == name).unwrap();
+            ca::remove(&dir, &ca::RemoveRequest::of(authority.id()), Vec::new())
         };
         remove("root").unwrap();
-        assert!(remove("root").unwrap_err().to_string().contains("no authority is called 'root'"));
         assert!(remove("root-2").unwrap_err().to_string().contains("the only root"));
         // The new root signs.
         let out = mesh.dir.path().join("c");

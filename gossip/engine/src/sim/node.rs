@@ -235,6 +235,9 @@ impl CredentialVerifier for TrustingVerifier {
     }
 }
 
+/// The time after which a node is forgotten if its name starts with "ephemeral".
+pub(crate) const EPHEMERAL_TIME: std::time::Duration = std::time::Duration::from_secs(20);
+
 /// Accepts every credential that starts with the word "good". Zeros at the end are padding.
 pub(crate) struct Verifier;
 
@@ -244,7 +247,8 @@ impl CredentialVerifier for Verifier {
         let (key, rest) = rest.split_at_checked(32).ok_or("too short")?;
         let (issued_at, text) = rest.split_first().ok_or("too short")?;
         let mut words = std::str::from_utf8(text).map_err(|_| "no name")?.trim_end_matches('\0').split_whitespace();
-        let spiffe = words.next().and_then(|name| name.parse().ok()).ok_or("no name")?;
+        let spiffe: SpiffeId = words.next().and_then(|name| name.parse().ok()).ok_or("no name")?;
+        let forget_after = spiffe.node().starts_with("ephemeral").then_some(EPHEMERAL_TIME);
         let services: Result<ServicePatterns, _> = words.map(str::parse).collect();
         Ok(VerifiedCredential {
             spiffe,
@@ -254,7 +258,9 @@ impl CredentialVerifier for Verifier {
             not_after: u64::from(*issued_at) * LIFETIME,
             services: services.map_err(|_| "no services")?,
             issuer: "root".into(),
+            authority: [0; 32],
             fingerprint: [0; 32],
+            forget_after,
         })
     }
 }

@@ -4,6 +4,7 @@
 //! A previous member is a member of the last run. It is missing while it has neither returned nor been replaced. A value
 //! is a record of the catalog.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -37,6 +38,8 @@ pub(super) struct Persistence {
     previous_members: PreviousMembers,
     forget_previous_members_at: Option<Instant>,
     trim_previous_catalog_at: Option<Instant>,
+    /// When to forget each previous member that is ephemeral, unless it has returned.
+    ephemeral: BTreeMap<NodeId, Instant>,
     missing_file: MissingFile,
     query_missing_at: Instant,
     /// The last snapshot of the engine.
@@ -57,7 +60,10 @@ impl Persistence {
         ));
 
         let now = Instant::now();
+        let certificates = shared.certificates.latest();
+        let deadline = |node| Some((node, now + certificates.get(&node)?.forget_after?.min(PREVIOUS_MEMBERS_TTL)));
         Self {
+            ephemeral: previous_members.ids().filter_map(deadline).collect(),
             shared: Arc::clone(shared),
             disk_writer,
             generation,
@@ -155,6 +161,11 @@ impl Persistence {
             self.write_snapshot();
         }
         true
+    }
+
+    /// Returns the ephemeral ones among the previous members whose time is over.
+    pub(super) fn take_vanished_members(&mut self, now: Instant) -> Vec<NodeId> {
+        self.ephemeral.extract_if(.., |_, due| *due <= now).map(|(node, _)| node).collect()
     }
 
     /// Returns the previous members that will not return. Asks the member at `peer` about the missing members.

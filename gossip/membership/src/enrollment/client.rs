@@ -28,7 +28,7 @@ use starling_identity::{
     SigningKey, Trust, certificate_name, pem, service_account,
 };
 use starling_proto::mesh::v1::{self, enroll_request, enroll_response, enrollment_content};
-use starling_proto::{MemberIdentity, NodeId, Seed, SpiffeId, TransportMode, TrustDomain, clock};
+use starling_proto::{MemberIdentity, NodeId, POD_SUFFIX, Seed, SpiffeId, TransportMode, TrustDomain, clock, duration};
 use tokio::time::Instant;
 
 use super::rules::MAX_CLOCK_OFFSET;
@@ -41,7 +41,8 @@ use crate::seed_resolver::Resolver;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which a joining host retries while no node responds: its network may be new, too.
 const UNREACHABLE_FOR: Duration = Duration::from_secs(10);
-/// Time for which a joining host retries while the enrollers are busy, because many hosts join at once.
+/// Time for which a joining host retries while the enrollers are busy, because many hosts join at once. An ephemeral host
+/// waits as long for its name.
 const BUSY_FOR: Duration = Duration::from_mins(1);
 /// Time between two attempts. Doubles up to the maximum, with jitter.
 const RETRY_DELAY: std::ops::Range<Duration> = Duration::from_millis(250)..Duration::from_secs(5);
@@ -75,17 +76,26 @@ impl EnrollClient {
         let token = request.token;
         let grant = request.token.grant();
         let seeds = grant.seeds.iter().filter_map(|seed| seed.parse().ok()).collect::<Vec<Seed>>();
+        let is_ordinary_name = grant.allows_name(request.name) && !request.name.ends_with(POD_SUFFIX);
         let join = async |gossip: SigningKey| {
             let store = Store::new(grant.mesh.clone(), Vec::new(), Some(grant.fingerprint));
             let mesh = self.find_mesh(&seeds, store, grant.fingerprint, Some(grant.version), &grant.enrollers).await?;
             let keys = EnrollmentKeys { gossip, certificate: SigningKey::generate(), proof: Some(token.key()) };
             let proof = enrollment_content::Proof::Grant(token.signed_grant());
-            self.enroll(request.name, &mesh, &keys, proof, &grant.seeds).await
+            match self.enroll(request.name, &mesh, &keys, proof, &grant.seeds).await {
+                // A new ephemeral host may boot before the mesh has noticed the loss of its predecessor.
+                Err(EnrollError::Refused { code, detail })
+                    if code == "name-taken" && grant.forget_after.is_some() && is_ordinary_name =>
+                {
+                    Err(EnrollError::NameInUse(detail))
+                }
+                enrolled => enrolled,
+            }
         };
 
         if is_renamed(request) {
             let mut enrolled = with_retries(async || join(NewIdentity::next_gossip_key(request.dir)?).await).await?;
-            enrolled.files = enrolled.files.with_token_id(grant.id());
+            enrolled.files = enrolled.files.with_token_id(grant.id()).with_host_name(request.host_name);
             NewIdentity::use_next_key(request.dir, &enrolled.files)?;
             return Ok(enrolled);
         }
@@ -99,7 +109,7 @@ impl EnrollClient {
             enrolled => enrolled,
         }?;
 
-        enrolled.files = enrolled.files.with_token_id(grant.id());
+        enrolled.files = enrolled.files.with_token_id(grant.id()).with_host_name(request.host_name);
         enrolled.files.write(request.dir)?;
         Ok(enrolled)
     }
@@ -130,17 +140,26 @@ impl EnrollClient {
     /// # Errors
     /// If no enroller issues a certificate.
     pub async fn renew(&self, request: RenewRequest) -> Result<Enrolled, EnrollError> {
-        let RenewRequest { certificate, gossip_key, key, documents, seeds } = request;
+        let mesh = self.find_own_mesh(&request).await?;
+        let RenewRequest { certificate, gossip_key, key, .. } = request;
         let (node, _) = read_name_and_services(&certificate).map_err(|error| EnrollError::Identity(error.detail))?;
-        let fingerprint = first_hash(&documents).ok_or_else(|| EnrollError::Identity(NO_MESH.to_owned()))?;
-        let mut store = Store::new(domain_of(&certificate)?, Vec::new(), Some(fingerprint));
-        store.merge(documents, clock::now_secs());
-
-        // (0, 0) accepts any version, so the search does not wait for further seeds.
-        let mesh = self.find_mesh(&seeds, store, fingerprint, Some((0, 0)), &[]).await?;
         let keys = EnrollmentKeys { gossip: gossip_key, certificate: SigningKey::generate(), proof: key };
         let proof = enrollment_content::Proof::Certificate(certificate);
         self.enroll(&node, &mesh, &keys, proof, &[]).await
+    }
+
+    /// Checks that a renewal would find an enroller whose clock agrees with this host's. Changes nothing.
+    pub async fn probe(&self, request: &RenewRequest) -> Result<(), EnrollError> {
+        self.find_own_mesh(request).await.map(drop)
+    }
+
+    async fn find_own_mesh(&self, request: &RenewRequest) -> Result<Mesh, EnrollError> {
+        let fingerprint = first_hash(&request.documents).ok_or_else(|| EnrollError::Identity(NO_MESH.to_owned()))?;
+        let mut store = Store::new(domain_of(&request.certificate)?, Vec::new(), Some(fingerprint));
+        store.merge(request.documents.clone(), clock::now_secs());
+
+        // (0, 0) accepts any version, so the search does not wait for further seeds.
+        self.find_mesh(&request.seeds, store, fingerprint, Some((0, 0)), &[]).await
     }
 
     /// Gets a certificate from any enroller.
@@ -379,6 +398,8 @@ pub struct JoinRequest<'r> {
     pub token: &'r JoinToken,
     /// Name of the node.
     pub name: &'r str,
+    /// Host name of the machine.
+    pub host_name: Option<&'r str>,
     /// Directory for its identity.
     pub dir: &'r Path,
     /// Make another gossip key if the one in the directory is revoked. Only an operator may decide that.
@@ -480,7 +501,10 @@ pub enum EnrollError {
         code: String,
         detail: String,
     },
-    #[error("the clock of this host is {0}; set the wrong one first")]
+    /// The name of a new ephemeral host belongs to a member that is up.
+    #[error("{0}")]
+    NameInUse(String),
+    #[error("the clock of this host is {0}")]
     Clock(String),
 }
 
@@ -488,7 +512,7 @@ impl EnrollError {
     /// How long after the first attempt this error is still retried. Zero for a permanent error.
     const fn lasts_for(&self) -> Duration {
         match self {
-            Self::Busy(_) => BUSY_FOR,
+            Self::Busy(_) | Self::NameInUse(_) => BUSY_FOR,
             Self::Unreachable(_) | Self::NoEnroller | Self::Outdated => UNREACHABLE_FOR,
             _ => Duration::ZERO,
         }
@@ -519,12 +543,10 @@ async fn with_retries(
 
 /// Whether the host joins under another name than its certificate has, and so needs a new gossip key.
 ///
-/// The host may be a clone whose original still runs. False for an enroller, which must keep the key that the `Mesh`
-/// document names.
+/// The host may be a clone whose original still runs.
 fn is_renamed(request: &JoinRequest<'_>) -> bool {
     let certificate = read(&request.dir.join(name::NODE_CERTIFICATE)).unwrap_or_default();
     certificate_name(&certificate).is_some_and(|own| own != request.name)
-        && !request.dir.join(name::ENROLLER_KEY).exists()
 }
 
 /// The nodes that this host joined through, for a configuration without seeds.
@@ -670,7 +692,10 @@ fn wrong_clock(mut clocks: Vec<(i64, SocketAddr)>) -> EnrollError {
     let (ahead, _) = clocks[clocks.len() / 2];
     let how = if ahead < 0 { "behind" } else { "ahead of" };
     let seeds: Vec<_> = clocks.iter().map(|(_, at)| at.to_string()).collect();
-    EnrollError::Clock(format!("{} minutes {how} the mesh ({})", ahead.abs(), seeds.join(", ")))
+    let minutes = ahead.unsigned_abs().min(u32::MAX.into());
+    let difference =
+        duration::in_units(Duration::from_mins(minutes), &[duration::DAY, duration::HOUR, duration::MINUTE]);
+    EnrollError::Clock(format!("{difference} {how} the mesh, that is, the clocks at {}", seeds.join(", ")))
 }
 
 /// Issues a new certificate to an enroller that was off for longer than its certificate lasts, with the authority in its
@@ -696,6 +721,8 @@ pub fn renew_own_certificate(dir: &Path, request: &RenewRequest) -> Result<Optio
         gossip_key: gossip_key.public_key(),
         key: key.public_key(),
         lifetime: Duration::from_secs(entry.max_lifetime_seconds),
+        account: None,
+        forget_after: None,
     })?;
 
     // Until its first renewal, an enroller's `ca.crt` lacks its own authority.
@@ -722,6 +749,11 @@ mod tests {
         }
         let seed = |port| SocketAddr::from(([10, 0, 0, 1], port));
         let error = wrong_clock(vec![(-60, seed(1)), (2, seed(2)), (-61, seed(3))]).to_string();
-        assert!(error.starts_with("the clock of this host is 60 minutes behind the mesh (10.0.0.1:3, "), "{error}");
+        assert!(
+            error.starts_with(
+                "the clock of this host is 60 minutes behind the mesh, that is, the clocks at 10.0.0.1:3, "
+            ),
+            "{error}"
+        );
     }
 }

@@ -64,8 +64,18 @@ pub(crate) struct Admitted {
     pub(crate) services: Vec<ServicePattern>,
     /// Service account of a pod.
     pub(crate) account: Option<ServiceAccount>,
+    /// Set for an ephemeral node.
+    pub(crate) forget_after: Option<Duration>,
+    pub(crate) basis: Basis,
+}
+
+/// The reason for which a node gets a certificate.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Basis {
     /// The token that the request uses up.
-    pub(crate) token: Option<UsedToken>,
+    Token(UsedToken),
+    /// The certificate that is renewed.
+    Certificate(PeerIdentity),
 }
 
 /// A join token, or the UID of a pod.
@@ -115,6 +125,8 @@ pub(crate) enum Refused {
     Certificate(#[from] RefusedCertificate),
     #[error("the certificate ended more than {0} days ago: the host must join again")]
     TooLate(u64),
+    #[error("the certificate of this ephemeral host ended before an enroller was removed: the host must join again")]
+    ForgottenOrigin,
     #[error("the request is not signed by the key of the last certificate")]
     OtherKey,
     #[error("this enroller accepts no service account tokens")]
@@ -140,7 +152,7 @@ impl Refused {
     pub(crate) const fn code(&self) -> &'static str {
         match self {
             Self::Signer(_) | Self::OtherMesh(_) | Self::OtherKey => "forged",
-            Self::TokenExpired(_) | Self::TooLate(_) => "expired",
+            Self::TokenExpired(_) | Self::TooLate(_) | Self::ForgottenOrigin => "expired",
             Self::TokenRevoked | Self::HolderRevoked(_) | Self::OlderThanRevocation(_) => "revoked",
             Self::Spent(_) => "spent",
             Self::PodSpent(_) | Self::Replaced => "pod-spent",
@@ -231,7 +243,13 @@ fn join(request: &VerifiedEnrollment, grant: &Grant, context: &Context<'_>) -> R
     let expires = grant.expires;
     let signer = Some(grant.signer);
     let token = UsedToken { id: grant.id(), max_uses, expires, namespace: None, signer, issued: 0 };
-    Ok(Admitted { name: request.name.clone(), services: grant.services.clone(), account: None, token: Some(token) })
+    Ok(Admitted {
+        name: request.name.clone(),
+        services: grant.services.clone(),
+        account: None,
+        forget_after: grant.forget_after,
+        basis: Basis::Token(token),
+    })
 }
 
 /// Refuses a token that a revoked key has used, or that was signed before a name that it allows was revoked. A revoked
@@ -277,7 +295,8 @@ fn join_pod(request: &VerifiedEnrollment, grant: &PodGrant, context: &Context<'_
         name: name_of_pod(request, pod, context),
         services: services.clone(),
         account: Some(account.clone()),
-        token: Some(token),
+        forget_after: None,
+        basis: Basis::Token(token),
     })
 }
 
@@ -331,6 +350,10 @@ fn renew(
     if late.saturating_sub(Duration::from_secs(off)) > context.renew_grace || late > MAX_LATE.max(context.renew_grace) {
         return Err(Refused::TooLate(context.renew_grace.as_secs() / 86_400));
     }
+    // The mesh forgets an ephemeral node's origin with its certificate, so a revocation after a theft has missed this key.
+    if peer.forget_after.is_some() && has_lost_enroller_since(not_after, context.store) {
+        return Err(Refused::ForgottenOrigin);
+    }
     check_key(request, &peer, certificate, signature, is_late)?;
 
     let account = read_service_account(certificate)?;
@@ -342,7 +365,20 @@ fn renew(
         let regrant = Regrant::latest(context.earlier_joins, request.gossip_key.id(), name);
         regrant.and_then(|regrant| regrant.narrow(&peer.services, issued)).unwrap_or_else(|| peer.services.to_vec())
     };
-    Ok(Admitted { name: name.to_owned(), services, account, token: None })
+    Ok(Admitted {
+        name: name.to_owned(),
+        services,
+        account,
+        forget_after: peer.forget_after,
+        basis: Basis::Certificate(peer),
+    })
+}
+
+/// Whether an enroller was removed after this time.
+fn has_lost_enroller_since(time: SystemTime, store: &Store) -> bool {
+    let authorities = store.mesh().into_iter().flat_map(|mesh| &mesh.spec.authorities);
+    let enrollers = authorities.filter(|authority| authority.enroller.is_some());
+    enrollers.filter_map(|authority| authority.removed.as_ref()).any(|removed| removed.at >= unix_time(time).as_secs())
 }
 
 /// The services that a new pod of this account would get.
@@ -486,24 +522,33 @@ mod tests {
         fn token(&self, services: &[&str], uses: u32) -> JoinToken {
             let services = services.iter().map(|service| service.parse().unwrap()).collect();
             let expires = unix_time(SystemTime::now()).as_secs() + 600;
-            let request = TokenRequest { name: "web-*".to_owned(), services, uses, expires, seeds: Vec::new() };
+            let request = TokenRequest {
+                name: "web-*".to_owned(),
+                services,
+                uses,
+                expires,
+                seeds: Vec::new(),
+                forget_after: None,
+            };
             JoinToken::create(request, &self.store, &self.administrator).unwrap()
         }
 
         /// A certificate that the enroller issued.
         fn certificate(&self) -> Vec<u8> {
-            self.certificate_with(None)
+            self.certificate_with(None, None)
         }
 
-        fn certificate_with(&self, account: Option<&ServiceAccount>) -> Vec<u8> {
+        fn certificate_with(&self, account: Option<&ServiceAccount>, forget_after: Option<Duration>) -> Vec<u8> {
             let request = CertificateRequest {
                 spiffe: SpiffeId::try_new(self.store.domain().clone(), "web-1").unwrap(),
                 services: vec!["shop/web".parse().unwrap()],
                 gossip_key: key(1),
                 key: key(2),
                 lifetime: 7 * DAY,
+                account: account.cloned(),
+                forget_after,
             };
-            Issuer::load(&self.dir.path().join("a")).unwrap().unwrap().issue_with_account(&request, account).unwrap()
+            Issuer::load(&self.dir.path().join("a")).unwrap().unwrap().issue(&request).unwrap()
         }
 
         fn decide<'c>(
@@ -630,6 +675,7 @@ mod tests {
                 uses: 1,
                 expires: u64::MAX,
                 seeds: Vec::new(),
+                forget_after: None,
             };
             JoinToken::create(request, &mesh.store, &mesh.administrator).unwrap()
         };
@@ -672,8 +718,14 @@ mod tests {
         assert_eq!(name("web-0.shop.pod", false), "web-0.shop.pod");
         // An older agent with this `node.name`.
         assert_eq!((name("web-0", false), name("web-0", true)), ("web-0".to_owned(), "web-0.shop.pod".to_owned()));
-        let request =
-            TokenRequest { name: "*".to_owned(), services: Vec::new(), uses: 1, expires: u64::MAX, seeds: Vec::new() };
+        let request = TokenRequest {
+            name: "*".to_owned(),
+            services: Vec::new(),
+            uses: 1,
+            expires: u64::MAX,
+            seeds: Vec::new(),
+            forget_after: None,
+        };
         let token = JoinToken::create(request, &mesh.store, &mesh.administrator).unwrap();
         let refused = mesh.decide(&joining("web-0.shop.pod", &token), |_| {});
         assert_eq!(refused, Err(Refused::PodName("web-0.shop.pod".to_owned())));
@@ -685,7 +737,7 @@ mod tests {
         let pod = Ok(pod(&["shop/web"]));
         let request = request("web-0", Proof::ServiceAccount(String::new()));
         let admitted = mesh.decide(&request, |context| context.pod = &pod).unwrap();
-        let token = admitted.token.unwrap();
+        let Basis::Token(token) = admitted.basis else { panic!("a pod uses up its UID") };
         assert_eq!((token.id, token.namespace.as_deref()), (NodeId::from_bytes([5; 16]), Some("shop")));
         assert!(token.expires > unix_time(SystemTime::now() + 6 * DAY).as_secs(), "new tokens of the pod are useless");
         let own = [key(1)];
@@ -737,6 +789,7 @@ mod tests {
             uses: 1,
             expires: u64::MAX,
             seeds: Vec::new(),
+            forget_after: None,
         };
         let stranger = JoinToken::create(request, &mesh.store, &SigningKey::from_seed(&[7; 32])).unwrap();
         assert_eq!(mesh.decide(&joining("web-1", &stranger), |_| {}), Err(Refused::Signer(key(7))));
@@ -758,6 +811,29 @@ mod tests {
         let mut thief = renewing(&certificate);
         thief.gossip_key = key(8);
         assert_eq!(mesh.decide(&thief, |_| {}), Err(Refused::OtherKey));
+    }
+
+    #[test]
+    fn expired_certificate_of_an_ephemeral_node_is_not_renewed_after_the_removal_of_an_enroller() {
+        let mut mesh = Mesh::new();
+        let time = Some(Duration::from_mins(5));
+        let renewal = renewing(&mesh.certificate_with(None, time));
+        let late = |mesh: &Mesh| {
+            mesh.decide(&renewal, |context| context.now += DAY * 10).map(|admitted| admitted.forget_after)
+        };
+
+        for (day_of_removal, expected) in [(6, Ok(time)), (8, Err(Refused::ForgottenOrigin))] {
+            let at = unix_time(SystemTime::now() + DAY * day_of_removal).as_secs();
+            let change = ca::change_mesh(&mesh.administrator, Vec::new(), |spec| {
+                let mut other = spec.enrollers().next().unwrap().0.clone();
+                other.certificate.push(u8::try_from(day_of_removal).unwrap());
+                other.removed = Some(starling_documents::Removed { at, valid: Vec::new() });
+                spec.authorities.push(other);
+                Ok(())
+            });
+            mesh.store = change.unwrap().store;
+            assert_eq!(late(&mesh), expected);
+        }
     }
 
     #[test]
@@ -864,7 +940,7 @@ mod tests {
         let rules = rules(&[("*/web", &["shop/web"])]);
         let refusals = |namespace: &str| {
             let account = account(namespace, "web");
-            let renewal = renewing(&mesh.certificate_with(Some(&account)));
+            let renewal = renewing(&mesh.certificate_with(Some(&account), None));
             let pod = Ok(PodGrant { account, ..pod(&["shop/web"]) });
             let context = Context { pod: &pod, pod_rules: Some(&rules), ..mesh.context() };
             [request("web-0", Proof::ServiceAccount(String::new())), renewal]
@@ -886,7 +962,7 @@ mod tests {
     fn pod_renews_with_the_current_services_of_its_account() {
         let mesh = Mesh::new();
         let web = account("shop", "web");
-        let request = renewing(&mesh.certificate_with(Some(&web)));
+        let request = renewing(&mesh.certificate_with(Some(&web), None));
         let renew = |pod_rules: Option<&PodRules>| decide(&request, &Context { pod_rules, ..mesh.context() });
 
         let admitted = renew(Some(&rules(&[("shop/web", &["shop/api"])]))).unwrap();

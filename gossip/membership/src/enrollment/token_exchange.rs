@@ -4,10 +4,9 @@
 //! An enroller is a member that issues certificates. A use records that a gossip key has joined with a join token, or
 //! with the UID of a pod.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -23,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
 use super::rules::{self, Admitted, PodGrant, Refused, UsedToken};
-use super::token_uses::{TokenUses, catalog_key, from_catalog};
+use super::token_uses::{TokenUses, catalog_key, from_catalog, id};
 use crate::control_protocol::{RequestError, UNKNOWN_REQUEST};
 use crate::shared::Shared;
 
@@ -42,13 +41,13 @@ pub(crate) struct TokenExchange {
     uses: Arc<TokenUses>,
     /// Enrollers that know all uses of this one, each with its generation at that time.
     informed: Mutex<BTreeMap<NodeId, Generation>>,
-    /// Number of uses that were registered in the catalog.
-    registered: AtomicUsize,
+    /// The uses that this node has in the catalog, each with its slot, the oldest first.
+    registered: Mutex<VecDeque<(usize, TokenUse)>>,
 }
 
 impl TokenExchange {
     pub(crate) fn new(shared: &Arc<Shared>, uses: Arc<TokenUses>) -> Arc<Self> {
-        Arc::new(Self { shared: Arc::clone(shared), uses, informed: Mutex::default(), registered: AtomicUsize::new(0) })
+        Arc::new(Self { shared: Arc::clone(shared), uses, informed: Mutex::default(), registered: Mutex::default() })
     }
 
     pub(crate) fn uses(&self) -> &TokenUses {
@@ -72,7 +71,8 @@ impl TokenExchange {
         let registered = self.token_uses_in_catalog().await;
         self.uses.merge(registered.into_iter().filter(|token_use| token_use.expires > now));
         let identity = identity.load_full();
-        self.uses.expire(now, |key| identity.trust().is_key_revoked(key));
+        // The periodic expiry decides about the uses of ephemeral nodes, which do not affect this request.
+        self.uses.expire(now, |key| identity.trust().is_key_revoked(key), |_| true);
 
         // A later token of a pod replaces no key that is revoked or in use.
         let view = self.shared.view.load();
@@ -128,6 +128,8 @@ impl TokenExchange {
             order: 0,
             issued: token.issued,
             regrant,
+            ephemeral: admitted.forget_after.is_some(),
+            removed: false,
         };
         let (token_use, is_new) = self.uses.add(token_use, clock::now_millis());
         if let Err(error) = self.uses.save().await {
@@ -174,7 +176,20 @@ impl TokenExchange {
 
     /// Sends uses to all other enrollers at once, and merges the uses of this token that they know.
     async fn spread(self: &Arc<Self>, uses: Vec<v1::TokenUse>, token: &[u8]) {
-        let request = v1::TokenUses { uses, token: Bytes::copy_from_slice(token) };
+        self.send_to_enrollers(v1::TokenUses { uses, token: Bytes::copy_from_slice(token), removed: Bytes::new() })
+            .await;
+    }
+
+    /// Marks the uses of a node that an operator has removed, on all enrollers that respond. They tell the others.
+    pub(crate) async fn record_removal(self: &Arc<Self>, node: NodeId) {
+        self.uses.mark_removed(node);
+        self.uses.save_or_warn().await;
+        // No token has this id, so a released enroller responds with no uses.
+        self.send_to_enrollers(v1::TokenUses { uses: Vec::new(), token: node.to_bytes(), removed: node.to_bytes() })
+            .await;
+    }
+
+    async fn send_to_enrollers(self: &Arc<Self>, request: v1::TokenUses) {
         let mut exchanges = JoinSet::new();
         for enroller in self.other_enrollers() {
             let this = Arc::clone(self);
@@ -199,7 +214,7 @@ impl TokenExchange {
 
     /// Registers the use of a join token in the catalog.
     async fn register(&self, token_use: &v1::TokenUse) {
-        let slot = self.registered.fetch_add(1, Ordering::Relaxed) % MAX_USES_IN_CATALOG;
+        let slot = take_slot(&mut self.registered.lock(), token_use);
         // The regrant is left out, because its services may exceed the size limit of a catalog record.
         let body = v1::TokenUse { regrant: None, ..token_use.clone() }.encode_to_vec().into();
         let input = Input::Register { key: catalog_key(slot), body };
@@ -207,13 +222,31 @@ impl TokenExchange {
         let _ = self.shared.commands.apply(input).await;
     }
 
+    /// Drops the expired uses from the disk and from the catalog.
+    pub(crate) async fn expire_uses(&self) {
+        let now = clock::now_secs();
+        let revoked = self.shared.documents.load().revocations();
+        let latest = std::cell::LazyCell::new(|| self.shared.certificates.latest());
+        let has_certificate = move |node| latest.get(&node).is_some_and(|certificate| certificate.not_after > now);
+        self.uses.expire(now, |node| revoked.has_key(node), has_certificate);
+        self.uses.save_or_warn().await;
+
+        let take_expired = || {
+            let mut registered = self.registered.lock();
+            let position = registered.iter().position(|(_, token_use)| !self.uses.contains(token_use))?;
+            registered.remove(position)
+        };
+        while let Some((slot, _)) = take_expired() {
+            let _ = self.shared.commands.apply(Input::Withdraw { key: catalog_key(slot) }).await;
+        }
+    }
+
     /// Exchanges all uses with each enroller that has started, or missed some.
     pub(crate) async fn keep_uses_equal(&self) {
         let mut tokens: Vec<_> = self.uses.all().into_iter().filter(|token_use| !token_use.pod).collect();
-        tokens.sort_by_key(|token_use| std::cmp::Reverse(token_use.order));
-        for token_use in
-            tokens.iter().take(MAX_USES_IN_CATALOG).filter(|token_use| token_use.expires > clock::now_secs())
-        {
+        tokens.retain(|token_use| token_use.expires > clock::now_secs());
+        tokens.sort_by_key(|token_use| token_use.order);
+        for token_use in &tokens[tokens.len().saturating_sub(MAX_USES_IN_CATALOG)..] {
             self.register(token_use).await;
         }
 
@@ -221,6 +254,10 @@ impl TokenExchange {
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             interval.tick().await;
+            for token_use in self.uses.take_removed().iter().filter(|token_use| !token_use.pod) {
+                self.informed.lock().clear();
+                self.register(token_use).await;
+            }
             self.inform_enrollers().await;
         }
     }
@@ -235,7 +272,7 @@ impl TokenExchange {
             if self.informed.lock().get(&node) == Some(&generation) {
                 continue;
             }
-            let all = v1::TokenUses { uses: self.uses.all(), token: Bytes::new() };
+            let all = v1::TokenUses { uses: self.uses.all(), ..v1::TokenUses::default() };
             match self.exchange((node, at), all).await {
                 Ok(uses) => {
                     self.informed.lock().insert(node, generation);
@@ -308,4 +345,17 @@ impl TokenExchange {
         }
         uses
     }
+}
+
+/// The slot of the catalog for a use: the one that it has already, a free one, or that of the oldest use.
+fn take_slot(registered: &mut VecDeque<(usize, TokenUse)>, token_use: &TokenUse) -> usize {
+    let own = registered.iter().position(|(_, other)| id(other) == id(token_use));
+    let replaced = own.or((registered.len() >= MAX_USES_IN_CATALOG).then_some(0));
+    let slot = match replaced.and_then(|position| registered.remove(position)) {
+        Some((slot, _)) => slot,
+        None => (0..MAX_USES_IN_CATALOG).find(|slot| registered.iter().all(|(used, _)| used != slot)).unwrap_or(0),
+    };
+
+    registered.push_back((slot, token_use.clone()));
+    slot
 }

@@ -15,6 +15,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message;
 use starling_documents::PublicKey;
+use starling_gossip::View;
 use starling_proto::mesh::v1::{self, TokenUse};
 use starling_proto::{NodeId, atomic_file};
 
@@ -104,12 +105,36 @@ impl TokenUses {
         self.known.lock().remove(token_use);
     }
 
+    /// Marks the uses of a node that an operator has removed.
+    pub(super) fn mark_removed(&self, node: NodeId) {
+        let own = self.all().into_iter().filter(|token_use| NodeId::from_public_key(&token_use.gossip_key) == node);
+        self.merge(own.map(|token_use| TokenUse { removed: true, ..token_use }));
+    }
+
+    /// The uses that were marked as removed since the last call.
+    pub(super) fn take_removed(&self) -> Vec<TokenUse> {
+        std::mem::take(&mut self.known.lock().newly_removed)
+    }
+
+    pub(super) fn contains(&self, token_use: &TokenUse) -> bool {
+        self.known.lock().uses.contains_key(&id(token_use))
+    }
+
     /// Forgets uses that have expired. The pod of a revoked key gets new tokens all the time, so its use stays. Uses of join
-    /// tokens stay for a year: if the key of an administrator is stolen, they name the hosts that it admitted.
-    pub(super) fn expire(&self, now: u64, is_revoked: impl Fn(NodeId) -> bool) {
+    /// tokens stay for a year: if the key of an administrator is stolen, they name the hosts that it admitted. That of an
+    /// ephemeral node stays only while `has_certificate`, unless it narrows later renewals.
+    pub(super) fn expire(
+        &self,
+        now: u64,
+        is_revoked: impl Fn(NodeId) -> bool,
+        has_certificate: impl Fn(NodeId) -> bool,
+    ) {
         let stays = |token_use: &TokenUse| {
+            let node = || NodeId::from_public_key(&token_use.gossip_key);
             if token_use.pod {
-                token_use.expires > now || is_revoked(NodeId::from_public_key(&token_use.gossip_key))
+                token_use.expires > now || is_revoked(node())
+            } else if token_use.ephemeral && token_use.regrant.is_none() {
+                token_use.expires > now || has_certificate(node())
             } else {
                 token_use.expires.saturating_add(REMEMBER_FOR) > now
             }
@@ -142,8 +167,22 @@ impl TokenUses {
         Ok(())
     }
 
-    /// Responds to another node. Only the uses that an enroller sends count.
-    pub(crate) async fn respond(self: &Arc<Self>, is_enroller: bool, request: v1::TokenUses) -> v1::TokenUses {
+    /// Responds to another node. Only the uses that an enroller sends count. Any member may report a removal, as it may run
+    /// `force-leave`.
+    pub(crate) async fn respond(
+        self: &Arc<Self>,
+        is_enroller: bool,
+        request: v1::TokenUses,
+        view: &View,
+    ) -> v1::TokenUses {
+        if let Ok(node) = NodeId::try_from(&request.removed[..]) {
+            if !view.members.get(&node).is_some_and(|member| member.state.is_up()) {
+                self.mark_removed(node);
+                self.save_or_warn().await;
+            }
+            return v1::TokenUses::default();
+        }
+
         if !request.uses.is_empty() {
             if is_enroller {
                 self.merge_and_save(request.uses).await;
@@ -152,13 +191,17 @@ impl TokenUses {
             }
         }
         let uses = if request.token.is_empty() { self.all() } else { self.of(&request.token) };
-        v1::TokenUses { uses, token: request.token }
+        v1::TokenUses { uses, token: request.token, removed: Bytes::new() }
     }
 
     pub(super) async fn merge_and_save(self: &Arc<Self>, uses: Vec<TokenUse>) {
-        if self.merge(uses)
-            && let Err(error) = self.save().await
-        {
+        if self.merge(uses) {
+            self.save_or_warn().await;
+        }
+    }
+
+    pub(super) async fn save_or_warn(self: &Arc<Self>) {
+        if let Err(error) = self.save().await {
             tracing::warn!(%error, "uses of tokens cannot be written to node.data_dir");
         }
     }
@@ -171,6 +214,8 @@ struct Known {
     /// The `order` of each withdrawn use, by token and gossip key. An enroller that responds late may still report such a
     /// use, which must not be added again.
     withdrawn: BTreeMap<(Bytes, Bytes), u64>,
+    /// Uses whose copies in the catalog and at other enrollers may still lack the mark `removed`.
+    newly_removed: Vec<TokenUse>,
     /// Rises with each change.
     version: u64,
 }
@@ -191,6 +236,7 @@ impl Known {
             known.expires < token_use.expires
                 || known.issued < token_use.issued
                 || regranted(known) < regranted(&token_use)
+                || (token_use.removed && !known.removed)
         };
 
         match self.uses.get_mut(&id(&token_use)) {
@@ -201,6 +247,10 @@ impl Known {
                 if regranted(known) < regranted(&token_use) {
                     known.name = token_use.name;
                     known.regrant = token_use.regrant;
+                }
+                if token_use.removed && !known.removed {
+                    known.removed = true;
+                    self.newly_removed.push(known.clone());
                 }
             }
             None if self.withdrawn.get(&id(&token_use)).is_some_and(|order| token_use.order <= *order) => return,
@@ -240,7 +290,7 @@ impl Known {
     }
 }
 
-fn id(token_use: &TokenUse) -> (Bytes, Bytes) {
+pub(super) fn id(token_use: &TokenUse) -> (Bytes, Bytes) {
     // Copied, so that they do not keep a whole message alive.
     (Bytes::copy_from_slice(&token_use.token), Bytes::copy_from_slice(&token_use.gossip_key))
 }
@@ -331,10 +381,34 @@ mod tests {
         let pod = TokenUse { pod: true, ..token_use(1, 1, 10) };
         let uses = open(&dir);
         uses.merge([pod, token_use(2, 1, 10), token_use(3, 1, 30)]);
-        uses.expire(20, |key| key == NodeId::from_public_key(&[1; 16]));
+        uses.expire(20, |key| key == NodeId::from_public_key(&[1; 16]), |_| false);
         assert_eq!([1, 2, 3].map(|token| keys(&uses, token).len()), [1, 1, 1]);
-        uses.expire(20 + REMEMBER_FOR, |_| false);
+        uses.expire(20 + REMEMBER_FOR, |_| false, |_| false);
         assert_eq!([1, 2, 3].map(|token| keys(&uses, token).len()), [0, 0, 1]);
+    }
+
+    #[test]
+    fn use_of_an_ephemeral_node_ends_with_its_token_and_its_certificate() {
+        let dir = tempfile::tempdir().unwrap();
+        let uses = open(&dir);
+        uses.merge([1, 2].map(|key| TokenUse { ephemeral: true, ..token_use(1, key, 10) }));
+
+        uses.expire(9, |_| false, |_| false);
+        assert_eq!(keys(&uses, 1), [1, 2]);
+        uses.expire(10, |_| false, |key| key == NodeId::from_public_key(&[2; 16]));
+        assert_eq!(keys(&uses, 1), [2]);
+    }
+
+    #[test]
+    fn removal_survives_the_copy_of_another_enroller() {
+        let dir = tempfile::tempdir().unwrap();
+        let uses = open(&dir);
+        uses.merge([token_use(1, 1, 10)]);
+        uses.mark_removed(NodeId::from_public_key(&[1; 16]));
+        uses.merge([token_use(1, 1, 20)]);
+
+        assert_eq!(uses.all(), [TokenUse { removed: true, ..token_use(1, 1, 20) }]);
+        assert_eq!([uses.take_removed().len(), uses.take_removed().len()], [1, 0]);
     }
 
     #[test]

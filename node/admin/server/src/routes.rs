@@ -52,6 +52,7 @@ pub(crate) fn router(source: Node, access: Access) -> Router {
     let api = Router::new()
         .route("/v1/status", get(status))
         .route("/v1/members", get(|State(node): State<Node>| async move { Json(node.members()) }))
+        .route("/v1/members/missing", get(|State(node): State<Node>| async move { Json(node.missing_members().await) }))
         .route("/v1/members/watch", get(watch))
         .route("/v1/pods", get(|State(node): State<Node>| async move { Json(node.pods()) }))
         .route("/v1/ports", get(ports))

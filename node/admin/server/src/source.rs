@@ -7,9 +7,9 @@ use bytes::Bytes;
 use starling_admin::{
     CallsReport, CheckReport, DocumentsPart, DocumentsReport, EndpointReport, EnrollerReport, ExposureReport,
     ForceLeaveError, Found, GroupKeyReport, HomeReport, IdentityReport, KeyringError, KeyringReport, LogLine,
-    LogsQuery, MemberReport, MembersReport, PodReport, RefusedDocument, ReloadError, ReloadReport, RemoteError,
-    RemoteRequest, RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport, ServiceChange,
-    ServiceReport, StatusReport, TokenReport, WhyReport,
+    LogsQuery, MemberReport, MembersReport, MissingMemberReport, PodReport, RefusedDocument, ReloadError, ReloadReport,
+    RemoteError, RemoteRequest, RemoteResponse, RenewalError, RequestsQuery, RouteStatReport, SeenCertificateReport,
+    ServiceChange, ServiceReport, StatusReport, TokenReport, WhyReport,
 };
 use starling_history::{NodeBreakdown, Span, VersionPaths};
 use starling_proto::ServiceName;
@@ -91,6 +91,10 @@ pub trait Source: Send + Sync {
     }
     /// The homes of the services, and their held instances.
     fn homes(&self) -> Vec<HomeReport> {
+        Vec::new()
+    }
+    /// The members of the last run that have not returned since the start.
+    async fn missing_members(&self) -> Vec<MissingMemberReport> {
         Vec::new()
     }
     /// Used join tokens, as all enrollers report them.

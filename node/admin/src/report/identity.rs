@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use starling_documents::PublicKey;
+use starling_documents::{Authority, Hash, PublicKey};
 use starling_gossip::StatementError;
 use starling_proto::{NodeId, ServicePattern};
 
@@ -28,6 +28,9 @@ pub struct IdentityReport {
     /// Why the files of the identity cannot be used or written, or why the certificate is not renewed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
+    /// Set for an ephemeral node: the seconds after which members forget it while it is not up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ephemeral_seconds: Option<u64>,
     /// Whether this node issues certificates.
     pub enroller: bool,
     /// Fingerprint of the mesh; missing without a `Mesh` document.
@@ -61,6 +64,9 @@ pub struct CertificateReport {
     /// Services that it allows the node to run.
     #[serde(default)]
     pub services: Vec<ServicePattern>,
+    /// Set for an ephemeral node: the seconds after which members forget it while it is not up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ephemeral_seconds: Option<u64>,
 }
 
 /// A certificate that a node has seen, possibly of a former member.
@@ -78,6 +84,28 @@ pub struct SeenCertificateReport {
     pub sha256: String,
     /// When the reporting node first saw it.
     pub seen: Timestamp,
+    /// SHA-256 of the authority's certificate; missing if a released version has recorded it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub authority: Option<Hash>,
+    /// The reporting node has issued it for a token.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub admitted: bool,
+}
+
+impl SeenCertificateReport {
+    /// Whether this authority has signed it. Without the authority's hash, only the name can be compared.
+    pub fn is_from(&self, authority: &Authority) -> bool {
+        self.authority.map_or_else(|| self.issuer == authority.name, |id| id == authority.id())
+    }
+}
+
+/// A member of the agent's last run that has not returned since its start.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MissingMemberReport {
+    /// Name of the member.
+    pub name: String,
+    /// Id of the member.
+    pub id: NodeId,
 }
 
 /// Selects the content of a [`DocumentsReport`].
@@ -193,6 +221,9 @@ pub struct TokenReport {
     /// Public key of the administrator who signed it, in Base64; empty for pods, and from older versions.
     #[serde(default)]
     pub signer: String,
+    /// When the node joined; missing from older versions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub joined: Option<Timestamp>,
 }
 
 /// The certificate was not renewed.

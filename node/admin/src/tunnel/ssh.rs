@@ -20,9 +20,17 @@ const SCHEME: &str = "ssh://";
 const LOGIN_TIMEOUT: Duration = Duration::from_mins(2);
 /// Time for `ssh` to exit after it has closed its output.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Turn off the user's settings for interactive logins, as scp does.
-const OPTIONS: [&str; 6] =
-    ["-T", "-x", "-oRemoteCommand=none", "-oPermitLocalCommand=no", "-oClearAllForwardings=yes", "-oForwardAgent=no"];
+/// Turn off the user's settings for interactive logins, as scp does. Other logins must not depend on this one as their master,
+/// because it ends with the command. An existing master is still used.
+const OPTIONS: [&str; 7] = [
+    "-T",
+    "-x",
+    "-oRemoteCommand=none",
+    "-oPermitLocalCommand=no",
+    "-oClearAllForwardings=yes",
+    "-oForwardAgent=no",
+    "-oControlMaster=no",
+];
 /// Runs its arguments, with sudo if the socket `$0` belongs to another user.
 const WITH_SUDO: &str = r#"if test -e "$0"; then test -w "$0" || set -- sudo -n "$@"; fi; exec "$@""#;
 
@@ -73,9 +81,11 @@ impl SshTarget {
         })
     }
 
-    fn arguments(&self, timeout: Duration) -> Vec<String> {
+    fn arguments(&self, connect_timeout: Option<Duration>) -> Vec<String> {
         let mut arguments: Vec<String> = OPTIONS.map(str::to_owned).into();
-        arguments.push(format!("-oConnectTimeout={}", timeout.as_secs().clamp(1, LOGIN_TIMEOUT.as_secs())));
+        if let Some(timeout) = connect_timeout {
+            arguments.push(format!("-oConnectTimeout={}", timeout.as_secs().clamp(1, LOGIN_TIMEOUT.as_secs())));
+        }
         if let Some(user) = &self.user {
             arguments.push(format!("-l{user}"));
         }
@@ -104,7 +114,8 @@ impl SshTarget {
     }
 
     fn denied(&self) -> TunnelError {
-        let hint = "log in as root, or as a user who may run `sudo starling` without a password";
+        let rule = format!("USER ALL=(root) NOPASSWD: /usr/bin/starling k8s relay --admin {}", self.socket);
+        let hint = format!("log in as root, or allow only this in sudoers: {rule}");
         TunnelErrorKind::Denied.error(format!("this user may not open {} on {self}", self.socket), hint)
     }
 
@@ -128,6 +139,11 @@ impl SshTarget {
     }
 }
 
+/// Whether `ssh` could ask for a passphrase, a one-time code or a security key.
+fn may_prompt() -> bool {
+    std::fs::File::open("/dev/tty").is_ok() || std::env::var_os("SSH_ASKPASS").is_some()
+}
+
 fn is_plain(name: &str, further: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c) || further.contains(c);
     !name.is_empty() && !name.starts_with('-') && name.chars().all(is_allowed)
@@ -146,7 +162,7 @@ pub struct SshTunnel {
 }
 
 impl SshTunnel {
-    /// Logs in on first use. `timeout` applies to the connection, not to the login.
+    /// Logs in on first use. `timeout` applies to each request, and to the connection if no user can be asked.
     pub fn new(target: SshTarget, timeout: Duration) -> Self {
         let dialed = target.clone();
         Self { target, session: SharedSession::new(move || SshSession::open(dialed.clone(), timeout).boxed()) }
@@ -182,7 +198,9 @@ struct SshSession {
 impl SshSession {
     async fn open(target: SshTarget, timeout: Duration) -> Result<Arc<Self>, TunnelError> {
         let mut command = Command::new("ssh");
-        command.args(target.arguments(timeout)).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
+        // `ConnectTimeout` includes the whole login to a jump host, so it is set only if nobody can be asked for a secret.
+        let connect_timeout = if may_prompt() { None } else { Some(timeout) };
+        command.args(target.arguments(connect_timeout)).stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut ssh = command.spawn().map_err(|error| {
             TunnelErrorKind::Failed.error(format!("ssh cannot be run: {error}"), "install the OpenSSH client")
         })?;
@@ -247,10 +265,10 @@ mod tests {
             ("ssh://[::1]", &["--", "::1"]),
             ("ssh://[fe80::1%eth0]:22", &["-p22", "--", "fe80::1%eth0"]),
         ] {
-            let arguments = parse(text).unwrap().arguments(Duration::ZERO);
+            let arguments = parse(text).unwrap().arguments(None);
             let (command, options) = arguments.split_last().unwrap();
 
-            assert_eq!(options[OPTIONS.len() + 1..], *expected);
+            assert_eq!(options[OPTIONS.len()..], *expected);
             assert!(command.ends_with("--admin /default"), "{command}");
         }
         assert_eq!(SshTarget::parse("/run/ssh://a", ""), None);
@@ -271,7 +289,7 @@ mod tests {
         std::os::unix::fs::symlink("/bin/echo", dir.path().join("starling")).unwrap();
 
         let socket = r#"/a  b/'; echo x; '/$(echo y)/`echo z`/"$0"/*/\"#;
-        let command = parse(&format!("ssh://a{socket}")).unwrap().arguments(Duration::ZERO).pop().unwrap();
+        let command = parse(&format!("ssh://a{socket}")).unwrap().arguments(None).pop().unwrap();
         let path = format!("{}:/usr/bin:/bin", dir.path().display());
         let output = std::process::Command::new("sh").args(["-c", &command]).env("PATH", path).output().unwrap();
 

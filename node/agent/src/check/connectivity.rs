@@ -138,9 +138,7 @@ fn is_restarting(member: &MemberProbe) -> bool {
 
 const fn probe_hint(kind: ProbeErrorKind) -> &'static str {
     match kind {
-        ProbeErrorKind::Expired => {
-            "renew the certificate on that host: `starling ca issue --force`; if it is valid, set the clock of this host"
-        }
+        ProbeErrorKind::Expired => super::enrollment::REISSUE_HINT,
         ProbeErrorKind::Untrusted => {
             "were both identities made by the same `starling ca init`? has a certificate expired?"
         }
@@ -148,7 +146,7 @@ const fn probe_hint(kind: ProbeErrorKind) -> &'static str {
         ProbeErrorKind::Busy => "they are at their connection limit: see starling_quic_refused_total on those hosts",
         ProbeErrorKind::Replaced => "check again in a minute: a host was replaced, and the mesh has not noticed yet",
         ProbeErrorKind::NotAdmitted => "see the log of that agent for why it rejects this node",
-        ProbeErrorKind::Unreachable => "allow UDP to their mesh.quic_port, on both hosts and between them",
+        ProbeErrorKind::Unreachable => "allow UDP and TCP to their mesh.quic_port, on both hosts and between them",
     }
 }
 

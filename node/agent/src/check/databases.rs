@@ -1,8 +1,8 @@
 //! Services whose instances may have different data: those that are held, and those that share the calls.
 
-use starling_admin::{CheckReport, HomeReport};
+use starling_admin::{CheckReport, HomeReport, HomeSource};
 use starling_documents::{HomeDocument, Store};
-use starling_proto::{Endpoint, Finding, POD_SUFFIX, Services, Severity};
+use starling_proto::{Endpoint, Finding, POD_SUFFIX, Place, Services, Severity, joined};
 
 use crate::home_reports::effective_hold;
 use crate::name_list::list;
@@ -37,6 +37,27 @@ pub(super) fn check(homes: &[HomeReport], services: &Services, store: &Store) ->
     reports
 }
 
+/// Declared homes whose hosts the mesh has forgotten. A held instance has its own report, with the same command.
+pub(super) fn abandoned_homes(homes: &[HomeReport], is_member: impl Fn(&str) -> bool) -> Vec<CheckReport> {
+    let is_forgotten = |place: &Place| matches!(place, Place::Host(name) if !is_member(name));
+    let is_abandoned = |home: &&HomeReport| {
+        let has_no_member = !home.places.is_empty() && home.places.iter().all(is_forgotten);
+        home.source == HomeSource::Declared && home.held.is_empty() && has_no_member
+    };
+
+    let report = |HomeReport { service, places, .. }: &HomeReport| {
+        let found = format!("{service} lives on {} (declared), which is no member any more", joined(places));
+        let hint = format!(
+            "once another host has the data:  starling home {service} HOST --dir CA\n\
+             if the service is retired:       starling delete Home {}/{} --dir CA",
+            service.namespace(),
+            service.name()
+        );
+        CheckReport::warning(CHECK, found, hint)
+    };
+    homes.iter().filter(is_abandoned).take(MAX_LISTED).map(report).collect()
+}
+
 fn is_withheld(instance: &Endpoint) -> bool {
     instance.is_held() || (instance.is_held_for_tcp() && instance.has_connections())
 }
@@ -47,7 +68,7 @@ fn is_pod(instance: &Endpoint) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use starling_admin::{CheckState, HeldReport, HomeSource};
+    use starling_admin::{CheckState, HeldReport};
     use starling_proto::SpiffeId;
     use starling_proto::testing::endpoint;
 

@@ -2,27 +2,53 @@
 
 use starling_admin::CheckReport;
 use starling_connection::Tls;
-use starling_documents::Store;
+use starling_documents::{Authority, Enroller, Store};
 use starling_gossip::{Member, View};
 use starling_membership::{CertificateHistory, Regrant};
 use starling_proto::clock;
 use starling_proto::mesh::v1::TokenUse;
 
+use crate::certificates::RENEWAL_HINT;
 use crate::name_list::list;
 
-pub(super) fn enrollers(store: &Store, view: &View) -> Option<CheckReport> {
-    let revoked = store.revocations();
-    let listed = store.mesh()?.spec.enrollers().map(|(authority, entry)| (&authority.name, entry.gossip_key.id()));
-    let is_up = |id| view.members.get(&id).is_some_and(|member| member.state.is_up());
+/// The hint for any expired node certificate in a mesh without enrollers.
+pub(super) const REISSUE_HINT: &str =
+    "renew it: `starling ca issue --force`, then `starling reload` on its host; if it is valid, set the clocks";
 
-    let valid = listed.filter(|(_, id)| !revoked.has_key(*id));
-    count(&valid.map(|(name, id)| (name.as_str(), is_up(id))).collect::<Vec<_>>())
+/// Adds the report on the enrollers, and adapts the hints for expired certificates to it.
+pub(super) fn add_enrollers(reports: &mut Vec<CheckReport>, store: &Store, view: &View) {
+    let revoked = store.revocations();
+    let listed = store.mesh().into_iter().flat_map(|mesh| mesh.spec.enrollers());
+    let describe = |(authority, entry): (&Authority, &Enroller)| {
+        let id = entry.gossip_key.id();
+        let up = || view.members.values().filter(|member| member.state.is_up());
+        let is_replaced = up().any(|member| member.name == authority.name && member.id != id);
+        let note = if is_replaced { " (the member with that name has another key)" } else { "" };
+        (!revoked.has_key(id)).then(|| (format!("{}{note}", authority.name), up().any(|member| member.id == id)))
+    };
+    add(reports, &listed.filter_map(describe).collect::<Vec<_>>());
+}
+
+/// `enrollers` has the name of each, and whether it is up.
+fn add(reports: &mut Vec<CheckReport>, enrollers: &[(String, bool)]) {
+    let Some(report) = count(enrollers) else { return };
+    let is_any_up = enrollers.iter().any(|(_, is_up)| *is_up);
+
+    for other in reports.iter_mut() {
+        if !is_any_up && [REISSUE_HINT, RENEWAL_HINT].contains(&&*other.hint) {
+            other.hint = "start an enroller; all hosts then renew their certificates by themselves".to_owned();
+        } else if other.hint == REISSUE_HINT {
+            other.hint = "its host renews it by itself, and `starling check` there shows why it has not".to_owned();
+        }
+    }
+    // Without an enroller, this is the cause of the other findings.
+    reports.insert(if is_any_up { reports.len() } else { 0 }, report);
 }
 
 /// Reports how many enrollers are up, given the name of each and whether it is up. An outage is only a warning, because
 /// calls keep working for days.
-fn count(enrollers: &[(&str, bool)]) -> Option<CheckReport> {
-    let down: Vec<String> = enrollers.iter().filter(|(_, is_up)| !is_up).map(|(name, _)| (*name).to_owned()).collect();
+fn count(enrollers: &[(String, bool)]) -> Option<CheckReport> {
+    let down: Vec<String> = enrollers.iter().filter(|(_, is_up)| !is_up).map(|(name, _)| name.clone()).collect();
     let up = enrollers.len() - down.len();
     let found = format!("{up} of {} enrollers up", enrollers.len());
     if down.is_empty() {
@@ -45,17 +71,17 @@ pub(super) fn restored_rights(
     let uses: Vec<TokenUse> = uses.iter().filter(|token_use| token_use.regrant.is_some()).cloned().collect();
     let exceeds_its_join = |member: &Member| {
         let certificate = member.certificate.as_ref()?;
-        let seen = history.seen(&certificate.fingerprint)?;
+        let seen = history.in_use_since(&certificate.fingerprint)?;
         Regrant::latest(&uses, member.id, &member.name)?.narrow(&certificate.services, seen)
     };
 
     let presents_an_earlier_one = |member: &Member| {
         let newest = member.certificate.as_ref()?;
         let (presented, at) = tls.last_presented(&member.spiffe).filter(|(peer, _)| peer.key == Some(member.id))?;
-        let replaced = history.seen(&newest.fingerprint)?;
+        let replaced = history.in_use_since(&newest.fingerprint)?;
 
         let is_kept = |service| newest.services.iter().any(|kept| kept.covers(service));
-        let is_earlier = history.seen(&presented.fingerprint.0)? <= replaced;
+        let is_earlier = history.in_use_since(&presented.fingerprint.0)? <= replaced;
         Some(is_earlier && clock::since_epoch(at).as_secs() > replaced && !presented.services.iter().all(is_kept))
     };
 
@@ -75,8 +101,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn expired_certificates_point_to_the_enrollers_if_there_are_any() {
+        let after = |enrollers: &[(String, bool)]| {
+            let mut reports = vec![CheckReport::warning("members", "expired", REISSUE_HINT)];
+            add(&mut reports, enrollers);
+            reports
+        };
+
+        assert_eq!(after(&[])[0].hint, REISSUE_HINT);
+        assert!(after(&[("a".to_owned(), true)])[0].hint.contains("renews it by itself"));
+        let [first, second] = &after(&[("a".to_owned(), false)])[..] else { panic!("two reports") };
+        assert!(first.check == "enrollers" && second.hint.starts_with("start an enroller"));
+    }
+
+    #[test]
     fn each_missing_enroller_is_a_warning() {
-        let result = |enrollers| count(enrollers).map(|report| (report.state, report.found));
+        let result = |enrollers: &[(&str, bool)]| {
+            let enrollers: Vec<_> = enrollers.iter().map(|(name, is_up)| ((*name).to_owned(), *is_up)).collect();
+            count(&enrollers).map(|report| (report.state, report.found))
+        };
         let none = "0 of 2 enrollers up, so no host can join or renew its certificate; not up: a, b";
 
         assert_eq!(result(&[]), None);

@@ -14,12 +14,15 @@ use starling_policy::Policies;
 use starling_proto::{Finding, ServiceName, Severity};
 
 use super::connectivity;
+use super::enrollment::REISSUE_HINT;
 use crate::certificates::Certificate;
 use crate::name_list::list;
 use crate::state::Faults;
 
 const DUPLICATE_KEY_HINT: &str =
-    "issue each node its own identity with `starling ca issue --name NAME`, and stop the node with the copied key";
+    "give the copy its own name and key: `starling join --force` with a new token, or `starling ca issue --name NAME`";
+const DUPLICATE_NAME_HINT: &str = "give one of them another name: `starling join --force` with a new token, or `starling ca issue \
+                                   --name NAME`; a name is free once its node is down";
 const UNREACHABLE_SEED_HINT: &str = "is that agent running, and is UDP to its mesh.quic_port (7947) open? The first node of a mesh is alone until the next one starts";
 const IPV6_SEED_HINT: &str = "this node uses IPv6, and all nodes need the same address family: is mesh.advertise of that host an IPv6 address? is its agent running, and is UDP to its mesh.quic_port (7947) open?";
 const OTHER_FAMILY_HINT: &str =
@@ -196,9 +199,7 @@ fn diagnostics(facts: &Facts) -> Vec<CheckReport> {
 
 fn diagnostic(diagnostic: &Diagnostic) -> CheckReport {
     let (check, state, hint) = match diagnostic.kind {
-        DiagnosticKind::DuplicateName => {
-            ("names", CheckState::Failed, "issue each node a unique name: `starling ca issue --name NAME`")
-        }
+        DiagnosticKind::DuplicateName => ("names", CheckState::Failed, DUPLICATE_NAME_HINT),
         DiagnosticKind::DuplicateKey => ("names", CheckState::Failed, DUPLICATE_KEY_HINT),
         DiagnosticKind::MemberLimit => ("members", CheckState::Failed, "start no more nodes, or make a second mesh"),
         DiagnosticKind::GenerationTooLow => (
@@ -372,17 +373,13 @@ fn seed_result(attempt: &JoinAttempt, alone: bool, own: SocketAddr) -> Option<Ch
 
 const fn refusal_hint(code: RefusalCode) -> &'static str {
     match code {
-        RefusalCode::NameTaken => {
-            "issue each node a unique name: `starling ca issue --name NAME`; a name is free once its node is down"
-        }
+        RefusalCode::NameTaken => DUPLICATE_NAME_HINT,
         RefusalCode::KeyTaken => {
-            "restore gossip.key of this node, or issue a new identity: `starling ca issue --name NAME` into an empty directory"
+            "on a copy of another host, run `starling join --force` with a token for a new name; else restore gossip.key"
         }
         RefusalCode::MemberLimit => "start no more nodes, or make a second mesh",
         RefusalCode::OlderVersion => "upgrade the named nodes; this one then joins by itself",
-        RefusalCode::CertificateExpired => {
-            "renew the certificate of this node: `starling ca issue --force`, then `starling reload`"
-        }
+        RefusalCode::CertificateExpired => REISSUE_HINT,
         RefusalCode::Revoked => CheckReport::REVOKED_HINT,
         RefusalCode::Other => "were both identities made by the same `starling ca init`? is mesh.seeds right?",
     }
@@ -418,8 +415,7 @@ impl UntrustedNode {
         let renew = "renew it: `starling ca issue --force`, then `starling reload` on that host";
         let (state, found, hint) = match refused.reason {
             Refusal::Expired => {
-                let hint = format!("{renew}; if it is valid, set the clock of this host");
-                (CheckState::Warning, format!("the certificate of {node} has expired"), hint)
+                (CheckState::Warning, format!("the certificate of {node} has expired"), REISSUE_HINT.to_owned())
             }
             Refusal::Revoked => {
                 let hint =

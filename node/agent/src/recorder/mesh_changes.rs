@@ -96,7 +96,10 @@ impl MeshWatcher {
         }
 
         let deleted = before.keys().filter(|name| !self.documents.contains_key(name));
-        texts.extend(deleted.map(|name| format!("{name} is deleted")));
+        texts.extend(deleted.map(|name| match store.effective(name) {
+            Some(deletion) => format!("{name} is deleted, signed by {}", store.signer_name(deletion.document.signer())),
+            None => format!("{name} is deleted"),
+        }));
         texts
     }
 

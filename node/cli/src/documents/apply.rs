@@ -10,8 +10,8 @@ use std::path::Path;
 
 use clap::Args;
 use serde_json::json;
-use starling_apply::{changed_homes, check_rights, check_source, needs_signature, read_signed, store_of};
-use starling_documents::{Document, DocumentName, TRIAL_KIND, TrialDocument, check_age};
+use starling_apply::{changed_homes, check_rights, needs_signature, read_signed, store_of};
+use starling_documents::{Document, DocumentName, MeshSpec, TRIAL_KIND, TrialDocument, check_age};
 use starling_manifest::{Manifest, check_mode, check_replaced};
 use starling_proto::{Finding, clock};
 use starling_routes::{GRPC_ROUTE, HTTP_ROUTE};
@@ -24,6 +24,7 @@ use crate::documents::source::SourceArguments;
 use crate::documents::{homes, links};
 use crate::failure::{Exit, Failure};
 use crate::output;
+use crate::plan::denials;
 use crate::protection::Proposal;
 use crate::trial::{TrialArguments, check_time, check_unmasked, shown_name, sign_change};
 use crate::{direct, quota, route_change, routes};
@@ -36,6 +37,9 @@ pub(crate) struct ApplyArguments {
     source: SourceArguments,
     #[command(flatten)]
     change: ChangeArguments,
+    /// Change nothing, and exit with 1, if `plan` predicts that a call of the last hour would be denied
+    #[arg(long, conflicts_with = "documents")]
+    fail_on_denials: bool,
 }
 
 /// Options for signing and publishing documents.
@@ -47,15 +51,16 @@ pub(crate) struct ChangeArguments {
     out: OutArguments,
     #[command(flatten)]
     trial: TrialArguments,
-    /// End a trial, apply an unconfirmed trial, or allow a refused change: to the mode Audit, of a route, a source, a link or a home, or a removal
+    /// Make the change although a safety check refuses it; run the command without this first, to see the risk
     #[arg(long)]
     pub(crate) force: bool,
 }
 
 pub(crate) async fn apply(global: &Global, arguments: &ApplyArguments) -> Result<(), Failure> {
-    let ApplyArguments { file, source, change } = arguments;
+    let ApplyArguments { file, source, change, fail_on_denials } = arguments;
     if !change.signer.is_given(global) {
         return match &file.file[..] {
+            _ if *fail_on_denials => Err(needs_key("--fail-on-denials reads the calls of all nodes")),
             [file] if !file.is_dir() && source.source.is_none() => apply_signed(global, file, change.force).await,
             _ => Err(needs_key("a directory, several files or a source must be signed")),
         };
@@ -63,11 +68,33 @@ pub(crate) async fn apply(global: &Global, arguments: &ApplyArguments) -> Result
 
     let manifests = read(&file.file)?;
     let signing = Signing { source: source.source.clone(), ..change.signer.open(global).await? };
+    check_key(&signing)?;
+    if !change.force
+        && let Some(refusal) = source.refusals(&signing.present, &manifests).into_iter().next()
+    {
+        return Err(refusal.into());
+    }
+
     let pruned = source.pruned(&signing.present, &manifests, Some(signing.signer.public_key()));
     let proposal = Proposal::load(global, Some(&signing.present), &manifests).await.with_pruned(pruned);
     proposal.warn_of_unknown_names();
     proposal.test()?;
+    if *fail_on_denials {
+        denials::refuse(global, &signing.signer, &proposal).await?;
+    }
     sign_and_publish(global, &signing, &proposal, change, None).await?.report(global, &signing, change).await
+}
+
+/// Unchanged files need no signature, but a pipeline must notice that its key was removed.
+fn check_key(signing: &Signing) -> Result<(), Failure> {
+    let key = signing.signer.public_key();
+    let is_listed = |mesh: &MeshSpec| mesh.owner == key || mesh.administrators.iter().any(|right| right.key == key);
+    if signing.store.mesh().is_none_or(|mesh| is_listed(&mesh.spec)) {
+        return Ok(());
+    }
+
+    let hint = "it may have been removed; `starling admin list` shows who may sign what";
+    Err(Failure::new(Exit::Denied, format!("the key {key} may not sign anything in this mesh"), hint))
 }
 
 /// Checks documents against the mesh, signs those that have changed, and publishes them. `split_rule`: the index of the
@@ -127,7 +154,6 @@ pub(crate) async fn sign_and_publish(
     for (manifest, name) in manifests.iter().zip(&names) {
         if !force {
             check_mode(present, manifest)?;
-            source.map_or(Ok(()), |source| check_source(present, name, source))?;
         }
         check_replaced(&remaining, manifests, manifest)?;
         if trial.is_trial() && manifest.fault().is_some() {

@@ -80,6 +80,7 @@ async fn changes(global: &Global, DiffArguments { file, source, .. }: &DiffArgum
     }
 
     let manifests = read(&file.file)?;
+    source.warn_of_refusals(&present, &manifests);
     let pruned = source.pruned(&present, &manifests, None);
     links::review(global, &present.without(&pruned), &manifests).await?;
     links::warn_of_renamed(&present, &pruned, &manifests);

@@ -4,7 +4,7 @@ use clap::Args;
 use serde_json::{Value, json};
 use starling_admin::{DocumentReport, DocumentsReport, TrialReport};
 use starling_apply::store_of;
-use starling_documents::{DocumentName, MESH_KIND};
+use starling_documents::{DocumentName, MESH_KIND, REVOCATION_KIND};
 use starling_manifest::to_manifest;
 
 use crate::args::Global;
@@ -41,6 +41,17 @@ const DOCUMENTS: Listing<DocumentReport> = Listing {
     empty: "no such document",
 };
 
+const REVOCATIONS: Listing<DocumentReport> = Listing {
+    columns: &[
+        column("NAME", |document| document.name.clone()),
+        column("SIGNED", |document| ago(document.signed_at)),
+        column("NODE", |document| document.spec["node"].as_str().unwrap_or_default().to_owned()),
+        column("REASON", |document| document.spec["reason"].as_str().unwrap_or_default().to_owned()),
+        wide_column("SIGNER", |document| document.signer.clone()),
+    ],
+    ..DOCUMENTS
+};
+
 pub(crate) async fn get(global: &Global, arguments: &GetArguments) -> Result<(), Failure> {
     let GetArguments { kind, name, signed } = arguments;
     let is_kind = |other: &str| kind == "all" || other.eq_ignore_ascii_case(kind_of(kind));
@@ -53,7 +64,15 @@ pub(crate) async fn get(global: &Global, arguments: &GetArguments) -> Result<(),
         return Ok(write_stdout(&(starling_documents::to_text(chosen) + &certificates))?);
     }
 
-    let DocumentsReport { documents: mut found, trials, .. } = global.client().documents().await?;
+    let report = global.client().documents().await?;
+    let store = if global.output == Format::Wide { Some(store_of(&report)?) } else { None };
+    let DocumentsReport { documents: mut found, trials, .. } = report;
+    for document in &mut found {
+        if let Some((store, key)) = store.as_ref().zip(document.signer.parse().ok()) {
+            document.signer = store.signer_name(key);
+        }
+    }
+
     let is_named = |document: &DocumentReport, name: &String| {
         document.name == *name || name.split_once('/') == Some((document.namespace.as_str(), document.name.as_str()))
     };
@@ -86,6 +105,7 @@ pub(crate) async fn get(global: &Global, arguments: &GetArguments) -> Result<(),
             global.output,
             &all.iter().map(|document| with_status(document, &trials)).collect::<Vec<_>>(),
         ),
+        _ if kind != "all" && is_kind(REVOCATION_KIND) => REVOCATIONS.print(global.output, &found),
         _ => DOCUMENTS.print(global.output, &found),
     }
 }

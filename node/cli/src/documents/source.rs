@@ -1,8 +1,8 @@
-//! The options `--source` and `--prune`, with which files are the desired state of a set of documents.
+//! The options `--source`, `--prune` and `--move-from`, with which files are the desired state of a set of documents.
 
 use clap::Args;
-use starling_apply::prunable;
-use starling_documents::{DocumentName, PublicKey, Store, check_name};
+use starling_apply::{check_source, prunable};
+use starling_documents::{DocumentName, PublicKey, Refusal, Store, check_name};
 use starling_manifest::Manifest;
 use starling_proto::Finding;
 
@@ -16,6 +16,9 @@ pub(crate) struct SourceArguments {
     /// Delete the documents of this source that the files no longer have
     #[arg(long, requires = "source")]
     prune: bool,
+    /// Take over the documents of these files that belong to this other source; repeatable
+    #[arg(long, value_name = "SOURCE", value_parser = source, requires = "source")]
+    move_from: Vec<String>,
 }
 
 fn source(text: &str) -> Result<String, String> {
@@ -26,6 +29,19 @@ fn source(text: &str) -> Result<String, String> {
 }
 
 impl SourceArguments {
+    /// A refusal for each document that belongs to another source.
+    pub(crate) fn refusals(&self, present: &Store, manifests: &[Manifest]) -> Vec<Refusal> {
+        let Some(source) = &self.source else { return Vec::new() };
+        let check = |manifest: &Manifest| check_source(present, &manifest.document_name(), source, &self.move_from);
+        manifests.iter().filter_map(|manifest| check(manifest).err()).collect()
+    }
+
+    pub(crate) fn warn_of_refusals(&self, present: &Store, manifests: &[Manifest]) {
+        for Refusal { message, hint, .. } in self.refusals(present, manifests) {
+            output::report(&Finding::warning(format!("`apply` would refuse this: {message}")).with_hint(hint));
+        }
+    }
+
     /// The documents to delete. `key`: the signer, if it is known.
     pub(crate) fn pruned(&self, present: &Store, manifests: &[Manifest], key: Option<PublicKey>) -> Vec<DocumentName> {
         if !self.prune {

@@ -15,7 +15,7 @@ use super::{
     Administrator, CaError, IssueRequest, Issued, MeshChange, ROOT_LIFE, Secret, change_mesh, files, name, new_key,
     open_store, root_params,
 };
-use crate::certificate::{SERVICE_ACCOUNT_OID, write_service_account};
+use crate::certificate::{EPHEMERAL_OID, SERVICE_ACCOUNT_OID, write_forget_after, write_service_account};
 use crate::pem::{self, PemError};
 use crate::service_account::ServiceAccount;
 use crate::{SigningKey, group_key};
@@ -63,20 +63,14 @@ impl Enroller {
     /// # Errors
     /// If the name cannot stand in a certificate.
     pub fn issue(&self, request: &CertificateRequest) -> Result<Vec<u8>, CaError> {
-        self.issue_with_account(request, None)
-    }
-
-    /// Like [`Self::issue`]. The certificate of a pod also names its service account, for later renewals.
-    pub fn issue_with_account(
-        &self,
-        request: &CertificateRequest,
-        account: Option<&ServiceAccount>,
-    ) -> Result<Vec<u8>, CaError> {
-        let CertificateRequest { spiffe, services, gossip_key, key, lifetime } = request;
+        let CertificateRequest { spiffe, services, gossip_key, key, lifetime, account, forget_after } = request;
         let mut params = leaf_params(spiffe, services, &gossip_key.0, SystemTime::now(), *lifetime)?;
         if let Some(account) = account {
             let extension = CustomExtension::from_oid_content(SERVICE_ACCOUNT_OID, write_service_account(account));
             params.custom_extensions.push(extension);
+        }
+        if let Some(time) = forget_after {
+            params.custom_extensions.push(CustomExtension::from_oid_content(EPHEMERAL_OID, write_forget_after(*time)));
         }
 
         let key = SubjectPublicKeyInfo::from_der(&group_key::public_key_info(&key.0))?;
@@ -103,6 +97,10 @@ pub struct CertificateRequest {
     pub key: PublicKey,
     /// Validity from now on.
     pub lifetime: Duration,
+    /// The service account of a pod, for later renewals.
+    pub account: Option<ServiceAccount>,
+    /// Set for an ephemeral node: members forget it once it has not been up for this time.
+    pub forget_after: Option<Duration>,
 }
 
 /// Request for an enroller.

@@ -90,18 +90,26 @@ impl Signer for RecoveryKey {
 }
 
 /// An authority to remove.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct RemoveRequest {
-    /// The name of the authority.
-    pub name: String,
+    /// The [id](Authority::id) of the authority.
+    pub authority: Hash,
     /// Certificates that stay valid until they end.
     pub keep: Vec<Hash>,
     /// Certificates that earlier removals have kept, and that are dropped.
     pub forget: BTreeSet<Hash>,
     /// The authority's key may be stolen, so the removal applies regardless of the certificates that it ends.
     pub is_stolen: bool,
-    /// The mesh still trusts the authority, so an earlier removal in the directory is replaced.
+    /// The mesh still trusts the authority, so an earlier removal in the directory is replaced, unless it followed a theft.
     pub is_active_in_mesh: bool,
+}
+
+impl RemoveRequest {
+    /// An ordinary removal that keeps no certificate.
+    #[must_use]
+    pub const fn of(authority: Hash) -> Self {
+        Self { authority, keep: Vec::new(), forget: BTreeSet::new(), is_stolen: false, is_active_in_mesh: false }
+    }
 }
 
 /// Reads the documents of a directory; none if it has no such file.
@@ -268,7 +276,7 @@ pub fn rotate(dir: &Path, known: Vec<Document>) -> Result<(String, MeshChange), 
     Ok((name, change))
 }
 
-/// Removes an authority. Certificates that it issued are refused, except those in `keep`.
+/// Removes an authority, or narrows its earlier removal. Certificates that it issued are refused, except those in `keep`.
 ///
 /// # Errors
 /// If it is unknown or the only root left; as [`change_mesh`].
@@ -279,7 +287,7 @@ pub fn remove(dir: &Path, request: &RemoveRequest, known: Vec<Document>) -> Resu
     let mut removed = None;
     let change = change_mesh(&administrator, known, |spec| {
         let is_active_root = |authority: &Authority| {
-            authority.enroller.is_none() && authority.removed.is_none() && authority.name != request.name
+            authority.enroller.is_none() && authority.removed.is_none() && authority.id() != request.authority
         };
         let has_root = spec.authorities.iter().any(is_active_root);
 
@@ -287,12 +295,9 @@ pub fn remove(dir: &Path, request: &RemoveRequest, known: Vec<Document>) -> Resu
             authority.removed.as_ref().is_none_or(|removed| removed.at + KEEP_REMOVED.as_secs() > now)
         });
 
-        // A removed authority may have had the same name, so prefer an active one.
-        let named = spec.authorities.iter().enumerate().filter(|(_, authority)| authority.name == request.name);
-        let found = named.max_by_key(|(_, authority)| authority.removed.is_none());
-        let removable = found.filter(|(_, authority)| authority.removed.is_none() || request.is_active_in_mesh);
-        let Some((index, authority)) = removable else {
-            return Err(CaError::Mesh(format!("no authority is called '{}'", request.name)));
+        let found = spec.authorities.iter().enumerate().find(|(_, authority)| authority.id() == request.authority);
+        let Some((index, authority)) = found else {
+            return Err(CaError::Mesh("the Mesh document no longer lists this authority".to_owned()));
         };
         if authority.enroller.is_none() && !has_root {
             return Err(CaError::Mesh("it is the only root; `starling ca rotate` makes another one first".to_owned()));
@@ -301,9 +306,9 @@ pub fn remove(dir: &Path, request: &RemoveRequest, known: Vec<Document>) -> Resu
         let theft = Intent::StolenAuthority(authority);
         let mut valid = request.keep.clone();
         if let Some(earlier) = &authority.removed
-            && theft.is_in(spec)
+            && (theft.is_in(spec) || !request.is_active_in_mesh)
         {
-            // After a theft, a repeated removal may keep only the certificates that the earlier removal kept.
+            // A repeated removal must not make a certificate valid again.
             valid.retain(|certificate| earlier.valid.contains(certificate));
         }
         removed = Some(authority.certificate.clone());
