@@ -162,7 +162,7 @@ impl<'m> Theft<'m> {
 
     fn add(&self, sightings: &mut Sightings, certificate: &SeenCertificateReport) {
         let lower = |time: &mut Option<Timestamp>| {
-            *time = Some(time.map_or(certificate.seen, |time| time.min(certificate.seen)))
+            *time = Some(time.map_or(certificate.seen, |time| time.min(certificate.seen)));
         };
 
         lower(&mut sightings.any);

@@ -34,13 +34,15 @@ fn add(reports: &mut Vec<CheckReport>, enrollers: &[(String, bool)]) {
     let Some(report) = count(enrollers) else { return };
     let is_any_up = enrollers.iter().any(|(_, is_up)| *is_up);
 
-    for other in reports.iter_mut() {
-        if !is_any_up && [REISSUE_HINT, RENEWAL_HINT].contains(&&*other.hint) {
-            other.hint = "start an enroller; all hosts then renew their certificates by themselves".to_owned();
-        } else if other.hint == REISSUE_HINT {
-            other.hint = "its host renews it by itself, and `starling check` there shows why it has not".to_owned();
-        }
+    let (replaced, hint): (&[&str], _) = if is_any_up {
+        (&[REISSUE_HINT], "its host renews it by itself, and `starling check` there shows why it has not")
+    } else {
+        (&[REISSUE_HINT, RENEWAL_HINT], "start an enroller; all hosts then renew their certificates by themselves")
+    };
+    for other in reports.iter_mut().filter(|other| replaced.contains(&&*other.hint)) {
+        hint.clone_into(&mut other.hint);
     }
+
     // Without an enroller, this is the cause of the other findings.
     reports.insert(if is_any_up { reports.len() } else { 0 }, report);
 }

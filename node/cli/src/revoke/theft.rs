@@ -93,7 +93,7 @@ pub(super) async fn respond(
     let is_in_effect = matches!(published, Published::InEffect);
     let mut problems = Vec::new();
     if is_in_effect && situation.verdict.is_of_enroller() && request.uses_agent() {
-        situation = response.finish_removal(situation, &mut problems).await?;
+        situation = Box::pin(response.finish_removal(situation, &mut problems)).await?;
     }
 
     let mut report = Report::new(node, since, &situation.verdict, &token_uses, &situation.store);
