@@ -130,7 +130,7 @@ impl CertificateHistory {
     pub(crate) fn latest(&self) -> BTreeMap<NodeId, SeenCertificate> {
         let known = self.known.lock();
         let mut all: Vec<_> = known.values().collect();
-        all.sort_unstable_by_key(|certificate| certificate.seen);
+        all.sort_unstable_by_key(|certificate| (certificate.seen, certificate.not_after));
         let latest: BTreeMap<_, _> = all.into_iter().map(|certificate| (certificate.node, certificate)).collect();
         latest.into_iter().map(|(node, certificate)| (node, certificate.clone())).collect()
     }

@@ -66,7 +66,7 @@ const LISTING: Listing<MemberReport> = Listing {
         wide_column("GENERATION", |member| member.generation.to_string()),
         wide_column("VERSION", |member| member.version.clone()),
         wide_column("LOAD", load),
-        wide_column("CERTIFICATE", |member| certificate(member, |details| time_and_remaining(details.not_after))),
+        wide_column("CERTIFICATE", |member| certificate(member, validity)),
         wide_column("ISSUER", |member| certificate(member, |details| details.issuer.clone())),
         wide_column("EPHEMERAL", |member| certificate(member, |details| ephemeral(details.ephemeral_seconds))),
         wide_column("THIS", |member| yes_no(member.this)),
@@ -78,6 +78,14 @@ const LISTING: Listing<MemberReport> = Listing {
 
 fn certificate(member: &MemberReport, field: fn(&CertificateReport) -> String) -> String {
     member.certificate.as_ref().map(field).unwrap_or_default()
+}
+
+fn validity(certificate: &CertificateReport) -> String {
+    // Agents report this time for a certificate that they refuse.
+    if certificate.not_after == jiff::Timestamp::UNIX_EPOCH {
+        return "refused".to_owned();
+    }
+    time_and_remaining(certificate.not_after)
 }
 
 fn ephemeral(seconds: Option<u64>) -> String {

@@ -111,6 +111,7 @@ pub(super) async fn run(global: &Global, arguments: &Arguments) -> Result<(), Fa
         if has_others && has_other_nodes && global.remote_key.is_none() {
             return Err(Failure::new(Exit::Usage, "--fail-on-denials needs the calls of all nodes", "add --key FILE"));
         }
+        denials::check_absent(&proposal.members)?;
     }
     denials::check_complete(missing)
 }
@@ -145,7 +146,7 @@ async fn plan_decisions(
     let mut changes = compare(before, after, &calls);
     changes.extend(direct_calls.iter().filter_map(|call| compare_direct(before.policies(), after.policies(), call)));
     let denied = changes.iter().filter(|change| change.is_denial()).count();
-    let mut summary = format!("{} kinds of calls, {denied} would be denied", calls.len() + direct_calls.len());
+    let mut summary = format!("{} of calls, {denied} would be denied", counted(calls.len() + direct_calls.len(), "kind"));
 
     let pruned_routes = pruned.iter().filter(|name| [HTTP_ROUTE, GRPC_ROUTE].contains(&&*name.kind));
     let names: Vec<_> = routes.iter().map(|(_, route)| &route.name).chain(pruned_routes).cloned().collect();

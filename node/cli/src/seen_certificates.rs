@@ -3,8 +3,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use jiff::Timestamp;
 use starling_admin::{Client, ClientError, MemberReport, MemberState, SeenCertificateReport, SharedSigner};
-use starling_documents::{MeshSpec, Store};
+use starling_documents::{MeshSpec, REVOCATION_KIND, Revocation, Store};
 use starling_proto::Finding;
 
 use crate::args::Global;
@@ -55,7 +56,11 @@ impl SeenCertificates {
             }
             Err(error) => return Err(error.into()),
         };
-        members.retain(|member| !distrusted.is_some_and(|host| is_named(member, host)));
+        // After a revocation, the name may belong to the host that has replaced the distrusted one.
+        let revoked = store.revocations();
+        let is_distrusted = |member: &MemberReport| distrusted.is_some_and(|host| is_named(member, host));
+        let is_replaced = distrusted.is_some_and(|host| revoked_names(store).any(|name| name == host));
+        members.retain(|member| !is_distrusted(member) || (is_replaced && !revoked.has_key(member.id)));
 
         let mut histories = vec![History { host: None, certificates: known_certificates(&client).await? }];
         let others = witnesses(members, store);
@@ -64,7 +69,7 @@ impl SeenCertificates {
         {
             match seen {
                 Ok(mut certificates) => {
-                    certificates.sort_by_key(|certificate| Reverse(certificate.seen));
+                    certificates.sort_by_key(latest_first);
                     histories.push(History { host: Some(id), certificates });
                 }
                 Err(ClientError::NotFound(_)) => {}
@@ -83,6 +88,15 @@ impl SeenCertificates {
         let all = self.histories.iter().flat_map(|history| &history.certificates);
         all.filter(|certificate| listed.insert(&certificate.sha256)).collect()
     }
+}
+
+/// An enroller sees a certificate and its renewal in the same second.
+const fn latest_first(certificate: &SeenCertificateReport) -> Reverse<(Timestamp, Timestamp)> {
+    Reverse((certificate.seen, certificate.not_after))
+}
+
+fn revoked_names(store: &Store) -> impl Iterator<Item = String> {
+    store.effective_of(REVOCATION_KIND).filter_map(|found| Some(Revocation::read(found.document).ok()??.node))
 }
 
 /// The members whose history is read: the enrollers, and those that have run longest. Each node sees the certificates of all
@@ -105,7 +119,7 @@ pub(super) async fn known_certificates(client: &Client) -> Result<Vec<SeenCertif
         Err(ClientError::NotFound(_)) => Vec::new(),
         seen => seen?,
     };
-    seen.sort_by_key(|certificate| Reverse(certificate.seen));
+    seen.sort_by_key(latest_first);
 
     let mut members = client.members().await?;
     members.sort_by_key(|member| (!is_up(member), member.state != MemberState::Down));

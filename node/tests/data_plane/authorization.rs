@@ -232,7 +232,7 @@ async fn delete_with_a_file_removes_its_documents() {
 #[tokio::test]
 async fn gate_stops_only_a_change_that_denies_a_recent_call() {
     let backend = Backend::fixed("ok").await;
-    let (mesh, _orders, web) = pair(backend.address).await;
+    let (mesh, orders, web) = pair(backend.address).await;
     assert_eq!(web.call(get("/")).await.status, 200);
     let policy = |spec: &str| {
         mesh.file(&format!(
@@ -256,4 +256,8 @@ async fn gate_stops_only_a_change_that_denies_a_recent_call() {
     let harmless = policy("{services: [orders], rules: [{to: [{methods: [GET]}]}]}");
     web.starling(&format!("plan -f {harmless} --key {key} --fail-on-denials")).await.succeeds();
     mesh.signed(&web, &format!("apply -f {harmless} --fail-on-denials")).await.succeeds();
+
+    orders.stop().await.unwrap();
+    let gated = format!("{plan} --fail-on-denials");
+    wait_for("the warning", async { while !web.starling(&gated).await.stderr.contains("are not checked") {} }).await;
 }

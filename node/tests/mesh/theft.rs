@@ -186,8 +186,6 @@ fn running_host_replaces_its_later_certificate_and_a_stopped_one_is_refused() {
         wait_until(DEADLINE, "b sees the renewal", || fingerprint() != before);
     }
     hosts[2].process.terminate();
-    // Nodes refuse a certificate from the second of its enroller's revocation.
-    wait_for_next_second();
 
     // Without another enroller, no host could return.
     assert_eq!(names(&owner.exits_with(1, &command), "later"), ["b", "running", "stopped"]);
@@ -226,6 +224,20 @@ fn absent_hosts_are_named_and_an_absent_enroller_fails_the_command() {
     let output = site.respond(1, "--dir ca --admin old/admin.sock");
     assert_eq!(names(&output, "unconfirmed"), ["b"]);
     assert!(output.contains("the enrollers b did not respond"), "{output}");
+}
+
+#[test]
+fn repetition_reads_the_enroller_that_has_taken_the_name() {
+    let mut site = Site::new();
+    site.stop_seed();
+    site.respond(0, AT_B);
+
+    wait_for_next_second();
+    let token = site.owner.run(&format!("token create --name seed --service */* {AT_B}"));
+    let _successor = site.owner.boot("successor", "seed", token.lines().next().unwrap());
+    site.owner.run("ca enroller --service */* --dir ca --admin successor/admin.sock");
+
+    assert_eq!(names(&site.respond(0, AT_B), "successors"), ["seed"]);
 }
 
 #[test]

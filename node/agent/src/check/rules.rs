@@ -645,7 +645,7 @@ mod tests {
         let expired = refusal(RefusalCode::CertificateExpired, "invalid peer certificate: Expired");
         assert_eq!(states(std::slice::from_ref(&expired), true)[0].0, CheckState::Failed);
         assert_eq!(states(std::slice::from_ref(&expired), false)[0].0, CheckState::Warning);
-        assert!(seeds(&[expired], false, facts().gossip)[0].hint.starts_with("renew the certificate of this node"));
+        assert_eq!(seeds(&[expired], false, facts().gossip)[0].hint, REISSUE_HINT);
     }
 
     #[test]

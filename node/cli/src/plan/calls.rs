@@ -112,7 +112,9 @@ pub(super) fn merge(reports: Vec<(String, CallsReport)>) -> Vec<CallReport> {
             output::report(&Finding::warning(format!("{node} had more kinds of calls than it can store")));
         }
 
-        for call in report.calls {
+        for mut call in report.calls {
+            // Nodes round the time down to the minute.
+            call.last = call.last.max(report.since);
             let key =
                 (call.dst.clone(), call.src.clone(), call.method.clone(), call.path.clone(), call.port, call.pinned);
             let known = all.entry(key).or_insert_with(|| call.clone());

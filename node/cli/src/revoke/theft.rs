@@ -83,11 +83,19 @@ pub(super) async fn respond(
         situation.verdict.later.iter().map(|certificate| (certificate.id, certificate.name.clone())).collect();
     if options.dry_run {
         let mut report = Report::new(node, since, &situation.verdict, &token_uses, &situation.store);
-        report.add("later", &later, &format!("it stays if it renews its certificate from {node} in time"));
+        report.add(
+            "later",
+            &later,
+            &format!("it has a certificate from {node}, and stays if it renews elsewhere in time"),
+        );
         report.rows[0].0 = "to revoke";
         return print_result(global.output, node, &report.value, &report.rows);
     }
 
+    // Nodes refuse a certificate from the very second of its enroller's revocation.
+    if situation.verdict.spared().next().is_some() {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+    }
     let revocations = response.sign(&signing, &situation.verdict)?;
     let published = response.publish(signing, &revocations, &mut situation, true).await?;
     let is_in_effect = matches!(published, Published::InEffect);
@@ -271,7 +279,9 @@ fn add_later_hosts(report: &mut Report, mut at_first: Keys, Situation { verdict,
 
     report.add("renewed", &at_first, "it had a later certificate from the stolen enroller, and has replaced it");
     report.add("later", &valid, "it still uses a later certificate from the stolen enroller");
-    report.add("refused", &refused, "its later certificate from the stolen enroller has ended; it must join again");
+    let ended =
+        "its later certificate from the stolen enroller has ended; it must join again unless it renews by itself";
+    report.add("refused", &refused, ended);
     if !valid.is_empty() {
         report.problems.push(format!("{} could not renew at another enroller", node_list(valid.values())));
     }
